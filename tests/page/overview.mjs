@@ -1,4 +1,4 @@
-// The acts of the scenarios `web-confirm` and `web-large`. The workload db runs on b, and the page on a.
+// The acts of the scenarios `web-confirm`, `web-large` and `guest-inventory`. In the first two, the workload db runs on b, and the page on a.
 import assert from "node:assert/strict";
 import fs from "node:fs";
 
@@ -45,6 +45,18 @@ export const overview = {
     await page.click("#alarms a:text-is('Undrain a')");
     await give(page, "");
     await page.goto(address);
+  },
+
+  async "protects-the-guests"() {
+    page = await loggedIn("anna");
+    await shows(page, "#unprotected tr", /not protected\s*clone, new/);
+    await shows(page, "#unprotected tr", /ignored\s*lab/);
+    await inspect(page);
+    await page.click("#unprotected a:text-is('Protect all VMs')");
+    await give(page, "");
+    await page.goto(`${address}hosts/a`);
+    await page.locator("#unprotected").filter({ hasText: "lab", hasNotText: "not protected" }).waitFor();
+    await inspect(page);
   },
 
   async "lacks-a-script"() {

@@ -1,10 +1,13 @@
 //! Waits until an order has taken effect, so that a command says "is stopped" only about a workload that is stopped.
 
+mod evacuation;
+
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use evacuation::Evacuation;
 pub(crate) use palisade_client::effect::Effect;
 use palisade_client::effect::{EFFECT_TIMEOUT, Progress};
 use palisade_client::status::{MigrationStatus, Status};
@@ -50,29 +53,35 @@ impl Waiting {
         if self.no_wait {
             return Ok(ExitCode::SUCCESS);
         }
+        let ended = self.follow(&mut effect, sent);
+        warn_of_kills(&effect, sent);
+        ended
+    }
+
+    fn follow(&self, effect: &mut Effect<'_>, sent: Instant) -> Ended {
         let mut begun = Instant::now();
-        let (mut last, mut told, mut has_bar) = (String::new(), false, false);
+        let (mut last, mut told, mut migrates) = (String::new(), false, false);
+        let (mut evacuation, mut line) = (Evacuation::default(), ProgressLine::new());
         while begun.elapsed() < EFFECT_TIMEOUT {
             let late = begun.elapsed() >= SILENT;
             effect.set_age(sent.elapsed());
-            if let Some(status) = poll(&effect, late) {
+            if let Some(status) = poll(effect, late) {
                 effect.set_age(sent.elapsed());
-                let bars = bars(&effect, &status);
-                if !bars.is_empty() {
-                    // A migration has its own time limit.
+                let bars = bars(effect, &status);
+                migrates = !bars.is_empty();
+                // A migration has its own time limit, and each workload of a drain gets the whole time.
+                if evacuation.advance(effect, &status) || migrates {
                     begun = Instant::now();
                 }
-                let had_bar = std::mem::replace(&mut has_bar, !bars.is_empty());
-                if let Some((columns, _)) = terminal::size().filter(|_| has_bar || had_bar) {
-                    print(&format!("\r\x1b[K{}", terminal::clip(&bars.join("  "), columns)));
-                }
+                line.show(evacuation.count(), bars);
                 let progress = match self.ignores_answers {
                     true => effect.progress(&status),
                     false => effect.outcome(&status, |host| socket::status_at(Path::new(SOCKET), host).ok()),
                 };
                 match progress {
                     Progress::Done(done) => {
-                        print(&format!("{done}\n"));
+                        line.clear();
+                        print(&format!("{done}\n{}", left_behind(effect, &status)));
                         return Ok(ExitCode::SUCCESS);
                     }
                     Progress::Stuck(state) if !late => last = state,
@@ -84,14 +93,75 @@ impl Waiting {
                 }
             }
             if late && !std::mem::replace(&mut told, true) {
-                eprintln!("{last}. The command waits. Ctrl-C ends the command, and not the action");
+                line.clear();
+                let state = evacuation.count().unwrap_or_else(|| last.clone());
+                eprintln!("{state}. The command waits. Ctrl-C ends the command, and not the action");
             }
-            wait::pause(if has_bar { MIGRATION_POLL_INTERVAL } else { POLL_INTERVAL });
+            wait::pause(if migrates { MIGRATION_POLL_INTERVAL } else { POLL_INTERVAL });
         }
         let minutes = EFFECT_TIMEOUT.as_secs() / 60;
         Err(Failure::failed(format!(
             "the command was accepted, but after {minutes} min it has not taken effect: {last}. The command remains valid. To see the cause, run `palisade status`"
         )))
+    }
+}
+
+/// One line that a terminal rewrites. A log gets the count now and then.
+struct ProgressLine {
+    is_shown: bool,
+    /// The last count in the log, and its time.
+    logged: (String, Instant),
+}
+
+impl ProgressLine {
+    fn new() -> Self {
+        Self { is_shown: false, logged: (String::new(), Instant::now()) }
+    }
+
+    fn show(&mut self, count: Option<String>, bars: Vec<String>) {
+        if let Some((columns, _)) = terminal::size() {
+            let words: Vec<String> = count.into_iter().chain(bars).collect();
+            self.clear();
+            self.is_shown = !words.is_empty();
+            print(&terminal::clip(&words.join("  "), columns));
+        } else if let Some(count) =
+            count.filter(|count| *count != self.logged.0 && self.logged.1.elapsed() >= SILENT)
+        {
+            eprintln!("{count}");
+            self.logged = (count, Instant::now());
+        }
+    }
+
+    fn clear(&mut self) {
+        if std::mem::take(&mut self.is_shown) {
+            print("\r\x1b[K");
+        }
+    }
+}
+
+/// An error begins on an empty line.
+impl Drop for ProgressLine {
+    fn drop(&mut self) {
+        self.clear();
+    }
+}
+
+/// A line for each emptied host that still runs unprotected guests. The operator was warned before the order, so a failed reading adds nothing.
+fn left_behind(effect: &Effect<'_>, status: &Status) -> String {
+    let note = |host| socket::status_at(Path::new(SOCKET), host).ok()?.unprotected_on(host).warning(None);
+    evacuation::hosts(effect, status)
+        .into_iter()
+        .filter_map(note)
+        .map(|note| format!("note: {note}\n"))
+        .collect()
+}
+
+/// Names the workloads that were killed for an order that was sent at `sent`. Without an agent, only the audit log has them.
+pub(crate) fn warn_of_kills(effect: &Effect<'_>, sent: Instant) {
+    let socket = Path::new(SOCKET);
+    let Ok(status) = socket::status(socket) else { return };
+    for kill in effect.kills(&status, sent.elapsed(), |host| socket::status_at(socket, host).ok()) {
+        eprintln!("warning: {kill}");
     }
 }
 

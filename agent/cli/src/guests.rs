@@ -1,6 +1,7 @@
 //! What the commands for guests have in common.
 
 pub(crate) mod copied;
+pub(crate) mod processors;
 pub(crate) mod refill;
 
 use palisade_client::guests::{Guest, guests_of};

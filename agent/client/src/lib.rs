@@ -29,6 +29,7 @@ pub mod routes;
 pub mod statement;
 pub mod time;
 pub mod tokens;
+pub mod unprotected;
 pub mod verdict;
 pub mod versions;
 mod words;

@@ -13,6 +13,7 @@ mod restore;
 mod since;
 mod sites;
 mod state;
+mod unprotected;
 
 use std::net::IpAddr;
 
@@ -37,6 +38,7 @@ pub use restore::RestoredData;
 pub use since::Since;
 pub use sites::{SiteState, SiteStatus};
 pub use state::{CheckState, CopyRole, DesiredState, HostHealth, HostState, LocalState, NoteState};
+pub use unprotected::{UnprotectedGuest, UnprotectedGuests, UnprotectedOn};
 
 /// A witness that has answered within this is there. It is asked more often than once a second.
 const WITNESS_FRESH_MS: u64 = 30_000;
@@ -268,6 +270,9 @@ pub struct HostStatus {
     /// Whether it says that it has alarms, or that a probe of its fails. Hosts of the first release do not tell their alarms.
     #[serde(default)]
     pub needs_attention: bool,
+    /// The guests that run there outside of any workload. Only the host itself knows them, from version 0.5.0 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unprotected_guests: Option<UnprotectedGuests>,
 }
 
 impl HostStatus {
@@ -342,6 +347,9 @@ pub struct WorkloadStatus {
     /// How it failed last on this host; absent after ten minutes without a failure.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_failure: Option<String>,
+    /// How long ago this host killed it, if that last failure was a stop that did not succeed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub killed_ms: Option<u64>,
     /// In how long this host starts again what failed too often on it; absent while another host can run it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next_try_ms: Option<u64>,

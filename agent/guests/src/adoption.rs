@@ -8,8 +8,8 @@ use std::sync::Arc;
 use palisade_client::guests::{Guest, is_volume};
 use palisade_client::size;
 use palisade_core::guest::StatePlace;
-use palisade_libvirt::DomainRef;
 use palisade_libvirt::definition::Definition;
+use palisade_libvirt::{DomainRef, RUNNING, mark};
 use palisade_os::destroy::{Owner as _, Private, remove_empty_folder};
 use palisade_os::file;
 use serde::{Deserialize, Serialize};
@@ -36,6 +36,8 @@ pub struct Found {
     pub is_active: bool,
     /// Whether libvirt starts it at boot.
     pub has_autostart: bool,
+    /// Whether it runs, and is marked as meant to be unprotected.
+    pub is_ignored: bool,
 }
 
 /// A running guest that is to be protected.
@@ -55,8 +57,6 @@ pub struct Candidate {
     pub has: (bool, bool),
     /// Whether devices of the host are passed through, so that it cannot migrate.
     pub is_tied: bool,
-    /// Its disks for which libvirt may refuse a migration.
-    pub cached_disks: Vec<String>,
     identities: BTreeMap<String, Identity>,
 }
 
@@ -80,17 +80,34 @@ pub fn survey() -> Result<Vec<Found>, String> {
         return Ok(Vec::new());
     }
     let (active, autostarted) = (libvirt::list(&[])?, libvirt::list(&["--all", "--autostart"])?);
-    let found = |guest: (DomainRef, String)| Found {
-        is_active: active.contains(&guest),
-        has_autostart: autostarted.contains(&guest),
-        uuid: guest.0.to_string(),
-        name: guest.1,
+    let found = |guest: (DomainRef, String)| {
+        Ok(Found {
+            is_active: active.contains(&guest),
+            has_autostart: autostarted.contains(&guest),
+            is_ignored: is_ignored(&guest.1)?,
+            uuid: guest.0.to_string(),
+            name: guest.1,
+        })
     };
-    Ok(libvirt::list(&["--all"])?
-        .into_iter()
-        .filter(|(_, name)| name != palisade_libvirt::trial::NAME)
-        .map(found)
-        .collect())
+    let all = libvirt::list(&["--all"])?.into_iter();
+    all.filter(|(_, name)| name != palisade_libvirt::trial::NAME).map(found).collect()
+}
+
+fn is_ignored(name: &str) -> Result<bool, String> {
+    Ok(mark::is_set(&file::text_or_empty(&Path::new(RUNNING).join(format!("{name}.xml")))?))
+}
+
+/// Marks a guest of this host as meant to be unprotected, or removes that mark. This holds now, and after its next start.
+///
+/// # Errors
+/// libvirt does not answer, or no longer has the guest.
+pub fn set_ignored(name: &str, is_ignored: bool) -> Result<(), String> {
+    let domain = Domain::read(name)?.ok_or_else(|| format!("libvirt no longer has the guest {name}"))?;
+    let set = mark::set(&domain.uuid.to_string());
+    let mut words = if is_ignored { set.iter().map(String::as_str).collect() } else { mark::REMOVE.to_vec() };
+    words.extend(domain.running.as_ref().map(|_| "--live"));
+    words.extend(domain.lasting.as_ref().map(|_| "--config"));
+    Ok(domain.order(&words).map(drop)?)
 }
 
 fn custody(me: &str, guest: &Guest) -> Custody {
@@ -136,12 +153,6 @@ pub fn examine(guest: &Guest) -> Result<Candidate, String> {
         unwritable,
         has: (definition.has_uefi, definition.tpm.is_some()),
         is_tied: definition.passed_through() > 0,
-        cached_disks: definition
-            .disks
-            .iter()
-            .filter(|disk| disk.is_cached)
-            .map(|disk| disk.target.clone())
-            .collect(),
         xml: definition.xml,
     })
 }
@@ -221,6 +232,9 @@ pub fn judge(there: &str, candidates: &[Candidate], same_disks: &[PathBuf]) -> R
 pub fn adopt(me: &str, guest: &Guest, same_disks: &[PathBuf]) -> Result<StatePlace, String> {
     let mut custody = custody(me, guest);
     let _lock = custody.own.lock()?;
+    if is_ignored(&guest.domain)? {
+        set_ignored(&guest.domain, false)?;
+    }
     // A state that an earlier stay in the cluster has left is outdated.
     let found = custody.find()?;
     let is_held = custody.holds(found.as_ref())?;

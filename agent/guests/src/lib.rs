@@ -8,12 +8,14 @@ pub mod adoption;
 pub mod backup;
 pub mod copying;
 mod custody;
+pub mod deletion;
 mod identity;
 mod images;
 mod keeper;
 mod libvirt;
 mod memory;
 mod needs;
+pub mod processors;
 mod state;
 mod trial;
 

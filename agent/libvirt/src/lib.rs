@@ -5,6 +5,8 @@
 pub mod definition;
 pub mod description;
 mod domain;
+pub mod mark;
+pub mod processor;
 mod state;
 pub mod trial;
 mod xml;

@@ -97,7 +97,7 @@ async fn status(State(app): Shared, Query(which): Query<Which>) -> Answer {
             "cluster": summary(view),
             "problems": view.findings,
             "readiness": status.map(Readiness::of),
-            "status": status,
+            "status": status.map(|status| view.with_unprotected(status)),
         }))
     })
 }

@@ -21,6 +21,7 @@ pub(crate) mod plan;
 mod protection;
 mod restore_point;
 mod time;
+mod unprotected;
 mod workload;
 
 use std::sync::Arc;

@@ -254,10 +254,19 @@ impl<'a> View<'a> {
 
     /// This status with what only the other hosts know about the copies of workloads' data, and about their guests.
     pub(crate) fn with_copies(&self, status: &Status) -> Status {
-        let mut all = status.clone();
+        let mut all = self.with_unprotected(status);
         for report in self.cluster.reports.values().filter(|report| report.is_fresh(self.now)) {
             all.add_copies_of(report.status());
             all.add_guests_of(report.status());
+        }
+        all
+    }
+
+    /// This status with the unprotected guests of the other hosts.
+    pub(crate) fn with_unprotected(&self, status: &Status) -> Status {
+        let mut all = status.clone();
+        for report in self.cluster.reports.values().filter(|report| report.is_fresh(self.now)) {
+            all.add_unprotected_of(report.status());
         }
         all
     }

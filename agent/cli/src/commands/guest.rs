@@ -11,6 +11,7 @@ use crate::terminal;
 commands! {
     Add(add),
     List(list),
+    Ignore(ignore),
     Grow(grow),
     AddDisk(add_disk),
     Remove(remove),
@@ -30,7 +31,7 @@ pub(crate) fn run(options: &Options) -> Ended {
 }
 
 /// The file that a command changes and pushes. Earlier edits go with it, so the operator hears what protection they take away.
-fn file_to_push(yes: bool) -> Result<Written, Failure> {
+pub(super) fn file_to_push(yes: bool) -> Result<Written, Failure> {
     let file = written()?;
     let losses = in_force().map(|used| used.cluster().losses(file.cluster())).unwrap_or_default();
     let told = |loss| format!("this also pushes an earlier edit of cluster.toml, by which {loss}");
@@ -38,13 +39,13 @@ fn file_to_push(yes: bool) -> Result<Written, Failure> {
 }
 
 /// A configuration after one change, and the lines that differ.
-fn changed(before: &Written, change: impl FnOnce(&mut Edit<'_>)) -> Result<(Written, String), String> {
+pub(super) fn changed(before: &Written, change: impl FnOnce(&mut Edit<'_>)) -> Result<(Written, String), String> {
     let mut edit = Edit::of(before.text()).ok_or("cluster.toml cannot be changed")?;
     change(&mut edit);
     Ok((Written::parse(&edit.text(), CONFIG).map_err(|error| error.to_string())?, edit.lines()))
 }
 
-fn ask(yes: bool) -> Result<(), Failure> {
+pub(super) fn ask(yes: bool) -> Result<(), Failure> {
     match yes || terminal::agrees("Type yes to continue: ")? {
         true => Ok(()),
         false => Err(Failure::failed("nothing was done, because you did not answer yes")),

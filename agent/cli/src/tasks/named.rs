@@ -9,6 +9,8 @@ use palisade_copies::upgrade::{self, Upgrade};
 use palisade_core::guest::StatePlace;
 use palisade_guests::adoption::{self, Candidate, Fitness, Found};
 use palisade_guests::copying::{self, GuestFacts, Layout, Progress};
+use palisade_guests::deletion::{self, Deleted, Remains};
+use palisade_guests::processors::{self, Misfits};
 use palisade_jobs::backup::BackupHere;
 use palisade_postgres::Cluster;
 use palisade_proto::HostId;
@@ -90,6 +92,13 @@ tasks! {
     }
     fn learn_places(places: &[StatePlace]) -> () { places.iter().try_for_each(adoption::learn) }
     fn hand_guests_back(host: &str, guests: &[Guest]) -> Vec<Option<bool>> { each(guests, |guest| adoption::hand_back(host, guest)) }
+    fn ignore_guest(name: &str, is_ignored: &bool) -> () { adoption::set_ignored(name, *is_ignored) }
+    fn remains_of_guests(guests: &[Guest]) -> Vec<Remains> { each(guests, deletion::remains) }
+    fn discard_guest(deleted: &Deleted) -> () { deleted.discard() }
+    /// The inner error says why the processors were not compared.
+    fn compare_processors(guests: &[String], to: &str) -> Result<Misfits, String> {
+        Ok(processors::misfits(palisade_libvirt::SYSTEM, &processors::uri_of(to), guests))
+    }
 
     fn guest_facts(name: &str) -> GuestFacts { copying::guest_facts(name) }
     fn volume_facts(name: &str, xml: &Option<String>) -> copying::HostFacts { copying::host_facts(name, xml.as_deref()) }

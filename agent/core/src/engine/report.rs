@@ -377,6 +377,7 @@ impl Engine {
             state_for_ms: None,
             drained_for_ms: None,
             maintenance_for_ms: None,
+            unprotected_guests: None,
             unproven: lost.filter(|_| self.is_coordinator(now)).and_then(|who| self.why_unproven(who)),
             next_fence_ms: lost.and_then(|who| self.next_fence_at(who)).map(in_ms),
             manual_fence: self.manual_fence(id, now),
@@ -495,6 +496,7 @@ impl Engine {
             },
             part: self.workloads.starting_part(id).cloned(),
             last_failure: self.workloads.last_failure(id).cloned(),
+            killed_ms: self.workloads.killed_at(id).map(|at| now.since(at).0),
             next_try_ms: self.next_try_in(id, now).map(|left| left.0),
             // Whether this host has it is not the engine's to say.
             addresses: workload

@@ -6,6 +6,7 @@ mod words;
 
 use serde::{Deserialize, Serialize};
 
+use super::UnprotectedOn;
 pub use words::{Finding, Topic, all_of, one_of};
 
 /// How hosts go.
@@ -62,6 +63,9 @@ pub struct Prediction {
     pub workloads: Vec<PredictedWorkload>,
     /// Everything else that an operator should know.
     pub concerns: Vec<Concern>,
+    /// The unprotected guests of the hosts that go. The engine knows none, and the local API adds them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unprotected: Vec<UnprotectedOn>,
 }
 
 impl Prediction {
@@ -72,6 +76,12 @@ impl Prediction {
             && self.is_proven()
             && self.workloads.iter().all(PredictedWorkload::holds)
             && !self.concerns.iter().any(|concern| concern.objects(self.departure))
+            && self.unprotected_objections().next().is_none()
+    }
+
+    /// Whether an operator chooses to take the power from the hosts. A drain stops no guest, and a failure asks no operator.
+    fn stops_guests_by_choice(&self) -> bool {
+        matches!(self.departure, Departure::Leave | Departure::Drill)
     }
 
     /// Whether the other hosts would get the proof that they need before they start a workload.

@@ -1,24 +1,25 @@
 //! The routes of the forecast. They collect the status of each member, and the engine answers. The run loop never waits for another host.
 
-use std::path::Path;
 use std::time::Duration;
 
 use hyper::StatusCode;
 use palisade_client::routes::STATUS;
 use palisade_client::verdict::{Judged, Verdict};
-use palisade_core::status::{Departure, Prediction, Status, Votes};
+use palisade_core::config::Verb;
+use palisade_core::config::order::Names;
+use palisade_core::status::{Concern, Departure, Prediction, Status, UnprotectedOn, Votes};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::peers::{PeerRequest, Peers};
-use super::routes::{NOBODY, Refusal, Reply, Shared, ask, json, status};
+use super::routes::{NOBODY, Refusal, Reply, Shared, ask, described_status, json, status};
 use super::{ApiRequest, Caller, Question};
-use crate::run::RUN_DIR;
-use crate::workload::address;
 
 /// A member that has not answered by then counts as unknown. Another host that has passed the question on waits for 7 s.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
+/// A host that is out of the cluster is often off. It is asked after the members, within the rest of those 7 s.
+const OUTSIDER_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// What happens if a host or a site goes. A client of version 0.3 names no departure.
 pub(super) async fn predict(
@@ -30,7 +31,8 @@ pub(super) async fn predict(
     let departure = how.unwrap_or(if site.is_some() { Departure::Outage } else { Departure::Crash });
     let (question, reports) = (Question::These { host, site, departure }, reports(shared).await?);
     let (reply, answer) = oneshot::channel();
-    let prediction = ask(shared, ApiRequest::Prediction { question, reports, reply }, answer).await?.pop();
+    let request = ApiRequest::Prediction { question, reports: reports.clone(), reply };
+    let prediction = ask(shared, request, answer).await?.pop();
     let refuse = |why: &str| Err(Refusal(StatusCode::CONFLICT, why.to_owned()));
     match prediction {
         None => refuse("the agent's configuration has no such host or site"),
@@ -38,8 +40,48 @@ pub(super) async fn predict(
         Some(prediction) if how.is_none() && matches!(prediction.quorum.votes, Votes::UnknownOn(_)) => {
             refuse("only a host that has a quorum can tell what the loss of a host leads to")
         }
-        Some(prediction) => Ok(json(StatusCode::OK, &prediction)),
+        Some(prediction) => Ok(json(StatusCode::OK, &with_unprotected(prediction, reports, shared).await)),
     }
+}
+
+/// A host in maintenance is not a member, and may still run guests when an operator asks before its reboot.
+async fn with_unprotected(
+    mut prediction: Prediction,
+    mut reports: Vec<Status>,
+    shared: &Shared,
+) -> Prediction {
+    if let ([Concern::AlreadyOut(host)], Departure::Leave) =
+        (prediction.concerns.as_slice(), prediction.departure)
+        && !shared.peers.is_me(host)
+    {
+        reports.extend(
+            timeout(OUTSIDER_TIMEOUT, report_of(host.clone(), shared.peers.clone())).await.ok().flatten(),
+        );
+    }
+    let unprotected = |host: &String| {
+        let report = reports.iter().find(|report| report.host == *host);
+        UnprotectedOn {
+            host: host.clone(),
+            guests: report.and_then(|report| report.unprotected_on(host).guests),
+        }
+    };
+    prediction.unprotected = prediction.hosts.iter().map(unprotected).collect();
+    prediction
+}
+
+/// The warnings about the unprotected guests of the hosts that an order takes away.
+pub(super) fn unprotected_losses(verb: Verb, name: &str, reports: &[Status]) -> Vec<String> {
+    let departure =
+        if [Verb::Drain, Verb::SiteAway].contains(&verb) { Departure::Drain } else { Departure::Leave };
+    let goes = |report: &&Status| match verb.names() == Names::Site {
+        true => report.site_of(&report.host) == Some(name),
+        false => report.host == name,
+    };
+    reports
+        .iter()
+        .filter(goes)
+        .filter_map(|report| report.unprotected_on(&report.host).warning(Some(departure)))
+        .collect()
 }
 
 /// What the crash of each member would lead to.
@@ -51,8 +93,8 @@ pub(super) async fn outlook(shared: &Shared) -> Result<Reply, Refusal> {
 pub(super) async fn verdict(shared: &Shared) -> Result<Reply, Refusal> {
     let reports = reports(shared).await?;
     renew(reports.clone(), shared).await?;
-    let mut status = status(shared).await?;
-    address::describe(&mut status, Path::new(RUN_DIR));
+    let mut status = described_status(shared).await?;
+    reports.iter().for_each(|there| status.add_unprotected_of(there));
     Ok(json(StatusCode::OK, &Judged { verdict: Verdict::of_members(&status, &reports), status }))
 }
 
@@ -88,7 +130,7 @@ async fn report_of(host: String, peers: Peers) -> Option<Status> {
 
 /// The status of this host, and then of each other member that answers.
 pub(super) async fn reports(shared: &Shared) -> Result<Vec<Status>, Refusal> {
-    let own = status(shared).await?;
+    let own = described_status(shared).await?;
     let mut asked: JoinSet<_> =
         others_of(&own).into_iter().map(|host| report_of(host, shared.peers.clone())).collect();
     let mut reports = vec![own];
@@ -98,4 +140,33 @@ pub(super) async fn reports(shared: &Shared) -> Result<Vec<Status>, Refusal> {
     // The order of the answers must not change the words of the verdict.
     reports.get_mut(1..).unwrap_or_default().sort_by(|one, other| one.host.cmp(&other.host));
     Ok(reports)
+}
+
+#[cfg(test)]
+mod tests {
+    use palisade_core::status::{HostStatus, UnprotectedGuest, UnprotectedGuests};
+
+    use super::*;
+
+    #[test]
+    fn an_order_warns_of_the_unprotected_guests_of_the_hosts_that_it_takes_away() {
+        let report = |(name, site, is_ignored): (&str, &str, bool)| {
+            let guests = vec![UnprotectedGuest { name: "new".to_owned(), is_ignored }];
+            let itself = HostStatus {
+                name: name.to_owned(),
+                site: Some(site.to_owned()),
+                unprotected_guests: Some(UnprotectedGuests::Running(guests)),
+                ..HostStatus::default()
+            };
+            Status { host: name.to_owned(), hosts: vec![itself], ..Status::default() }
+        };
+        let reports = [("a", "x", false), ("b", "x", false), ("c", "x", true), ("x", "y", false)].map(report);
+        for (verb, name, expected) in
+            [(Verb::SiteAway, "x", "ab"), (Verb::Drain, "x", "x"), (Verb::MaintenanceOn, "c", "")]
+        {
+            let losses = unprotected_losses(verb, name, &reports);
+            let hosts: String = losses.iter().filter_map(|loss| loss.split(' ').next()).collect();
+            assert_eq!(hosts, expected, "{verb:?}");
+        }
+    }
 }

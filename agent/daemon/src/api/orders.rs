@@ -101,8 +101,10 @@ pub(super) async fn carry_out(
     if asks_losses {
         let takes_hosts = [Verb::Drain, Verb::SiteAway, Verb::MaintenanceOn, Verb::Fence].contains(&verb);
         let reports = if takes_hosts { forecast::reports(shared).await? } else { Vec::new() };
+        let unprotected = forecast::unprotected_losses(verb, &wanted.name, &reports);
         let (reply, answer) = oneshot::channel();
-        let losses = ask(shared, ApiRequest::Losses { wanted, reports, reply }, answer).await?;
+        let mut losses = ask(shared, ApiRequest::Losses { wanted, reports, reply }, answer).await?;
+        losses.extend(unprotected);
         return Ok(json(StatusCode::OK, &Losses { losses }));
     }
     let (reply, answer) = oneshot::channel();

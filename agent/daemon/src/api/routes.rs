@@ -18,7 +18,7 @@ use palisade_client::order::waiting::{WAITING, WaitingOrders};
 use palisade_client::plans::{PLANS, PlanText};
 use palisade_client::push::{self, PUSH};
 use palisade_client::routes::{HISTORY, LAST_RUN, MARKS, RECORDS, RELOAD, SAVING, STATUS, VERDICT, WHY};
-use palisade_client::{LACKS, LOSSES, OUTLOOK, PREDICTION};
+use palisade_client::{LACKS, LOSSES, OUTLOOK, PREDICTION, unprotected};
 use palisade_core::config::Verb;
 use palisade_core::status::{CheckState, Departure, LocalState, Status};
 use palisade_journal::NAMES_MAX;
@@ -291,10 +291,7 @@ async fn answer(request: Request<AnyBody>, caller: Caller, shared: &Shared) -> R
         "/metrics/global" => status(shared)
             .await
             .map(|status| json(StatusCode::OK, &metrics::Global::of(&status, &shared.counters))),
-        _ => status(shared).await.map(|mut status| {
-            address::describe(&mut status, Path::new(RUN_DIR));
-            json(StatusCode::OK, &shared.members.judge(status))
-        }),
+        _ => described_status(shared).await.map(|status| json(StatusCode::OK, &shared.members.judge(status))),
     }
 }
 
@@ -335,6 +332,17 @@ fn runs_here(name: &str, status: &Status) -> Result<Reply, Refusal> {
 pub(super) async fn status(shared: &Shared) -> Result<Status, Refusal> {
     let (reply, answer) = oneshot::channel();
     ask(shared, ApiRequest::Status { reply }, answer).await
+}
+
+/// The status with what the engine does not know. It is read from files below /run, which wait for no disk.
+pub(super) async fn described_status(shared: &Shared) -> Result<Status, Refusal> {
+    let mut status = status(shared).await?;
+    address::describe(&mut status, Path::new(RUN_DIR));
+    if let Some(itself) = status.hosts.iter_mut().find(|host| host.name == status.host) {
+        itself.unprotected_guests =
+            shared.peers.membership().map(|here| unprotected::read(&here.cluster, here.me));
+    }
+    Ok(status)
 }
 
 fn plans(shared: &Shared) -> Vec<PlanText> {

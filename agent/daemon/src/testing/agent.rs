@@ -25,6 +25,7 @@ fn predictions(question: Question) -> Vec<Prediction> {
         fences: Vec::new(),
         workloads: Vec::new(),
         concerns: vec![Concern::AlreadyOut(host.clone())],
+        unprotected: Vec::new(),
     };
     (host == "b").then_some(prediction).into_iter().collect()
 }

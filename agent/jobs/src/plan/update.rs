@@ -69,8 +69,12 @@ impl Updating<'_> {
     /// The result of a step, with words for the run. `None`: a command does the step.
     pub(super) fn carry_out(&self, step: UpdateStep) -> Option<Result<Option<String>, Stopped>> {
         let done = match step {
-            UpdateStep::Check => self.until(SETTLE_TIMEOUT, || against_leaving(self.host, true)),
-            UpdateStep::Recheck => self.until(SETTLE_TIMEOUT, || against_leaving(self.host, false)),
+            UpdateStep::Check => {
+                self.until(SETTLE_TIMEOUT, || against_leaving(self.steps.cluster, self.host, true))
+            }
+            UpdateStep::Recheck => {
+                self.until(SETTLE_TIMEOUT, || against_leaving(self.steps.cluster, self.host, false))
+            }
             UpdateStep::Install => return Some(self.install()),
             UpdateStep::Reboot => self.reboot(),
             UpdateStep::Return => self
@@ -146,7 +150,7 @@ impl Updating<'_> {
             .into());
         }
         // The updates may have taken an hour.
-        self.until(SETTLE_TIMEOUT, || against_leaving(self.host, false))?;
+        self.until(SETTLE_TIMEOUT, || against_leaving(self.steps.cluster, self.host, false))?;
         run.does(Command::new("systemctl").args(["reboot", "--no-block"]))?;
         self.until(LEAVES, || Ok(vec![Obstacle::Fault(format!("{} has not begun to reboot", self.host))]))
     }
@@ -183,11 +187,15 @@ impl Updating<'_> {
 }
 
 /// What keeps the update of a host from going on. `is_first`: the plan has not drained the host yet.
-fn against_leaving(host: &str, is_first: bool) -> Result<Vec<Obstacle>, String> {
+fn against_leaving(cluster: &Cluster, host: &str, is_first: bool) -> Result<Vec<Obstacle>, String> {
     let status = agent::status()?;
     let members = status.view.iter().map(|host| agent::status_at(host)).collect::<Result<Vec<_>, _>>()?;
     let mut found = obstacles::of_cluster(host, &members, is_first);
-    let forecast = predict(Path::new(SOCKET), Going::Host(host), Departure::Leave);
+    let mut forecast = predict(Path::new(SOCKET), Going::Host(host), Departure::Leave);
+    // Only a reboot stops an unprotected guest.
+    if let (Ok(forecast), Reboots::Never) = (&mut forecast, cluster.update.reboots) {
+        forecast.unprotected.clear();
+    }
     found.extend(Reboot::of(host, forecast).against.into_iter().map(Obstacle::Fault));
     // A move or a reboot would end a backup.
     let saving = agent::send(&routes::saving().at(host))?.jobs;
@@ -197,8 +205,8 @@ fn against_leaving(host: &str, is_first: bool) -> Result<Vec<Obstacle>, String> 
 
 /// What the first step of a host's update would stop at now, a sentence each. Work that the step only waits for is left out.
 #[must_use]
-pub fn against_update(host: &str) -> Vec<String> {
-    let found = against_leaving(host, true).unwrap_or_else(|why| vec![Obstacle::Fault(why)]);
+pub fn against_update(cluster: &Cluster, host: &str) -> Vec<String> {
+    let found = against_leaving(cluster, host, true).unwrap_or_else(|why| vec![Obstacle::Fault(why)]);
     found.iter().filter(|one| !matches!(one, Obstacle::Work(_))).map(|one| one.words().to_owned()).collect()
 }
 

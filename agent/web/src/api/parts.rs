@@ -14,7 +14,8 @@ pub(super) async fn host(State(app): Shared, Path(name): Path<String>, Query(whi
     about(&app, &which, |view| {
         let (report, host) = view.host(&name)?;
         let runs = report.status().workloads.iter().filter(|one| one.runs_on() == Some(&name));
-        let own = json!({ "host": present(view, host), "runs": present(view, runs.map(|one| &one.name).collect::<Vec<_>>()) });
+        let all = view.with_unprotected(report.status());
+        let own = json!({ "host": present(view, all.host_named(&name)), "runs": present(view, runs.map(|one| &one.name).collect::<Vec<_>>()) });
         Ok(with_common(own, view, Part::Host(&name), actions::of_host(view, host), &app.source))
     })
 }

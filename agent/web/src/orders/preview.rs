@@ -125,6 +125,8 @@ impl Preview {
             let findings = prediction.findings().into_iter();
             self.consequences
                 .extend(findings.map(|finding| format!("{}: {}", finding.about, finding.detail)));
+            self.consequences
+                .extend(prediction.unprotected.iter().filter_map(|on| on.note(prediction.departure)));
         } else if departure(wanted).is_some() {
             // The broker has no forecast.
             let is_meant = |host: &String| *host == wanted.name || status.site_of(host) == Some(&wanted.name);
@@ -230,7 +232,7 @@ impl Preview {
                 "it is restarted there".to_owned()
             };
             self.say(format!(
-                "a VM that is set to migrate moves live from {from} to {to}. If that fails, {otherwise}"
+                "a VM that is set to migrate moves live from {from} to {to}, if the processor there fits it. If that fails, {otherwise}"
             ));
             self.say(format!("any other VM is shut down on {from}, and starts on {to}"));
         } else {

@@ -11,7 +11,7 @@ use palisade_core::record::AlarmCode;
 use super::cards::Cards;
 use super::parts::{class, label, length, prose, some_of, text, value};
 use super::time::{lasting, moment};
-use super::{Page, Tab, Visit, failover, incident, ms_since, order, protection};
+use super::{Page, Tab, Visit, failover, incident, ms_since, order, protection, unprotected};
 use crate::actions::{self, Action};
 use crate::incidents::{Incident, Phase};
 use crate::protection::is_unreachable;
@@ -85,7 +85,11 @@ fn content(visit: &Visit, view: &View<'_>, trouble: Option<&str>, orders: &Marku
         div.grid {
             (orders)
             (under_way(visit, view))
-            @if let Some(status) = &status { (Cards { visit, view, status }.all()) (protection::section(visit, view, status)) }
+            @if let Some(status) = &status {
+                (Cards { visit, view, status }.all())
+                (protection::section(visit, view, status))
+                (unprotected::section(visit, view, &status.unprotected().collect::<Vec<_>>()))
+            }
             (alarms(visit, view, view.findings.iter().filter(|finding| finding.state != State::Down)))
             (notices)
             @if let Some(steps) = past_steps { section { h2 { "Last failover" } (steps) } }

@@ -10,7 +10,7 @@ use palisade_core::health::{ProbeReport, Verdict};
 
 use super::cards::{Cards, meter};
 use super::parts::{ago, capital, label, prose, rating, text, titled, value};
-use super::{Tab, Visit, backups, cluster, incident, live, order};
+use super::{Tab, Visit, backups, cluster, incident, live, order, unprotected};
 use crate::refusal::Refusal;
 use crate::view::{Part, State, View};
 use crate::{actions, protection};
@@ -28,6 +28,7 @@ pub(super) async fn one(visit: Visit, Path(name): Path<String>) -> Result<Respon
                     (cluster::alarms(visit, view, view.findings.iter().filter(|finding| part.has_finding(finding))))
                     (facts(&cards, host))
                     section.half { h2 { "Workloads and replicas" } (cards.workloads(host, usize::MAX)) }
+                    (unprotected::section(visit, view, &[cards.status.unprotected_on(&name)]))
                     (parts(view, &name))
                     (devices(view, host))
                     (probes(view, &name))

@@ -5,12 +5,14 @@ mod plan;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::rc::Rc;
 use std::time::Duration;
 
 use clap::Args;
 use palisade_client::SOCKET;
 use palisade_client::guests::Guest;
 use palisade_client::status::Status;
+use palisade_client::versions::VERSION;
 use palisade_core::config::Written;
 use palisade_core::guest::StatePlace;
 use palisade_guests::adoption::{Candidate, Fitness};
@@ -20,6 +22,7 @@ use plan::{Plan, SurveyedGuest};
 use super::{ask, file_to_push};
 use crate::command::{Ended, Failure, print};
 use crate::commands::push::push_with;
+use crate::guests::processors::Comparison;
 use crate::guests::{configured, copied};
 use crate::hosts::{Host, Hosts, of_cluster};
 use crate::{socket, tasks};
@@ -42,7 +45,7 @@ pub(crate) struct Options {
     /// The names of the guests, as `virsh list` shows them on any host.
     #[arg(required_unless_present = "all", conflicts_with = "all", value_name = "NAME")]
     names: Vec<String>,
-    /// Add all running guests of all hosts that are not protected yet.
+    /// Add all running guests of all hosts that are not protected yet, except those that `guest ignore` has marked.
     #[arg(long)]
     all: bool,
     /// A directory that all hosts share, for the state of the guests. A guest needs it if none of its disks is a file.
@@ -81,7 +84,7 @@ pub(crate) fn run(options: &Options) -> Ended {
     let found = hosts.all().iter().map(|host| Ok((host, hosts.ask(host, &tasks::survey_guests())?)));
     let found = found.collect::<Result<Vec<_>, Failure>>()?;
     vouch(&hosts, &before, &status, options)?;
-    let mut plan = Plan::new(before);
+    let mut plan = Plan::new(before, is_upgraded(&status));
     let chosen = plan.choose(&found, &options.names, options.state.as_deref())?;
     if options.copy {
         return copy::add(&hosts, &plan, &chosen, options);
@@ -93,9 +96,20 @@ pub(crate) fn run(options: &Options) -> Ended {
             let candidates = hosts.ask(host, &tasks::examine_guests(&guests))?;
             let judged = judge(&hosts, host, &candidates, &options.same_disk);
             hosts.ask(host, &tasks::unmark_guests(&candidates))?;
+            let names: Vec<String> = guests.iter().map(|guest| guest.domain.clone()).collect();
+            let others = hosts.all().iter().filter(|other| *other != host);
+            let processors: Rc<[_]> =
+                others.map(|other| compare(&hosts, host, &names, other)).collect::<Result<_, _>>()?;
             for ((guest, candidate), others) in guests.into_iter().zip(candidates).zip(judged?) {
                 let absent = hosts.absent().iter().map(|(name, _)| name.clone()).collect();
-                plan.add(SurveyedGuest { guest, candidate, on: host, others, absent });
+                plan.add(SurveyedGuest {
+                    guest,
+                    candidate,
+                    on: host,
+                    others,
+                    absent,
+                    processors: Rc::clone(&processors),
+                });
             }
         }
     }
@@ -116,6 +130,20 @@ pub(crate) fn run(options: &Options) -> Ended {
         has_fit_host: is_fit(seen),
     });
     await_protection(&added.collect::<Vec<_>>())
+}
+
+/// Whether all members run the agent of this version. An earlier one may go on running after the package is installed.
+fn is_upgraded(status: &Status) -> bool {
+    let version = |host: &String| socket::status_at(Path::new(SOCKET), host).ok()?.version;
+    status.view.iter().all(|host| version(host).as_deref() == Some(VERSION))
+}
+
+/// Whether the processor of the host `to` fits these guests of the host `on`.
+fn compare(hosts: &Hosts, on: &Host, guests: &[String], to: &Host) -> Result<Comparison, Failure> {
+    Ok(Comparison {
+        to: to.name.clone(),
+        misfits: hosts.ask(on, &tasks::compare_processors(guests, &to.name))?,
+    })
 }
 
 /// An earlier run may have been interrupted after it has written cluster.toml. The agent of this host is the last one to reload.

@@ -15,6 +15,8 @@ use crate::files::{CONFIG, configuration};
 use crate::socket;
 
 /// Show for each guest where it runs, where else it could run, and its last tested backup. This host asks the other hosts.
+///
+/// The running guests that are not protected follow. For these in JSON, run `palisade status --json`.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Print JSON.
@@ -45,14 +47,15 @@ pub(crate) fn run(options: &Options) -> Ended {
         .filter(|host| **host != status.host)
         .filter_map(|host| socket::status_at(socket, host).ok());
     let all: Vec<Status> = others.chain([status.clone()]).collect();
-    all.iter().for_each(|there| status.add_guests_of(there));
+    for there in &all {
+        status.add_guests_of(there);
+        status.add_unprotected_of(there);
+    }
     let guests = status.workloads.iter().filter(|workload| workload.guest.is_some());
     let guests: Vec<Listed<'_>> = guests.map(|workload| listed(workload, &all, &cluster)).collect();
-    print(&match guests.as_slice() {
-        guests if options.json => serde_json::to_string(guests).map_err(Failure::unreadable)? + "\n",
-        [] => "no guest is protected. To protect the guests that run, run `palisade guest add --all`\n"
-            .to_owned(),
-        guests => in_words(guests),
+    print(&match options.json {
+        true => serde_json::to_string(&guests).map_err(Failure::unreadable)? + "\n",
+        false => in_words(&guests, &status),
     });
     Ok(ExitCode::SUCCESS)
 }
@@ -87,7 +90,7 @@ fn listed<'a>(workload: &'a WorkloadStatus, all: &'a [Status], cluster: &Cluster
     }
 }
 
-fn in_words(guests: &[Listed<'_>]) -> String {
+fn in_words(guests: &[Listed<'_>], status: &Status) -> String {
     let mut rows =
         vec![["GUEST", "STATE", "ON", "FAILOVER TARGET", "LAST TESTED BACKUP"].map(str::to_owned).to_vec()];
     let mut notes = String::new();
@@ -112,5 +115,20 @@ fn in_words(guests: &[Listed<'_>]) -> String {
                 .map(|(host, why)| format!("{} cannot start on {host}: {why}\n", guest.workload)),
         );
     }
-    table(&rows) + &notes
+    for on in status.unprotected() {
+        for (is_ignored, target) in [(false, "NOT PROTECTED"), (true, "none, ignored")] {
+            let row = |name| [name, "running", &on.host, target, "-"].map(str::to_owned).to_vec();
+            rows.extend(on.names(is_ignored).into_iter().map(row));
+        }
+        let is_unknown = on.guests.is_none() && status.view.contains(&on.host);
+        notes.extend(on.warning(None).or(is_unknown.then(|| on.unreported())).map(|note| note + "\n"));
+    }
+    match rows.len() {
+        1 => {
+            "no guest is protected. To protect the guests that run, run `palisade guest add --all`\n"
+                .to_owned()
+                + &notes
+        }
+        _ => table(&rows) + &notes,
+    }
 }

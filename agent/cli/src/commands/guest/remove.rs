@@ -9,6 +9,7 @@ use clap::Args;
 use palisade_client::guests::{Guest, is_volume};
 use palisade_core::config::Workload;
 use palisade_guests::adoption::Found;
+use palisade_guests::deletion::Deleted;
 
 use super::{ask, changed, file_to_push};
 use crate::command::{Ended, Failure, print};
@@ -21,6 +22,8 @@ use crate::tasks;
 ///
 /// A guest stays defined on the host that runs it, or has run it last. If libvirt started it at boot before `palisade guest add`, it does so
 /// again. No disk is deleted.
+///
+/// A guest that was deleted with its disks is removed from the libvirt of every host.
 ///
 /// The disks of a guest that was added with --copy are moved to image files on its host first, and such a guest is restarted once.
 #[derive(Debug, Args)]
@@ -56,7 +59,7 @@ pub(crate) fn run(options: &Options) -> Ended {
             )));
         }
         let id = before.cluster().workload_named(workload).map(|workload| workload.id);
-        if let Some(backup) = before.cluster().backups.iter().find(|backup| backup.workload == id) {
+        if let Some(backup) = before.cluster().backup_tables().find(|backup| backup.workload == id) {
             return Err(Failure::failed(format!(
                 "backup {} saves guest {name}. Remove that [[backup]] from cluster.toml first. Its repository stays",
                 backup.name
@@ -73,7 +76,15 @@ pub(crate) fn run(options: &Options) -> Ended {
         }
     }
     let hosts = Hosts::reach_living(of_cluster(before.cluster())?)?;
+    let deleted = deleted(&hosts, &removed)?;
+    removed.retain(|guest| deleted.iter().all(|one| one.guest != *guest));
     check_defined(&hosts, &removed)?;
+    for Deleted { guest, .. } in &deleted {
+        print(&format!(
+            "No host has the disks of guest {} any more, so no host keeps its definition.\n",
+            guest.domain
+        ));
+    }
     let copied = removed.iter().filter(|guest| guest.state.as_deref().is_some_and(is_volume));
     let copied = copied
         .map(|guest| copy::Leaving::read(&hosts, before.cluster(), guest, &options.to))
@@ -88,6 +99,10 @@ pub(crate) fn run(options: &Options) -> Ended {
     copied.iter().try_for_each(|leaving| leaving.leave_volumes(&hosts))?;
     push_with(&hosts, new.cluster(), new.text().as_bytes(), &[], Some("palisade guest remove"), &|_| Ok(()))?;
     copied.iter().try_for_each(|leaving| leaving.start(&hosts))?;
+    for one in &deleted {
+        hosts.all().iter().try_for_each(|host| hosts.ask(host, &tasks::discard_guest(one)))?;
+        print(&format!("guest {} is removed\n", one.guest.domain));
+    }
     let mut kept = Vec::new();
     for host in hosts.all() {
         let held = hosts.ask(host, &tasks::hand_guests_back(&host.name, &removed))?;
@@ -113,6 +128,16 @@ pub(crate) fn run(options: &Options) -> Ended {
             guest.domain
         ))),
     }
+}
+
+/// Those of the guests that were deleted with their disks.
+fn deleted(hosts: &Hosts, guests: &[Guest]) -> Result<Vec<Deleted>, Failure> {
+    let remains = hosts.ask_all(&tasks::remains_of_guests(guests))?;
+    let check = |(at, guest)| {
+        let its: Vec<_> = remains.iter().filter_map(|of_host| of_host.get(at)).collect();
+        Deleted::check(guest, &its, hosts.absent().is_empty())
+    };
+    Ok(guests.iter().enumerate().filter_map(check).collect())
 }
 
 /// A stopped guest is defined only on its last host. After the removal, no command would define it on another one.

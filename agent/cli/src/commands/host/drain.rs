@@ -10,6 +10,7 @@ use crate::orders;
 /// Move the host's workloads to other hosts, and start no workload on this host. The host stays a member of the cluster.
 ///
 /// The command ends when the workloads answer on their new hosts. A workload that does not answer there returns, and the command fails.
+/// Guests that are not protected stay on the host, and the command names them.
 #[derive(Debug, Args)]
 #[command(after_help = examples!("host drain b --reason 'new disk'"))]
 pub(crate) struct Options {

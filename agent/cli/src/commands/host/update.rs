@@ -61,7 +61,7 @@ pub(super) fn run(options: &Options) -> Ended {
             "{host}: {}\n",
             if moves.is_empty() { "no workload moves".to_owned() } else { moves.join(", ") }
         ));
-        let (against, notes) = (against_update(host), Reboot::of(host, forecast).notes);
+        let (against, notes) = (against_update(&cluster, host), Reboot::of(host, forecast).notes);
         against.iter().for_each(|why| print(&format!("  NOT SAFE: {why}\n")));
         notes.iter().for_each(|note| print(&format!("  note: {note}\n")));
         is_safe &= against.is_empty();

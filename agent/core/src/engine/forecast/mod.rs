@@ -86,6 +86,7 @@ impl Forecast<'_> {
             fences: Vec::new(),
             workloads: Vec::new(),
             concerns: self.names(out.iter().copied()).into_iter().map(Concern::AlreadyOut).collect(),
+            unprotected: Vec::new(),
         };
         if self.departure.is_planned() && out.len() == self.hosts.len() {
             return prediction;

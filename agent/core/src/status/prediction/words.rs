@@ -64,6 +64,7 @@ impl Prediction {
             detail: workload.in_words(),
         }));
         let objections = self.concerns_in_words(|concern| concern.objects(self.departure));
+        let objections = objections.chain(self.unprotected_objections());
         findings.extend(objections.map(|detail| Finding { about: Topic::Cluster, holds: false, detail }));
         findings
     }
@@ -75,7 +76,20 @@ impl Prediction {
         told.extend((!self.is_proven()).then(|| self.proof_in_words()));
         told.extend(self.workload_objections());
         told.extend(self.concerns_in_words(|concern| concern.objects(self.departure)));
+        told.extend(self.unprotected_objections());
         told
+    }
+
+    pub(super) fn unprotected_objections(&self) -> impl Iterator<Item = String> {
+        let hosts = self.unprotected.iter().filter(|_| self.stops_guests_by_choice());
+        hosts.filter_map(|host| host.warning(Some(self.departure)))
+    }
+
+    /// The unprotected guests that do not make the answer a "no", in sentences.
+    pub fn unprotected_notes(&self) -> impl Iterator<Item = String> {
+        let hosts = self.unprotected.iter().filter(|_| !self.stops_guests_by_choice());
+        let warnings = hosts.filter_map(|host| host.warning(Some(self.departure)));
+        warnings.chain(self.unprotected.iter().filter_map(|host| host.note(self.departure)))
     }
 
     /// The facts that an operator should know also after a "yes", a sentence each.
@@ -88,6 +102,7 @@ impl Prediction {
         told.extend(unproven.map(|fence| {
             format!("if {} hangs while it shuts down, it is not fenced: {}", fence.host, fence.in_words())
         }));
+        told.extend(self.unprotected_notes());
         told
     }
 

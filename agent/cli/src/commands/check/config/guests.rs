@@ -1,5 +1,5 @@
-//! The requirements of live migrations from this host: libvirt on the other hosts, a connection for the memory of the guests, and a lock
-//! manager.
+//! The requirements of live migrations from this host: libvirt on the other hosts, a connection for the memory of the guests, processors
+//! that fit, and a lock manager.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -7,8 +7,11 @@ use std::net::{TcpStream, ToSocketAddrs as _};
 use std::time::Duration;
 
 use palisade_agent::identity;
-use palisade_core::config::{Cluster, Workload};
+use palisade_core::config::{Cluster, Host, Workload};
+use palisade_guests::processors::uri_of;
 use palisade_os::program::{self, TimeLimit};
+
+use crate::guests::processors::misfits;
 
 /// The settings of libvirt's QEMU driver.
 const SETTINGS: &str = "/etc/libvirt/qemu.conf";
@@ -18,15 +21,19 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Warnings. None, if no workload that this host may run is migrated live.
 pub(super) fn told(cluster: &Cluster) -> Vec<String> {
-    let Some(me) = identity::host_in(cluster).map(|host| host.id) else { return Vec::new() };
+    let Some(me) = identity::host_in(cluster) else { return Vec::new() };
     let guests: Vec<&Workload> = cluster
         .workloads
         .iter()
-        .filter(|workload| workload.migrates() && workload.hosts.contains(&me))
+        .filter(|workload| workload.migrates() && workload.hosts.contains(&me.id))
         .collect();
     let others: BTreeSet<_> =
-        guests.iter().flat_map(|guest| &guest.hosts).copied().filter(|host| *host != me).collect();
-    let others = others.into_iter().filter_map(|host| cluster.host(host)).map(|host| host.name.as_str());
+        guests.iter().flat_map(|guest| &guest.hosts).copied().filter(|host| *host != me.id).collect();
+    let of_host = |other: &Host| {
+        let shared = guests.iter().filter(|guest| guest.hosts.contains(&other.id));
+        let moves: Vec<_> = shared.map(|guest| (*guest, me.name.as_str(), other.name.as_str())).collect();
+        unreachable(&other.name).map_or_else(|| misfits(&me.name, &moves), |why| vec![why])
+    };
     let unlocked = guests.first().and_then(|_| {
         let settings = std::fs::read_to_string(SETTINGS).ok()?;
         (!has_lock_manager(&settings)).then(|| {
@@ -35,7 +42,10 @@ pub(super) fn told(cluster: &Cluster) -> Vec<String> {
             )
         })
     });
-    unlocked.into_iter().chain(others.filter_map(unreachable)).collect()
+    unlocked
+        .into_iter()
+        .chain(others.into_iter().filter_map(|host| cluster.host(host)).flat_map(of_host))
+        .collect()
 }
 
 fn has_lock_manager(settings: &str) -> bool {
@@ -50,8 +60,7 @@ fn unreachable(host: &str) -> Option<String> {
     let instead = format!(
         "guests cannot be migrated live to host `{host}`, so a move there fails unless you add --restart"
     );
-    // Without a terminal, ssh asks for no password.
-    let place = format!("qemu+ssh://{host}/system?no_tty=1");
+    let place = uri_of(host);
     // libvirt sends the memory of a guest to the name that the other host has given itself.
     let mut hostname = program::command("timeout", &["5", "virsh", "-q", "-c", &place, "hostname"]);
     let Ok(name) = program::stdout(&mut hostname, TimeLimit::QUESTION).map(|name| name.trim().to_owned())

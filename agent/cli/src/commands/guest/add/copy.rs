@@ -11,11 +11,12 @@ use palisade_core::config::{PartKind, Written};
 use palisade_guests::copying::{GuestFacts, HostFacts, Layout, Side};
 
 use super::super::{ask, changed};
-use super::plan::{Plan, quoted};
-use super::{Added, Options, await_protection, push};
+use super::plan::{FITS_NOWHERE, Plan, TIED, quoted};
+use super::{Added, Options, await_protection, compare, push};
 use crate::command::{Ended, Failure, print};
 use crate::files::written;
 use crate::guests::copied::{self, until};
+use crate::guests::processors::Comparison;
 use crate::hosts::{Host, Hosts, PALISADE};
 use crate::tasks;
 
@@ -29,6 +30,8 @@ struct Copy<'a> {
     layout: Layout,
     /// Of both hosts, in the order of the layout.
     facts: [HostFacts; 2],
+    /// Of the other host.
+    processor: Comparison,
 }
 
 pub(super) fn add(hosts: &Hosts, plan: &Plan<'_>, chosen: &[(&Host, Guest)], options: &Options) -> Ended {
@@ -114,7 +117,8 @@ fn examine<'a>(
         None => side(on, &facts[0])
             .and_then(|first| Layout::new(name, &guest, [first, side(other, &facts[1])?], facts.each_ref())),
     };
-    let copy = Copy { on, guest, layout: layout.map_err(Failure::failed)?, facts };
+    let processor = compare(hosts, on, std::slice::from_ref(domain), other)?;
+    let copy = Copy { on, guest, layout: layout.map_err(Failure::failed)?, facts, processor };
     if copy.facts[1].layout.as_ref().is_some_and(|there| *there != copy.layout) {
         return Err(Failure::failed(format!(
             "{} has another /etc/drbd.d/{name}.res, from an earlier command. Run `drbdadm down {name}` there, and remove the file",
@@ -130,6 +134,14 @@ fn examine<'a>(
 }
 
 impl<'a> Copy<'a> {
+    /// Why it cannot migrate live.
+    fn restart_cause(&self) -> Option<&'static str> {
+        self.guest
+            .is_tied
+            .then_some(TIED)
+            .or(self.processor.rules_out(self.layout.domain()).then_some(FITS_NOWHERE))
+    }
+
     fn in_words(&self) -> Result<String, Failure> {
         let Layout { name, port, sides: [_, other], .. } = &self.layout;
         let room = copied::room(&self.layout, self.facts.each_ref()).map_err(Failure::failed)?;
@@ -148,15 +160,14 @@ impl<'a> Copy<'a> {
             .lacks
             .iter()
             .map(|why| format!("  warning: {} cannot start it yet: {why}\n", other.host));
-        let tied = self
-            .guest
-            .is_tied
-            .then(|| "  warning: it has a device of its host, so a move restarts it\n".to_owned());
+        let moves =
+            self.processor.warnings(|_| true).into_iter().chain(self.restart_cause().map(str::to_owned));
+        let moves = moves.map(|warning| format!("  warning: {warning}\n"));
         Ok(format!(
             "{name} runs on {}. DRBD keeps its disks there and on {}, over TCP port {port}. Copying them takes about {minutes} min at 1 Gbit/s:\n{}{room}",
             self.on.name,
             other.host,
-            disks.chain(lacks).chain(tied).collect::<String>()
+            disks.chain(lacks).chain(moves).collect::<String>()
         ))
     }
 
@@ -174,7 +185,7 @@ impl<'a> Copy<'a> {
 
     fn with_guest(&self, before: &Written) -> Result<Written, Failure> {
         let (name, state) = (&self.layout.name, self.layout.state());
-        let migrate = if self.guest.is_tied { "" } else { ", migrate = true" };
+        let migrate = if self.restart_cause().is_some() { "" } else { ", migrate = true" };
         let part = format!(
             "libvirt = {{ domain = {}{migrate}, state = {} }}",
             quoted(self.layout.domain()),

@@ -1,6 +1,7 @@
 //! What `palisade guest add` will change, and what stands against it. Nothing here asks a host.
 
 use std::collections::BTreeSet;
+use std::rc::Rc;
 
 use palisade_client::guests::Guest;
 use palisade_core::config::Written;
@@ -9,7 +10,12 @@ use palisade_guests::adoption::{Candidate, Fitness, Found};
 use super::super::changed;
 use crate::command::Failure;
 use crate::guests::configured;
+use crate::guests::processors::Comparison;
 use crate::hosts::Host;
+
+/// The reasons for which a guest does not get `migrate = true`.
+pub(super) const TIED: &str = "it has a device of its host, so a move restarts it";
+pub(super) const FITS_NOWHERE: &str = "no other host has a processor that fits it, so a move restarts it";
 
 /// A running guest, as all hosts see it.
 pub(super) struct SurveyedGuest<'a> {
@@ -19,12 +25,31 @@ pub(super) struct SurveyedGuest<'a> {
     pub(super) others: Vec<(&'a Host, Fitness)>,
     /// The hosts that are out of the cluster. Each checks the guest when it is back.
     pub(super) absent: Vec<String>,
+    /// Of each other host.
+    pub(super) processors: Rc<[Comparison]>,
 }
 
 impl<'a> SurveyedGuest<'a> {
     /// The other hosts that have its disks.
     pub(super) fn sharing(&self) -> impl Iterator<Item = &'a Host> {
         self.others.iter().filter(|(_, fitness)| !matches!(fitness, Fitness::Apart(_))).map(|(host, _)| *host)
+    }
+
+    /// The processors of the hosts to which it could migrate.
+    fn targets(&self) -> impl Iterator<Item = &Comparison> {
+        self.processors
+            .iter()
+            .filter(|other| !self.candidate.is_tied && self.sharing().any(|host| host.name == other.to))
+    }
+
+    /// Why it can migrate live to no host.
+    fn restart_cause(&self) -> Option<&'static str> {
+        if self.candidate.is_tied {
+            return Some(TIED);
+        }
+        let fits_nowhere = self.targets().next().is_some()
+            && self.targets().all(|other| other.rules_out(&self.guest.domain));
+        (fits_nowhere && self.absent.is_empty()).then_some(FITS_NOWHERE)
     }
 
     fn objection(&self) -> Option<String> {
@@ -60,17 +85,13 @@ impl<'a> SurveyedGuest<'a> {
             Fitness::Lacks(why) => Some(format!("{} cannot start it yet: {why}", host.name)),
             Fitness::Apart(why) => Some(format!("it will not run on {}: {why}", host.name)),
         });
-        let tied =
-            self.candidate.is_tied.then(|| "it has a device of its host, so a move restarts it".to_owned());
-        let cached = self.candidate.cached_disks.iter().map(|disk| {
-            format!("libvirt may refuse a live migration, because disk {disk} uses the host's cache. Set its cache mode to `none`")
-        });
+        let processors = self.targets().flat_map(|other| other.warnings(|guest| guest == self.guest.domain));
         let absent = self.absent.iter().map(|host| format!("{host} was not asked. When it is back, `palisade guest list` says whether it can start the guest"));
-        of_hosts.chain(absent).chain(tied).chain(cached).collect()
+        of_hosts.chain(absent).chain(processors).chain(self.restart_cause().map(str::to_owned)).collect()
     }
 
     /// The lines of its new workload.
-    fn workload(&self) -> String {
+    fn workload(&self, may_spread: bool) -> String {
         let hosts: Vec<String> = [self.on]
             .into_iter()
             .chain(self.sharing())
@@ -80,13 +101,19 @@ impl<'a> SurveyedGuest<'a> {
             .collect();
         let state =
             self.guest.state.iter().map(|folder| format!(", state = {}", quoted(&folder.to_string_lossy())));
-        let options: String = (!self.candidate.is_tied)
+        let options: String = self
+            .restart_cause()
+            .is_none()
             .then(|| ", migrate = true".to_owned())
             .into_iter()
             .chain(state)
             .collect();
         let [name, domain] = [&self.guest.workload, &self.guest.domain].map(|name| quoted(name));
-        format!("name = {name}\nhosts = [{}]\nlibvirt = {{ domain = {domain}{options} }}\n", hosts.join(", "))
+        let spread = if may_spread && hosts.len() > 2 { "spread = true\n" } else { "" };
+        format!(
+            "name = {name}\nhosts = [{}]\n{spread}libvirt = {{ domain = {domain}{options} }}\n",
+            hosts.join(", ")
+        )
     }
 }
 
@@ -107,6 +134,8 @@ pub(super) struct Plan<'a> {
     /// The guests of the configuration before the command.
     configured: Vec<Guest>,
     pub(super) new: Written,
+    /// Whether all members know the setting `spread`.
+    may_spread: bool,
     lines: String,
     pub(super) guests: Vec<SurveyedGuest<'a>>,
     /// Each guest that cannot be added, and why.
@@ -115,11 +144,12 @@ pub(super) struct Plan<'a> {
 }
 
 impl<'a> Plan<'a> {
-    pub(super) fn new(before: Written) -> Self {
+    pub(super) fn new(before: Written, may_spread: bool) -> Self {
         let configured = configured(before.cluster());
         Self {
             configured,
             new: before,
+            may_spread,
             lines: String::new(),
             guests: Vec::new(),
             objections: Vec::new(),
@@ -131,7 +161,7 @@ impl<'a> Plan<'a> {
         self.configured.iter().any(|guest| guest.domain == domain)
     }
 
-    /// The running guests with these names, each with its host. Without names: all that the configuration lacks.
+    /// The running guests with these names, each with its host. Without names: all that the configuration lacks, and that are not ignored.
     pub(super) fn choose(
         &mut self,
         found: &[(&'a Host, Vec<Found>)],
@@ -156,6 +186,10 @@ impl<'a> Plan<'a> {
                 (Some(guest), _) if guest.xml.is_none() || names.is_empty() => {
                     self.notes
                         .extend((!names.is_empty()).then(|| format!("{name} is in cluster.toml already")));
+                    continue;
+                }
+                (_, [_, ..]) if names.is_empty() && running.iter().all(|(_, guest)| guest.is_ignored) => {
+                    self.notes.push(format!("{name} is ignored, and is left to libvirt"));
                     continue;
                 }
                 (_, []) if names.is_empty() => {
@@ -204,7 +238,7 @@ impl<'a> Plan<'a> {
         let changed = seen.objection().map_or(Ok(()), Err).and_then(|()| {
             let changed = changed(&self.new, |edit| match self.had(name) {
                 true => edit.remove_xml(&seen.guest.workload, name),
-                false => edit.add_workload(&seen.workload()),
+                false => edit.add_workload(&seen.workload(self.may_spread)),
             });
             changed.map_err(|why| format!("cluster.toml would not be valid with it:\n{why}"))
         });

@@ -1,0 +1,78 @@
+//! `palisade guest ignore`.
+
+use std::path::Path;
+use std::process::ExitCode;
+
+use clap::Args;
+use palisade_client::guests::guests_of;
+use palisade_core::config::Cluster;
+
+use crate::command::{Ended, Failure, print};
+use crate::files::{CONFIG, configuration};
+use crate::hosts::{Host, Hosts, of_cluster};
+use crate::tasks;
+
+/// Mark guests as meant to be unprotected.
+///
+/// An ignored guest does not speak against a reboot, an update or a drill of its host, and `guest add --all` leaves it out. The mark is in the
+/// guest's metadata in libvirt. A clone of the guest is not marked.
+#[derive(Debug, Args)]
+#[command(after_help = examples!("guest ignore test", "guest ignore test --undo"))]
+pub(crate) struct Options {
+    /// The names of the guests, as `virsh list` shows them on any host.
+    #[arg(required = true, value_name = "NAME")]
+    names: Vec<String>,
+    /// Remove the mark.
+    #[arg(long)]
+    undo: bool,
+}
+
+pub(crate) fn run(Options { names, undo }: &Options) -> Ended {
+    let cluster = configuration(Path::new(CONFIG))?;
+    let all = of_cluster(&cluster)?;
+    // The guests of this host need no other host, which may have another version during an update.
+    let mut hosts = Hosts::reach(all.iter().filter(|host| host.at.is_none()).cloned().collect())?;
+    let mut found = hosts.ask_all(&tasks::survey_guests())?;
+    if !names.iter().all(|name| found.iter().flatten().any(|guest| guest.is_active && guest.name == *name)) {
+        drop(hosts);
+        hosts = Hosts::reach_living(all)?;
+        found = hosts.ask_all(&tasks::survey_guests())?;
+    }
+    let mut marks: Vec<(&String, &Host)> = Vec::new();
+    for name in names {
+        let with_it = hosts
+            .all()
+            .iter()
+            .zip(&found)
+            .filter(|(_, guests)| guests.iter().any(|guest| guest.name == *name));
+        let (protecting, others): (Vec<_>, Vec<_>) =
+            with_it.map(|(host, _)| host).partition(|host| protects(&cluster, host, name));
+        if others.is_empty() {
+            return Err(match protecting.is_empty() {
+                true => Failure::usage(format!(
+                    "no host has a guest `{name}`. `palisade guest list` shows the guests that run"
+                )),
+                false => Failure::failed(format!(
+                    "guest {name} is protected. Hand it back to libvirt with `palisade guest remove` first"
+                )),
+            });
+        }
+        marks.extend(others.into_iter().map(|host| (name, host)));
+    }
+    for (name, host) in marks {
+        hosts.ask(host, &tasks::ignore_guest(name, &!undo))?;
+        let result = if *undo {
+            "is no longer ignored"
+        } else {
+            "is ignored. It stops with its host, and no other host starts it"
+        };
+        print(&format!("guest {name} on {} {result}\n", host.name));
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn protects(cluster: &Cluster, host: &Host, name: &str) -> bool {
+    cluster
+        .host_named(&host.name)
+        .is_some_and(|host| guests_of(cluster, host.id).iter().any(|guest| guest.domain == name))
+}

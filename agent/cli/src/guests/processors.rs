@@ -1,0 +1,81 @@
+//! Whether the processors allow a live migration, for the commands that promise one.
+
+use std::collections::BTreeMap;
+
+use palisade_client::all_of;
+use palisade_core::config::Workload;
+use palisade_guests::processors::{self, Misfits, uri_of};
+use palisade_libvirt::SYSTEM;
+
+/// Follows the sentences about processors that do not fit.
+const REMEDY: &str = "To migrate live, give such a guest a processor model that all its hosts have, as `virsh hypervisor-cpu-baseline` finds it";
+
+/// What libvirt has answered about the processor of one other host.
+pub(crate) struct Comparison {
+    pub(crate) to: String,
+    pub(crate) misfits: Result<Misfits, String>,
+}
+
+impl Comparison {
+    /// Whether the processor is known not to fit this guest.
+    pub(crate) fn rules_out(&self, guest: &str) -> bool {
+        self.misfits.as_ref().is_ok_and(|misfits| misfits.contains_key(guest))
+    }
+
+    /// The sentences about the guests that `is_meant` accepts. Guests that lack the same share one.
+    pub(crate) fn warnings(&self, is_meant: impl Fn(&str) -> bool) -> Vec<String> {
+        let to = &self.to;
+        let misfits = match &self.misfits {
+            Ok(misfits) => misfits,
+            Err(why) => {
+                return vec![format!(
+                    "a live migration to {to} may fail, because the processors could not be compared: {why}"
+                )];
+            }
+        };
+        let mut by_reason: BTreeMap<&String, Vec<&String>> = BTreeMap::new();
+        for (guest, why) in misfits.iter().filter(|(guest, _)| is_meant(guest)) {
+            by_reason.entry(why).or_default().push(guest);
+        }
+        let warning = |(why, guests): (&String, Vec<&String>)| {
+            format!(
+                "{} cannot migrate live to {to}, because the processor there does not fit: {why}. {REMEDY}",
+                all_of(&guests)
+            )
+        };
+        by_reason.into_iter().map(warning).collect()
+    }
+}
+
+/// The warnings about these moves, each of a workload from one host to another. `me` is this host.
+pub(crate) fn misfits(me: &str, moves: &[(&Workload, &str, &str)]) -> Vec<String> {
+    let mut by_hosts: BTreeMap<(&str, &str), Vec<String>> = BTreeMap::new();
+    for (workload, from, to) in moves.iter().filter(|(workload, ..)| workload.migrates()) {
+        by_hosts.entry((from, to)).or_default().extend(workload.guests().map(|guest| guest.domain.clone()));
+    }
+    let uri = |host: &str| if host == me { SYSTEM.to_owned() } else { uri_of(host) };
+    let compare = |((from, to), guests): ((&str, &str), Vec<String>)| {
+        Comparison { to: to.to_owned(), misfits: processors::misfits(&uri(from), &uri(to), &guests) }
+            .warnings(|_| true)
+    };
+    by_hosts.into_iter().flat_map(compare).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn guests_that_lack_the_same_share_a_warning_and_a_failed_comparison_rules_nothing_out() {
+        let lacking = [("erp", "avx2"), ("mail", "avx2"), ("web", "aes")]
+            .map(|(guest, why)| (guest.to_owned(), why.to_owned()));
+        let known = Comparison { to: "b".to_owned(), misfits: Ok(lacking.into()) };
+        let expected = format!(
+            "erp and mail cannot migrate live to b, because the processor there does not fit: avx2. {REMEDY}"
+        );
+        assert_eq!(known.warnings(|guest| guest != "web"), [expected]);
+        assert!(known.rules_out("web") && !known.rules_out("wiki"));
+        let unknown = Comparison { to: "b".to_owned(), misfits: Err("no answer".to_owned()) };
+        assert!(!unknown.rules_out("web") && unknown.warnings(|_| true).len() == 1);
+    }
+}
