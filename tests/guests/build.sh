@@ -25,6 +25,7 @@ case $kernel in
             nvme-tcp nvmet nvmet-tcp
             dm-mod dm-thin-pool nfsd nfsv4 drbd
             raid1 bonding bridge veth tun dm-multipath dm-round-robin nvme
+            iscsi_tcp dm-service-time scsi_dh_alua
             ipmi_msghandler ipmi_si ipmi_devintf"
         ;;
     backport) modules="virtio_pci virtio_net brd nvmet nvmet-tcp" ;;

@@ -33,6 +33,8 @@ const THROWN_OUT: u32 = 3;
 const FLUSH: Duration = Duration::from_millis(200);
 /// Larger than anything that is heard on these topics. A larger message is dropped.
 const HEARD_MAX: usize = 16 * 1024;
+/// The longest message that is sent, with its topic. The state of a host with 256 guests and their backups takes half of it.
+pub const SENT_MAX: usize = 1 << 20;
 
 /// How to reach a broker.
 pub struct Settings {
@@ -65,7 +67,7 @@ impl Settings {
         options
             .set_keep_alive(self.keep_alive)
             .set_clean_session(true)
-            .set_max_packet_size(heard_max, heard_max);
+            .set_max_packet_size(heard_max, SENT_MAX);
         if let Some((user, password)) = &self.access.login {
             options.set_credentials(user.as_str(), password.as_str());
         }

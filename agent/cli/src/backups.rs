@@ -6,7 +6,7 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::Duration;
 
 use palisade_client::jobs::{JobFiles, Progress};
-use palisade_client::{SOCKET, Status, size};
+use palisade_client::{SOCKET, Status, all_of, size};
 use palisade_core::config::{Backup, BackupTask, Cluster, Host};
 use palisade_jobs::backup::BackupHere;
 use palisade_jobs::start::{start, unit};
@@ -47,6 +47,9 @@ impl Backups {
         backups.iter().find(|backup| backup.name == name).map(|backup| self.here(backup)).ok_or_else(|| {
             let known: Vec<&str> = backups.iter().map(|backup| backup.name.as_str()).collect();
             Failure::usage(match known.as_slice() {
+                _ if self.table_of_guests().is_some_and(|table| table.settings.name == name) => format!(
+                    "backup `{name}` saves each guest under its own name. Name one of those that `palisade backup list` shows"
+                ),
                 [] => format!("there is no backup `{name}`. To add one, write a [[backup]] into {CONFIG}"),
                 known => format!("there is no backup `{name}`. Configured: {}", known.join(", ")),
             })
@@ -62,6 +65,11 @@ impl Backups {
         } else {
             self.cluster.hosts.iter().map(of_host).collect()
         })
+    }
+
+    /// The `[[backup]]` with `guests = true`.
+    pub(crate) fn table_of_guests(&self) -> Option<BackupHere> {
+        self.cluster.guest_backup.as_ref().map(|table| self.here(&table.settings))
     }
 
     pub(crate) fn here(&self, backup: &Backup) -> BackupHere {
@@ -95,6 +103,46 @@ impl Backups {
         job.catch_up();
         run_job(job.name(), || Ok(()))
     }
+}
+
+/// A sentence on which guests the table with `guests = true` saves, and one on those that it leaves out.
+pub(crate) fn covered_guests(cluster: &Cluster) -> Vec<String> {
+    let Some(table) = &cluster.guest_backup else { return Vec::new() };
+    let name = &table.settings.name;
+    let (mut saved, mut left_out) = (Vec::new(), Vec::new());
+    for workload in cluster.workloads.iter().filter(|workload| workload.has_guest()) {
+        match cluster.backups.iter().find(|backup| backup.workload == Some(workload.id)) {
+            Some(backup) if backup.is_of_guests() => saved.push(workload.name.clone()),
+            Some(own) => left_out.push(format!("{} (saved by backup `{}`)", workload.name, own.name)),
+            None => left_out.push(format!("{} (not saved)", workload.name)),
+        }
+    }
+    saved.push("each guest that is protected later".to_owned());
+    let mut lines = vec![format!("backup `{name}` saves {}", all_of(&saved))];
+    if !left_out.is_empty() {
+        lines.push(format!("backup `{name}` leaves out {}", all_of(&left_out)));
+    }
+    lines
+}
+
+/// Creates the repositories of a backup that do not exist yet, and prints what the operator has to do about them.
+pub(crate) fn create_repositories(backup: &BackupHere, anew: bool) -> Result<(), Failure> {
+    let created = backup.create_repositories(anew).map_err(|why| Failure::failed(why.to_string()))?;
+    let repositories = &backup.settings.repositories;
+    let is_table = backup.settings.is_of_guests() && backup.workload.is_none();
+    for repository in repositories.iter().filter(|repository| created.contains(&repository.place)) {
+        print(&match is_table {
+            true => format!("prepared {} for the repositories of the guests\n", repository.written),
+            false => format!("created the repository {}\n", repository.place),
+        });
+    }
+    if !created.is_empty() && repositories.iter().any(|repository| repository.password.is_some()) {
+        print("Keep a copy of the password apart from the hosts: without it, no backup can be restored\n");
+    }
+    if let Some(command) = backup.command_for_server().filter(|_| !is_table) {
+        print(&format!("To delete old backups, let the server run this command every day:\n  {command}\n"));
+    }
+    Ok(())
 }
 
 /// Who gives a command and why, for the journal.

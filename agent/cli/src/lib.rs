@@ -36,6 +36,7 @@ mod terminal;
 mod this_host;
 mod time;
 
+use std::io::Write as _;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches};
@@ -46,7 +47,8 @@ pub fn main() -> ExitCode {
     palisade_os::keep_memory_to_ourselves();
     let kept = keepers::run(&std::env::args_os().skip(1).collect::<Vec<_>>());
     kept.map_or_else(run_command, |kept| kept.map_err(command::Failure::failed)).unwrap_or_else(|failure| {
-        eprintln!("palisade: {}", failure.message);
+        // Nobody may be left to read it, as when the agent that started this program has ended.
+        drop(writeln!(std::io::stderr(), "palisade: {}", failure.message));
         ExitCode::from(failure.status)
     })
 }

@@ -4,6 +4,7 @@
 
 mod answers;
 mod fence;
+mod kills;
 
 use std::path::Path;
 use std::time::Duration;
@@ -17,8 +18,8 @@ use crate::status::{DesiredState, HostState, HostStatus, MigrationStatus, Pinned
 use crate::words::all_of;
 pub use fence::FenceOrder;
 
-/// For so long, an order is followed. It is longer than a stop and a start by systemd's own limits, of 90 s each.
-pub const EFFECT_TIMEOUT: Duration = Duration::from_secs(300);
+/// For so long, an order is followed. By default, a guest may take half of it to shut down, and then has to start and answer.
+pub const EFFECT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The advice while a host has not acknowledged that fencing is disarmed.
 pub const NOT_SAFE: &str = "Do not work on the network yet";

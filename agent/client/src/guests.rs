@@ -56,6 +56,12 @@ pub fn has_arrived(domain: &str) -> bool {
     status.is_ok_and(|status| status.contains("<domstatus state='running' reason='migrated'"))
 }
 
+/// While this file exists, writes of a guest may still reach its storage from this host, also if its process has ended.
+#[must_use]
+pub fn unwritten_file(domain: &str) -> PathBuf {
+    format!("/run/palisade/guest-{domain}.unwritten").into()
+}
+
 /// The element is written by `virDomainObjFormat` in libvirt's source.
 fn waiting_process(status: &str) -> Option<&str> {
     let (_, rest) = status.split_once("<domstatus state='paused' reason='migration' pid='")?;

@@ -90,6 +90,7 @@ fn warning(step: &Step) -> Option<String> {
         }
         Step::Start(_)
         | Step::Update(..)
+        | Step::ProtectGuests
         | Step::Resume(_)
         | Step::Move(..)
         | Step::Drain(_)

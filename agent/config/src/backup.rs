@@ -1,5 +1,7 @@
-//! `[[backup]]`: what is saved, how often, and how it is proven. `tool` has the programs that save it, and `repository` the places.
+//! `[[backup]]`: what is saved, how often, and how it is proven. `tool` has the programs that save it, `repository` the places, and `guests` the table for all
+//! virtual machines.
 
+mod guests;
 mod repository;
 mod tool;
 
@@ -11,16 +13,18 @@ use toml::Spanned;
 
 use crate::error::ConfigError;
 use crate::part::PartKind;
+use crate::probe::Job;
 use crate::schedule::{RawTimes, Schedule};
 use crate::setting::{Setting, Table};
 use crate::source::{Number, Occurrences, Source, Text};
 use crate::workload::Workload;
+pub use guests::GuestBackup;
 use repository::RawRepository;
 pub use repository::Repository;
 pub use tool::{BackupCommand, BackupTool};
 use tool::{RawCommand, RawPgBackRest, RawRestic, RawVirtNbdBackup};
 
-/// The most backups of a cluster (SAFE-12): each has its probes on every host.
+/// The most tables (SAFE-12): each has its probes on every host.
 pub(crate) const BACKUPS_MAX: usize = 64;
 /// A shorter interval would keep a host busy with looking for changed files.
 const EVERY_MIN: Duration = Duration::secs(60);
@@ -41,11 +45,16 @@ pub const READY_FOR_BACKUPS: &str = "ready-for-backups";
 
 pub(crate) const TABLE: Table = Table::new(
     "[[backup]]",
-    "A backup, which `palisade-jobs` makes regularly, and checks with a restore test. Each backup needs either `workload` or `cluster = true`, and one of the tools `restic`, `pgbackrest`, `virtnbdbackup` and `command`.",
+    "A backup, which `palisade-jobs` makes regularly, and checks with a restore test. Each backup needs `workload`, `guests = true` or `cluster = true`, and one of the tools `restic`, `pgbackrest`, `virtnbdbackup` and `command`.",
     &[
         Setting::needed("name", "name", "\"shop\"").means("the backup's name in messages and commands"),
-        Setting::new("workload", "workload", "needed without `cluster`", "\"shop\"")
+        Setting::new("workload", "workload", "needed without `guests` or `cluster`", "\"shop\"")
             .means("the backup runs on the host that runs this workload, also after the workload has moved"),
+        Setting::new("guests", "true or false", "false", "true").means(
+            "with `true`, `restic` saves each protected virtual machine that has no [[backup]] of its own, also later ones. Each gets a backup with the name of its workload, and a repository of that name below `repository`. `palisade backup guests` writes such a table",
+        ),
+        Setting::new("except", "list of guests", "all guests are saved", "[\"scratch\"]")
+            .means("with `guests`: the virtual machines that are not saved, by their names in libvirt or those of their workloads"),
         Setting::new("cluster", "true or false", "false", "true").means(
             "with `true`, each host saves its own configuration, keys and audit log with `restic`: `/etc/palisade`, `/var/lib/palisade/journal`, all key files outside of these directories, and the configuration of PostgreSQL, DRBD and virtual machines that workloads use",
         ),
@@ -108,7 +117,7 @@ pub(crate) const TABLE: Table = Table::new(
 pub struct Backup {
     /// Its name in messages and commands.
     pub name: String,
-    /// The workload whose data is saved. `None`: each host saves its configuration, keys and journal.
+    /// The workload whose data is saved. `None`: each host saves its configuration, keys and journal, or this is a [`GuestBackup`].
     pub workload: Option<WorkloadId>,
     /// The program that saves it.
     pub tool: BackupTool,
@@ -181,6 +190,12 @@ impl Backup {
         all.into_iter().filter_map(|(task, is_wanted)| is_wanted.then_some(task))
     }
 
+    /// Whether it comes from the table with `guests = true`.
+    #[must_use]
+    pub fn is_of_guests(&self) -> bool {
+        self.repositories.iter().any(|repository| repository.folder.is_some())
+    }
+
     /// Whether PostgreSQL sends its log to the repository.
     #[must_use]
     pub fn archives(&self) -> bool {
@@ -188,11 +203,21 @@ impl Backup {
     }
 }
 
-/// The names of all jobs that these backups need.
-pub(crate) fn jobs(backups: &[Backup]) -> Vec<String> {
-    let own = backups.iter().flat_map(|backup| backup.tasks().map(|task| task.job(&backup.name)));
+/// The probes for the jobs of these backups. The guests share theirs, so that a lost server raises one alarm, and not one for each guest.
+pub(crate) fn probes(backups: &[Backup], table: Option<&GuestBackup>) -> Vec<Job> {
+    let (guests, others): (Vec<&Backup>, Vec<_>) = backups.iter().partition(|backup| backup.is_of_guests());
+    let own = others.iter().flat_map(|backup| backup.tasks().map(|task| task.job(&backup.name)));
     let of_host = backups.first().into_iter().flat_map(|_| [READY_FOR_BACKUPS, CLEAN_UP]);
-    own.chain(of_host.map(str::to_owned)).collect()
+    let mut probes: Vec<Job> = own.chain(of_host.map(str::to_owned)).map(Job::named).collect();
+    if let Some(GuestBackup { settings, .. }) = table
+        && !guests.is_empty()
+    {
+        probes.extend(settings.tasks().map(|task| Job {
+            job: task.job(&settings.name),
+            of_guests: guests.iter().map(|guest| task.job(&guest.name)).collect(),
+        }));
+    }
+    probes
 }
 
 /// How a backup is proven by restoring it.
@@ -245,6 +270,9 @@ pub struct Keep {
 pub(crate) struct RawBackup {
     name: Text,
     workload: Option<Text>,
+    #[serde(default)]
+    guests: bool,
+    except: Option<Spanned<Vec<Text>>>,
     #[serde(default)]
     cluster: bool,
     restic: Option<Spanned<RawRestic>>,
@@ -301,45 +329,79 @@ struct RawKeep {
 }
 
 impl Source<'_> {
+    /// All backups, and the table from which those of the guests come.
     pub(crate) fn backups(
         &self,
         raw: &[Spanned<RawBackup>],
         workloads: &[Workload],
-    ) -> Result<Vec<Backup>, ConfigError> {
+    ) -> Result<(Vec<Backup>, Option<GuestBackup>), ConfigError> {
         if let Some(one) = raw.get(BACKUPS_MAX) {
-            let what = format!("the file has more than {BACKUPS_MAX} backups");
-            return Err(self.error(one.span(), what, "save several paths of a workload with one [[backup]]"));
+            let what = format!("the file has more than {BACKUPS_MAX} tables [[backup]]");
+            let help = "save all virtual machines with one table that has `guests = true`, and several paths of a workload with one table";
+            return Err(self.error(one.span(), what, help));
         }
-        let (mut names, mut chains) = (Occurrences::new(), Occurrences::new());
-        raw.iter()
-            .map(Spanned::get_ref)
-            .map(|raw| {
-                let name = self.label(&raw.name, "backup")?;
-                self.once(&mut names, name.clone(), raw.name.span(), &format!("backup `{name}`"), "write another name")?;
-                let backup = self.backup(name, raw, workloads)?;
-                // PostgreSQL has one archive, and a virtual machine one chain of checkpoints.
-                if matches!(backup.tool, BackupTool::PgBackRest { .. } | BackupTool::VirtNbdBackup { .. }) {
-                    let tool = backup.tool.name();
-                    let help = "remove one of the two backups. To save the data in two places, add `second` to the other one";
-                    self.once(&mut chains, (backup.workload, tool), raw.name.span(), &format!("`{tool}` for this workload"), help)?;
-                }
-                Ok(backup)
-            })
-            .collect()
+        let (mut names, mut chains, mut for_guests) =
+            (Occurrences::new(), Occurrences::new(), Occurrences::new());
+        let (mut backups, mut table) = (Vec::new(), None);
+        for raw in raw.iter().map(Spanned::get_ref) {
+            let name = self.label(&raw.name, "backup")?;
+            self.once(
+                &mut names,
+                name.clone(),
+                raw.name.span(),
+                &format!("backup `{name}`"),
+                "write another name",
+            )?;
+            let backup = self.backup(name, raw, workloads)?;
+            let help = "remove one of the two backups. To save the data in two places, add `second` to the other one";
+            // PostgreSQL has one archive, and a virtual machine one chain of checkpoints.
+            if matches!(backup.tool, BackupTool::PgBackRest { .. } | BackupTool::VirtNbdBackup { .. }) {
+                let tool = backup.tool.name();
+                self.once(
+                    &mut chains,
+                    (backup.workload, tool),
+                    raw.name.span(),
+                    &format!("`{tool}` for this workload"),
+                    help,
+                )?;
+            }
+            if raw.guests {
+                self.once(&mut for_guests, (), raw.name.span(), "`guests = true`", help)?;
+                table = Some(GuestBackup::new(backup, raw));
+            } else {
+                backups.push(backup);
+            }
+        }
+        if let Some(table) = &table {
+            backups.extend(self.backups_of_guests(table, workloads, &backups, &names)?);
+        }
+        Ok((backups, table))
     }
 
     fn backup(&self, name: String, raw: &RawBackup, workloads: &[Workload]) -> Result<Backup, ConfigError> {
-        let workload = match (&raw.workload, raw.cluster) {
-            (Some(workload), false) => {
+        let workload = match (&raw.workload, raw.guests, raw.cluster) {
+            (Some(workload), false, false) => {
                 Some(self.reference(workload, "workload", workloads, |one| &one.name)?)
             }
-            (None, true) => None,
-            (Some(_), true) | (None, false) => {
-                let what = format!("backup `{name}` needs exactly one of `workload` and `cluster = true`");
-                let help = "write `workload` with the name of a workload to save its data, or `cluster = true` to save the hosts' configuration";
+            (None, true, false) | (None, false, true) => None,
+            _ => {
+                let what = format!(
+                    "backup `{name}` needs exactly one of `workload`, `guests = true` and `cluster = true`"
+                );
+                let help = "write `workload` with the name of a workload to save its data, `guests = true` to save all virtual machines, or `cluster = true` to save the hosts' configuration";
                 return Err(self.error(raw.name.span(), what, help));
             }
         };
+        if let Some(except) = &raw.except
+            && !raw.guests
+        {
+            let what = format!("backup `{name}` has `except` without `guests = true`");
+            return Err(self.error(
+                except.span(),
+                what,
+                "remove `except`. To leave files out, write `exclude`",
+            ));
+        }
         let (tool, first) = self.backup_tool(&name, raw, workload)?;
         let repositories = self.repositories(&name, &tool, &first, raw.second.as_ref())?;
         let (deletes, verifies) = match &tool {

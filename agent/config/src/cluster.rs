@@ -8,7 +8,7 @@ use palisade_proto::{Duration, HostId, WorkloadId};
 use serde::Deserialize;
 use toml::Spanned;
 
-use crate::backup::Backup;
+use crate::backup::{Backup, GuestBackup};
 use crate::device::Device;
 use crate::drills::Drills;
 use crate::error::ConfigError;
@@ -115,8 +115,10 @@ pub struct Cluster {
     pub storages: Vec<Storage>,
     /// The workloads by rising id.
     pub workloads: Vec<Workload>,
-    /// The backups, in the order of the file.
+    /// The backups in the order of the file, and then those of `guest_backup`.
     pub backups: Vec<Backup>,
+    /// The table that saves all virtual machines.
+    pub guest_backup: Option<GuestBackup>,
     /// The channels for notifications.
     pub channels: Vec<Channel>,
     /// When drills may begin.
@@ -175,6 +177,7 @@ impl Cluster {
             storages: Vec::new(),
             workloads: Vec::new(),
             backups: Vec::new(),
+            guest_backup: None,
             channels: Vec::new(),
             drills: Drills::default(),
             plans: Vec::new(),
@@ -245,7 +248,7 @@ impl Cluster {
     /// The workload with this id.
     #[must_use]
     pub fn workload(&self, id: WorkloadId) -> Option<&Workload> {
-        self.workloads.iter().find(|workload| workload.id == id)
+        self.workloads.get(self.workloads.binary_search_by_key(&id, |workload| workload.id).ok()?)
     }
 
     /// The workload with this name.

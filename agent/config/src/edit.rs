@@ -1,6 +1,7 @@
 //! Changes the hosts of a `cluster.toml` as text, so that its comments, its order and its spelling stay. It does not check what the changes
 //! mean: the new text is parsed as any other file.
 
+mod backup;
 mod database;
 mod guest;
 mod site;
@@ -434,7 +435,7 @@ fn end_of(value: &Value<'_>) -> usize {
     value.span().end.max(inner.unwrap_or(0))
 }
 
-/// A text as TOML has it. Names have no characters that need more.
+/// A text as TOML has it. Names and paths have no characters that need more.
 fn quoted(name: &str) -> String {
     format!("{name:?}")
 }

@@ -168,7 +168,7 @@ impl Cluster {
         let workloads = source.workloads(&raw.workload, &raw_parts, checks, &hosts, &storages)?;
         let workloads = source.at_sites(&raw.workload, &raw_parts, workloads, &sites)?;
         source.refuse_taken_addresses(&raw_parts, &hosts, &devices)?;
-        let backups = source.backups(&raw.backup, &workloads)?;
+        let (backups, guest_backup) = source.backups(&raw.backup, &workloads)?;
         let channels = source.channels(&raw.notify)?;
         let has_channel = channels.iter().any(|channel| channel.events.contains(&NotifyEvent::Plan));
         let plans = source.plans(
@@ -176,9 +176,9 @@ impl Cluster {
             &Named { hosts: &hosts, workloads: &workloads, backups: &backups, has_channel },
         )?;
         let reminders = source.reminders(&raw.reminders)?;
-        let mut jobs = backup::jobs(&backups);
-        jobs.extend(channels.iter().map(Channel::job));
-        jobs.extend(plans.first().map(|_| CHECK_PLANS).into_iter().chain(reminders.job()).map(str::to_owned));
+        let mut jobs = backup::probes(&backups, guest_backup.as_ref());
+        let others = plans.first().map(|_| CHECK_PLANS).into_iter().chain(reminders.job()).map(str::to_owned);
+        jobs.extend(channels.iter().map(Channel::job).chain(others).map(probe::Job::named));
         let has = Has {
             jobs: &jobs,
             storages: &storages,
@@ -243,6 +243,7 @@ impl Cluster {
             storages,
             workloads,
             backups,
+            guest_backup,
             channels,
             drills,
             plans,

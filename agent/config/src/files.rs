@@ -36,7 +36,7 @@ pub fn secrets(cluster: &Cluster) -> Vec<(String, &SecretRef, bool)> {
             secrets.push((format!("{whose} broker's client key"), key, false));
         }
     }
-    for Backup { name, repositories, .. } in &cluster.backups {
+    for Backup { name, repositories, .. } in cluster.backup_tables() {
         for repository in repositories {
             let named = [("password", &repository.password), ("environment", &repository.environment)];
             for (what, secret) in named {

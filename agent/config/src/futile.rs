@@ -21,7 +21,8 @@ impl Cluster {
             let found = found.chain(programs(workload).into_iter().find_map(needs_shell));
             all.extend(found.map(|what| format!("workload `{}`: {what}", workload.name)));
         }
-        for backup in &self.backups {
+        all.extend(self.warnings_of_guest_backup());
+        for backup in self.backup_tables() {
             let hooks =
                 [&backup.before, &backup.after].into_iter().flatten().find_map(|words| needs_shell(words));
             let found = saves_nothing(backup).into_iter().chain(one_place_twice(backup)).chain(hooks);

@@ -9,7 +9,7 @@ use toml::de::{DeTable, DeValue};
 /// The settings whose texts are names, paths, addresses, times, sizes or choices.
 const HARMLESS: &str = "address addresses affinity after_off after_power_failure agent alias announce anti_affinity at auth auth_protocol \
     backend backup bandwidth beside boot_timeout boot_wait broker broker_round_trip budget_window ca cause certificate client clients_on cluster \
-    cold_off_wait container credential days deadline device disks domain drain drbd drift events every exclude failback failback_days \
+    cold_off_wait container credential days deadline device disks domain drain drbd drift events every except exclude failback failback_days \
     failback_hours fence_delay fences file folder format from full_every grace guid heartbeat hosts hours identity initiator interface iqn job join_timeout \
     keys kind kinds known_hosts l1 l2 l3 l4 lease level libvirt links listen loss luns mac machine mail margin max_loss memory mode model move name \
     ocf on on_failure on_quorum_loss order_deadline other_site passwords path paths podman port postgres power_down_within power_from power_timeout \

@@ -39,6 +39,8 @@ pub struct Part {
     pub start_timeout: Option<Duration>,
     /// How long a graceful stop may take; `None`: as long as its unit or agent says.
     pub stop_timeout: Option<Duration>,
+    /// Whether the file has that time.
+    pub(crate) is_stop_timeout_written: bool,
     /// The check whether this part answers.
     pub check: Option<Probe>,
     /// The only site at which this part exists.

@@ -123,6 +123,8 @@ pub enum Sample {
     Bmc(Finding),
     /// The state of a job of `palisade-jobs`.
     Job(JobSample),
+    /// A sample for each job of the guests, in their order.
+    Jobs(Vec<Sample>),
     /// The answer of the engine to a question about the cluster.
     Cluster(Finding),
     /// The look itself has not come back; no second one was begun.
@@ -148,6 +150,12 @@ impl Sample {
         Some(*took_us)
     }
 
+    /// The states of jobs that it has.
+    pub fn jobs(&self) -> impl Iterator<Item = &crate::job::JobStatus> {
+        let all = if let Self::Jobs(all) = self { all } else { std::slice::from_ref(self) };
+        all.iter().filter_map(|one| if let Self::Job(sample) = one { Some(&*sample.job) } else { None })
+    }
+
     /// The verdict without the limits and words that some kinds of probe add.
     pub(crate) fn grade(&self) -> Finding {
         match self {
@@ -165,7 +173,7 @@ impl Sample {
             Self::Unit { state } => unit(state),
             Self::Exit { code, said, .. } => exit(*code, said),
             Self::Cluster(finding) | Self::Bmc(finding) => finding.clone(),
-            Self::Capacity(_) | Self::Clock { .. } | Self::Job(_) => {
+            Self::Capacity(_) | Self::Clock { .. } | Self::Job(_) | Self::Jobs(_) => {
                 Finding::unknown("the agent got the result of another kind of probe")
             }
         }
@@ -221,14 +229,6 @@ pub struct Capacity {
 }
 
 impl Capacity {
-    /// The load that heartbeats tell, in 1/1000: the busier of processor and memory. What could not be read counts as idle: it is a
-    /// hint for placement, no more.
-    #[must_use]
-    pub fn load(&self) -> u16 {
-        let load = self.load_permille.unwrap_or(0).max(self.memory_permille.unwrap_or(0));
-        u16::try_from(load).unwrap_or(u16::MAX)
-    }
-
     /// Every number in it, by its name.
     pub fn metrics(&self) -> impl Iterator<Item = (Metric, f64)> {
         let percent = |permille: u32| f64::from(permille) / 10.0;
@@ -259,21 +259,4 @@ pub struct JobSample {
     pub is_scheduled: bool,
     /// Its last run, and the one that is under way.
     pub job: Box<crate::job::JobStatus>,
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_load_is_that_of_what_is_busier() {
-        let of = |load_permille, memory_permille| Capacity {
-            load_permille,
-            memory_permille,
-            ..Capacity::default()
-        };
-        assert_eq!(of(Some(300), Some(700)).load(), 700);
-        assert_eq!(of(Some(900_000), Some(700)).load(), u16::MAX);
-        assert_eq!(of(None, None).load(), 0);
-    }
 }

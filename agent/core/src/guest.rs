@@ -27,7 +27,7 @@ pub struct GuestReading {
     pub memory: u64,
     /// Why this host could not start the guest, with the way out.
     pub obstacle: Option<String>,
-    /// Whether a disk of the guest cannot be read on this host.
+    /// Whether this host lacks a disk or the state of the guest. That counts only if QEMU has paused the guest, which keeps its files open.
     pub has_lost_storage: bool,
     /// How the running guest differs from its file `xml`.
     pub differs: Option<String>,
@@ -35,6 +35,40 @@ pub struct GuestReading {
     pub unsaved: Option<String>,
     /// Where the state is.
     pub places: Vec<StatePlace>,
+    /// The storage that this host cannot read.
+    #[serde(default)]
+    pub storage: Option<StorageFault>,
+    /// Whether the obstacle is a lock that another host holds on a disk.
+    #[serde(default)]
+    pub is_locked: bool,
+}
+
+/// A storage with a disk or the state of a guest, which this host cannot read.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StorageFault {
+    /// A folder or a server. It is the same for all guests on that storage.
+    pub name: String,
+    /// What the reading has found.
+    pub why: String,
+    /// What that means for the guest.
+    pub impact: Impact,
+    /// A running guest that Palisade does not protect, and that a reboot of this host would end.
+    pub bystander: Option<String>,
+}
+
+/// The consequence of a [`StorageFault`], the least one first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Impact {
+    /// A file or a device does not exist. That may concern this guest alone.
+    Missing,
+    /// The guest could not start on this host. If it runs here, its disks work.
+    NoStart,
+    /// The guest runs here without a disk, but the storage may still be changing to another path.
+    Stalls,
+    /// The guest runs here without a disk, and its writes end with its process.
+    Fails,
+    /// The guest runs here without a disk, and the kernel keeps its writes until the storage returns.
+    Hangs,
 }
 
 /// The place of a guest's saved state. The other hosts learn it from the status.

@@ -347,7 +347,7 @@ pub struct WorkloadStatus {
     /// How it failed last on this host; absent after ten minutes without a failure.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_failure: Option<String>,
-    /// How long ago this host killed it, if that last failure was a stop that did not succeed.
+    /// How long ago its stop on this host last ended with a kill. The daemon fills it in, if it has seen such a stop since it started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub killed_ms: Option<u64>,
     /// In how long this host starts again what failed too often on it; absent while another host can run it.

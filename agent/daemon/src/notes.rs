@@ -19,8 +19,8 @@ use crate::files::at;
 
 /// The most drills that are kept, the newest: those of eight years with one a week.
 const DRILLS_MAX: usize = 416;
-/// The most other notes (SAFE-12). There is one for each plan that has run.
-const OTHERS_MAX: usize = 256;
+/// The most other notes (SAFE-12). There is one for each plan that has run, and one for each backup, also of each of 256 guests.
+const OTHERS_MAX: usize = 1024;
 
 pub(crate) struct Notes {
     dir: PathBuf,
@@ -78,7 +78,7 @@ impl Notes {
                 && heads.iter().filter(|head| head.drill().is_none()).count() >= OTHERS_MAX
             {
                 let what = format!(
-                    "there are more than {OTHERS_MAX} notes. Delete those of removed plans on every host"
+                    "there are more than {OTHERS_MAX} notes. Delete those of removed plans and backups on every host"
                 );
                 return Err(at(&self.dir)(io::Error::other(what)));
             }

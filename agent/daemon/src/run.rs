@@ -189,6 +189,7 @@ fn begin(config: &Path, stored: Option<std::os::fd::OwnedFd>) -> Result<ExitCode
             incidents: incidents::Incidents::default(),
             past_harm: past_harm::PastHarm::open(),
             last_well: std::collections::BTreeMap::new(),
+            killed: std::collections::BTreeMap::new(),
             missing,
             absent: Vec::new(),
             doubts: BTreeMap::new(),
@@ -260,6 +261,8 @@ struct Agent {
     past_harm: past_harm::PastHarm,
     /// For the next record of each workload, if that is its failure.
     last_well: std::collections::BTreeMap<palisade_proto::WorkloadId, Time>,
+    /// When the stop of each workload last ended with a kill.
+    killed: std::collections::BTreeMap<palisade_proto::WorkloadId, Time>,
     /// The rights that this process lacks, as alarms.
     missing: Vec<String>,
     /// Workloads that are not installed here, as alarms.

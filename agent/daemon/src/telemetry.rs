@@ -36,8 +36,6 @@ pub(crate) use spool_thread::{Keeper, Outlet, Seat, outlet};
 /// The most messages that may wait for the session: events and states.
 pub(crate) const QUEUE: usize = 64;
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
-/// The longest message and its topic. A state of 32 hosts and 256 workloads takes half of it.
-const PACKET_MAX: usize = messages::EVENT_BYTES_MAX + 1024;
 
 /// One thing to tell.
 pub(crate) enum Tell {
@@ -129,7 +127,7 @@ impl Telling {
             Topic::Event => (self.event_topic.clone(), false),
             Topic::Order => (self.order_topic.clone(), false),
         };
-        let fits = payload.len() + topic.len() + 16 <= PACKET_MAX;
+        let fits = payload.len() + topic.len() + 16 <= palisade_broker::SENT_MAX;
         if !fits || client.try_publish(topic, QoS::AtLeastOnce, retain, payload).is_err() {
             self.counters.telemetry_shed.count();
             return false;

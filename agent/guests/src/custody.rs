@@ -171,7 +171,9 @@ impl Custody {
         let is_vouched = |path: &Path| {
             !self.travels() || self.guest.gets_disks_later || identity::is_among(path, &state.same_disks)
         };
-        self.host.other_disk(guest, &self.storage_of(folder), (there, &state.identities), is_vouched)
+        let other =
+            self.host.other_disk(guest, &self.storage_of(folder), (there, &state.identities), is_vouched);
+        other.or_else(|| self.host.smaller_device(self.name(), there, &state.sizes))
     }
 
     pub(crate) fn disks_of(&self, guest: &Definition) -> Vec<Image> {
@@ -264,6 +266,23 @@ impl Custody {
             saved.state.give_files(&guest, &saved.folder, &self.own)?;
         }
         if saved.state != before || earlier_boot.is_some() { self.write(saved) } else { Ok(()) }
+    }
+
+    /// Saves the sizes of the devices in a state that this host has claimed. Returns whether one has grown.
+    pub(crate) fn save_sizes(&self, saved: &mut Saved) -> Result<bool, String> {
+        let (before, sizes) = (saved.state.sizes.clone(), self.host.device_sizes(self.name()));
+        let has_grown =
+            sizes.iter().any(|(device, size)| before.get(device).is_some_and(|before| size > before));
+        // A device that cannot be read now keeps its size.
+        saved.state.sizes.retain(|device, _| saved.state.identities.contains_key(device));
+        saved
+            .state
+            .sizes
+            .extend(sizes.into_iter().filter(|(device, _)| saved.state.identities.contains_key(device)));
+        if saved.state.sizes != before {
+            self.write(saved)?;
+        }
+        Ok(has_grown)
     }
 
     /// Saves all of a state that this host has claimed. Returns the guest as it runs.

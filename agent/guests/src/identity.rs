@@ -6,6 +6,7 @@ use std::os::unix::fs::{FileExt as _, FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use nix::sys::stat::{major, minor};
+use palisade_client::size;
 use palisade_libvirt::definition::Definition;
 use palisade_os::file;
 use ring::digest::{SHA256, digest};
@@ -16,7 +17,7 @@ use crate::needs::Host;
 use crate::state::is_shared;
 
 /// The major number of DRBD's devices (the kernel's `devices.txt`).
-const DRBD: u64 = 147;
+pub(crate) const DRBD: u64 = 147;
 /// SAFE-12: so many devices lie on top of each other at most.
 const DEPTH_MAX: usize = 8;
 /// So much of each end of a backing file is compared. The partition tables lie there, and the last data of a qcow2 image.
@@ -209,6 +210,21 @@ impl Host {
                     "its disk {target}, {shown}, may be another disk here than on {there}, because it has no WWID or UUID, and lies on no shared file system. If it is the same disk on all hosts, run `palisade guest add {name} --same-disk {shown}`"
                 )),
             }
+        })
+    }
+
+    /// Why a device is smaller on this host than on the host `there`, which has these `sizes`.
+    pub(crate) fn smaller_device(
+        &self,
+        domain: &str,
+        there: &str,
+        sizes: &BTreeMap<String, u64>,
+    ) -> Option<String> {
+        self.device_sizes(domain).into_iter().find_map(|(device, here)| {
+            let (here, full) = (size(here), size(*sizes.get(&device).filter(|full| **full > here)?));
+            Some(format!(
+                "its disk {device} has {here} here, and {full} on {there}. Rescan the device on this host, such as with `rescan-scsi-bus.sh -s` and `multipathd resize map`, or with `lvchange --refresh`"
+            ))
         })
     }
 

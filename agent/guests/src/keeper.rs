@@ -1,11 +1,14 @@
 //! `palisade keep-guests`: the program that saves the guests of an agent, and reads whether this host could start them.
 //!
-//! Each guest has a thread, so a storage that hangs holds up only its own guests. A second one saves its UEFI variables and its TPM, which
-//! must not wait while the first one asks libvirt. The program ends with the agent's end of its input.
+//! A guest has a thread while there is work for it, so a storage that hangs holds up only its own guests. A second one saves its UEFI
+//! variables and its TPM, which must not wait while the first one asks libvirt. The program ends with the agent's end of its input.
 
 mod cluster;
+mod connections;
 mod guest;
+mod storage;
 mod trial;
+mod unwritten;
 mod watches;
 
 use std::collections::BTreeMap;
@@ -17,16 +20,22 @@ use std::time::{Duration, Instant};
 use cluster::Cluster;
 use guest::{GuestThread, Message};
 use palisade_client::guests::{FromKeeper, Guest, ToKeeper, waits_in_migration};
-use palisade_core::guest::GuestReading;
-use palisade_os::wait;
+use palisade_core::guest::{GuestReading, Impact};
+use palisade_libvirt::RUNNING;
+use palisade_os::{file, wait};
+use unwritten::Unwritten;
 use watches::Watches;
 
 use crate::custody::Custody;
+use crate::libvirt;
 use crate::needs::Host;
+use crate::needs::reading::{Answer, Place, READ_FAILED};
 use crate::state::{Reader, seal};
 
-/// How often the memory is measured, and a question is repeated that has had no answer.
+/// How often the work that is due begins, and a question is repeated that has had no answer.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The memory of about so many guests is measured in a second.
+const MEASURED_AT_ONCE: usize = 15;
 /// A guest whose thread is busy for so long has a storage that hangs.
 const HANGS: Duration = Duration::from_secs(15);
 /// Smaller changes of the memory are not reported.
@@ -35,7 +44,7 @@ const MEMORY_STEP: u64 = 64 << 20;
 /// What the threads share.
 struct Keeper {
     host: Arc<Host>,
-    threads: Mutex<BTreeMap<String, Thread>>,
+    guests: Mutex<BTreeMap<String, KeptGuest>>,
     cluster: Mutex<Cluster>,
     watches: Watches,
     /// The memory for guests, as the agent knows it.
@@ -44,14 +53,37 @@ struct Keeper {
     last_start: Mutex<Option<Instant>>,
 }
 
-/// The threads of one guest. They end when this is dropped.
-struct Thread {
+/// One guest. Its threads end when this is dropped.
+struct KeptGuest {
+    workload: String,
     messages: Sender<Message>,
-    changes: Sender<()>,
+    /// Until when it needs no thread, unless a message comes.
+    resting: Option<(Instant, Box<GuestThread>, Receiver<Message>)>,
+    /// `None`: a thread saves its files.
+    files: Option<Reader>,
+    /// A file has changed since that thread last looked.
+    has_changed: bool,
     busy_since: Option<Instant>,
-    reading: GuestReading,
-    /// The workload, if this host has run the guest last.
-    held: Option<String>,
+    /// The last result of its thread, and what the agent has heard.
+    reading: Option<GuestReading>,
+    told: Option<GuestReading>,
+    /// A thread follows the writes that have not reached its storage.
+    is_unwritten: bool,
+    /// Whether this host has run the guest last.
+    is_held: bool,
+}
+
+impl KeptGuest {
+    fn send(&mut self, message: Message) {
+        drop(self.messages.send(message));
+        self.rouse();
+    }
+
+    fn rouse(&mut self) {
+        if let Some((next, thread, messages)) = self.resting.take() {
+            spawn("guest", move || thread.serve(next, messages));
+        }
+    }
 }
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -63,52 +95,38 @@ fn tell(message: &FromKeeper) {
     drop(writeln!(std::io::stdout().lock(), "{}", serde_json::to_string(message).unwrap_or_default()));
 }
 
-fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> Result<(), String> {
+/// Work that is left undone would leave a guest unsaved without a word. So this program ends then, and the agent starts it again.
+fn spawn(name: &str, work: impl FnOnce() + Send + 'static) {
     let thread = std::thread::Builder::new().name(name.to_owned()).spawn(|| {
-        // A thread that has failed would leave its guest unsaved without a word. The agent starts the program again.
         if std::panic::catch_unwind(std::panic::AssertUnwindSafe(work)).is_err() {
             std::process::abort();
         }
     });
-    thread.map(drop).map_err(|error| format!("cannot start a thread: {error}"))
-}
-
-fn save_files(domain: &str, changes: &Receiver<()>) {
-    let mut reader = Reader::default();
-    while changes.recv().is_ok() {
-        changes.try_iter().for_each(drop);
-        if !waits_in_migration(domain) {
-            // The guest's first thread also saves them, and reports what fails.
-            drop(reader.save_files(domain));
-        }
+    if let Err(error) = thread {
+        eprintln!("cannot start a thread: {error}");
+        std::process::abort();
     }
 }
 
 /// Serves the agent on standard input and output until it ends.
 ///
 /// # Errors
-/// The system has no threads or watches left, or the agent is of another release.
+/// The system has no watches left, or the agent is of another release.
 pub fn run() -> Result<(), String> {
     // A TPM holds keys.
     palisade_os::keep_memory_to_ourselves();
     let keeper = Arc::new(Keeper {
-        host: Arc::default(),
-        threads: Mutex::default(),
+        host: Arc::new(Host::following_disks()),
+        guests: Mutex::default(),
         cluster: Mutex::default(),
         watches: Watches::new()?,
         memory: Mutex::default(),
         last_start: Mutex::default(),
     });
     let [watching, polling, asking] = [(); 3].map(|()| Arc::clone(&keeper));
-    spawn("files", move || watching.watches.forward(|domain| watching.wake(domain)))?;
-    spawn("hosts", move || cluster::follow(&asking))?;
-    spawn("poll", move || {
-        loop {
-            wait::pause(POLL_INTERVAL);
-            polling.measure_memory(|domain| locked(&polling.threads).contains_key(domain));
-            polling.report_hanging();
-        }
-    })?;
+    spawn("files", move || watching.watches.forward(|domain| watching.wake(domain)));
+    spawn("hosts", move || cluster::follow(&asking));
+    spawn("poll", move || (0..usize::MAX).for_each(|round| polling.poll(round)));
     for line in std::io::stdin().lock().lines() {
         let message = serde_json::from_str(&line.map_err(|error| error.to_string())?);
         match message.map_err(|error| {
@@ -116,16 +134,13 @@ pub fn run() -> Result<(), String> {
         })? {
             ToKeeper::Configure { host, guests, keys } => {
                 seal::use_keys(keys);
-                keeper.configure(&host, guests)?;
-            }
-            ToKeeper::Ask { number, domain, .. } if !locked(&keeper.threads).contains_key(&domain) => {
-                tell(&FromKeeper::Answer(number, Err(format!("{domain} may not run on this host"))));
+                keeper.configure(&host, guests);
             }
             ToKeeper::Ask { number, domain, step, within_ms } => {
-                keeper.send(
-                    &domain,
-                    Message::Ask(number, step, Instant::now() + Duration::from_millis(within_ms)),
-                );
+                let deadline = Instant::now() + Duration::from_millis(within_ms);
+                if keeper.with(&domain, |kept| kept.send(Message::Ask(number, step, deadline))).is_none() {
+                    tell(&FromKeeper::Answer(number, Err(format!("{domain} may not run on this host"))));
+                }
             }
         }
     }
@@ -133,62 +148,168 @@ pub fn run() -> Result<(), String> {
 }
 
 impl Keeper {
-    fn configure(self: &Arc<Self>, me: &str, guests: Vec<Guest>) -> Result<(), String> {
-        // The agent starts a guest as soon as it is read, so it needs the memory first.
-        self.measure_memory(|domain| guests.iter().any(|guest| guest.domain == domain));
-        let mut threads = locked(&self.threads);
-        threads.retain(|domain, _| guests.iter().any(|guest| guest.domain == *domain));
-        for guest in guests {
-            let (domain, custody) = (guest.domain.clone(), Custody::new(me, guest, Arc::clone(&self.host)));
-            if let Some(thread) = threads.get(&domain) {
-                drop(thread.messages.send(Message::Configure(Box::new(custody))));
-                continue;
-            }
-            let ((messages, received), keeper) = (mpsc::channel(), Arc::clone(self));
-            spawn("guest", move || GuestThread::new(keeper, custody).serve(&received))?;
-            let ((changes, received), name) = (mpsc::channel(), domain.clone());
-            spawn("guest files", move || save_files(&name, &received))?;
-            threads.insert(
-                domain,
-                Thread { messages, changes, busy_since: None, reading: GuestReading::default(), held: None },
-            );
-        }
-        Ok(())
+    fn with<T>(&self, domain: &str, change: impl FnOnce(&mut KeptGuest) -> T) -> Option<T> {
+        locked(&self.guests).get_mut(domain).map(change)
     }
 
-    fn send(&self, domain: &str, message: Message) {
-        drop(locked(&self.threads).get(domain).map(|thread| thread.messages.send(message)));
+    fn configure(self: &Arc<Self>, me: &str, guests: Vec<Guest>) {
+        let is_ours = |domain: &str| guests.iter().any(|guest| guest.domain == domain);
+        // The agent starts a guest as soon as it is read, so it needs the memory first.
+        self.measure_memory(is_ours);
+        let mut all = locked(&self.guests);
+        all.retain(|domain, _| is_ours(domain));
+        self.host.disks.retain(is_ours);
+        for guest in guests {
+            let (domain, workload) = (guest.domain.clone(), guest.workload.clone());
+            let custody = Custody::new(me, guest, Arc::clone(&self.host));
+            if let Some(kept) = all.get_mut(&domain) {
+                // The agent forgets the reading of a workload that has got another id.
+                (kept.workload, kept.told) = (workload, None);
+                kept.send(Message::Configure(Box::new(custody)));
+                continue;
+            }
+            let ((messages, received), thread) =
+                (mpsc::channel(), GuestThread::new(Arc::clone(self), custody));
+            let mut kept = KeptGuest {
+                workload,
+                messages,
+                resting: Some((Instant::now(), Box::new(thread), received)),
+                files: Some(Reader::default()),
+                has_changed: false,
+                busy_since: None,
+                reading: None,
+                told: None,
+                is_unwritten: false,
+                is_held: false,
+            };
+            self.follow_writes(&domain, &mut kept, Unwritten::of(&domain));
+            kept.rouse();
+            all.insert(domain, kept);
+        }
+    }
+
+    fn poll(self: &Arc<Self>, round: usize) {
+        wait::pause(POLL_INTERVAL);
+        let count = locked(&self.guests).len();
+        if round.is_multiple_of(count / MEASURED_AT_ONCE + 1) {
+            self.measure_memory(|domain| locked(&self.guests).contains_key(domain));
+        }
+        let (readers, mut changed) = self.host.disks.plan();
+        for keeper in std::iter::repeat_n(self, readers).map(Arc::clone) {
+            spawn("disks", move || {
+                keeper.host.disks.read_due(|domain| {
+                    keeper.publish(domain);
+                    keeper.with(domain, |kept| kept.send(Message::Read));
+                });
+            });
+        }
+        for (domain, kept) in locked(&self.guests).iter_mut() {
+            if kept.resting.as_ref().is_some_and(|(next, ..)| *next <= Instant::now() + POLL_INTERVAL) {
+                kept.rouse();
+            }
+            if kept.busy_since.take_if(|since| since.elapsed() > HANGS).is_some() {
+                let reading = kept.reading.get_or_insert_default();
+                reading.obstacle =
+                    Some(format!("its storage, or libvirt, has not answered for {} s", HANGS.as_secs()));
+                reading.has_lost_storage = true;
+                changed.push(domain.clone());
+            }
+        }
+        changed.iter().for_each(|domain| self.publish(domain));
     }
 
     /// A file of the guest has changed.
-    fn wake(&self, domain: &str) {
-        locked(&self.threads).get(domain).and_then(|thread| thread.changes.send(()).ok());
-        self.send(domain, Message::Wake);
+    fn wake(self: &Arc<Self>, domain: &str) {
+        let reader = self.with(domain, |kept| {
+            kept.has_changed = true;
+            kept.send(Message::Wake);
+            kept.files.take()
+        });
+        if let Some(reader) = reader.flatten() {
+            let (keeper, domain) = (Arc::clone(self), domain.to_owned());
+            spawn("guest files", move || keeper.save_files(&domain, reader));
+        }
+    }
+
+    fn save_files(&self, domain: &str, mut reader: Reader) {
+        let goes_on = |kept: &mut KeptGuest, reader: &mut Reader| {
+            kept.files = (!kept.has_changed).then(|| std::mem::take(reader));
+            std::mem::take(&mut kept.has_changed)
+        };
+        while self.with(domain, |kept| goes_on(kept, &mut reader)) == Some(true) {
+            if !waits_in_migration(domain) {
+                // The guest's first thread also saves them, and reports what fails.
+                drop(reader.save_files(domain));
+            }
+        }
+    }
+
+    /// Tells the agent the reading of a guest with the faults of its disks, if that has changed.
+    fn publish(self: &Arc<Self>, domain: &str) {
+        let mut all = locked(&self.guests);
+        let Some(mut reading) = all.get(domain).and_then(|kept| kept.reading.clone()) else { return };
+        let answers = self.host.disks.answers_of(domain);
+        let most = |place: &Place, answer: &Answer| match place {
+            // The server may only refuse a further connection.
+            Place::Remote(remote)
+                if *answer != Answer::Failed(READ_FAILED.to_owned())
+                    && connections::reaches(domain, remote) =>
+            {
+                Impact::NoStart
+            }
+            _ if !self.host.disks.is_old_fault(place) => Impact::Stalls,
+            Place::Path(_) | Place::Remote(_) | Place::State(_) => Impact::Hangs,
+        };
+        storage::add_fault(&mut reading, domain, &answers, || libvirt::running_definition(domain), most);
+        if let Some(fault) = &mut reading.storage {
+            // Without that folder, no guest runs.
+            let files = file::names(RUNNING.as_ref()).unwrap_or_default();
+            let mut running = files.iter().filter_map(|file| file.strip_suffix(".xml"));
+            fault.bystander = running
+                .find(|name| *name != palisade_libvirt::trial::NAME && !all.contains_key(*name))
+                .map(str::to_owned);
+        }
+        let Some(kept) = all.get_mut(domain) else { return };
+        if has_lost_disk(&reading) && !kept.is_unwritten {
+            self.follow_writes(domain, kept, Unwritten::begin(domain, answers.iter().map(|(used, _)| used)));
+        }
+        if kept.told.replace(reading.clone()).is_none_or(|told| told != reading) {
+            tell(&FromKeeper::Read(domain.to_owned(), reading));
+        }
+    }
+
+    fn follow_writes(self: &Arc<Self>, domain: &str, kept: &mut KeptGuest, unwritten: Option<Unwritten>) {
+        let Some(unwritten) = unwritten else { return };
+        kept.is_unwritten = true;
+        let (keeper, domain) = (Arc::clone(self), domain.to_owned());
+        spawn("unwritten", move || {
+            let is_well =
+                |kept: &mut KeptGuest| kept.told.as_ref().is_some_and(|told| told.storage.is_none());
+            unwritten.follow(&domain, || keeper.with(&domain, is_well).unwrap_or(true));
+            keeper.with(&domain, |kept| kept.is_unwritten = false);
+            tell(&FromKeeper::Changed(domain));
+        });
     }
 
     fn measure_memory(&self, is_ours: impl Fn(&str) -> bool) {
         let Some(bytes) = crate::memory::for_guests(is_ours) else { return };
         // libvirt alone would start the guests again that this host has run together, also if they overcommit its memory.
         let stopped = locked(&self.cluster).stopped.clone();
-        let held = |thread: &Thread| {
-            thread.held.as_ref().filter(|name| !stopped.contains(*name)).map(|_| thread.reading.memory)
+        let held = |kept: &KeptGuest| {
+            kept.reading
+                .as_ref()
+                .filter(|_| kept.is_held && !stopped.contains(&kept.workload))
+                .map(|reading| reading.memory)
         };
-        let bytes = bytes.max(locked(&self.threads).values().filter_map(held).sum());
+        let bytes = bytes.max(locked(&self.guests).values().filter_map(held).sum());
         let mut known = locked(&self.memory);
         if known.is_none_or(|known| known.abs_diff(bytes) >= MEMORY_STEP) {
             *known = Some(bytes);
             tell(&FromKeeper::Memory(bytes));
         }
     }
+}
 
-    fn report_hanging(&self) {
-        for (domain, thread) in locked(&self.threads).iter_mut() {
-            if thread.busy_since.take_if(|since| since.elapsed() > HANGS).is_some() {
-                let why = format!("its storage, or libvirt, has not answered for {} s", HANGS.as_secs());
-                thread.reading =
-                    GuestReading { obstacle: Some(why), has_lost_storage: true, ..thread.reading.clone() };
-                tell(&FromKeeper::Read(domain.clone(), thread.reading.clone()));
-            }
-        }
-    }
+fn has_lost_disk(reading: &GuestReading) -> bool {
+    reading.storage.as_ref().is_some_and(|fault| fault.impact >= Impact::Stalls)
 }

@@ -86,6 +86,16 @@ pub(crate) fn is_active(name: &str) -> bool {
     running_file(name).exists()
 }
 
+/// The guest as it runs, without a question to libvirt, which may hang on the guest's storage.
+pub(crate) fn running_definition(name: &str) -> Option<Definition> {
+    Definition::of_status(&fs::read_to_string(running_file(name)).ok()?)
+}
+
+/// The number of the guest's QEMU.
+pub(crate) fn process_of(name: &str) -> Option<u32> {
+    fs::read_to_string(Path::new(RUNNING).join(format!("{name}.pid"))).ok()?.trim().parse().ok()
+}
+
 /// The file with a guest's UEFI variables.
 pub(crate) fn variables_of(guest: &Definition) -> Option<PathBuf> {
     let default = || Path::new(VARIABLES).join(format!("{}_VARS.fd", guest.name));

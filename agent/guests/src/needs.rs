@@ -1,15 +1,20 @@
 //! Whether this host has what a guest needs. An obstacle keeps the guest from starting here, so what cannot be found out is not an obstacle.
 
+pub(crate) mod disks;
+pub(crate) mod reading;
+
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
-use std::io::{self, ErrorKind, Read as _};
+use std::fs;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use disks::{Disks, Used};
 use nix::net::if_::if_nametoindex;
 use palisade_libvirt::definition::{Definition, Disk, Need, Source};
 use palisade_os::file;
+use reading::Place;
 
 use crate::images::Image;
 use crate::libvirt::{Failure, virsh};
@@ -30,6 +35,7 @@ pub(crate) struct Host {
     answers: Mutex<BTreeMap<String, Arc<Mutex<Remembered>>>>,
     /// The raw images of each guest. The guest itself writes their first bytes, so these say nothing about a backing file.
     raw_images: Mutex<BTreeMap<String, Vec<PathBuf>>>,
+    pub(crate) disks: Disks,
 }
 
 /// Why a guest cannot start here.
@@ -41,6 +47,11 @@ pub(crate) struct Obstacle {
 }
 
 impl Host {
+    /// For a program that reads the disks regularly.
+    pub(crate) fn following_disks() -> Self {
+        Self { disks: Disks::followed(), ..Self::default() }
+    }
+
     fn remembered(&self, question: &str, ask: impl FnOnce() -> Answer) -> Answer {
         let is_valid = |(asked, answer): &(Instant, Answer)| {
             asked.elapsed() < if answer.is_ok() { ANSWER_LASTS } else { REFUSAL_LASTS }
@@ -98,17 +109,9 @@ impl Host {
     /// provide files and interfaces.
     pub(crate) fn obstacle(&self, guest: &Definition, gets_disks_later: bool) -> Option<Obstacle> {
         note_interfaces(guest);
-        let gets_devices_later = gets_disks_later
-            || HOOKS.iter().any(|hook| {
-                // A hook is a file or a folder of files. One that cannot be read may provide devices too.
-                !file::list(Path::new(hook)).is_ok_and(|hooks| hooks.is_empty())
-            });
-        let mut disks: Vec<&Disk> =
-            guest.disks.iter().filter(|disk| !disk.is_optional && !gets_disks_later).collect();
-        disks.retain(|disk| !(gets_devices_later && matches!(disk.source, Source::Device(_))));
-        disks.sort_by_key(|disk| !disk.is_written);
-        let missing: Vec<(&Disk, String)> =
-            disks.into_iter().filter_map(|disk| Some((disk, self.lacks_disk(disk)?))).collect();
+        let gets_devices_later = gets_disks_later || has_hook();
+        let missing =
+            if gets_disks_later { Vec::new() } else { self.unreadable_disks(guest, gets_devices_later) };
         let is_storage = missing.iter().any(|(disk, _)| disk.is_written);
         let lacks = |need: &Need| match need {
             Need::File(what, path) if !gets_disks_later => lacking(fs::metadata(path).map(drop))
@@ -147,36 +150,132 @@ impl Host {
         all.reduce(|all, why| format!("{all}. Also, {why}")).map(|why| Obstacle { why, is_storage })
     }
 
-    fn lacks_disk(&self, disk: &Disk) -> Option<String> {
-        let Disk { target, source, .. } = disk;
-        let path = match self.path_of(source) {
-            Ok(path) => path?,
-            Err(failure) => {
-                return refusal(Err(failure))
-                    .map(|why| format!("its disk {target}, {source}, is not there: {why}"));
-            }
-        };
-        let way_out = if disk.is_written { "Mount its storage" } else { "Copy it to this host, or eject it" };
-        let is_file = |path: &Path| fs::metadata(path).is_ok_and(|found| found.is_file());
-        let read = |path: &Path| {
-            if is_file(path) {
-                File::open(path)?.read(&mut [0; 512]).map(drop)
-            } else {
-                fs::metadata(path).map(drop)
-            }
+    /// The disk itself, and then its backing files.
+    fn places_of(&self, disk: &Disk) -> Result<Vec<Place>, Failure> {
+        // The volume of a pool on Ceph has a name instead of a path.
+        let Some(path) = self.path_of(&disk.source)?.filter(|path| path.is_absolute()) else {
+            return Ok(disk.remote.clone().map(Place::Remote).into_iter().collect());
         };
         let backing =
-            Image { is_qcow2: disk.format == "qcow2" && is_file(&path), path: path.clone() }.chain();
-        let own = lacking(read(&path))
-            .map(|why| format!("its disk {target}, {}, {why}. {way_out}", path.display()));
-        own.or_else(|| {
-            let (file, why) = backing.iter().find_map(|file| Some((file, lacking(read(file))?)))?;
-            Some(format!(
-                "the backing file {} of its disk {target} {why}. Mount its storage, or copy it",
-                file.display()
-            ))
+            Image { is_qcow2: disk.format == "qcow2" && path.is_file(), path: path.clone() }.chain();
+        Ok([path].into_iter().chain(backing).map(Place::Path).collect())
+    }
+
+    /// The disks that this host cannot read, the written ones first. All are read regularly from now on.
+    fn unreadable_disks<'a>(
+        &self,
+        guest: &'a Definition,
+        gets_devices_later: bool,
+    ) -> Vec<(&'a Disk, String)> {
+        let mut disks: Vec<&Disk> = guest.disks.iter().filter(|disk| !disk.is_optional).collect();
+        disks.sort_by_key(|disk| !disk.is_written);
+        let mut unreadable = Vec::new();
+        for disk in &disks {
+            let Disk { target, source, .. } = disk;
+            let comes_later = gets_devices_later && matches!(source, Source::Device(_));
+            let places = match self.places_of(disk) {
+                Ok(places) => places,
+                Err(failure) => {
+                    let why = refusal(Err(failure))
+                        .map(|why| format!("its disk {target}, {source}, is not there: {why}"));
+                    unreadable.extend(why.map(|why| (*disk, why)));
+                    continue;
+                }
+            };
+            let used =
+                |(at, place)| Used { place, disk: Some((*disk).clone()), is_backing: at > 0, comes_later };
+            let used: Vec<Used> = places.into_iter().enumerate().map(used).collect();
+            self.disks.watch(
+                &guest.name,
+                |old| old.disk.as_ref().is_some_and(|old| old.target == *target),
+                used.clone(),
+            );
+            let why =
+                used.iter().find_map(|used| used.obstacle(&guest.name, &self.disks.answer(&used.place)));
+            unreadable.extend(why.map(|why| (*disk, why)));
+        }
+        let is_gone = |old: &Disk| disks.iter().all(|disk| disk.target != old.target);
+        self.disks.watch(&guest.name, |old| old.disk.as_ref().is_some_and(is_gone), Vec::new());
+        unreadable
+    }
+
+    /// Lets the disks of a running guest be read before its state is, whose storage may hang.
+    pub(crate) fn watch_running(&self, domain: &str) {
+        let disks = crate::libvirt::running_definition(domain).into_iter().flat_map(|guest| guest.disks);
+        let used = disks.filter(|disk| disk.is_written).filter_map(|disk| {
+            let place = match &disk.source {
+                Source::File(path) | Source::Device(path) => Place::Path(path.clone()),
+                Source::Network(_) | Source::Volume { .. } | Source::Empty => {
+                    Place::Remote(disk.remote.clone()?)
+                }
+            };
+            let comes_later = matches!(disk.source, Source::Device(_)) && has_hook();
+            Some(Used { place, disk: Some(disk), is_backing: false, comes_later })
+        });
+        self.disks.watch(domain, |_| false, used.collect());
+    }
+
+    /// Reads the images and devices that a guest writes to now. Returns why one of them cannot be read.
+    pub(crate) fn read_disks(&self, domain: &str) -> Option<String> {
+        let all = self.disks.answers_of(domain).into_iter().map(|(used, _)| used);
+        let mut local = all.filter(|used| {
+            matches!(used.place, Place::Path(_)) && used.disk.as_ref().is_some_and(|disk| disk.is_written)
+        });
+        local.find_map(|used| used.obstacle(domain, &self.disks.read(&used.place).0))
+    }
+
+    /// The bytes of each device that a guest writes to, at its last reading.
+    pub(crate) fn device_sizes(&self, domain: &str) -> BTreeMap<String, u64> {
+        let size = |(used, answer): (Used, _)| {
+            let reading::Answer::Device(bytes) = answer else { return None };
+            used.disk
+                .filter(|disk| disk.is_written && !used.is_backing)
+                .map(|disk| (disk.source.to_string(), bytes))
+        };
+        self.disks.answers_of(domain).into_iter().filter_map(size).collect()
+    }
+
+    /// Why the guest has to wait for the lock on one of its images.
+    pub(crate) fn lock(&self, guest: &Definition) -> Option<String> {
+        // Several guests may write to a shared disk.
+        let mut own =
+            self.images(guest).into_iter().filter(|(disk, _)| disk.is_special.is_none() || disk.is_encrypted);
+        let (disk, image) = own.find(|(_, image)| reading::is_locked(&image.path))?;
+        Some(format!(
+            "its disk {}, {}, is still locked. An NFS 4 server keeps the locks of a lost host until their lease ends, by default for 90 s. The guest starts when the lock has ended",
+            disk.target,
+            image.path.display()
+        ))
+    }
+}
+
+impl Used {
+    /// Why this answer keeps the guest from starting, with the way out.
+    pub(crate) fn obstacle(&self, domain: &str, answer: &reading::Answer) -> Option<String> {
+        let is_missing = *answer == reading::Answer::Missing;
+        let (place, why) = (&self.place, answer.fault().filter(|_| !(is_missing && self.comes_later))?);
+        let Some(Disk { target, is_written, .. }) = &self.disk else {
+            return Some(format!("its saved state {place} {why}. Check its storage"));
+        };
+        let way_out = match () {
+            () if !is_missing => "Check its storage".to_owned(),
+            () if self.is_backing => "Mount its storage, or copy it".to_owned(),
+            () if *is_written => format!(
+                "Mount its storage. If the guest was deleted, run `palisade guest remove {}`",
+                palisade_libvirt::in_shell(domain)
+            ),
+            () => "Copy it to this host, or eject it".to_owned(),
+        };
+        Some(match self.is_backing {
+            true => format!("the backing file {place} of its disk {target} {why}. {way_out}"),
+            false => format!("its disk {target}, {place}, {why}. {way_out}"),
         })
     }
+}
+
+fn has_hook() -> bool {
+    // A hook is a file or a folder of files. One that cannot be read may provide devices too.
+    HOOKS.iter().any(|hook| !file::list(Path::new(hook)).is_ok_and(|hooks| hooks.is_empty()))
 }
 
 fn refusal(answer: Answer) -> Option<String> {

@@ -72,6 +72,9 @@ pub(crate) struct State {
     /// The disks, and the folders of disks, that are the same on all hosts although they cannot be compared.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) same_disks: BTreeSet<PathBuf>,
+    /// The bytes of each device on the claimant, by its source. Each host's kernel keeps the size of a LUN until a rescan.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) sizes: BTreeMap<String, u64>,
     #[serde(skip)]
     pub(crate) seal: Seal,
 }

@@ -12,6 +12,7 @@ mod job;
 mod keep;
 mod ledger;
 mod marks;
+mod new_guest;
 mod owner;
 mod places;
 mod prove;
@@ -65,11 +66,11 @@ pub(crate) fn jobs(cluster: &Cluster, status: &Status) -> Vec<Box<dyn Job>> {
         let workload = backup.workload.and_then(|id| cluster.workload(id));
         workload.is_none_or(|workload| me.is_some_and(|me| workload.hosts.contains(&me)))
     };
-    let own = cluster
-        .backups
-        .iter()
-        .filter(may_run_here)
-        .map(|backup| BackupHere::new(cluster, backup, &status.host));
+    // The guests have one server, one password and the same programs, so their table stands for all of them.
+    let (guests, others): (Vec<&Backup>, Vec<_>) =
+        cluster.backups.iter().filter(may_run_here).partition(|backup| backup.is_of_guests());
+    let table = guests.first().and(cluster.guest_backup.as_ref()).map(|table| &table.settings);
+    let own = others.into_iter().chain(table).map(|backup| BackupHere::new(cluster, backup, &status.host));
     let ready = (!cluster.backups.is_empty()).then(|| Box::new(ready::Ready(own.collect())) as Box<dyn Job>);
     cluster.backups.iter().flat_map(of_backup).chain(ready).collect()
 }
@@ -79,7 +80,7 @@ pub(crate) fn jobs(cluster: &Cluster, status: &Status) -> Vec<Box<dyn Job>> {
 pub struct BackupHere {
     /// As the configuration has it.
     pub settings: Backup,
-    /// The workload that it saves. `None`: it saves the host itself.
+    /// The workload that it saves. `None`: it saves the host itself, or is the table of all guests.
     pub workload: Option<String>,
     /// This host.
     host: String,
@@ -106,10 +107,10 @@ impl BackupHere {
     pub fn new(cluster: &Cluster, backup: &Backup, host: &str) -> Self {
         let workload =
             backup.workload.and_then(|id| cluster.workload(id)).map(|workload| workload.name.clone());
-        let (owner, paths) = match workload {
-            Some(_) => (backup.name.clone(), backup.tool.paths().to_vec()),
+        let (owner, paths) = match workload.is_some() || backup.is_of_guests() {
+            true => (backup.name.clone(), backup.tool.paths().to_vec()),
             // No backup of a workload has such a name.
-            None => (format!("{}@{host}", backup.name), own_files(cluster)),
+            false => (format!("{}@{host}", backup.name), own_files(cluster)),
         };
         let machine = cluster.host_named(host).map(|host| host.machine.to_string()).unwrap_or_default();
         let maker = Maker { cluster: cluster.name.clone(), machine };

@@ -75,7 +75,7 @@ pub enum Lane {
     Brief,
     /// It reads much data, as a proof does.
     Reads,
-    /// It makes a backup in the repositories at these places.
+    /// It makes a backup in the repositories at or below these places.
     Saves(Vec<String>),
 }
 

@@ -1,8 +1,11 @@
 //! What libvirt's XML says about a guest. Nothing here reads a file or asks libvirt.
 
+mod remote;
+
 use std::ops::Range;
 use std::path::PathBuf;
 
+pub use remote::{Remote, Secret};
 use roxmltree::{Document, Node};
 
 use crate::xml::{attribute, child, children, devices, text};
@@ -44,6 +47,8 @@ pub struct Disk {
     pub target: String,
     /// Where its data is.
     pub source: Source,
+    /// How QEMU reaches a [`Source::Network`].
+    pub remote: Option<Remote>,
     /// Such as `qcow2`.
     pub format: String,
     /// libvirt numbers each image that it opens for a running guest.
@@ -56,8 +61,6 @@ pub struct Disk {
     pub is_written: bool,
     /// The guest also starts without it.
     pub is_optional: bool,
-    /// Whether the host's page cache may hold writes, so that libvirt refuses a migration unless it knows the file system.
-    pub is_cached: bool,
     /// The file to which a block job writes, and which may replace the disk at any time.
     pub mirror: Option<PathBuf>,
     /// The file or device to which a block job copies the disk, with whether it has all data.
@@ -137,6 +140,11 @@ impl Definition {
                 .map(|backend| if backend.attribute("version") == Some("1.2") { "tpm1.2" } else { "tpm2" }),
             needs: needs(root),
         })
+    }
+
+    /// The guest as it runs, in the file in which libvirt keeps its status.
+    pub fn of_status(status: &str) -> Option<Self> {
+        Self::parse(status.get(status.find("<domain ")?..status.rfind("</domstatus>")?)?).ok()
     }
 
     /// Whether both write to the same disks.
@@ -291,7 +299,6 @@ pub(crate) fn disk(node: Node<'_, '_>) -> Disk {
     };
     let is_written = child(node, "readonly").is_none() && node.attribute("device") != Some("cdrom");
     let is_encrypted = node.descendants().any(|inner| inner.has_tag_name("encryption"));
-    let is_direct = matches!(attribute(node, "driver", "cache"), Some("none" | "directsync"));
     Disk {
         target: attribute(node, "target", "dev").unwrap_or_default().to_owned(),
         format: attribute(node, "driver", "type").unwrap_or("raw").to_owned(),
@@ -299,10 +306,6 @@ pub(crate) fn disk(node: Node<'_, '_>) -> Disk {
         has_backing: children(node, "backingStore").any(|backing| backing.has_children()),
         is_encrypted,
         is_optional: of_source("startupPolicy") == Some("optional"),
-        is_cached: is_written
-            && !is_direct
-            && child(node, "shareable").is_none()
-            && !matches!(source, Source::Network(_)),
         mirror: child(node, "mirror")
             .and_then(|mirror| attribute(mirror, "source", "file"))
             .map(PathBuf::from),
@@ -320,6 +323,7 @@ pub(crate) fn disk(node: Node<'_, '_>) -> Disk {
         .find_map(|(is, why)| is.then_some(why)),
         is_written,
         source,
+        remote: Remote::of(node),
     }
 }
 

@@ -172,7 +172,7 @@ fn own_state(bench: &mut Bench, bytes: &mut Bytes<'_>) {
         2 => bench.engine.handle_watchdog(bad.map_or(Ok(()), Err), now),
         3 => {
             let class = if bad.is_some() { HealthClass::Failed } else { HealthClass::Degraded };
-            bench.engine.handle_health(class, bytes.short(), now);
+            bench.engine.handle_health(class, now);
         }
         _ => bench.engine.handle_slept(now),
     }

@@ -6,6 +6,8 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use serde_json::json;
+
 use super::bmc::Bmc;
 use super::files::Files;
 use super::process::Process;
@@ -31,6 +33,10 @@ const END_LIMIT: Duration = Duration::from_secs(2);
 const DISKS_LIMIT: Duration = Duration::from_secs(20);
 /// What an error shows of the console.
 const CONSOLE_LINES: usize = 15;
+/// Further wires have the ports below it, because the rack gives away those above.
+const FIRST_WIRE_PORT: u16 = 9999;
+/// The numbers of the two wires between hosts and their storage.
+pub const STORAGE_WIRES: [u8; 2] = [1, 2];
 
 /// What a guest is made of.
 #[derive(Debug)]
@@ -91,10 +97,20 @@ impl Hardware {
     /// A card on the wire that all guests of a rack have in common, which is Ethernet in UDP packets to a group of the loopback.
     /// Its address ends with `number`.
     pub fn lan(&mut self, number: usize) -> &mut Self {
-        self.device(["-netdev", "socket,id=lan,mcast=230.0.0.1:9999,localaddr=127.0.0.1"]);
+        self.card(0, number)
+    }
+
+    /// As [`Hardware::lan`], with a card on each of the [`STORAGE_WIRES`].
+    pub fn storage_lans(&mut self, number: usize) -> &mut Self {
+        STORAGE_WIRES.into_iter().fold(self, |hardware, wire| hardware.card(wire, number))
+    }
+
+    fn card(&mut self, wire: u8, number: usize) -> &mut Self {
+        let port = FIRST_WIRE_PORT - u16::from(wire);
+        self.device(["-netdev", &format!("socket,id=wire{wire},mcast=230.0.0.1:{port},localaddr=127.0.0.1")]);
         self.device([
             "-device",
-            &format!("virtio-net-pci,netdev=lan,romfile=,mac=52:54:00:00:00:{number:02x}"),
+            &format!("virtio-net-pci,netdev=wire{wire},romfile=,mac=52:54:00:00:{wire:02x}:{number:02x}"),
         ])
     }
 
@@ -243,7 +259,15 @@ impl Guest {
         self.run(&format!("hostname {name} && modprobe virtio_pci && modprobe virtio_net && {up}")).map(drop)
     }
 
-    /// Cuts the guest off from this wire, and waits until its watchdog bites. Gives when it was cut off, and how long it lived on.
+    /// Plugs in or pulls the cable to one of the [`STORAGE_WIRES`].
+    ///
+    /// # Errors
+    /// The guest has no card there.
+    pub fn set_plugged(&mut self, wire: u8, is_plugged: bool) -> Result<()> {
+        self.qmp.order("set_link", &json!({ "name": format!("wire{wire}"), "up": is_plugged })).map(drop)
+    }
+
+    /// Cuts the guest off from the wire of [`Hardware::lan`], and waits until its watchdog bites. Gives when it was cut off, and how long it lived on.
     ///
     /// # Errors
     /// Its watchdog does not bite within `limit`.

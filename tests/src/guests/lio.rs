@@ -56,8 +56,11 @@ impl Lio {
         }
         hardware.forward = Some(ISCSI_PORT);
         let mut guest = Guest::start(rack, name, hardware)?;
-        let serials: Vec<&str> = luns.iter().map(|lun| lun.serial).collect();
-        guest.run(&format!("sh /lib/guest/lio {IQN} 16 {}", serials.join(" ")))?;
+        guest.run("modprobe virtio_pci && modprobe virtio_net && ip link set eth0 up && ip addr add 10.0.2.15/24 dev eth0")?;
+        guest.run(&format!("modprobe brd rd_nr={} rd_size=16384", luns.len()))?;
+        let disks: Vec<String> =
+            luns.iter().enumerate().map(|(number, lun)| format!("/dev/ram{number}={}", lun.serial)).collect();
+        guest.run(&format!("sh /lib/guest/lio {IQN} {}", disks.join(" ")))?;
         let port = guest.port().during("the array's port")?;
         Ok(Self { guest, port })
     }

@@ -93,7 +93,9 @@ fn lay_out(machine: &Machine, signals: &SigSet) -> Result<()> {
         shell::make_dir(&own)?;
         bind(&own, folder)?;
     }
-    bind(&machine.shared, SHARED)?;
+    // The share for backups may be mounted inside.
+    mount(Some(&machine.shared), SHARED, None::<&str>, MsFlags::MS_BIND | MsFlags::MS_REC, None::<&str>)
+        .during("binding the shared directory")?;
     // The switch is reached past the host's own wires.
     shell::write(Path::new(SWITCH), "", 0o600)?;
     bind(&Path::new("/run/netns").join(&machine.switch_netns), SWITCH)?;

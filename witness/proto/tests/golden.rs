@@ -61,7 +61,7 @@ fn heartbeat() -> Heartbeat {
         place: [Placement { workload: WorkloadId(7), on: b }].into_iter().collect(),
         desired: Desired { version: 300, stopped: [0].map(WorkloadId).into_iter().collect() },
         health: HealthClass::Degraded,
-        load: 250,
+        memory: 250,
         watchdog_bound: Duration::ms(32_300),
         ..bare(a, 90_000_001)
     }

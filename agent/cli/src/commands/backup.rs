@@ -6,6 +6,7 @@ use crate::command::Ended;
 
 commands! {
     List(list),
+    Guests(guests),
     Run(run),
     Restore(restore),
     Test(test),

@@ -39,7 +39,10 @@ pub(super) fn file_to_push(yes: bool) -> Result<Written, Failure> {
 }
 
 /// A configuration after one change, and the lines that differ.
-pub(super) fn changed(before: &Written, change: impl FnOnce(&mut Edit<'_>)) -> Result<(Written, String), String> {
+pub(super) fn changed(
+    before: &Written,
+    change: impl FnOnce(&mut Edit<'_>),
+) -> Result<(Written, String), String> {
     let mut edit = Edit::of(before.text()).ok_or("cluster.toml cannot be changed")?;
     change(&mut edit);
     Ok((Written::parse(&edit.text(), CONFIG).map_err(|error| error.to_string())?, edit.lines()))

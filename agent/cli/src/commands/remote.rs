@@ -30,8 +30,8 @@ use crate::{fence_paths, hand_back, losses, own_data, parcel, tasks};
 
 /// More than a configuration and its secrets ever have.
 const PARCEL_MAX: u64 = 16 << 20;
-/// How long a guest or a container may take for its shutdown.
-const SHUTDOWN: Duration = Duration::from_secs(120);
+/// How long a guest or a container may take for its shutdown, as under libvirt-guests.
+const SHUTDOWN: Duration = Duration::from_secs(300);
 
 /// The steps that `init`, `push` and `start` run on each host.
 #[derive(Debug, Args)]

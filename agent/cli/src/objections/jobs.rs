@@ -21,7 +21,7 @@ impl<'a> OfJob<'a> {
     /// The purpose of this entry of the configuration. One file can be named in several entries.
     pub(super) fn of(cluster: &'a Cluster, secret: &SecretRef) -> Option<Self> {
         let is_it = |other: Option<&SecretRef>| other.is_some_and(|other| std::ptr::eq(other, secret));
-        let mut repositories = cluster.backups.iter().flat_map(|backup| &backup.repositories);
+        let mut repositories = cluster.backup_tables().flat_map(|backup| &backup.repositories);
         let of_backup = repositories.find_map(|own| {
             let password = is_it(own.password.as_ref()).then_some(Self::Password(own));
             password.or(is_it(own.environment.as_ref()).then_some(Self::Environment(own)))
@@ -73,7 +73,7 @@ pub(super) fn missing_programs(cluster: &Cluster, me: &Host) -> Vec<String> {
             .and_then(|id| cluster.workload(id))
             .is_none_or(|workload| workload.hosts.contains(&me.id))
     };
-    let of_backups = cluster.backups.iter().filter(runs_here).flat_map(|backup| {
+    let of_backups = cluster.backup_tables().filter(runs_here).flat_map(|backup| {
         programs(backup).map(|(setting, words)| (format!("`{setting}` of backup `{}`", backup.name), words))
     });
     let of_channels = cluster.channels.iter().filter_map(|channel| {

@@ -7,6 +7,9 @@ use palisade_core::record::AlarmCode;
 use super::{Effect, Progress};
 use crate::status::{CheckState, LocalState, Pinned, Status, WorkloadStatus};
 
+/// A result names so many workloads. More are counted by their hosts.
+const NAMED_MAX: usize = 10;
+
 impl Effect<'_> {
     /// How far the order is. `status_at` reads the status of another host. The words of a result have a line for each fact.
     pub fn outcome(&mut self, status: &Status, status_at: impl Fn(&str) -> Option<Status>) -> Progress {
@@ -23,9 +26,11 @@ impl Effect<'_> {
         }
         let status = member.as_ref().unwrap_or(status);
         let mut reports: BTreeMap<&str, Option<Status>> = BTreeMap::new();
+        let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
         for workload in status.workloads.iter().filter(|workload| self.has_started(workload, status)) {
             let name = &workload.name;
             let Some(host) = workload.runs_on() else { return not_running(name, status) };
+            *counts.entry(host).or_default() += 1;
             let there = match host == status.host {
                 true => Some(status),
                 false => reports.entry(host).or_insert_with(|| status_at(host)).as_ref(),
@@ -40,6 +45,12 @@ impl Effect<'_> {
                 Ok(has_check) => lines.extend(has_check.then(|| format!("workload {name} answers"))),
                 Err(progress) => return progress,
             }
+        }
+        if counts.values().sum::<usize>() > NAMED_MAX {
+            lines.truncate(1);
+            lines.extend(
+                counts.iter().map(|(host, count)| format!("workloads that have moved to {host}: {count}")),
+            );
         }
         Progress::Done(lines.join("\n"))
     }

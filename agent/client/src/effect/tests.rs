@@ -243,3 +243,29 @@ fn an_unfence_fails_if_the_host_cannot_be_powered_on() {
     assert_eq!(results(Effect::PoweredOn), [None, Some(true), Some(true), Some(false)]);
     assert_eq!(results(Effect::Returned), [None, None, None, Some(false)]);
 }
+
+#[test]
+fn an_order_reports_only_the_kills_that_it_has_caused() {
+    let here = Status { view: names(&["a", "b", "c"]), ..status(&[], &[]) };
+    // b has killed db a minute ago, and c does not answer.
+    let status_at = |host: &str| {
+        let mut there = Status { host: host.to_owned(), ..here.clone() };
+        there.workloads[0].killed_ms = Some(60_000);
+        (host == "b").then_some(there)
+    };
+    for (effect, age_s, is_told) in [
+        (Effect::Stopped("db"), 360, true),
+        (Effect::Stopped("db"), 59, false),
+        (Effect::Stopped("web"), 360, false),
+        (Effect::moved("db", None, None), 360, true),
+        (Effect::Drained("b"), 360, true),
+        (Effect::Out("b"), 360, true),
+        (Effect::Drained("c"), 360, false),
+        (Effect::Runs("db"), 360, false),
+    ] {
+        let kills = effect.kills(&here, Duration::from_secs(age_s), status_at);
+        let told: Vec<_> = kills.iter().filter_map(|kill| kill.split(". ").next()).collect();
+        let expected = is_told.then_some("workload db did not stop cleanly, and was KILLED on b");
+        assert_eq!(told, expected.as_slice(), "{effect:?} {age_s}");
+    }
+}

@@ -1,5 +1,7 @@
 //! What does not work now.
 
+use std::collections::BTreeMap;
+
 use super::Problem;
 use crate::status::{ActiveAlarm, CheckState, HostState, HostStatus, LocalState, Status, WorkloadStatus};
 use crate::words::{all_of, one_of, span};
@@ -32,8 +34,34 @@ pub(super) fn all(status: &Status) -> Vec<Outage<'_>> {
     });
     let alone =
         down().filter(|workload| workload.waits_for.is_empty()).map(|workload| alone(status, workload));
-    let hung = managed().filter_map(|workload| paused(status, workload).or_else(|| hung(status, workload)));
-    together.chain(alone).chain(hung).collect()
+    let with_disks = managed().filter(|workload| lost_storage(workload).is_none());
+    let hung = with_disks.filter_map(|workload| paused(status, workload).or_else(|| hung(status, workload)));
+    together.chain(alone).chain(without_disks(status, managed())).chain(hung).collect()
+}
+
+/// The host of a running guest, and the storage that it cannot read.
+fn lost_storage(workload: &WorkloadStatus) -> Option<(&str, &str)> {
+    workload.runs_on().zip(workload.guest.as_ref()?.lost_storage.as_deref())
+}
+
+/// One outage for the guests of each storage that a host has lost.
+fn without_disks<'a>(
+    status: &'a Status,
+    workloads: impl Iterator<Item = &'a WorkloadStatus>,
+) -> impl Iterator<Item = Outage<'a>> {
+    let mut guests = BTreeMap::<_, Vec<String>>::new();
+    for (place, workload) in workloads.filter_map(|workload| Some((lost_storage(workload)?, workload))) {
+        guests.entry(place).or_default().push(workload.name.clone());
+    }
+    guests.into_iter().map(|((host, storage), names)| {
+        let has = if names.len() == 1 { "has" } else { "have" };
+        let mut problem =
+            Problem::down(format!("{} {has} lost the storage {storage} on {host}", all_of(&names)));
+        let alarms = alarms_about(status, &[AlarmCode::GuestStorageLost], host);
+        (problem.why, problem.for_ms) =
+            alarms.first().map(|alarm| (Some(alarm.what.to_owned()), alarm.for_ms)).unwrap_or_default();
+        Outage { names, problem, alarms, hosts: Vec::new() }
+    })
 }
 
 /// The lost host that ran this workload, while that host has time to return. The workload does not count as down meanwhile.

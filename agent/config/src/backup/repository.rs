@@ -24,6 +24,10 @@ pub struct Repository {
     pub tool: &'static str,
     /// As the tool takes it; without a password (SAFE-6).
     pub place: String,
+    /// The place as the file has it. With `guests = true`, the repositories are below it.
+    pub written: String,
+    /// The folder below that place.
+    pub(super) folder: Option<String>,
     /// The password that encrypts the repository. restic always has one.
     pub password: Option<SecretRef>,
     /// A file with variables for the tool, by which it logs in to some kinds of servers.
@@ -38,6 +42,22 @@ impl Repository {
     pub fn directory(&self) -> Option<&Path> {
         let path = self.place.strip_prefix("local:").unwrap_or(&self.place);
         path.starts_with('/').then(|| Path::new(path))
+    }
+
+    /// Its address, given another spelling of the written place, such as one with a login.
+    #[must_use]
+    pub fn address(&self, written: &str) -> String {
+        match &self.folder {
+            None => written.to_owned(),
+            // After the colon of `sftp:HOST:`, a slash would leave the home directory.
+            Some(folder) if written.ends_with([':', '/']) => format!("{written}{folder}"),
+            Some(folder) => format!("{written}/{folder}"),
+        }
+    }
+
+    pub(super) fn in_folder(&self, folder: &str) -> Self {
+        let inner = Self { folder: Some(folder.to_owned()), ..self.clone() };
+        Self { place: inner.address(&self.written), ..inner }
     }
 }
 
@@ -98,9 +118,12 @@ impl Source<'_> {
     ) -> Result<Repository, ConfigError> {
         let secret =
             |raw: &Option<Spanned<RawSecret>>| raw.as_ref().map(|file| self.secret(file)).transpose();
+        let place = self.place(tool, &raw.repository)?;
         let repository = Repository {
             tool: tool.name(),
-            place: self.place(tool, &raw.repository)?,
+            written: place.clone(),
+            place,
+            folder: None,
             password: secret(&raw.password)?,
             environment: secret(&raw.environment)?,
             append_only: raw.append_only,

@@ -91,7 +91,7 @@ impl BackupTool {
 }
 
 /// The name of the workload's virtual machine, if it has exactly one.
-fn only_guest(workload: &Workload) -> Option<String> {
+pub(super) fn only_guest(workload: &Workload) -> Option<String> {
     let mut guests = workload.guests();
     guests.next().filter(|_| guests.next().is_none()).map(|guest| guest.domain.clone())
 }
@@ -151,7 +151,17 @@ impl Source<'_> {
             self.error(span, format!("backup `{name}` needs a workload with exactly one part `{part}`"), help)
         };
         match (&raw.restic, &raw.pgbackrest, &raw.virtnbdbackup, &raw.command) {
-            (Some(restic), None, None, None) => self.restic(name, restic, workload),
+            (Some(restic), None, None, None) if !raw.guests => self.restic(name, restic, workload),
+            (Some(restic), None, None, None) if restic.get_ref().paths.is_none() => {
+                let (_, repository) = self.restic(name, restic, None)?;
+                Ok((BackupTool::ResticGuest { domain: String::new() }, repository))
+            }
+            _ if raw.guests => {
+                let what =
+                    format!("backup `{name}` has `guests = true`, so it needs `restic` without `paths`");
+                let help = "write `restic` as its only tool. For another tool, give the guest a [[backup]] of its own";
+                Err(self.error(raw.name.span(), what, help))
+            }
             _ if workload.is_none() => {
                 let what = format!(
                     "backup `{name}` saves the keys of the cluster, so it needs `restic`, which encrypts them"

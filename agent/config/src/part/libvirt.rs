@@ -11,6 +11,8 @@ use crate::source::{Source, Text, shown};
 
 /// QEMU slows a busy guest down step by step, and needs about this long until that helps.
 const MIGRATE_TIMEOUT: Duration = Duration::secs(120);
+/// As long as libvirt-guests waits by default (`SHUTDOWN_TIMEOUT`). Windows may install updates while it shuts down.
+const SHUTDOWN_TIMEOUT: Duration = Duration::secs(300);
 const NAME_MAX: usize = 128;
 
 /// A libvirt domain, never an autostarted one (SAFE-9).
@@ -81,6 +83,7 @@ impl Kind for Libvirt {
     const NAME: &'static str = "libvirt";
     const EXAMPLE: &'static str = "{ domain = \"vm\", migrate = true }";
     const MEANING: &'static str = "a virtual machine. Optional: `migrate = true` (planned moves are live migrations), `migrate_timeout` (2min: a migration ends if it makes no progress for so long), `on_shutdown` (restart or stay_off: after a shutdown from inside), `state` (a shared directory or a volume of DRBD for its definition, UEFI variables and TPM, by default beside its first disk), and `xml` (a file from which it starts, instead of its definition in libvirt)";
+    const TIME_OUTS: [Option<Duration>; 2] = [Some(Duration::secs(30)), Some(SHUTDOWN_TIMEOUT)];
 
     type Raw = Raw;
 

@@ -168,6 +168,7 @@ impl Source<'_> {
         Ok(Part {
             start_timeout: limit(own_start, raw.start_timeout.as_ref(), start)?,
             stop_timeout: limit(own_stop, raw.stop_timeout.as_ref(), stop)?,
+            is_stop_timeout_written: own_stop.is_some() || raw.stop_timeout.is_some(),
             kind: part.read(self)?.0,
             check: part.check.clone(),
             site: part.site.as_ref().map(|site| site.get_ref().clone()),

@@ -15,6 +15,7 @@ pub(super) fn plans(cluster: &Cluster) -> Vec<Plan> {
             [Step::PowerOff].into_iter().chain(starts).collect(),
         ),
         plan("rotate-keys".to_owned(), "Changes all keys while the cluster keeps running".to_owned(), vec![Step::RotateKeys]),
+        plan("protect-guests".to_owned(), "Protects the guests that run, without a restart".to_owned(), vec![Step::ProtectGuests]),
     ];
     for backup in &cluster.backups {
         let Some(workload) = backup.workload.and_then(|id| cluster.workload(id)) else { continue };

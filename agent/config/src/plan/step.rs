@@ -50,6 +50,8 @@ pub enum Step {
     PowerOff,
     /// Change the keys of the cluster and the witness. Only shipped plans have it.
     RotateKeys,
+    /// Protect all running guests. Only shipped plans have it.
+    ProtectGuests,
     /// Take a repaired host back. Only shipped plans have it.
     ReplaceHost(String),
     /// A step of the major upgrade of a workload's PostgreSQL. Only shipped plans have it.
@@ -102,6 +104,7 @@ impl Step {
             Self::Notify(_) => &["notify"],
             Self::PowerOff => &["power-off"],
             Self::RotateKeys => &["rotate-keys"],
+            Self::ProtectGuests => &["protect-guests"],
             Self::ReplaceHost(name) => &["replace-host", name],
             Self::Upgrade(name, step) => &["upgrade", name, step.command()],
             Self::Update(name, step) => &["update", name, step.key()],
@@ -137,6 +140,7 @@ impl Step {
             Self::Restore(name) => &["restore", name, "--replace", "--yes", "--reason", reason],
             Self::RestoreChosen(name) => &["restore", name, "--replace", "--reason", reason, "--at", "TIME"],
             Self::RotateKeys => &["rotate-keys", "--reason", reason],
+            Self::ProtectGuests => &["guest", "add", "--all", "--yes"],
             Self::ReplaceHost(name) => &["host", "replace", name, "--yes"],
             Self::Upgrade(name, step) => &["copy", "upgrade", step.command(), name],
             Self::PowerOff => return Some(["systemctl", "poweroff"].map(str::to_owned).to_vec()),
@@ -172,6 +176,9 @@ impl fmt::Display for Step {
             Self::Notify(message) => write!(f, "notify: {message}"),
             Self::PowerOff => f.write_str("stop the workloads side by side, and shut down the hosts"),
             Self::RotateKeys => f.write_str("change the keys of the cluster and the witness"),
+            Self::ProtectGuests => {
+                f.write_str("protect each running guest that is not ignored, and switch its autostart off")
+            }
             Self::ReplaceHost(name) => write!(f, "take {name} back into the cluster"),
             Self::Upgrade(name, step) => f.write_str(&step.words(name)),
             Self::Update(name, step) => f.write_str(&step.words(name)),

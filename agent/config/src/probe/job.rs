@@ -1,17 +1,46 @@
 //! `job`: the last run of a job of `palisade-jobs`.
 
 use super::{At, ConfigError, Finding, Has, Kind, Sample, Setting, digest};
-use crate::sample::JobSample;
+use crate::sample::{JobSample, Verdict};
 use crate::source::{Text, shown};
 
 /// So many intervals may pass without a successful run: a run may take longer than its interval, or be repeated.
 const INTERVALS_MAX: u64 = 3;
+/// An alarm names so many further jobs of guests.
+const NAMED_MAX: usize = 5;
 
 /// A job, such as a backup, has run when it should, and its last run succeeded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Job {
     /// Its name, such as `backup-shop`.
     pub job: String,
+    /// If it is a job of the backup with `guests = true`: the jobs that run in its place, one for each guest.
+    pub of_guests: Vec<String>,
+}
+
+impl Job {
+    pub(crate) fn named(job: String) -> Self {
+        Self { job, of_guests: Vec::new() }
+    }
+
+    /// The worst finding among the jobs of the guests, with the names of the jobs that are as bad.
+    fn grade_guests(&self, samples: &[Sample]) -> Finding {
+        let findings: Vec<Finding> = samples.iter().map(|sample| self.grade(sample)).collect();
+        for grade in [Verdict::Failed, Verdict::Degraded, Verdict::Unknown] {
+            let mut found = self.of_guests.iter().zip(&findings).filter(|(_, found)| found.grade == grade);
+            let Some((job, first)) = found.next() else { continue };
+            let named: Vec<&str> = found.by_ref().take(NAMED_MAX).map(|(job, _)| job.as_str()).collect();
+            let others = match (named.join(", "), found.count()) {
+                (named, _) if named.is_empty() => named,
+                (named, 0) => format!(". `palisade backup list` also shows trouble with {named}"),
+                (named, more) => {
+                    format!(". `palisade backup list` also shows trouble with {named} and {more} more")
+                }
+            };
+            return Finding { grade, why: format!("{job}: {}{others}", first.why) };
+        }
+        Finding::healthy()
+    }
 }
 
 impl Kind for Job {
@@ -22,19 +51,19 @@ impl Kind for Job {
 
     fn check(at: &At<'_>) -> Result<Self, ConfigError> {
         let job: Text = at.needed("job")?;
-        if !at.has.jobs.contains(job.get_ref()) {
+        at.has.jobs.iter().find(|known| known.job == *job.get_ref()).cloned().ok_or_else(|| {
+            let names: Vec<&str> = at.has.jobs.iter().map(|known| known.job.as_str()).collect();
             let what = format!("there is no job `{}`", shown(job.get_ref()));
-            let help = match at.has.jobs {
+            let help = match names.as_slice() {
                 [] => "add a [[backup]], whose job is called `backup-` and its name".to_owned(),
                 jobs => format!("write one of: {}", jobs.join(", ")),
             };
-            return Err(at.wrong(job.span(), &what, help));
-        }
-        Ok(Self { job: job.into_inner() })
+            at.wrong(job.span(), &what, help)
+        })
     }
 
     fn usual(has: &Has<'_>) -> Vec<Self> {
-        has.jobs.iter().map(|job| Self { job: job.clone() }).collect()
+        has.jobs.to_vec()
     }
 
     fn usual_name(&self) -> String {
@@ -47,6 +76,9 @@ impl Kind for Job {
     }
 
     fn grade(&self, sample: &Sample) -> Finding {
+        if let Sample::Jobs(samples) = sample {
+            return self.grade_guests(samples);
+        }
         let Sample::Job(JobSample { is_scheduled, job }) = sample else { return sample.grade() };
         if !is_scheduled {
             let what = "no jobs run on this host, because palisade-jobs is not running. Run `systemctl start palisade-jobs`";
@@ -81,7 +113,8 @@ impl Kind for Job {
     }
 
     fn digest(&self) -> String {
-        let Self { job } = self;
+        // The guests come and go without a change of the digest.
+        let Self { job, of_guests: _ } = self;
         digest::fields("Job", &[("job", digest::text(job))])
     }
 }

@@ -7,7 +7,7 @@ use serde::de::DeserializeOwned;
 use toml::Spanned;
 use toml::de::ValueDeserializer;
 
-use super::{Entry, KINDS, Probe, ProbeId, ProbeKind, usual_timeout};
+use super::{Entry, Job, KINDS, Probe, ProbeId, ProbeKind, usual_timeout};
 use crate::error::ConfigError;
 use crate::health::{Health, Level};
 use crate::host::Host;
@@ -73,8 +73,8 @@ pub(crate) type RawProbe<'t> = RawTable<'t, Common>;
 #[derive(Default)]
 pub(crate) struct Has<'a> {
     pub(crate) storages: &'a [Storage],
-    /// The names of the jobs of `palisade-jobs`.
-    pub(crate) jobs: &'a [String],
+    /// The jobs of `palisade-jobs`.
+    pub(crate) jobs: &'a [Job],
     pub(crate) workloads: bool,
     pub(crate) witness: bool,
     pub(crate) devices: bool,

@@ -1,5 +1,7 @@
 //! `[[backup]]`: what a file gives, and every mistake with its message.
 
+mod guests;
+
 use super::*;
 use crate::job::{JobStatus, Progress};
 use crate::sample::JobSample;
@@ -21,13 +23,22 @@ fn with(from: &str, to: &str) -> Result<Cluster, String> {
         .map_err(|error| error.to_string())
 }
 
+fn probes_of_jobs(cluster: &Cluster) -> Vec<&str> {
+    cluster
+        .probes
+        .iter()
+        .filter(|probe| probe.kind.name() == "job")
+        .map(|probe| probe.name.as_str())
+        .collect()
+}
+
 #[test]
 fn a_backup_has_a_probe_and_leaves_the_digest_as_it_was() {
     let cluster = with("\"/srv/shop/\"", "\"/srv/shop/uploads\", \"/srv/shop/\"").unwrap();
     let [backup] = cluster.backups.as_slice() else { panic!("{:?}", cluster.backups) };
     let paths = vec!["/srv/shop".into()];
     assert_eq!((backup.workload, &backup.tool), (Some(WorkloadId(1)), &BackupTool::Restic { paths }));
-    let jobs = |cluster: &Cluster| crate::backup::jobs(&cluster.backups).join(" ");
+    let jobs = |cluster: &Cluster| probes_of_jobs(cluster).join(" ");
     assert_eq!(jobs(&cluster), "backup-shop prove-shop verify-shop ready-for-backups clean-up");
     let probe = cluster.probes.iter().find(|probe| probe.name == "backup-shop").unwrap();
     assert_eq!(probe.back, 1, "one good run ends the alarm");
@@ -74,7 +85,7 @@ fn a_backup_that_would_save_nothing_or_tell_a_secret_is_refused() {
         |place: &str, more: &str| format!("\"pg\"\npgbackrest = {{ repository = \"{place}\" }}\n{more}");
     for (from, to, said) in [
         ("workload = \"db\"", "workload = \"dbb\"", "there is no workload `dbb`"),
-        ("workload = \"db\"", "", "needs exactly one of `workload` and `cluster = true`"),
+        ("workload = \"db\"", "", "needs exactly one of `workload`, `guests = true` and `cluster = true`"),
         ("workload = \"db\"", "workload = \"db\"\ncluster = true", "needs exactly one of"),
         ("workload = \"db\"", "cluster = true", "cannot have both `cluster = true` and `paths`"),
         ("paths = [\"/srv/shop/\"], ", "", "backup `shop` has no `paths`"),

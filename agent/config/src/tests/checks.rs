@@ -77,6 +77,26 @@ fn only_a_service_that_is_known_to_hang_is_killed_early_and_its_storage_stays() 
 }
 
 #[test]
+fn a_guest_has_five_minutes_to_shut_down_and_one_if_it_hangs() {
+    let parsed = |workload: &str| {
+        let text =
+            SOUND.replacen("[workload.systemd]\nunit = \"dns.service\"\n", &format!("{workload}\n"), 1);
+        Cluster::parse(&text, "f").unwrap_or_else(|error| panic!("{error}"))
+    };
+    for (workload, stop_s, hung_s) in [
+        ("libvirt = { domain = \"win\" }", 300, Some(60)),
+        ("libvirt = { domain = \"win\" }\nstop_timeout = \"5min\"", 300, None),
+        ("parts = [{ libvirt = { domain = \"win\" }, stop_timeout = \"20s\" }]", 20, None),
+    ] {
+        let cluster = parsed(workload);
+        let win = cluster.workload(WorkloadId(7)).unwrap();
+        let expected = (Some(Duration::secs(stop_s)), hung_s.map(Duration::secs));
+        assert_eq!((win.parts[0].stop_timeout, win.stop_limit_of_hung(0)), expected, "{workload}");
+        assert_eq!(cluster.digest(), sound().digest(), "hosts with another default form one cluster");
+    }
+}
+
+#[test]
 fn a_check_that_says_too_little_or_too_much_is_refused() {
     for (line, what) in [
         ("check = \"http://10.0.0.50\"", "`check` must be a table"),

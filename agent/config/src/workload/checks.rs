@@ -10,6 +10,8 @@ use crate::probe::Probe;
 const BY_ITS_UNIT: Duration = Duration::secs(90);
 /// The time in which a service that hangs has to stop, unless it has a `stop_timeout`. Docker and Podman give a container as long.
 const HUNG_STOP: Duration = Duration::secs(10);
+/// The time in which a virtual machine that hangs has to stop. Only one of its services may hang, while the others need their time.
+const HUNG_SHUTDOWN: Duration = Duration::secs(60);
 /// These resource agents give a service its storage or its address, and answer no client themselves.
 const PASSIVE_AGENTS: [&str; 3] = ["Filesystem", "LVM-activate", "IPaddr2"];
 
@@ -41,7 +43,13 @@ impl Workload {
     /// the one that hangs. The driver of the part may know a further reason to wait.
     #[must_use]
     pub fn stop_limit_of_hung(&self, from: usize) -> Option<Duration> {
-        let part = self.parts.get(from).filter(|part| part.stop_timeout.is_none() && may_hang(part))?;
+        let part = self.parts.get(from).filter(|part| may_hang(part))?;
+        if matches!(part.kind, PartKind::Libvirt(_)) && !part.is_stop_timeout_written {
+            return Some(HUNG_SHUTDOWN);
+        }
+        if part.stop_timeout.is_some() {
+            return None;
+        }
         let is_only = self.parts.iter().filter(|part| may_hang(part)).count() == 1;
         (is_only || part.check.is_some() && self.check.is_none()).then_some(HUNG_STOP)
     }

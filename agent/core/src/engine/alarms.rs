@@ -200,6 +200,7 @@ impl Alarms {
                         | AlarmCode::JournalFailed
                         | AlarmCode::HostNotArmed
                         | AlarmCode::PowerDown
+                        | AlarmCode::GuestStorageLost
                         | AlarmCode::WatchdogFailed
                 );
                 Subject { host: here().filter(|_| own), ..nothing }

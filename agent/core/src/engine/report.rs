@@ -496,7 +496,7 @@ impl Engine {
             },
             part: self.workloads.starting_part(id).cloned(),
             last_failure: self.workloads.last_failure(id).cloned(),
-            killed_ms: self.workloads.killed_at(id).map(|at| now.since(at).0),
+            killed_ms: None,
             next_try_ms: self.next_try_in(id, now).map(|left| left.0),
             // Whether this host has it is not the engine's to say.
             addresses: workload

@@ -172,13 +172,15 @@ pub enum AlarmCode {
     PartFaulty,
     /// A part of this host shows that the host is about to fail.
     HostFailing,
+    /// This host cannot read a storage with the disks or the states of guests.
+    GuestStorageLost,
     /// One of a later version.
     #[serde(other)]
     Other,
 }
 
 /// The names of the codes in snapshots of the engine (recordings since layout 15), in the order of both.
-const IN_SNAPSHOTS: [(AlarmCode, &str); 82] = [
+const IN_SNAPSHOTS: [(AlarmCode, &str); 83] = [
     (AlarmCode::AddressContested, "address"),
     (AlarmCode::AddressUnreachable, "address link"),
     (AlarmCode::NotAdmitted, "admission"),
@@ -262,6 +264,7 @@ const IN_SNAPSHOTS: [(AlarmCode, &str); 82] = [
     (AlarmCode::LossNotCovered, "~17 loss not covered"),
     (AlarmCode::PartFaulty, "~18 part faulty"),
     (AlarmCode::HostFailing, "~19 host failing"),
+    (AlarmCode::GuestStorageLost, "~20 guest storage"),
 ];
 
 impl AlarmCode {
@@ -359,6 +362,9 @@ mod tests {
     fn codes_and_their_names_in_snapshots_have_one_order() {
         assert!(IN_SNAPSHOTS.is_sorted_by(|one, next| one.0 < next.0 && one.1 < next.1));
         let last = IN_SNAPSHOTS.last().map(|(code, _)| *code);
-        assert_eq!((last, IN_SNAPSHOTS.len()), (Some(AlarmCode::HostFailing), AlarmCode::Other as usize));
+        assert_eq!(
+            (last, IN_SNAPSHOTS.len()),
+            (Some(AlarmCode::GuestStorageLost), AlarmCode::Other as usize)
+        );
     }
 }

@@ -14,6 +14,9 @@ pub struct GuestStatus {
     /// Why it is paused.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub paused: Option<String>,
+    /// The storage with one of its disks, if its host cannot read that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lost_storage: Option<String>,
     /// Its live migration to another host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub migration: Option<MigrationStatus>,

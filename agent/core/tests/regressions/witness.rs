@@ -30,13 +30,13 @@ fn the_witness_is_asked_the_moment_the_hesitation_ends() {
     let b = life(1, 1);
     let mut bench = Bench::new(2, WITNESS, &[b]);
     bench.live(2_500, &[b]);
-    bench.engine.handle_health(HealthClass::Degraded, 0, Time(bench.now));
+    bench.engine.handle_health(HealthClass::Degraded, Time(bench.now));
     bench.wait(1_020);
     let from = view_changed_at(&bench);
     assert_eq!(bench.engine.view().len(), 1);
     // A heartbeat out of turn, so that no periodic one falls on the end of the hesitation.
     bench.wait(from + 130 - bench.now);
-    bench.engine.handle_health(HealthClass::Failed, 0, Time(bench.now));
+    bench.engine.handle_health(HealthClass::Failed, Time(bench.now));
     bench.drain();
     bench.wait(1_000);
     assert_eq!(asked_at(&bench, from), Some(from + 400));

@@ -230,7 +230,7 @@ fn a_claim_is_in_run_before_its_start() {
     assert_eq!(bench.acts, []);
     // An input within the gap in which no other heartbeat goes out.
     bench.now += 1;
-    bench.engine.handle_health(HealthClass::Healthy, 0, Time(bench.now));
+    bench.engine.handle_health(HealthClass::Healthy, Time(bench.now));
     bench.drain();
     assert_eq!(bench.acts, [(W, WorkloadAction::Start)]);
     let start = bench.done.iter().position(|(_, action)| matches!(action, Action::Workload { .. })).unwrap();

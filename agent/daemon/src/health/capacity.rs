@@ -101,7 +101,6 @@ mod tests {
         assert!(capacity.load_permille.is_some());
         assert!((1..1000).contains(&capacity.memory_permille.unwrap()), "{capacity:?}");
         assert_eq!(capacity.disk_permille.keys().collect::<Vec<_>>(), ["/"]);
-        assert!(capacity.load() > 0);
     }
 
     #[test]

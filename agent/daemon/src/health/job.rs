@@ -12,9 +12,13 @@ const STARTING: Duration = Duration::from_secs(120);
 
 impl Look for probe::Job {
     async fn look(&self, context: &mut ProbeContext, timeout: Duration) -> Sample {
-        let job = self.job.clone();
+        let Self { job, of_guests } = self.clone();
         let host = context.host.clone();
-        context.guard.look(timeout, move || look(&job, &host)).await
+        let sample = move || match of_guests.is_empty() {
+            true => look(&job, &host),
+            false => Sample::Jobs(of_guests.iter().map(|job| look(job, &host)).collect()),
+        };
+        context.guard.look(timeout, sample).await
     }
 }
 

@@ -128,9 +128,8 @@ pub(crate) async fn run(
         tokio::task::spawn_local(rounds::run(clusters, me, config, health.clone()));
     }
     let mut alarms = health.parts.alarms();
-    // What the engine knows of this host's class and load, and of a sign that it is about to fail.
-    let mut told = (HealthClass::Healthy, 0);
-    let mut has_repelled = false;
+    // What the engine knows of this host's class, and of a sign that it is about to fail.
+    let mut told = (HealthClass::Healthy, false);
     loop {
         guards.retain(|id, _| cluster.probe(*id).is_some());
         jobs.send_replace(Jobs::new());
@@ -172,8 +171,8 @@ pub(crate) async fn run(
                     // Placement prefers other hosts. The probes report what is not healthy by themselves.
                     let class = if alarms.borrow().is_empty() { HealthClass::Healthy } else { HealthClass::Degraded };
                     let repels = alarms.borrow().iter().any(|alarm| alarm.repels);
-                    if (std::mem::replace(&mut told.0, class), std::mem::replace(&mut has_repelled, repels)) != (class, repels) {
-                        for news in [Input::Health(class, told.1), Input::AboutToFail(repels)] {
+                    if std::mem::replace(&mut told, (class, repels)) != (class, repels) {
+                        for news in [Input::Health(class, 0), Input::AboutToFail(repels)] {
                             if findings.send(news).await.is_err() {
                                 return;
                             }
@@ -186,13 +185,8 @@ pub(crate) async fn run(
             if health.board().take(id, &sample, Health::now()) {
                 news.push(Input::UnhealthyProbes(health.board().unhealthy_probes()));
             }
-            if let Sample::Job(sample) = &sample {
-                let (name, job) = (sample.job.name.clone(), (*sample.job).clone());
-                jobs.send_modify(|jobs| drop(jobs.insert(name, job)));
-            }
-            if let Sample::Capacity(capacity) = &sample {
-                told.1 = capacity.load();
-                news.push(Input::Health(told.0, told.1));
+            for job in sample.jobs() {
+                jobs.send_modify(|jobs| drop(jobs.insert(job.name.clone(), job.clone())));
             }
             if let Some(at) = storage_of(&cluster, id)
                 && let Some(slot) = storages.get_mut(at)

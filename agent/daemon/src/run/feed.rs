@@ -10,7 +10,7 @@ use palisade_core::config::Host;
 use palisade_core::guest::GuestReport;
 use palisade_core::record::{self, AlarmCode, Subject};
 use palisade_core::status::Status;
-use palisade_proto::Time;
+use palisade_proto::{Time, WorkloadId};
 
 use super::input::{Asked, Input};
 use super::slow::Control;
@@ -23,7 +23,7 @@ use crate::order_deadline::in_time;
 use crate::systemd::{self, StopKind};
 
 /// A host that shuts down waits for a migration that goes on. This is `TimeoutStopSec=` of the unit, for what follows the migration.
-const AFTER_MIGRATION: std::time::Duration = std::time::Duration::from_secs(180);
+const AFTER_MIGRATION: std::time::Duration = std::time::Duration::from_secs(420);
 use crate::telemetry::Tell;
 
 /// How often this host's state is told while nothing happens.
@@ -41,6 +41,9 @@ impl Agent {
             Input::Engine(input) => {
                 if let palisade_core::Input::Workload(id, report) = &input {
                     tracing::debug!(workload = id.0, ?report, "workload");
+                    if let WorkloadReport::Killed(_) = report {
+                        self.killed.insert(*id, now);
+                    }
                 }
                 let is_about_neighbours = matches!(&input, palisade_core::Input::Heartbeat(said) if !said.neighbour.macs.is_empty());
                 // `systemctl stop` cannot ask anybody.
@@ -238,6 +241,9 @@ impl Agent {
                 ..Subject::default()
             };
             status.add_alarm_about(alarm.code, about, alarm.what.clone());
+        }
+        for workload in &mut status.workloads {
+            workload.killed_ms = self.killed.get(&WorkloadId(workload.id)).map(|at| now.since(*at).0);
         }
         self.add_copy_details(&mut status, now);
         status.jobs = self.events.jobs.borrow().values().cloned().collect();

@@ -80,7 +80,9 @@ struct Central {
 
 impl Central {
     fn new(port: u16) -> Self {
-        let (client, events) = AsyncClient::new(MqttOptions::new("central", "127.0.0.1", port), 8);
+        let mut options = MqttOptions::new("central", "127.0.0.1", port);
+        options.set_max_packet_size(palisade_broker::SENT_MAX, palisade_broker::SENT_MAX);
+        let (client, events) = AsyncClient::new(options, 8);
         Self { client, events }
     }
 
@@ -122,8 +124,10 @@ fn monitoring_hears_events_and_the_state_and_that_the_agent_is_gone() {
             let mut central = Central::new(broker.port);
             while central.next().await.is_some() {}
             agent.event(Box::new(Event::Away(record::Away {})));
-            let state = Tell::State(serde_json::from_str(STATUS).unwrap());
-            assert!(agent.tell.as_ref().unwrap().try_send(state).is_ok());
+            let mut state: Box<palisade_client::Status> = serde_json::from_str(STATUS).unwrap();
+            // As many as the backups of the most guests have.
+            state.jobs.resize_with(3 * palisade_proto::MAX_WORKLOADS, Default::default);
+            assert!(agent.tell.as_ref().unwrap().try_send(Tell::State(state)).is_ok());
             let (mut away, mut quorate, mut levels) = (false, false, std::collections::BTreeSet::new());
             loop {
                 let Some((topic, said)) = central.next().await else { continue };

@@ -169,7 +169,7 @@ impl Flight {
             place: Default::default(),
             desired: Desired::default(),
             health: HealthClass::Healthy,
-            load: 0,
+            memory: 0,
             watchdog_bound: Duration::ms(0),
             fenced_ago: Default::default(),
             neighbour: Default::default(),

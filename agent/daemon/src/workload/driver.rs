@@ -200,6 +200,12 @@ pub(super) trait Drive: Any + Send + Sync {
     async fn may_be_killed_early(&self) -> bool {
         false
     }
+    /// Stops a part that may never end by itself.
+    async fn stop_within(&self, limit: Duration) -> Result<(), String> {
+        let limit = if self.may_be_killed_early().await { limit } else { Duration::MAX };
+        let late = |_| format!("it hangs, and has not stopped within {} s", limit.as_secs());
+        tokio::time::timeout(limit, self.stop()).await.map_err(late)?
+    }
     async fn kill(&self) -> Result<(), String>;
     async fn status(&self) -> Observed;
     /// Calls `ended` whenever the running part may have ended. If this returns, only the regular looks notice that.
@@ -324,12 +330,9 @@ impl Driver {
 
     /// Like [`Self::stop`], for a part that may never end by itself.
     pub(super) async fn stop_within(&self, limit: Duration) -> Result<Observed, TaskError> {
-        let limit = if self.0.may_be_killed_early().await { limit } else { Duration::MAX };
-        match tokio::time::timeout(limit, self.stop()).await {
-            Ok(stopped) => stopped,
-            Err(_) => Err(self
-                .after_kill(format!("it hangs, and has not stopped within {} s", limit.as_secs()))
-                .await),
+        match self.0.stop_within(limit).await {
+            Ok(()) => Ok(self.status().await),
+            Err(why) => Err(self.after_kill(why).await),
         }
     }
 

@@ -154,6 +154,8 @@ struct Entry {
     was_read: bool,
     /// Until when it is known to have been well, since the last order.
     last_well: Option<palisade_proto::Time>,
+    /// The position of the part that hangs, by the last verdict of the checks.
+    hangs: Option<u8>,
     /// Whether the last look has found any of it.
     was_found: bool,
     /// The condition of its guest, as the engine knows it.
@@ -173,6 +175,7 @@ impl Entry {
             leftover: None,
             was_read: false,
             last_well: None,
+            hangs: None,
             was_found: false,
             condition: Condition::Ordinary,
             watcher: JoinSet::new(),
@@ -408,6 +411,7 @@ impl Executor {
         let task = if is_look && entry.parts.has_removed() { Task::StopRemoved } else { task };
         self.tasks += 1;
         let number = self.tasks;
+        let hangs = if task.only_reads() { None } else { entry.hangs.take() };
         let (stops, awaits) = Stops::new();
         let (parts, interrupted) = (entry.parts.clone(), entry.interrupted.take());
         let (cluster, looks) = (self.cluster.clone(), self.looks.clone());
@@ -426,7 +430,7 @@ impl Executor {
             }
             // Only operators read this, so nothing waits until there is room for it.
             let tell = |report| drop(reports.try_send(Report::Workload(id, report)));
-            let outcome = carry_out((id, task), &parts, &cluster, &looks, &tell, awaits).await;
+            let outcome = carry_out((id, task, hangs), &parts, &cluster, &looks, &tell, awaits).await;
             // The executor is gone only when the agent ends.
             drop(ended.send(Ended { id, number, outcome, before_start }).await);
         });

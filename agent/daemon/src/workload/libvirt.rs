@@ -11,7 +11,7 @@ use async_trait::async_trait;
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use palisade_client::guests::{Start, Step, waits_in_migration};
+use palisade_client::guests::{Start, Step, unwritten_file, waits_in_migration};
 use palisade_core::config::part;
 use palisade_core::guest::Condition;
 use palisade_libvirt::{DomainRef, LIST_ALL, Pause, RUNNING, SYSTEM, State};
@@ -49,6 +49,9 @@ const RESUMED: Duration = Duration::from_secs(1);
 /// The time for a creation to end that a kill has cut short. It is part of the budget.
 const LAST_WORD: Duration = Duration::from_millis(500);
 
+/// The time in which the keeper sees that a guest without its storage has left no writes behind. It is part of the budget, too.
+const WRITTEN_WITHIN: Duration = Duration::from_millis(1500);
+
 /// The `virsh create` that libvirt has not answered, if there is one.
 pub(super) type Creation = Mutex<Option<Unkillable>>;
 
@@ -59,7 +62,7 @@ pub(super) struct Domain {
     limits: Limits,
     /// The reason for the state that was read last.
     condition: std::sync::Mutex<Condition>,
-    last_active: unchanged::LastActive,
+    last_state: unchanged::LastState,
     journey: Mutex<Journey>,
     creation: Arc<Creation>,
     /// Outside the agent's sandbox, which hides the SSH keys of root.
@@ -77,7 +80,7 @@ impl Connect for part::Libvirt {
             host: host.clone(),
             limits: of.limits(),
             condition: std::sync::Mutex::new(Condition::Ordinary),
-            last_active: unchanged::LastActive::default(),
+            last_state: unchanged::LastState::default(),
             journey: Mutex::default(),
             creation: host.creation(&name),
             aside: HelperProgram::new(host, unit, description, true),
@@ -115,6 +118,10 @@ impl Drive for Domain {
 
     /// Neither an error of libvirt nor a `virsh shutdown` that waits for the guest agent shortens the time that the guest has.
     async fn stop(&self) -> Result<(), String> {
+        self.stop_within(self.limits.stop).await
+    }
+
+    async fn stop_within(&self, limit: Duration) -> Result<(), String> {
         self.wake_saved().await?;
         let ended = async {
             loop {
@@ -135,15 +142,15 @@ impl Drive for Domain {
         };
         let asked = async {
             loop {
-                let result = self.virsh.order("shutdown", &[], self.limits.stop).await;
+                let result = self.virsh.order("shutdown", &[], limit).await;
                 sleep(if result.is_ok() { SHUTDOWN_REPEAT } else { 4 * SHUTDOWN_LOOK }).await;
             }
         };
         let result = tokio::select! {
             result = ended => result,
             never = asked => never,
-            () = sleep(self.limits.stop) => {
-                Err(format!("the guest {} has not shut down within {} ms", self.name(), self.limits.stop.as_millis()))
+            () = sleep(limit) => {
+                Err(format!("the guest {} has not shut down within {} ms", self.name(), limit.as_millis()))
             }
         };
         if result.is_err() {
@@ -178,7 +185,9 @@ impl Drive for Domain {
         let state = if waits {
             Ok(State::Paused(Pause::Passing))
         } else {
-            self.last_active.or(Path::new(RUNNING), self.name(), ping::answers(), self.state()).await
+            let answers = async { self.virsh.uri == SYSTEM && ping::answers().await };
+            let ask = |age| self.host.domains.of(&self.virsh, self.settings.stays_off, age, STATUS_TIMEOUT);
+            self.last_state.or(Path::new(RUNNING), self.name(), answers, ask).await
         };
         if let Ok(state) = state {
             let migration = self.journey.lock().await.follow(&self.virsh, state).await;
@@ -199,6 +208,9 @@ impl Drive for Domain {
             Ok(State::Off | State::ShutDown | State::Saved | State::MigratedAway | State::Crashed) => {
                 match creating {
                     None if self.journey.lock().await.is_saved => Observed::Paused,
+                    None if self.leaves_writes().await => Observed::Unknown {
+                        why: "its process has ended while its storage was away, and this host may still hold its last writes".to_owned(),
+                    },
                     None => Observed::Stopped,
                     Some(process) => Observed::Unknown { why: self.unanswered(process) },
                 }
@@ -215,7 +227,7 @@ impl Drive for Domain {
 
     async fn autostart(&self) -> Autostart {
         if self.virsh.uri == SYSTEM
-            && self.last_active.has_answered()
+            && self.last_state.has_answered()
             && unchanged::lacks_autostart(Path::new(palisade_libvirt::DEFINITIONS), self.name())
         {
             return Autostart::Off;
@@ -252,7 +264,17 @@ impl Drive for Domain {
 
 impl Domain {
     async fn state(&self) -> Result<State, String> {
-        self.host.domains.of(&self.virsh, self.settings.stays_off, STATUS_TIMEOUT).await
+        self.host.domains.of(&self.virsh, self.settings.stays_off, Duration::ZERO, STATUS_TIMEOUT).await
+    }
+
+    /// SAFE-1: whether writes of a guest that has ended may still reach its storage. The keeper needs a moment to rule that out.
+    async fn leaves_writes(&self) -> bool {
+        let written = async {
+            while unwritten_file(self.name()).exists() {
+                sleep(WRITTEN_WITHIN / 20).await;
+            }
+        };
+        tokio::time::timeout(WRITTEN_WITHIN, written).await.is_err()
     }
 
     /// Whether this host's libvirt is known to have no process for the domain.

@@ -141,7 +141,8 @@ impl Parts {
             }
             first_down(&seen)
         };
-        let stopped = stop_within(self.active().get(from..).unwrap_or_default(), limit).await;
+        let stopped =
+            stop_within(self.active().get(from..).unwrap_or_default(), limit.map(|limit| (0, limit))).await;
         // A part that had to be killed has ended, too.
         match stopped.err().filter(|error| error.after != Observed::Stopped) {
             Some(left) => Err(left),
@@ -150,8 +151,13 @@ impl Parts {
     }
 
     pub(super) async fn stop(&self) -> Result<Observed, TaskError> {
+        self.stop_hung(None).await
+    }
+
+    /// `hung` is the position of a part that hangs, and the time after which it is killed.
+    pub(super) async fn stop_hung(&self, hung: Option<(usize, Duration)>) -> Result<Observed, TaskError> {
         self.stop_removed().await?;
-        self.noted(stop(self.active()).await)
+        self.noted(stop_within(self.active(), hung).await)
     }
 
     /// Kills all parts at the same time, because SAFE-3 leaves one `KILL_BUDGET` for all of them. The last part, which clients use, comes
@@ -330,12 +336,12 @@ async fn stop(parts: &[Arc<Part>]) -> Result<Observed, TaskError> {
     stop_within(parts, None).await
 }
 
-/// The first part has the `limit` instead of its own time-out.
-async fn stop_within(parts: &[Arc<Part>], limit: Option<Duration>) -> Result<Observed, TaskError> {
+/// The part at the position in `hung` has that limit instead of its own time-out.
+async fn stop_within(parts: &[Arc<Part>], hung: Option<(usize, Duration)>) -> Result<Observed, TaskError> {
     let mut result = Ok(Observed::Stopped);
     for (at, part) in parts.iter().enumerate().rev() {
-        let stopped = match limit.filter(|_| at == 0) {
-            Some(limit) => part.driver.stop_within(limit).await,
+        let stopped = match hung.filter(|(hangs, _)| *hangs == at) {
+            Some((_, limit)) => part.driver.stop_within(limit).await,
             None => part.driver.stop().await,
         };
         let stopped = part.named(stopped, &Observed::Stopped);

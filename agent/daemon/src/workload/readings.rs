@@ -78,6 +78,8 @@ impl Readings {
             (all.obstacle, all.differs, all.unsaved) =
                 (all.obstacle.or(one.obstacle), all.differs.or(one.differs), all.unsaved.or(one.unsaved));
             all.places.extend(one.places);
+            all.is_locked |= one.is_locked;
+            all.storage = all.storage.into_iter().chain(one.storage).max_by_key(|fault| fault.impact);
         }
         Some(Report::Workload(id, WorkloadReport::Guest(GuestReport::Read(all))))
     }

@@ -93,9 +93,9 @@ pub(super) enum Outcome {
     NotAdded(String),
 }
 
-/// Carries out a task. `tell` takes the reports about its progress.
+/// Carries out a task. `hangs` is the position of the part whose check has failed for good. `tell` takes the reports about its progress.
 pub(super) async fn carry_out(
-    (id, task): (WorkloadId, Task),
+    (id, task, hangs): (WorkloadId, Task, Option<u8>),
     parts: &Parts,
     cluster: &Cluster,
     looks: &Semaphore,
@@ -119,6 +119,14 @@ pub(super) async fn carry_out(
             let limit = cluster.workload(id).and_then(|workload| workload.stop_limit_of_hung(from.into()));
             let limit = limit.map(|limit| std::time::Duration::from_millis(limit.0));
             Outcome::Started(parts.restart(from.into(), limit, begins, stops).await)
+        }
+        // A guest that hangs must not be down for the five minutes of an ordinary shutdown before it starts elsewhere.
+        Task::Order(WorkloadAction::Stop)
+            if let Some(from) = hangs.map(usize::from)
+                && let Some(guest) = cluster.workload(id).filter(|workload| workload.has_guest())
+                && let Some(limit) = guest.stop_limit_of_hung(from) =>
+        {
+            Outcome::Stopped(parts.stop_hung(Some((from, std::time::Duration::from_millis(limit.0)))).await)
         }
         Task::Order(WorkloadAction::Stop) => Outcome::Stopped(parts.stop().await),
         Task::Order(WorkloadAction::Kill) => Outcome::Killed(parts.kill().await),

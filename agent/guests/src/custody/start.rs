@@ -98,6 +98,8 @@ impl Custody {
 
     /// Gives libvirt the state of a guest that the agent is about to start, and claims the state. The agent waits until `deadline`.
     pub(crate) fn prepare(&mut self, deadline: Instant) -> Result<Start, String> {
+        // The last regular reading may be older than the deletion of the guest.
+        self.host.read_disks(self.name()).map_or(Ok(()), Err)?;
         let mut found = self.find()?;
         let is_held = self.holds(found.as_ref())?;
         // This host's libvirt has all of the guest, so it also starts while the storage takes no state, with an alarm.

@@ -20,6 +20,8 @@ const ASK_INTERVAL: Duration = Duration::from_secs(15);
 pub(super) struct Cluster {
     /// The workloads with which another host is busy.
     pub(super) elsewhere: BTreeSet<String>,
+    /// The workloads that run on any host.
+    pub(super) running: BTreeSet<String>,
     /// The workloads that an operator has stopped.
     pub(super) stopped: BTreeSet<String>,
     /// The workloads that are down, each with whether another host could start it.
@@ -51,20 +53,20 @@ pub(super) fn follow(keeper: &Keeper) {
         let mut pause = POLL_INTERVAL;
         if let Some(status) = status() {
             let guests = || status.workloads.iter().filter(|workload| workload.guest.is_some());
-            let elsewhere = guests()
+            let elsewhere: BTreeSet<String> = guests()
                 .filter(|one| one.on.iter().any(|host| *host != status.host))
                 .map(|one| one.name.clone())
                 .collect();
             let is_lacking = |one: &WorkloadStatus| {
                 one.guest.as_ref().is_some_and(|guest| guest.saved_in.is_empty()) && one.runs_on().is_some()
             };
-            if elsewhere != locked(&keeper.cluster).elsewhere
+            let moved: BTreeSet<String> = &elsewhere ^ &locked(&keeper.cluster).elsewhere;
+            if !moved.is_empty()
                 || guests().any(is_lacking)
                 || asked.is_none_or(|asked| asked.elapsed() >= ASK_INTERVAL)
             {
                 locked(&keeper.cluster).elsewhere.clone_from(&elsewhere);
                 (asked, places) = (Some(Instant::now()), places_of_others(&status));
-                locked(&keeper.threads).values().for_each(|thread| drop(thread.messages.send(Message::Wake)));
             }
             if let Some(asked) = asked.filter(|_| !guests().any(is_lacking)) {
                 pause = pause.max(ASK_INTERVAL.saturating_sub(asked.elapsed()));
@@ -76,7 +78,15 @@ pub(super) fn follow(keeper: &Keeper) {
                 .filter(|one| one.is_down() && status.quorate)
                 .map(|one| (one.name.clone(), has_other(one)))
                 .collect();
-            *locked(&keeper.cluster) = Cluster { elsewhere, stopped, down, places: places.clone() };
+            let running =
+                guests().filter(|one| one.runs_on().is_some()).map(|one| one.name.clone()).collect();
+            let now = Cluster { elsewhere, running, stopped, down, places: places.clone() };
+            let before = std::mem::replace(&mut *locked(&keeper.cluster), now).places;
+            for (domain, kept) in locked(&keeper.guests).iter_mut() {
+                if moved.contains(&kept.workload) || places.get(domain) != before.get(domain) {
+                    kept.send(Message::Wake);
+                }
+            }
         }
         news.wait(pause);
     }

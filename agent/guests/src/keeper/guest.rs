@@ -7,23 +7,30 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-use palisade_client::guests::{FromKeeper, Start, Step, waits_in_migration};
+use palisade_client::guests::{FromKeeper, Start, Step, is_volume, waits_in_migration};
 use palisade_core::guest::GuestReading;
 use palisade_libvirt::definition::Definition;
 use palisade_libvirt::{DEFINITIONS, RUNNING};
 use palisade_os::file;
 
 use super::trial::TrialStart;
-use super::{Keeper, cluster, locked, tell};
+use super::{Keeper, POLL_INTERVAL, cluster, locked, tell};
 use crate::custody::{Custody, Saved};
 use crate::images::Stamp;
 use crate::libvirt::{self, SNAPSHOTS};
+use crate::needs::disks::Used;
+use crate::needs::reading::Place;
 use crate::state::seal::Seal;
-use crate::state::{State, is_standby};
+use crate::state::{FILE, State, is_standby};
 
+/// How often a guest is read although none of its files and disks has changed. A bridge or a secret may have gone.
 const READ_INTERVAL: Duration = Duration::from_secs(5);
 /// How often the guest is read while something is wrong, so that a repair counts soon.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// With more guests than this, the regular readings are as much rarer.
+const READ_AT_ONCE: usize = 20;
+/// The other hosts have read the new size of a device after this time.
+const SIZE_SPREADS: Duration = Duration::from_secs(8);
 /// How often the agent is asked about a guest that is here without a claim, such as one that arrives.
 const ARRIVAL_POLL: Duration = Duration::from_millis(250);
 /// The agent hears of a change after this time. A return to a snapshot ends the guest and starts it again within that time.
@@ -38,6 +45,8 @@ const LEARN: Duration = Duration::from_secs(5);
 pub(super) enum Message {
     /// A file of the guest has changed, or the host on which it runs.
     Wake,
+    /// A disk or the state has another answer than before.
+    Read,
     Configure(Box<Custody>),
     /// The number of a step, the step, and until when the agent waits for it.
     Ask(u64, Step, Instant),
@@ -74,10 +83,17 @@ pub(super) struct GuestThread {
     tell_at: Option<Instant>,
     read_at: Instant,
     trial: TrialStart,
+    /// A start has met the lock of another host.
+    awaits_lock: bool,
+    /// When a device was last seen to have grown.
+    grown: Option<Instant>,
 }
 
 impl GuestThread {
     pub(super) fn new(keeper: Arc<Keeper>, custody: Custody) -> Self {
+        if !custody.guest.gets_disks_later {
+            custody.host.watch_running(&custody.guest.domain);
+        }
         let now = Instant::now();
         let (saved, seen, saved_files, running, is_released, prepared, unsaved, tell_at) = Default::default();
         Self {
@@ -95,6 +111,8 @@ impl GuestThread {
             tell_at,
             read_at: now,
             trial: TrialStart::default(),
+            awaits_lock: false,
+            grown: None,
         }
     }
 
@@ -102,19 +120,31 @@ impl GuestThread {
         &self.custody.guest.domain
     }
 
-    pub(super) fn serve(mut self, messages: &Receiver<Message>) {
-        let mut next = Instant::now();
+    /// Works until there is nothing to do for a while. The `next` look is due at that time.
+    pub(super) fn serve(mut self: Box<Self>, mut next: Instant, messages: Receiver<Message>) {
+        let keeper = Arc::clone(&self.keeper);
         loop {
-            let first = match messages.recv_timeout(next.saturating_duration_since(Instant::now())) {
+            let pause = next.saturating_duration_since(Instant::now());
+            // No message can come between the last question and the rest.
+            let mut all = (pause > 2 * POLL_INTERVAL).then(|| locked(&keeper.guests));
+            let first = match messages.recv_timeout(if all.is_some() { Duration::ZERO } else { pause }) {
                 Err(RecvTimeoutError::Disconnected) => return,
                 received => received.ok(),
             };
+            if let Some(kept) =
+                all.as_mut().filter(|_| first.is_none()).and_then(|all| all.get_mut(self.name()))
+            {
+                kept.resting = Some((next, self, messages));
+                return;
+            }
+            drop(all);
             self.note_busy(Some(Instant::now()));
             let lock = self.custody.own.lock();
             for message in first.into_iter().chain(messages.try_iter()) {
                 match message {
                     // Two writes within one tick of the kernel's clock leave the same time on a file.
                     Message::Wake => self.saved_files.clear(),
+                    Message::Read => self.read_at = Instant::now(),
                     Message::Configure(custody) => {
                         // A save asks libvirt several times, and each reload comes here for all guests at once.
                         self.saved.take_if(|_| !self.custody.has_settings_of(&custody));
@@ -135,14 +165,13 @@ impl GuestThread {
     }
 
     fn note_busy(&self, since: Option<Instant>) {
-        if let Some(thread) = locked(&self.keeper.threads).get_mut(self.name()) {
-            thread.busy_since = since;
-        }
+        self.keeper.with(self.name(), |kept| kept.busy_since = since);
     }
 
     fn take_step(&mut self, step: Step, deadline: Instant) -> Result<Option<Start>, String> {
         (self.is_released, self.saved) = (false, None);
         if step == Step::Prepare {
+            self.unless_locked()?;
             let now = Instant::now();
             let before = locked(&self.keeper.last_start).replace(now);
             self.follows_start = before.is_some_and(|before| before.elapsed() < STARTS_PAUSE);
@@ -166,11 +195,64 @@ impl GuestThread {
         };
         self.is_released = step == Step::Release;
         if self.is_released {
+            // A host that has not rescanned a device refuses the guest only when it has read the new size.
+            self.custody.host.read_disks(self.name()).map_or(Ok(()), Err)?;
+            self.save_sizes(&mut saved)?;
+            if self.grown.is_some_and(|grown| grown.elapsed() < SIZE_SPREADS) {
+                return Err("a disk of the guest has just grown, and the other hosts have not checked its size yet. Try again in a few seconds".to_owned());
+            }
             self.custody.release(&mut saved)?
         } else {
             self.save(&mut saved)?
         }
         Ok(None)
+    }
+
+    /// The agent hears of the lock before the answer, and so does not count a failed start.
+    fn unless_locked(&mut self) -> Result<(), String> {
+        let found = self.custody.find()?;
+        let guest = self.custody.next_definition(found.as_ref().map(|saved| &saved.state)).ok();
+        // A kill has ended the process of this host, and libvirt has yet to notice.
+        let lock = guest
+            .and_then(|guest| self.custody.host.lock(&guest))
+            .filter(|_| !libvirt::is_active(self.name()));
+        let Some(why) = lock else { return Ok(()) };
+        (self.awaits_lock, self.read_at) = (true, Instant::now());
+        self.keeper.with(self.name(), |kept| {
+            let reading = kept.reading.get_or_insert_default();
+            (reading.obstacle, reading.is_locked) = (Some(why.clone()), true);
+        });
+        self.keeper.publish(self.name());
+        Err(why)
+    }
+
+    /// The lock that a start has met, for as long as the guest waits for it.
+    fn awaited_lock(&self, guest: &Definition) -> Option<String> {
+        let (cluster, workload) = (locked(&self.keeper.cluster), &self.custody.guest.workload);
+        let waits =
+            self.awaits_lock && !cluster.running.contains(workload) && !cluster.stopped.contains(workload);
+        drop(cluster);
+        waits.then(|| self.custody.host.lock(guest))?
+    }
+
+    fn save_sizes(&mut self, saved: &mut Saved) -> Result<(), String> {
+        if self.custody.save_sizes(saved)? {
+            self.grown = Some(Instant::now());
+        }
+        Ok(())
+    }
+
+    /// Lets the state be read with the disks, so that a change by another host wakes this thread.
+    fn watch_state(&self) {
+        let folder = self.custody.own.place().map(|place| PathBuf::from(place.folder));
+        let folder = folder.filter(|folder| !is_volume(folder) && !self.custody.guest.gets_disks_later);
+        let used = folder.map(|folder| Used {
+            place: Place::State(folder.join(FILE)),
+            disk: None,
+            is_backing: false,
+            comes_later: false,
+        });
+        self.custody.host.disks.watch(self.name(), |old| old.disk.is_none(), used.into_iter().collect());
     }
 
     /// The files that change with libvirt's definition, state or snapshots of the guest.
@@ -223,6 +305,7 @@ impl GuestThread {
             return self.next_regular_look();
         }
         self.learn_place();
+        self.watch_state();
         let mut found = self.custody.find();
         let (kept, is_held) = match &mut found {
             Ok(found) => (self.keep(found), self.custody.holds(found.as_ref()) == Ok(true)),
@@ -290,6 +373,7 @@ impl GuestThread {
             self.custody.write(saved)?;
         }
         self.save_files(saved)?;
+        self.save_sizes(saved)?;
         let others_start = locked(&self.keeper.last_start).is_some_and(|last| {
             (self.follows_start || Some(last) != self.prepared) && last.elapsed() < STARTS_PAUSE
         });
@@ -347,7 +431,9 @@ impl GuestThread {
                 let tried = (!keeps && obstacle.is_none()).then_some(&guest);
                 let of_trial = self.trial.doubt(tried, &custody.guest.workload, &self.keeper);
                 let certain = obstacle.map(|obstacle| obstacle.why).or_else(other_disk).or_else(misplaced);
-                reading.obstacle = certain.or(reading.obstacle).or_else(doubt).or(of_trial);
+                let lock = self.awaited_lock(&guest);
+                reading.is_locked = lock.is_some();
+                reading.obstacle = certain.or(lock).or(reading.obstacle).or_else(doubt).or(of_trial);
                 let is_unshared = found.as_ref().is_ok_and(|saved| {
                     saved.as_ref().is_some_and(|saved| saved.folder == custody.own.unshared())
                 });
@@ -359,12 +445,12 @@ impl GuestThread {
         }
         reading.differs = self.differences().filter(|_| is_active);
         let is_wrong = reading.obstacle.is_some() || reading.unsaved.is_some();
-        self.read_at = Instant::now() + if is_wrong { RETRY_DELAY } else { READ_INTERVAL };
-        if let Some(thread) = locked(&self.keeper.threads).get_mut(self.name()) {
-            (thread.reading, thread.held) =
-                (reading.clone(), keeps.then(|| self.custody.guest.workload.clone()));
-        }
-        tell(&FromKeeper::Read(self.name().to_owned(), reading));
+        let rarer = u32::try_from(locked(&self.keeper.guests).len().div_ceil(READ_AT_ONCE)).unwrap_or(1);
+        let interval = if is_wrong { RETRY_DELAY } else { READ_INTERVAL };
+        self.read_at = Instant::now() + if reading.is_locked { RETRY_DELAY } else { interval * rarer };
+        self.awaits_lock = reading.is_locked;
+        self.keeper.with(self.name(), |kept| (kept.reading, kept.is_held) = (Some(reading), keeps));
+        self.keeper.publish(self.name());
     }
 
     fn differences(&self) -> Option<String> {

@@ -54,7 +54,7 @@ impl Job for BackupJob {
     fn lane(&self) -> Lane {
         match self.task {
             BackupTask::Save => {
-                Lane::Saves(self.backup.settings.repositories.iter().map(|one| one.place.clone()).collect())
+                Lane::Saves(self.backup.settings.repositories.iter().map(|one| one.written.clone()).collect())
             }
             BackupTask::Prove | BackupTask::Verify | BackupTask::Scrub => Lane::Reads,
             BackupTask::Archive => Lane::Brief,

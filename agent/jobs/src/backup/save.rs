@@ -11,7 +11,7 @@ use palisade_core::config::Schedule;
 use super::ledger::Ledger;
 use super::shrink::Measured;
 use super::tool::{self, Identity, Snapshot, Tool};
-use super::{BackupHere, Owner, expire, guest, hooks, marks, repository, size, sources};
+use super::{BackupHere, Owner, expire, guest, hooks, marks, new_guest, repository, size, sources};
 use crate::job::{Stopped, Succeeded};
 use crate::run::Run;
 use crate::trouble::Trouble;
@@ -118,6 +118,9 @@ fn or_ended(turn: Result<Turn, Stopped>) -> Result<Turn, Stopped> {
 impl Saving<'_> {
     fn look(&mut self, tool: &dyn Tool) -> Result<Turn, Stopped> {
         let Self { backup, run, ledger, unknown, .. } = self;
+        if backup.settings.is_of_guests() {
+            new_guest::create_repository(backup, tool, ledger, run)?;
+        }
         let (find, place) = (|| repository::find(backup, tool, ledger, run), &tool.repository().place);
         let (identity, earlier) = match tool.for_threads() {
             Some(tool) => run.both(find, |run| repository::list(backup, tool, ledger, run))?,

@@ -230,6 +230,7 @@ impl Facts<'_> {
             .push(format!("{name} falls silent, and the cluster powers it off and on again{after}"));
         let Some(prediction) = prediction else { return };
         outlook.objections.extend(prediction.objections());
+        outlook.effects.extend(prediction.unprotected_notes());
         if prediction.quorum.holds() && prediction.quorum.margin < 1 && !self.cluster.drills.without_margin {
             outlook.objections.push("the quorum would have no margin: if another host failed during the drill, the cluster would lose its quorum. To accept this, write `without_margin = true` into [drills]".to_owned());
         }
@@ -380,6 +381,7 @@ mod tests {
             fences: Vec::new(),
             workloads: Vec::new(),
             concerns: Vec::new(),
+            unprotected: Vec::new(),
         }
     }
 

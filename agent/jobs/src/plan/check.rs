@@ -36,7 +36,10 @@ pub(crate) fn lacks_here(cluster: &Cluster, name: &str) -> Result<Vec<String>, S
             super::update::programs(cluster)
         } else if matches!(
             step,
-            Step::RotateKeys | Step::ReplaceHost(_) | Step::Upgrade(_, UpgradeStep::Prepare)
+            Step::RotateKeys
+                | Step::ProtectGuests
+                | Step::ReplaceHost(_)
+                | Step::Upgrade(_, UpgradeStep::Prepare)
         ) {
             vec!["ssh"]
         } else {

@@ -55,6 +55,7 @@ impl Steps<'_> {
             | Step::Notify(_)
             | Step::PowerOff
             | Step::RotateKeys
+            | Step::ProtectGuests
             | Step::Update(..)
             | Step::ReplaceHost(_) => None,
         }
@@ -64,7 +65,12 @@ impl Steps<'_> {
     pub(super) fn may_be_repeated(step: &Step) -> bool {
         matches!(
             step,
-            Step::Backup(_) | Step::Prove(_) | Step::Notify(_) | Step::Upgrade(..) | Step::Update(..)
+            Step::Backup(_)
+                | Step::Prove(_)
+                | Step::Notify(_)
+                | Step::Upgrade(..)
+                | Step::Update(..)
+                | Step::ProtectGuests
         )
     }
 
@@ -171,7 +177,8 @@ impl Steps<'_> {
             | Step::Notify(_)
             | Step::Upgrade(..)
             | Step::Update(..)
-            | Step::RotateKeys => return Ok(None),
+            | Step::RotateKeys
+            | Step::ProtectGuests => return Ok(None),
         }))
     }
 

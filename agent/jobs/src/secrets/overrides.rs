@@ -49,7 +49,7 @@ pub(super) fn cleared(repository: &Repository) -> &'static [&'static str] {
 }
 
 fn of_restic(name: &str, value: &str, repository: &Repository, read: Read<'_>) -> Result<Use, String> {
-    let place = &repository.place;
+    let place = &repository.written;
     let is_password =
         |text: &str| repository.password.as_ref().map(read).is_some_and(|own| own.as_deref() == Ok(text));
     let has_password = |path: &str| {
@@ -58,7 +58,9 @@ fn of_restic(name: &str, value: &str, repository: &Repository, read: Read<'_>) -
     };
     let other_password = format!("`{name}` does not give the `password` of cluster.toml");
     match name {
-        "RESTIC_REPOSITORY" if without_login(value) == without_login(place) => Ok(Use::Keep),
+        "RESTIC_REPOSITORY" if without_login(value) == without_login(place) => {
+            Ok(Use::Address(repository.address(value)))
+        }
         "RESTIC_REPOSITORY" => {
             let other = shown(value);
             Err(format!(
@@ -67,7 +69,7 @@ fn of_restic(name: &str, value: &str, repository: &Repository, read: Read<'_>) -
         }
         "RESTIC_REPOSITORY_FILE" => {
             let address = read(&SecretRef::File(value.into()))?;
-            (without_login(&address) == without_login(place)).then_some(Use::Address(address)).ok_or_else(|| {
+            (without_login(&address) == without_login(place)).then(|| Use::Address(repository.address(&address))).ok_or_else(|| {
                 format!(
                     "the file in `{name}` names another place than the `repository` of cluster.toml, {place}. {NEVER_RAN}. Remove the line, or correct `repository`"
                 )
@@ -201,6 +203,20 @@ mod tests {
         for (file, part) in files {
             let said = judged(tool, file);
             assert!(said.contains(part) && !said.contains("hunter"), "{file}: {said}");
+        }
+    }
+
+    #[test]
+    fn a_login_counts_for_the_repository_of_each_guest() {
+        let cluster = crate::backup::testing::cluster(
+            "[[workload]]\nid = 1\nname = \"erp\"\nhosts = [\"a\"]\nlibvirt = { domain = \"erp\" }\n\
+             [[backup]]\nname = \"guests\"\nguests = true\nrestic = { repository = \"rest:https://b.lan/vms\", password = { file = \"/p\" } }",
+        );
+        let address = |path: &str| ("RESTIC_REPOSITORY".to_owned(), format!("rest:https://u:p@b.lan/{path}"));
+        for line in ["RESTIC_REPOSITORY=rest:https://u:p@b.lan/vms/", "RESTIC_REPOSITORY_FILE=/address"] {
+            let written = super::super::lines::variables(line).unwrap();
+            let kept = without(written, &cluster.backups[0].repositories[0], &|_| Ok(address("vms").1));
+            assert_eq!(kept.ok(), Some(vec![address("vms/erp")]), "{line}");
         }
     }
 

@@ -142,7 +142,10 @@ impl Before {
             *left = self.has_left;
         }
         let mut progress = match effect.outcome(status, |host| newer(host).cloned()) {
-            Progress::Done(lines) => Progress::Done(lines.replace('\n', "; ")),
+            Progress::Done(lines) => {
+                let kills = effect.kills(status, age, |host| newer(host).cloned());
+                Progress::Done(lines.lines().map(str::to_owned).chain(kills).collect::<Vec<_>>().join("; "))
+            }
             other @ (Progress::Failed(_) | Progress::Pending(_) | Progress::Stuck(_)) => other,
         };
         self.has_left = matches!(effect, Effect::Moved { left: true, .. });

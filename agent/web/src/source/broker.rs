@@ -261,7 +261,7 @@ impl Talk for Listener<'_> {
     type Out = Outgoing;
 
     /// The longest message that an agent sends.
-    const HEARD_MAX: usize = 2 * palisade_journal::MAX_EVENT_BYTES + 1024;
+    const HEARD_MAX: usize = palisade_broker::SENT_MAX;
 
     fn topic(&self) -> Option<&str> {
         Some("palisade/+/host/+/state")

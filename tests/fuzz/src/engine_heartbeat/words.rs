@@ -77,7 +77,7 @@ pub(super) fn heartbeat(bench: &Bench, bytes: &mut Bytes<'_>) -> Heartbeat {
         place: Default::default(),
         desired: Desired::default(),
         health: HealthClass::Healthy,
-        load: 0,
+        memory: 0,
         watchdog_bound: Duration(0),
         fenced_ago: Default::default(),
         neighbour: Default::default(),
@@ -158,7 +158,7 @@ fn change(word: &mut Heartbeat, bench: &Bench, bytes: &mut Bytes<'_>) {
             word.health =
                 if bytes.byte().is_multiple_of(2) { HealthClass::Failed } else { HealthClass::Degraded };
             word.watchdog_bound = Duration(bytes.short().into());
-            word.load = bytes.short();
+            word.memory = bytes.short();
         }
     }
 }

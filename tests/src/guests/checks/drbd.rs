@@ -3,21 +3,21 @@
 pub(super) mod adding;
 pub(super) mod disks;
 pub(super) mod guest;
-mod hypervisor;
 pub(super) mod keeper;
 pub(super) mod many;
-mod pair;
+pub(super) mod resource;
 pub(super) mod second_day;
 pub(super) mod speed;
+pub(super) mod three;
 
 use std::time::Instant;
 
 use serde_json::json;
 
 use super::expect;
+use super::pair::{HOSTS, Load, Pair};
 use crate::guests::Rack;
 use crate::lab::trouble::{Context, Result};
-use pair::{HOSTS, Load, Pair};
 
 const SCRUB: &str = "PATH=/opt:/sbin:/bin palisade backup verify shop --live";
 const KEEPER: &str = "$(ps -o pid,args | awk '/[k]eep-drbd/ { print $1 }')";

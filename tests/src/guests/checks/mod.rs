@@ -7,12 +7,15 @@ mod clock;
 mod drbd;
 mod feeder;
 mod files;
+mod hypervisor;
 mod initiators;
 mod itself;
 mod lun;
 mod nvme;
+mod pair;
 mod power;
 mod scsi;
+mod shared;
 mod storage;
 mod watchdog;
 
@@ -205,6 +208,24 @@ const CHECKS: &[Check] = &[
         label: (Release, &[Drbd, Guests], Heavy),
         shows: "`guest add --copy` names what stands against it and goes on after a kill at each step, and a host without the module says so",
         run: drbd::adding::check,
+    },
+    Check {
+        name: "drbd-three",
+        label: (Release, &[Drbd, Guests], Alone),
+        shows: "three guests on DRBD lose their host together, and go on with their acknowledged writes",
+        run: drbd::three::check,
+    },
+    Check {
+        name: "nfs-guest",
+        label: (Release, &[Guests], Alone),
+        shows: "a guest on NFS 4 outlives a path and a restart of the server, and runs elsewhere with every acknowledged write when its host crashes or loses the storage",
+        run: shared::nfs,
+    },
+    Check {
+        name: "iscsi-guest",
+        label: (Release, &[Guests], Alone),
+        shows: "a guest on an iSCSI LUN outlives a path and a restart of the target, and runs elsewhere with every acknowledged write when its host crashes or loses the storage",
+        run: shared::iscsi,
     },
     Check {
         name: "drbd-many",

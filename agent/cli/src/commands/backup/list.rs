@@ -143,7 +143,10 @@ fn marks(one: &Snapshot) -> String {
 
 fn row(backups: &Backups, backup: &Backup) -> Result<Row, Failure> {
     let here = backups.here(backup);
-    here.catch_up();
+    // The scheduler keeps these records current. To ask every member about each of hundreds of guests would take long.
+    if !backup.is_of_guests() || !has_scheduler() {
+        here.catch_up();
+    }
     let status = |task: BackupTask| {
         JobFiles(&task.job(&backup.name))
             .status()

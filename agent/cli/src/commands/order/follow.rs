@@ -81,7 +81,7 @@ impl Talk for States {
     type Out = ();
 
     /// As much as an agent publishes.
-    const HEARD_MAX: usize = 2 * palisade_journal::MAX_EVENT_BYTES + 1024;
+    const HEARD_MAX: usize = palisade_broker::SENT_MAX;
 
     fn topic(&self) -> Option<&str> {
         Some(&self.topic)

@@ -188,7 +188,7 @@ fn describe(input: &Input) -> String {
         Input::FencePath(device, result) => format!("check of device {}: {result:?}", device.0),
         Input::Workload(id, report) => format!("workload {}: {report:?}", id.0),
         Input::Storage(at, health) => format!("storage {at}: {health:?}"),
-        Input::Health(class, load) => format!("health of this host: {class:?}, load {load}"),
+        Input::Health(class, _) => format!("health of this host: {class:?}"),
         Input::UnhealthyProbes(unhealthy_probes) => {
             let unhealthy = |unhealthy: &palisade_core::health::UnhealthyProbe| {
                 format!("{:08x} {} (now {})", unhealthy.probe.0, unhealthy.verdict, unhealthy.last)

@@ -64,6 +64,11 @@ pub(crate) fn run(options: &Options) -> Ended {
             .map(|why| format!("{} stays on {}, because {why}", away.workload.name, away.on));
         print(&format!("{}\n", stays.unwrap_or_else(|| away.effect())));
     }
+    let migrations = all.iter().filter(|away| away.obstacle(&status).is_none());
+    let migrations: Vec<_> = migrations.map(|away| (away.workload, away.on, away.home)).collect();
+    crate::guests::processors::misfits(&status.host, &migrations)
+        .iter()
+        .for_each(|why| print(&format!("warning: {why}\n")));
     if options.dry_run {
         return Ok(ExitCode::SUCCESS);
     }

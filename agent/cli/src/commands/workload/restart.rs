@@ -1,7 +1,7 @@
 //! `palisade workload restart`: a stop and a start. The start follows also if the stop takes too long, or a signal ends the command.
 
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::Args;
 use nix::sys::signalfd::{SfdFlags, SignalFd};
@@ -12,7 +12,7 @@ use palisade_os::wait;
 
 use super::Order;
 use crate::command::{Ended, Failure, print};
-use crate::effect::{Effect, Waiting};
+use crate::effect::{Effect, Waiting, warn_of_kills};
 use crate::files::{CONFIG, configuration};
 use crate::{orders, socket, terminal};
 
@@ -68,6 +68,7 @@ pub(super) fn run(Options { on: Order { workload: name, reason }, yes }: &Option
         .thread_block()
         .and_then(|()| SignalFd::with_flags(&ends, SfdFlags::SFD_NONBLOCK))
         .map_err(|error| Failure::failed(format!("cannot block signals: {error}")))?;
+    let sent = Instant::now();
     give(Verb::Stop)?;
     // Nothing is printed before the start, because the terminal may be gone or blocked.
     let mut has_stopped = false;
@@ -78,6 +79,7 @@ pub(super) fn run(Options { on: Order { workload: name, reason }, yes }: &Option
     give(Verb::Start)
         .map_err(|failure| failure.with(true, &format!("Workload {name} stays stopped until you {start}")))?;
     let _ = ends.thread_unblock();
+    warn_of_kills(&Effect::Stopped(name), sent);
     if !has_stopped {
         return Err(Failure::failed(format!(
             "workload {name} had not stopped yet, so it may not be restarted. It is set to run again. See `palisade status`"

@@ -138,12 +138,9 @@ impl<'a> Forecast<'a> {
             let on = candidate.on;
             let reads_primary = workload.reads_from.is_some_and(|source| self.would_run(source, on, placed));
             let is_apart = self.parts_from_companions(workload, on, placed, delay);
-            let preference = self.engine.preference(
-                workload,
-                on,
-                reads_primary || is_apart,
-                self.has_room(workload, on, placed),
-            );
+            let preference = self.engine.preference(workload, on, reads_primary || is_apart, |other| {
+                self.would_run(other, on, placed)
+            });
             // Among drained hosts, the first one takes the workload.
             (candidate.is_last_resort, Some(preference).filter(|_| !candidate.is_last_resort))
         };
@@ -278,7 +275,8 @@ impl<'a> Forecast<'a> {
             .workloads
             .iter()
             .filter(|other| other.id != workload.id && self.would_run(other.id, on, placed));
-        engine.guest_fits((workload, on.host), measured, others, needs)
+        let Some(needed) = needs(workload) else { return true };
+        engine.left_for_guests(on.host, measured, others, needs).is_none_or(|left| needed <= left)
     }
 
     fn has_room(&self, workload: &Workload, on: Incarnation, placed: &Placed) -> bool {

@@ -28,7 +28,8 @@ struct ProbeState {
 pub(crate) struct OwnHealth {
     storages: Vec<StorageHealth>,
     class: HealthClass,
-    load: u16,
+    /// Recordings have this field.
+    unused: u16,
     unhealthy_probes: BTreeMap<ProbeId, ProbeState>,
     /// Whether this process has heard of its own probes.
     looked: bool,
@@ -55,7 +56,7 @@ impl OwnHealth {
         Self {
             storages: cluster.storages.iter().map(|_| StorageHealth::Unknown).collect(),
             class: HealthClass::Healthy,
-            load: 0,
+            unused: 0,
             unhealthy_probes: BTreeMap::new(),
             looked: false,
             told: HealthClass::Healthy,
@@ -71,10 +72,6 @@ impl OwnHealth {
 
     pub(crate) fn storages(&self) -> &[StorageHealth] {
         &self.storages
-    }
-
-    pub(crate) fn load(&self) -> u16 {
-        self.load
     }
 
     /// The workloads that are to leave this host, and that no other host can take.

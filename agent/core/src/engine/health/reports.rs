@@ -43,12 +43,11 @@ impl Engine {
         self.settle();
     }
 
-    /// This host's own verdict on itself, and its load in 1/1000 of its capacity.
-    pub fn handle_health(&mut self, class: HealthClass, load: u16, now: Time) {
+    /// This host's own verdict on itself.
+    pub fn handle_health(&mut self, class: HealthClass, now: Time) {
         self.begin(now);
         self.dirty |= self.health.class != class;
         self.health.class = class;
-        self.health.load = load;
         self.settle();
     }
 

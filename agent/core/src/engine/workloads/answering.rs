@@ -120,6 +120,7 @@ impl Engine {
             let runs = self.workloads.here.get(&id) == Some(&LocalWorkload::Running);
             let wanted = !self.workloads.desired.stopped.contains(id)
                 && !self.departure.has_begun()
+                && !self.recovers_from_loss(id)
                 && !self.is_disturbed();
             // SAFE-3: without a quorum nothing is started here, and no other host can be asked.
             if runs && wanted && (self.is_quorate(self.now) || mutant::on(Mutant::HungStartsAlone)) {

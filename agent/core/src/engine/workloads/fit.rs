@@ -1,21 +1,55 @@
 //! Room: which hosts have memory left for a workload, and whether the others could take what this host runs (N-1).
 //!
-//! Counted is what the configuration says, and nothing that was measured: what a host or a workload has no `memory` for has room, or
-//! takes none.
+//! For room, only the configuration counts: what a host or a workload has no `memory` for has room, or takes none. Workloads with `spread`
+//! also go by the memory that the hosts have measured.
 
 use std::collections::BTreeMap;
 
-use palisade_proto::message::HealthClass;
+use palisade_proto::message::{HealthClass, MEMORY_UNIT};
+use palisade_proto::wire::OWED_VERSION;
 use palisade_proto::{HostId, Incarnation, WorkloadId};
 
 use crate::config::Workload;
 use crate::engine::Engine;
 
+/// For `spread`, a workload of an unknown size counts as this much.
+const USUAL_MEMORY: u64 = 1 << 30;
+/// Hosts whose memory differs by less than this part count as equal. Otherwise the noise of a measurement would choose between them.
+const EQUAL_WITHIN: u64 = 8;
+
 impl Engine {
-    /// Whether what `workload` takes is left on `on` beside what runs or is placed there.
-    pub(super) fn has_room(&self, workload: &Workload, on: Incarnation) -> bool {
-        let runs = |id: WorkloadId| self.is_busy(on, id) || self.workloads.place.get(&id) == Some(&on);
-        self.has_room_beside(workload, on.host, runs)
+    /// Whether a workload is on its way to this member, or stays there.
+    pub(super) fn is_bound_for(&self, id: WorkloadId, on: Incarnation) -> bool {
+        let migrates_to = self.guest(id).and_then(|guest| Some(guest.migration.as_ref()?.to));
+        let goal = migrates_to.or_else(|| Some(self.workloads.place.get(&id)?.host));
+        goal.map_or_else(|| self.is_busy(on, id), |host| host == on.host)
+    }
+
+    /// The memory for this host's guests, as its heartbeat has it.
+    pub(in crate::engine) fn told_memory(&self) -> u16 {
+        u16::try_from(self.memory_for_guests().unwrap_or(0).div_ceil(MEMORY_UNIT)).unwrap_or(u16::MAX)
+    }
+
+    /// The memory for the guests of a member. One that has not told it counts as the largest host.
+    fn memory_of_host(&self, on: Incarnation) -> u64 {
+        let known = |who: &Incarnation| {
+            let said = self.heartbeat_of(*who).filter(|said| said.speaks >= OWED_VERSION);
+            let units = if *who == self.me { Some(self.told_memory()) } else { said.map(|said| said.memory) };
+            let told = units.filter(|units| *units > 0).map(|units| u64::from(units) * MEMORY_UNIT);
+            self.cluster.host(who.host)?.memory.or(told)
+        };
+        let most = known(&on).map_or(u64::MAX, |own| own.saturating_add(own / EQUAL_WITHIN));
+        self.quorum.view().iter().filter_map(known).filter(|other| *other <= most).max().unwrap_or(0)
+    }
+
+    /// The bytes that a member has left beside the workloads that `runs` accepts. Below zero, it is overcommitted.
+    pub(super) fn free_memory(&self, on: Incarnation, runs: impl Fn(WorkloadId) -> bool) -> i128 {
+        let needs = |one: &Workload| {
+            let usual = (one.has_guest() || one.spreads).then_some(USUAL_MEMORY);
+            one.memory.or_else(|| self.memory_of_guest(one)).or(usual)
+        };
+        let taken = self.cluster.workloads.iter().filter(|one| runs(one.id)).filter_map(needs);
+        i128::from(self.memory_of_host(on)) - taken.map(i128::from).sum::<i128>()
     }
 
     /// Whether what `workload` takes is left on a host beside the workloads that `runs` accepts.

@@ -8,20 +8,19 @@ use palisade_proto::{Duration, HostId, Incarnation, Time, WorkloadId, WorkloadSe
 use serde::{Deserialize, Serialize};
 
 use super::LocalWorkload;
+use super::lost_storage::Loss;
 use super::migration::{Migration, NotMoved};
 use crate::action::WorkloadAction;
 use crate::config::Workload;
 use crate::engine::Engine;
 use crate::guest::{Condition, GuestReading, GuestReport};
 use crate::record::{AlarmCode, WorkloadReason};
-use crate::status::{GuestStatus, MigrationStatus, StartRefusal};
+use crate::status::{GuestStatus, MigrationStatus};
 
 /// So many guests start on a host at the same time. More would only wait for each other, and miss their time limits.
 const STARTS_AT_ONCE: usize = 4;
 /// How often a guest is resumed that its storage has paused. QEMU repeats the request, and pauses the guest again if that fails.
 const RESUME_INTERVAL: Duration = Duration::secs(5);
-/// A move ends a paused guest. So it waits until the other hosts have read the storage again after this host has lost it.
-const LOST_HERE_ALONE: Duration = Duration::secs(20);
 
 /// The guests that this host may run.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -37,11 +36,14 @@ pub(super) struct Guests {
     /// This host leaves, and waits until then for such guests.
     pub(super) arrivals_until: Option<Time>,
     pub(super) has_ended_arrivals: bool,
+    /// This host gives its workloads away, and then reboots, because a storage hangs.
+    #[serde(default)]
+    pub(super) is_evacuating: bool,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Guest {
-    reading: GuestReading,
+    pub(super) reading: GuestReading,
     pub(super) pause: Option<Pause>,
     /// A live migration brings it here, and it uses memory already.
     pub(super) is_arriving: bool,
@@ -50,14 +52,16 @@ pub(super) struct Guest {
     /// By libvirt's word, its process here stems from a migration.
     #[serde(default)]
     pub(super) has_arrived: bool,
+    #[serde(default)]
+    pub(super) loss: Loss,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Pause {
-    cause: Condition,
+    pub(super) cause: Condition,
     resume_at: Time,
-    /// Since when this host has lacked the storage while another host has it.
-    lost_since: Option<Time>,
+    /// Recordings have this field.
+    unused: Option<Time>,
 }
 
 impl Engine {
@@ -83,7 +87,7 @@ impl Engine {
         let Some(workload) = cluster.workload(id) else { return };
         match report {
             GuestReport::Unread => self.dirty |= self.workloads.guests.unread.insert(id),
-            GuestReport::Read(reading) => self.take_reading(workload, reading),
+            GuestReport::Read(reading) => self.take_reading(id, reading),
             GuestReport::Condition(Condition::ShutDown) => {
                 let ran = self.workloads.here.get(&id) == Some(&LocalWorkload::Running);
                 if ran && !self.is_unmanaged(id) && workload.guests().any(|guest| guest.stays_off) {
@@ -111,9 +115,8 @@ impl Engine {
                 | Condition::Saved),
             ) => {
                 let (now, guest) = (self.now, self.guest_mut(id));
-                let (resume_at, lost_since) =
-                    guest.pause.take().map_or((now, None), |pause| (pause.resume_at, pause.lost_since));
-                guest.pause = Some(Pause { cause, resume_at, lost_since });
+                let resume_at = guest.pause.take().map_or(now, |pause| pause.resume_at);
+                guest.pause = Some(Pause { cause, resume_at, unused: None });
             }
             GuestReport::Migrating { total, remaining } => {
                 if let Some(migration) = &mut self.guest_mut(id).migration {
@@ -123,12 +126,27 @@ impl Engine {
         }
     }
 
-    fn take_reading(&mut self, workload: &Workload, reading: GuestReading) {
-        let (id, name, host) = (workload.id, &workload.name, self.name(self.me.host).to_owned());
+    fn take_reading(&mut self, id: WorkloadId, reading: GuestReading) {
+        self.workloads.guests.unread.remove(id);
+        let concerns_others = reading.storage.is_some();
+        let before = std::mem::replace(&mut self.guest_mut(id).reading, reading);
+        let all = self.workloads.guests.each.keys().copied();
+        let told: Vec<_> =
+            all.filter(|one| *one == id || concerns_others || before.storage.is_some()).collect();
+        told.into_iter().for_each(|id| self.tell_reading(id));
+        self.dirty = true;
+    }
+
+    fn tell_reading(&mut self, id: WorkloadId) {
+        let Some(reading) = self.guest(id).map(|guest| &guest.reading) else { return };
+        let (name, host, is_own) =
+            (self.named_workload(id), self.name(self.me.host), self.shared_fault(id).is_none());
+        let obstacle = reading.obstacle.as_ref().filter(|_| is_own);
+        let unsaved = reading.unsaved.as_ref().filter(|_| is_own);
         let alarms = [
             (
                 AlarmCode::GuestCannotStart,
-                reading.obstacle.as_ref().map(|why| format!("guest {name} cannot start on {host}: {why}")),
+                obstacle.map(|why| format!("guest {name} cannot start on {host}: {why}")),
             ),
             (
                 AlarmCode::GuestDiffers,
@@ -136,16 +154,10 @@ impl Engine {
             ),
             (
                 AlarmCode::GuestNotSaved,
-                reading
-                    .unsaved
-                    .as_ref()
-                    .map(|why| format!("changes of guest {name} do not reach its other hosts: {why}")),
+                unsaved.map(|why| format!("changes of guest {name} do not reach its other hosts: {why}")),
             ),
         ];
         alarms.into_iter().for_each(|(code, what)| self.alarms.set(&mut self.actions, (id, code), what));
-        self.workloads.guests.unread.remove(id);
-        self.guest_mut(id).reading = reading;
-        self.dirty = true;
     }
 
     /// Forgets the guests that this host no longer has to read.
@@ -173,7 +185,8 @@ impl Engine {
             id == workload.id
                 || self.cluster.workload(id).is_some_and(|other| other.priority > workload.priority)
         };
-        workload.has_guest() && self.workloads.guests.unread.iter().any(comes_first)
+        let unread = &self.workloads.guests.unread;
+        !unread.is_empty() && workload.has_guest() && unread.iter().any(comes_first)
     }
 
     /// The memory that counts for the guests of a workload.
@@ -187,33 +200,35 @@ impl Engine {
         self.workloads.guests.memory
     }
 
-    /// Whether a guest fits on a host beside `others`. `needs` gives the memory of a guest. The host's `memory` overrides what was `measured`,
-    /// and only then do other kinds of workloads count, because the measurement includes them.
-    pub(in crate::engine) fn guest_fits<'a>(
+    /// The memory that is left for guests on a host beside `others`. `needs` gives the memory of a guest. The host's `memory` overrides what
+    /// was `measured`, and only then do other kinds of workloads count, because the measurement includes them.
+    pub(in crate::engine) fn left_for_guests<'a>(
         &self,
-        (workload, host): (&Workload, HostId),
+        host: HostId,
         measured: Option<u64>,
         others: impl Iterator<Item = &'a Workload>,
         needs: impl Fn(&Workload) -> Option<u64>,
-    ) -> bool {
+    ) -> Option<u64> {
         let configured = self.cluster.host(host).and_then(|host| host.memory);
-        let Some((all, needed)) = configured.or(measured).zip(needs(workload)) else { return true };
         let taken = others.filter_map(|other| needs(other).or(other.memory.filter(|_| configured.is_some())));
-        taken.fold(needed, u64::saturating_add) <= all
+        Some(taken.fold(configured.or(measured)?, u64::saturating_sub))
     }
 
-    pub(super) fn lacks_memory(&self, workload: &Workload) -> bool {
-        let uses_memory = |id: WorkloadId| {
-            self.workloads.here.get(&id).is_some_and(|here| *here != LocalWorkload::Unseen)
-                || self.guest(id).is_some_and(|guest| guest.is_arriving)
-        };
-        if !workload.has_guest() || uses_memory(workload.id) {
-            return false;
-        }
-        let others = self.cluster.workloads.iter().filter(|other| uses_memory(other.id));
-        !self.guest_fits((workload, self.me.host), self.memory_for_guests(), others, |one| {
-            self.memory_of_guest(one)
-        })
+    fn uses_memory(&self, id: WorkloadId) -> bool {
+        self.workloads.here.get(&id).is_some_and(|here| *here != LocalWorkload::Unseen)
+            || self.guest(id).is_some_and(|guest| guest.is_arriving)
+    }
+
+    /// The memory that is left for further guests on this host.
+    pub(super) fn memory_left(&self) -> Option<u64> {
+        let others = self.cluster.workloads.iter().filter(|other| self.uses_memory(other.id));
+        self.left_for_guests(self.me.host, self.memory_for_guests(), others, |one| self.memory_of_guest(one))
+    }
+
+    /// `left` is from [`Self::memory_left`].
+    pub(super) fn lacks_memory(&self, workload: &Workload, left: Option<u64>) -> bool {
+        !self.uses_memory(workload.id)
+            && self.memory_of_guest(workload).zip(left).is_some_and(|(needed, left)| needed > left)
     }
 
     /// Whether the start of a claimed workload has to wait for the starts of other guests.
@@ -230,19 +245,21 @@ impl Engine {
     pub(in crate::engine) fn run_guests(&mut self) {
         let cluster = std::sync::Arc::clone(&self.cluster);
         let known: Vec<WorkloadId> = self.workloads.guests.each.keys().copied().collect();
+        self.run_lost_storage();
+        let left = self.memory_left();
         for workload in known.into_iter().filter_map(|id| cluster.workload(id)) {
             self.help_paused(workload);
-            self.tell_about_memory(workload);
+            self.tell_about_memory(workload, left);
             self.follow_migration(workload);
         }
     }
 
-    fn tell_about_memory(&mut self, workload: &Workload) {
+    fn tell_about_memory(&mut self, workload: &Workload, left: Option<u64>) {
         let id = workload.id;
         let waits = !self.workloads.desired.stopped.contains(id)
             && !self.someone_busy(id)
             && self.is_quorate(self.now)
-            && self.lacks_memory(workload)
+            && self.lacks_memory(workload, left)
             && !self.has_elsewhere(workload);
         let what = waits.then(|| {
             let (name, host) = (&workload.name, self.name(self.me.host));
@@ -291,20 +308,10 @@ impl Engine {
             .map(|why| format!("guest {} is paused on {}: {why}", workload.name, self.name(self.me.host)));
         // SAFE-3: a host without a quorum lets nothing go on.
         let may_act = what.is_some() && self.is_quorate(now) && !self.is_unmanaged(id);
+        let what = what.filter(|_| self.lost_disk(id).is_none());
         self.alarms.set(&mut self.actions, (id, AlarmCode::GuestPaused), what);
-        if !may_act {
-            return;
-        }
-        let is_lost = self.guest(id).is_some_and(|guest| guest.reading.has_lost_storage)
-            || self.refusals_of(workload).any(|refusal| refusal == StartRefusal::Storage);
-        let is_lost_here_alone = is_lost && self.has_elsewhere(workload) && !self.is_disturbed();
-        let Some(pause) = &mut self.guest_mut(id).pause else { return };
-        let Condition::StorageFailed(error) = &pause.cause else { return };
-        pause.lost_since = is_lost_here_alone.then(|| pause.lost_since.unwrap_or(now));
-        if pause.lost_since.is_some_and(|since| now >= since.after(LOST_HERE_ALONE)) {
-            let why = format!("the guest is paused, because only this host has lost its storage ({error})");
-            self.stop(id, WorkloadReason::GivenAway { why, drained: false });
-        } else if now >= pause.resume_at {
+        let pause = self.guest_mut(id).pause.as_mut().filter(|pause| may_act && now >= pause.resume_at);
+        if let Some(pause) = pause.filter(|pause| matches!(pause.cause, Condition::StorageFailed(_))) {
             pause.resume_at = now.after(RESUME_INTERVAL);
             self.act(id, WorkloadAction::Resume);
         }
@@ -320,6 +327,7 @@ impl Engine {
         workload.has_guest().then(|| GuestStatus {
             memory: self.memory_of_guest(workload),
             paused: self.why_paused(workload.id),
+            lost_storage: self.lost_disk(workload.id).map(|fault| fault.name.clone()),
             migration,
             not_moved: guest.and_then(|guest| Some(guest.not_moved.as_ref()?.why.clone())),
             saved_in: guest.map(|guest| guest.reading.places.clone()).unwrap_or_default(),

@@ -56,8 +56,7 @@ impl Engine {
             self.quorum.view().iter().filter(|who| **who != self.me && to.is_none_or(|to| who.host == to));
         let refused = |on: &Incarnation| group.iter().copied().find(|one| !self.may_move(one, *on));
         let able = others.clone().filter(|on| refused(on).is_none());
-        let Some(destination) = able.min_by_key(|on| workload.hosts.iter().position(|host| *host == on.host))
-        else {
+        let Some(destination) = self.best(workload, able.copied()) else {
             let stays =
                 others.filter(|on| self.may_move(workload, **on)).find_map(refused).unwrap_or(workload);
             let why = to.map_or_else(|| self.obstacles_elsewhere(stays), |to| self.obstacle(stays, to));

@@ -1,5 +1,7 @@
 //! Which host is to run a workload: the coordinator's choice.
 
+use std::cmp::Reverse;
+
 use palisade_proto::message::HealthClass;
 use palisade_proto::{Heartbeat, HostId, Incarnation, WorkloadId};
 
@@ -24,7 +26,7 @@ impl Engine {
         self.forget_stopped();
         let cluster = std::sync::Arc::clone(&self.cluster);
         let mut workloads: Vec<&Workload> = cluster.workloads.iter().collect();
-        workloads.sort_by_key(|workload| (std::cmp::Reverse(workload.priority), workload.id));
+        workloads.sort_by_key(|workload| (Reverse(workload.priority), workload.id));
         let mut unproven = self.unproven();
         // The alarm about a lost site says that its workloads wait.
         unproven.retain(|(who, _)| !self.alarms.is_site_lost(who.host));
@@ -269,31 +271,42 @@ impl Engine {
         if let Some(wanted) = self.wanted_place(workload.id).filter(|on| self.may_place(workload, *on)) {
             return Some(wanted);
         }
-        let able = self.quorum.view().iter().copied().filter(|on| self.may_place(workload, *on));
+        self.best(workload, self.quorum.view().iter().copied().filter(|on| self.may_place(workload, *on)))
+    }
+
+    /// The best of these members, for a start, a live migration or a move.
+    pub(super) fn best(
+        &self,
+        workload: &Workload,
+        able: impl Iterator<Item = Incarnation>,
+    ) -> Option<Incarnation> {
         able.min_by_key(|on| {
             let is_avoided =
                 self.reads_primary_on(workload, *on) || self.parts_from_companions(workload, *on);
-            self.preference(workload, *on, is_avoided, self.has_room(workload, *on))
+            self.preference(workload, *on, is_avoided, |id| self.is_bound_for(id, *on))
         })
     }
 
     /// The lowest value wins. Hosts with room come first, but too little memory is better than no service. Among them the last primary
-    /// wins, because only its replica has the data after a restore. Then the healthiest host wins, and then the one named first. Before
-    /// all else, a host `is_avoided` where a reader would use the primary, or where the workload would be apart from its `affinity`.
+    /// wins, because only its replica has the data after a restore. Then the healthiest host wins, with `spread` the one with the most free
+    /// memory, and then the one named first. Before all else, a host `is_avoided` where a reader would use the primary, or where the
+    /// workload would be apart from its `affinity`. `runs` tells which other workloads the host has.
     pub(in crate::engine) fn preference(
         &self,
         workload: &Workload,
         on: Incarnation,
         is_avoided: bool,
-        has_room: bool,
-    ) -> (bool, bool, bool, HealthClass, Option<usize>) {
+        runs: impl Fn(WorkloadId) -> bool,
+    ) -> (bool, bool, bool, HealthClass, Reverse<i128>, Option<usize>) {
         let rank = workload.hosts.iter().position(|host| *host == on.host);
         let is_avoided = is_avoided || self.may_be_rolled_back(workload, on);
+        let others = |id| id != workload.id && runs(id);
         (
             is_avoided,
-            !has_room,
+            !self.has_room_beside(workload, on.host, others),
             self.last_primary(workload.id) != Some(on.host),
             self.health_for_placement(on),
+            Reverse(if workload.spreads { self.free_memory(on, others) } else { 0 }),
             rank,
         )
     }

@@ -117,6 +117,12 @@ impl Engine {
                 self.dirty = true;
                 self.tell(id, WorkloadState::Stopped, "the guest was migrated by hand".to_owned(), None);
             }
+            // This host refuses the guest until the lock has ended.
+            Some(LocalWorkload::Starting) if self.guest(id).is_some_and(|guest| guest.reading.is_locked) => {
+                self.workloads.here.remove(&id);
+                self.dirty = true;
+                self.tell(id, WorkloadState::Stopped, format!("the guest waits: {why}"), None);
+            }
             Some(LocalWorkload::Starting | LocalWorkload::Running) => {
                 self.workloads.here.remove(&id);
                 self.dirty = true;

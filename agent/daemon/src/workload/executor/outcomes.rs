@@ -241,6 +241,9 @@ impl Executor {
             self.note_well(checked.id);
         }
         let answering = answering?;
+        if let Some(entry) = self.entries.get_mut(&checked.id) {
+            entry.hangs = if let Answering::Hangs { from, .. } = answering { Some(from) } else { None };
+        }
         if matches!(answering, Answering::Fails(_)) {
             // The process of the workload may have ended.
             self.begin_if_idle(checked.id, Task::Order(WorkloadAction::Look));

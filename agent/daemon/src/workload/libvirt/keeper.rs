@@ -95,6 +95,10 @@ impl Keeper {
     }
 
     pub(super) async fn ask(&self, domain: &str, step: Step, within: Duration) -> Answer {
+        // A person may have migrated the guest to a host that is not one of its `hosts`. That host keeps no state of it.
+        if step != Step::Prepare && self.configured.borrow().1.iter().all(|guest| guest.domain != domain) {
+            return Ok(None);
+        }
         let (answer, answered) = oneshot::channel();
         let asked = async {
             self.questions.send(Question { domain: domain.to_owned(), step, within, answer }).await.ok()?;

@@ -19,10 +19,11 @@ impl<T> Default for Shared<T> {
 }
 
 impl<T> Shared<T> {
-    /// SAFE-1: the answer is never older than this call.
+    /// SAFE-1: the question was begun at most `age` before this call.
     async fn read<R>(
         &self,
         ask: impl Future<Output = Result<T, String>>,
+        age: Duration,
         timeout: Duration,
         pick: impl Fn(&T) -> R,
     ) -> Result<R, String> {
@@ -30,7 +31,7 @@ impl<T> Shared<T> {
         let late = |_| format!("libvirt has not answered within {} ms", timeout.as_millis());
         let mut last = tokio::time::timeout(timeout, self.0.lock()).await.map_err(late)?;
         let answer = match &mut *last {
-            Some((begun, answer)) if *begun >= asked => answer,
+            Some((begun, answer)) if *begun + age >= asked => answer,
             outdated => &mut outdated.insert((Instant::now(), ask.await)).1,
         };
         answer.as_ref().map(pick).map_err(String::clone)
@@ -45,11 +46,13 @@ pub(in crate::workload) struct States {
 }
 
 impl States {
-    /// The reason is read for a paused domain, and for one that is off if the caller `asks_why_off`.
+    /// The reason is read for a paused domain, and for one that is off if the caller `asks_why_off`. The list of all
+    /// domains may have this `age`.
     pub(super) async fn of(
         &self,
         virsh: &Virsh,
         asks_why_off: bool,
+        age: Duration,
         timeout: Duration,
     ) -> Result<State, String> {
         if !virsh.name.is_ascii() {
@@ -57,7 +60,9 @@ impl States {
         }
         let listed = self
             .states
-            .read(virsh.run(&["list", "--all"], timeout), timeout, |list| State::in_table(list, &virsh.name))
+            .read(virsh.run(&["list", "--all"], timeout), age, timeout, |list| {
+                State::in_table(list, &virsh.name)
+            })
             .await?;
         let Some(listed) = listed else { return Ok(State::Off) };
         if !(matches!(listed, State::Paused(_)) || (listed == State::Off && asks_why_off)) {
@@ -84,6 +89,8 @@ impl States {
         timeout: Duration,
     ) -> Result<Option<DomainRef>, String> {
         let ask = virsh.run(&["list", "--all", "--autostart", "--uuid", "--name"], timeout);
-        self.autostarted.read(ask, timeout, |list| DomainRef::in_list(list, &virsh.name)).await
+        self.autostarted
+            .read(ask, Duration::ZERO, timeout, |list| DomainRef::in_list(list, &virsh.name))
+            .await
     }
 }

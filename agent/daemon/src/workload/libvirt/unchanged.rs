@@ -1,9 +1,10 @@
-//! Spares a look at a running guest the start of `virsh`. libvirt replaces the file with a guest's status at each change of its state
-//! (`qemuDomainSaveStatus`).
+//! Spares a look at a guest the start of `virsh`. libvirt replaces the file with a guest's status at each change of its state
+//! (`qemuDomainSaveStatus`), and has a file with the number of each process.
 //!
-//! SAFE-1: only the answer that a guest runs is ever used again.
+//! SAFE-1: an answer is used again only if the guest runs with the same file, or is off and still has neither file.
 
 use std::fs;
+use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
@@ -13,52 +14,84 @@ use palisade_libvirt::State;
 
 /// libvirt is asked so often all the same, because it may hang at one guest only.
 const ASK_INTERVAL: Duration = Duration::from_secs(120);
+/// Then one list serves all guests for this time.
+const LIST_LASTS: Duration = Duration::from_secs(30);
 
-/// The number and the last change of the file.
-type Stamp = (u64, i64, i64);
+/// What libvirt's files say about a guest.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Files {
+    Missing,
+    /// It has a process. These are the number and the last change of the file with its status.
+    Of(u64, i64, i64),
+}
 
-/// When libvirt last said that the guest runs, and its file just before.
+impl Files {
+    /// `None`: they do not tell.
+    fn read(folder: &Path, name: &str) -> Option<Self> {
+        let (pid, status) = (
+            fs::read_to_string(folder.join(format!("{name}.pid"))),
+            fs::metadata(folder.join(format!("{name}.xml"))),
+        );
+        match (pid, status) {
+            (Ok(pid), Ok(file)) => {
+                let has_process = Path::new(&format!("/proc/{}", pid.trim().parse::<u32>().ok()?)).exists();
+                has_process.then(|| Self::Of(file.ino(), file.ctime(), file.ctime_nsec()))
+            }
+            (Err(pid), Err(status)) => ([pid.kind(), status.kind()] == [ErrorKind::NotFound; 2]
+                && folder.is_dir())
+            .then_some(Self::Missing),
+            (Ok(_), Err(_)) | (Err(_), Ok(_)) => None,
+        }
+    }
+
+    fn state(self) -> State {
+        if self == Self::Missing { State::Off } else { State::Active }
+    }
+}
+
+/// When libvirt last gave the answer that fits the guest's files, and these files just before.
 #[derive(Default)]
-pub(super) struct LastActive(Mutex<Option<(Instant, Stamp)>>);
+pub(super) struct LastState(Mutex<Option<(Instant, Files)>>);
 
-impl LastActive {
-    /// The state of the guest whose files are in `folder`, by `ask` if anything may have changed, or unless libvirt `answers`.
-    pub(super) async fn or(
+impl LastState {
+    /// The state of the guest whose files are in `folder`, by `ask` if anything may have changed, or unless libvirt `answers`. `ask` gets
+    /// the age that its answer may have.
+    pub(super) async fn or<F: Future<Output = Result<State, String>>>(
         &self,
         folder: &Path,
         name: &str,
         answers: impl Future<Output = bool>,
-        ask: impl Future<Output = Result<State, String>>,
+        ask: impl Fn(Duration) -> F,
     ) -> Result<State, String> {
-        let (now, last) = (stamp(folder, name), || self.0.lock().unwrap_or_else(PoisonError::into_inner));
-        let is_unchanged =
-            last().is_some_and(|(at, before)| Some(before) == now && at.elapsed() < ASK_INTERVAL);
-        if is_unchanged && answers.await {
-            return Ok(State::Active);
+        let (now, last) =
+            (Files::read(folder, name), || self.0.lock().unwrap_or_else(PoisonError::into_inner));
+        let unchanged = last().filter(|(_, before)| Some(*before) == now);
+        if let Some((at, files)) = unchanged
+            && answers.await
+        {
+            if at.elapsed() < ASK_INTERVAL {
+                return Ok(files.state());
+            }
+            if ask(LIST_LASTS).await == Ok(files.state()) {
+                *last() = Some((Instant::now(), files));
+                return Ok(files.state());
+            }
         }
-        let state = ask.await;
-        *last() = now.filter(|_| state == Ok(State::Active)).map(|now| (Instant::now(), now));
+        let state = ask(Duration::ZERO).await;
+        *last() = now.filter(|now| state == Ok(now.state())).map(|now| (Instant::now(), now));
         state
     }
 
-    /// Whether libvirt's last answer was that the guest runs.
+    /// Whether libvirt's last answer has agreed with its files.
     pub(super) fn has_answered(&self) -> bool {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).is_some()
     }
 }
 
-/// SAFE-9: whether libvirt's `folder` of definitions has this guest, and no link that starts it at boot (`virDomainObjListLoadConfig`).
+/// SAFE-9: whether libvirt has this `folder` of definitions, without a link that starts the guest at boot (`virDomainObjListLoadConfig`).
 pub(super) fn lacks_autostart(folder: &Path, name: &str) -> bool {
-    let file = format!("{name}.xml");
-    let link = fs::symlink_metadata(folder.join("autostart").join(&file));
-    folder.join(file).exists() && link.is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound)
-}
-
-/// `None`: the guest has no process.
-fn stamp(folder: &Path, name: &str) -> Option<Stamp> {
-    let pid: u32 = fs::read_to_string(folder.join(format!("{name}.pid"))).ok()?.trim().parse().ok()?;
-    let file = fs::metadata(folder.join(format!("{name}.xml"))).ok()?;
-    Path::new(&format!("/proc/{pid}")).exists().then(|| (file.ino(), file.ctime(), file.ctime_nsec()))
+    let link = fs::symlink_metadata(folder.join("autostart").join(format!("{name}.xml")));
+    folder.is_dir() && link.is_err_and(|error| error.kind() == ErrorKind::NotFound)
 }
 
 #[cfg(test)]
@@ -67,10 +100,9 @@ mod tests {
     use crate::testing::{TempDir, run};
 
     #[test]
-    fn safe_9_only_a_definition_without_a_link_spares_the_question_about_autostart() {
+    fn safe_9_only_a_folder_without_a_link_spares_the_question_about_autostart() {
         let dir = TempDir::new();
-        assert!(!lacks_autostart(dir.path(), "erp"), "libvirt may keep its files elsewhere");
-        fs::write(dir.path().join("erp.xml"), "").unwrap();
+        assert!(!lacks_autostart(&dir.path().join("none"), "erp"), "libvirt may keep its files elsewhere");
         assert!(lacks_autostart(dir.path(), "erp"));
         fs::create_dir(dir.path().join("autostart")).unwrap();
         std::os::unix::fs::symlink("../erp.xml", dir.path().join("autostart/erp.xml")).unwrap();
@@ -78,8 +110,8 @@ mod tests {
     }
 
     #[test]
-    fn safe_1_libvirt_is_asked_unless_a_running_guest_has_the_same_file_and_its_process() {
-        let (dir, last) = (TempDir::new(), LastActive::default());
+    fn safe_1_libvirt_is_asked_unless_a_guest_has_the_same_files_and_the_same_process() {
+        let (dir, last) = (TempDir::new(), LastState::default());
         let write = |name: &str, text: &str| {
             palisade_os::file::replace(
                 &dir.path().join(name),
@@ -90,7 +122,11 @@ mod tests {
             .unwrap();
         };
         let look =
-            |answer| run(last.or(dir.path(), "erp", async { true }, async move { Ok(answer) })).unwrap();
+            |answer| run(last.or(dir.path(), "erp", async { true }, |_| async move { Ok(answer) })).unwrap();
+        assert_eq!(
+            [State::Other, State::Off, State::Active].map(look),
+            [State::Other, State::Off, State::Off]
+        );
         write("erp.pid", &std::process::id().to_string());
         write("erp.xml", "");
         assert_eq!(
@@ -100,7 +136,8 @@ mod tests {
         write("erp.xml", "");
         assert_eq!([State::Crashed, State::Active].map(look), [State::Crashed, State::Active]);
         assert!(
-            run(last.or(dir.path(), "erp", async { false }, async { Err("it hangs".to_owned()) })).is_err()
+            run(last.or(dir.path(), "erp", async { false }, |_| async { Err("it hangs".to_owned()) }))
+                .is_err()
         );
         assert_eq!(look(State::Active), State::Active);
         write("erp.pid", "0");

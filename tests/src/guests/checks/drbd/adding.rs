@@ -2,11 +2,11 @@
 
 use super::KEEPER;
 use super::disks::says;
-use super::guest::{PROCESS, RUNS, move_to, run, settle};
-use super::hypervisor::LIMIT;
-use super::pair::{Load, Pair};
+use super::guest::{move_to, settle};
 use crate::guests::Rack;
 use crate::guests::checks::expect;
+use crate::guests::checks::hypervisor::{LIMIT, PROCESS, RUNS, run};
+use crate::guests::checks::pair::{Load, Pair};
 use crate::lab::trouble::{Context, Result};
 
 const CAN_FAIL_OVER: &str =

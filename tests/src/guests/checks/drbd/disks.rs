@@ -1,9 +1,10 @@
 //! The disks below a DRBD resource fail.
 
 use super::KEEPER;
-use super::pair::{HOSTS, IS_PRIMARY, Load, Pair};
+use super::resource::IS_PRIMARY;
 use crate::guests::Rack;
 use crate::guests::checks::expect;
+use crate::guests::checks::pair::{HOSTS, Load, Pair};
 use crate::lab::trouble::{Context, Result};
 
 /// DRBD logs this for each request that it answers with an error.

@@ -4,19 +4,15 @@ use std::time::{Duration, Instant};
 
 use super::KEEPER;
 use super::disks::lose_power;
-use super::hypervisor::LIMIT;
-use super::pair::{HOSTS, Load, Pair, are_all_in};
 use crate::guests::Rack;
 use crate::guests::checks::expect;
+use crate::guests::checks::hypervisor::{LIMIT, NOTHING_DENIED, PROCESS, RUNS, run};
+use crate::guests::checks::pair::{HOSTS, Load, Pair, are_all_in};
 use crate::lab::random::Random;
-use crate::lab::trouble::{Context, Result, Trouble};
+use crate::lab::trouble::{Context, Result};
 use crate::lab::wait;
 
-pub(super) const RUNS: &str = "virsh -q domstate shop | grep -q running";
-pub(super) const PROCESS: &str = "cat /os/run/libvirt/qemu/shop.pid";
 const BACKUP: &str = r#"[[backup]]\nname = "shop"\nworkload = "shop"\nrestic = { repository = "sftp:a:/srv/backups", password = { file = "/etc/palisade/shop.pass" } }"#;
-pub(super) const NOTHING_DENIED: &str =
-    "! journalctl -q _TRANSPORT=kernel _TRANSPORT=audit | grep 'apparmor=.DENIED'";
 const ROUNDS: usize = 40;
 
 /// What happens during a live migration.
@@ -78,15 +74,6 @@ fn leave_process_behind(pair: &mut Pair<'_>) -> Result<()> {
     pair.wait(standby, "systemctl is-active palisade-workload-drbd-second")?;
     migrate(pair, 1)?;
     run(pair, standby, "in-debian /bin/sh -c 'dmsetup resume data-hangs'").map(drop)
-}
-
-/// Runs a command that may take minutes.
-pub(super) fn run(pair: &mut Pair<'_>, host: usize, command: &str) -> Result<String> {
-    let done = pair.guest(host)?.call_within(LIMIT, command)?;
-    if done.code == Some(0) {
-        return Ok(done.text);
-    }
-    Err(pair.with_story(&Trouble::new(format!("`{command}` has failed: {}", done.text))))
 }
 
 pub(super) fn move_to(host: usize) -> Result<String> {

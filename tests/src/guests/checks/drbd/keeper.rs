@@ -2,8 +2,9 @@
 
 use super::KEEPER;
 use super::guest::move_to;
-use super::pair::{HOSTS, IS_PRIMARY, Load, Pair};
+use super::resource::IS_PRIMARY;
 use crate::guests::Rack;
+use crate::guests::checks::pair::{HOSTS, Load, Pair};
 use crate::lab::trouble::{Context, Result};
 
 /// The first `drbdadm primary` stops the keeper, and takes effect only much later.

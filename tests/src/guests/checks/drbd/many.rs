@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use super::guest::run;
-use super::pair::{HOSTS, Load, Pair};
 use crate::guests::Rack;
 use crate::guests::checks::expect;
+use crate::guests::checks::hypervisor::run;
+use crate::guests::checks::pair::{HOSTS, Load, Pair};
 use crate::lab::trouble::{Context, Result};
 use crate::lab::{Binaries, shell};
 

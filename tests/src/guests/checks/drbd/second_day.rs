@@ -1,9 +1,10 @@
 //! A copied guest outlives both of its first hosts, and goes back to its backup, also on a rebuilt cluster. Each step is one command.
 
-use super::guest::{NOTHING_DENIED, RUNS, move_to, protect, run, settle};
-use super::pair::{Load, Pair, are_all_in};
+use super::guest::{move_to, protect, settle};
 use crate::guests::Rack;
 use crate::guests::checks::expect;
+use crate::guests::checks::hypervisor::{NOTHING_DENIED, RUNS, run};
+use crate::guests::checks::pair::{Load, Pair, are_all_in};
 use crate::guests::process::Process;
 use crate::lab::shell;
 use crate::lab::trouble::{Context, Result};

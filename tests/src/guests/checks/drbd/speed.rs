@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use super::guest::{move_to, protect, run};
-use super::pair::{HOSTS, Load, Pair};
+use super::guest::{move_to, protect};
 use crate::guests::Rack;
 use crate::guests::checks::expect;
+use crate::guests::checks::hypervisor::run;
+use crate::guests::checks::pair::{HOSTS, Load, Pair};
 use crate::lab::trouble::{Context, Result};
 use crate::measure::bench::geometric_mean;
 

@@ -8,7 +8,8 @@ use palisade_proto::Duration;
 
 /// One line for each. Empty if the configuration has none.
 pub(super) fn in_words(cluster: &Cluster) -> String {
-    let mut lines: Vec<String> = cluster.backups.iter().map(backup).collect();
+    let mut lines: Vec<String> = cluster.backup_tables().map(backup).collect();
+    lines.extend(crate::backups::covered_guests(cluster));
     lines.extend(cluster.channels.iter().map(channel));
     lines.extend(cluster.workloads.iter().filter_map(|workload| {
         let (name, failback) = (&workload.name, workload.failback.as_ref()?);

@@ -3,10 +3,11 @@
 use std::fs::File;
 use std::time::Duration;
 
-use crate::guests::checks::expect;
+use super::expect;
+use super::pair::{Load, Pair};
 use crate::guests::{Guest, Hardware, Rack, scripts};
 use crate::lab::shell;
-use crate::lab::trouble::{Context, Result};
+use crate::lab::trouble::{Context, Result, Trouble};
 use crate::machines;
 
 const PACKAGES: [&str; 15] = [
@@ -26,6 +27,7 @@ const PACKAGES: [&str; 15] = [
     "libnbd-bin",
     "apparmor",
 ];
+const SHARED_PACKAGES: [&str; 3] = ["nfs-kernel-server", "open-iscsi", "multipath-tools"];
 /// Of the disk with the volume group.
 const BYTES: u64 = 4 << 30;
 /// libvirt starts an emulator on an emulated processor.
@@ -35,19 +37,36 @@ pub(super) const LIMIT: Duration = Duration::from_secs(400);
 pub(super) const TIMING: &str =
     "[timing]\nsuspect = \"9s\"\nrestart_hold = \"20s\"\ngrace = \"20s\"\njoin_timeout = \"30s\"\n";
 
+pub(super) const RUNS: &str = "virsh -q domstate shop | grep -q running";
+pub(super) const PROCESS: &str = "cat /os/run/libvirt/qemu/shop.pid";
+pub(super) const NOTHING_DENIED: &str =
+    "! journalctl -q _TRANSPORT=kernel _TRANSPORT=audit | grep 'apparmor=.DENIED'";
+
+/// Runs a command that may take minutes.
+pub(super) fn run(pair: &mut Pair<'_>, host: usize, command: &str) -> Result<String> {
+    let done = pair.guest(host)?.call_within(LIMIT, command)?;
+    if done.code == Some(0) {
+        return Ok(done.text);
+    }
+    Err(pair.with_story(&Trouble::new(format!("`{command}` has failed: {}", done.text))))
+}
+
 /// Gives a host a disk with Debian, and an empty one.
-pub(super) fn make_disks(rack: &Rack, host: &str) -> Result<()> {
-    let (debian, [own, data]) =
-        (machines::disk(&PACKAGES)?, ["own", "data"].map(|disk| rack.dir().join(format!("{disk}-{host}"))));
+pub(super) fn make_disks(rack: &Rack, host: &str, load: Load) -> Result<()> {
+    let more: &[&str] = if load == Load::Guest { &[] } else { &SHARED_PACKAGES };
+    let (debian, [own, data]) = (
+        machines::disk(&[&PACKAGES, more].concat())?,
+        ["own", "data"].map(|disk| rack.dir().join(format!("{disk}-{host}"))),
+    );
     shell::run("cp", &["--sparse=always", &debian.display().to_string(), &own.display().to_string()])?;
     File::create(&data).and_then(|file| file.set_len(BYTES)).during(data.display())
 }
 
 /// Makes the disks of these hosts, their key for ssh, and the guest.
-pub(super) fn prepare(rack: &Rack, hosts: &[&str]) -> Result<()> {
+pub(super) fn prepare(rack: &Rack, hosts: &[&str], load: Load) -> Result<()> {
     let source = scripts().join("hypervisor/sector.s").display().to_string();
     let path = |name: &str| rack.dir().join(name).display().to_string();
-    hosts.iter().try_for_each(|host| make_disks(rack, host))?;
+    hosts.iter().try_for_each(|host| make_disks(rack, host, load))?;
     shell::run("ssh-keygen", &["-q", "-t", "ed25519", "-N", "", "-f", &path("id")])?;
     shell::run("as", &["--32", "-o", &path("sector.o"), &source])?;
     shell::run(
@@ -69,9 +88,12 @@ pub(super) fn prepare(rack: &Rack, hosts: &[&str]) -> Result<()> {
     .map(drop)
 }
 
-pub(super) fn equip(rack: &Rack, hardware: &mut Hardware) -> Result<()> {
+pub(super) fn equip(rack: &Rack, hardware: &mut Hardware, id: usize, load: Load) -> Result<()> {
     hardware.memory_mib = 2048;
     hardware.kernel.push_str(" net.ifnames=0");
+    if let Load::SharedGuest(script) = load {
+        hardware.storage_lans(id).files.copy(&scripts().join("shared").join(script), "/opt/storage")?;
+    }
     let files = &mut hardware.files;
     files.copy(&machines::package("palisade")?, "/opt/palisade.deb")?;
     for script in ["host", "define", "records"] {

@@ -1,0 +1,32 @@
+//! Adds the backup of all virtual machines.
+
+use super::{Edit, end_of, quoted};
+
+impl Edit<'_> {
+    /// Adds a `[[backup]]` with `guests = true`, which runs each night. `password` and `environment` are paths.
+    pub fn add_guest_backup(
+        &mut self,
+        repository: &str,
+        password: &str,
+        environment: Option<&str>,
+        except: &[String],
+    ) {
+        let mut table = "[[backup]]\nname = \"guests\"\nguests = true\n".to_owned();
+        if !except.is_empty() {
+            table += &format!(
+                "except = [{}]\n",
+                except.iter().map(|name| quoted(name)).collect::<Vec<_>>().join(", ")
+            );
+        }
+        let environment = environment.map(|file| format!(", environment = {{ file = {} }}", quoted(file)));
+        table += &format!(
+            "restic = {{ repository = {}, password = {{ file = {} }}{} }}\n",
+            quoted(repository),
+            quoted(password),
+            environment.unwrap_or_default()
+        );
+        table += "at = \"02:00\"\nkeep = { daily = 7, weekly = 4, monthly = 6 }\n";
+        let end = self.tables("backup").iter().map(end_of).max().unwrap_or(self.text.len());
+        self.add_below(end, &table);
+    }
+}

@@ -1,0 +1,188 @@
+//! A guest leaves a host that alone has lost its storage, and nothing is killed otherwise.
+
+use palisade_core::action::{Action, Answering, RunState, WorkloadAction, WorkloadReport};
+use palisade_core::guest::{GuestReading, GuestReport, Impact, StorageFault};
+use palisade_core::record::AlarmCode;
+use palisade_proto::message::Grant;
+use palisade_proto::wire::{HEARTBEAT_VERSION, OFFS_VERSION};
+use palisade_proto::{Time, WorkloadId};
+
+use crate::common::{Bench, life};
+
+const SERVICE: WorkloadId = WorkloadId(0);
+const ERP: WorkloadId = WorkloadId(1);
+const MAIL: WorkloadId = WorkloadId(2);
+
+/// Host a of three runs a service and two guests, which b may run too.
+struct Host {
+    bench: Bench,
+    b_refuses: Vec<WorkloadId>,
+    b_speaks: u8,
+}
+
+impl Host {
+    fn new() -> Self {
+        let guest = |id, name| {
+            format!(
+                "[[workload]]\nid = {id}\nname = \"{name}\"\nhosts = [\"a\", \"b\"]\nlibvirt = {{ domain = \"{name}\" }}\n"
+            )
+        };
+        let bench = Bench::new(3, &(guest(1, "erp") + &guest(2, "mail")), &[life(1, 1), life(2, 1)]);
+        let mut host = Self { bench, b_refuses: Vec::new(), b_speaks: HEARTBEAT_VERSION };
+        assert_eq!(host.live(3).len(), 3);
+        [SERVICE, ERP, MAIL].into_iter().for_each(|id| host.report(id, WorkloadReport::Started));
+        host
+    }
+
+    /// Returns the orders of this time.
+    fn live(&mut self, seconds: u64) -> Vec<(WorkloadId, WorkloadAction)> {
+        let (b, c, bench) = (life(1, 1), life(2, 1), &mut self.bench);
+        for _ in 0..seconds * 10 {
+            bench.wait(100);
+            for from in [b, c] {
+                let mut word = bench.word(from, bench.now * 1000, &[b, c]);
+                (word.speaks, word.refused) = (self.b_speaks, self.b_refuses.iter().copied().collect());
+                word.grants = [Grant { to: bench.me(), seq: bench.last_seq() }].into_iter().collect();
+                bench.hear(word);
+            }
+        }
+        std::mem::take(&mut bench.acts)
+    }
+
+    fn report(&mut self, id: WorkloadId, report: WorkloadReport) {
+        self.bench.engine.handle_workload(id, report, Time(self.bench.now));
+        self.bench.drain();
+    }
+
+    fn reads(&mut self, id: WorkloadId, reading: GuestReading) {
+        self.report(id, WorkloadReport::Guest(GuestReport::Read(reading)));
+    }
+
+    fn has_rebooted(&self) -> bool {
+        self.bench.done.iter().any(|(_, action)| matches!(action, Action::Reboot { .. }))
+    }
+
+    fn alarms(&self) -> Vec<AlarmCode> {
+        let status = self.bench.engine.status(Time(self.bench.now));
+        let codes = status.active_alarms().map(|alarm| alarm.code);
+        codes
+            .filter(|code| {
+                [AlarmCode::GuestStorageLost, AlarmCode::GuestCannotStart, AlarmCode::WorkloadFailed]
+                    .contains(code)
+            })
+            .collect()
+    }
+}
+
+fn lost(impact: Impact) -> GuestReading {
+    let storage =
+        StorageFault { name: "/srv/vm".to_owned(), why: "it fails".to_owned(), impact, bystander: None };
+    GuestReading { obstacle: Some("it fails".to_owned()), storage: Some(storage), ..GuestReading::default() }
+}
+
+#[test]
+fn a_guest_whose_disk_fails_on_this_host_alone_is_killed_and_refused() {
+    let mut host = Host::new();
+    host.reads(ERP, lost(Impact::Fails));
+    assert_eq!(host.live(19), []);
+    assert_eq!(host.live(2), [(ERP, WorkloadAction::Kill)]);
+    host.report(ERP, WorkloadReport::Stopped);
+    assert_eq!(host.live(60), []);
+    assert!(host.bench.told().refused.contains(ERP) && !host.has_rebooted());
+}
+
+#[test]
+fn nothing_is_killed_for_a_storage_that_stalls_returns_or_is_lost_everywhere() {
+    for (impact, b_refuses, b_speaks) in [
+        (Impact::Missing, vec![], HEARTBEAT_VERSION),
+        (Impact::NoStart, vec![], HEARTBEAT_VERSION),
+        (Impact::Stalls, vec![], HEARTBEAT_VERSION),
+        (Impact::Fails, vec![ERP, MAIL], HEARTBEAT_VERSION),
+        (Impact::Hangs, vec![ERP, MAIL], HEARTBEAT_VERSION),
+        (Impact::Fails, vec![], OFFS_VERSION),
+    ] {
+        let mut host = Host { b_refuses, b_speaks, ..Host::new() };
+        [ERP, MAIL].into_iter().for_each(|id| host.reads(id, lost(impact)));
+        assert_eq!(host.live(200), [], "{impact:?}");
+        assert_eq!(host.alarms(), [AlarmCode::GuestStorageLost], "{impact:?}");
+        // The other host finds the storage sooner.
+        host.b_refuses.clear();
+        assert_eq!(host.live(110), [], "{impact:?}");
+        [ERP, MAIL].into_iter().for_each(|id| host.reads(id, GuestReading::default()));
+        assert_eq!((host.live(60), host.alarms(), host.has_rebooted()), (vec![], vec![], false));
+    }
+}
+
+#[test]
+fn a_guest_without_its_storage_is_not_restarted_for_its_check() {
+    let mut host = Host::new();
+    host.reads(ERP, lost(Impact::Stalls));
+    host.report(
+        ERP,
+        WorkloadReport::Answering(Answering::Hangs { from: 0, why: "silent".to_owned(), answered: true }),
+    );
+    assert_eq!(host.live(100), []);
+    host.reads(ERP, GuestReading::default());
+    assert_eq!(host.live(59), []);
+    assert_eq!(host.live(2).len(), 1);
+}
+
+#[test]
+fn the_missing_disk_of_one_guest_is_its_own_alarm() {
+    let mut host = Host::new();
+    host.reads(ERP, lost(Impact::Missing));
+    assert_eq!(host.alarms(), [AlarmCode::GuestCannotStart]);
+}
+
+#[test]
+fn safe_1_a_host_whose_storage_hangs_gives_the_rest_away_and_reboots() {
+    let mut host = Host::new();
+    host.reads(ERP, lost(Impact::Hangs));
+    assert_eq!(host.live(30), [(SERVICE, WorkloadAction::Stop), (MAIL, WorkloadAction::Stop)]);
+    host.report(SERVICE, WorkloadReport::Stopped);
+    assert!(host.live(5).is_empty() && !host.has_rebooted() && host.bench.told().busy.contains(ERP));
+    host.report(MAIL, WorkloadReport::Stopped);
+    assert!(host.has_rebooted());
+}
+
+#[test]
+fn no_reboot_ends_what_no_other_host_would_run() {
+    for (b_refuses, bystander, words) in [
+        (vec![MAIL], None, "no other host can run mail"),
+        (vec![], Some("lab".to_owned()), "the unprotected guest lab"),
+    ] {
+        let (mut host, mut reading) = (Host { b_refuses, ..Host::new() }, lost(Impact::Hangs));
+        reading.storage.as_mut().unwrap().bystander = bystander;
+        host.reads(ERP, reading);
+        assert!(host.live(200).is_empty() && !host.has_rebooted() && host.bench.has_alarm(words), "{words}");
+    }
+}
+
+#[test]
+fn safe_1_a_killed_guest_that_leaves_writes_behind_stays_claimed_until_the_reboot() {
+    let mut host = Host::new();
+    host.reads(ERP, lost(Impact::Fails));
+    assert_eq!(host.live(21), [(ERP, WorkloadAction::Kill)]);
+    host.reads(ERP, lost(Impact::NoStart));
+    host.report(ERP, WorkloadReport::StopFailed("writes are left".to_owned()));
+    assert_eq!(host.live(19), []);
+    assert_eq!(host.live(2), [(SERVICE, WorkloadAction::Stop), (MAIL, WorkloadAction::Stop)]);
+    [SERVICE, MAIL].into_iter().for_each(|id| host.report(id, WorkloadReport::Stopped));
+    assert!(host.has_rebooted());
+}
+
+#[test]
+fn a_lock_is_waited_for_without_a_failure() {
+    let mut host = Host { b_refuses: vec![ERP], ..Host::new() };
+    host.report(ERP, WorkloadReport::Seen(RunState::Stopped));
+    for _ in 0..4 {
+        assert_eq!(host.live(1), [(ERP, WorkloadAction::Start)]);
+        host.reads(
+            ERP,
+            GuestReading { obstacle: Some("locked".to_owned()), is_locked: true, ..GuestReading::default() },
+        );
+        host.report(ERP, WorkloadReport::StartFailed("locked".to_owned()));
+        assert_eq!((host.live(30), host.alarms()), (vec![], vec![AlarmCode::GuestCannotStart]));
+        host.reads(ERP, GuestReading::default());
+    }
+}

@@ -1,0 +1,121 @@
+//! The TCP connections of a guest to the servers of its disks, by `/proc/net/tcp`.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+
+use palisade_libvirt::definition::Remote;
+use palisade_os::file;
+
+use crate::libvirt;
+
+const ESTABLISHED: &str = "01";
+/// The states FIN-WAIT-1, LAST-ACK and CLOSING. In them, a closed connection still sends.
+const CLOSING: [&str; 3] = ["04", "09", "0B"];
+
+/// The local and the remote end.
+pub(super) type Connection = (SocketAddr, SocketAddr);
+
+/// A line of `/proc/net/tcp`.
+struct Socket {
+    ends: Connection,
+    inode: String,
+    /// It is closed, and has more to send than the end of the connection.
+    sends_on: bool,
+    /// It is established, and has not had to send anything again.
+    works: bool,
+}
+
+impl Socket {
+    fn parse(line: &str) -> Option<Self> {
+        let &[_, local, remote, state, queues, _, repeated, _, _, inode, ..] =
+            line.split_whitespace().collect::<Vec<_>>().as_slice()
+        else {
+            return None;
+        };
+        let unsent = u64::from_str_radix(queues.split_once(':')?.0, 16).ok()?;
+        Some(Self {
+            ends: (address(local)?, address(remote)?),
+            inode: inode.to_owned(),
+            sends_on: CLOSING.contains(&state) && unsent > 1,
+            works: state == ESTABLISHED && u64::from_str_radix(repeated, 16) == Ok(0),
+        })
+    }
+
+    fn all() -> Vec<Self> {
+        // A host without IPv6 lacks the second file.
+        let tables =
+            ["/proc/net/tcp", "/proc/net/tcp6"].map(|path| fs::read_to_string(path).unwrap_or_default());
+        tables.iter().flat_map(|table| table.lines()).filter_map(Self::parse).collect()
+    }
+}
+
+/// The kernel prints an address as words of 32 bits in the processor's order.
+fn address(text: &str) -> Option<SocketAddr> {
+    let (words, port) = text.split_once(':')?;
+    let word = |at: usize| u32::from_str_radix(words.get(at..at + 8)?, 16).ok().map(u32::to_ne_bytes);
+    let bytes = (0..words.len()).step_by(8).map(word).collect::<Option<Vec<_>>>()?.concat();
+    let ip = <[u8; 4]>::try_from(bytes.as_slice())
+        .map(IpAddr::from)
+        .or_else(|_| <[u8; 16]>::try_from(bytes.as_slice()).map(IpAddr::from));
+    Some(SocketAddr::new(ip.ok()?, u16::from_str_radix(port, 16).ok()?))
+}
+
+fn sockets_of(pid: u32) -> Vec<Socket> {
+    // A process that has ended opens no further connection.
+    let links = file::list(Path::new(&format!("/proc/{pid}/fd"))).unwrap_or_default();
+    let open: BTreeSet<PathBuf> = links.iter().filter_map(|link| fs::read_link(link).ok()).collect();
+    let own = Socket::all()
+        .into_iter()
+        .filter(|socket| open.contains(Path::new(&format!("socket:[{}]", socket.inode))));
+    own.collect()
+}
+
+pub(super) fn connections_of(pid: u32) -> Vec<Connection> {
+    sockets_of(pid).into_iter().map(|socket| socket.ends).collect()
+}
+
+/// Whether a running guest has a connection that works to the port of this disk.
+pub(super) fn reaches(domain: &str, disk: &Remote) -> bool {
+    let is_its = |socket: &Socket| disk.servers.iter().any(|(_, port)| *port == socket.ends.1.port());
+    libvirt::process_of(domain)
+        .is_some_and(|pid| sockets_of(pid).iter().any(|socket| socket.works && is_its(socket)))
+}
+
+pub(super) fn still_sending(connections: &BTreeSet<Connection>) -> Option<Connection> {
+    Socket::all()
+        .into_iter()
+        .find(|socket| socket.sends_on && connections.contains(&socket.ends))
+        .map(|socket| socket.ends)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write as _;
+    use std::net::{TcpListener, TcpStream};
+
+    use std::time::Duration;
+
+    use palisade_os::wait;
+
+    use super::*;
+
+    #[test]
+    fn safe_1_a_closed_connection_counts_while_it_has_unsent_data() {
+        let server = TcpListener::bind("127.0.0.1:0").unwrap();
+        let mut client = TcpStream::connect(server.local_addr().unwrap()).unwrap();
+        let ends = (client.local_addr().unwrap(), client.peer_addr().unwrap());
+        assert!(connections_of(std::process::id()).contains(&ends));
+        assert!(sockets_of(std::process::id()).iter().any(|socket| socket.ends == ends && socket.works));
+        client.set_nonblocking(true).unwrap();
+        while client.write(&[0; 1 << 16]).is_ok() {}
+        drop(client);
+        assert_eq!(still_sending(&[ends].into()), Some(ends));
+        std::io::copy(&mut server.accept().unwrap().0, &mut std::io::sink()).unwrap();
+        assert!(wait::within(Duration::from_secs(60), Duration::from_millis(20), || still_sending(
+            &[ends].into()
+        )
+        .is_none()));
+    }
+}

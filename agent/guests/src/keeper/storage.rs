@@ -1,0 +1,117 @@
+//! What the readings of its disks mean for a guest. Nothing here waits for a storage or for libvirt.
+
+use std::time::Duration;
+
+use palisade_core::guest::{GuestReading, Impact, StorageFault};
+use palisade_libvirt::definition::Definition;
+
+use crate::needs::disks::Used;
+use crate::needs::reading::{Answer, Place};
+
+/// For so long a server may be silent before that counts against this host.
+const SERVER_STALLS: Duration = Duration::from_secs(20);
+/// multipath changes to another path only after SCSI's time-out of 30 s, and its handling of that error.
+const DEVICE_STALLS: Duration = Duration::from_secs(55);
+
+/// Adds the worst fault among the `answers` to a reading. `running` gives the guest as it runs on this host. `most` is the
+/// worst impact that the other evidence about a disk allows.
+pub(super) fn add_fault(
+    reading: &mut GuestReading,
+    domain: &str,
+    answers: &[(Used, Answer)],
+    running: impl FnOnce() -> Option<Definition>,
+    most: impl Fn(&Place, &Answer) -> Impact,
+) {
+    let faults = answers.iter().filter(|(used, answer)| {
+        // Without a CD, or with a missing file that is not needed yet, the guest has an obstacle of its own, or none.
+        let matters = *answer != Answer::Missing || (reading.has_lost_storage && !used.comes_later);
+        matters && answer.fault().is_some() && used.disk.as_ref().is_none_or(|disk| disk.is_written)
+    });
+    let faults: Vec<_> = faults.collect();
+    let running = (!faults.is_empty()).then(running).flatten();
+    let judged = faults.into_iter().map(|(used, answer)| {
+        (impact(used, answer, running.as_ref()).min(most(&used.place, answer)), used, answer)
+    });
+    let Some((impact, used, answer)) = judged.max_by_key(|(impact, used, _)| (*impact, used.disk.is_some()))
+    else {
+        return;
+    };
+    if impact > Impact::Missing {
+        reading.obstacle = used.obstacle(domain, answer);
+    }
+    let what = if matches!(used.place, Place::Remote(_)) { "a disk ".to_owned() } else { String::new() };
+    let why = format!("{what}{} {}", used.place, answer.fault().unwrap_or_default());
+    reading.storage = Some(StorageFault { name: used.place.storage(), why, impact, bystander: None });
+}
+
+fn impact(used: &Used, answer: &Answer, running: Option<&Definition>) -> Impact {
+    // A block job may have moved the disk away from its failing storage.
+    let is_in_use = used.disk.as_ref().zip(running).is_some_and(|(disk, running)| {
+        running.disks.iter().any(|own| {
+            (&own.source, &own.remote) == (&disk.source, &disk.remote)
+                && (own.has_backing || !used.is_backing)
+        })
+    });
+    let (stalls, hangs) = match &used.place {
+        Place::Remote(_) => (SERVER_STALLS, Impact::Fails),
+        Place::Path(path) if path.starts_with("/dev") => (DEVICE_STALLS, Impact::Hangs),
+        Place::Path(_) | Place::State(_) => (SERVER_STALLS, Impact::Hangs),
+    };
+    match answer {
+        Answer::Failed(_) | Answer::Silent(_) if !is_in_use => Impact::NoStart,
+        Answer::Failed(_) | Answer::Silent(_) if used.comes_later => Impact::Stalls,
+        Answer::Failed(_) => Impact::Fails,
+        Answer::Silent(silence) if *silence < stalls => Impact::Stalls,
+        Answer::Silent(_) => hangs,
+        Answer::Missing | Answer::Read | Answer::Device(_) | Answer::State(_) | Answer::Unknown => {
+            Impact::Missing
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn guest(source: &str) -> Definition {
+        Definition::parse(&format!("<domain><devices><disk><source {source}/></disk></devices></domain>"))
+            .unwrap()
+    }
+
+    #[test]
+    fn a_guest_is_concerned_only_by_a_disk_that_it_runs_on() {
+        let (file, device, remote) = ("file='/srv/vm/erp'", "dev='/dev/mapper/erp'", "protocol='nbd'");
+        let (failed, silent) =
+            (|| Answer::Failed(String::new()), |seconds| Answer::Silent(Duration::from_secs(seconds)));
+        for (source, runs_on, answer, expected) in [
+            (file, Some(file), Answer::Read, None),
+            (file, Some(file), Answer::Unknown, None),
+            (file, Some(file), Answer::Missing, Some(Impact::Missing)),
+            (file, None, failed(), Some(Impact::NoStart)),
+            (file, Some(device), silent(600), Some(Impact::NoStart)),
+            (file, Some(file), failed(), Some(Impact::Fails)),
+            (file, Some(file), silent(19), Some(Impact::Stalls)),
+            (file, Some(file), silent(20), Some(Impact::Hangs)),
+            (device, Some(device), silent(54), Some(Impact::Stalls)),
+            (device, Some(device), silent(55), Some(Impact::Hangs)),
+            (remote, Some(remote), silent(20), Some(Impact::Fails)),
+        ] {
+            let disk = guest(source).disks.remove(0);
+            let place = disk
+                .remote
+                .clone()
+                .map_or_else(|| Place::Path(disk.source.to_string().into()), Place::Remote);
+            let used = Used { place, disk: Some(disk), is_backing: false, comes_later: false };
+            let mut reading = GuestReading { has_lost_storage: true, ..GuestReading::default() };
+            add_fault(
+                &mut reading,
+                "erp",
+                &[(used, answer.clone())],
+                || runs_on.map(guest),
+                |_, _| Impact::Hangs,
+            );
+            assert_eq!(reading.storage.map(|fault| fault.impact), expected, "{source}, {answer:?}");
+            assert_eq!(reading.obstacle.is_some(), expected > Some(Impact::Missing));
+        }
+    }
+}

@@ -1,0 +1,312 @@
+//! One reading of a disk: a block and the size, past this host's cache. It may hang for as long as the storage does.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Seek as _, SeekFrom, Write as _};
+use std::net::{TcpStream, ToSocketAddrs as _};
+use std::os::unix::fs::{FileExt as _, FileTypeExt as _, MetadataExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use nix::errno::Errno;
+use nix::fcntl::{FcntlArg, OFlag, PosixFadviseAdvice, fcntl, posix_fadvise};
+use nix::libc;
+use nix::sys::stat::major;
+use nix::sys::statfs::{NFS_SUPER_MAGIC, statfs};
+use nix::unistd::{Gid, Uid, setfsgid, setfsuid};
+use palisade_libvirt::definition::{Remote, Secret};
+use palisade_os::file;
+use palisade_os::program::{self, Group, TimeLimit};
+
+use crate::identity::DRBD;
+use crate::images::Stamp;
+use crate::libvirt::virsh;
+use crate::state::BESIDE_DISKS;
+
+/// No device has larger sectors.
+const BLOCK: usize = 4096;
+/// For a server of a network disk.
+const ANSWER: Duration = Duration::from_secs(10);
+/// The errors of a storage. Any other one, such as a reservation that the guest itself holds, says nothing about the disk.
+const FAULTS: [Errno; 14] = {
+    use Errno::*;
+    [
+        EIO,
+        ENXIO,
+        ENODEV,
+        ENODATA,
+        ENOLINK,
+        EREMOTEIO,
+        EUCLEAN,
+        ESTALE,
+        ETIMEDOUT,
+        ENOTCONN,
+        ESHUTDOWN,
+        ECONNABORTED,
+        EHOSTDOWN,
+        EHOSTUNREACH,
+    ]
+};
+/// The reason for a network disk whose server answers with an error.
+pub(crate) const READ_FAILED: &str = "its server reports an error";
+/// QEMU locks the first byte while it writes an image, and the second one while no other program may (`block/file-posix.c`).
+const LOCKED_BYTES: [i64; 2] = [101, 201];
+
+/// What is read.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Place {
+    /// An image or a device.
+    Path(PathBuf),
+    Remote(Remote),
+    /// The file with a guest's state.
+    State(PathBuf),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Answer {
+    Read,
+    /// With its size in bytes.
+    Device(u64),
+    State(Stamp),
+    /// This program cannot read it, which says nothing about QEMU.
+    Unknown,
+    Missing,
+    Failed(String),
+    /// For so long.
+    Silent(Duration),
+}
+
+impl Place {
+    /// The name that all disks on its storage share.
+    pub(crate) fn storage(&self) -> String {
+        let folder = match self {
+            Self::Remote(remote) => return remote.storage.clone(),
+            Self::Path(path) => path.parent(),
+            Self::State(path) => path
+                .ancestors()
+                .nth(2)
+                .map(|above| above.parent().filter(|_| above.ends_with(BESIDE_DISKS)).unwrap_or(above)),
+        };
+        folder.unwrap_or(Path::new("/")).display().to_string()
+    }
+
+    /// `is_written`: a guest on this host has it open.
+    pub(crate) fn read(&self, is_written: bool) -> Answer {
+        match self {
+            Self::Path(path) => {
+                judged(is_written.then(|| ask_nfs(path)).flatten().unwrap_or_else(|| read_block(path)))
+            }
+            Self::State(path) => judged(
+                open(path).and_then(|file| file.metadata()).map(|found| Answer::State(Stamp::of(&found))),
+            ),
+            Self::Remote(remote) => read_remote(remote).unwrap_or_else(|| connect(remote)),
+        }
+    }
+}
+
+impl std::fmt::Display for Place {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Path(path) | Self::State(path) => write!(f, "{}", path.display()),
+            Self::Remote(remote) => write!(f, "on {}", remote.storage),
+        }
+    }
+}
+
+impl Answer {
+    /// What is wrong with the disk, to follow its name.
+    pub(crate) fn fault(&self) -> Option<String> {
+        match self {
+            Self::Read | Self::Device(_) | Self::State(_) | Self::Unknown => None,
+            Self::Missing => Some("does not exist".to_owned()),
+            Self::Failed(why) => Some(format!("cannot be read ({why})")),
+            Self::Silent(_) => Some("does not answer".to_owned()),
+        }
+    }
+}
+
+fn judged(read: io::Result<Answer>) -> Answer {
+    read.unwrap_or_else(|error| match error.raw_os_error().map(Errno::from_raw) {
+        Some(Errno::ENOENT | Errno::ENOTDIR) => Answer::Missing,
+        Some(errno) if FAULTS.contains(&errno) => Answer::Failed(errno.desc().to_owned()),
+        Some(_) | None => Answer::Unknown,
+    })
+}
+
+/// An NFS server may keep root from a file that QEMU's user owns. Then this thread alone acts as the owner.
+pub(crate) fn open(path: &Path) -> io::Result<File> {
+    let with =
+        |flags: OFlag| File::options().read(true).custom_flags((flags | OFlag::O_NONBLOCK).bits()).open(path);
+    let open = || {
+        with(OFlag::O_DIRECT).or_else(|error| {
+            if error.kind() == ErrorKind::InvalidInput { with(OFlag::empty()) } else { Err(error) }
+        })
+    };
+    open().or_else(|error| {
+        if error.kind() != ErrorKind::PermissionDenied {
+            return Err(error);
+        }
+        let owner = fs::metadata(path)?;
+        let (group, user) = (setfsgid(Gid::from_raw(owner.gid())), setfsuid(Uid::from_raw(owner.uid())));
+        let opened = open();
+        (setfsuid(user), setfsgid(group), opened).2
+    })
+}
+
+/// On NFS, `stat` and a direct read first send all that the cache has of a file, and its guest waits meanwhile (`nfs_getattr` and
+/// `nfs_block_buffered` in Linux). A question about the free space reaches the server without that. `None`: the file is not on NFS.
+fn ask_nfs(path: &Path) -> Option<io::Result<Answer>> {
+    match statfs(path) {
+        Ok(found) => (found.filesystem_type() == NFS_SUPER_MAGIC).then_some(Ok(Answer::Read)),
+        Err(errno) => FAULTS.contains(&errno).then(|| Err(errno.into())),
+    }
+}
+
+fn read_block(path: &Path) -> io::Result<Answer> {
+    let found = fs::metadata(path)?;
+    let is_device = found.file_type().is_block_device();
+    // DRBD has a keeper of its own, and cannot become a standby while its device is open.
+    if !(found.is_file() || is_device) || (is_device && major(found.rdev()) == DRBD) {
+        return Ok(Answer::Unknown);
+    }
+    let (mut file, mut memory) = (open(path)?, [0; 2 * BLOCK]);
+    // For a file system without direct I/O. If it fails, the reading may come from the cache.
+    let _ = posix_fadvise(&file, 0, BLOCK as i64, PosixFadviseAdvice::POSIX_FADV_DONTNEED);
+    let aligned = memory.as_ptr().align_offset(BLOCK);
+    file.read_at(memory.get_mut(aligned..aligned + BLOCK).unwrap_or_default(), 0)?;
+    Ok(if is_device { Answer::Device(file.seek(SeekFrom::End(0))?) } else { Answer::Read })
+}
+
+/// The first failure among the files and devices that a process writes to. It keeps them open when their names are gone.
+pub(crate) fn failure_of_open_files(pid: u32) -> Option<Answer> {
+    // A process that has ended has no files.
+    let files = file::list(Path::new(&format!("/proc/{pid}/fd"))).ok()?;
+    let written =
+        files.iter().filter(|link| link.symlink_metadata().is_ok_and(|link| link.mode() & 0o200 != 0));
+    written.map(|link| judged(read_block(link))).find(|answer| matches!(answer, Answer::Failed(_)))
+}
+
+/// Whether a process on any host keeps QEMU from writing this image.
+pub(crate) fn is_locked(path: &Path) -> bool {
+    let is_taken = |file: &File, l_start| {
+        let mut lock = libc::flock {
+            l_type: libc::F_WRLCK as _,
+            l_whence: libc::SEEK_SET as _,
+            l_start,
+            l_len: 1,
+            l_pid: 0,
+        };
+        fcntl(file, FcntlArg::F_OFD_GETLK(&mut lock)).is_ok() && i32::from(lock.l_type) != libc::F_UNLCK
+    };
+    // The start shows what cannot be read here.
+    path.is_file() && open(path).is_ok_and(|file| LOCKED_BYTES.into_iter().any(|byte| is_taken(&file, byte)))
+}
+
+/// `None`: this program cannot open the disk. It may lack `qemu-io`, the secret or the server's address, which a running guest does not need.
+fn read_remote(remote: &Remote) -> Option<Answer> {
+    let mut command =
+        program::command("qemu-io", &["-r", "-c", "read 0 512", "--image-opts", remote.options.as_ref()?]);
+    let (input, mut secret) = io::pipe().ok()?;
+    if let Some(name) = &remote.secret {
+        command.args(["--object", "secret,id=secret,format=base64,file=/dev/stdin"]);
+        secret.write_all(value_of(name)?.trim().as_bytes()).ok()?;
+    }
+    drop(secret);
+    let mut printed = String::new();
+    let ended: Result<_, program::Error> = program::lines(
+        command.env("LC_ALL", "C"),
+        input.into(),
+        Group::Shared,
+        TimeLimit::Of(ANSWER),
+        &mut || Ok(()),
+        &mut |_, line| printed += line,
+    );
+    match ended {
+        Ok(_) if printed.contains("read 512/512 bytes") => Some(Answer::Read),
+        Ok(_) => printed.contains("read failed").then(|| Answer::Failed(READ_FAILED.to_owned())),
+        Err(error) => matches!(error.kind, program::ErrorKind::TimedOut(_)).then_some(Answer::Silent(ANSWER)),
+    }
+}
+
+/// In Base64. libvirt does not give a private secret.
+fn value_of(secret: &Secret) -> Option<String> {
+    let uuid = match secret {
+        Secret::Uuid(uuid) => uuid.clone(),
+        Secret::Usage(usage) => {
+            let all = virsh(&["secret-list"]).ok()?;
+            let mut rows = all.lines().filter_map(|line| line.trim().split_once(' '));
+            rows.find(|(_, its)| its.trim() == usage)?.0.to_owned()
+        }
+    };
+    virsh(&["secret-get-value", "--secret", &uuid]).ok()
+}
+
+/// A server that takes a connection proves nothing about the disk.
+fn connect(remote: &Remote) -> Answer {
+    let mut answer = Answer::Unknown;
+    for (host, port) in &remote.servers {
+        // A name that is not resolved may only have a fault of DNS, which a running guest does not need.
+        let Ok(addresses) = (host.as_str(), *port).to_socket_addrs() else { return Answer::Unknown };
+        for address in addresses {
+            answer = match TcpStream::connect_timeout(&address, ANSWER / 4) {
+                Ok(_) => return Answer::Unknown,
+                Err(error) => Answer::Failed(error.to_string()),
+            };
+        }
+    }
+    answer
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+
+    use super::*;
+
+    #[test]
+    fn only_an_error_of_the_storage_is_a_failure() {
+        let folder = tempfile::tempdir().unwrap();
+        let image = folder.path().join("erp.raw");
+        assert_eq!(Place::Path(image.clone()).read(false), Answer::Missing);
+        fs::write(&image, "shorter than a block").unwrap();
+        assert_eq!(Place::Path(image).read(false), Answer::Read);
+        for (errno, fails) in [
+            (Errno::EIO, true),
+            (Errno::ESTALE, true),
+            (Errno::EBADE, false),
+            (Errno::EMFILE, false),
+            (Errno::EACCES, false),
+        ] {
+            assert_eq!(judged(Err(errno.into())).fault().is_some(), fails, "{errno}");
+        }
+    }
+
+    #[test]
+    fn a_state_is_on_the_storage_of_its_disks() {
+        let places = [
+            Place::Path("/srv/vm/erp.qcow2".into()),
+            Place::State("/srv/vm/.palisade/erp/state.json".into()),
+            Place::State("/srv/vm/erp/state.json".into()),
+        ];
+        assert_eq!(places.map(|place| place.storage()), ["/srv/vm"; 3]);
+    }
+
+    #[test]
+    fn a_disk_that_only_qemu_can_open_fails_only_without_its_server() {
+        let server = TcpListener::bind("127.0.0.1:0").unwrap();
+        let servers = vec![("127.0.0.1".to_owned(), server.local_addr().unwrap().port())];
+        let disk = Place::Remote(Remote { storage: String::new(), servers, options: None, secret: None });
+        assert_eq!(disk.read(false), Answer::Unknown);
+        drop(server);
+        assert!(matches!(disk.read(false), Answer::Failed(_)));
+    }
+
+    #[test]
+    fn only_the_locks_of_a_writer_keep_a_guest_waiting() {
+        let image = tempfile::NamedTempFile::new().unwrap();
+        for (l_start, expected) in [(100, false), (201, true)] {
+            let lock = libc::flock { l_type: libc::F_RDLCK as _, l_whence: 0, l_start, l_len: 1, l_pid: 0 };
+            fcntl(image.as_file(), FcntlArg::F_OFD_SETLK(&lock)).unwrap();
+            assert_eq!(is_locked(image.path()), expected);
+        }
+    }
+}

@@ -1,0 +1,41 @@
+//! Three guests on DRBD lose their host together.
+
+use std::time::Instant;
+
+use super::guest::{protect, settle};
+use crate::guests::Rack;
+use crate::guests::checks::hypervisor::run;
+use crate::guests::checks::pair::{Load, Pair, are_all_in};
+use crate::lab::trouble::{Context, Result};
+
+/// The guests beside `shop`, which has the console of its host for itself. Each writes to a file, which is read just before the crash.
+const OTHERS: [&str; 2] = ["stock", "wiki"];
+
+pub(in crate::guests::checks) fn check(rack: &Rack) -> Result<()> {
+    let mut pair = Pair::start(rack, Load::Guest)?;
+    for name in OTHERS {
+        run(&mut pair, 0, &format!("NAME={name} CONSOLE=file CONSOLE_PATH=/var/log/{name} define"))?;
+    }
+    protect(&mut pair).during("the guests are protected")?;
+    settle(&mut pair)?;
+    let before = OTHERS.map(|name| acknowledged(&mut pair, 0, name));
+    pair.switch_off(0)?;
+    let begun = Instant::now();
+    pair.writes_on(1, 1)?;
+    for name in OTHERS {
+        pair.wait(1, &format!("grep -qs acknowledged /os/var/log/{name}"))?;
+    }
+    println!("all three guests write on the other host after {:.0?}", begun.elapsed());
+    pair.has_all()?;
+    for (name, before) in OTHERS.into_iter().zip(before) {
+        let all = [before?, acknowledged(&mut pair, 1, name)?].concat();
+        let read = format!("records read $(virsh -q domblklist {name} | grep -o '/dev/drbd[0-9]*')");
+        are_all_in(&all, &run(&mut pair, 1, &read)?).during(name)?;
+    }
+    Ok(())
+}
+
+fn acknowledged(pair: &mut Pair<'_>, host: usize, name: &str) -> Result<Vec<String>> {
+    let records = run(pair, host, &format!("grep -oE '[0-9A-F]{{6}} [0-9A-F]{{8}}' /os/var/log/{name}"))?;
+    Ok(records.lines().map(str::to_owned).collect())
+}
