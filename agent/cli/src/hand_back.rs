@@ -20,7 +20,7 @@ pub(crate) fn text(cluster: &Cluster, me: &Host) -> String {
     )
 }
 
-fn command(part: &PartKind) -> String {
+pub(crate) fn command(part: &PartKind) -> String {
     match part {
         PartKind::Systemd(Systemd { unit }) => format!("systemctl enable --now {}", word(unit)),
         PartKind::Libvirt(Libvirt { domain, xml: None, .. }) => {

@@ -66,6 +66,11 @@ pub(crate) trait Store {
     /// Ends all writes. It returns when no write is possible any more.
     fn demote(&mut self) -> Result<(), String>;
 
+    /// Stops the data program for good.
+    fn end(&mut self) -> Result<(), String> {
+        self.demote()
+    }
+
     /// How long the keeper waits for an order before it looks at the data.
     fn time_to_next_look(&self) -> Duration {
         POLL_INTERVAL
@@ -96,14 +101,14 @@ fn obey(
     done
 }
 
-/// Stops the data program for good. A primary goes on, because only the agent may stop a workload.
+/// A primary goes on, because only the agent may stop a workload.
 fn end(store: &mut dyn Store) -> Result<(), String> {
     if store.accepts_writes()? {
         return Err(
             "the configuration no longer has this replica, but its data still accepts writes".to_owned()
         );
     }
-    store.demote()
+    store.end()
 }
 
 /// Keeps the copy until the agent ends it. Each line of the log begins with `prefix`.

@@ -15,6 +15,8 @@ mod postgres;
 pub mod setup;
 pub mod upgrade;
 
+use std::io::Write as _;
+use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
@@ -24,9 +26,11 @@ use std::time::Duration;
 use keeper::Store;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::{User, getpgrp, initgroups, setgid, setuid};
+use palisade_client::copies::CopyCommand;
+use palisade_core::action::CopyOrder;
 use palisade_core::config::part::OwnCopy;
 use palisade_os::destroy::{NoData, Owner as _};
-use palisade_os::wait::pause;
+use palisade_os::wait::{self, pause};
 use palisade_postgres::Error as PostgresError;
 use palisade_proto::HostId;
 
@@ -35,6 +39,8 @@ const STOPPED: u8 = 3;
 
 /// The pause before a keeper that has ended starts again.
 const RESTART: Duration = Duration::from_secs(1);
+/// The time in which PostgreSQL has to stop.
+const END_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What to do with a copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -108,9 +114,32 @@ pub fn keep_drbd(socket: &Path, in_background: bool) -> Result<(), String> {
 
 /// Whether a program keeps this database. Its socket stays if it is killed, and its lock does not.
 fn has_keeper(cluster: &palisade_postgres::Cluster) -> bool {
+    std::fs::File::open(keeper_socket(cluster).with_added_extension("lock"))
+        .is_ok_and(|lock| lock.try_lock().is_err())
+}
+
+fn keeper_socket(cluster: &palisade_postgres::Cluster) -> PathBuf {
     let folder = Path::new(palisade_client::SOCKET).parent().unwrap_or(Path::new("/"));
-    let socket = palisade_client::copies::keeper_socket(folder, "postgres", &cluster.to_string());
-    std::fs::File::open(socket.with_added_extension("lock")).is_ok_and(|lock| lock.try_lock().is_err())
+    palisade_client::copies::keeper_socket(folder, "postgres", &cluster.to_string())
+}
+
+/// Has the keepers of all databases stop their standbys and end. Only while no agent runs, which would start them again.
+///
+/// # Errors
+/// A text for people.
+pub fn end_keepers() -> Result<(), String> {
+    let order =
+        serde_json::to_string(&CopyCommand::Order(CopyOrder::End)).map_err(|error| error.to_string())?;
+    for cluster in palisade_postgres::Cluster::all()?.iter().filter(|cluster| has_keeper(cluster)) {
+        let socket = keeper_socket(cluster);
+        UnixStream::connect(&socket)
+            .and_then(|mut keeper| writeln!(keeper, "{order}"))
+            .map_err(files::at(&socket))?;
+        if !wait::within(END_TIMEOUT, keeper::POLL_INTERVAL, || !has_keeper(cluster)) {
+            return Err(format!("the keeper of PostgreSQL {cluster} has not ended"));
+        }
+    }
+    Ok(())
 }
 
 /// Starts the keeper again whenever it has crashed. The data goes on meanwhile.

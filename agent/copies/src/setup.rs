@@ -1,4 +1,4 @@
-//! What `palisade copy setup` has each host do with its PostgreSQL cluster.
+//! What `palisade replica setup` and `remove` have each host do with its PostgreSQL cluster.
 
 mod facts;
 mod files;
@@ -10,7 +10,7 @@ mod saved;
 use std::fs;
 use std::process::Command;
 
-pub use facts::DatabaseFacts;
+pub use facts::{DatabaseFacts, has_locale};
 pub use files::{configuration, prepare, receive};
 pub use needs::{Findings, Folder, Needs};
 pub use origin::{Origin, examine};
@@ -21,10 +21,12 @@ use palisade_postgres::files::START_FILE;
 pub use port::Route;
 pub use saved::{put_back, save};
 
-/// From now on, Debian does not start the cluster at boot.
-pub fn disable_autostart(cluster: &Cluster) -> Result<(), String> {
+pub use crate::postgres::hand_back::{prove_writes, remove_settings};
+
+/// Whether Debian starts the cluster at boot.
+pub fn set_autostart(cluster: &Cluster, is_on: bool) -> Result<(), String> {
     let path = cluster.config_folder().join(START_FILE);
-    fs::write(&path, "manual\n").map_err(at(&path))?;
+    fs::write(&path, if is_on { "auto\n" } else { "manual\n" }).map_err(at(&path))?;
     reload_units();
     Ok(())
 }

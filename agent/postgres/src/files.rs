@@ -61,6 +61,8 @@ generated! {
     SECOND_REPOSITORY_FILE = "palisade-pgbackrest-2.conf";
     /// While this file exists, PostgreSQL archives nothing: its data was just restored, and may be taken back.
     RESTORING_FILE = "palisade-restoring";
+    /// Lists the files of the WAL that an administrator's archive lacks. It raises an alarm, until the administrator deletes it.
+    UNARCHIVED_FILE = "palisade-unarchived";
     /// If this file exists, the next copy that is made anew keeps the old one aside, which is corrupt.
     CORRUPT_FILE = "palisade-corrupt";
 }

@@ -16,6 +16,7 @@ commands! {
     Rebuild(rebuild),
     Origin(origin),
     Setup(setup),
+    Remove(remove),
     Upgrade(upgrade),
     RestartKeepers(restart_keepers),
 }

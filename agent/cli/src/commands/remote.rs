@@ -79,7 +79,7 @@ enum Step {
     Running,
     /// Stop the workloads that already run on this host while its agent is not running, and disable their automatic start.
     Release,
-    /// Print how to return the services of the workloads to this host. The removal of the package runs this.
+    /// Stop the standbys of databases, and print how to return the services of the workloads to this host. The removal of the package runs this.
     Returned,
     /// Read the arguments of a task from standard input, carry it out, and print its answer.
     Task { name: String },
@@ -152,6 +152,9 @@ fn take_step(step: &Step) -> Ended {
             let cluster = configuration(Path::new(CONFIG))?;
             let me = identity::host_in(&cluster);
             print(&me.map(|me| hand_back::text(&this_host::parts_here(&cluster), me)).unwrap_or_default());
+            if palisade_client::is_absent(Path::new(palisade_client::SOCKET)) {
+                palisade_copies::end_keepers().map_err(Failure::failed)?;
+            }
         }
         Step::Task { name } => print(&tasks::carry_out(name, &arrived_parcel()?).map_err(Failure::failed)?),
         Step::Report => {

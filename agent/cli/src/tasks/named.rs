@@ -60,6 +60,9 @@ tasks! {
     fn prepare_database(cluster: &Cluster, needs: &Needs) -> () { setup::prepare(cluster, needs) }
     fn restore_database_configuration(cluster: &Cluster) -> () { setup::put_back(cluster) }
     fn start_database(cluster: &Cluster) -> () { setup::start(cluster) }
+    fn remove_database_settings(cluster: &Cluster, is_primary: &bool) -> () { setup::remove_settings(cluster, *is_primary) }
+    fn enable_database(cluster: &Cluster) -> () { setup::set_autostart(cluster, true) }
+    fn prove_database_writes(cluster: &Cluster) -> Option<String> { setup::prove_writes(cluster) }
 
     fn check_upgrade(upgrade: &Upgrade) -> () {
         upgrade.check_programs()?;

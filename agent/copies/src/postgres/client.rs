@@ -22,7 +22,7 @@ const CANCEL_TIMEOUT: Duration = Duration::from_millis(500);
 /// For the message by which a client leaves.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(10);
 /// Whatever an administrator has set for other sessions.
-const OPTIONS: &str = "-c synchronous_commit=local -c lock_timeout=0 -c jit=off -c search_path=pg_catalog -c local_preload_libraries= \
+pub(super) const OPTIONS: &str = "-c synchronous_commit=local -c lock_timeout=0 -c jit=off -c search_path=pg_catalog -c local_preload_libraries= \
                        -c default_transaction_read_only=off -c default_transaction_isolation=read\\ committed";
 /// Only a superuser can set the last ones.
 const OPTIONS_HERE: &str = "-c idle_session_timeout=0 -c session_preload_libraries= -c log_statement=none -c log_min_duration_statement=-1";

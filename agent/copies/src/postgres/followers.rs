@@ -32,22 +32,23 @@ pub(super) struct Standby {
     pub(super) replayed: Lsn,
 }
 
-/// A client of the replication with a name for which commits may wait. PostgreSQL compares only the name, and ignores its case.
-#[derive(Clone, Debug, serde::Deserialize)]
+/// A client of the replication with the slot of a standby, or with a name for which commits may wait. PostgreSQL compares only the name, and
+/// ignores its case.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Deserialize)]
 pub(super) struct Sender {
     pub(super) pid: i32,
     pub(super) name: String,
-    role: Option<String>,
+    pub(super) role: Option<String>,
     pub(super) address: Option<IpAddr>,
-    is_streaming: bool,
+    pub(super) is_streaming: bool,
     /// Whether commits wait for it now. `None`: it has not reported a position yet.
     pub(super) is_synchronous: Option<bool>,
     /// Whether its name is missing in the settings that its process has read.
     pub(super) is_ignored: bool,
-    written: u64,
-    flushed: u64,
+    pub(super) written: u64,
+    pub(super) flushed: u64,
     /// A program that only stores the WAL reports none.
-    replayed: Option<u64>,
+    pub(super) replayed: Option<u64>,
 }
 
 /// After a broken connection, a host's old row may stay for a minute, so the newest row comes first.
@@ -60,7 +61,8 @@ pub(super) fn senders(session: &mut Session) -> Result<Vec<Sender>, String> {
          flush_lsn is not null and sync_state = 'async' as is_ignored, \
          least(coalesce(write_lsn, '0/0'), coalesce(sent_lsn, '0/0')) - '0/0'::pg_lsn as written, \
          least(coalesce(flush_lsn, '0/0'), coalesce(sent_lsn, '0/0')) - '0/0'::pg_lsn as flushed, replay_lsn - '0/0'::pg_lsn as replayed \
-         from pg_stat_replication where application_name ~* '^palisade_([0-9]+|test|strict)$' and state in ('catchup', 'streaming') \
+         from pg_stat_replication where state in ('catchup', 'streaming') and (application_name ~* '^palisade_([0-9]+|test|strict)$' \
+         or pid in (select active_pid from pg_replication_slots where plugin is null and slot_name ~ '^palisade_[0-9]+$')) \
          order by backend_start desc",
     )
 }

@@ -22,7 +22,7 @@ use super::tablespaces::Tablespaces;
 use crate::files::{at, free_bytes, sync_folder, write_if_changed};
 
 /// The tablespaces of the primary by their numbers, each with its size and its location. That of the data directory is empty.
-type Sizes = BTreeMap<String, (u64, PathBuf)>;
+pub(super) type Sizes = BTreeMap<String, (u64, PathBuf)>;
 
 /// Shows that the old copy may be deleted: it was a copy of the primary's data, an operator has given it up, or it has been moved away.
 pub(super) struct Outdated(());
@@ -85,9 +85,7 @@ pub(super) fn copy_all(server: &Server, primary: &mut Remote<'_>, old: Old) -> R
     let (cluster, data, new) = (&server.cluster, &server.data, server.data.join(NEW));
     let sizes = sizes_there(primary)?;
     let old_copy = OldCopy::find(cluster, data)?;
-    let locations = sizes.iter().filter(|(_, (_, location))| location.is_absolute());
-    let locations = locations.map(|(oid, (_, location))| (oid.clone(), location.clone())).collect();
-    let tablespaces = Tablespaces::new(cluster, old_copy.places(), locations)?;
+    let tablespaces = tablespaces(server, &old_copy, &sizes)?;
     let wal = old_copy.wal_apart();
     let remove = |folder: &Path| Private.remove_all(folder).map_err(at(folder));
     let remove_new = || {
@@ -129,6 +127,17 @@ pub(super) fn copy_all(server: &Server, primary: &mut Remote<'_>, old: Old) -> R
     Ok(Done { what: "all data was copied from the primary".to_owned(), kept_aside })
 }
 
+/// Fails if this host has no place for one of the primary's tablespaces.
+pub(super) fn tablespaces(
+    server: &Server,
+    old_copy: &OldCopy<'_>,
+    sizes: &Sizes,
+) -> Result<Tablespaces, String> {
+    let locations = sizes.iter().filter(|(_, (_, location))| location.is_absolute());
+    let locations = locations.map(|(oid, (_, location))| (oid.clone(), location.clone())).collect();
+    Tablespaces::new(&server.cluster, old_copy.places(), locations)
+}
+
 /// Whether the data on this host may never have been a copy of the primary's, so that it is not ours to delete.
 fn is_other_database(server: &Server, primary: &mut Remote<'_>) -> Result<bool, String> {
     let system = primary.system()?;
@@ -159,18 +168,26 @@ fn move_aside(server: &Server, old_copy: &OldCopy<'_>) -> Result<(), String> {
 /// other hosts, and deleted by `pg_rewind`.
 pub(super) fn make_aside(server: &Server, what: &str) -> Result<PathBuf, String> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-    let name = format!("{}.{what}-{now}", server.cluster.name);
-    let make = |data: &Path| {
-        let folder = data.with_file_name(&name);
-        DirBuilder::new().recursive(true).mode(0o700).create(&folder).map_err(at(&folder)).map(|()| folder)
-    };
-    make(&server.data.canonicalize().map_err(at(&server.data))?)
-        .or_else(|_| make(&server.cluster.usual_data()))
+    make_first(places_aside(server, &format!("{what}-{now}"))?)
 }
 
-fn sizes_there(primary: &mut Remote<'_>) -> Result<Sizes, String> {
+/// The places for a folder with this ending, the better one first.
+pub(super) fn places_aside(server: &Server, ending: &str) -> Result<[PathBuf; 2], String> {
+    let data = server.data.canonicalize().map_err(at(&server.data))?;
+    let name = format!("{}.{ending}", server.cluster.name);
+    Ok([data, server.cluster.usual_data()].map(|data| data.with_file_name(&name)))
+}
+
+pub(super) fn make_first([first, second]: [PathBuf; 2]) -> Result<PathBuf, String> {
+    let make = |folder: PathBuf| {
+        DirBuilder::new().recursive(true).mode(0o700).create(&folder).map_err(at(&folder)).map(|()| folder)
+    };
+    make(first).or_else(|_| make(second))
+}
+
+pub(super) fn sizes_there(primary: &mut Remote<'_>) -> Result<Sizes, String> {
     let query = "select json_object_agg(oid, json_build_array(coalesce(pg_tablespace_size(oid), 0), pg_tablespace_location(oid)))::text from pg_tablespace";
-    let all: String = primary.ask(query)?;
+    let all = primary.ask(query)?;
     serde_json::from_str(&all)
         .map_err(|_| format!("PostgreSQL has returned {all:?} instead of its tablespaces"))
 }

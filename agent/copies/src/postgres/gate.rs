@@ -10,25 +10,23 @@ use palisade_postgres::Lsn;
 use palisade_proto::HostId;
 
 use super::followers::Standby;
+use super::role::Test;
 use super::session::Session;
 
 /// How long the clients of the database may wait for the proof.
 const TIMEOUT: Duration = Duration::from_millis(1500);
 
 pub(super) struct Gate {
-    pub(super) hosts: Vec<HostId>,
-    pub(super) order: u64,
     begun: Instant,
     /// The process of the session that writes.
     writer: String,
     written: Receiver<Result<Session, String>>,
     /// The write of the session, once it waits.
     position: Option<Lsn>,
-    pub(super) is_proved: bool,
 }
 
-#[derive(Debug, PartialEq, Eq)]
-pub(super) enum Step {
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Progress {
     Waits,
     /// The settings are to name only the real standbys now.
     Proved,
@@ -40,34 +38,27 @@ pub(super) enum Step {
 
 impl Gate {
     /// The settings already name the standby that does not exist.
-    pub(super) fn begin(mut writer: Session, hosts: Vec<HostId>, order: u64) -> Result<Self, String> {
+    pub(super) fn begin(mut writer: Session) -> Result<Self, String> {
         let process = writer.value("select pg_backend_pid()")?;
-        Ok(Self {
-            hosts,
-            order,
-            begun: Instant::now(),
-            writer: process,
-            written: write(writer),
-            position: None,
-            is_proved: false,
-        })
+        Ok(Self { begun: Instant::now(), writer: process, written: write(writer), position: None })
     }
 
     pub(super) fn look(
         &mut self,
         session: &mut Session,
+        test: &Test,
         standbys: &[Standby],
         end: Lsn,
-    ) -> Result<Step, String> {
+    ) -> Result<Progress, String> {
         match self.written.try_recv() {
             Err(TryRecvError::Empty) => {}
-            Ok(Ok(_)) if self.is_proved => return Ok(Step::Passed),
+            Ok(Ok(_)) if test.is_proved => return Ok(Progress::Passed),
             // The settings were not applied yet when the session wrote.
             Ok(Ok(writer)) => (self.written, self.position) = (write(writer), None),
-            Ok(Err(_)) | Err(TryRecvError::Disconnected) => return Ok(Step::Late(Vec::new(), end)),
+            Ok(Err(_)) | Err(TryRecvError::Disconnected) => return Ok(Progress::Late(Vec::new(), end)),
         }
-        if self.is_proved {
-            return Ok(Step::Waits);
+        if test.is_proved {
+            return Ok(Progress::Waits);
         }
         let query =
             format!("select 1 from pg_stat_activity where pid = {} and wait_event = 'SyncRep'", self.writer);
@@ -82,22 +73,25 @@ impl Gate {
             // No commit waits below a position that a diverged standby has once reported. A new file gets the WAL past it sooner.
             session.rows("select pg_switch_wal()")?;
         }
-        let step = judge(&self.hosts, standbys, written, is_late.then(|| self.position.unwrap_or(end)));
-        self.is_proved = step == Step::Proved;
-        Ok(step)
+        Ok(judge(&test.hosts, standbys, written, is_late.then(|| self.position.unwrap_or(end))))
     }
 }
 
 /// SAFE-13. `written`: the position of the write, if its session still waits. `late_for`: the position to reach, if the time is over.
-fn judge(hosts: &[HostId], standbys: &[Standby], written: Option<Lsn>, late_for: Option<Lsn>) -> Step {
+pub(super) fn judge(
+    hosts: &[HostId],
+    standbys: &[Standby],
+    written: Option<Lsn>,
+    late_for: Option<Lsn>,
+) -> Progress {
     let lacking = |target: Lsn| -> Vec<HostId> {
         let has_it = |host: &HostId| standbys.iter().any(|one| one.host == *host && one.flushed >= target);
         hosts.iter().copied().filter(|host| !has_it(host)).collect()
     };
     match late_for {
-        _ if written.is_some_and(|written| lacking(written).is_empty()) => Step::Proved,
-        Some(target) => Step::Late(lacking(target), target),
-        None => Step::Waits,
+        _ if written.is_some_and(|written| lacking(written).is_empty()) => Progress::Proved,
+        Some(target) => Progress::Late(lacking(target), target),
+        None => Progress::Waits,
     }
 }
 
@@ -119,13 +113,13 @@ mod tests {
         let at =
             |host, flushed| Standby { host, is_streaming: true, written: write, flushed, replayed: before };
         for (standbys, written, late_for, expected) in [
-            (vec![at(b, write), at(c, write)], Some(write), None, Step::Proved),
-            (vec![at(b, write), at(c, write)], Some(write), Some(write), Step::Proved),
-            (vec![at(b, write), at(c, write)], None, None, Step::Waits),
-            (vec![at(b, write), at(c, write)], None, Some(write), Step::Late(Vec::new(), write)),
-            (vec![at(b, write), at(c, before)], Some(write), None, Step::Waits),
-            (vec![at(b, write), at(c, before)], Some(write), Some(write), Step::Late(vec![c], write)),
-            (vec![at(c, write)], Some(write), Some(write), Step::Late(vec![b], write)),
+            (vec![at(b, write), at(c, write)], Some(write), None, Progress::Proved),
+            (vec![at(b, write), at(c, write)], Some(write), Some(write), Progress::Proved),
+            (vec![at(b, write), at(c, write)], None, None, Progress::Waits),
+            (vec![at(b, write), at(c, write)], None, Some(write), Progress::Late(Vec::new(), write)),
+            (vec![at(b, write), at(c, before)], Some(write), None, Progress::Waits),
+            (vec![at(b, write), at(c, before)], Some(write), Some(write), Progress::Late(vec![c], write)),
+            (vec![at(c, write)], Some(write), Some(write), Progress::Late(vec![b], write)),
         ] {
             assert_eq!(judge(&[b, c], &standbys, written, late_for), expected, "{standbys:?}");
         }

@@ -82,10 +82,10 @@ impl Guard {
             self.read.as_ref().is_none_or(|(at, _, before)| now > *at + FILES_INTERVAL || *before != altered);
         let mut is_undermined = false;
         if has_reloaded || is_due || is_overdue {
-            self.read = Some((now, loaded, altered));
+            let is_first = self.read.replace((now, loaded, altered)).is_none();
             let restored = server.restore_files();
             // SAFE-13: also without a reload that this session has seen. One may have come since, or reached other sessions first.
-            is_undermined = self.mend(server, session, is_overdue)?;
+            is_undermined = self.mend(server, session, is_overdue, is_first)?;
             self.fault = restored.err().or(self.fault.take());
         }
         if let Some(edit) = server.take_edit() {
@@ -118,7 +118,13 @@ impl Guard {
 
     /// Switches off the lines that win over Palisade's. True if one of them is about waiting for standbys. A line with an error is switched
     /// off only while it `blocks` a change on which clients may wait: until then, the administrator may still be at work.
-    fn mend(&mut self, server: &Server, session: &mut Session, blocks: bool) -> Result<bool, String> {
+    fn mend(
+        &mut self,
+        server: &Server,
+        session: &mut Session,
+        blocks: bool,
+        is_first: bool,
+    ) -> Result<bool, String> {
         let own_file = server.config.join(SETTINGS_FILE).display().to_string();
         let mut is_about_waiting = false;
         self.fault = None;
@@ -158,8 +164,8 @@ impl Guard {
             self.differs_since = None;
             let what = format!("{}. Palisade has made this line a comment", line.in_words());
             eprintln!("{what}");
-            // Old settings for a recovery have had no effect.
-            if !FIXED.iter().any(|(name, _)| *name == line.name) {
+            // At a start, the settings of a recovery are left from one that is over.
+            if !(is_first && FIXED.iter().any(|(name, _)| *name == line.name)) {
                 self.put_back = Some((Instant::now(), what));
             }
         }

@@ -1,17 +1,21 @@
-//! The libraries and extensions that a standby would need as the primary. PostgreSQL misses most of them only when a client first uses them.
+//! The locales, libraries, extensions and dictionaries that a standby would need as the primary. PostgreSQL misses most of them only when a client first uses them.
 //! Nothing is loaded here: the files are looked for as PostgreSQL does ("Dynamic Loading" in its manual).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use palisade_os::program::{self, TimeLimit};
 use serde::{Deserialize, Serialize};
 
 use super::slots::Slot;
 use super::upkeep::{Connection, Instance};
+use crate::setup::has_locale;
 
 /// How often databases are examined.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// How often the locales of this host are listed while none is missing.
+const LOCALES_INTERVAL: Duration = Duration::from_secs(60);
 /// So many databases are examined at a time, because each costs PostgreSQL a new process.
 const DATABASES_MAX: usize = 8;
 /// So many missing things are named in the alarm.
@@ -53,6 +57,29 @@ pub(super) struct Inventory {
     last: String,
     of_databases: BTreeMap<String, Vec<String>>,
     of_cluster: Vec<String>,
+    locales: Locales,
+    /// The locales without which a database rejects every login.
+    of_logins: Vec<String>,
+}
+
+/// The locales of this host, with the time of their listing.
+#[derive(Default)]
+struct Locales(Option<(Instant, Vec<String>)>);
+
+impl Locales {
+    /// The needs whose values are locales that this host lacks, in words.
+    fn missing(&mut self, needs: &[Need]) -> Result<Vec<String>, String> {
+        let has_all = |installed: &[String]| needs.iter().all(|need| has_locale(installed, &need.value));
+        let known =
+            self.0.take().filter(|(at, installed)| at.elapsed() < LOCALES_INTERVAL && has_all(installed));
+        let list = || {
+            let listed = program::stdout(&mut program::command("locale", &["-a"]), TimeLimit::QUESTION)?;
+            Ok::<_, String>((Instant::now(), listed.lines().map(str::to_owned).collect()))
+        };
+        let (_, installed) = self.0.insert(known.map_or_else(list, Ok)?);
+        let missing = needs.iter().filter(|need| !has_locale(installed, &need.value));
+        Ok(missing.map(|need| format!("the locale {} of {}", need.value, need.name)).collect())
+    }
 }
 
 /// Something that a database or a role needs.
@@ -72,13 +99,19 @@ impl Inventory {
         }
     }
 
+    /// Why a takeover would leave a whole database unusable.
+    pub(super) fn objection(&self) -> Option<String> {
+        self.of_logins.first().map(|missing| format!("this host lacks {missing}"))
+    }
+
     pub(super) fn problem(&self, site: &Instance) -> Option<String> {
-        let missing: Vec<&str> =
-            self.of_cluster.iter().chain(self.of_databases.values().flatten()).map(String::as_str).collect();
+        let missing =
+            self.of_logins.iter().chain(&self.of_cluster).chain(self.of_databases.values().flatten());
+        let missing: Vec<&str> = missing.map(String::as_str).collect();
         let more = missing.len().checked_sub(NAMED_MAX).filter(|more| *more > 0);
         (!missing.is_empty()).then(|| {
             format!(
-                "after a failover, PostgreSQL would lack on this host: {}{}. Install the same packages for PostgreSQL {} as on the primary",
+                "after a failover, PostgreSQL would lack on this host: {}{}. Install the same packages for PostgreSQL {} as on the primary, and the same locales",
                 missing.iter().copied().take(NAMED_MAX).collect::<Vec<_>>().join(", "),
                 more.map(|more| format!(", and {more} more")).unwrap_or_default(),
                 site.cluster.version
@@ -101,13 +134,19 @@ impl Inventory {
                     format!("the output plugin {plugin} of the replication slot {slot}")
                 }))
                 .collect();
+        let query = "select distinct 'database ' || datname as name, value from pg_database, unnest(array[datcollate, datctype]) value \
+                     where datallowconn order by 1, 2";
+        self.of_logins = self.locales.missing(&here.rows(query, &[])?)?;
+        let query = "select distinct 'a role or a database' as name, substr(one, strpos(one, '=') + 1) as value \
+                     from pg_db_role_setting, unnest(setconfig) one where one ~ '^lc_[a-z]+=.' order by 2";
+        self.of_cluster.extend(self.locales.missing(&here.rows(query, &[])?)?);
         let query = "select datname::text from pg_database where datallowconn and datconnlimit <> -2";
         let databases: BTreeSet<String> = here.texts(query, &[])?.into_iter().collect();
         self.of_databases.retain(|name, _| databases.contains(name));
         let (before, after): (Vec<_>, Vec<_>) = databases.into_iter().partition(|name| *name <= self.last);
         for name in after.into_iter().chain(before).take(DATABASES_MAX) {
             // A database may be dropped meanwhile, and `pg_hba.conf` may close it.
-            if let Ok(missing) = missing_in(site, &path, &name) {
+            if let Ok(missing) = missing_in(site, &path, &name, &mut self.locales) {
                 self.of_databases.insert(name.clone(), missing);
             }
             self.last = name;
@@ -116,7 +155,12 @@ impl Inventory {
     }
 }
 
-fn missing_in(site: &Instance, path: &str, database: &str) -> Result<Vec<String>, String> {
+fn missing_in(
+    site: &Instance,
+    path: &str,
+    database: &str,
+    locales: &mut Locales,
+) -> Result<Vec<String>, String> {
     let mut session = Connection::here(site, database);
     // A package knows a version that it cannot install any more by the script that updates it. `case` keeps the cheap questions first.
     let query = "select extname as name, extversion as value from pg_extension where case \
@@ -131,7 +175,20 @@ fn missing_in(site: &Instance, path: &str, database: &str) -> Result<Vec<String>
     let libraries = session.texts(query, &[])?.into_iter().filter(|name| !is_installed(site, path, name));
     let extensions =
         extensions.iter().map(|one| format!("version {} of the extension {}", one.value, one.name));
-    let missing = extensions.chain(libraries.map(|name| format!("the library {name}")));
+    let query = "select distinct 'the collation ' || collname as name, value from pg_collation, unnest(array[collcollate, collctype]) value \
+                 where collprovider = 'c' and value <> '' \
+                 and oid in (select refobjid from pg_depend where refclassid = 'pg_collation'::regclass) order by 1, 2";
+    let collations = locales.missing(&session.rows(query, &[])?)?;
+    // The endings are those of "Dictionaries" in PostgreSQL's manual. The objects of `initdb` have numbers below 16384.
+    let query = "select distinct one[2] || case one[1] when 'afffile' then '.affix' when 'stopwords' then '.stop' when 'synonyms' then '.syn' \
+                 when 'rules' then '.rules' else case when dictinitoption ~ 'dictionary = ' then '.ths' else '.dict' end end from pg_ts_dict, \
+                 regexp_matches(dictinitoption, '(dictfile|afffile|stopwords|synonyms|rules) = .([a-z0-9_]+)', 'g') one where oid >= 16384 order by 1";
+    let folder = PathBuf::from(format!("/usr/share/postgresql/{}/tsearch_data", site.cluster.version));
+    let dictionaries =
+        session.texts(query, &[])?.into_iter().map(|name| folder.join(name)).filter(|file| !file.exists());
+    let missing = extensions.chain(libraries.map(|name| format!("the library {name}"))).chain(collations);
+    let missing =
+        missing.chain(dictionaries.map(|file| format!("the file {} of a dictionary", file.display())));
     Ok(missing.map(|missing| format!("{missing} in database {database}")).collect())
 }
 

@@ -5,10 +5,13 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use palisade_core::status::WalPosition;
 use palisade_os::file;
 use palisade_postgres::Lsn;
 use palisade_postgres::files::{POSITIONS_FILE, RESTORED_AT};
+use ring::digest::{SHA256, digest};
 
 use super::positions::Positions;
 use super::remote::Remote;
@@ -35,16 +38,14 @@ pub(super) enum Lineage {
     Ahead,
 }
 
-/// Compares a standby that has applied the WAL up to `end` with its primary, on which it has `seen` this position before.
-/// An error if the primary has not answered.
+/// Compares a standby that has applied the WAL up to `end` with its primary. An error if the primary has not answered.
 pub(super) fn examine(
     server: &Server,
     primary: &mut Remote<'_>,
     end: Lsn,
-    seen: Option<&WalPosition>,
     own: &Positions,
 ) -> Result<Lineage, String> {
-    let listed: String = primary.ask(
+    let listed = primary.ask(
         "select coalesce(string_agg(name, ' ' order by name), '') from pg_ls_dir('pg_wal', false, false) name where not pg_is_in_recovery()",
     )?;
     // The names go into queries.
@@ -55,13 +56,17 @@ pub(super) fn examine(
     let (folder, segment_bytes) =
         (server.data.join("pg_wal"), server.cluster.control(&server.data)?.segment_bytes);
     let Some(why) = compare(&folder, segment_bytes, end, &theirs, has_the_same(primary))? else {
-        let timeline = primary
-            .ask("select ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::bigint::oid")?;
-        return Ok(Lineage::Follows(timeline));
+        let timeline =
+            primary.ask("select ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::bigint")?;
+        return Ok(Lineage::Follows(
+            timeline.parse().map_err(|error| format!("timeline {timeline}: {error}"))?,
+        ));
     };
     let system = primary.system()?;
-    let Some(seen) = seen.filter(|seen| seen.system == system) else { return Ok(Lineage::Outdated(why)) };
-    let history: String = primary.ask(
+    let Some(seen) = own.expected_of(primary.host).filter(|seen| seen.system == system) else {
+        return Ok(Lineage::Outdated(why));
+    };
+    let history = primary.ask(
         "select coalesce(encode(pg_read_binary_file('pg_wal/' || timeline || '.history', 0, 16777216, true), 'escape'), '') \
          || chr(10) || ('x' || timeline)::bit(32)::int || chr(9) || pg_current_wal_lsn() \
          from left(pg_walfile_name(pg_current_wal_lsn()), 8) timeline",
@@ -75,9 +80,10 @@ pub(super) fn examine(
                 Some(why) if why == HAS_OWN_WRITES => true,
                 // The primary has recycled that WAL.
                 Some(_) => {
-                    let file: Option<Vec<u8>> = primary
-                        .ask(&format!("select pg_read_binary_file('{POSITIONS_FILE}', 0, 1048576, true)"))?;
-                    let there = file.and_then(|file| serde_json::from_slice::<Positions>(&file).ok());
+                    let file = primary.ask(&format!(
+                        "select encode(pg_read_binary_file('{POSITIONS_FILE}', 0, 1048576, true), 'escape')"
+                    ))?;
+                    let there = serde_json::from_str::<Positions>(&file).ok();
                     there.zip(own.newest_write_ms).is_some_and(|(there, ms)| there.has_gone_back(seen, ms))
                 }
                 None => false,
@@ -89,7 +95,7 @@ pub(super) fn examine(
 
 /// What a primary's history says about a position that it once had.
 #[derive(Debug, PartialEq, Eq)]
-enum Fate {
+pub(super) enum Fate {
     /// Its WAL passes the position, though maybe with other records.
     Passed,
     /// An operator has restored a backup since.
@@ -98,7 +104,7 @@ enum Fate {
 }
 
 /// Each line of `history` has a timeline, its end, and the reason for the next one. The last line is about the present timeline.
-fn fate(history: &str, seen: &WalPosition) -> Fate {
+pub(super) fn fate(history: &str, seen: &WalPosition) -> Fate {
     let read = |line: &str| {
         let mut words = line.split_whitespace();
         Some((
@@ -126,8 +132,11 @@ fn fate(history: &str, seen: &WalPosition) -> Fate {
 
 fn has_the_same(primary: &mut Remote<'_>) -> impl FnMut(&str, u64, &[u8]) -> Result<bool, String> {
     |name, offset, own| {
-        let query = format!("select pg_read_binary_file('pg_wal/{name}', {offset}, {}, false)", own.len());
-        Ok(primary.ask::<Vec<u8>>(&query)? == own)
+        let theirs = format!("pg_read_binary_file('pg_wal/{name}', {offset}, {}, false)", own.len());
+        primary.is(&format!(
+            "select sha256({theirs}) = decode('{}', 'base64')",
+            STANDARD.encode(digest(&SHA256, own))
+        ))
     }
 }
 
@@ -137,6 +146,19 @@ pub(super) fn newest_timeline(data: &Path) -> Result<u32, String> {
     let newest = names.iter().filter(|name| is_segment(name)).max();
     let timeline = newest.and_then(|name| u32::from_str_radix(name.get(..8)?, 16).ok());
     timeline.ok_or_else(|| format!("{} has no WAL", data.display()))
+}
+
+/// Whether `palisade restore` has made this data, and no promotion has begun a timeline since.
+pub(super) fn is_restored(data: &Path) -> bool {
+    let folder = data.join("pg_wal");
+    // Data whose WAL cannot be read does not start.
+    let newest = names_in(&folder).unwrap_or_default().into_iter().filter(|name| is_history(name)).max();
+    let history = newest.and_then(|name| fs::read(folder.join(name)).ok()).unwrap_or_default();
+    String::from_utf8_lossy(&history)
+        .trim_end()
+        .lines()
+        .next_back()
+        .is_some_and(|last| last.contains(RESTORED_AT))
 }
 
 /// A missing folder is an error too, because no WAL would compare as equal to the primary's.
@@ -253,6 +275,19 @@ mod tests {
             let seen = WalPosition { system: String::new(), timeline: 2, lsn: 0x80 };
             assert_eq!(fate(&history, &seen), expected, "{history}");
         }
+    }
+
+    #[test]
+    fn data_is_restored_only_until_its_first_promotion() {
+        let data = tempfile::tempdir().unwrap();
+        let write = |name, text: &str| fs::write(data.path().join("pg_wal").join(name), text).unwrap();
+        fs::create_dir(data.path().join("pg_wal")).unwrap();
+        assert!(!is_restored(data.path()));
+        let restored = format!("1\t0/8\tbefore 2026-12-30{RESTORED_AT}noon\n");
+        write(HISTORY, &restored);
+        assert!(is_restored(data.path()));
+        write("00000003.history", &format!("{restored}\n2\t0/9\tno recovery target specified\n"));
+        assert!(!is_restored(data.path()));
     }
 
     #[test]

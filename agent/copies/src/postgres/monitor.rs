@@ -14,12 +14,13 @@ use nix::sys::signal::{Signal, kill};
 use palisade_client::copies::CopyDetails;
 use palisade_core::action::CopyTask;
 use palisade_core::status::ServerStatus;
+use palisade_os::wait;
 use palisade_postgres::Lsn;
 
-use super::Postgres;
+use super::Keeper;
+use super::role::Role;
 use super::server::Server;
 use super::session::{LONG_TIMEOUT, Session};
-use super::standby::Standby;
 use crate::pause;
 
 /// The pause between two readings.
@@ -28,8 +29,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const POLL_SOON: Duration = Duration::from_millis(250);
 /// A server that has not read its files after so long has rejected them, or hangs.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(3);
-/// The pause between two questions whether it has read them.
-const RELOAD_POLL: Duration = Duration::from_millis(20);
+/// The pause between two questions whether a task has ended.
+const TASK_POLL: Duration = Duration::from_millis(20);
 /// The name of its sessions.
 const APPLICATION: &str = "palisade monitor";
 /// The delay of the replay is measured by the positions of so many readings. Beyond that, it reads too high.
@@ -59,44 +60,47 @@ impl Monitor {
     }
 }
 
-impl Postgres {
+impl Keeper {
     /// Begins what an operator has ordered. A later reading shows the result.
     pub(super) fn carry_out(&mut self, task: CopyTask) -> Result<(), String> {
-        match (task, &self.monitor) {
+        match task {
             // Only the agent stops a primary. The next look starts the standby.
-            (CopyTask::Restart, _) if !self.server.is_primary() && self.remaking.is_none() => {
-                (self.session, self.standby, self.next_look) = (None, Standby::new(), Instant::now());
+            CopyTask::Restart
+                if matches!(self.replica.role, Role::Standby(_)) && !self.server.is_primary() =>
+            {
+                self.replica.start_afresh(Instant::now());
+                self.standby.forget_server();
                 self.details.cannot_take_over = Some("PostgreSQL restarts".to_owned());
                 self.server.stop()
             }
-            (CopyTask::Reload | CopyTask::Checkpoint, Some(monitor)) => monitor
+            CopyTask::Reload | CopyTask::Checkpoint => self
+                .monitor
                 .tasks
                 .send(task)
                 .map_err(|_| "the thread that reads PostgreSQL has crashed".to_owned()),
-            (CopyTask::Restart | CopyTask::Release, _) | (CopyTask::Reload | CopyTask::Checkpoint, None) => {
-                Ok(())
-            }
+            CopyTask::Restart | CopyTask::Release => Ok(()),
         }
     }
 
     /// Adds the newest reading. Before the first look at the copy, it would pass for the word that nothing is wrong.
     pub(super) fn with_reading(&self, mut details: CopyDetails) -> CopyDetails {
-        let has_looked = !details.does.is_empty() || details.cannot_take_over.is_some();
-        if let Some(monitor) = self.monitor.as_ref().filter(|_| has_looked) {
-            let newest = monitor.newest.lock().unwrap_or_else(PoisonError::into_inner).clone();
-            details.restart_pending.extend(newest.restart_pending);
-            let mut server = newest.server;
-            server.file_errors.extend(
-                self.primary.as_ref().map_or(&self.guard, |primary| &primary.guard).misplaced.clone(),
-            );
-            server.needs_connection = self.server.needs_connection();
-            // The positions change with each look at a primary, and no other host is promoted beside one.
-            if self.primary.is_none() {
-                server.seen_on.clone_from(&self.positions.now.seen_on);
-                server.is_reading_wal = self.positions.now.source.is_some() && self.standby.is_reading_wal;
-            }
-            details.server = Some(server);
+        if details.does.is_empty() && details.cannot_take_over.is_none() {
+            return details;
         }
+        let newest = self.monitor.newest.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        details.restart_pending.extend(newest.restart_pending);
+        let mut server = newest.server;
+        let guard = self.primary.as_ref().map_or(&self.standby.guard, |primary| &primary.guard);
+        server.file_errors.extend(guard.misplaced.clone());
+        server.needs_connection = self.server.needs_connection();
+        // The positions change with each look at a primary, and no other host is promoted beside one.
+        if let Role::Standby(standby) = &self.replica.role {
+            let positions = &self.replica.positions;
+            server.seen_on.clone_from(&positions.seen_on);
+            server.is_reading_wal = positions.source.is_some() && self.standby.is_reading_wal;
+            server.is_archiving = standby.is_archiving(Instant::now());
+        }
+        details.server = Some(server);
         details
     }
 }
@@ -123,9 +127,17 @@ impl Reader {
             }
             let mut now = self.read();
             now.server = ServerStatus { reading, tasks_ended, task_error: task_error.clone(), ..now.server };
-            let is_awaited = checkpoint.is_some() || now.server.started_ms.is_none();
+            let is_starting = now.server.started_ms.is_none();
             *newest.lock().unwrap_or_else(PoisonError::into_inner) = now;
-            match ordered.recv_timeout(if is_awaited { POLL_SOON } else { POLL_INTERVAL }) {
+            // A switchover waits for the end of a checkpoint.
+            let has_ended =
+                checkpoint.as_ref().map(|thread| wait::within(POLL_SOON, TASK_POLL, || thread.is_finished()));
+            let pause = match has_ended {
+                Some(_) => Duration::ZERO,
+                None if is_starting => POLL_SOON,
+                None => POLL_INTERVAL,
+            };
+            match ordered.recv_timeout(pause) {
                 Ok(CopyTask::Reload) => ended = Some(self.reload()),
                 Ok(CopyTask::Checkpoint) => {
                     let server = self.server.clone();
@@ -233,7 +245,7 @@ impl Reader {
             if Instant::now() > end {
                 return Err("PostgreSQL has kept its previous settings".to_owned());
             }
-            pause(RELOAD_POLL);
+            pause(TASK_POLL);
         }
         Ok(())
     }

@@ -160,16 +160,20 @@ impl<'a> OldCopy<'a> {
         Ok(files)
     }
 
+    /// The files in the data directory and in the folder of the WAL that are not PostgreSQL's, by their paths in the data directory.
+    pub(super) fn movable_files(&self) -> Result<Vec<PathBuf>, ReadError> {
+        let in_wal = self.other_files_in_wal()?.into_iter().filter(|file| name(file) != LOST_AND_FOUND);
+        let mut files = self.other_files()?;
+        files.extend(in_wal.map(|file| Path::new(WAL).join(file.file_name().unwrap_or_default())));
+        Ok(files)
+    }
+
     /// The inner error is a file that `pg_rewind` would destroy although it is not PostgreSQL's: that program makes every file as it is on
-    /// the primary. `is_on_primary` says whether the primary has the same content at this path in its data directory.
-    pub(super) fn rewindable(
-        &self,
-        mut is_on_primary: impl FnMut(&Path) -> bool,
-    ) -> Result<Result<Rewindable, PathBuf>, ReadError> {
+    /// the primary.
+    pub(super) fn rewindable(&self) -> Result<Result<Rewindable, PathBuf>, ReadError> {
         let data = &self.places.data;
-        let others = self.other_files()?.into_iter().filter(|file| !is_on_primary(file));
         let lost = exists(&data.join(LOST_AND_FOUND))?.then(|| data.join(LOST_AND_FOUND));
-        let in_data = lost.into_iter().chain(others.map(|file| data.join(file)));
+        let in_data = lost.into_iter().chain(self.other_files()?.into_iter().map(|file| data.join(file)));
         let mut elsewhere = self.other_files_in_wal()?;
         for location in self.places.tablespaces.values() {
             let own = self.cluster.tablespace_folders(location)?;
@@ -387,7 +391,7 @@ mod tests {
         write(&root.join("wal").join(NEW), "new", &[SEGMENT]);
         symlink(root.join("wal").join(NEW), new.join(WAL)).unwrap();
         let old = OldCopy::find(&cluster, &data).unwrap();
-        assert!(old.rewindable(|_| true).unwrap().is_err());
+        assert!(old.rewindable().unwrap().is_err());
         old.spare_other_files(&new).unwrap();
         old.remove(&Outdated::for_tests(), &new).unwrap();
         // A crash before the last step leaves no control file.
@@ -410,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_the_primary_lacks_prevents_a_rewind() {
+    fn a_file_that_is_not_of_postgres_has_to_leave_before_a_rewind() {
         let (data, cluster) = (tempfile::tempdir().unwrap(), "15/test".parse().unwrap());
         write(
             data.path(),
@@ -424,17 +428,12 @@ mod tests {
                 "palisade-new/base",
             ],
         );
-        let on_primary = |file: &Path| file == "dumps/nightly.sql";
-        let foreign = || OldCopy::find(&cluster, data.path()).unwrap().rewindable(on_primary).unwrap().err();
-        for (file, is_foreign) in [
-            ("dumps/nightly.sql", false),
-            ("dumps/own.sql", true),
-            ("dump.sql", true),
-            ("log/audit.csv", true),
-            ("pg_wal/notes", true),
-        ] {
+        let old = OldCopy::find(&cluster, data.path()).unwrap();
+        assert!(old.rewindable().unwrap().is_ok());
+        for file in ["dumps/own.sql", "autoprewarm.blocks", "log/audit.csv", "pg_wal/notes"] {
             write(data.path(), "", &[file]);
-            assert_eq!(foreign(), is_foreign.then(|| data.path().join(file)), "{file}");
+            assert_eq!(old.rewindable().unwrap().err(), Some(data.path().join(file)));
+            assert_eq!(old.movable_files().unwrap(), [Path::new(file)]);
             palisade_testing::remove_file(data.path().join(file)).unwrap();
         }
     }

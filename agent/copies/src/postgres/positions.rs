@@ -2,12 +2,13 @@
 //! rolls back all that Palisade has stored there (SAFE-13).
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use palisade_client::format::COPY_FILE;
 use palisade_core::status::WalPosition;
+use palisade_os::destroy::Owner;
 use palisade_os::file::{self, Access, Survives};
 use palisade_postgres::Lsn;
 use palisade_postgres::files::POSITIONS_FILE;
@@ -38,10 +39,38 @@ pub(super) struct Positions {
     resumed: Vec<(WalPosition, u64)>,
 }
 
+/// Owns the file with this name in a folder of data.
+pub(super) struct OwnPositions;
+
+impl Owner for OwnPositions {
+    fn owns(&self, path: &Path) -> bool {
+        path.ends_with(POSITIONS_FILE)
+    }
+}
+
+/// When changed positions go to the disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Saving {
+    /// Every [`SAVE_INTERVAL`] while they only grow, and otherwise at once.
+    WhenDue,
+    AtOnce,
+    /// Before the next step, unless the disk refuses them.
+    AndWait,
+}
+
 impl Positions {
+    pub(super) fn of(host: HostId) -> Self {
+        Self { host: Some(host), ..Self::default() }
+    }
+
     pub(super) fn resume_at(&mut self, position: WalPosition, now_ms: u64) {
         self.resumed.push((position, now_ms));
         self.resumed.drain(..self.resumed.len().saturating_sub(RESUMED_MAX));
+    }
+
+    /// The position that a primary on this host must have had.
+    pub(super) fn expected_of(&self, host: HostId) -> Option<&WalPosition> {
+        self.seen_on.get(&host).or_else(|| self.seen_on.values().find(|_| self.is_ahead))
     }
 
     /// Whether this host has gone on from an earlier position, after it had been at `seen`.
@@ -71,11 +100,12 @@ impl Positions {
         self.was_alone = false;
     }
 
-    /// This standby has applied so much of the WAL on its disk. After a promotion, the WAL has another timeline, and is its own.
+    /// This standby has applied so much of the WAL on its disk. Its source may have begun a timeline since the last reading.
     pub(super) fn see_own(&mut self, timeline: u32, replayed: Lsn) {
         let seen = self.source.and_then(|source| self.seen_on.get_mut(&source));
-        if let Some(seen) = seen.filter(|seen| seen.timeline == timeline) {
-            seen.lsn = seen.lsn.max(replayed.0);
+        if let Some(seen) = seen.filter(|seen| seen.timeline <= timeline && seen.lsn < replayed.0) {
+            seen.timeline = timeline;
+            seen.lsn = replayed.0;
         }
     }
 
@@ -87,39 +117,40 @@ impl Positions {
     }
 }
 
-/// The positions with their file. A thread writes it, because the keeper has to notice a disk that hangs.
-#[derive(Default)]
-pub(super) struct StoredPositions {
-    pub(super) now: Positions,
+/// The file with the positions. A thread writes it, because the keeper has to notice a disk that hangs.
+pub(super) struct PositionsFile {
+    path: PathBuf,
     saved: Positions,
     writer: Option<(Instant, JoinHandle<()>)>,
 }
 
-impl StoredPositions {
-    pub(super) fn read(data: &Path, me: HostId) -> Self {
-        let read = COPY_FILE.read::<Positions>(&data.join(POSITIONS_FILE)).ok().flatten();
-        let own = read.filter(|read| read.host == Some(me));
-        let now = own.unwrap_or_else(|| Positions { host: Some(me), ..Positions::default() });
-        Self { saved: now.clone(), now, writer: None }
+impl PositionsFile {
+    pub(super) fn new(data: &Path) -> Self {
+        Self { path: data.join(POSITIONS_FILE), saved: Positions::default(), writer: None }
     }
 
-    /// Returns when the positions are stored, or the disk has refused them.
-    pub(super) fn save_and_wait(&mut self, data: &Path) {
-        while !self.save(data, true) {
-            drop(self.writer.take().map(|(_, thread)| thread.join()));
+    pub(super) fn read(&mut self, me: HostId) -> Positions {
+        // A damaged file knows no more than a missing one.
+        let read = COPY_FILE.read::<Positions>(&self.path).ok().flatten();
+        self.saved = read.filter(|read| read.host == Some(me)).unwrap_or_else(|| Positions::of(me));
+        self.saved.clone()
+    }
+
+    /// Returns whether nothing is left to store.
+    pub(super) fn save(&mut self, positions: &Positions, saving: Saving) -> bool {
+        if saving == Saving::AndWait {
+            while !self.save(positions, Saving::AtOnce) {
+                drop(self.writer.take().map(|(_, thread)| thread.join()));
+            }
         }
-    }
-
-    /// Stores the positions when that is due. `are_final`: they grow no further. Returns whether nothing is left to store.
-    pub(super) fn save(&mut self, data: &Path, are_final: bool) -> bool {
         let is_writing = self.writer.as_ref().is_some_and(|(_, thread)| !thread.is_finished());
-        if is_writing || self.now == self.saved {
+        if is_writing || *positions == self.saved {
             return !is_writing;
         }
         let is_due = self.writer.as_ref().is_none_or(|(at, _)| at.elapsed() > SAVE_INTERVAL);
-        if are_final || is_due || !self.now.has_only_grown_since(&self.saved) {
-            self.saved = self.now.clone();
-            let (path, bytes) = (data.join(POSITIONS_FILE), COPY_FILE.encode(&self.now));
+        if saving == Saving::AtOnce || is_due || !positions.has_only_grown_since(&self.saved) {
+            self.saved = positions.clone();
+            let (path, bytes) = (self.path.clone(), COPY_FILE.encode(positions));
             let write = move || {
                 let written = COPY_FILE.check_file(&path).and_then(|()| {
                     file::replace(&path, &bytes?, Access::Mode(0o600), Survives::PowerFailure)
@@ -151,8 +182,10 @@ mod tests {
         positions.see_primary(b, at(2, 40));
         positions.see_own(2, Lsn(60));
         positions.see_own(2, Lsn(10));
-        positions.see_own(3, Lsn(90));
+        positions.see_own(3, Lsn(50));
         assert_eq!(positions.seen_on, [(b, at(2, 60))].into());
+        positions.see_own(3, Lsn(90));
+        assert_eq!(positions.seen_on, [(b, at(3, 90))].into(), "the primary has started again after a crash");
     }
 
     #[test]
@@ -177,14 +210,15 @@ mod tests {
     fn a_copy_reads_only_its_own_file() {
         let [a, b] = [0, 1].map(|number| HostId::new(number).unwrap());
         let data = tempfile::tempdir().unwrap();
-        let mut stored = StoredPositions::read(data.path(), a);
-        stored.now.see_primary(b, at(2, 40));
-        stored.save_and_wait(data.path());
+        let mut stored = PositionsFile::new(data.path());
+        let mut positions = stored.read(a);
+        positions.see_primary(b, at(2, 40));
+        stored.save(&positions, Saving::AndWait);
         assert_eq!(
             std::fs::read_to_string(data.path().join(POSITIONS_FILE)).unwrap(),
             r#"{"format":1,"host":0,"seen_on":{"1":{"system":"7","timeline":2,"lsn":40}},"source":1,"is_ahead":false,"was_alone":false,"newest_write_ms":null,"resumed":[]}"#
         );
-        assert_eq!(StoredPositions::read(data.path(), a).now, stored.now);
-        assert!(StoredPositions::read(data.path(), b).now.seen_on.is_empty());
+        assert_eq!(stored.read(a), positions);
+        assert!(stored.read(b).seen_on.is_empty());
     }
 }

@@ -23,8 +23,8 @@ pub(super) const ROOM: u64 = 32 << 20;
 struct Attempt {
     spare: Option<Session>,
     result: Result<(), Failure>,
-    /// The server is about to crash, although it still commits.
-    is_disk_full: bool,
+    /// The server may be about to crash, although it still commits.
+    full_disk: Option<String>,
     /// After a failure: when the WAL was last written, which needs no login.
     wal_written: Option<SystemTime>,
 }
@@ -37,6 +37,8 @@ pub(super) enum Health {
     Refuses(String),
     /// It has been recovering from a crash, or stopping, for so long.
     NotReady(Duration),
+    /// It works, but this disk has been full for as long as a hang may last.
+    Full(String),
     /// Why nobody can write.
     Hangs(String),
 }
@@ -44,7 +46,8 @@ pub(super) enum Health {
 pub(super) struct Probe {
     server: Server,
     under_way: Option<Receiver<Attempt>>,
-    is_disk_full: bool,
+    /// With the time when it was first found full.
+    full_disk: Option<(Instant, String)>,
     spare: Option<Session>,
     /// When the last attempt ended.
     last: Instant,
@@ -59,7 +62,7 @@ impl Probe {
         Self {
             server,
             under_way: None,
-            is_disk_full: false,
+            full_disk: None,
             spare: None,
             last: now,
             last_answer: now,
@@ -85,12 +88,12 @@ impl Probe {
             }
             None | Some(Err(TryRecvError::Empty)) => {}
             Some(Err(TryRecvError::Disconnected)) => (self.under_way, self.last) = (None, now),
-            Some(Ok(Attempt { spare, result, is_disk_full, wal_written })) => {
-                let written =
-                    wal_written.and_then(|at| now.checked_sub(at.elapsed().ok()?)).filter(|_| !is_disk_full);
+            Some(Ok(Attempt { spare, result, full_disk, wal_written })) => {
+                let written = wal_written.and_then(|at| now.checked_sub(at.elapsed().ok()?));
                 self.last_answer = written.map_or(self.last_answer, |at| at.max(self.last_answer));
                 (self.under_way, self.spare, self.last) = (None, spare, now);
-                self.is_disk_full = is_disk_full;
+                let since = self.full_disk.as_ref().map_or(now, |(since, _)| *since);
+                self.full_disk = full_disk.map(|disk| (since, disk));
                 if !matches!(result, Err(Failure::Broken(_))) {
                     self.last_answer = now;
                 }
@@ -103,7 +106,7 @@ impl Probe {
                 });
             }
         }
-        if has_advanced && !self.is_disk_full {
+        if has_advanced {
             self.last_answer = now;
         }
         if now > self.last_answer + limit {
@@ -120,16 +123,18 @@ impl Probe {
                 Health::Refuses(why.clone())
             }
             Some((since, Failure::NotReady(_))) => Health::NotReady(now - *since),
-            Some((_, Failure::Refused(_) | Failure::Crowded(_) | Failure::Broken(_))) | None => Health::Works,
+            Some((_, Failure::Refused(_) | Failure::Crowded(_) | Failure::Broken(_))) | None => {
+                let lasting = self.full_disk.clone().filter(|(since, _)| now > *since + limit);
+                lasting.map_or(Health::Works, |(_, disk)| Health::Full(disk))
+            }
         }
     }
 }
 
 fn attempt(server: &Server, mut spare: Option<Session>, limit: Duration) -> Attempt {
-    let room = has_room(server).map_err(Failure::Broken);
-    let (is_disk_full, result) = (room.is_err(), room.and_then(|()| write(server, &mut spare, limit)));
+    let result = write(server, &mut spare, limit);
     let wal_written = result.is_err().then(|| wal_written(server)).flatten();
-    Attempt { spare, result, is_disk_full, wal_written }
+    Attempt { spare, result, full_disk: has_room(server).err(), wal_written }
 }
 
 fn write(server: &Server, spare: &mut Option<Session>, limit: Duration) -> Result<(), Failure> {

@@ -10,6 +10,8 @@ pub(super) enum Problem {
     NewCopy,
     RolledBack,
     Ahead,
+    Recovery,
+    Archive,
     Namesake,
     PromotedByHand,
     Strict,

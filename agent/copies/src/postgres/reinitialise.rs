@@ -1,8 +1,6 @@
 //! Makes the copy on this host anew from the primary. What only this host has is listed, and kept if clients were told that it is safe.
 
 use std::fs;
-use std::io::Read as _;
-use std::path::Path;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
@@ -12,11 +10,11 @@ use palisade_os::program::{self, Group, Stream, TimeLimit};
 use palisade_postgres::Lsn;
 use palisade_proto::HostId;
 use palisade_proto::copies::{CopyState, SyncSet};
-use ring::digest::{SHA256, digest};
 
 use super::full_copy::{self, copy_all, make_aside};
 use super::old_copy::{OldCopy, Rewindable};
-use super::remote::{CROWDED_RETRY_DELAY, CROWDED_TIMEOUT, Remote};
+use super::other_files;
+use super::remote::Remote;
 use super::server::Server;
 use crate::copy_file::CopyFile;
 use crate::files::at;
@@ -35,8 +33,12 @@ pub(super) enum Old {
 
 /// The longest `checkpoint_timeout` of PostgreSQL.
 const CHECKPOINT: Duration = Duration::from_secs(24 * 3600);
-/// A file is compared with the primary's in such pieces (SAFE-12).
-const PIECE_BYTES: u64 = 16 << 20;
+/// So long `pg_rewind` is repeated while clients use all connections. In strict mode, the primary's keeper frees some meanwhile (`crowd.rs`).
+const CROWDED_TIMEOUT: Duration = Duration::from_secs(10);
+const CROWDED_RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// The reason that follows these words of `pg_rewind` is in the server's language.
+const NO_LOGIN: &str = "connection to server at";
 
 /// A copy was made anew.
 pub(super) struct Done {
@@ -85,19 +87,13 @@ pub(super) fn reinitialise(
         file.write(&server.data).or_else(|_| CopyFile::remove(&server.data))?;
     }
     server.stop()?;
+    other_files::put_back(server)?;
     let primary = &mut Remote::new(server, settings, primary)?;
     server.write_password(settings)?;
     let start = primary.start()?;
     let rewound = match old {
         Old::Rewind if file::exists(&control)? && !full_copy::is_needed(server) => {
-            let is_on_primary = |file: &Path| is_same_there(server, primary, file) == Some(true);
-            match OldCopy::find(&server.cluster, &server.data)?.rewindable(is_on_primary)? {
-                Err(file) => Err(format!("pg_rewind would delete or change {}", file.display())),
-                Ok(checked) => {
-                    await_checkpoint(primary)?;
-                    rewind(server, &primary.login(), checked)
-                }
-            }
+            try_to_rewind(server, primary)?
         }
         Old::Rewind | Old::Keep | Old::Remove => Err(String::new()),
     };
@@ -123,26 +119,18 @@ pub(super) fn reinitialise(
     Ok((done, source))
 }
 
-/// Whether a file in the data directory has the same content on the primary. The role of the copies may read it there, for `pg_rewind`.
-fn is_same_there(server: &Server, primary: &mut Remote<'_>, file: &Path) -> Option<bool> {
-    let (name, path) = (postgres_protocol::escape::escape_literal(file.to_str()?), server.data.join(file));
-    let own = path
-        .symlink_metadata()
-        .ok()
-        .filter(|found| found.is_file())
-        .and_then(|_| fs::File::open(path).ok())?;
-    for offset in (0..).map(|number| number * PIECE_BYTES) {
-        let mut piece = Vec::new();
-        let bytes = (&own).take(PIECE_BYTES).read_to_end(&mut piece).ok()?;
-        let query = format!("select sha256(pg_read_binary_file({name}, {offset}, {PIECE_BYTES}, true))");
-        if primary.ask::<Option<Vec<u8>>>(&query).ok()?? != digest(&SHA256, &piece).as_ref() {
-            return Some(false);
-        }
-        if (bytes as u64) < PIECE_BYTES {
-            break;
-        }
-    }
-    Some(true)
+/// The inner error says why all data has to be copied instead.
+fn try_to_rewind(server: &Server, primary: &mut Remote<'_>) -> Result<Result<Done, String>, String> {
+    let old_copy = OldCopy::find(&server.cluster, &server.data)?;
+    // `pg_rewind` would notice that only after it has changed the data.
+    full_copy::tablespaces(server, &old_copy, &full_copy::sizes_there(primary)?)?;
+    await_checkpoint(primary)?;
+    let rewound = other_files::set_aside(server, &old_copy).and_then(|()| match old_copy.rewindable()? {
+        Ok(checked) => rewind(server, &primary.login(), checked),
+        Err(file) => Err(format!("pg_rewind would delete or change {}", file.display())),
+    });
+    other_files::put_back(server)?;
+    Ok(rewound)
 }
 
 /// Until the first checkpoint after a promotion, `pg_rewind` takes the primary's previous timeline for its present one, and leaves a copy that
@@ -150,11 +138,11 @@ fn is_same_there(server: &Server, primary: &mut Remote<'_>, file: &Path) -> Opti
 fn await_checkpoint(primary: &mut Remote<'_>) -> Result<(), String> {
     let has_it = "select left(redo_wal_file, 8) = left(pg_walfile_name(pg_current_wal_lsn()), 8) from pg_control_checkpoint()";
     let end = Instant::now() + CHECKPOINT;
-    if !primary.ask::<bool>(has_it)? {
+    if !primary.is(has_it)? {
         // A primary of release 0.3 does not permit it.
         drop(primary.checkpoint());
     }
-    while !primary.ask::<bool>(has_it)? {
+    while !primary.is(has_it)? {
         if Instant::now() > end {
             return Err("the primary has not completed a checkpoint since its promotion".to_owned());
         }
@@ -172,8 +160,8 @@ fn rewind(server: &Server, login: &str, _: Rewindable) -> Result<Done, String> {
         let end = Instant::now() + CROWDED_TIMEOUT;
         loop {
             let ended = program::output(&mut command, TimeLimit::Unlimited)?;
-            // It logs in before it changes anything. The reason that follows these words is in the server's language.
-            if !ended.stderr.contains("connection to server at") || Instant::now() > end {
+            // It logs in before it changes anything.
+            if !ended.stderr.contains(NO_LOGIN) || Instant::now() > end {
                 return Ok::<_, String>(ended);
             }
             server.ask_for_connection();
@@ -181,6 +169,9 @@ fn rewind(server: &Server, login: &str, _: Rewindable) -> Result<Done, String> {
         }
     };
     let tried = rewind(&["--dry-run"])?;
+    if tried.stderr.contains(NO_LOGIN) {
+        return Err(format!("pg_rewind cannot log in: {}", tried.stderr.trim().replace('\n', "; ")));
+    }
     // The program writes its progress as errors.
     let words = tried.stderr + &tried.stdout;
     if words.contains("no rewind required") {

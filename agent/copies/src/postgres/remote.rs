@@ -5,18 +5,16 @@ use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
 use palisade_client::copies::CopySettings;
+use palisade_os::program::{self, TimeLimit};
 use palisade_proto::HostId;
-use tokio_postgres::types::FromSqlOwned;
+use tokio_postgres::SimpleQueryMessage;
 
-use super::client::{Client, Failure, Target};
+use super::client::{self, Client, Failure, Target};
 use super::server::{ROLE, Server};
 use super::session::{LONG_TIMEOUT, SYSTEM};
 
 /// For the size of many files, or the checksum of a piece of one.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
-/// So long a login is repeated while clients use all connections. The primary's keeper frees some meanwhile (`crowd.rs`).
-pub(super) const CROWDED_TIMEOUT: Duration = Duration::from_secs(10);
-pub(super) const CROWDED_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The other server ends a session that is idle for twice this time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Each start of a primary may begin another history.
@@ -25,6 +23,7 @@ const START: &str = "select extract(epoch from pg_postmaster_start_time())::text
 /// The server on another host. The connection is opened at the first question.
 pub(super) struct Remote<'a> {
     own: &'a Server,
+    pub(super) host: HostId,
     address: IpAddr,
     target: Target,
     /// With the time of its last use.
@@ -35,19 +34,26 @@ impl<'a> Remote<'a> {
     pub(super) fn new(own: &'a Server, settings: &CopySettings, host: HostId) -> Result<Self, String> {
         let address = settings.hosts.get(&host).ok_or("the configuration no longer has the primary")?.address;
         let target = Target::There { address, port: own.port, password: settings.password.clone() };
-        Ok(Self { own, address, target, client: None })
+        Ok(Self { own, host, address, target, client: None })
     }
 
-    /// For `pg_rewind` and `pg_basebackup`. SAFE-13: they do not use the name of the standby, for which commits may wait.
+    /// For `pg_rewind` and `pg_basebackup`.
     pub(super) fn login(&self) -> String {
-        self.own.login(&self.address.to_string(), ROLE)
+        self.own.login(self.address, Some(ROLE))
     }
 
-    /// The one value with which the server answers a query.
-    pub(super) fn ask<T: FromSqlOwned>(&mut self, query: &str) -> Result<T, String> {
-        let answer =
-            self.client()?.run_within(ANSWER_TIMEOUT, async |client| client.query_one(query, &[]).await);
-        Ok(answer?.try_get(0).map_err(Failure::from)?)
+    /// The one value with which the server answers a query. A null is empty.
+    pub(super) fn ask(&mut self, query: &str) -> Result<String, String> {
+        self.ask_within(ANSWER_TIMEOUT, query)
+    }
+
+    /// The answer to a query with one value of the type `boolean`.
+    pub(super) fn is(&mut self, query: &str) -> Result<bool, String> {
+        match self.ask(query)?.as_str() {
+            "t" => Ok(true),
+            "f" => Ok(false),
+            other => Err(format!("PostgreSQL has returned {other:?} instead of true or false")),
+        }
     }
 
     pub(super) fn start(&mut self) -> Result<String, String> {
@@ -64,27 +70,41 @@ impl<'a> Remote<'a> {
     }
 
     pub(super) fn checkpoint(&mut self) -> Result<(), String> {
-        Ok(self
-            .client()?
-            .run_within(LONG_TIMEOUT, async |client| client.batch_execute("checkpoint").await)?)
+        self.ask_within(LONG_TIMEOUT, "checkpoint").map(drop)
     }
 
-    fn client(&mut self) -> Result<&mut Client, String> {
+    fn ask_within(&mut self, limit: Duration, query: &str) -> Result<String, String> {
         let kept =
             self.client.take().filter(|(client, used)| client.is_open() && used.elapsed() < IDLE_TIMEOUT);
-        let client = kept.map_or_else(|| self.log_in(), |(client, _)| Ok(client))?;
-        Ok(&mut self.client.insert((client, Instant::now())).0)
+        let mut client =
+            match kept.map_or_else(|| Client::log_in(&self.target, ROLE), |(client, _)| Ok(client)) {
+                Err(Failure::Crowded(_)) => return self.ask_as_standby(limit, query),
+                logged_in => logged_in?,
+            };
+        let messages = client.run_within(limit, async |client| client.simple_query(query).await);
+        self.client = Some((client, Instant::now()));
+        let value = |message: &SimpleQueryMessage| {
+            if let SimpleQueryMessage::Row(row) = message { row.get(0).map(str::to_owned) } else { None }
+        };
+        Ok(messages?.iter().find_map(value).unwrap_or_default())
     }
 
-    fn log_in(&self) -> Result<Client, Failure> {
-        let end = Instant::now() + CROWDED_TIMEOUT;
-        loop {
-            match Client::log_in(&self.target, ROLE) {
-                Err(Failure::Crowded(_)) if Instant::now() < end => self.own.ask_for_connection(),
-                ended => return ended,
-            }
-            crate::pause(CROWDED_RETRY_DELAY);
-        }
+    /// While clients use all ordinary connections, one for logical replication still takes queries. It counts towards `max_wal_senders`
+    /// (PostgreSQL's manual, "Streaming Replication Protocol"). Our library cannot open one.
+    fn ask_as_standby(&self, limit: Duration, query: &str) -> Result<String, String> {
+        let mut psql = self.own.program("psql");
+        psql.args([
+            "--no-psqlrc",
+            "--no-password",
+            "--quiet",
+            "--tuples-only",
+            "--no-align",
+            "--command",
+            query,
+        ]);
+        psql.arg(format!("{} replication=database", self.login())).env("PGOPTIONS", client::OPTIONS);
+        let printed = program::stdout(&mut psql, TimeLimit::Of(limit))?;
+        Ok(printed.strip_suffix('\n').unwrap_or(&printed).to_owned())
     }
 }
 

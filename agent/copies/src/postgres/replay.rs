@@ -37,7 +37,7 @@ pub(super) enum Hold {
 /// One look at a standby.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Reading {
-    received: Lsn,
+    pub(super) received: Lsn,
     pub(super) replayed: Lsn,
     pub(super) hold: Option<Hold>,
     /// A standby with writes that the primary lacks also streams: again and again, it gets its last segment up to the point where the

@@ -1,14 +1,10 @@
-//! The processes of one PostgreSQL cluster: how they start, stop and are killed.
-//!
-//! The server starts as a standby unless the agent has ordered writes: without `standby.signal`, a former primary would accept writes at once,
-//! and its copy would differ from the new primary's without a trace.
+//! One PostgreSQL cluster on this host: its places, its processes, and how they are killed. `start.rs` and `stop.rs` have the rest.
 
 use std::fs::{self, File};
 use std::os::unix::fs::{MetadataExt as _, fchown};
 use std::path::PathBuf;
 use std::process::Command;
-use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::sync::mpsc::{RecvTimeoutError, channel};
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -16,29 +12,17 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use palisade_client::copies::COPY_FILE;
 use palisade_os::destroy::Owner as _;
-use palisade_os::program::{self, TimeLimit};
 use palisade_postgres::files::{Generated, ServerMarks};
 use palisade_postgres::{Cluster, Running, State};
 use palisade_proto::HostId;
 use palisade_proto::copies::SyncSet;
 
 use super::settings::Wanted;
-use super::{guard, relied};
 use crate::files::{at, sync_folder};
 use crate::hung_disk::{self, HungDisk};
 
 /// The role by which the copies follow each other.
 pub(crate) const ROLE: &str = palisade_postgres::COPY_ROLE;
-/// How often the process of a server that starts or stops is looked for.
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// How long a stop is waited for, as by `pg_ctl`. The server goes on stopping afterwards.
-const STOP_TIMEOUT: Duration = Duration::from_secs(60);
-/// A server that stops waits until each client of its replication has confirmed all WAL. Only the copies get longer than this.
-const SUBSCRIBERS_TIMEOUT: Duration = Duration::from_secs(1);
-/// A session that has not ended after so long hangs, for example in a file on a lost share.
-const SESSIONS_TIMEOUT: Duration = Duration::from_secs(5);
-/// At last it waits for its archive. After this time, the next primary sends what the archive lacks.
-const ARCHIVER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The cluster, as `pg_lsclusters` describes it.
 #[derive(Clone, Debug)]
@@ -52,8 +36,6 @@ pub(crate) struct Server {
     pub(crate) config: PathBuf,
     /// `wal_keep_size`. Zero: as the last keeper has left it.
     pub(super) kept_wal_mib: Arc<AtomicU64>,
-    /// The standby does not connect to its primary yet: see [`Server::follow`].
-    pub(super) is_on_trial: Arc<AtomicBool>,
     pub(super) wanted: Arc<Mutex<Wanted>>,
     /// When the primary last had no connection for this copy.
     pub(super) turned_away: Arc<Mutex<Option<Instant>>>,
@@ -85,7 +67,6 @@ impl Server {
             data,
             cluster,
             kept_wal_mib: Arc::default(),
-            is_on_trial: Arc::default(),
             wanted: Arc::default(),
             turned_away: Arc::default(),
         })
@@ -189,18 +170,7 @@ impl Server {
         self.cluster.control(&self.data).ok().map(|control| control.state)
     }
 
-    /// Whether the data is that of a primary which has stopped cleanly, and can go on where it has stopped. Restored data cannot: it needs a
-    /// timeline that the archive knows.
-    pub(super) fn is_stopped_primary(&self) -> bool {
-        self.pid().is_none() && !self.is_restored() && self.state() == Some(State::StoppedPrimary)
-    }
-
-    /// Whether the data comes from a backup, and has not been promoted since.
-    pub(super) fn is_restored(&self) -> bool {
-        self.data.join("recovery.signal").exists()
-    }
-
-    fn standby_signal(&self) -> PathBuf {
+    pub(super) fn standby_signal(&self) -> PathBuf {
         self.data.join("standby.signal")
     }
 
@@ -218,164 +188,8 @@ impl Server {
         }
         sync_folder(&self.data)
     }
-
-    /// The settings on which the copies rely, and which the files have lost.
-    fn corrections(&self) -> Vec<String> {
-        let is_broken = |(name, _): &(&str, &str)| {
-            self.cluster.setting(name).is_ok_and(|value| relied::forbids(name, &value))
-        };
-        relied::AT_START
-            .into_iter()
-            .filter(is_broken)
-            .map(|(name, value)| format!("{name}={value}"))
-            .collect()
-    }
-
-    /// Starts the server as a standby, and returns when its process exists. `trusts_files` saves the time for reading each setting.
-    pub(crate) fn start(&self, trusts_files: bool) -> Result<(), String> {
-        let _unchanged = self.lock()?;
-        self.make_standby()?;
-        guard::forget_copied_settings(self)?;
-        if trusts_files {
-            return self.launch(&[]);
-        }
-        let mut settings = self.corrections();
-        let minimums = self.cluster.control(&self.data).map(|control| control.minimums).unwrap_or_default();
-        for (name, minimum) in minimums {
-            if self.cluster.setting(name)?.parse().is_ok_and(|value: u32| value < minimum) {
-                settings.push(format!("{name}={minimum}"));
-            }
-        }
-        self.launch(&settings)
-    }
-
-    /// Starts a [stopped primary](Self::is_stopped_primary) as a primary. Only such a start keeps the rows of unlogged tables, and can lower
-    /// a setting such as `max_connections`. False if the data is not fit for it.
-    pub(super) fn resume(&self) -> Result<bool, String> {
-        let _unchanged = self.lock()?;
-        guard::forget_copied_settings(self)?;
-        // SAFE-13: no commit may end before the keeper has looked at the server.
-        if !self.is_stopped_primary() || !self.holds_commits_back()? {
-            return Ok(false);
-        }
-        ServerMarks.remove(&self.standby_signal()).map_err(at(&self.standby_signal()))?;
-        self.launch(&self.corrections()).map(|()| true)
-    }
-
-    /// `palisade restore` locks this folder while it exchanges the data.
-    fn lock(&self) -> Result<File, String> {
-        let folder = File::open(&self.config).map_err(at(&self.config))?;
-        folder.lock_shared().map_err(at(&self.config))?;
-        Ok(folder)
-    }
-
-    fn launch(&self, settings: &[String]) -> Result<(), String> {
-        let fixed = relied::FIXED.iter().map(|(name, value)| format!("{name}={value}"));
-        let options =
-            fixed.chain(settings.iter().cloned()).flat_map(|one| ["-o".to_owned(), format!("--{one}")]);
-        let mut command = self.control("start");
-        command.args(options);
-        let (sender, ended) = channel();
-        // Debian's program returns half a second or more after the server answers.
-        std::thread::spawn(move || drop(sender.send(program::stdout(&mut command, TimeLimit::Unlimited))));
-        while self.pid().is_none() {
-            match ended.recv_timeout(POLL_INTERVAL) {
-                Err(RecvTimeoutError::Timeout) => {}
-                Err(RecvTimeoutError::Disconnected) => return Err("pg_ctlcluster has crashed".to_owned()),
-                Ok(Ok(_)) => break,
-                Ok(Err(why)) => {
-                    return Err(self.cluster.last_error(&self.data).unwrap_or_else(|| why.into()));
-                }
-            }
-        }
-        Ok(())
-    }
-
-    /// Begins a fast shutdown (PostgreSQL's manual, "Shutting Down the Server").
-    pub(super) fn begin_stop(&self) -> Option<Pid> {
-        self.pid().filter(|pid| kill(*pid, Signal::SIGINT) != Err(nix::errno::Errno::ESRCH))
-    }
-
-    /// Stops the server. Sessions are ended, and standbys receive all writes first. Unlike Debian's program, this needs no valid configuration.
-    pub(crate) fn stop(&self) -> Result<(), String> {
-        let Some(pid) = self.begin_stop() else { return Ok(()) };
-        let begun = Instant::now();
-        let (mut next_look, mut only_archives_since) = (begun + SUBSCRIBERS_TIMEOUT, None);
-        while self.pid().is_some() {
-            let now = Instant::now();
-            if now > begun + STOP_TIMEOUT {
-                return Err(self.with_last_error("PostgreSQL does not stop"));
-            }
-            if now > next_look {
-                next_look = now + POLL_INTERVAL * 10;
-                let is_complete = !self.end_other_senders() && self.state() == Some(State::StoppedPrimary);
-                if is_complete && now > *only_archives_since.get_or_insert(now) + ARCHIVER_TIMEOUT {
-                    // The last checkpoint is written, so this immediate shutdown needs no recovery.
-                    let _ = kill(pid, Signal::SIGQUIT);
-                }
-                // The copies that count have each acknowledged commit already.
-                if now > begun + SESSIONS_TIMEOUT
-                    && Running::titles(&self.data).any(|(_, title)| is_session(&title))
-                {
-                    let _ = kill(pid, Signal::SIGQUIT);
-                }
-            }
-            crate::pause(POLL_INTERVAL);
-        }
-        Ok(())
-    }
-
-    /// Ends the replication to all clients but the copies. Returns whether a copy still receives WAL.
-    fn end_other_senders(&self) -> bool {
-        let senders = Running::titles(&self.data).filter(|(_, title)| title.contains(": walsender "));
-        let is_own = |title: &str| {
-            title.contains(&format!(": walsender {ROLE} ")) && !title.contains("sending backup")
-        };
-        let (own, others): (Vec<_>, Vec<_>) = senders.partition(|(_, title)| is_own(title));
-        for (pid, _) in others {
-            // It may have ended by itself.
-            let _ = kill(pid, Signal::SIGTERM);
-        }
-        !own.is_empty()
-    }
-
-    fn control(&self, action: &str) -> Command {
-        let mut command = Command::new("pg_ctlcluster");
-        command.args(["--skip-systemctl-redirect", &self.version, &self.name, action]);
-        command
-    }
 }
 
 fn configured_port(cluster: &Cluster) -> Option<u16> {
     cluster.setting("port").ok()?.parse().ok()
-}
-
-/// Whether a process with this title serves a client: `postgres: 15/main: USER DATABASE 10.0.0.9(40112) COPY`.
-fn is_session(title: &str) -> bool {
-    let is_client = |word: &str| {
-        word == "[local]"
-            || word
-                .strip_suffix(')')
-                .and_then(|word| word.split_once('('))
-                .is_some_and(|(_, port)| port.parse::<u16>().is_ok())
-    };
-    !title.contains(": walsender ") && title.split(' ').any(is_client)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_the_process_of_a_client_is_a_session() {
-        for (title, expected) in [
-            ("app shop 10.0.0.9(40112) COPY", true),
-            ("postgres postgres [local] idle", true),
-            ("walsender palisade 10.0.0.2(40112) streaming 0/3000148", false),
-            ("checkpointer performing shutdown checkpoint", false),
-            ("archiver archiving 000000010000000000000003", false),
-        ] {
-            assert_eq!(is_session(&format!("postgres: 15/main: {title}")), expected, "{title}");
-        }
-    }
 }

@@ -15,6 +15,9 @@ use super::server::{ROLE, Server};
 
 /// It takes the weakest lock on a row that never changes. Unlike a message or a change, that does not show in logical decoding.
 const WRITE: &str = "select from pg_am where amname = 'heap' for key share";
+/// It takes another row, because two locks on one row cost a MultiXact.
+const CLIENT_WRITE: &str =
+    "set synchronous_commit = on; select from pg_am where amname = 'btree' for key share";
 /// SQL shows the identifier with a sign, and `pg_controldata` without one.
 pub(super) const SYSTEM: &str = "select ((system_identifier + 18446744073709551616) % 18446744073709551616)::text from pg_control_system()";
 /// For a checkpoint, or a commit that waits for a standby.
@@ -115,10 +118,13 @@ impl Session {
     }
 
     /// Writes as an ordinary client does: the commit waits for the standbys.
+    pub(super) fn write_as_client(&mut self) -> Result<(), String> {
+        self.rows(CLIENT_WRITE).map(drop)
+    }
+
+    /// As [`Session::write_as_client`], on a thread that may wait long.
     pub(crate) fn write_and_wait(&mut self) -> Result<(), String> {
-        // Another row, because two locks on one row cost a MultiXact.
-        let write = "set synchronous_commit = on; select from pg_am where amname = 'btree' for key share";
-        Ok(self.execute_within(LONG_TIMEOUT, write)?)
+        Ok(self.execute_within(LONG_TIMEOUT, CLIENT_WRITE)?)
     }
 
     /// The identifier that all copies of this database share.

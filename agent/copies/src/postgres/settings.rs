@@ -2,6 +2,7 @@
 
 use std::fmt::Write as _;
 use std::fs;
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::sync::{MutexGuard, PoisonError};
@@ -97,7 +98,6 @@ impl Server {
         primary: Option<HostId>,
         waits_for: &WaitsFor,
     ) -> Result<(), String> {
-        let primary = primary.filter(|_| !self.is_on_trial.load(Ordering::Relaxed));
         let login = primary.and_then(|host| self.standby_login(settings, host));
         let text = format!(
             "# Written by the Palisade agent, which overwrites all changes.\n\
@@ -168,26 +168,27 @@ impl Server {
         self.wanted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Follows the primary on this host from now on.
-    ///
-    /// SAFE-13: a copy that may be ahead of a new primary is on trial. It does not connect until its WAL was compared with the primary's.
-    /// PostgreSQL itself would take the copy's first report for a confirmation of commits. And if two hosts were promoted at the same
-    /// position, their timelines have the same number, so the copy would overwrite its own WAL and go on with other data.
-    pub(super) fn follow(
-        &self,
-        settings: &CopySettings,
-        primary: HostId,
-        may_be_ahead: bool,
-    ) -> Result<(), String> {
-        // A known primary may have been rolled back while this server was stopped.
-        let is_new =
-            self.pid().is_none() || self.wanted("primary_conninfo") != self.standby_login(settings, primary);
-        self.is_on_trial.store(may_be_ahead && is_new, Ordering::Relaxed);
-        self.configure(settings, Some(primary), &WaitsFor::NotPromoted)
+    /// The host that the settings name as the primary.
+    pub(super) fn configured_primary(&self, settings: &CopySettings) -> Option<HostId> {
+        let login = self.wanted("primary_conninfo")?;
+        settings
+            .hosts
+            .keys()
+            .copied()
+            .find(|host| self.standby_login(settings, *host).as_ref() == Some(&login))
     }
 
+    /// SAFE-13: it has no `application_name`, so the standby logs in under the `cluster_name` of its command line. A server that starts with
+    /// a copy of these files has another name, and cannot confirm commits.
     fn standby_login(&self, settings: &CopySettings, primary: HostId) -> Option<String> {
-        Some(self.login(&settings.hosts.get(&primary)?.address.to_string(), &standby_name(settings.me)))
+        let name = self.is_named_in_file().then(|| standby_name(settings.me));
+        Some(self.login(settings.hosts.get(&primary)?.address, name.as_deref()))
+    }
+
+    /// Whether a standby that release 0.4 has started still runs. It keeps its name in the file until it stops or disconnects.
+    pub(super) fn is_named_in_file(&self) -> bool {
+        self.wanted("primary_conninfo").is_some_and(|login| login.contains(" application_name="))
+            && self.pid().is_some()
     }
 
     /// The value that [`Server::configure`] has last given a setting, which need not be in effect. A new keeper takes it from the file.
@@ -230,7 +231,7 @@ impl Server {
     fn archiving(&self, settings: &CopySettings) -> String {
         let Some(backup) = &settings.archive else {
             // `archive_mode` stays on until the next start, and without a command the log would fill the disk.
-            let still_archives = self.wanted("archive_command").is_some() && self.pid().is_some();
+            let still_archives = self.has_own_archive() && self.pid().is_some();
             return if still_archives { "archive_command = 'true'\n".to_owned() } else { String::new() };
         };
         let [restoring, config, script] = [RESTORING_FILE, PGBACKREST_FILE, ARCHIVE_SCRIPT]
@@ -248,9 +249,10 @@ impl Server {
 
     /// How PostgreSQL's programs reach the server on another host. The password is in a file, because everybody can read the arguments of a
     /// process, and PostgreSQL writes a changed setting to its log.
-    pub(crate) fn login(&self, address: &str, name: &str) -> String {
+    pub(crate) fn login(&self, address: IpAddr, name: Option<&str>) -> String {
+        let name = name.map(|name| format!(" application_name={name}")).unwrap_or_default();
         format!(
-            "host={address} port={} dbname=postgres user={ROLE} passfile={} application_name={name} connect_timeout=3",
+            "host={address} port={} dbname=postgres user={ROLE} passfile={}{name} connect_timeout=3",
             self.port,
             self.password_file().display()
         )
@@ -263,6 +265,11 @@ impl Server {
     /// Writes the file that [`Server::login`] names.
     pub(crate) fn write_password(&self, settings: &CopySettings) -> Result<(), String> {
         write_if_changed(&self.password_file(), &password_line(settings), 0o600)
+    }
+
+    /// Whether PostgreSQL archives into a backup of Palisade, to which the next primary sends what is missing.
+    pub(super) fn has_own_archive(&self) -> bool {
+        self.wanted("archive_command").is_some()
     }
 
     /// Lets the other hosts log in, for replication and for `pg_rewind`.
@@ -292,7 +299,7 @@ fn login_rules(settings: &CopySettings) -> String {
 }
 
 /// The administrator's lines of `pg_hba.conf`, also those between the keeper's, or after a block that has lost its end.
-fn without_login_rules(text: &str) -> String {
+pub(super) fn without_login_rules(text: &str) -> String {
     let mut is_in_block = false;
     let is_foreign = |line: &&str| {
         let is_mark = [HBA_BEGIN, HBA_END].contains(line);

@@ -19,6 +19,8 @@ use palisade_proto::HostId;
 
 pub(super) use connection::Connection;
 
+use super::server::Server;
+
 /// The pause between two rounds of the thread.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The pause while a primary that is about to stop waits for its standbys.
@@ -40,6 +42,10 @@ pub(super) struct Instance {
 }
 
 impl Instance {
+    pub(super) fn of(server: &Server) -> Self {
+        Self { cluster: server.cluster.clone(), data: server.data.clone(), port: server.port }
+    }
+
     pub(super) fn running(&self) -> Option<Running> {
         Running::in_folder(&self.data)
     }

@@ -1,19 +1,29 @@
 //! Reads and writes the file that says what this copy is worth.
 
 use palisade_client::copies::COPY_FILE;
-use palisade_proto::HostId;
-use palisade_proto::copies::CopyState;
+use palisade_proto::copies::{CopyState, SyncSet};
 
-use super::Postgres;
+use super::Keeper;
 use super::problems::Problem;
+use super::role::Role;
 use crate::copy_file::CopyFile;
-use crate::link::Agent;
 
-impl Postgres {
+impl Keeper {
     /// While one server runs, its data stays the same. So a file that was edited or deleted meanwhile is written again.
-    pub(super) fn file(&mut self, me: HostId) -> Result<CopyFile, String> {
-        let read = CopyFile::read(&self.server.data, me, self.server.has_data())?;
-        let pid = self.server.pid().filter(|_| self.remaking.is_none());
+    pub(super) fn file(&mut self) -> Result<CopyFile, String> {
+        let me = self.replica.settings.me;
+        let read = CopyFile::read(&self.server.data, me, self.server.has_data());
+        self.problems.set(Problem::Format, read.as_ref().err().cloned());
+        let mut read = read?;
+        let is_rebuilding = matches!(self.replica.role, Role::Rebuilding(_));
+        if read == CopyFile::new(me, CopyState::Partial, SyncSet::default())
+            && !is_rebuilding
+            && self.server.awaits_recovery()
+        {
+            // The administrator's backup may be from the time when another host was the primary.
+            read = CopyFile::new(me, CopyState::Usable, SyncSet::default());
+        }
+        let pid = self.server.pid().filter(|_| !is_rebuilding);
         let is_edited = |(of, before): &(_, CopyFile)| {
             Some(*of) == pid
                 && before.state == CopyState::Usable
@@ -29,23 +39,11 @@ impl Postgres {
         Ok(before)
     }
 
-    pub(super) fn write_file(&mut self, file: CopyFile) -> Result<(), String> {
+    pub(super) fn write_file(&mut self, file: &CopyFile) -> Result<(), String> {
         // After a failure, the disk may have either content.
         self.remembered = None;
         file.write(&self.server.data)?;
-        self.remembered = self.server.pid().map(|pid| (pid, file));
+        self.remembered = self.server.pid().map(|pid| (pid, file.clone()));
         Ok(())
-    }
-
-    /// Tells the agent what the copy is worth, if that has changed.
-    pub(super) fn report(&mut self, me: HostId, agent: &Agent) -> Result<CopyFile, String> {
-        let file = self.file(me);
-        self.problems.set(Problem::Format, file.as_ref().err().cloned());
-        let file = file?;
-        if self.reported.as_ref() != Some(&file) {
-            agent.report(file.report());
-            self.reported = Some(file.clone());
-        }
-        Ok(file)
     }
 }

@@ -55,3 +55,9 @@ impl DatabaseFacts {
         })
     }
 }
+
+/// Whether a locale is among those that `locale -a` lists, where `de_DE.UTF-8` is `de_DE.utf8`.
+pub fn has_locale(installed: &[String], locale: &str) -> bool {
+    let plain = |locale: &str| locale.to_lowercase().replace('-', "");
+    ["C", "POSIX"].contains(&locale) || installed.iter().any(|other| plain(other) == plain(locale))
+}

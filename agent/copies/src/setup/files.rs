@@ -14,7 +14,7 @@ use palisade_postgres::files::{AUTO_FILE, FileKind};
 use palisade_postgres::{Cluster, OWNER, Places};
 use zeroize::Zeroizing;
 
-use super::{Needs, at, disable_autostart, stop};
+use super::{Needs, at, set_autostart, stop};
 
 /// A file of the configuration: its path, its mode and its content.
 type ConfigurationFile = (PathBuf, u32, Zeroizing<Vec<u8>>);
@@ -58,7 +58,7 @@ pub fn prepare(cluster: &Cluster, needs: &Needs) -> Result<(), String> {
     stop(cluster)?;
     let (owner, data) = (owner()?, &needs.data.path);
     make_folder(&cluster.config_folder().join("conf.d"), 0o755, &owner)?;
-    disable_autostart(cluster)?;
+    set_autostart(cluster, false)?;
     make_folder(data, 0o700, &owner)?;
     // A disk that was just mounted belongs to root.
     give(data, 0o700, &owner).map_err(at(data))?;

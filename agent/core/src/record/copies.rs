@@ -81,12 +81,22 @@ pub struct DataLoss {
     pub until_ago_ms: u64,
     /// An operator has accepted the loss. Otherwise `max_loss` has.
     pub by_operator: bool,
+    /// This copy was in sync as far as any reachable host knows. It lacks writes only if an absent host has gone on without it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub may_be_none: bool,
 }
 
 impl DataLoss {
     /// The sentence, in which `time` names the moment so many ms before the record.
     pub fn in_words(&self, time: &dyn Fn(u64) -> String) -> String {
-        let Self { workload, host, kept_on, kept_in, from_ago_ms, until_ago_ms, by_operator } = self;
+        let Self { workload, host, kept_on, kept_in, from_ago_ms, until_ago_ms, by_operator, may_be_none } =
+            self;
+        if *may_be_none {
+            return format!(
+                "{host} takes over {workload} without {0}, as an operator has accepted. No write is lost, unless {workload} has run on {0} without {host} since both were in sync. Then the old replica is kept {kept_in}",
+                list(kept_on)
+            );
+        }
         let interval = match from_ago_ms {
             Some(from) => format!("from {} to {}", time(*from), time(*until_ago_ms)),
             None => "since this replica has last followed".to_owned(),

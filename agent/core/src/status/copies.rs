@@ -126,6 +126,9 @@ pub struct ServerStatus {
     /// This copy cannot join its primary, because clients use all connections there.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub needs_connection: bool,
+    /// This previous primary is still archiving its WAL, and cannot follow a new one until then.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_archiving: bool,
 }
 
 /// A position in the WAL of one database.

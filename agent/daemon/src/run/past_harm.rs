@@ -89,7 +89,9 @@ impl PastHarm {
 
 /// Its code, its workload and its words. Lost writes are named by the wall clock, which the engine does not have.
 fn harm(event: &Event) -> Option<(AlarmCode, String, String)> {
-    if let Event::DataLoss(loss) = event {
+    if let Event::DataLoss(loss) = event
+        && !loss.may_be_none
+    {
         let time = |ago_ms| {
             let time = SystemTime::now().checked_sub(Duration::from_millis(ago_ms));
             humantime::format_rfc3339_millis(

@@ -84,6 +84,11 @@ impl Drive for Copied {
             .map_err(String::from)??)
     }
 
+    async fn prepare_stop(&self) {
+        // The stop goes on in any case.
+        drop(tokio::time::timeout(self.limits.stop, self.link.make_checkpoint()).await);
+    }
+
     async fn stop(&self) -> Result<(), String> {
         self.link.ask(CopyCommand::Demote, BEGIN_TIMEOUT, self.limits.stop).await?
     }

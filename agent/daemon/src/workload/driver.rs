@@ -194,6 +194,8 @@ pub(super) trait Drive: Any + Send + Sync {
     fn stops_while_it_starts(&self) -> bool {
         false
     }
+    /// Does work of the next stop while clients still use the workload.
+    async fn prepare_stop(&self) {}
     /// Stops the part gracefully.
     async fn stop(&self) -> Result<(), String>;
     /// Whether a kill ends all of the part, and nothing says that its stop needs long.
@@ -326,6 +328,10 @@ impl Driver {
             Ok(()) => Ok(self.status().await),
             Err(why) => Err(self.after_kill(why).await),
         }
+    }
+
+    pub(super) async fn prepare_stop(&self) {
+        self.0.prepare_stop().await;
     }
 
     /// Like [`Self::stop`], for a part that may never end by itself.

@@ -151,6 +151,7 @@ impl Parts {
     }
 
     pub(super) async fn stop(&self) -> Result<Observed, TaskError> {
+        all(self.active().iter().map(|part| part.driver.prepare_stop())).await;
         self.stop_hung(None).await
     }
 

@@ -152,7 +152,8 @@ impl Database {
                 "PostgreSQL has begun timeline {newest} during the restore, and the archive does not have it yet. Run the command again"
             ));
         }
-        // The time of the files in a repository changes when they are copied or sent late, so the history says it.
+        // The time of the files in a repository changes when they are copied or sent late, so the history says it. By that line, the keeper
+        // also starts the data as a standby, so that its promotion begins a timeline that is archived.
         if let Some(newest) = timelines(staged)?.into_iter().max() {
             let history = staged.join(format!("pg_wal/{newest:08X}.history"));
             let text = read_file(&history).map_err(at(&history))?;
@@ -165,8 +166,6 @@ impl Database {
         if file::exists(&from)? {
             write_as_postgres(&to, &fs::read_to_string(&from).map_err(at(&from))?)?;
         }
-        // So the data starts as a standby, and its promotion begins a timeline that is archived.
-        write_as_postgres(&staged.join("recovery.signal"), "")?;
         let restoring = self.config(RESTORING_FILE);
         run.will_remove(Leftover::Path(restoring.clone()))?;
         write_as_postgres(&restoring, "")

@@ -73,6 +73,7 @@ impl Work for OnStandby {
         let mut findings = self.follower.findings();
         findings.add(self.mirror.findings());
         findings.problems.extend(self.inventory.problem(&self.site));
+        findings.cannot_take_over = findings.cannot_take_over.take().or_else(|| self.inventory.objection());
         findings.problems.extend(self.failure.why().map(|why| {
             format!(
                 "the configuration and the replication slots of PostgreSQL do not follow the primary: {why}"

@@ -8,7 +8,7 @@ use std::time::Duration;
 use palisade_client::copies::{
     CopyCommand, CopyDetails, CopyMessage, CopySettings, SIGN_OF_LIFE, SIGN_OF_LIFE_INTERVAL, supervisor_lock,
 };
-use palisade_core::action::CopyOrder;
+use palisade_core::action::{CopyOrder, CopyTask};
 use palisade_proto::WorkloadId;
 use serde::Serialize;
 use tokio::net::UnixStream;
@@ -31,6 +31,10 @@ pub(super) const BEGIN_TIMEOUT: Duration = Duration::from_secs(10);
 const SUPERVISOR_TIMEOUT: Duration = Duration::from_secs(60);
 /// After a failed start of the program.
 const LATER: Duration = Duration::from_secs(5);
+/// During a checkpoint that takes longer, clients change enough pages for another one.
+const QUICK_CHECKPOINT: Duration = Duration::from_secs(1);
+const CHECKPOINTS_MAX: usize = 3;
+const CHECKPOINT_POLL: Duration = Duration::from_millis(20);
 /// A line of the program is never longer.
 const LINE_MAX: usize = 64 * 1024;
 const HANGS: &str = "the keeper of the replica hangs. `dmesg` shows whether a disk hangs. If none does, kill the process `palisade keep-copy` or `palisade keep-drbd`, and the agent starts it again";
@@ -207,6 +211,28 @@ impl Link {
         };
         self.state().asked.remove(&number);
         result
+    }
+
+    /// Has the primary of a database write its changed pages, which its shutdown would otherwise do while the clients wait.
+    pub(super) async fn make_checkpoint(&self) {
+        // The keeper's process, and how many of its tasks have ended, while it is a primary that answers.
+        let ended = || {
+            let state = self.state();
+            let server = state.details.server.as_ref().filter(|_| !state.hangs)?;
+            (server.started_ms.is_some() && server.replay_delay_ms.is_none())
+                .then_some((state.details.pid, server.tasks_ended))
+        };
+        for _ in 0..CHECKPOINTS_MAX {
+            let Some(before) = ended() else { return };
+            let begun = tokio::time::Instant::now();
+            self.order(CopyOrder::Task(CopyTask::Checkpoint));
+            while ended() == Some(before) {
+                tokio::time::sleep(CHECKPOINT_POLL).await;
+            }
+            if begun.elapsed() < QUICK_CHECKPOINT {
+                return;
+            }
+        }
     }
 
     /// Keeps the connection, and starts the program if it does not run.

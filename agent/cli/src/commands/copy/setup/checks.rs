@@ -123,10 +123,7 @@ fn objections(
 }
 
 fn missing_locales(needed: &[String], name: &str, there: &DatabaseFacts) -> Option<String> {
-    let has = |locale: &String| {
-        ["C", "POSIX"].contains(&locale.as_str())
-            || there.locales.iter().any(|other| plain(other) == plain(locale))
-    };
+    let has = |locale: &String| palisade_copies::setup::has_locale(&there.locales, locale);
     let missing: Vec<&str> = needed.iter().filter(|locale| !has(locale)).map(String::as_str).collect();
     (!missing.is_empty()).then(|| {
         format!("{name} lacks the locale {}. Add it with `dpkg-reconfigure locales`", missing.join(", "))
@@ -139,11 +136,6 @@ fn too_old(version: &str) -> Option<String> {
     let (major, minor): (u32, u32) = (major.parse().ok()?, minor.parse().ok()?);
     let (_, oldest) = OLDEST_MINORS.into_iter().find(|(known, _)| *known == major)?;
     (minor < oldest).then(|| format!("{major}.{oldest}"))
-}
-
-/// `de_DE.UTF-8` is `de_DE.utf8` for `locale -a`.
-fn plain(locale: &str) -> String {
-    locale.to_lowercase().replace('-', "")
 }
 
 #[cfg(test)]

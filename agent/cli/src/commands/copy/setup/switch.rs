@@ -40,7 +40,7 @@ pub(super) fn switch(
         .try_for_each(|host| copies.hosts.ask(host, &tasks::save_database_configuration(&plan.database)))?;
     let stage = std::cell::Cell::new(Stage::Preparing);
     let switched = prepare(copies, plan, needs).and_then(|()| {
-        setup::disable_autostart(&plan.database).map_err(Failure::failed)?;
+        setup::set_autostart(&plan.database, false).map_err(Failure::failed)?;
         push(copies, &plan.new, &|reports| {
             reports.losses.iter().for_each(|loss| print(&format!("warning: {loss}\n")));
             stage.set(Stage::Stopping);

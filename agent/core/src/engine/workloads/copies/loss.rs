@@ -8,6 +8,19 @@ use crate::engine::Engine;
 use crate::record;
 
 impl Engine {
+    /// Whether this host waits only for absent hosts, and was the primary with all of them in sync when it last knew of them.
+    pub(super) fn was_in_sync_with_absent(&self, id: WorkloadId) -> bool {
+        let Some(copy) = self.workloads.copies.get(&id) else { return false };
+        let known = &copy.known;
+        let is_absent = |host| self.other_copies(id).all(|(who, _)| who.host != host);
+        *known == copy.stored
+            && !known.is_disputed()
+            && known.by.is_some_and(|by| by.host == self.me.host)
+            && known.complete.iter().any(|who| is_absent(who.host) && who.host != self.me.host)
+            && known.successors.iter().all(|host| known.names(host))
+            && self.other_copies(id).all(|(_, notice)| notice.is_none_or(|one| !one.sync_set.is_newer(known)))
+    }
+
     /// This host is about to write a sync set with a new loss. `last` is the newest sync set before it.
     pub(super) fn record_loss(&mut self, id: WorkloadId, last: &SyncSet) {
         let Some((workload, copy)) = self.cluster.workload(id).zip(self.workloads.copies.get(&id)) else {
@@ -23,6 +36,7 @@ impl Engine {
             from_ago_ms: copy.behind_at(self.now).map(|behind| behind.0),
             until_ago_ms: copy.unknown_until.map_or(0, ago_ms),
             by_operator: copy.accepted_loss.is_some(),
+            may_be_none: copy.accepted_loss.is_some() && self.was_in_sync_with_absent(id),
         };
         self.record(event);
     }

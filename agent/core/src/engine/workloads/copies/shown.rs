@@ -149,6 +149,10 @@ impl Engine {
                 "{name} waits for {0}, which may have newer writes than the replica on {here}, and no longer stands in the workload's `hosts`. Add {0} there again, until {name} has started. If its data is lost for good, run {accept}",
                 names(&hosts.into_iter().filter(|host| !workload.hosts.contains(host)).collect::<Vec<_>>())
             ),
+            Lack::Missing(hosts) if self.was_in_sync_with_absent(workload.id) => format!(
+                "{name} waits for {0}, which may have newer writes than the replica on {here}. Both were in sync when {here} last ran {name}, so nothing is missing unless {name} has run on {0} without {here} since. Start {0}, or repair the network to it. To go on without {0}, run {accept}",
+                names(&hosts)
+            ),
             Lack::Missing(hosts) => format!(
                 "{name} waits for {0}, which may have newer writes than the replica on {here}. Start {0}, or repair the network to it. If its data is lost for good, run {accept}",
                 names(&hosts)

@@ -1,0 +1,119 @@
+//! `palisade replica remove`.
+
+use std::path::Path;
+use std::process::ExitCode;
+
+use clap::Args;
+use palisade_client::SOCKET;
+use palisade_core::config::{Cluster, PartKind, Verb, Workload};
+use palisade_postgres::Cluster as Database;
+
+use crate::command::{Ended, Failure, print};
+use crate::commands::guest::{ask, changed, file_to_push};
+use crate::commands::push::push_with;
+use crate::effect::{Effect, Waiting};
+use crate::hosts::{Host, Hosts, of_cluster};
+use crate::{hand_back, orders, socket, tasks};
+
+const REASON: &str = "palisade replica remove";
+
+/// Hand a replicated PostgreSQL database back to Debian.
+///
+/// The database restarts once on the host of its primary, and runs there without a standby from then on, also after a reboot. Its workload
+/// and its virtual IP are removed. The other hosts keep their data, stopped.
+#[derive(Debug, Args)]
+#[command(after_help = examples!("replica remove shop"))]
+pub(crate) struct Options {
+    /// The workload's name in the configuration.
+    workload: String,
+    /// Do not ask for confirmation.
+    #[arg(long)]
+    yes: bool,
+}
+
+pub(crate) fn run(options: &Options) -> Ended {
+    let (name, before) = (&options.workload, file_to_push(options.yes)?);
+    let cluster = before.cluster();
+    let names: Vec<String> = cluster.workloads.iter().map(|one| one.name.clone()).collect();
+    let workload = cluster.workload_named(name).ok_or_else(|| orders::unknown_name("workload", name, &names))?;
+    let (part, database) = database_of(cluster, workload)?;
+    let (new, lines) = changed(&before, |edit| edit.remove_workload(name))
+        .map_err(|why| Failure::failed(format!("cluster.toml would not be valid without workload {name}:\n{why}")))?;
+    let hosts = Hosts::reach_living(of_cluster(cluster)?)?;
+    let has_replica = |host: &&Host| cluster.host_named(&host.name).is_some_and(|one| workload.hosts.contains(&one.id));
+    let replicas: Vec<&Host> = hosts.all().iter().filter(has_replica).collect();
+    // Only the primary of a running workload is known to have every write.
+    let primary = replica_on(&replicas, name, true)?;
+    print(&format!(
+        "PostgreSQL {database} restarts on {0}, and Debian runs it there from then on. It has no standby and no failover, and clients have to \
+         use an address of {0}.\ncluster.toml changes on every host:\n{lines}",
+        primary.name
+    ));
+    ask(options.yes)?;
+    orders::give(Verb::Stop, name, REASON, true)?;
+    Waiting::default().until(Effect::Stopped(name))?;
+    let pushed = replica_on(&replicas, name, false).and_then(|primary| {
+        push_with(&hosts, new.cluster(), new.text().as_bytes(), &[], Some(REASON), &|_| Ok(())).map(|()| primary)
+    });
+    let primary = pushed.map_err(|failure| {
+        Failure::failed(format!("{}\npalisade: {name} is stopped. To go on as before, run `palisade workload start {name}`", failure.message))
+    })?;
+    start(&hosts, primary, &database).map_err(|failure| {
+        let command = hand_back::command(part);
+        Failure::failed(format!("{}\npalisade: to start the database by hand, run `{command}` on {}", failure.message, primary.name))
+    })?;
+    print(&format!("PostgreSQL {database} accepts writes on {}, and belongs to Debian there\n", primary.name));
+    for host in replicas.iter().filter(|host| **host != primary) {
+        hosts.ask(host, &tasks::remove_database_settings(&database, &false))?;
+        let Database { version, name } = &database;
+        print(&format!("{} keeps its data, stopped. To delete it, run `pg_dropcluster {version} {name}` there\n", host.name));
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Fails if the workload has more than a database and virtual IPs.
+fn database_of<'a>(cluster: &Cluster, workload: &'a Workload) -> Result<(&'a PartKind, Database), Failure> {
+    let name = &workload.name;
+    let kinds = || workload.parts.iter().map(|part| &part.kind);
+    let found = kinds().find_map(|kind| {
+        let PartKind::Postgres(part) = kind else { return None };
+        Some((kind, Database { version: part.version, name: part.name.clone() }))
+    });
+    let found = found.ok_or_else(|| {
+        Failure::failed(format!("workload {name} has no part `postgres`. For a VM, run `palisade guest remove`"))
+    })?;
+    if !kinds().all(|kind| matches!(kind, PartKind::Postgres(_) | PartKind::Address(_))) {
+        return Err(Failure::failed(format!(
+            "workload {name} has other parts besides its database. Remove them from cluster.toml first, and run `palisade push`"
+        )));
+    }
+    if let Some(backup) = cluster.backup_tables().find(|backup| backup.workload == Some(workload.id)) {
+        return Err(Failure::failed(format!(
+            "backup {} saves {name}. Remove that [[backup]] from cluster.toml first. Its repository stays",
+            backup.name
+        )));
+    }
+    Ok(found)
+}
+
+/// The host of the last primary. With `must_run`, it has to be the primary now.
+fn replica_on<'a>(replicas: &[&'a Host], name: &str, must_run: bool) -> Result<&'a Host, Failure> {
+    let status = socket::status(Path::new(SOCKET))?;
+    let copies = status.workloads.iter().find(|one| one.name == name).and_then(|one| one.copies.as_ref());
+    let runs = |host: &&str| copies.and_then(|copies| copies.of(host)).is_some_and(|copy| copy.is_primary());
+    let last = copies.and_then(|copies| copies.last_primary.as_deref()).filter(|host| !must_run || runs(host));
+    let host = replicas.iter().copied().find(|host| Some(host.name.as_str()) == last);
+    host.ok_or_else(|| {
+        Failure::failed(format!("no reachable host is the primary of {name}. Run `palisade workload start {name}` first"))
+    })
+}
+
+fn start(hosts: &Hosts, primary: &Host, database: &Database) -> Result<(), Failure> {
+    hosts.ask(primary, &tasks::remove_database_settings(database, &true))?;
+    hosts.ask(primary, &tasks::enable_database(database))?;
+    hosts.ask(primary, &tasks::start_database(database))?;
+    if let Some(why) = hosts.ask(primary, &tasks::prove_database_writes(database))? {
+        print(&format!("warning: the role palisade was not dropped: {why}\n"));
+    }
+    Ok(())
+}

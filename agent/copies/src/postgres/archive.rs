@@ -1,0 +1,42 @@
+//! WAL that a previous primary has not archived with an administrator's command. A standby archives nothing, and the next primary takes
+//! these files for archived. So no recovery from that archive can pass them.
+
+use std::path::Path;
+
+use palisade_os::file::{self, ReadError};
+use palisade_postgres::files::UNARCHIVED_FILE;
+
+use super::lineage::is_segment;
+use super::server::Server;
+use crate::files::write_if_changed;
+
+/// The files of the WAL that wait for the archiver.
+pub(super) fn waiting(data: &Path) -> Result<Vec<String>, ReadError> {
+    let marks = file::names(&data.join("pg_wal/archive_status"))?;
+    Ok(marks.iter().filter_map(|mark| mark.strip_suffix(".ready")).map(str::to_owned).collect())
+}
+
+/// For a host that has become a standby. It raises an alarm that outlasts the files.
+pub(super) fn note_gap(server: &Server) -> Result<(), String> {
+    let mut files = waiting(&server.data)?;
+    files.retain(|name| is_segment(name));
+    // With `always`, the standby archives them.
+    if files.is_empty() || server.has_own_archive() || server.cluster.setting("archive_mode")? != "on" {
+        return Ok(());
+    }
+    let list = server.config.join(UNARCHIVED_FILE);
+    files.extend(file::text_or_empty(&list)?.lines().map(str::to_owned));
+    files.sort_unstable();
+    files.dedup();
+    write_if_changed(&list, &(files.join("\n") + "\n"), 0o644)
+}
+
+pub(super) fn gap_in_words(server: &Server) -> Option<String> {
+    let list = server.config.join(UNARCHIVED_FILE);
+    list.exists().then(|| {
+        format!(
+            "your `archive_command` has not archived all WAL before another host took over, so your archive has a gap. Make a new base backup, or archive the files that {} lists from pg_wal. Then delete that list",
+            list.display()
+        )
+    })
+}

@@ -1,0 +1,67 @@
+//! What `palisade replica remove` has each host do, so that Debian runs the database again. No data is deleted.
+
+use std::fs::{self, File};
+use std::io::Write as _;
+
+use palisade_os::destroy::Owner as _;
+use palisade_os::file;
+use palisade_postgres::Cluster;
+use palisade_postgres::files::{FileKind, POSITIONS_FILE, REPLACED_FOLDER, ServerMarks};
+
+use super::positions::OwnPositions;
+use super::server::{ROLE, Server};
+use super::session::Session;
+use super::settings::without_login_rules;
+use super::upkeep::Instance;
+use super::{relied, slots};
+use crate::copy_file::CopyFile;
+use crate::files::{at, write_if_changed};
+
+const LISTENS: &str = "\nlisten_addresses = '*' # as under Palisade\n";
+
+/// Takes Palisade's files and lines out of a cluster whose keeper has ended. Only the data of the primary will accept writes.
+///
+/// # Errors
+/// A text for people.
+pub fn remove_settings(cluster: &Cluster, is_primary: bool) -> Result<(), String> {
+    crate::upgrade::await_end(cluster)?;
+    let server = Server::find(cluster.clone())?;
+    slots::forget_own(&Instance::of(&server));
+    for path in [file::list(&server.config)?, file::list(&server.config.join("conf.d"))?].concat() {
+        let name = path.strip_prefix(&server.config).unwrap_or(&path);
+        // That folder has files of the administrator.
+        if FileKind::of(name) == FileKind::Generated && name != REPLACED_FOLDER {
+            server.remove_generated(&name.to_string_lossy())?;
+        }
+    }
+    let hba = server.config.join("pg_hba.conf");
+    write_if_changed(&hba, &without_login_rules(&fs::read_to_string(&hba).map_err(at(&hba))?), 0o640)?;
+    let positions = server.data.join(POSITIONS_FILE);
+    OwnPositions.remove(&positions).map_err(at(&positions))?;
+    CopyFile::remove(&server.data)?;
+    server.remove_idle_signal()?;
+    if !is_primary {
+        return server.make_standby();
+    }
+    // Clients on other hosts have reached it until now.
+    if relied::forbids("listen_addresses", &cluster.setting("listen_addresses")?) {
+        let main = cluster.config_file();
+        let appended = File::options().append(true).open(&main);
+        appended.and_then(|mut file| file.write_all(LISTENS.as_bytes())).map_err(at(&main))?;
+    }
+    ServerMarks.remove(&server.standby_signal()).map_err(at(&server.standby_signal()))
+}
+
+/// Proves that the running server commits a write, and drops the role of the replicas. Returns why that role has stayed, if it has.
+///
+/// # Errors
+/// A text for people.
+pub fn prove_writes(cluster: &Cluster) -> Result<Option<String>, String> {
+    crate::become_user(palisade_postgres::OWNER)?;
+    let mut session = Session::open(&Server::find(cluster.clone())?, ROLE)?;
+    session.write_as_client()?;
+    if session.role()?.is_empty() {
+        return Ok(None);
+    }
+    Ok(session.rows(&format!("drop owned by {ROLE}; drop role {ROLE}")).err())
+}

@@ -1,0 +1,91 @@
+//! Files among the data that are not PostgreSQL's. `pg_rewind` would delete or overwrite them, so they wait in a folder aside meanwhile.
+
+use std::path::Path;
+
+use palisade_os::destroy::{Owner, remove_empty_folder};
+use palisade_os::file::{exists, list};
+use palisade_postgres::bytes_in;
+
+use super::full_copy::{make_first, places_aside};
+use super::old_copy::{OldCopy, move_file};
+use super::probe::ROOM;
+use super::server::Server;
+use crate::files::{at, free_bytes, sync_folder};
+
+/// The ending of that folder. It has no time, so that the next attempt finds it after a crash.
+const ASIDE: &str = "during-rewind";
+
+/// Owns what `pg_rewind` has brought from the primary to the place of a file that waits aside.
+struct FromPrimary<'a>(&'a Path);
+
+impl Owner for FromPrimary<'_> {
+    fn owns(&self, path: &Path) -> bool {
+        let kind = |path: &Path| path.symlink_metadata().map(|found| found.is_dir());
+        matches!((kind(self.0), kind(path)), (Ok(false), Ok(false)))
+    }
+}
+
+pub(super) fn set_aside(server: &Server, old_copy: &OldCopy<'_>) -> Result<(), String> {
+    let files = old_copy.movable_files()?;
+    if files.is_empty() {
+        return Ok(());
+    }
+    let aside = make_first(places_aside(server, ASIDE)?)?;
+    let bytes: u64 = files.iter().map(|file| bytes_in(&server.data.join(file))).sum();
+    // `pg_rewind` needs the room for the primary's files, even if these are only renamed.
+    if free_bytes(&aside)? < bytes + ROOM {
+        return Err(format!("{} has no room for the files that are not PostgreSQL's", aside.display()));
+    }
+    files.iter().try_for_each(|file| move_file(&server.data.join(file), &aside.join(file)))?;
+    sync_folder(&aside)
+}
+
+/// Also after an attempt that was interrupted.
+pub(super) fn put_back(server: &Server) -> Result<(), String> {
+    if !exists(&server.data)? {
+        return Ok(());
+    }
+    for aside in places_aside(server, ASIDE)? {
+        if exists(&aside)? {
+            move_back(&aside, &server.data)?;
+        }
+    }
+    Ok(())
+}
+
+fn move_back(from: &Path, to: &Path) -> Result<(), String> {
+    for file in list(from)? {
+        let place = to.join(file.file_name().unwrap_or_default());
+        if file.is_dir() && !file.is_symlink() {
+            move_back(&file, &place)?;
+        } else {
+            FromPrimary(&file).remove(&place).map_err(at(&place))?;
+            move_file(&file, &place)?;
+            sync_folder(to)?;
+        }
+    }
+    remove_empty_folder(from).map_err(at(from))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn a_file_of_this_host_takes_its_place_again() {
+        let disk = tempfile::tempdir().unwrap();
+        let [aside, data] = ["aside", "data"].map(|name| disk.path().join(name));
+        let files =
+            [(&aside, "server.key"), (&aside, "dumps/own.sql"), (&data, "server.key"), (&data, "other")];
+        for (folder, file) in files {
+            fs::create_dir_all(folder.join(file).parent().unwrap()).unwrap();
+            fs::write(folder.join(file), if *folder == aside { "own" } else { "primary" }).unwrap();
+        }
+        move_back(&aside, &data).unwrap();
+        let read = |file| fs::read_to_string(data.join(file)).unwrap();
+        assert_eq!(["server.key", "dumps/own.sql", "other"].map(read), ["own", "own", "primary"]);
+        assert!(!aside.exists());
+    }
+}

@@ -1,0 +1,199 @@
+//! Seeded histories of two hosts, in which the keeper is killed between any two steps, hosts lose their power, and a primary is restored from
+//! a snapshot. The roles are the real ones. PostgreSQL, the disks and the agents are fakes.
+
+mod agent;
+mod keeper;
+mod server;
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use palisade_proto::HostId;
+
+use self::agent::FakeAgent;
+use self::keeper::FakeKeeper;
+use self::server::{Disk, FakeServer, Record};
+use crate::copy_file::CopyFile;
+
+const HISTORIES: u64 = 10_000;
+const FAULTS: usize = 8;
+/// The turns in which a cluster gets well again.
+const CALM_TURNS: usize = 4000;
+
+#[derive(Default)]
+struct Host {
+    disk: Disk,
+    snapshot: Option<Disk>,
+    /// The WAL of the replicas that were kept aside.
+    kept: Vec<Record>,
+    server: Option<FakeServer>,
+    keeper: Option<FakeKeeper>,
+    /// `None`: the host has no power.
+    agent: Option<FakeAgent>,
+}
+
+struct World {
+    hosts: [Host; 2],
+    now: Instant,
+    random: u64,
+    /// The last number that a record, a process or a life has got.
+    number: u32,
+    acknowledged: BTreeSet<u32>,
+    was_rolled_back: bool,
+    /// The positions that a step waits for are written only some time later.
+    has_lazy_disks: bool,
+    /// What has happened, for the message of a failure.
+    story: Option<Vec<String>>,
+}
+
+type Outcome = Result<(), String>;
+
+fn host_id(at: usize) -> HostId {
+    HostId::new(u8::try_from(at).unwrap()).unwrap()
+}
+
+impl World {
+    fn new(seed: u64) -> Self {
+        let mut world = Self {
+            hosts: Default::default(),
+            now: Instant::now(),
+            random: seed,
+            number: 0,
+            acknowledged: BTreeSet::new(),
+            was_rolled_back: false,
+            has_lazy_disks: false,
+            story: None,
+        };
+        world.hosts[0].disk = Disk::origin(CopyFile::origin(host_id(0)));
+        (0..2).for_each(|at| world.boot(at));
+        world
+    }
+
+    /// SplitMix64.
+    fn below(&mut self, limit: usize) -> usize {
+        self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mixed = (self.random ^ self.random >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        let mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
+        usize::try_from((mixed ^ mixed >> 31) % limit as u64).unwrap()
+    }
+
+    fn next_number(&mut self) -> u32 {
+        self.number += 1;
+        self.number
+    }
+
+    fn tell(&mut self, at: usize, what: impl FnOnce() -> String) {
+        self.story.iter_mut().zip([what]).for_each(|(story, what)| story.push(format!("{at}: {}", what())));
+    }
+
+    fn boot(&mut self, at: usize) {
+        if self.hosts[at].agent.is_none() {
+            self.hosts[at].agent = Some(FakeAgent::new(host_id(at), self.next_number()));
+        }
+    }
+
+    fn cut_power(&mut self, at: usize) {
+        let host = &mut self.hosts[at];
+        (host.server, host.keeper, host.agent) = (None, None, None);
+    }
+
+    /// Each part of one host may do one thing.
+    fn turn(&mut self) -> Outcome {
+        let at = self.below(2);
+        self.now += Duration::from_millis(60);
+        self.run_agent(at);
+        self.run_keeper(at)?;
+        self.run_server(0)?;
+        self.run_server(1)
+    }
+
+    fn fault(&mut self) {
+        let (at, kind) = (self.below(2), self.below(12));
+        let was_primary = self.hosts[at].disk.is_of_primary();
+        self.tell(at, || format!("FAULT {kind}"));
+        match kind {
+            0..3 => self.hosts[at].keeper = None,
+            3 => self.hosts[at].server = None,
+            4 | 5 => self.cut_power(at),
+            6 => (0..2).for_each(|at| self.cut_power(at)),
+            7 => self.hosts[at].agent.iter_mut().for_each(FakeAgent::stop_workload),
+            8 | 9 => self.hosts[at].snapshot = Some(self.hosts[at].disk.clone()),
+            // A standby that is rolled back loses nothing that its primary lacks.
+            _ if !was_primary => {}
+            _ => {
+                self.cut_power(1 - at);
+                if let Some(snapshot) = self.hosts[at].snapshot.take() {
+                    self.cut_power(at);
+                    self.hosts[at].disk = snapshot;
+                    self.was_rolled_back = true;
+                }
+            }
+        }
+    }
+
+    fn play(&mut self) -> Outcome {
+        for _ in 0..FAULTS {
+            let longest = [10, 40, 120][self.below(3)];
+            for _ in 0..self.below(longest) {
+                if self.below(12) == 0 {
+                    let at = self.below(2);
+                    self.boot(at);
+                }
+                self.turn()?;
+            }
+            self.fault();
+        }
+        (0..2).for_each(|at| self.boot(at));
+        // Only an operator ends the wait of a replica that is ahead.
+        for _ in 0..if self.was_rolled_back { CALM_TURNS / 20 } else { CALM_TURNS } {
+            self.turn()?;
+            if self.is_well() {
+                return Ok(());
+            }
+        }
+        if self.was_rolled_back { Ok(()) } else { Err("the cluster does not get well again".to_owned()) }
+    }
+
+    /// SAFE-13: a primary has every write that was acknowledged before, unless a snapshot has taken it away.
+    fn acknowledge(&mut self, at: usize, number: u32) -> Outcome {
+        let has_all =
+            || self.hosts[at].disk.wal.iter().filter(|one| self.acknowledged.contains(&one.number)).count();
+        if !self.was_rolled_back && has_all() != self.acknowledged.len() {
+            return Err(format!("host {at} goes on without an acknowledged write"));
+        }
+        self.acknowledged.insert(number);
+        Ok(())
+    }
+
+    /// SAFE-13, SAFE-14: the data of this host is about to be replaced.
+    fn check_discard(&self, at: usize) -> Outcome {
+        let other = &self.hosts[1 - at];
+        let elsewhere = other.disk.wal.iter().chain(&other.kept).chain(&self.hosts[at].kept);
+        let elsewhere: BTreeSet<u32> = elsewhere.map(|record| record.number).collect();
+        let is_last = |number: &u32| self.acknowledged.contains(number) && !elsewhere.contains(number);
+        let lost = self.hosts[at].disk.wal.iter().map(|record| record.number).find(is_last);
+        lost.map_or(Ok(()), |number| Err(format!("host {at} discards the acknowledged write {number}")))
+    }
+}
+
+#[test]
+fn safe_13_no_history_loses_an_acknowledged_write() {
+    let mut writes = 0;
+    for seed in 0..HISTORIES {
+        let mut world = World::new(seed);
+        if let Err(why) = world.play() {
+            let mut again = World { story: Some(Vec::new()), ..World::new(seed) };
+            drop(again.play());
+            let story = again.story.unwrap();
+            panic!("seed {seed}: {why}\n{}", story[..story.len().min(400)].join("\n"));
+        }
+        writes += world.acknowledged.len() as u64;
+    }
+    assert!(writes > HISTORIES * 5, "only {writes} writes were acknowledged");
+}
+
+#[test]
+fn safe_13_the_histories_notice_a_source_that_is_stored_after_the_first_commit() {
+    let fails = |seed| World { has_lazy_disks: true, ..World::new(seed) }.play().err();
+    assert!((0..HISTORIES).filter_map(fails).any(|why| why.contains("discards")));
+}

@@ -1,0 +1,295 @@
+//! A fake agent. It follows rules 1 to 6 of "Copies" in PROTOCOL.md, and knows at once what the other host knows, and whether it is off.
+
+use std::collections::VecDeque;
+
+use palisade_client::copies::CopyCommand;
+use palisade_core::action::{CopyOrder, CopyReport};
+use palisade_proto::copies::{CopyState, SyncSet};
+use palisade_proto::{HostId, Incarnation, LifeName};
+
+use super::{World, host_id};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Workload {
+    Stopped,
+    /// Until the sync set is stored, and the keeper waits for its hosts.
+    Claimed,
+    Starting,
+    Running,
+    Stopping,
+}
+
+pub(super) struct FakeAgent {
+    me: Incarnation,
+    workload: Workload,
+    commands: VecDeque<CopyCommand>,
+    /// The last `Follow` or `WaitFor`.
+    role: Option<CopyOrder>,
+    /// `None`: the keeper has not reported yet.
+    state: Option<CopyState>,
+    known: SyncSet,
+    stored: SyncSet,
+    storing: Option<SyncSet>,
+    last_order: u64,
+    confirmed: Option<u64>,
+    /// The keeper's last word about the standby.
+    follows: Option<bool>,
+    /// The life that is about to count, with the number of the question whether it has caught up.
+    joining: Option<(Incarnation, Option<u64>)>,
+    cannot_follow: bool,
+}
+
+impl FakeAgent {
+    pub(super) fn new(host: HostId, life: u32) -> Self {
+        Self {
+            me: Incarnation { host, life: LifeName(u64::from(life).to_be_bytes()) },
+            workload: Workload::Stopped,
+            commands: VecDeque::new(),
+            role: None,
+            state: None,
+            known: SyncSet::default(),
+            stored: SyncSet::default(),
+            storing: None,
+            last_order: 0,
+            confirmed: None,
+            follows: None,
+            joining: None,
+            cannot_follow: false,
+        }
+    }
+
+    pub(super) fn stop_workload(&mut self) {
+        if self.workload == Workload::Running {
+            self.workload = Workload::Stopping;
+            self.commands.push_back(CopyCommand::Demote(0));
+        }
+    }
+
+    fn order(&mut self, order: CopyOrder) {
+        if let CopyOrder::Follow(_) | CopyOrder::WaitFor { .. } = order {
+            self.role = Some(order.clone());
+        }
+        self.commands.push_back(CopyCommand::Order(order));
+    }
+
+    fn store(&mut self, sync_set: SyncSet) {
+        self.storing = Some(sync_set.clone());
+        self.order(CopyOrder::Store(sync_set));
+    }
+
+    /// A replica without a sync set beside it counts as absent.
+    fn told_state(&self) -> CopyState {
+        self.state.filter(|_| self.stored != SyncSet::default()).unwrap_or_default()
+    }
+
+    fn counts(&self) -> bool {
+        self.state == Some(CopyState::Usable) && self.known.complete.contains(&self.me)
+    }
+
+    /// Rules 1 and 2.
+    fn claim(&mut self, other: Option<&Self>) {
+        let newest = other
+            .map(|other| &other.known)
+            .filter(|theirs| theirs.is_newer(&self.known))
+            .unwrap_or(&self.known);
+        let is_here = |who: &Incarnation| {
+            who.host == self.me.host || other.is_some_and(|other| other.told_state() != CopyState::Absent)
+        };
+        let all_are_here = self.told_state() != CopyState::Absent
+            && newest.names(self.me.host)
+            && newest.complete.iter().all(is_here);
+        if self.state != Some(CopyState::Usable) || !(self.counts() || all_are_here) {
+            return;
+        }
+        let is_complete = |other: &&Self| {
+            other.counts()
+                || (all_are_here && newest.names(other.me.host) && other.told_state() == CopyState::Usable)
+        };
+        let complete = other.filter(is_complete).map(|other| other.me).into_iter().chain([self.me]).collect();
+        self.known = SyncSet { term: newest.term + 1, by: Some(self.me), complete, ..SyncSet::default() };
+        (self.workload, self.role, self.follows, self.joining, self.cannot_follow) =
+            (Workload::Claimed, None, None, None, false);
+    }
+
+    /// Rules 3 and 4. The other host knows the last sync set.
+    fn guard(&mut self, other: Option<&Self>) {
+        let is_fit = |who: &Incarnation| {
+            *who == self.me || (other.is_some_and(|one| one.me == *who) && self.follows != Some(false))
+        };
+        let complete = self.known.complete.iter().copied().filter(is_fit).collect();
+        let joins = |one: &&Self| {
+            self.follows == Some(true)
+                && one.told_state() == CopyState::Usable
+                && !self.known.complete.contains(&one.me)
+        };
+        let joins = other.filter(joins).map(|other| other.me);
+        self.joining =
+            joins.map(|who| self.joining.filter(|(before, _)| *before == who).unwrap_or((who, None)));
+        if self.storing.is_none() && self.known != self.stored {
+            self.store(self.known.clone());
+        } else if self.storing.is_none() && complete != self.known.complete {
+            self.known = SyncSet { version: self.known.version + 1, complete, ..self.known.clone() };
+        }
+        if self.stored.by != Some(self.me) || self.stored.term != self.known.term {
+            return;
+        }
+        let sync_sets = [&self.stored, &self.known].into_iter().chain(&self.storing);
+        let waits = sync_sets.map(|one| one.complete.len()).any(|count| count > 1) || self.joining.is_some();
+        let hosts = Vec::from_iter(waits.then(|| host_id(1 - self.me.host.index())));
+        match &self.role {
+            Some(CopyOrder::WaitFor { hosts: asked, order })
+                if *asked == hosts && self.confirmed != Some(*order) => {}
+            Some(CopyOrder::WaitFor { hosts: asked, .. }) if *asked == hosts => self.go_on(),
+            Some(_) | None => {
+                self.last_order += 1;
+                self.order(CopyOrder::WaitFor { hosts, order: self.last_order });
+            }
+        }
+    }
+
+    /// The keeper waits for the right hosts.
+    fn go_on(&mut self) {
+        if self.workload == Workload::Claimed {
+            self.workload = Workload::Starting;
+            self.commands.push_back(CopyCommand::Promote(0));
+        } else if let Some((who, asked @ None)) = &mut self.joining {
+            self.last_order += 1;
+            *asked = Some(self.last_order);
+            let host = who.host;
+            self.order(CopyOrder::CatchUp { host, order: self.last_order });
+        }
+    }
+
+    /// Rules 5 and 6.
+    fn follow(&mut self, primary: &Self) {
+        if primary.known.is_newer(&self.known) {
+            self.known = primary.known.clone();
+        }
+        if primary.workload != Workload::Running
+            || primary.known != primary.stored
+            || self.known != primary.known
+        {
+            return;
+        }
+        let from = primary.me.host;
+        if self.role != Some(CopyOrder::Follow(from)) {
+            self.order(CopyOrder::Follow(from));
+        }
+        if self.known.names(self.me.host) {
+            return;
+        }
+        if std::mem::take(&mut self.cannot_follow) {
+            self.state = Some(CopyState::Partial);
+            self.order(CopyOrder::Reinitialise { from, keeps_old: false });
+        } else if self.state == Some(CopyState::Usable)
+            && self.stored == SyncSet::default()
+            && self.storing.is_none()
+        {
+            self.store(self.known.clone());
+        }
+    }
+}
+
+impl World {
+    pub(super) fn run_agent(&mut self, at: usize) {
+        let Some(mut agent) = self.hosts[at].agent.take() else { return };
+        let is_chosen = self.below(3) == 0;
+        let (own, other) = (&self.hosts[at], &self.hosts[1 - at]);
+        let is_free = !self.accepts_writes(0) && !self.accepts_writes(1) && own.keeper.is_some();
+        let other = other.agent.as_ref();
+        match (agent.workload, other) {
+            _ if agent.state.is_none() || other.is_some_and(|other| other.state.is_none()) => {}
+            (Workload::Stopped, Some(other)) if other.workload != Workload::Stopped => agent.follow(other),
+            (Workload::Stopped, _) if is_free && is_chosen && agent.storing.is_none() => agent.claim(other),
+            (Workload::Stopped, _) => {}
+            (_, Some(other)) if agent.known.is_newer(&other.known) => {}
+            (Workload::Claimed | Workload::Starting | Workload::Running | Workload::Stopping, _) => {
+                agent.guard(other)
+            }
+        }
+        self.hosts[at].agent = Some(agent);
+    }
+
+    pub(super) fn counts(&self, at: usize) -> bool {
+        self.hosts[at].agent.as_ref().is_some_and(FakeAgent::counts)
+    }
+
+    /// Whether a primary runs, and its commits end with a standby that counts.
+    pub(super) fn is_well(&self) -> bool {
+        let runs = |at: usize| {
+            self.hosts[at].agent.as_ref().is_some_and(|agent| agent.workload == Workload::Running)
+        };
+        let last = |at: usize| {
+            self.hosts[at].disk.wal.last().is_some_and(|last| self.acknowledged.contains(&last.number))
+        };
+        (0..2).any(|at| runs(at) && self.counts(1 - at) && self.streams(1 - at) && last(at))
+    }
+
+    pub(super) fn take_command(&mut self, at: usize) -> Option<CopyCommand> {
+        self.hosts[at].agent.as_mut()?.commands.pop_front()
+    }
+
+    /// A start or a stop has ended, or the primary has. The agent kills a server that is not to run.
+    pub(super) fn end_command(&mut self, at: usize, is_primary: bool) {
+        let Some(agent) = self.hosts[at].agent.as_mut().filter(|agent| agent.workload != Workload::Claimed)
+        else {
+            return;
+        };
+        agent.workload = if is_primary { Workload::Running } else { Workload::Stopped };
+        agent.commands.retain(|command| matches!(command, CopyCommand::Order(_)));
+        if !is_primary {
+            self.hosts[at].server.take_if(|server| server.accepts_writes);
+        }
+    }
+
+    /// A new keeper gets the open orders again.
+    pub(super) fn reconnect(&mut self, at: usize) {
+        let runs = self.accepts_writes(at);
+        let Some(agent) = &mut self.hosts[at].agent else { return };
+        let catch_up =
+            agent.joining.and_then(|(who, order)| Some(CopyOrder::CatchUp { host: who.host, order: order? }));
+        let open =
+            agent.storing.clone().map(CopyOrder::Store).into_iter().chain(agent.role.clone()).chain(catch_up);
+        agent.commands = open.map(CopyCommand::Order).collect();
+        let runs = runs && agent.workload == Workload::Running;
+        self.end_command(at, runs);
+    }
+
+    pub(super) fn hear(&mut self, at: usize, report: CopyReport) {
+        let Some(agent) = &mut self.hosts[at].agent else { return };
+        match report {
+            CopyReport::Found { state, sync_set } => (agent.state, agent.stored) = (Some(state), sync_set),
+            CopyReport::Stored(sync_set) => {
+                agent.storing.take_if(|storing| *storing == sync_set);
+                agent.stored = sync_set;
+            }
+            CopyReport::CannotFollow => agent.cannot_follow = true,
+            CopyReport::Waits(order) => agent.confirmed = Some(order),
+            CopyReport::Follows(_) => agent.follows = Some(true),
+            CopyReport::Lags(_) => agent.follows = Some(false),
+            CopyReport::CaughtUp { order, .. } => {
+                let Some((who, _)) = agent.joining.take_if(|(_, asked)| *asked == Some(order)) else {
+                    return;
+                };
+                if agent.workload == Workload::Running
+                    && agent.known == agent.stored
+                    && agent.storing.is_none()
+                {
+                    let complete = [agent.me, who].into_iter().collect();
+                    agent.store(SyncSet {
+                        version: agent.known.version + 1,
+                        complete,
+                        ..agent.known.clone()
+                    });
+                }
+            }
+            CopyReport::Problem(_)
+            | CopyReport::Opened
+            | CopyReport::Behind { .. }
+            | CopyReport::Readable(_) => {}
+        }
+        if agent.stored.is_newer(&agent.known) {
+            agent.known = agent.stored.clone();
+        }
+    }
+}

@@ -1,0 +1,438 @@
+//! The server accepts writes: which standbys follow it, which ones it waits for, and when it is killed.
+//!
+//! A server that refuses the keeper's login goes on. Without a reading, no standby counts, so its clients then wait for none.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use palisade_client::copies::CopySettings;
+use palisade_core::action::CopyReport;
+use palisade_core::status::{CopyStatus, WalPosition};
+use palisade_postgres::Lsn;
+use palisade_proto::HostId;
+
+use super::{Replica, Role, Step};
+use crate::postgres::followers::{ARRIVAL, Follower, NEAR_BYTES, Sender, Standby};
+use crate::postgres::positions::{Positions, Saving};
+use crate::postgres::probe::Health;
+use crate::postgres::settings::WaitsFor;
+use crate::postgres::{gate, guard, replay};
+
+/// How often a state is reported that has not changed, because a new agent does not know it.
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+/// The standbys of a running server that could not be asked for so long count no more.
+const NO_READING_TIMEOUT: Duration = Duration::from_secs(10);
+/// After a switchover, the previous primary is usually back within this time.
+const USUAL_ARRIVAL: Duration = Duration::from_millis(500);
+
+pub(in crate::postgres) struct Primary {
+    begun: Instant,
+    /// When the server last answered, or could not have acknowledged a write.
+    answered: Instant,
+    /// The hosts that PostgreSQL is to wait for.
+    waits_for: Vec<HostId>,
+    /// Whether PostgreSQL has proved that it waits for them.
+    is_proved: bool,
+    /// Whether the settings have to be written again.
+    is_unwritten: bool,
+    pub(in crate::postgres) test: Option<Test>,
+    catching_up: Option<CatchUp>,
+    followers: BTreeMap<HostId, Follower>,
+    /// As of the last reading.
+    senders: Vec<Sender>,
+    end: Lsn,
+    /// When a standby was last streaming.
+    streamed: Instant,
+    next_report: Instant,
+}
+
+/// The test whether commits wait for further hosts (`gate.rs`).
+pub(in crate::postgres) struct Test {
+    pub(in crate::postgres) hosts: Vec<HostId>,
+    order: u64,
+    /// Commits wait for them. It ends when they no longer wait for anything else.
+    pub(in crate::postgres) is_proved: bool,
+}
+
+/// The agent is to be told when this standby has all writes.
+struct CatchUp {
+    host: HostId,
+    order: u64,
+    /// It comes with the next reading.
+    target: Option<Lsn>,
+}
+
+pub(in crate::postgres) struct PrimaryReading {
+    pub(in crate::postgres) life: Life,
+    pub(in crate::postgres) health: Health,
+    /// `None`: the keeper has no session, or the server has not answered.
+    pub(in crate::postgres) replication: Option<Replication>,
+    /// The replicas of the other hosts, if they were asked.
+    pub(in crate::postgres) others: Vec<CopyStatus>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::postgres) enum Life {
+    Runs,
+    Stops,
+    HasStopped,
+    HasCrashed,
+}
+
+#[derive(Clone)]
+pub(in crate::postgres) struct Replication {
+    pub(in crate::postgres) end: Lsn,
+    /// The end of the WAL at the first reading. A standby that has not passed it may still be on an earlier timeline.
+    pub(in crate::postgres) first: WalPosition,
+    pub(in crate::postgres) senders: Vec<Sender>,
+    /// Read after the senders, so that none of them is called complete on settings that were no longer in effect.
+    pub(in crate::postgres) settings: guard::Found,
+    pub(in crate::postgres) gate: gate::Progress,
+}
+
+/// Whether another host would do better than one with a full disk.
+pub(super) fn could_take_over(other: &CopyStatus) -> bool {
+    other.complete && other.takeover_ms.is_some() && other.cannot_take_over.is_none()
+}
+
+impl Primary {
+    /// For a server that has proved that it waits for these hosts.
+    pub(super) fn new(waits_for: Vec<HostId>, now: Instant) -> Self {
+        Self {
+            begun: now,
+            answered: now,
+            waits_for,
+            is_proved: true,
+            is_unwritten: false,
+            test: None,
+            catching_up: None,
+            followers: BTreeMap::new(),
+            senders: Vec::new(),
+            end: Lsn::default(),
+            streamed: now,
+            next_report: now,
+        }
+    }
+
+    pub(super) fn configuration(&self) -> Step {
+        let waits_for = match &self.test {
+            Some(test) if test.is_proved => WaitsFor::Hosts(test.hosts.clone()),
+            Some(test) => WaitsFor::Test(test.hosts.clone()),
+            None => WaitsFor::Hosts(self.waits_for.clone()),
+        };
+        Step::Configure { primary: None, waits_for }
+    }
+
+    pub(super) fn is_awaited(&self) -> bool {
+        self.test.as_ref().is_some_and(|test| !test.is_proved)
+    }
+
+    /// Whether no order waits for a reading.
+    pub(in crate::postgres) fn is_at_rest(&self) -> bool {
+        self.is_proved && self.test.is_none() && self.catching_up.is_none()
+    }
+
+    /// Whether commits wait for a standby that has not arrived since the promotion.
+    pub(in crate::postgres) fn misses_standby(&self, now: Instant) -> bool {
+        let is_absent =
+            |host| self.followers.get(host).is_some_and(|one| one.last.is_none() && !one.is_suspect);
+        (self.begun + USUAL_ARRIVAL..self.begun + ARRIVAL).contains(&now)
+            && self.waits_for.iter().any(is_absent)
+    }
+
+    /// For how long no standby has counted or streamed.
+    pub(in crate::postgres) fn alone_for(&self, now: Instant) -> Duration {
+        if self.waits_for.is_empty() { now - self.streamed } else { Duration::ZERO }
+    }
+
+    /// Whether a standby is absent or far behind.
+    pub(in crate::postgres) fn needs_old_wal(&self) -> bool {
+        let is_near = |standby: Standby| self.end.since(standby.flushed) < NEAR_BYTES;
+        !self.followers.values().all(|follower| follower.last.is_some_and(is_near))
+    }
+
+    /// How many bytes each standby is behind. Rounded, so that people are not told of each write.
+    pub(in crate::postgres) fn behind(&self) -> BTreeMap<HostId, u64> {
+        let standbys = self.followers.values().filter_map(|follower| follower.last);
+        standbys.map(|standby| (standby.host, self.end.since(standby.flushed) >> 20 << 20)).collect()
+    }
+
+    pub(super) fn forget_numbers(&mut self) {
+        self.catching_up = None;
+        self.followers.values_mut().for_each(|follower| follower.reported = None);
+        if let Some(test) = self.test.take() {
+            // The next order tests again.
+            self.is_proved = false;
+            self.waits_for.extend(test.hosts);
+            self.waits_for.sort_unstable();
+            self.waits_for.dedup();
+        }
+    }
+
+    /// Waits for these hosts from now on. The report comes when PostgreSQL does.
+    pub(super) fn wait_for(&mut self, hosts: Vec<HostId>, order: u64) -> Vec<Step> {
+        let is_known = self.is_proved && hosts.iter().all(|host| self.waits_for.contains(host));
+        if is_known || hosts.is_empty() {
+            self.test = None;
+            self.waits_for = hosts;
+            return vec![self.configuration(), Step::Report(CopyReport::Waits(order))];
+        }
+        self.test = Some(Test { hosts: hosts.clone(), order, is_proved: false });
+        vec![Step::BeginGate(hosts)]
+    }
+
+    pub(super) fn catch_up(&mut self, host: HostId, order: u64) {
+        self.catching_up = Some(CatchUp { host, order, target: None });
+    }
+
+    pub(super) fn take_failure(&mut self, step: &Step) {
+        if matches!(step, Step::BeginGate(_)) {
+            self.test = None;
+        }
+        self.is_unwritten = true;
+    }
+
+    /// SAFE-13: the standbys count no more, until they have passed a gate again.
+    pub(super) fn distrust(&mut self, now: Instant) {
+        self.is_proved = false;
+        for host in self.waits_for.iter().chain(self.test.iter().flat_map(|test| &test.hosts)) {
+            let follower = self.followers.entry(*host).or_insert_with(|| Follower::new(now, Lsn::default()));
+            follower.is_suspect = true;
+        }
+    }
+
+    /// Before a stop, which would wait a minute for each connection to a host that has died. A replica that counts keeps its newest
+    /// connection, and so does an asynchronous one that makes progress.
+    pub(super) fn end_idle_senders(&self, settings: &CopySettings, now: Instant) -> Vec<Step> {
+        let is_moving = |host: &HostId| self.followers.get(host).is_some_and(|one| one.is_moving(now));
+        let is_needed =
+            |host: &HostId| self.waits_for.contains(host) || (settings.reports_age && is_moving(host));
+        let mut spared = BTreeSet::new();
+        let mut is_spared = |sender: &Sender| {
+            sender.standby(settings).is_some_and(|one| is_needed(&one.host) && spared.insert(one.host))
+        };
+        self.senders
+            .iter()
+            .filter(|sender| !is_spared(sender))
+            .map(|sender| Step::EndSender(sender.pid))
+            .collect()
+    }
+
+    /// How long a standby that counts would need to take over, as the primary last saw it.
+    fn takeover_time(&self) -> Option<Duration> {
+        let counted = self.waits_for.iter().filter_map(|host| self.followers.get(host)?.last);
+        counted.map(|standby| replay::usual_takeover(standby.flushed.since(standby.replayed))).min()
+    }
+
+    fn take_replication(
+        &mut self,
+        reading: &Replication,
+        settings: &CopySettings,
+        now: Instant,
+    ) -> Vec<Step> {
+        self.end = reading.end;
+        self.senders.clone_from(&reading.senders);
+        if reading.settings == guard::Found::Undermined {
+            self.distrust(now);
+        }
+        let (standbys, mut steps) = self.own_standbys(&reading.senders, settings, now);
+        steps.extend(self.judge(&standbys, settings, now));
+        if let Some(CatchUp { host, order, target }) = &mut self.catching_up {
+            let (host, order, target) = (*host, *order, *target.get_or_insert(reading.end));
+            let has_it = |one: &Standby| one.host == host && one.is_streaming && one.flushed >= target;
+            if self.is_proved && standbys.iter().any(has_it) {
+                self.catching_up = None;
+                steps.push(Step::Report(CopyReport::CaughtUp { host, order }));
+            }
+        }
+        steps.extend(self.take_gate(&reading.gate));
+        steps
+    }
+
+    /// SAFE-13: the standbys count only while PostgreSQL says that commits wait for them, and for no other client in their place.
+    fn own_standbys(
+        &mut self,
+        senders: &[Sender],
+        settings: &CopySettings,
+        now: Instant,
+    ) -> (Vec<Standby>, Vec<Step>) {
+        let mut standbys: Vec<Standby> = Vec::new();
+        let mut steps = Vec::new();
+        for sender in senders {
+            let Some(standby) = sender.standby(settings) else {
+                if sender.is_synchronous == Some(true) {
+                    self.distrust(now);
+                }
+                steps.push(Step::EndNamesake(sender.clone()));
+                continue;
+            };
+            if standbys.iter().any(|newer| newer.host == standby.host) {
+                // Commits would wait for this broken connection until `wal_sender_timeout`.
+                steps.push(Step::EndSender(sender.pid));
+            } else if sender.is_ignored && self.is_proved && self.waits_for.contains(&standby.host) {
+                self.distrust(now);
+            }
+            standbys.push(standby);
+        }
+        (standbys, steps)
+    }
+
+    /// Reports which standbys follow.
+    fn judge(&mut self, standbys: &[Standby], settings: &CopySettings, now: Instant) -> Vec<Step> {
+        if standbys.iter().any(|standby| standby.is_streaming) {
+            self.streamed = now;
+        }
+        if now >= self.next_report {
+            self.next_report = now + REPORT_INTERVAL;
+            self.followers.values_mut().for_each(|follower| follower.reported = None);
+        }
+        self.followers.retain(|host, _| settings.hosts.contains_key(host));
+        let mut steps = Vec::new();
+        for host in settings.hosts.keys().copied().filter(|host| *host != settings.me) {
+            let is_waited_for = self.waits_for.contains(&host)
+                || self.test.as_ref().is_some_and(|test| test.hosts.contains(&host));
+            // A replica that has left this primary's history streams too, but gets no further. Clients must not wait for its gate.
+            let must_reach = if is_waited_for { Lsn::default() } else { self.end };
+            let follower = self.followers.entry(host).or_insert_with(|| Follower::new(now, must_reach));
+            let standby = standbys.iter().find(|standby| standby.host == host).copied();
+            if let Some(follows) = follower.follows(standby, self.end, is_waited_for, now)
+                && follower.reported.replace(follows) != Some(follows)
+            {
+                steps.push(Step::Report(if follows {
+                    CopyReport::Follows(host)
+                } else {
+                    CopyReport::Lags(host)
+                }));
+            }
+        }
+        steps
+    }
+
+    fn take_gate(&mut self, progress: &gate::Progress) -> Vec<Step> {
+        let Some(mut test) = self.test.take() else { return Vec::new() };
+        match progress {
+            gate::Progress::Waits => {
+                self.test = Some(test);
+                Vec::new()
+            }
+            gate::Progress::Proved => {
+                test.is_proved = true;
+                self.test = Some(test);
+                vec![self.configuration()]
+            }
+            gate::Progress::Passed => {
+                self.waits_for = test.hosts;
+                self.is_proved = true;
+                vec![Step::Report(CopyReport::Waits(test.order))]
+            }
+            gate::Progress::Late(late, target) => {
+                // The agent asks for these standbys again when it hears that they follow. One that counts already stays, even if it is slow.
+                test.hosts.retain(|host| !self.waits_for.contains(host));
+                let new = if test.hosts.is_empty() { late } else { &test.hosts };
+                let mut steps = Vec::new();
+                for (host, follower) in self.followers.iter_mut().filter(|(host, _)| new.contains(host)) {
+                    follower.must_reach = *target;
+                    follower.reported = Some(false);
+                    steps.push(Step::Report(CopyReport::Lags(*host)));
+                }
+                steps.push(self.configuration());
+                steps
+            }
+        }
+    }
+
+    /// Commits do not wait for a previous primary that is still archiving. It counts again when it has caught up.
+    fn release_archiving(&mut self, others: &[CopyStatus], settings: &CopySettings) {
+        let archives = |name: &str| {
+            others
+                .iter()
+                .any(|other| other.host == name && other.server.as_ref().is_some_and(|one| one.is_archiving))
+        };
+        for (host, follower) in self.followers.iter_mut().filter(|(_, follower)| follower.last.is_none()) {
+            follower.is_suspect |= settings.hosts.get(host).is_some_and(|host| archives(&host.name));
+        }
+    }
+
+    /// Notes how much WAL the standbys have. One that counts and has less than before must not count until it has that again.
+    fn note_positions(&mut self, first: Option<&WalPosition>, positions: &mut Positions) {
+        positions.source = None;
+        positions.was_alone = self.waits_for.is_empty() && self.test.is_none();
+        let Some(first) = first else { return };
+        for (host, follower) in &mut self.followers {
+            let Some(Standby { replayed, flushed, .. }) = follower.last else { continue };
+            if let Some(seen) = positions.seen_on.get(host).filter(|seen| seen.lsn <= first.lsn) {
+                follower.must_reach = follower.must_reach.max(Lsn(seen.lsn));
+            }
+            if replayed.0 > first.lsn && replayed <= flushed {
+                positions.see_standby(*host, WalPosition { lsn: replayed.0, ..first.clone() });
+            }
+        }
+    }
+}
+
+impl Replica {
+    pub(in crate::postgres) fn next_as_primary(
+        &mut self,
+        reading: &PrimaryReading,
+        now: Instant,
+    ) -> Vec<Step> {
+        let Role::Primary(primary) = &mut self.role else { return Vec::new() };
+        let mut steps = Vec::new();
+        primary.release_archiving(&reading.others, &self.settings);
+        if let Some(replication) = &reading.replication {
+            steps = primary.take_replication(replication, &self.settings, now);
+        }
+        if reading.replication.is_some() || matches!(reading.health, Health::NotReady(_)) {
+            primary.answered = now;
+        } else if now > primary.answered + NO_READING_TIMEOUT {
+            primary.distrust(now);
+            steps = primary.judge(&[], &self.settings, now);
+        }
+        primary.note_positions(reading.replication.as_ref().map(|one| &one.first), &mut self.positions);
+        steps.push(Step::SavePositions(Saving::WhenDue));
+        let takeover = primary.takeover_time();
+        let rewrite = std::mem::take(&mut primary.is_unwritten).then(|| primary.configuration());
+        let fault = match (&reading.health, reading.life) {
+            (_, Life::HasStopped | Life::HasCrashed) => {
+                if reading.life == Life::HasCrashed && self.recovery_deadline.is_none() {
+                    self.recovery_deadline = takeover.map(|takeover| now + takeover);
+                }
+                self.start_afresh(now);
+                return vec![Step::SavePositions(Saving::AtOnce), Step::ReportEnd];
+            }
+            (Health::Hangs(why), _) => Some((why.clone(), Duration::ZERO)),
+            // Without a better host, clients can still read, and an administrator can free some room.
+            (Health::Full(why), _) if reading.others.iter().any(could_take_over) => {
+                Some((why.clone(), Duration::ZERO))
+            }
+            (Health::NotReady(time), Life::Runs) if takeover.is_some_and(|takeover| *time > takeover) => {
+                Some((
+                    "it needs longer to recover from a crash than another host needs to take over".to_owned(),
+                    *time,
+                ))
+            }
+            (Health::Works | Health::Full(_) | Health::Refuses(_) | Health::NotReady(_), _) => None,
+        };
+        if let Some((why, lost)) = fault {
+            self.recovery_deadline = takeover.map(|takeover| now + takeover.saturating_sub(lost));
+            // A step before it might fail.
+            steps.insert(0, Step::Kill(why));
+        }
+        steps.extend(rewrite);
+        steps
+    }
+
+    /// Takes over a server that accepts writes from the last keeper, which may have ended in the midst of a gate. One that an administrator
+    /// has promoted stays as it is: its commits wait, and the agent stops it.
+    pub(super) fn adopt(&mut self, waits_for: &WaitsFor, now: Instant) -> Vec<Step> {
+        let (Role::Standby(_), WaitsFor::Hosts(hosts) | WaitsFor::Test(hosts)) = (&self.role, waits_for)
+        else {
+            return Vec::new();
+        };
+        let mut primary = Primary::new(hosts.clone(), now);
+        primary.is_proved = !matches!(waits_for, WaitsFor::Test(_));
+        let steps = vec![primary.configuration()];
+        self.role = Role::Primary(primary);
+        steps
+    }
+}

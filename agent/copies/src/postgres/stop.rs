@@ -1,0 +1,142 @@
+//! How a server stops. Unlike Debian's program, this needs no valid configuration.
+
+use std::time::{Duration, Instant};
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use palisade_postgres::{Running, State};
+
+use super::archive;
+use super::server::{ROLE, Server};
+
+/// How often the process of a server that stops is looked for, and how often its other processes are.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const OTHERS_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a stop is waited for, as by `pg_ctl`. The server goes on stopping afterwards.
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+/// A server that stops waits until each client of its replication has confirmed all WAL. Only the replicas get longer than this.
+const SUBSCRIBERS_TIMEOUT: Duration = Duration::from_secs(1);
+/// A session that has not ended after so long hangs, for example in a file on a lost share.
+const SESSIONS_TIMEOUT: Duration = Duration::from_secs(5);
+/// At last it waits for its archive. After this time, the next primary sends what a backup of Palisade lacks.
+const OWN_ARCHIVER_TIMEOUT: Duration = Duration::from_secs(2);
+/// No other server makes up for an administrator's archiver.
+const ARCHIVER_TIMEOUT: Duration = Duration::from_secs(30);
+
+impl Server {
+    /// Begins a fast shutdown (PostgreSQL's manual, "Shutting Down the Server").
+    pub(super) fn begin_stop(&self) -> Option<Pid> {
+        self.pid().filter(|pid| kill(*pid, Signal::SIGINT) != Err(nix::errno::Errno::ESRCH))
+    }
+
+    /// Sessions are ended, and standbys receive all writes first.
+    pub(super) fn stop(&self) -> Result<(), String> {
+        self.shut_down(false)
+    }
+
+    /// As [`Server::stop`]. If an administrator starts the server by hand afterwards, it is a standby. With `leaves_archiver`, this returns as
+    /// soon as only an administrator's archiver is left, because the server can write no more then.
+    pub(super) fn stop_primary(&self, leaves_archiver: bool) -> Result<(), String> {
+        let was_primary = self.is_primary();
+        self.shut_down(leaves_archiver)?;
+        // On a full disk, the next start tries again. A server that still runs would count as the primary until then.
+        if was_primary && self.make_standby().is_err() {
+            return self.stop();
+        }
+        Ok(())
+    }
+
+    /// The last checkpoint is written, so this immediate shutdown needs no recovery.
+    pub(super) fn end_archiver(&self) {
+        // It may have ended by itself.
+        let _ = self.pid().map(|pid| kill(pid, Signal::SIGQUIT));
+    }
+
+    fn shut_down(&self, leaves_archiver: bool) -> Result<(), String> {
+        let Some(pid) = self.begin_stop() else { return Ok(()) };
+        let begun = Instant::now();
+        let patience = if self.has_own_archive() { OWN_ARCHIVER_TIMEOUT } else { ARCHIVER_TIMEOUT };
+        let mut next_look = begun + OTHERS_INTERVAL;
+        let mut only_archives_since = None;
+        while self.pid().is_some() {
+            let now = Instant::now();
+            if now > begun + STOP_TIMEOUT {
+                return Err(self.with_last_error("PostgreSQL does not stop"));
+            }
+            if now > next_look {
+                next_look = now + OTHERS_INTERVAL;
+                if now > begun + SUBSCRIBERS_TIMEOUT {
+                    self.end_other_senders();
+                }
+                if self.only_archives() {
+                    if leaves_archiver && !self.has_own_archive() {
+                        return Ok(());
+                    }
+                    if now > *only_archives_since.get_or_insert(now) + patience {
+                        self.end_archiver();
+                    }
+                }
+                // The replicas that count have each acknowledged commit already.
+                if now > begun + SESSIONS_TIMEOUT
+                    && Running::titles(&self.data).any(|(_, title)| is_session(&title))
+                {
+                    let _ = kill(pid, Signal::SIGQUIT);
+                }
+            }
+            crate::pause(POLL_INTERVAL);
+        }
+        Ok(())
+    }
+
+    /// Whether a server that stops has written its last checkpoint, and has sent it to its standbys.
+    pub(super) fn only_archives(&self) -> bool {
+        archive::waiting(&self.data).is_ok_and(|files| !files.is_empty())
+            && !Running::titles(&self.data).any(|(_, title)| is_sender(&title))
+            && self.state() == Some(State::StoppedPrimary)
+    }
+
+    /// Ends the replication to all clients but the replicas.
+    fn end_other_senders(&self) {
+        let is_own = |title: &str| {
+            title.contains(&format!(": walsender {ROLE} ")) && !title.contains("sending backup")
+        };
+        for (pid, _) in Running::titles(&self.data).filter(|(_, title)| is_sender(title) && !is_own(title)) {
+            // It may have ended by itself.
+            let _ = kill(pid, Signal::SIGTERM);
+        }
+    }
+}
+
+fn is_sender(title: &str) -> bool {
+    title.contains(": walsender ")
+}
+
+/// Whether a process with this title serves a client: `postgres: palisade_0: USER DATABASE 10.0.0.9(40112) COPY`.
+fn is_session(title: &str) -> bool {
+    let is_client = |word: &str| {
+        word == "[local]"
+            || word
+                .strip_suffix(')')
+                .and_then(|word| word.split_once('('))
+                .is_some_and(|(_, port)| port.parse::<u16>().is_ok())
+    };
+    !is_sender(title) && title.split(' ').any(is_client)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_process_of_a_client_is_a_session() {
+        for (title, expected) in [
+            ("app shop 10.0.0.9(40112) COPY", true),
+            ("postgres postgres [local] idle", true),
+            ("walsender palisade 10.0.0.2(40112) streaming 0/3000148", false),
+            ("checkpointer performing shutdown checkpoint", false),
+            ("archiver archiving 000000010000000000000003", false),
+        ] {
+            assert_eq!(is_session(&format!("postgres: palisade_0: {title}")), expected, "{title}");
+        }
+    }
+}
