@@ -23,7 +23,8 @@ const CALM_TURNS: usize = 4000;
 #[derive(Default)]
 struct Host {
     disk: Disk,
-    snapshot: Option<Disk>,
+    /// With the writes that were acknowledged at its time.
+    snapshot: Option<(Disk, BTreeSet<u32>)>,
     /// The WAL of the replicas that were kept aside.
     kept: Vec<Record>,
     server: Option<FakeServer>,
@@ -117,15 +118,18 @@ impl World {
             4 | 5 => self.cut_power(at),
             6 => (0..2).for_each(|at| self.cut_power(at)),
             7 => self.hosts[at].agent.iter_mut().for_each(FakeAgent::stop_workload),
-            8 | 9 => self.hosts[at].snapshot = Some(self.hosts[at].disk.clone()),
+            8 | 9 => self.hosts[at].snapshot = Some((self.hosts[at].disk.clone(), self.acknowledged.clone())),
             // A standby that is rolled back loses nothing that its primary lacks.
             _ if !was_primary => {}
             _ => {
                 self.cut_power(1 - at);
-                if let Some(snapshot) = self.hosts[at].snapshot.take() {
+                if let Some((snapshot, mut acknowledged)) = self.hosts[at].snapshot.take() {
                     self.cut_power(at);
                     self.hosts[at].disk = snapshot;
                     self.was_rolled_back = true;
+                    // No disk knows any more of a commit that has ended since, without the other host.
+                    acknowledged.extend(self.hosts[1 - at].disk.wal.iter().map(|record| record.number));
+                    self.acknowledged.retain(|number| acknowledged.contains(number));
                 }
             }
         }

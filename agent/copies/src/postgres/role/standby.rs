@@ -464,6 +464,6 @@ impl Replica {
 }
 
 /// A new replica has no WAL of its own, and answers only after it has connected.
-fn may_be_ahead(file: &CopyFile) -> bool {
+pub(super) fn may_be_ahead(file: &CopyFile) -> bool {
     file.state == CopyState::Usable || file.sync_set.by.is_some()
 }

@@ -194,6 +194,9 @@ impl World {
     pub(super) fn run_agent(&mut self, at: usize) {
         let Some(mut agent) = self.hosts[at].agent.take() else { return };
         let is_chosen = self.below(3) == 0;
+        if is_chosen && agent.workload == Workload::Running && !self.accepts_writes(at) {
+            agent.workload = Workload::Stopped;
+        }
         let (own, other) = (&self.hosts[at], &self.hosts[1 - at]);
         let is_free = !self.accepts_writes(0) && !self.accepts_writes(1) && own.keeper.is_some();
         let other = other.agent.as_ref();

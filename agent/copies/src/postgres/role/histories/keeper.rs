@@ -16,6 +16,7 @@ use crate::postgres::lineage::Lineage;
 use crate::postgres::positions::{Positions, Saving};
 use crate::postgres::probe::Health;
 use crate::postgres::reinitialise::Old;
+use crate::postgres::role::standby::may_be_ahead;
 use crate::postgres::role::{
     Data, Found, Life, Phase, PrimaryReading, Process, PromotionReading, Replica, Replication, Role,
     StandbyReading, Start, Step, Stream,
@@ -319,8 +320,8 @@ impl World {
                     let wal = disk.wal.clone();
                     self.hosts[at].kept.extend(wal);
                 }
-                // A rebuild that is repeated has given the data up before.
-                if self.hosts[at].disk.file(host_id(at)).is_made {
+                // A new replica has confirmed no write yet.
+                if may_be_ahead(&self.hosts[at].disk.file(host_id(at))) {
                     self.check_discard(at)?;
                 }
                 self.hosts[at].disk.file =
