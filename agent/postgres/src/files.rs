@@ -61,6 +61,8 @@ generated! {
     SECOND_REPOSITORY_FILE = "palisade-pgbackrest-2.conf";
     /// While this file exists, PostgreSQL archives nothing: its data was just restored, and may be taken back.
     RESTORING_FILE = "palisade-restoring";
+    /// While this file exists, the folder of [`KEPT_FILE`] has acknowledged writes that the primary lacks. Later, this file names that folder.
+    LOST_WRITES_FILE = "palisade-lost-writes";
     /// Lists the files of the WAL that an administrator's archive lacks. It raises an alarm, until the administrator deletes it.
     UNARCHIVED_FILE = "palisade-unarchived";
     /// If this file exists, the next copy that is made anew keeps the old one aside, which is corrupt.

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use palisade_postgres::files::OTHER_COLLATIONS_FILE;
+use palisade_postgres::files::{LOST_WRITES_FILE, OTHER_COLLATIONS_FILE};
 use palisade_proto::copies::CopyState;
 
 use super::lineage::Lineage;
@@ -25,7 +25,12 @@ const AWAITS_RECOVERY: &str = "it has a `recovery.signal`, so it does not follow
     and start it on this host. To drop it, run `palisade replica rebuild`";
 
 impl Keeper {
-    pub(super) fn judge_standby(&mut self, file: &CopyFile, reading: &StandbyReading) -> Result<(), String> {
+    pub(super) fn judge_standby(
+        &mut self,
+        file: &CopyFile,
+        reading: &StandbyReading,
+        has_failed_to_start: bool,
+    ) -> Result<(), String> {
         if self.primary.is_some() {
             return Ok(());
         }
@@ -41,7 +46,7 @@ impl Keeper {
         }
         self.problems.set(Problem::Archive, archive::gap_in_words(&self.server));
         match reading {
-            StandbyReading::Stopped { data, .. } => self.judge_stopped(file, data),
+            StandbyReading::Stopped { data, .. } => self.judge_stopped(file, data, has_failed_to_start),
             StandbyReading::Archives { files_left } => {
                 self.standby.answered = Instant::now();
                 self.standby.look_at_once();
@@ -65,14 +70,14 @@ impl Keeper {
         Ok(())
     }
 
-    fn judge_stopped(&mut self, file: &CopyFile, data: &Data) {
+    fn judge_stopped(&mut self, file: &CopyFile, data: &Data, has_failed_to_start: bool) {
         let Role::Standby(standby) = &self.replica.role else { return };
         let is_to_start = standby.is_to_start(file, data);
-        self.standby.is_reading_wal = is_to_start && !standby.fails_to_start();
+        self.standby.is_reading_wal = is_to_start && !has_failed_to_start;
         self.details.cannot_take_over = Some("PostgreSQL is not running".to_owned());
         self.problems.set(Problem::Replay, None);
         match (standby.link, data) {
-            _ if is_to_start && standby.fails_to_start() => {
+            _ if is_to_start && has_failed_to_start => {
                 self.details.does = self.why_no_start();
                 self.details.cannot_take_over = Some("PostgreSQL does not start".to_owned());
                 self.problems.set(Problem::Start, Some(self.details.does.clone()));
@@ -144,8 +149,8 @@ impl Keeper {
         if self.replica.positions.is_ahead {
             return Some(IS_AHEAD.to_owned());
         }
-        let folder = self.details.kept_aside.last()?;
-        (self.standby.keeps_lost_writes && Path::new(folder).exists()).then(|| {
+        let folder = std::fs::read_to_string(self.server.config.join(LOST_WRITES_FILE)).ok()?;
+        Path::new(&folder).exists().then(|| {
             format!(
                 "its old replica in {folder} has acknowledged writes that the primary lacks. Save them if you need them, and then remove that folder"
             )

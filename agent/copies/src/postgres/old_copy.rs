@@ -165,6 +165,8 @@ impl<'a> OldCopy<'a> {
         let in_wal = self.other_files_in_wal()?.into_iter().filter(|file| name(file) != LOST_AND_FOUND);
         let mut files = self.other_files()?;
         files.extend(in_wal.map(|file| Path::new(WAL).join(file.file_name().unwrap_or_default())));
+        // `pg_rewind` would bring what the primary's link leads to.
+        files.retain(|file| !self.places.data.join(file).is_symlink());
         Ok(files)
     }
 

@@ -1,8 +1,8 @@
 //! Files among the data that are not PostgreSQL's. `pg_rewind` would delete or overwrite them, so they wait in a folder aside meanwhile.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use palisade_os::destroy::{Owner, remove_empty_folder};
+use palisade_os::destroy::{self, Owner, remove_empty_folder};
 use palisade_os::file::{exists, list};
 use palisade_postgres::bytes_in;
 
@@ -46,24 +46,29 @@ pub(super) fn put_back(server: &Server) -> Result<(), String> {
         return Ok(());
     }
     for aside in places_aside(server, ASIDE)? {
-        if exists(&aside)? {
-            move_back(&aside, &server.data)?;
+        if exists(&aside)?
+            && let Err(why) = move_back(&aside, &server.data)
+        {
+            // The replica matters more, and no file is lost.
+            let kept = destroy::set_aside(&aside).map_err(at(&aside))?.unwrap_or(aside);
+            eprintln!("some files that are not PostgreSQL's stay in {}: {why}", kept.display());
         }
     }
     Ok(())
 }
 
+/// It goes on after a failure.
 fn move_back(from: &Path, to: &Path) -> Result<(), String> {
-    for file in list(from)? {
+    let one = |file: &PathBuf| {
         let place = to.join(file.file_name().unwrap_or_default());
-        if file.is_dir() && !file.is_symlink() {
-            move_back(&file, &place)?;
-        } else {
-            FromPrimary(&file).remove(&place).map_err(at(&place))?;
-            move_file(&file, &place)?;
-            sync_folder(to)?;
+        if file.is_dir() {
+            return move_back(file, &place);
         }
-    }
+        FromPrimary(file).remove(&place).map_err(at(&place))?;
+        move_file(file, &place).and_then(|()| sync_folder(to))
+    };
+    let moved: Vec<_> = list(from)?.iter().map(one).collect();
+    moved.into_iter().collect::<Result<(), String>>()?;
     remove_empty_folder(from).map_err(at(from))
 }
 

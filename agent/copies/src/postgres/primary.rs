@@ -216,8 +216,9 @@ impl Keeper {
             self.server.begin_stop();
         }
         let steps = self.replica.next_as_primary(&reading, Instant::now());
-        self.run(steps, agent)?;
+        let stepped = self.run(steps, agent);
         self.raise_alarms(&reading.health);
+        stepped?;
         let (Some(watch), Role::Primary(primary)) = (&mut self.primary, &self.replica.role) else {
             return Ok(());
         };

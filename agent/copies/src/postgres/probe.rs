@@ -117,16 +117,16 @@ impl Probe {
                 limit.as_secs()
             ));
         }
+        if let Some((_, disk)) = self.full_disk.as_ref().filter(|(since, _)| now > *since + limit) {
+            return Health::Full(disk.clone());
+        }
         match &self.failure {
             Some((since, Failure::Broken(why))) if now > *since + limit => Health::Refuses(why.clone()),
             Some((since, Failure::Refused(why) | Failure::Crowded(why))) if now > *since + REFUSAL_ALARM => {
                 Health::Refuses(why.clone())
             }
             Some((since, Failure::NotReady(_))) => Health::NotReady(now - *since),
-            Some((_, Failure::Refused(_) | Failure::Crowded(_) | Failure::Broken(_))) | None => {
-                let lasting = self.full_disk.clone().filter(|(since, _)| now > *since + limit);
-                lasting.map_or(Health::Works, |(_, disk)| Health::Full(disk))
-            }
+            Some((_, Failure::Refused(_) | Failure::Crowded(_) | Failure::Broken(_))) | None => Health::Works,
         }
     }
 }

@@ -5,6 +5,7 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use palisade_client::copies::CopySettings;
+use palisade_os::destroy::{NoData, Owner as _};
 use palisade_os::file;
 use palisade_os::program::{self, Group, Stream, TimeLimit};
 use palisade_postgres::Lsn;
@@ -114,6 +115,8 @@ pub(super) fn reinitialise(
             copy_all(server, primary, old).map_err(failed)?
         }
     };
+    // A primary that release 0.4 has restored has this file.
+    NoData.remove(&server.recovery_signal()).map_err(at(&server.data))?;
     CopyFile { is_made: true, ..file }.write(&server.data)?;
     full_copy::finish(server)?;
     Ok((done, source))

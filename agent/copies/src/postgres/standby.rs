@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use nix::unistd::Pid;
 use palisade_core::action::CopyReport;
-use palisade_postgres::files::CORRUPT_FILE;
+use palisade_postgres::files::{CORRUPT_FILE, LOST_WRITES_FILE};
 use palisade_proto::copies::CopyState;
 
 use super::client::{Failure, takes_connections};
@@ -20,6 +20,7 @@ use super::server::standby_name;
 use super::session::Session;
 use super::{Keeper, archive, probe};
 use crate::copy_file::CopyFile;
+use crate::files::write_if_changed;
 use crate::link::Agent;
 
 /// How often a standby is read while no client waits for it.
@@ -53,8 +54,6 @@ pub(super) struct StandbyWatch {
     pub(super) rebuild: Option<Receiver<Result<(Done, Source), String>>>,
     /// The source of a new replica that has not answered yet, and when to ask next whether that primary is still there.
     pub(super) source: Option<(Source, Instant)>,
-    /// The old replica is kept aside with acknowledged writes that the primary lacks.
-    pub(super) keeps_lost_writes: bool,
 }
 
 impl StandbyWatch {
@@ -73,7 +72,6 @@ impl StandbyWatch {
             compared: None,
             rebuild: None,
             source: None,
-            keeps_lost_writes: false,
         }
     }
 
@@ -84,7 +82,7 @@ impl StandbyWatch {
     /// The server is about to be stopped.
     pub(super) fn forget_server(&mut self) {
         let (rebuild, source) = (self.rebuild.take(), self.source.take());
-        *self = Self { rebuild, source, keeps_lost_writes: self.keeps_lost_writes, ..Self::new() };
+        *self = Self { rebuild, source, ..Self::new() };
     }
 
     fn take_lineage(&mut self) -> Option<Result<Lineage, String>> {
@@ -106,9 +104,11 @@ impl Keeper {
         self.details.replay_behind_bytes = None;
         self.details.cannot_take_over = Some("PostgreSQL does not answer".to_owned());
         let (reading, failure) = self.read_standby(&file);
+        let has_failed_to_start =
+            matches!(&self.replica.role, Role::Standby(standby) if standby.fails_to_start());
         let steps = self.replica.next_as_standby(&file, &reading, Instant::now());
         let stepped = self.run(steps, agent);
-        let judged = self.judge_standby(&file, &reading);
+        let judged = self.judge_standby(&file, &reading, has_failed_to_start);
         if matches!(&reading, StandbyReading::Answers(stream) if stream.replay.is_receiving)
             && self.replica.settings.reports_age
             && let Some(session) = &mut self.standby.session
@@ -137,9 +137,11 @@ impl Keeper {
         self.standby.source = Some((source, Instant::now() + SOURCE_POLL_INTERVAL));
         // It is there only after a scrub has found the old replica corrupt.
         drop(self.server.remove_generated(CORRUPT_FILE));
-        self.details.kept_aside.extend(done.kept_aside);
+        self.details.kept_aside.extend(done.kept_aside.clone());
         self.problems = Problems::default();
-        Ok(())
+        let mark = self.server.config.join(LOST_WRITES_FILE);
+        let is_open = mark.metadata().is_ok_and(|found| found.len() == 0);
+        done.kept_aside.filter(|_| is_open).map_or(Ok(()), |folder| write_if_changed(&mark, &folder, 0o600))
     }
 
     pub(super) fn link(&self) -> Link {

@@ -23,6 +23,9 @@ use crate::files::at;
 
 /// How often the process of a server that starts is looked for.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// A standby obeys them too.
+const TARGETS: [&str; 4] =
+    ["recovery_target_time", "recovery_target_name", "recovery_target_lsn", "recovery_target_xid"];
 
 impl Server {
     /// Data that cannot be read counts as that of a standby, whose start shows the fault.
@@ -48,10 +51,15 @@ impl Server {
         }
     }
 
-    /// PostgreSQL refuses a recovery without `restore_command`. A restore by release 0.4 has left the file alone.
+    /// Whether an administrator has prepared a recovery. A restore by release 0.4 has left only a `recovery.signal`.
     pub(super) fn awaits_recovery(&self) -> bool {
-        self.recovery_signal().exists()
-            && self.cluster.setting("restore_command").map_or(true, |one| !one.is_empty())
+        // With a fault in the files, no server starts in either case.
+        let is_set = |name: &str| self.cluster.setting(name).is_ok_and(|value| !value.is_empty());
+        match (self.recovery_signal().exists(), self.data.join("backup_label").exists()) {
+            (true, is_backup) => is_backup || self.cluster.setting("restore_command") != Ok(String::new()),
+            (false, true) => TARGETS.into_iter().any(is_set),
+            (false, false) => false,
+        }
     }
 
     /// Removes a `recovery.signal` that asks for no recovery. PostgreSQL keeps it if `standby.signal` exists too, and then fails to start
@@ -65,7 +73,7 @@ impl Server {
         NoData.remove(&path).map_err(at(&path))
     }
 
-    fn recovery_signal(&self) -> PathBuf {
+    pub(super) fn recovery_signal(&self) -> PathBuf {
         self.data.join("recovery.signal")
     }
 
@@ -90,6 +98,7 @@ impl Server {
                     "a file overrides Palisade's `synchronous_standby_names`. Remove that line".to_owned()
                 );
             }
+            File::options().append(true).create(true).open(self.recovery_signal()).map_err(at(&self.data))?;
             // The start of the workload is the order to accept writes at the target.
             settings.push("recovery_target_action=promote".to_owned());
         } else {

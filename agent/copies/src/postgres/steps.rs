@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use palisade_client::copies::{CopyDetails, CopyMessage};
 use palisade_os::program::{self, TimeLimit};
-use palisade_postgres::files::GIVES_WAY_FILE;
+use palisade_postgres::files::{GIVES_WAY_FILE, LOST_WRITES_FILE};
 use palisade_proto::HostId;
 
 use super::primary::PrimaryWatch;
@@ -19,7 +19,7 @@ use super::settings::WaitsFor;
 use super::standby::StandbyWatch;
 use super::upkeep::Instance;
 use super::{Keeper, archive, lineage, replay, slots};
-use crate::files::at;
+use crate::files::{at, write_if_changed};
 use crate::link::Agent;
 
 impl Keeper {
@@ -156,8 +156,12 @@ impl Keeper {
         let (sender, done) = channel();
         self.upkeep = None;
         self.remembered = None;
-        let keeps_lost_writes = self.standby.keeps_lost_writes || has_lost_writes;
-        self.standby = StandbyWatch { rebuild: Some(done), keeps_lost_writes, ..StandbyWatch::new() };
+        if has_lost_writes {
+            // The old data is kept in any case.
+            write_if_changed(&self.server.config.join(LOST_WRITES_FILE), "", 0o600)
+                .unwrap_or_else(|why| eprintln!("{why}"));
+        }
+        self.standby = StandbyWatch { rebuild: Some(done), ..StandbyWatch::new() };
         std::thread::spawn(move || {
             drop(sender.send(reinitialise::reinitialise(&server, &settings, from, old)))
         });

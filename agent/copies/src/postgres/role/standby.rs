@@ -28,6 +28,8 @@ const TRIAL_RETRY_DELAY: Duration = Duration::from_millis(100);
 const RECORD_HEAD_BYTES: u64 = 64;
 /// The archiver of a previous primary is ended if one file takes longer. There is no standby until then.
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(120);
+/// In strict mode, the commits of the new primary wait for this replica.
+const STRICT_ARCHIVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The new primary does not wait for a previous one that has been archiving for longer.
 const ARCHIVE_PATIENCE: Duration = Duration::from_millis(300);
 
@@ -233,12 +235,18 @@ impl Standby {
         }
     }
 
-    fn at_archiving(&mut self, files_left: usize, now: Instant) -> Vec<Step> {
+    fn at_archiving(&mut self, files_left: usize, is_strict: bool, now: Instant) -> Vec<Step> {
+        let is_needed = is_strict && self.link.primary().is_some();
         let archiving = self.archiving.get_or_insert(Archiving { since: now, files_left, progressed: now });
         if std::mem::replace(&mut archiving.files_left, files_left) != files_left {
             archiving.progressed = now;
         }
-        if now > archiving.progressed + ARCHIVE_TIMEOUT { vec![Step::EndArchiver] } else { Vec::new() }
+        let end = if is_needed {
+            archiving.since + STRICT_ARCHIVE_TIMEOUT
+        } else {
+            archiving.progressed + ARCHIVE_TIMEOUT
+        };
+        if now > end { vec![Step::EndArchiver] } else { Vec::new() }
     }
 
     fn note_positions(&mut self, stream: &Stream, positions: &mut Positions) -> Step {
@@ -343,7 +351,9 @@ impl Replica {
         steps.extend(match reading {
             StandbyReading::Unexpected(waits_for) => self.adopt(waits_for, now),
             StandbyReading::Stopped { data, has_files } => standby.at_stopped(file, data, *has_files, now),
-            StandbyReading::Archives { files_left } => standby.at_archiving(*files_left, now),
+            StandbyReading::Archives { files_left } => {
+                standby.at_archiving(*files_left, self.settings.is_strict, now)
+            }
             StandbyReading::Silent => Vec::new(),
             StandbyReading::Hangs => vec![Step::Kill("the standby hangs".to_owned())],
             StandbyReading::LacksWal => standby.cannot_follow(),
