@@ -97,6 +97,7 @@ impl Cluster {
         for pid in host::processes()? {
             if host::process_file(pid, "comm")?.starts_with("postgres")
                 && may_be_own(&host::process_file(pid, "cmdline")?, &others)
+                && !has_server(&host::process_file(pid, "status")?)
             {
                 return Ok(true);
             }
@@ -112,6 +113,12 @@ fn all_of_postgres() -> impl Iterator<Item = Pid> {
 
 fn is_postgres(pid: Pid) -> bool {
     fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|program| program.starts_with("postgres"))
+}
+
+/// By the status of a process: whether its parent is a server, which says whose both are. Under Palisade, a title names no cluster.
+fn has_server(status: &str) -> bool {
+    let parent = status.lines().find_map(|line| line.strip_prefix("PPid:")?.trim().parse().ok());
+    parent.is_some_and(|parent| is_postgres(Pid::from_raw(parent)))
 }
 
 /// By the command line of a process of PostgreSQL. Debian names the cluster in that of a server, and in the titles of its children.
