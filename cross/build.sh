@@ -89,13 +89,10 @@ program() {
         flag -Ctarget-feature=+thumb-mode
         flag -Awarnings
         flag -Cforce-unwind-tables=no
-    elif [ "$profile" = board ]; then
+    elif [ "$target" != armv7 ]; then
         # By a path that is the same in every folder: the linker runs in the top one.
-        flag -Clink-arg=-Tcross/witness.ld
+        flag -Clink-arg=-Tcross/no-unwinding.ld
         flag -Clink-arg=--no-eh-frame-hdr
-    elif [ "$profile" = dist ]; then
-        # A panic ends the program, so nothing unwinds. The tables would be a twelfth of the agent, which is locked in memory.
-        flag -Cforce-unwind-tables=no
     fi
     export CARGO_ENCODED_RUSTFLAGS="$flags"
     # By itself: cargo joins the features of what it builds together, and the witness would get the agent's TLS.

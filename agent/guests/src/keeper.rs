@@ -270,6 +270,12 @@ impl Keeper {
                 .map(str::to_owned);
         }
         let Some(kept) = all.get_mut(domain) else { return };
+        let has_returned = kept.told.as_ref().is_some_and(|told| told.storage.is_some())
+            && answers.iter().all(|(_, answer)| answer.fault().is_none());
+        if has_returned && reading.has_lost_storage {
+            // The guest's thread has not looked since. Its obstacle would raise an alarm of its own for a moment.
+            (reading.obstacle, reading.has_lost_storage) = (None, false);
+        }
         if has_lost_disk(&reading) && !kept.is_unwritten {
             self.follow_writes(domain, kept, Unwritten::begin(domain, answers.iter().map(|(used, _)| used)));
         }

@@ -162,7 +162,7 @@ impl Reader {
             return self.1.read(folder);
         }
         let path = folder.join(FILE);
-        let file = match File::open(&path) {
+        let file = match crate::needs::reading::open_undelegated(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             opened => opened.map_err(at(&path))?,
         };

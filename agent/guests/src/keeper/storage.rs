@@ -1,9 +1,14 @@
 //! What the readings of its disks mean for a guest. Nothing here waits for a storage or for libvirt.
 
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
 use std::time::Duration;
 
+use nix::sys::stat::{major, minor};
 use palisade_core::guest::{GuestReading, Impact, StorageFault};
 use palisade_libvirt::definition::Definition;
+use palisade_os::file;
 
 use crate::needs::disks::Used;
 use crate::needs::reading::{Answer, Place};
@@ -54,7 +59,9 @@ fn impact(used: &Used, answer: &Answer, running: Option<&Definition>) -> Impact 
     });
     let (stalls, hangs) = match &used.place {
         Place::Remote(_) => (SERVER_STALLS, Impact::Fails),
-        Place::Path(path) if path.starts_with("/dev") => (DEVICE_STALLS, Impact::Hangs),
+        Place::Path(path) if path.starts_with("/dev") && !has_lost_all_paths(path) => {
+            (DEVICE_STALLS, Impact::Hangs)
+        }
         Place::Path(_) | Place::State(_) => (SERVER_STALLS, Impact::Hangs),
     };
     match answer {
@@ -69,9 +76,50 @@ fn impact(used: &Used, answer: &Answer, running: Option<&Definition>) -> Impact 
     }
 }
 
+/// Whether the kernel has given up each path of a device, so that no change of paths is under way.
+fn has_lost_all_paths(device: &Path) -> bool {
+    let number = fs::metadata(device).map(|found| found.rdev());
+    number.is_ok_and(|number| {
+        is_offline(&Path::new("/sys/dev/block").join(format!("{}:{}", major(number), minor(number))))
+    })
+}
+
+/// `folder` is that of a block device in sysfs. What cannot be read there may still work.
+fn is_offline(folder: &Path) -> bool {
+    let read = |name| fs::read_to_string(folder.join(name)).unwrap_or_default();
+    match file::list(&folder.join("slaves")) {
+        Ok(below) if !below.is_empty() => below.iter().all(|device| is_offline(device)),
+        Ok(_) => read("device/state").trim().ends_with("offline") || read("dm/uuid").starts_with("mpath-"),
+        Err(_) => false,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_device_is_offline_only_without_any_path() {
+        for (paths, expected) in [
+            (&["transport-offline", "offline"][..], true),
+            (&[], true),
+            (&["transport-offline", "blocked"], false),
+            (&["running", "offline"], false),
+        ] {
+            let volume = tempfile::tempdir().unwrap();
+            let write = |file: String, text| {
+                let file = volume.path().join("slaves/dm-0").join(file);
+                fs::create_dir_all(file.parent().unwrap()).unwrap();
+                fs::write(file, format!("{text}\n")).unwrap();
+            };
+            write("dm/uuid".to_owned(), "mpath-3600");
+            paths
+                .iter()
+                .enumerate()
+                .for_each(|(at, state)| write(format!("slaves/sd{at}/device/state"), state));
+            assert_eq!(is_offline(volume.path()), expected, "{paths:?}");
+        }
+    }
 
     fn guest(source: &str) -> Definition {
         Definition::parse(&format!("<domain><devices><disk><source {source}/></disk></devices></domain>"))

@@ -152,6 +152,14 @@ pub(crate) fn open(path: &Path) -> io::Result<File> {
     })
 }
 
+/// For a file that another host replaces after this one has crashed. An NFS server makes that wait until the lease ends, if this host holds a
+/// delegation. Linux asks for none when it opens a file for direct I/O (`nfs4_map_atomic_open_share`).
+pub(crate) fn open_undelegated(path: &Path) -> io::Result<File> {
+    let file = open(path)?;
+    fcntl(&file, FcntlArg::F_SETFL(OFlag::empty()))?;
+    Ok(file)
+}
+
 /// On NFS, `stat` and a direct read first send all that the cache has of a file, and its guest waits meanwhile (`nfs_getattr` and
 /// `nfs_block_buffered` in Linux). A question about the free space reaches the server without that. `None`: the file is not on NFS.
 fn ask_nfs(path: &Path) -> Option<io::Result<Answer>> {

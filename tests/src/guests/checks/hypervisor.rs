@@ -53,7 +53,7 @@ pub(super) fn run(pair: &mut Pair<'_>, host: usize, command: &str) -> Result<Str
 
 /// Gives a host a disk with Debian, and an empty one.
 pub(super) fn make_disks(rack: &Rack, host: &str, load: Load) -> Result<()> {
-    let more: &[&str] = if load == Load::Guest { &[] } else { &SHARED_PACKAGES };
+    let more: &[&str] = if matches!(load, Load::SharedGuest(_)) { &SHARED_PACKAGES } else { &[] };
     let (debian, [own, data]) = (
         machines::disk(&[&PACKAGES, more].concat())?,
         ["own", "data"].map(|disk| rack.dir().join(format!("{disk}-{host}"))),
@@ -91,6 +91,9 @@ pub(super) fn prepare(rack: &Rack, hosts: &[&str], load: Load) -> Result<()> {
 pub(super) fn equip(rack: &Rack, hardware: &mut Hardware, id: usize, load: Load) -> Result<()> {
     hardware.memory_mib = 2048;
     hardware.kernel.push_str(" net.ifnames=0");
+    if load == Load::Guests {
+        hardware.device(["-smp", "2"]);
+    }
     if let Load::SharedGuest(script) = load {
         hardware.storage_lans(id).files.copy(&scripts().join("shared").join(script), "/opt/storage")?;
     }

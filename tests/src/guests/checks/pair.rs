@@ -28,6 +28,8 @@ pub(super) enum Load {
     Records,
     /// A guest of libvirt. The pair begins without a resource and without a workload.
     Guest,
+    /// As `Guest`, on hosts with a second processor for further guests.
+    Guests,
     /// A guest of libvirt on shared storage, which this script of `tests/guests/shared` attaches. The pair begins without a workload.
     SharedGuest(&'static str),
 }
@@ -214,7 +216,9 @@ impl<'a> Pair<'a> {
         add_disks(self.rack, &mut hardware, name);
         match self.load {
             Load::Records => resource::equip(&mut hardware)?,
-            Load::Guest | Load::SharedGuest(_) => hypervisor::equip(self.rack, &mut hardware, id, self.load)?,
+            Load::Guest | Load::Guests | Load::SharedGuest(_) => {
+                hypervisor::equip(self.rack, &mut hardware, id, self.load)?
+            }
         }
         for (file, text) in [
             ("cluster.toml", self.file()?),
@@ -239,7 +243,7 @@ impl<'a> Pair<'a> {
                 "modprobe drbd && mkdir -p /var/lib/palisade /var/lib/drbd /var/run/drbd /var/lock && mount /dev/vdb /var/lib/palisade && \
                  mount -t cgroup2 cgroup /sys/fs/cgroup",
             )?),
-            Load::Guest | Load::SharedGuest(_) => hypervisor::boot(&mut guest)?,
+            Load::Guest | Load::Guests | Load::SharedGuest(_) => hypervisor::boot(&mut guest)?,
         }
         if let Some(place) = self.guests.get_mut(id) {
             *place = Some(guest);

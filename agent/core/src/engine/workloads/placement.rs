@@ -301,12 +301,16 @@ impl Engine {
         let rank = workload.hosts.iter().position(|host| *host == on.host);
         let is_avoided = is_avoided || self.may_be_rolled_back(workload, on);
         let others = |id| id != workload.id && runs(id);
+        // A guest that was migrated by hand to a host outside its `hosts` goes back to its first one.
+        let has_strayed =
+            |who: &Incarnation| !workload.hosts.contains(&who.host) && self.is_busy(*who, workload.id);
+        let spreads = workload.spreads && !self.quorum.view().iter().any(has_strayed);
         (
             is_avoided,
             !self.has_room_beside(workload, on.host, others),
             self.last_primary(workload.id) != Some(on.host),
             self.health_for_placement(on),
-            Reverse(if workload.spreads { self.free_memory(on, others) } else { 0 }),
+            Reverse(if spreads { self.free_memory(on, others) } else { 0 }),
             rank,
         )
     }
