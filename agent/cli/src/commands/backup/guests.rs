@@ -17,9 +17,9 @@ use crate::hosts::{Hosts, of_cluster};
 
 /// Back up all protected guests every night, also those that you protect later.
 ///
-/// The command shows the [[backup]] that it adds to cluster.toml, and asks. It then makes the password, prepares the place for the
+/// The command shows the `[[backup]]` that it adds to cluster.toml, and asks. It then makes the password, prepares the place for the
 /// repositories, and pushes the file. Each guest has a backup under its own name, for commands such as `palisade restore NAME`. A guest that
-/// has its own [[backup]] keeps it, and is not saved twice.
+/// has its own `[[backup]]` keeps it, and is not saved twice.
 #[derive(Debug, Args)]
 #[command(after_help = examples!("backup guests /mnt/backup/vms --except scratch"))]
 pub(crate) struct Options {
