@@ -13,7 +13,7 @@ export const overview = {
     fs.writeFileSync("/srv/root", shell("palisade web token root --role admin"));
     page = await loggedIn("root", { timezoneId: "Asia/Seoul" });
     await page.goto(`${address}hosts/b`);
-    await shows(page, "main", /CPU\d+ %Memory[\d.]+ of [\d.]+ GiB.*Disk \/\d+ % full.*Version\d.*Health.*Power.*not checked.*Services.*palisade-agent: running.*bmc-b answers/s);
+    await shows(page, "main", /CPU\d+ %Memory[\d.]+ of [\d.]+ GiB.*Disk \/\d+ % full.*Version\d.*bmc-b answers.*Health.*Power.*not checked.*Services.*palisade-agent: running/s);
     const [utc, local] = await page.$eval(".top time", ({ dateTime, textContent }) => [dateTime, textContent]);
     assert.equal(local, `${new Date(Date.parse(utc) + 9 * 3600000).toISOString().slice(11, 19)} GMT+9`);
     await page.goto(`${address}workloads/db`);
