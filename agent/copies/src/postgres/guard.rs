@@ -18,6 +18,9 @@ use crate::files::at;
 
 /// By this line, Debian's `postgresql.conf` reads the keeper's file.
 const INCLUDE: &str = "include_dir = 'conf.d'";
+const SWITCHED_OFF: &str = "# Switched off by Palisade: ";
+/// Debian's line, which the command line overrides.
+const NAME: &str = "cluster_name";
 /// Each line that wins may hide another one.
 const ROUNDS_MAX: usize = 16;
 /// How often the files are read although the server has not reloaded them, so that a line is found before it takes effect.
@@ -243,16 +246,33 @@ fn include_own_file(server: &Server) -> std::io::Result<()> {
 
 fn switch_off(line: &Line) -> Result<(), String> {
     let path = Path::new(&line.file);
-    let (text, mode) = (fs::read(path).map_err(at(path))?, fs::metadata(path).map_err(at(path))?.mode());
+    let text = fs::read(path).map_err(at(path))?;
     let mut lines: Vec<&[u8]> = text.split_inclusive(|byte| *byte == b'\n').collect();
     // The file may have changed since PostgreSQL has read it.
     let is_it =
         |text: &&[u8]| String::from_utf8_lossy(text).trim_start().to_lowercase().starts_with(&line.name);
     let at_line = line.number.checked_sub(1).filter(|at| lines.get(*at).is_some_and(is_it));
-    lines.insert(at_line.ok_or("the line is no longer there")?, b"# Switched off by Palisade: ");
-    let target = path.canonicalize().map_err(at(path))?;
-    file::replace(&target, &lines.concat(), Access::Mode(mode & 0o777), Survives::PowerFailure)
+    lines.insert(at_line.ok_or("the line is no longer there")?, SWITCHED_OFF.as_bytes());
+    rewrite(path, &lines.concat())
+}
+
+fn rewrite(path: &Path, text: &[u8]) -> Result<(), String> {
+    let (target, file) = (path.canonicalize().map_err(at(path))?, fs::metadata(path).map_err(at(path))?);
+    file::replace(&target, text, Access::Mode(file.mode() & 0o777), Survives::PowerFailure)
         .map_err(at(&target))
+}
+
+/// Switches Debian's `cluster_name` on or off. While it differs from that of the command line, each reload reports a pending restart.
+pub(super) fn switch_name(server: &Server, is_on: bool) -> Result<(), String> {
+    let (path, off) = (server.cluster.config_file(), format!("{SWITCHED_OFF}{NAME}"));
+    let (from, to) = if is_on { (off.as_str(), NAME) } else { (NAME, off.as_str()) };
+    let old = fs::read(&path).map_err(at(&path))?;
+    let switch = |line: &[u8]| match line.strip_prefix(from.as_bytes()) {
+        Some(rest) => [to.as_bytes(), rest].concat(),
+        None => line.to_vec(),
+    };
+    let new: Vec<u8> = old.split_inclusive(|byte| *byte == b'\n').flat_map(switch).collect();
+    if new == old { Ok(()) } else { rewrite(&path, &new) }
 }
 
 /// `pg_rewind` and `pg_basebackup` bring the `postgresql.auto.conf` of the other host, which must not win over our settings even for a moment.

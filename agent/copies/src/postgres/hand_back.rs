@@ -13,7 +13,7 @@ use super::server::{ROLE, Server};
 use super::session::Session;
 use super::settings::without_login_rules;
 use super::upkeep::Instance;
-use super::{relied, slots};
+use super::{guard, relied, slots};
 use crate::copy_file::CopyFile;
 use crate::files::{at, write_if_changed};
 
@@ -40,6 +40,7 @@ pub fn remove_settings(cluster: &Cluster, is_primary: bool) -> Result<(), String
     OwnPositions.remove(&positions).map_err(at(&positions))?;
     CopyFile::remove(&server.data)?;
     server.remove_idle_signal()?;
+    guard::switch_name(&server, true)?;
     if !is_primary {
         return server.make_standby();
     }

@@ -82,6 +82,8 @@ impl Server {
         let _unchanged = self.lock()?;
         self.remove_idle_signal()?;
         guard::forget_copied_settings(self)?;
+        // The command line wins in any case.
+        drop(guard::switch_name(self, false));
         let mut settings = vec![format!("cluster_name={}", standby_name(me))];
         let fixed = relied::FIXED.iter().map(|(name, value)| format!("{name}={value}"));
         if how != Start::HandedOver {

@@ -18,6 +18,9 @@ const HAS_STANDBY: &str =
     "runuser -u postgres -- psql -XAtc 'select sync_state from pg_stat_replication' | grep -x sync";
 /// `pgbench` runs so long before each incident, which gives the checkpoint of a stop its work.
 const LOAD_TIME: Duration = Duration::from_secs(5);
+/// Each row gets a page of its own.
+const DIRTY_GIB: &str = "runuser -u postgres -- psql -q -c 'drop table if exists stock' -c checkpoint \
+    -c 'create table stock (line char(450)) with (fillfactor = 10)' -c 'insert into stock select 0 from generate_series(1, 131072)'";
 
 #[derive(Clone, Copy, Debug)]
 enum System {
@@ -30,6 +33,7 @@ enum Incident {
     PrimaryDies,
     StandbyDies,
     Switchover,
+    DirtySwitchover,
 }
 
 /// Measures each incident so many times with each system.
@@ -64,6 +68,7 @@ impl System {
             ("switchover", Incident::Switchover),
             ("primary dies", Incident::PrimaryDies),
             ("standby dies", Incident::StandbyDies),
+            ("1 GiB dirty", Incident::DirtySwitchover),
         ] {
             let gaps = (0..times).map(|_| self.gap_ms(lab, &writers, incident)).collect::<Result<_>>()?;
             bench::row(&format!("{self:?}: {name}"), gaps, None);
@@ -76,6 +81,7 @@ impl System {
             Self::Patroni => lab.shell(host, &shell::read(&folder().join("patroni"))?),
             Self::Palisade => {
                 lab.shell(host, &shell::read(&folder().join(SET_UP))?)?;
+                lab.shell(host, "pg_conftool set shared_buffers 1280MB")?;
                 let table = format!(
                     "\n[[workload]]\nid = 1\nname = '{WORKLOAD}'\nhosts = ['a', 'b']\npostgres = '${{PG}}/main'"
                 );
@@ -91,12 +97,15 @@ impl System {
     /// The longest time without a write, until the database has its standby again.
     fn gap_ms(self, lab: &Lab, writers: &Writers, incident: Incident) -> Result<u64> {
         let (primary, standby) = self.await_roles(lab)?;
+        if let Incident::DirtySwitchover = incident {
+            lab.shell(primary, DIRTY_GIB)?;
+        }
         wait::pause(LOAD_TIME);
         let begun = clock_ms();
         let lost = match incident {
             Incident::PrimaryDies => Some(primary),
             Incident::StandbyDies => Some(standby),
-            Incident::Switchover => None,
+            Incident::Switchover | Incident::DirtySwitchover => None,
         };
         match (lost, self) {
             (Some(host), _) => lab.machine(host)?.switch_off(),
