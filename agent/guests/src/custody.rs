@@ -18,7 +18,7 @@ use rules::Superseded;
 
 use crate::identity::{self, Storage};
 use crate::images::{self, Image};
-use crate::libvirt::{self, Domain};
+use crate::libvirt::{self, Domain, LastAnswer};
 use crate::needs::Host;
 use crate::state::seal::Seal;
 use crate::state::{BESIDE_DISKS, Claim, LocalGuestState, Reader, State};
@@ -34,6 +34,7 @@ pub(crate) struct Custody {
     pub(crate) own: LocalGuestState,
     pub(crate) host: Arc<Host>,
     reader: Reader,
+    answer: LastAnswer,
     /// An operator has read the state, and vouches for it.
     pub(crate) trusts: bool,
 }
@@ -60,6 +61,7 @@ impl Custody {
             guest,
             host,
             reader: Reader::default(),
+            answer: LastAnswer::default(),
             trusts: false,
         }
     }
@@ -305,7 +307,7 @@ impl Custody {
         for _ in 0..TURNS_MAX {
             let noted = state.definition()?;
             let around = images::around(&self.disks_of(&noted), &self.host.raw_images());
-            let Some(domain) = Domain::read(self.name())? else { return Ok(None) };
+            let Some(domain) = self.answer.or_read(self.name())? else { return Ok(None) };
             let next = match (&domain.lasting, &domain.running) {
                 (Some(lasting), _) if self.travels() => lasting,
                 (None, Some(running)) if self.travels() => {
@@ -353,7 +355,7 @@ impl Custody {
 
     /// Claims the state of a guest that runs here without a start by this host: it has arrived, or it is new to Palisade.
     pub(crate) fn take_over(&self, saved: Option<Saved>) -> Result<Saved, String> {
-        let domain = Domain::read(self.name())?;
+        let domain = self.answer.or_read(self.name())?;
         let running =
             domain.as_ref().and_then(|domain| domain.running.as_ref()).ok_or("the guest does not run")?;
         let mut saved = saved.map_or_else(|| self.begin(running), Ok)?;
@@ -397,7 +399,9 @@ impl Custody {
         }
         saved.state.owes_snapshots = true;
         self.write(saved)?;
-        Ok(Domain::read(self.name())?
+        Ok(self
+            .answer
+            .or_read(self.name())?
             .map_or(Ok(()), |domain| domain.forget_snapshots(&saved.state.snapshots))?)
     }
 
@@ -406,7 +410,7 @@ impl Custody {
         if !self.travels() || libvirt::is_active(self.name()) {
             return Ok(());
         }
-        let Some(domain) = Domain::read(self.name())? else { return Ok(()) };
+        let Some(domain) = self.answer.or_read(self.name())? else { return Ok(()) };
         let Some(superseded) = Superseded::check(&domain, state)? else { return Ok(()) };
         superseded.differing.map_or(Ok(()), |xml| self.own.set_aside("definition.xml", xml.as_bytes()))?;
         superseded.undefine()

@@ -1,7 +1,9 @@
 //! The libvirt of this host. Definitions and snapshots are asked of `virsh`. Its files only tell when to ask, and hold what `virsh` cannot
 //! give: the UEFI variables and the TPM.
 
+use std::cell::RefCell;
 use std::fs;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -13,6 +15,7 @@ use palisade_os::program::{self, TimeLimit};
 use serde::{Deserialize, Serialize};
 
 use crate::at;
+use crate::images::Stamp;
 
 pub(crate) const SNAPSHOTS: &str = "/var/lib/libvirt/qemu/snapshot";
 pub(crate) const VARIABLES: &str = "/var/lib/libvirt/qemu/nvram";
@@ -115,7 +118,40 @@ pub(crate) struct Snapshot {
     pub(crate) is_current: bool,
 }
 
+/// Changes with any of some files.
+pub(crate) type Signature = Vec<(u64, Stamp)>;
+
+pub(crate) fn signature(paths: impl IntoIterator<Item = PathBuf>) -> Signature {
+    paths
+        .into_iter()
+        .filter_map(|path| fs::metadata(path).ok())
+        .map(|file| (file.ino(), Stamp::of(&file)))
+        .collect()
+}
+
+/// libvirt's last answer about a guest, with the files of its definition and of its status just before. libvirt replaces them at each change.
+#[derive(Default)]
+pub(crate) struct LastAnswer(RefCell<Option<([Signature; 2], Domain)>>);
+
+impl LastAnswer {
+    /// Like [`Domain::read`], but asks libvirt only if something may have changed.
+    pub(crate) fn or_read(&self, name: &str) -> Result<Option<Domain>, String> {
+        let files = [DEFINITIONS, RUNNING].map(|folder| signature([format!("{folder}/{name}.xml").into()]));
+        let known = self.0.take().and_then(|([lasting, running], domain)| match &files {
+            [same, _] if *same != lasting => None,
+            [_, same] if *same == running => Some(domain),
+            // The end of a guest leaves its definition as it is.
+            [_, ended] if ended.is_empty() && !lasting.is_empty() => Some(Domain { running: None, ..domain }),
+            [_, _] => None,
+        });
+        let domain = if known.is_some() { known } else { Domain::read(name)? };
+        self.0.replace(domain.clone().map(|domain| (files, domain)));
+        Ok(domain)
+    }
+}
+
 /// A guest that this host's libvirt knows.
+#[derive(Clone)]
 pub(crate) struct Domain {
     pub(crate) uuid: DomainRef,
     /// The definition for its next start. `None`: it disappears when it stops.

@@ -12,7 +12,7 @@ pub mod trial;
 mod xml;
 
 pub use domain::{DomainRef, LIST_ALL, in_shell, listed, shutdown_in_shell};
-pub use state::{Pause, State, has_migrated, was_never_handed_over};
+pub use state::{Pause, State, has_migrated, runs_by_status, was_never_handed_over};
 
 /// The QEMU guests of this host.
 pub const SYSTEM: &str = "qemu:///system";

@@ -89,6 +89,12 @@ impl State {
     }
 }
 
+/// Whether a guest runs, by the file in which libvirt notes its status (`virDomainObjFormat` in libvirt's source).
+#[must_use]
+pub fn runs_by_status(file: &str) -> bool {
+    file.contains("<domstatus state='running' ")
+}
+
 /// Whether a migration has brought the guest or has taken it away, by the answer of `domstate --reason`.
 #[must_use]
 pub fn has_migrated(answer: &str) -> bool {

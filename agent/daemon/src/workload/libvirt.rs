@@ -181,14 +181,7 @@ impl Drive for Domain {
     async fn status(&self) -> Observed {
         // Asked before the look: what ends after it may have left a domain that the look did not see.
         let creating = self.creating().await;
-        let waits = self.virsh.uri == SYSTEM && waits_in_migration(self.name());
-        let state = if waits {
-            Ok(State::Paused(Pause::Passing))
-        } else {
-            let answers = async { self.virsh.uri == SYSTEM && ping::answers().await };
-            let ask = |age| self.host.domains.of(&self.virsh, self.settings.stays_off, age, STATUS_TIMEOUT);
-            self.last_state.or(Path::new(RUNNING), self.name(), answers, ask).await
-        };
+        let state = self.look().await;
         if let Ok(state) = state {
             let migration = self.journey.lock().await.follow(&self.virsh, state).await;
             let condition = Some(self.condition_of(state).await)
@@ -263,6 +256,17 @@ impl Drive for Domain {
 }
 
 impl Domain {
+    /// The state, without a question to libvirt where its files tell.
+    async fn look(&self) -> Result<State, String> {
+        if self.virsh.uri == SYSTEM && waits_in_migration(self.name()) {
+            return Ok(State::Paused(Pause::Passing));
+        }
+        let answers = async { self.virsh.uri == SYSTEM && ping::answers().await };
+        let has_left = || journey::logged_end(&self.virsh) == Some(State::MigratedAway);
+        let ask = |age| self.host.domains.of(&self.virsh, self.settings.stays_off, age, STATUS_TIMEOUT);
+        self.last_state.or(Path::new(RUNNING), self.name(), answers, has_left, ask).await
+    }
+
     async fn state(&self) -> Result<State, String> {
         self.host.domains.of(&self.virsh, self.settings.stays_off, Duration::ZERO, STATUS_TIMEOUT).await
     }

@@ -15,11 +15,15 @@ use super::{Keeper, POLL_INTERVAL, locked};
 
 /// How often the other hosts are asked while no guest moves, and while this host knows the place of each state.
 const ASK_INTERVAL: Duration = Duration::from_secs(15);
+/// And while guests move, one after the other.
+const ASK_INTERVAL_IN_MOVES: Duration = Duration::from_secs(5);
 
 #[derive(Default, PartialEq, Eq)]
 pub(super) struct Cluster {
     /// The workloads with which another host is busy.
     pub(super) elsewhere: BTreeSet<String>,
+    /// The workloads that the agent has accepted as running on this host.
+    here: BTreeSet<String>,
     /// The workloads that run on any host.
     pub(super) running: BTreeSet<String>,
     /// The workloads that an operator has stopped.
@@ -35,19 +39,21 @@ fn status() -> Option<Status> {
 }
 
 /// Whether the agent has accepted a workload as running on this host, and on no other.
-pub(super) fn runs_here(workload: &str) -> bool {
-    status().is_some_and(|status| {
-        status.workload_named(workload).is_some_and(|one| {
-            let runners = one.on.iter().filter(|host| !one.not_yet_on.contains(host));
-            matches!(one.here, LocalState::Running | LocalState::Paused)
-                && runners.count() == 1
-                && one.waits_for.is_empty()
-        })
-    })
+fn is_accepted(one: &WorkloadStatus) -> bool {
+    let runners = one.on.iter().filter(|host| !one.not_yet_on.contains(host));
+    matches!(one.here, LocalState::Running | LocalState::Paused)
+        && runners.count() == 1
+        && one.waits_for.is_empty()
+}
+
+/// Whether the agent says so now. It is asked only after it has said so in its news, because a status of many guests is long.
+pub(super) fn runs_here(keeper: &Keeper, workload: &str) -> bool {
+    let was_told = locked(&keeper.cluster).here.contains(workload);
+    was_told && status().is_some_and(|status| status.workload_named(workload).is_some_and(is_accepted))
 }
 
 pub(super) fn follow(keeper: &Keeper) {
-    let (mut asked, mut places) = (None::<Instant>, BTreeMap::new());
+    let (mut asked, mut interval, mut places) = (None::<Instant>, ASK_INTERVAL, BTreeMap::new());
     let mut news = News::of(news::FILE);
     loop {
         let mut pause = POLL_INTERVAL;
@@ -61,15 +67,16 @@ pub(super) fn follow(keeper: &Keeper) {
                 one.guest.as_ref().is_some_and(|guest| guest.saved_in.is_empty()) && one.runs_on().is_some()
             };
             let moved: BTreeSet<String> = &elsewhere ^ &locked(&keeper.cluster).elsewhere;
-            if !moved.is_empty()
-                || guests().any(is_lacking)
-                || asked.is_none_or(|asked| asked.elapsed() >= ASK_INTERVAL)
-            {
-                locked(&keeper.cluster).elsewhere.clone_from(&elsewhere);
+            locked(&keeper.cluster).elsewhere.clone_from(&elsewhere);
+            let here = guests().filter(|one| is_accepted(one)).map(|one| one.name.clone()).collect();
+            locked(&keeper.cluster).here.clone_from(&here);
+            interval = if moved.is_empty() { interval } else { ASK_INTERVAL_IN_MOVES };
+            if guests().any(is_lacking) || asked.is_none_or(|asked| asked.elapsed() >= interval) {
+                interval = ASK_INTERVAL;
                 (asked, places) = (Some(Instant::now()), places_of_others(&status));
             }
             if let Some(asked) = asked.filter(|_| !guests().any(is_lacking)) {
-                pause = pause.max(ASK_INTERVAL.saturating_sub(asked.elapsed()));
+                pause = pause.max(interval.saturating_sub(asked.elapsed()));
             }
             let stopped = guests().filter(|one| !one.is_wanted()).map(|one| one.name.clone()).collect();
             let has_other =
@@ -80,7 +87,7 @@ pub(super) fn follow(keeper: &Keeper) {
                 .collect();
             let running =
                 guests().filter(|one| one.runs_on().is_some()).map(|one| one.name.clone()).collect();
-            let now = Cluster { elsewhere, running, stopped, down, places: places.clone() };
+            let now = Cluster { elsewhere, here, running, stopped, down, places: places.clone() };
             let before = std::mem::replace(&mut *locked(&keeper.cluster), now).places;
             for (domain, kept) in locked(&keeper.guests).iter_mut() {
                 if moved.contains(&kept.workload) || places.get(domain) != before.get(domain) {

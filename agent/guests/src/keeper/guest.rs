@@ -1,7 +1,5 @@
 //! The thread of one guest. It takes the agent's steps, saves each change, and reads regularly whether this host could start the guest.
 
-use std::fs;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
@@ -16,8 +14,7 @@ use palisade_os::file;
 use super::trial::TrialStart;
 use super::{Keeper, POLL_INTERVAL, cluster, locked, tell};
 use crate::custody::{Custody, Saved};
-use crate::images::Stamp;
-use crate::libvirt::{self, SNAPSHOTS};
+use crate::libvirt::{self, SNAPSHOTS, Signature, signature};
 use crate::needs::disks::Used;
 use crate::needs::reading::Place;
 use crate::state::seal::Seal;
@@ -50,17 +47,6 @@ pub(super) enum Message {
     Configure(Box<Custody>),
     /// The number of a step, the step, and until when the agent waits for it.
     Ask(u64, Step, Instant),
-}
-
-/// Changes with any of some files.
-type Signature = Vec<(u64, Stamp)>;
-
-fn signature(paths: impl IntoIterator<Item = PathBuf>) -> Signature {
-    paths
-        .into_iter()
-        .filter_map(|path| fs::metadata(path).ok())
-        .map(|file| (file.ino(), Stamp::of(&file)))
-        .collect()
 }
 
 pub(super) struct GuestThread {
@@ -359,7 +345,10 @@ impl GuestThread {
         if !self.custody.holds(found.as_ref())? {
             (self.running, self.saved, self.prepared) = (None, None, None);
             self.is_released &= is_active;
-            if !is_active || self.is_released || !cluster::runs_here(&self.custody.guest.workload) {
+            if !is_active
+                || self.is_released
+                || !cluster::runs_here(&self.keeper, &self.custody.guest.workload)
+            {
                 return found.as_ref().map_or(Ok(()), |saved| self.custody.drop_outdated(&saved.state));
             }
             *found = Some(self.custody.take_over(found.clone())?);

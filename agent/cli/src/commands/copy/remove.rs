@@ -35,12 +35,15 @@ pub(crate) fn run(options: &Options) -> Ended {
     let (name, before) = (&options.workload, file_to_push(options.yes)?);
     let cluster = before.cluster();
     let names: Vec<String> = cluster.workloads.iter().map(|one| one.name.clone()).collect();
-    let workload = cluster.workload_named(name).ok_or_else(|| orders::unknown_name("workload", name, &names))?;
+    let workload =
+        cluster.workload_named(name).ok_or_else(|| orders::unknown_name("workload", name, &names))?;
     let (part, database) = database_of(cluster, workload)?;
-    let (new, lines) = changed(&before, |edit| edit.remove_workload(name))
-        .map_err(|why| Failure::failed(format!("cluster.toml would not be valid without workload {name}:\n{why}")))?;
+    let (new, lines) = changed(&before, |edit| edit.remove_workload(name)).map_err(|why| {
+        Failure::failed(format!("cluster.toml would not be valid without workload {name}:\n{why}"))
+    })?;
     let hosts = Hosts::reach_living(of_cluster(cluster)?)?;
-    let has_replica = |host: &&Host| cluster.host_named(&host.name).is_some_and(|one| workload.hosts.contains(&one.id));
+    let has_replica =
+        |host: &&Host| cluster.host_named(&host.name).is_some_and(|one| workload.hosts.contains(&one.id));
     let replicas: Vec<&Host> = hosts.all().iter().filter(has_replica).collect();
     // Only the primary of a running workload is known to have every write.
     let primary = replica_on(&replicas, name, true)?;
@@ -53,20 +56,33 @@ pub(crate) fn run(options: &Options) -> Ended {
     orders::give(Verb::Stop, name, REASON, true)?;
     Waiting::default().until(Effect::Stopped(name))?;
     let pushed = replica_on(&replicas, name, false).and_then(|primary| {
-        push_with(&hosts, new.cluster(), new.text().as_bytes(), &[], Some(REASON), &|_| Ok(())).map(|()| primary)
+        push_with(&hosts, new.cluster(), new.text().as_bytes(), &[], Some(REASON), &|_| Ok(()))
+            .map(|()| primary)
     });
     let primary = pushed.map_err(|failure| {
-        Failure::failed(format!("{}\npalisade: {name} is stopped. To go on as before, run `palisade workload start {name}`", failure.message))
+        Failure::failed(format!(
+            "{}\npalisade: {name} is stopped. To go on as before, run `palisade workload start {name}`",
+            failure.message
+        ))
     })?;
     start(&hosts, primary, &database).map_err(|failure| {
         let command = hand_back::command(part);
-        Failure::failed(format!("{}\npalisade: to start the database by hand, run `{command}` on {}", failure.message, primary.name))
+        Failure::failed(format!(
+            "{}\npalisade: to start the database by hand, run `{command}` on {}",
+            failure.message, primary.name
+        ))
     })?;
-    print(&format!("PostgreSQL {database} accepts writes on {}, and belongs to Debian there\n", primary.name));
+    print(&format!(
+        "PostgreSQL {database} accepts writes on {}, and belongs to Debian there\n",
+        primary.name
+    ));
     for host in replicas.iter().filter(|host| **host != primary) {
         hosts.ask(host, &tasks::remove_database_settings(&database, &false))?;
         let Database { version, name } = &database;
-        print(&format!("{} keeps its data, stopped. To delete it, run `pg_dropcluster {version} {name}` there\n", host.name));
+        print(&format!(
+            "{} keeps its data, stopped. To delete it, run `pg_dropcluster {version} {name}` there\n",
+            host.name
+        ));
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -80,7 +96,9 @@ fn database_of<'a>(cluster: &Cluster, workload: &'a Workload) -> Result<(&'a Par
         Some((kind, Database { version: part.version, name: part.name.clone() }))
     });
     let found = found.ok_or_else(|| {
-        Failure::failed(format!("workload {name} has no part `postgres`. For a VM, run `palisade guest remove`"))
+        Failure::failed(format!(
+            "workload {name} has no part `postgres`. For a VM, run `palisade guest remove`"
+        ))
     })?;
     if !kinds().all(|kind| matches!(kind, PartKind::Postgres(_) | PartKind::Address(_))) {
         return Err(Failure::failed(format!(
@@ -101,10 +119,13 @@ fn replica_on<'a>(replicas: &[&'a Host], name: &str, must_run: bool) -> Result<&
     let status = socket::status(Path::new(SOCKET))?;
     let copies = status.workloads.iter().find(|one| one.name == name).and_then(|one| one.copies.as_ref());
     let runs = |host: &&str| copies.and_then(|copies| copies.of(host)).is_some_and(|copy| copy.is_primary());
-    let last = copies.and_then(|copies| copies.last_primary.as_deref()).filter(|host| !must_run || runs(host));
+    let last =
+        copies.and_then(|copies| copies.last_primary.as_deref()).filter(|host| !must_run || runs(host));
     let host = replicas.iter().copied().find(|host| Some(host.name.as_str()) == last);
     host.ok_or_else(|| {
-        Failure::failed(format!("no reachable host is the primary of {name}. Run `palisade workload start {name}` first"))
+        Failure::failed(format!(
+            "no reachable host is the primary of {name}. Run `palisade workload start {name}` first"
+        ))
     })
 }
 

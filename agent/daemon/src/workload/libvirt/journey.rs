@@ -6,8 +6,9 @@ use std::io::{Read as _, Seek as _, SeekFrom};
 use std::path::PathBuf;
 
 use nix::time::{ClockId, clock_gettime};
+use palisade_client::guests::has_arrived;
 use palisade_core::guest::Condition;
-use palisade_libvirt::{Pause, State, has_migrated};
+use palisade_libvirt::{Pause, SYSTEM, State, has_migrated};
 
 use super::super::STATUS_TIMEOUT;
 use super::virsh::Virsh;
@@ -64,7 +65,9 @@ impl Journey {
         let is_by_migration = match (self.had_process, has_process) {
             (Some(true), true) | (Some(false), false) => self.is_by_migration,
             (None, true) => false,
-            (Some(false), true) => says_migration(virsh).await,
+            (Some(false), true) => {
+                (virsh.uri == SYSTEM && has_arrived(&virsh.name)) || says_migration(virsh).await
+            }
             // A domain that is not persistent is gone with its process, and libvirt forgets the reasons when it restarts.
             (Some(true), false) => has_left || says_migration(virsh).await,
             (None, false) => has_left,
@@ -105,13 +108,13 @@ fn was_saved_in_this_boot(virsh: &Virsh) -> bool {
     age.zip(clock_gettime(ClockId::CLOCK_BOOTTIME).ok()).is_some_and(|(age, uptime)| age < uptime.into())
 }
 
-fn logged_end(virsh: &Virsh) -> Option<State> {
+pub(super) fn logged_end(virsh: &Virsh) -> Option<State> {
     let end = || {
         let mut file = File::open(format!("{LOGS}/{}.log", virsh.name))?;
         file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(LOG_END)))?;
         let mut end = Vec::new();
         file.take(LOG_END).read_to_end(&mut end).map(|_| end)
     };
-    let end = (virsh.uri == palisade_libvirt::SYSTEM).then(end)?.ok()?;
+    let end = (virsh.uri == SYSTEM).then(end)?.ok()?;
     State::in_log(&String::from_utf8_lossy(&end))
 }

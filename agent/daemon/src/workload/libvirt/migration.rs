@@ -5,7 +5,7 @@ use std::sync::PoisonError;
 use std::time::Duration;
 
 use palisade_client::guests::Step;
-use palisade_libvirt::{State, was_never_handed_over};
+use palisade_libvirt::{RUNNING, SYSTEM, State, was_never_handed_over};
 use tokio::time::{Instant, sleep};
 
 use super::super::driver::{MigrateError, Progress};
@@ -14,6 +14,8 @@ use super::{SAVE, STATUS_TIMEOUT};
 
 /// How often the progress is read.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// A small guest has left before the first reading.
+const FIRST_READING: Duration = Duration::from_secs(3);
 /// On a busy host, it is read only after so many times the length of the last reading. The agent's `virsh` takes the processor away from
 /// libvirt, also while the guest is paused.
 const IDLE_PER_READING: u32 = 20;
@@ -26,7 +28,7 @@ const UNLIMITED: Duration = Duration::from_secs(30 * 24 * 3600);
 
 impl Domain {
     pub(super) async fn migrate_to(&self, to: &str, progress: Progress<'_>) -> Result<(), MigrateError> {
-        if self.state().await.map_err(MigrateError::NotBegun)? != State::Active {
+        if self.look().await.map_err(MigrateError::NotBegun)? != State::Active {
             return Err(MigrateError::NotBegun(format!("{} is paused, or does not run", self.name())));
         }
         self.end_backup().await;
@@ -49,6 +51,11 @@ impl Domain {
     async fn end_backup(&self) {
         let begun = Instant::now();
         let is_job = |job: String| job.contains("<domainbackup");
+        // The status of a guest has its job (`qemuDomainObjPrivateXMLFormatBackups` in libvirt's source).
+        let status = std::fs::read_to_string(format!("{RUNNING}/{}.xml", self.name()));
+        if self.virsh.uri == SYSTEM && !status.map_or(true, is_job) {
+            return;
+        }
         while self.virsh.order("backup-dumpxml", &[], STATUS_TIMEOUT).await.is_ok_and(is_job) {
             if begun.elapsed() > BACKUP_TIMEOUT {
                 // If this fails, so does the migration, with libvirt's reason.
@@ -71,13 +78,13 @@ impl Domain {
             address.map(|ip| if ip.is_ipv6() { format!("tcp://[{ip}]") } else { format!("tcp://{ip}") });
         words.extend(route.iter().flat_map(|route| ["--migrateuri", route]));
         let stalls = async {
-            let (mut least, mut since, mut took) = (u64::MAX, Instant::now(), Duration::ZERO);
+            let (mut least, mut since, mut pause) = (u64::MAX, Instant::now(), FIRST_READING);
             while since.elapsed() < limit {
-                sleep((took * IDLE_PER_READING).min(limit / 4).max(POLL_INTERVAL)).await;
+                sleep(pause.min(limit / 4).max(POLL_INTERVAL)).await;
                 let asked = Instant::now();
                 let job =
                     self.virsh.order("domjobinfo", &["--rawstats"], STATUS_TIMEOUT).await.unwrap_or_default();
-                took = asked.elapsed();
+                pause = asked.elapsed() * IDLE_PER_READING;
                 let field = |name: &str| {
                     job.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<u64>().ok())
                 };

@@ -1,7 +1,8 @@
 //! Spares a look at a guest the start of `virsh`. libvirt replaces the file with a guest's status at each change of its state
 //! (`qemuDomainSaveStatus`), and has a file with the number of each process.
 //!
-//! SAFE-1: an answer is used again only if the guest runs with the same file, or is off and still has neither file.
+//! SAFE-1: an answer is used again only if the guest runs with the same file, or is off and still has neither file. If the files have agreed
+//! with libvirt's last answer, they also count when libvirt has written into them that the guest runs, or has migrated away.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -10,7 +11,7 @@ use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use palisade_libvirt::State;
+use palisade_libvirt::{State, runs_by_status};
 
 /// libvirt is asked so often all the same, because it may hang at one guest only.
 const ASK_INTERVAL: Duration = Duration::from_secs(120);
@@ -55,21 +56,30 @@ pub(super) struct LastState(Mutex<Option<(Instant, Files)>>);
 
 impl LastState {
     /// The state of the guest whose files are in `folder`, by `ask` if anything may have changed, or unless libvirt `answers`. `ask` gets
-    /// the age that its answer may have.
+    /// the age that its answer may have. `has_left` tells whether the guest's log ends with a migration to another host.
     pub(super) async fn or<F: Future<Output = Result<State, String>>>(
         &self,
         folder: &Path,
         name: &str,
         answers: impl Future<Output = bool>,
+        has_left: impl FnOnce() -> bool,
         ask: impl Fn(Duration) -> F,
     ) -> Result<State, String> {
         let (now, last) =
             (Files::read(folder, name), || self.0.lock().unwrap_or_else(PoisonError::into_inner));
-        let unchanged = last().filter(|(_, before)| Some(*before) == now);
-        if let Some((at, files)) = unchanged
+        let is_noted = |files| match files {
+            Files::Missing => has_left(),
+            Files::Of(..) => {
+                fs::read_to_string(folder.join(format!("{name}.xml"))).is_ok_and(|file| runs_by_status(&file))
+            }
+        };
+        let before = *last();
+        if let Some(((at, before), files)) = before.zip(now)
+            && (before == files || is_noted(files))
             && answers.await
         {
             if at.elapsed() < ASK_INTERVAL {
+                *last() = Some((at, files));
                 return Ok(files.state());
             }
             if ask(LIST_LASTS).await == Ok(files.state()) {
@@ -96,6 +106,8 @@ pub(super) fn lacks_autostart(folder: &Path, name: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use palisade_os::destroy::{NoData, Owner as _};
+
     use super::*;
     use crate::testing::{TempDir, run};
 
@@ -110,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn safe_1_libvirt_is_asked_unless_a_guest_has_the_same_files_and_the_same_process() {
+    fn safe_1_libvirt_is_asked_unless_the_files_and_the_process_of_a_guest_tell_its_state() {
         let (dir, last) = (TempDir::new(), LastState::default());
         let write = |name: &str, text: &str| {
             palisade_os::file::replace(
@@ -121,8 +133,11 @@ mod tests {
             )
             .unwrap();
         };
-        let look =
-            |answer| run(last.or(dir.path(), "erp", async { true }, |_| async move { Ok(answer) })).unwrap();
+        let has_left = std::cell::Cell::new(false);
+        let look = |answer| {
+            run(last.or(dir.path(), "erp", async { true }, || has_left.get(), |_| async move { Ok(answer) }))
+                .unwrap()
+        };
         assert_eq!(
             [State::Other, State::Off, State::Active].map(look),
             [State::Other, State::Off, State::Off]
@@ -136,11 +151,30 @@ mod tests {
         write("erp.xml", "");
         assert_eq!([State::Crashed, State::Active].map(look), [State::Crashed, State::Active]);
         assert!(
-            run(last.or(dir.path(), "erp", async { false }, |_| async { Err("it hangs".to_owned()) }))
-                .is_err()
+            run(last.or(
+                dir.path(),
+                "erp",
+                async { false },
+                || true,
+                |_| async { Err("it hangs".to_owned()) }
+            ))
+            .is_err()
         );
         assert_eq!(look(State::Active), State::Active);
+        let runs = "<domstatus state='running' reason='migrated' pid='1'>";
+        write("erp.xml", runs);
+        assert_eq!(look(State::Other), State::Active, "libvirt has noted the change");
         write("erp.pid", "0");
         assert_eq!(look(State::Off), State::Off);
+        write("erp.pid", &std::process::id().to_string());
+        assert_eq!(look(State::Other), State::Other, "the files were wrong at the last look");
+        for (is_logged, expected) in [(false, State::Other), (true, State::Off)] {
+            write("erp.pid", &std::process::id().to_string());
+            write("erp.xml", runs);
+            assert_eq!(look(State::Active), State::Active);
+            ["erp.pid", "erp.xml"].iter().for_each(|file| NoData.remove(&dir.path().join(file)).unwrap());
+            has_left.set(is_logged);
+            assert_eq!(look(State::Other), expected);
+        }
     }
 }
