@@ -264,15 +264,20 @@ fn rewrite(path: &Path, text: &[u8]) -> Result<(), String> {
 
 /// Switches Debian's `cluster_name` on or off. While it differs from that of the command line, each reload reports a pending restart.
 pub(super) fn switch_name(server: &Server, is_on: bool) -> Result<(), String> {
-    let (path, off) = (server.cluster.config_file(), format!("{SWITCHED_OFF}{NAME}"));
-    let (from, to) = if is_on { (off.as_str(), NAME) } else { (NAME, off.as_str()) };
+    let path = server.cluster.config_file();
     let old = fs::read(&path).map_err(at(&path))?;
+    let new = with_name(&old, is_on);
+    if new == old { Ok(()) } else { rewrite(&path, &new) }
+}
+
+pub(super) fn with_name(file: &[u8], is_on: bool) -> Vec<u8> {
+    let off = format!("{SWITCHED_OFF}{NAME}");
+    let (from, to) = if is_on { (off.as_str(), NAME) } else { (NAME, off.as_str()) };
     let switch = |line: &[u8]| match line.strip_prefix(from.as_bytes()) {
         Some(rest) => [to.as_bytes(), rest].concat(),
         None => line.to_vec(),
     };
-    let new: Vec<u8> = old.split_inclusive(|byte| *byte == b'\n').flat_map(switch).collect();
-    if new == old { Ok(()) } else { rewrite(&path, &new) }
+    file.split_inclusive(|byte| *byte == b'\n').flat_map(switch).collect()
 }
 
 /// `pg_rewind` and `pg_basebackup` bring the `postgresql.auto.conf` of the other host, which must not win over our settings even for a moment.

@@ -39,20 +39,21 @@ pub(super) fn split(kind: Kind, content: &[u8]) -> (Vec<u8>, Vec<u8>) {
         to.extend_from_slice(line.strip_suffix(b"\n").unwrap_or(line));
         to.push(b'\n');
     }
-    (travels, stays)
+    // Each host switches the name off for itself, and one of release 0.4 does not.
+    (if kind == Kind::Main { guard::with_name(&travels, true) } else { travels }, stays)
 }
 
 /// The file for this host, from what has travelled and from what stays of the previous file.
 pub(super) fn join(site: &Instance, kind: Kind, travelled: &[u8], stays: &[u8]) -> Vec<u8> {
     match kind {
-        Kind::Main if has_host_file(site) => [travelled, READS_HOST_FILE.as_bytes()].concat(),
+        Kind::Main => {
+            let own = if has_host_file(site) { READS_HOST_FILE } else { "" };
+            [&guard::with_name(travelled, false), own.as_bytes()].concat()
+        }
         Kind::Hba => [stays, travelled].concat(),
-        Kind::Main
-        | Kind::Altered
-        | Kind::Certificate
-        | Kind::ForeignCertificate
-        | Kind::ForeignKey
-        | Kind::Other => travelled.to_vec(),
+        Kind::Altered | Kind::Certificate | Kind::ForeignCertificate | Kind::ForeignKey | Kind::Other => {
+            travelled.to_vec()
+        }
     }
 }
 
@@ -98,5 +99,9 @@ mod tests {
             split(Kind::Main, format!("a = 1\n{READS_HOST_FILE}b = 2\n").as_bytes()).0,
             b"a = 1\nb = 2\n"
         );
+        let named = b"cluster_name = '15/main'\n";
+        let switched_off = guard::with_name(named, false);
+        assert!(switched_off.starts_with(b"# "));
+        assert_eq!(split(Kind::Main, &switched_off).0, named);
     }
 }
