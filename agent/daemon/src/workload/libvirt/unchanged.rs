@@ -106,8 +106,6 @@ pub(super) fn lacks_autostart(folder: &Path, name: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use palisade_os::destroy::{NoData, Owner as _};
-
     use super::*;
     use crate::testing::{TempDir, run};
 
@@ -172,7 +170,9 @@ mod tests {
             write("erp.pid", &std::process::id().to_string());
             write("erp.xml", runs);
             assert_eq!(look(State::Active), State::Active);
-            ["erp.pid", "erp.xml"].iter().for_each(|file| NoData.remove(&dir.path().join(file)).unwrap());
+            for file in ["erp.pid", "erp.xml"] {
+                palisade_testing::remove_file(dir.path().join(file)).unwrap();
+            }
             has_left.set(is_logged);
             assert_eq!(look(State::Other), expected);
         }
