@@ -6,7 +6,7 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::Duration;
 
 use palisade_client::jobs::{JobFiles, Progress};
-use palisade_client::{SOCKET, Status, all_of, size};
+use palisade_client::{SOCKET, Status, all_of, size, time};
 use palisade_core::config::{Backup, BackupTask, Cluster, Host};
 use palisade_jobs::backup::BackupHere;
 use palisade_jobs::start::{start, unit};
@@ -103,6 +103,29 @@ impl Backups {
         job.catch_up();
         run_job(job.name(), || Ok(()))
     }
+
+    /// Makes a backup now, and prints its result. If it `is_routine`, `keep` treats it like a scheduled one.
+    pub(crate) fn save_now(&self, backup: &BackupHere, is_routine: bool) -> Ended {
+        let job = backup.job(BackupTask::Save);
+        self.check_here(&job)?;
+        job.catch_up();
+        run_job(job.name(), || backup.set_next_is_routine(is_routine))
+    }
+}
+
+/// Pins a backup with a `note`, or unpins it without one, and prints the result.
+pub(crate) fn set_pin(backup: &BackupHere, id: Option<&str>, note: Option<&str>) -> Ended {
+    let results = backup.set_pin(id, note, &by_operator(None));
+    let state = if note.is_some() { "is pinned" } else { "is not pinned, and stays as long as `keep` wants it" };
+    for one in results.iter().flatten() {
+        print(&format!("snapshot {} of {} in {} {state}\n", one.short_id(), time::shown(one.time), one.repository));
+    }
+    if results.is_empty() {
+        let name = &backup.settings.name;
+        return Err(Failure::failed(format!("there is no such backup. `palisade backup list {name}` shows the ids")));
+    }
+    let failures: Vec<String> = results.iter().filter_map(|one| Some(one.as_ref().err()?.to_string())).collect();
+    if failures.is_empty() { Ok(ExitCode::SUCCESS) } else { Err(Failure::failed(failures.join(". "))) }
 }
 
 /// A sentence on which guests the table with `guests = true` saves, and one on those that it leaves out.

@@ -7,6 +7,7 @@ mod choice;
 mod database;
 mod expire;
 pub(crate) mod guest;
+mod hold;
 pub(crate) mod hooks;
 mod job;
 mod keep;
@@ -99,6 +100,8 @@ pub struct BackupHere {
     new_cache: Option<PathBuf>,
     /// Whether it is used by a job, for which nobody waits.
     is_in_job: bool,
+    /// Whether it makes a backup that an operator counts on.
+    is_by_hand: bool,
 }
 
 impl BackupHere {
@@ -134,6 +137,7 @@ impl BackupHere {
             paths,
             new_cache: None,
             is_in_job: false,
+            is_by_hand: false,
         }
     }
 

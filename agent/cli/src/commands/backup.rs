@@ -11,6 +11,8 @@ commands! {
     Restore(restore),
     Test(test),
     Verify(verify),
+    Pin(pin),
+    Unpin(unpin),
     Accept(accept),
     Adopt(adopt),
 }

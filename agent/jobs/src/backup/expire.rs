@@ -15,39 +15,68 @@ use crate::run::Run;
 use crate::time;
 use crate::trouble::Trouble;
 
-/// `all` are the backups of the repository, and lose those that are deleted. An error is a warning of a backup that has succeeded.
+/// So many deleted backups are named in one record, and in the result of a run.
+const NAMED_MAX: usize = 8;
+
+/// `all` are the backups of the repository, and lose those that are deleted. The `result` of the run gets a sentence about these. An error
+/// is a warning of a backup that has succeeded.
 pub(super) fn run(
     backup: &BackupHere,
     tool: &dyn Tool,
     all: &mut Vec<Snapshot>,
     ledger: &Ledger,
+    result: &mut String,
     run: &Run<'_>,
 ) -> Result<(), Stopped> {
     let series = ledger.series(backup);
-    if let Some(keep) =
-        backup.settings.keep.filter(|_| series.sizes.hold().is_none() && !is_being_read(backup))
-    {
-        run.step("deleting old backups");
-        let outdated = keep::outdated(all, &keep, &series, SystemTime::now());
-        let today = time::seconds(SystemTime::now()) / (24 * 3600);
-        let may_wait =
-            run.memory.borrow().pruned_day.get(&tool.repository().place).is_some_and(|day| day + 2 >= today);
-        match tool.delete(&outdated, run) {
-            // Another backup in this repository is being made or read. That is worth an alarm only if it lasts for days.
-            Err(Stopped::Failed(why)) if why.cause == Cause::Locked && may_wait && !run.is_asked => {
-                return Ok(());
-            }
-            deleted => deleted.map_err(|why| why.beginning_with("old backups were not deleted"))?,
-        }
-        if !outdated.is_empty() && !tool.repository().append_only {
-            let after = tool.snapshots(run)?;
-            let compared = compare(all, &outdated, &after);
-            let after: BTreeSet<&String> = after.iter().map(|one| &one.id).collect();
-            all.retain(|one| after.contains(&one.id));
-            compared?;
-        }
+    let Some(keep) = backup.settings.keep else { return Ok(()) };
+    if series.sizes.hold().is_some() || is_being_read(backup) {
+        return Ok(());
     }
-    Ok(())
+    run.step("deleting old backups");
+    let undeleted = |why: Stopped| why.beginning_with("old backups were not deleted");
+    // An operator may have pinned one while another repository got its backup.
+    *all = Ledger::read(backup).marked(backup, std::mem::take(all));
+    let mut outdated = keep::outdated(all, &keep, &series, SystemTime::now());
+    if !outdated.is_empty() {
+        outdated.spare(&tool.needed_for_log(run).map_err(undeleted)?);
+    }
+    let today = time::seconds(SystemTime::now()) / (24 * 3600);
+    let may_wait = run.memory.borrow().pruned_day.get(&tool.repository().place).is_some_and(|day| day + 2 >= today);
+    let deleted = match tool.delete(&outdated, run) {
+        // Another backup in this repository is being made or read. That is worth an alarm only if it lasts for days.
+        Err(Stopped::Failed(why)) if why.cause == Cause::Locked && may_wait && !run.is_asked => return Ok(()),
+        deleted => deleted.map_err(undeleted),
+    };
+    if outdated.is_empty() || tool.repository().append_only {
+        return deleted;
+    }
+    // A tool that has failed may have deleted some.
+    let after = match tool.snapshots(run) {
+        Ok(after) => after,
+        Err(why) => return deleted.and(Err(why)),
+    };
+    let compared = compare(all, &outdated, &after);
+    let after: BTreeSet<&String> = after.iter().map(|one| &one.id).collect();
+    all.retain(|one| after.contains(&one.id));
+    let gone: Vec<&Snapshot> = outdated.iter().filter(|one| !after.contains(&one.id)).collect();
+    let recorded = tell_deleted(backup, &tool.repository().place, &gone, result);
+    deleted?;
+    Ok(compared.and(recorded)?)
+}
+
+fn tell_deleted(backup: &BackupHere, place: &str, gone: &[&Snapshot], result: &mut String) -> Result<(), String> {
+    let names: Vec<String> = gone.iter().map(|one| format!("{} of {}", one.short_id(), time::shown(one.time))).collect();
+    if let Some(first) = names.chunks(NAMED_MAX).next() {
+        *result += &format!(". Retention has deleted {}", first.join(", "));
+    }
+    if names.len() > NAMED_MAX {
+        *result += &format!(", and {} more, which the audit log names", names.len() - NAMED_MAX);
+    }
+    names.chunks(NAMED_MAX).try_for_each(|some| {
+        let name = &backup.settings.name;
+        backup.record(&format!("the retention of backup {name} has deleted from {place}: {}", some.join(", ")))
+    })
 }
 
 /// The warning about a backup that is dated in the future.

@@ -1,6 +1,7 @@
 //! Decides which backups `keep` no longer wants, for every tool. The rules are restic's, in UTC. It reads no clock and deletes nothing.
 //!
-//! Never outdated: a backup that is not this cluster's, the newest complete one, the newest proven one, and any backup after a shrink.
+//! Never outdated: a backup that is not this cluster's, the newest complete one, the newest proven one, one that an operator counts on
+//! (`hold`), and any backup after a shrink.
 
 use std::collections::BTreeSet;
 use std::time::SystemTime;
@@ -15,6 +16,15 @@ const DAY_S: u64 = 24 * 3600;
 
 /// SAFE-14: backups of this cluster that `keep` no longer wants. A tool deletes nothing else.
 pub(crate) struct Outdated(Vec<Snapshot>);
+
+impl Outdated {
+    /// Leaves out the backups with these ids, and their chains.
+    pub(super) fn spare(&mut self, ids: &[String]) {
+        let needed = self.0.iter().filter(|one| ids.contains(&one.id));
+        let chains: BTreeSet<String> = needed.map(|one| chain(one).to_owned()).collect();
+        self.0.retain(|one| !chains.contains(chain(one)));
+    }
+}
 
 impl std::ops::Deref for Outdated {
     type Target = [Snapshot];
@@ -53,8 +63,9 @@ pub(super) fn outdated(snapshots: &[Snapshot], keep: &Keep, series: &Series, now
         newest(|one| one.proven),
     ];
     let by_rules = keep.counts.iter().flat_map(|(rule, count)| kept_by(rule, *count as usize, &own));
+    let held = own.iter().copied().filter(|one| one.pinned.is_some() || one.kept_until(now).is_some());
     let wanted: BTreeSet<&str> =
-        by_rules.chain(guarded.into_iter().flatten()).chain(others).map(chain).collect();
+        by_rules.chain(guarded.into_iter().flatten()).chain(held).chain(others).map(chain).collect();
     Outdated(own.into_iter().filter(|one| !wanted.contains(chain(one))).cloned().collect())
 }
 

@@ -12,6 +12,7 @@ use palisade_client::status::NoteState;
 use palisade_core::config::Backup;
 use serde::{Deserialize, Serialize};
 
+use super::hold::Holds;
 use super::shrink::Sizes;
 use super::tool::{Identity, Tool};
 use super::{BackupHere, Owner, Snapshot};
@@ -68,6 +69,7 @@ pub(super) struct Stored {
     /// The backup that has last passed a proof. It is kept even if a later proof fails, because that may be the fault of the `check`.
     pub(super) last_passed_ms: Option<u64>,
     incomplete_ms: BTreeSet<u64>,
+    pub(super) holds: Holds,
     /// The backups whose last proof has failed.
     unproven_ms: BTreeSet<u64>,
     /// Damage was last found at this time, so no proof counts that the repository has of an earlier backup.
@@ -205,6 +207,7 @@ impl Ledger {
             if !stored.claimed.is_empty() && stored.claimed.contains(&fingerprint(one)) {
                 one.owner = Owner::Own;
             }
+            stored.holds.apply(one);
             let marks = one.stored_marks.unwrap_or_default();
             let still_holds = time_ms > stored.doubted_until_ms && !stored.unproven_ms.contains(&time_ms);
             one.proven = ((one.proven || marks.proven) && still_holds)

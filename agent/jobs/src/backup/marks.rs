@@ -20,6 +20,8 @@ const OTHER_RUNS_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const PROVEN: &str = "palisade-proven";
 pub(super) const SHRUNK: &str = "palisade-shrunk";
+pub(super) const BY_HAND: &str = "palisade-by-hand";
+pub(super) const PINNED: &str = "palisade-pinned";
 /// A backup in which files are missing.
 pub(super) const INCOMPLETE: &str = "incomplete";
 
@@ -29,16 +31,18 @@ pub(super) struct Marks {
     pub(super) proven: bool,
     pub(super) shrunk: bool,
     pub(super) incomplete: bool,
+    pub(super) by_hand: bool,
+    pub(super) pinned: bool,
 }
 
 impl Marks {
     pub(super) fn read(has: impl Fn(&str) -> bool) -> Self {
-        Self { proven: has(PROVEN), shrunk: has(SHRUNK), incomplete: has(INCOMPLETE) }
+        Self { proven: has(PROVEN), shrunk: has(SHRUNK), incomplete: has(INCOMPLETE), by_hand: has(BY_HAND), pinned: has(PINNED) }
     }
 
     /// Each name, and whether the backup has that mark.
-    pub(super) fn by_name(self) -> [(&'static str, bool); 3] {
-        [(PROVEN, self.proven), (SHRUNK, self.shrunk), (INCOMPLETE, self.incomplete)]
+    pub(super) fn by_name(self) -> [(&'static str, bool); 5] {
+        [(PROVEN, self.proven), (SHRUNK, self.shrunk), (INCOMPLETE, self.incomplete), (BY_HAND, self.by_hand), (PINNED, self.pinned)]
     }
 }
 
@@ -59,7 +63,7 @@ pub(super) fn is_behind(one: &Snapshot) -> bool {
 }
 
 fn wanted(one: &Snapshot) -> Marks {
-    Marks { proven: one.proven, shrunk: one.shrunk, incomplete: !one.complete }
+    Marks { proven: one.proven, shrunk: one.shrunk, incomplete: !one.complete, by_hand: one.by_hand, pinned: one.pinned.is_some() }
 }
 
 /// Writes the changes of the ledger into the repositories. After a failure, the next job of the backup tries again.
@@ -72,7 +76,7 @@ pub(super) fn store(backup: &BackupHere, run: &Run<'_>) {
     for tool in tools {
         if let Err(why) = store_in(backup, tool.as_ref(), run) {
             eprintln!(
-                "warning: {} does not say yet which backups are tested, shrunk or incomplete: {why}",
+                "warning: {} does not say yet which backups are tested, pinned, shrunk or incomplete: {why}",
                 tool.repository().place
             );
         }

@@ -176,6 +176,23 @@ impl BackupHere {
             .collect()
     }
 
+    /// A sentence for each period to whose every second a database can be restored.
+    #[must_use]
+    pub fn periods_with_log(&self) -> Vec<String> {
+        let mut sentences = Vec::new();
+        for tool in tool::all(self) {
+            let place = &tool.repository().place;
+            match tool.periods_with_log(&Run::for_questions()) {
+                Ok(periods) => sentences.extend(periods.iter().map(|period| {
+                    let [from, until] = [period.start(), period.end()].map(|second| crate::time::shown_ms(second.saturating_mul(1000)));
+                    format!("Every second from {from} to {until} can be restored from {place}")
+                })),
+                Err(why) => sentences.push(format!("The WAL in {place} cannot be listed: {why}")),
+            }
+        }
+        sentences
+    }
+
     /// Creates the repositories that do not exist yet, and returns their places. `anew`: also one that has had backups.
     ///
     /// # Errors

@@ -8,6 +8,7 @@ use palisade_client::jobs::{Cause, ms};
 use palisade_client::span;
 use palisade_core::config::Schedule;
 
+use super::hold::{BY_HAND_DAYS, Hold};
 use super::ledger::Ledger;
 use super::shrink::Measured;
 use super::tool::{self, Identity, Snapshot, Tool};
@@ -48,6 +49,7 @@ struct Saving<'a> {
 
 pub(super) fn run(backup: &BackupHere, run: &Run<'_>) -> Result<Succeeded, Stopped> {
     run.step("asking the repository");
+    let backup = &BackupHere { is_by_hand: run.is_asked && !backup.take_is_routine(), ..backup.clone() };
     let (tools, mut saving) = (
         tool::all(backup),
         Saving {
@@ -159,9 +161,9 @@ impl Saving<'_> {
 
         run.count(SAVING, 0, 0);
         let own: Vec<Snapshot> = earlier.iter().filter(|one| one.owner == Owner::Own).cloned().collect();
-        let saved = tool.save(&own, run).inspect_err(|why| {
-            self.note_failed(tool, earlier, why);
-            self.make_room(tool, earlier, why);
+        let saved = tool.save(&own, run).map_err(|why| {
+            self.note_failed(tool, earlier, &why);
+            self.make_room(tool, earlier, why)
         })?;
         // The tool's word proves nothing.
         run.step("asking the repository");
@@ -185,6 +187,9 @@ impl Saving<'_> {
             series.sizes.usual = series.sizes.usual.take().or_else(|| usual.clone());
             series.sizes.note(measured.clone(), &empty);
             series.users = sources::users(backup.settings.tool.paths());
+            if backup.is_by_hand {
+                ledger.stored_mut(backup, place).holds.set(new, Hold::ByHand);
+            }
             let lacks_marks = ledger.marked(backup, all.clone()).iter().any(marks::is_behind);
             let stored = ledger.stored_mut(backup, place);
             stored.has_new_marks |= lacks_marks && !tool.repository().append_only;
@@ -203,7 +208,10 @@ impl Saving<'_> {
         run.memory.borrow_mut().saved = Some((saved.id.clone(), saved.bytes));
         let added =
             saved.new_bytes.map(|bytes| format!(", of which {} are new", size(bytes))).unwrap_or_default();
-        let result = format!("saved {} in snapshot {}{added}", size(saved.bytes), saved.id);
+        let mut result = format!("saved {} in snapshot {}{added}", size(saved.bytes), saved.id);
+        if backup.is_by_hand && backup.settings.keep.is_some() {
+            result += &format!(". It stays for at least {BY_HAND_DAYS} days");
+        }
         Ok(Turn::Saved(self.ledger.marked(backup, all), result))
     }
 
@@ -228,7 +236,7 @@ impl Saving<'_> {
             });
             let deletes = damage.is_none() && !self.unknown.contains_key(&tool.repository().place);
             let deleted =
-                deletes.then(|| expire::run(self.backup, tool.as_ref(), all, &self.ledger, self.run));
+                deletes.then(|| expire::run(self.backup, tool.as_ref(), all, &self.ledger, result, self.run));
             if self.backup.workload.is_some() {
                 // Only the page reads this list, and the next backup writes it anew.
                 drop(Ledger::change(self.backup, None, |ledger| {
@@ -247,14 +255,17 @@ impl Saving<'_> {
     }
 
     /// In a full repository, no backup would succeed to let a lowered `keep` take effect.
-    fn make_room(&self, tool: &dyn Tool, earlier: &[Snapshot], why: &Stopped) {
+    fn make_room(&self, tool: &dyn Tool, earlier: &[Snapshot], mut stopped: Stopped) -> Stopped {
         let (Self { backup, run, ledger, .. }, place) = (self, &tool.repository().place);
-        let is_full = matches!(why, Stopped::Failed(why) if why.cause == Cause::Full);
-        if is_full && !self.unknown.contains_key(place) && ledger.damage(backup, tool).is_none() {
+        if let Stopped::Failed(Trouble { cause: Cause::Full, text }) = &mut stopped
+            && !self.unknown.contains_key(place)
+            && ledger.damage(backup, tool).is_none()
+        {
             run.memory.borrow_mut().pruned_day.remove(place);
-            expire::run(backup, tool, &mut earlier.to_vec(), ledger, run)
+            expire::run(backup, tool, &mut earlier.to_vec(), ledger, text, run)
                 .unwrap_or_else(|why| eprintln!("warning: {why}"));
         }
+        stopped
     }
 
     /// A tool that has failed may list what it has written so far as a backup like any other.

@@ -7,6 +7,7 @@ pub(super) mod restic;
 mod virtnbdbackup;
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -53,6 +54,10 @@ pub struct Snapshot {
     pub proven: bool,
     /// Whether it has much less data than the ones before, and no operator has accepted that.
     pub shrunk: bool,
+    /// Whether an operator has asked for it, so that it stays for a week.
+    pub by_hand: bool,
+    /// The note of the operator who has pinned it. It is empty if only the repository knows of the pin.
+    pub pinned: Option<String>,
     /// What the repository itself says. `None`: the tool stores no marks.
     #[serde(skip)]
     pub(super) stored_marks: Option<Marks>,
@@ -80,6 +85,8 @@ impl Snapshot {
             owner: Owner::Unclaimed,
             proven: false,
             shrunk: false,
+            by_hand: false,
+            pinned: None,
             stored_marks: None,
             first_id: None,
         }
@@ -283,6 +290,16 @@ pub(super) trait Tool {
     /// The name of the newest segment of a database's log. A later one has a greater name.
     fn end_of_log(&self, _: &Run<'_>) -> Option<String> {
         None
+    }
+
+    /// The ids of the backups from which a database's log leads to the moments that the settings promise.
+    fn needed_for_log(&self, _: &Run<'_>) -> Result<Vec<String>, Stopped> {
+        Ok(Vec::new())
+    }
+
+    /// The periods in which a database's log leads to every second, in seconds since 1970.
+    fn periods_with_log(&self, _: &Run<'_>) -> Result<Vec<RangeInclusive<u64>>, Stopped> {
+        Ok(Vec::new())
     }
 
     /// Deletes these backups, which may be none, and the data that no other backup needs. A chain is given whole.

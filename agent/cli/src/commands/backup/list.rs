@@ -105,6 +105,7 @@ fn stored(backup: &BackupHere, cluster: Option<&str>, json: bool) -> Result<Stri
     };
     let mut text =
         with_heads(&["TIME", "SNAPSHOT", "SIZE", "REPOSITORY", ""], snapshots.iter().map(cells).collect());
+    text.extend(backup.periods_with_log().into_iter().map(|sentence| sentence + "\n"));
     backup.catch_up();
     let proofs = JobFiles(&BackupTask::Prove.job(name)).record().unwrap_or_default().memory.proofs;
     if !proofs.is_empty() {
@@ -129,14 +130,20 @@ fn marks(one: &Snapshot) -> String {
     let owner = match one.owner {
         Owner::Own => None,
         Owner::Unclaimed => Some("unclaimed"),
-        Owner::Manual => Some("made by hand"),
+        Owner::Manual => Some("made without Palisade"),
         Owner::OtherCluster => Some("of another cluster"),
+    };
+    let hold = match one.pinned.as_deref() {
+        Some("") => Some("pinned".to_owned()),
+        Some(note) => Some(format!("pinned: {note}")),
+        None => one.kept_until(SystemTime::now()).map(|until| format!("kept until {}", time::shown(until))),
     };
     let marks = [(one.proven, "proven"), (!one.complete, "incomplete"), (one.shrunk, "shrunk")];
     marks
         .into_iter()
         .filter_map(|(has_it, mark)| has_it.then_some(mark))
         .chain(owner)
+        .chain(hold.as_deref())
         .collect::<Vec<_>>()
         .join(", ")
 }

@@ -5,13 +5,16 @@ use std::process::ExitCode;
 use clap::Args;
 use palisade_client::all_of;
 use palisade_core::config::BackupTask;
+use palisade_jobs::backup::BackupHere;
 
-use crate::backups::{Backups, create_repositories};
+use crate::backups::{Backups, create_repositories, set_pin};
 use crate::command::{Ended, Failure, print};
 
 /// Make a backup now, and wait for its result. Run this command on the host that runs the workload.
+///
+/// The backup stays for at least a week, whatever `keep` says.
 #[derive(Debug, Args)]
-#[command(after_help = examples!("backup run shop --init"))]
+#[command(after_help = examples!("backup run shop --init", "backup run erp --pin 'before the upgrade'"))]
 pub(crate) struct Options {
     /// The backup's name in the configuration, or that of a guest. The name of the backup of all guests saves those that run on this host.
     name: String,
@@ -21,39 +24,50 @@ pub(crate) struct Options {
     /// With --init: also create a repository that has had backups, because it is lost for good.
     #[arg(long, requires = "init")]
     anew: bool,
+    /// Keep the backup until it is unpinned, with this note.
+    #[arg(long, value_name = "NOTE")]
+    pin: Option<String>,
+    /// Let `keep` treat the backup like a scheduled one, as for a script that runs often.
+    #[arg(long, conflicts_with = "pin")]
+    routine: bool,
 }
 
-pub(crate) fn run(Options { name, init, anew }: &Options) -> Ended {
+pub(crate) fn run(options @ Options { name, init, anew, .. }: &Options) -> Ended {
     let backups = Backups::of_this_host()?;
     if let Some(table) = backups.table_of_guests().filter(|table| table.settings.name == *name) {
         if *init {
             create_repositories(&table, *anew)?;
         }
-        return save_guests(&backups, *anew);
+        return save_guests(&backups, options);
     }
     let backup = backups.named(name)?;
     if *init {
         backups.check_here(&backup.job(BackupTask::Save))?;
         create_repositories(&backup, *anew)?;
     }
-    backups.run_now(&backup, BackupTask::Save)
+    save_one(&backups, &backup, options)
+}
+
+fn save_one(backups: &Backups, backup: &BackupHere, options: &Options) -> Ended {
+    let saved = backups.save_now(backup, options.routine)?;
+    options.pin.as_deref().map_or(Ok(saved), |note| set_pin(backup, None, Some(note)))
 }
 
 /// Saves the guests of this host in turn, also after a failure.
-fn save_guests(backups: &Backups, anew: bool) -> Ended {
+fn save_guests(backups: &Backups, options: &Options) -> Ended {
     let mut failed = Vec::new();
     for backup in backups.cluster.backups.iter().filter(|backup| backup.is_of_guests()) {
         let (name, backup) = (&backup.name, backups.here(backup));
         let save = || {
-            if anew {
-                create_repositories(&backup, anew)?;
+            if options.anew {
+                create_repositories(&backup, true)?;
             }
             if let Err(elsewhere) = backups.check_here(&backup.job(BackupTask::Save)) {
                 print(&format!("{name} is left out: {}\n", elsewhere.message));
                 return Ok(ExitCode::SUCCESS);
             }
             print(&format!("saving {name}\n"));
-            backups.run_now(&backup, BackupTask::Save)
+            save_one(backups, &backup, options)
         };
         if let Err(failure) = save() {
             eprintln!("warning: {}", failure.message);

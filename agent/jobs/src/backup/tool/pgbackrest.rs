@@ -7,6 +7,7 @@ mod failure;
 mod info;
 mod log;
 mod owner;
+mod periods;
 mod recover;
 mod settings;
 mod stored;
@@ -15,6 +16,7 @@ mod timelines;
 mod upgrade;
 
 use std::fs;
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, SystemTime};
@@ -208,6 +210,14 @@ impl Tool for PgBackRest<'_> {
             let mut annotate = self.command(&["annotate", &format!("--set={}", snapshot.id)])?;
             self.ask(annotate.args(&annotations), run).map(drop)
         })
+    }
+
+    fn needed_for_log(&self, run: &Run<'_>) -> Result<Vec<String>, Stopped> {
+        Ok(self.promised(&self.info(run)?, run)?.into_iter().map(|one| one.label.clone()).collect())
+    }
+
+    fn periods_with_log(&self, run: &Run<'_>) -> Result<Vec<RangeInclusive<u64>>, Stopped> {
+        self.periods(run)
     }
 
     fn delete(&self, outdated: &Outdated, run: &Run<'_>) -> Result<(), Stopped> {

@@ -31,7 +31,7 @@ use crate::secrets;
 use crate::time;
 use crate::trouble::Trouble;
 use failure::Failure;
-pub(crate) use forget::command_for_server;
+pub(crate) use forget::{command_for_server, pin_on_server};
 pub(super) use guest::ResticGuest;
 pub(crate) use left_lock::{LeftLock, NOTE as LOCK_NOTE};
 pub(in crate::backup) use read_lock::ReadLock;

@@ -1,11 +1,14 @@
 //! Deletes backups, and the log before them. pgBackRest deletes nothing by itself (`settings`).
 
+use std::time::SystemTime;
+
 use super::PgBackRest;
-use super::info::Info;
+use super::info::{Backup, Info};
 use super::stored::Stored;
 use crate::backup::keep::Outdated;
 use crate::job::Stopped;
 use crate::run::Run;
+use crate::time;
 
 /// Every second since so many full backups can always be restored.
 const FULLS_WITH_LOG: usize = 2;
@@ -42,19 +45,27 @@ impl PgBackRest<'_> {
         self.does(&mut self.command(&["expire", &format!("--repo1-retention-archive={with_log}")])?, run)
     }
 
-    /// The chains with a backup that is not ours, and the one from which the newest data is restored.
+    /// The chains with a backup that is not ours, or that is promised.
     fn chains_that_need_log<'a>(&self, info: &'a Info, run: &Run<'_>) -> Result<Vec<&'a str>, Stopped> {
-        let stored = Stored::list(self, info, info.present(), run)?.with_timelines(run)?;
-        let history = stored.timelines.at(None, stored.size);
-        let newest = info
-            .backup
-            .iter()
-            .rfind(|one| one.error != Some(true) && one.end().is_some_and(|end| history.passes(end)));
-        let foreign = info
-            .backup
-            .iter()
-            .filter(|one| one.maker().is_none_or(|maker| maker.cluster != self.backup.maker.cluster));
-        Ok(foreign.chain(newest).map(|one| one.full()).collect())
+        let foreign = info.backup.iter().filter(|one| one.maker().is_none_or(|maker| maker.cluster != self.backup.maker.cluster));
+        Ok(foreign.chain(self.promised(info, run)?).map(Backup::full).collect())
+    }
+
+    /// The backups that restore every second of the last `full_every`.
+    pub(super) fn promised<'a>(&self, info: &'a Info, run: &Run<'_>) -> Result<Vec<&'a Backup>, Stopped> {
+        let since = time::seconds(SystemTime::now()).saturating_sub(self.full_every.as_secs());
+        let sound = || info.backup.iter().filter(|one| one.error != Some(true));
+        // After a major upgrade, the period may begin in an earlier database.
+        let first = sound().rfind(|one| one.timestamp.stop <= since).map_or(0, |one| one.database.id);
+        let mut promised = Vec::new();
+        for database in info.db.iter().map(|one| one.id).filter(|id| *id >= first) {
+            let stored = Stored::list(self, info, database, run)?.with_timelines(run)?;
+            let own = || sound().filter(|one| one.database.id == database);
+            let ends: Vec<_> = own().filter_map(|one| Some((one.end()?, one.timestamp.stop))).collect();
+            let bases = stored.timelines.bases_since(since, &ends, stored.size);
+            promised.extend(own().filter(|one| one.end().is_some_and(|end| bases.contains(&end))));
+        }
+        Ok(promised)
     }
 }
 
@@ -66,15 +77,4 @@ fn fulls_with_log(fulls: &[&str], deleted: &str, needed: &[&str]) -> usize {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_the_log_before_a_deleted_backup_goes_and_never_that_of_a_foreign_one() {
-        let fulls = ["b", "d", "f", "h"];
-        assert_eq!(fulls_with_log(&fulls, "a", &["h"]), 4);
-        assert_eq!(fulls_with_log(&fulls, "c", &["h"]), 3);
-        assert_eq!(fulls_with_log(&fulls, "g", &["h"]), 2);
-        assert_eq!(fulls_with_log(&fulls, "g", &["b", "h"]), 4);
-    }
-}
+mod tests;

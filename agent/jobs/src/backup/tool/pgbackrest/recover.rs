@@ -183,8 +183,8 @@ impl PgBackRest<'_> {
                 format!("the WAL has a gap, so the restored data ends at {until}: {why}. {way_out}")
             })
         });
-        // The live data does not give way to another moment than the wanted one, which the other repository may have.
-        if let Some(gap) = gap.as_ref().filter(|_| fetch.at.is_some() && is_live(fetch)) {
+        // Another moment than the wanted one is a failure, and the other repository may have the right one.
+        if let Some(gap) = gap.as_ref().filter(|_| fetch.at.is_some()) {
             return Err(Stopped::failed(
                 gap.cause,
                 format!("{gap}. To restore the data before the gap, write --at {until}"),

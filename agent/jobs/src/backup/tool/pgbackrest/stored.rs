@@ -31,6 +31,8 @@ pub(super) struct Stored<'a> {
     folders: BTreeSet<Point>,
     /// With the SHA-1 of each.
     pub(super) segments: BTreeMap<Point, String>,
+    /// When each of them was archived, in seconds since 1970.
+    pub(super) archived: BTreeMap<Point, u64>,
 }
 
 impl<'a> Stored<'a> {
@@ -55,7 +57,7 @@ impl<'a> Stored<'a> {
                 .extend(crate::backup::database::timeline_of(&name).map(|timeline| (timeline, entry.time)));
             folders.extend(size.read(&format!("{name}00000000")));
         }
-        Ok(Self { tool, path, size, timelines, folders, segments: BTreeMap::new() })
+        Ok(Self { tool, path, size, timelines, folders, segments: BTreeMap::new(), archived: BTreeMap::new() })
     }
 
     /// Also reads the history files, and finds the end of each timeline.
@@ -88,8 +90,11 @@ impl<'a> Stored<'a> {
             let (name, rest) = file.split_once('-').filter(|_| !file.ends_with(".tmp"))?;
             Some((self.size.read(name)?, rest.split('.').next()?.to_owned()))
         };
-        let found: Vec<_> = self.tool.list(&path, run)?.keys().filter_map(|file| segment(file)).collect();
-        self.segments.extend(found);
+        for (file, entry) in self.tool.list(&path, run)? {
+            let Some((point, sum)) = segment(&file) else { continue };
+            self.segments.insert(point, sum);
+            self.archived.insert(point, entry.time);
+        }
         Ok(())
     }
 

@@ -1,7 +1,7 @@
 //! Which part of PostgreSQL's log leads to the data of a moment. Each promotion begins a timeline. After a takeover, it goes on from the end of
 //! the one before. After a restore it goes on from an earlier point, and the log behind that point belongs only to the time before the restore.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::time;
 use palisade_postgres::files::RESTORED_AT;
@@ -189,6 +189,20 @@ impl Timelines {
             live = Some(timeline);
         }
         self.history(live.unwrap_or(1))
+    }
+
+    /// The ends of the backups from which the log leads to each second from `since` on. `backups` has the end of each backup with its
+    /// second, the oldest first. The time right after a restore needs the backup that was restored, which may be much older.
+    pub(super) fn bases_since(&self, since: u64, backups: &[(Point, u64)], size: SegmentSize) -> BTreeSet<Point> {
+        let begins = self.all().into_iter().filter_map(|timeline| self.began(timeline));
+        let base = |second: Option<u64>| {
+            let history = self.at(second, size);
+            backups.iter().rfind(|(end, ended)| second.is_none_or(|second| *ended <= second) && history.passes(*end))
+        };
+        let seconds = begins.filter(|began| *began > since).chain([since]).map(Some).chain([None]);
+        // The log may have a gap before any of these.
+        let later = backups.iter().filter(|(_, ended)| *ended >= since);
+        seconds.filter_map(base).chain(later).map(|(end, _)| *end).collect()
     }
 
     /// The newest history that passes this point.

@@ -7,7 +7,9 @@ use palisade_core::config::{Keep, Schedule};
 
 use super::{CLUSTER, MACHINE, Restic, Snapshot};
 use crate::backup::BackupHere;
+use crate::backup::hold::{BY_HAND_DAYS, BY_HAND_TIME};
 use crate::backup::keep::Outdated;
+use crate::backup::marks::PINNED;
 use crate::job::Stopped;
 use crate::run::Run;
 use crate::time;
@@ -37,6 +39,7 @@ impl Restic<'_> {
             return match outdated
                 .iter()
                 .filter(|one| one.tags.iter().flatten().any(|tag| tag == EXPIRES))
+                .filter(|one| one.age() > Some(BY_HAND_TIME))
                 .count()
             {
                 count if count as u64 <= late => Ok(()),
@@ -108,10 +111,20 @@ pub(crate) fn command_for_server(backup: &BackupHere, keep: &Keep) -> String {
         .map(|(name, count)| format!(" --keep-{name} {count}"));
     // Without the group, each list of paths would be one of its own, and the last backup of an old list would never expire.
     format!(
-        "restic --repo DIRECTORY --password-file FILE forget --tag {CLUSTER}{},{EXPIRES} --host {} --group-by host{} --prune",
+        "restic --repo DIRECTORY --password-file FILE forget --tag {CLUSTER}{},{EXPIRES} --host {} --group-by host{} --keep-within {BY_HAND_DAYS}d --keep-tag {PINNED} --prune",
         backup.maker.cluster,
         backup.owner,
         counts.collect::<String>()
+    )
+}
+
+/// Why a host cannot change a pin on an append-only server, and how the server does it.
+pub(crate) fn pin_on_server(snapshot: &Snapshot, pins: bool) -> String {
+    format!(
+        "the server of {} lets no host change a backup. Run this command there: restic --repo DIRECTORY --password-file FILE tag --{} {PINNED} {}",
+        snapshot.repository,
+        if pins { "add" } else { "remove" },
+        snapshot.short_id()
     )
 }
 

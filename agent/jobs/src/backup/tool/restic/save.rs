@@ -11,7 +11,7 @@ use serde_json::Value;
 use super::forget::EXPIRES;
 use super::{Restic, Saved, Snapshot, plain};
 use crate::backup::ledger::Ledger;
-use crate::backup::marks::{INCOMPLETE, SHRUNK};
+use crate::backup::marks::{BY_HAND, INCOMPLETE, SHRUNK};
 use crate::backup::restore::STAGE;
 use crate::backup::save::SAVING;
 use crate::backup::sources;
@@ -84,6 +84,7 @@ impl Restic<'_> {
         let is_emptied = !sources::emptied(&self.backup.paths, &sizes).is_empty();
         // A later tag needs the repository for itself.
         command.args(is_emptied.then_some(["--tag", SHRUNK]).into_iter().flatten());
+        command.args(self.backup.is_by_hand.then_some(["--tag", BY_HAND]).into_iter().flatten());
         let is_sound =
             sizes.hold().is_none() && !is_emptied && earlier.last().is_none_or(|last| last.complete);
         command.args(
