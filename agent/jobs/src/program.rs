@@ -1,8 +1,12 @@
 //! A program that a job runs: nothing that it starts outlives it, and its last errors are kept for the job's record.
 
+use std::os::fd::AsRawFd as _;
+use std::os::unix::process::CommandExt as _;
 use std::process::{Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
+use nix::fcntl::{OFlag, open};
+use nix::sys::stat::Mode;
 use palisade_client::jobs::{Cause, ms};
 use palisade_client::span;
 use palisade_os::program::{self, Error, ErrorKind, Group, Running, Stream, TimeLimit};
@@ -66,7 +70,20 @@ impl From<Error> for Interrupted {
 
 /// Starts a server that the run needs. It dies with this process.
 pub(crate) fn start(command: &mut Command) -> Result<Running, Trouble> {
-    Running::start(command.stdin(Stdio::null()), Group::Tied).map_err(|error| trouble(&error, Limit::OfRun))
+    Running::start(without_terminal(command).stdin(Stdio::null()), Group::Tied).map_err(|error| trouble(&error, Limit::OfRun))
+}
+
+/// restic gives the terminal to ssh, and then takes it for its own process group. A command could no longer read its operator's answer.
+fn without_terminal(command: &mut Command) -> &mut Command {
+    let detach = || {
+        if let Ok(terminal) = open(c"/dev/tty", OFlag::O_RDONLY | OFlag::O_NONBLOCK, Mode::empty()) {
+            // SAFETY: this request has no argument. It concerns only the calling process, which does not lead its session.
+            unsafe { nix::libc::ioctl(terminal.as_raw_fd(), nix::libc::TIOCNOTTY) };
+        }
+        Ok(())
+    };
+    // SAFETY: between fork and exec, this makes only system calls.
+    unsafe { command.pre_exec(detach) }
 }
 
 /// Runs a program until it ends, or until `may_go_on` says that it must not. `line` gets each line that it prints.
@@ -95,7 +112,7 @@ pub(crate) fn run(
         Limit::Work(time) | Limit::Answer(time, _) => TimeLimit::Of(time),
     };
     let mut may_go_on = || may_go_on().map_err(Interrupted::Run);
-    match program::lines(command, input, Group::Tied, time, &mut may_go_on, &mut keep) {
+    match program::lines(without_terminal(command), input, Group::Tied, time, &mut may_go_on, &mut keep) {
         Ok(status) => Ok(Ended { status, errors, begun, name }),
         Err(Interrupted::Program(error)) => Err(trouble(&error, limit).into()),
         Err(Interrupted::Run(stopped)) => Err(stopped),

@@ -2,6 +2,7 @@
 
 pub(super) mod bitmaps;
 pub(super) mod export;
+mod freeze;
 pub(super) mod guard;
 pub(super) mod image;
 pub(super) mod restore;
@@ -14,14 +15,14 @@ use std::time::Duration;
 
 use palisade_client::jobs::Cause;
 use palisade_libvirt::{DomainRef, Pause, RUNNING, SYSTEM, State, connect, description};
-use palisade_os::file;
-use serde_json::Value;
+use palisade_os::{file, wait};
 
 use super::BackupHere;
 use crate::program::{self, Limit};
 
 /// libvirt itself gives up after 30 s if another command holds the guest.
 const ANSWER: Duration = Duration::from_secs(45);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The name of a backup job's socket ends with the number of the process that has begun the job, as in virtnbdbackup's default.
 const SOCKET: &str = "virtnbdbackup.";
 
@@ -95,9 +96,20 @@ pub(super) fn live_images(paths: &[PathBuf]) -> Result<Vec<PathBuf>, String> {
     Ok(images.iter().filter(|image| image.is_file()).filter_map(saved).collect())
 }
 
+/// Asks about a running guest. `None`: it does not run.
+fn ask_running(name: &str, words: &[&str]) -> Result<Option<String>, String> {
+    ask(name, words).map(Some).or_else(|why| {
+        match Path::new(RUNNING).join(format!("{name}.xml")).try_exists() {
+            Ok(false) => Ok(None),
+            Ok(true) | Err(_) => Err(why),
+        }
+    })
+}
+
 /// The description of the guest's backup job, if it has one.
-fn backup_job(name: &str) -> Option<String> {
-    ask(name, &["backup-dumpxml"]).ok()
+fn backup_job(name: &str) -> Result<Option<String>, String> {
+    // libvirt's words for `VIR_ERR_NO_DOMAIN_BACKUP`.
+    ask_running(name, &["backup-dumpxml"]).or_else(|why| if why.contains("backup job id not found") { Ok(None) } else { Err(why) })
 }
 
 /// Whether this host has the programs for the backups of a guest. `own` is one that only this tool needs, with its package.
@@ -112,7 +124,7 @@ pub(super) fn check_programs(backup: &BackupHere, own: (&str, &str)) -> Result<(
 /// Whether a backup job can begin. The job of a process that has ended is ended first.
 pub(super) fn check_is_free(name: &str) -> Result<(), String> {
     end_backup(name)?;
-    backup_job(name).map_or(Ok(()), |_| {
+    backup_job(name)?.map_or(Ok(()), |_| {
         Err(format!(
             "another program is making a backup of {name}, and libvirt allows only one. If no such program runs, run `virsh domjobabort {name}`"
         ))
@@ -122,23 +134,33 @@ pub(super) fn check_is_free(name: &str) -> Result<(), String> {
 /// Undoes all that a backup does to a guest: its frozen file systems, and libvirt's job.
 pub(crate) fn release(name: &str) -> Result<(), String> {
     let ended = end_backup(name);
-    thaw(name).and(ended)
+    freeze::thaw(name).and(ended)
 }
 
 /// Ends libvirt's backup job, if this process has begun it, or a process that has ended. The backup of another program goes on.
 fn end_backup(name: &str) -> Result<(), String> {
-    let has_one =
-        || backup_job(name).and_then(|job| description::socket(&job)).is_some_and(|one| may_end(&one));
-    if !has_one() {
+    let has_one = || {
+        let job = backup_job(name).map_err(|why| format!("{name} may still have a backup job: {why}"))?;
+        Ok::<_, String>(job.and_then(|job| description::socket(&job)).is_some_and(|one| may_end(&one)))
+    };
+    if !has_one()? {
         return Ok(());
     }
-    // The job may end by itself meanwhile.
-    ask(name, &["domjobabort"]).map(drop).or_else(|why| if has_one() { Err(why) } else { Ok(()) })?;
+    // The job may end by itself meanwhile. libvirt ends it when QEMU has confirmed the abort.
+    let why = ask(name, &["domjobabort"]).err().unwrap_or_default();
+    if !wait::within(ANSWER, POLL_INTERVAL, || has_one() == Ok(false)) {
+        return Err(format!("{name} still has a backup job. Run `virsh domjobabort {name}`. {why}"));
+    }
     // QEMU pauses a guest whose write has found the scratch file full.
-    if ask(name, &["domstate", "--reason"])
-        .is_ok_and(|state| State::with_reason(&state) == Some(State::Paused(Pause::StorageFailed)))
-    {
+    let is_paused = || {
+        let state = ask_running(name, &["domstate", "--reason"])?;
+        Ok::<_, String>(state.and_then(|state| State::with_reason(&state)) == Some(State::Paused(Pause::StorageFailed)))
+    };
+    if is_paused()? {
         ask(name, &["resume"])?;
+        if is_paused()? {
+            return Err(format!("{name} is paused, because a write has failed. Check its storage, and run `virsh resume {name}`"));
+        }
     }
     Ok(())
 }
@@ -148,30 +170,6 @@ fn may_end(socket: &str) -> bool {
     let Some(pid) = name.strip_prefix(SOCKET).and_then(|pid| pid.parse::<u32>().ok()) else { return false };
     // A process that has ended has no program, also before its parent has noticed the end.
     pid == std::process::id() || fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default().is_empty()
-}
-
-fn has_agent(name: &str) -> bool {
-    ask(name, &["dumpxml"]).is_ok_and(|xml| description::has_agent(&xml))
-}
-
-/// Whether the guest's file systems are frozen. `None`: its agent does not answer.
-fn is_frozen(name: &str) -> Option<bool> {
-    let question = r#"{"execute":"guest-fsfreeze-status"}"#;
-    let answer = ask(name, &["qemu-agent-command", "--timeout", "5", "--cmd", question]).ok()?;
-    Some(serde_json::from_str::<Value>(&answer).ok()?.get("return")?.as_str()? == "frozen")
-}
-
-fn thaw(name: &str) -> Result<(), String> {
-    if !has_agent(name) || is_frozen(name) == Some(false) {
-        return Ok(());
-    }
-    let why = ask(name, &["domfsthaw"]).err().unwrap_or_default();
-    match is_frozen(name) {
-        Some(true) => {
-            Err(format!("the file systems of {name} are still frozen. Run `virsh domfsthaw {name}`. {why}"))
-        }
-        Some(false) | None => Ok(()),
-    }
 }
 
 #[cfg(test)]

@@ -146,13 +146,20 @@ pub(super) fn list(
     Ok(ledger.marked(backup, snapshots))
 }
 
-/// Reads from a repository under its `lock`. If the tool meets damage, no backup there stays proven.
+/// Reads from a repository under its `lock`. If the tool meets damage twice, no backup there stays proven. A connection that breaks
+/// looks like damage, so `work` is repeated, and has to begin anew.
 pub(super) fn read<T>(
     backup: &BackupHere,
     tool: &dyn Tool,
     lock: Option<&ReadLock>,
-    work: impl FnOnce() -> Result<T, Stopped>,
+    mut work: impl FnMut() -> Result<T, Stopped>,
 ) -> Result<T, Stopped> {
+    match work() {
+        Err(Stopped::Failed(why)) if why.cause == Cause::Corrupt => {
+            eprintln!("warning: {} has returned bad data, which is read again", tool.repository().place);
+        }
+        ended @ (Ok(_) | Err(Stopped::Failed(_) | Stopped::NotHere(_))) => return ended,
+    }
     let why = match work() {
         Err(Stopped::Failed(why)) if why.cause == Cause::Corrupt => why,
         ended @ (Ok(_) | Err(Stopped::Failed(_) | Stopped::NotHere(_))) => return ended,

@@ -232,7 +232,9 @@ impl<'a> Restore<'a> {
             salvages: self.wanted.salvages,
         };
         let tool = self.tool.as_ref();
-        let fetched = repository::read(self.backup, tool, self.lock.as_ref(), || fetch(tool, &wanted, run))?;
+        let fetched = repository::read(self.backup, tool, self.lock.as_ref(), || {
+ make_empty(&place.stage)?;
+ fetch(tool, &wanted, run)})?;
         for one in [place].iter().chain(others) {
             let staged = tool::below(&place.stage, &one.saved);
             if !exists(&staged) || !is_inside(&staged) {

@@ -12,8 +12,9 @@ use palisade_libvirt::description::{self, WrittenDisk, escaped};
 use palisade_os::destroy::WORK_MARK;
 use palisade_os::program::Running;
 
+use super::freeze::{FileSystems, thaw};
 use super::guard::SCRATCH;
-use super::{ANSWER, ask, has_agent, socket, thaw, virsh, virsh_for};
+use super::{ANSWER, ask, socket, virsh, virsh_for};
 use crate::job::Stopped;
 use crate::run::Run;
 use crate::{leftovers, program};
@@ -69,13 +70,20 @@ impl<'a> Export<'a> {
         }
         job += "</disks></domainbackup>";
         let mut begin = virsh_for(self.name, &["backup-begin", "--backupxml", "/dev/stdin"])?;
-        if let Some(why) = has_agent(self.name).then(|| ask(self.name, &["domfsfreeze"]).err()).flatten() {
+        let (freezes, failure) = match FileSystems::read(self.name) {
+            FileSystems::Thawed | FileSystems::Frozen => (true, ask(self.name, &["domfsfreeze"]).err()),
+            FileSystems::OutOfReach => (false, None),
+            FileSystems::Unknown(why) => (false, Some(why)),
+        };
+        if let Some(why) = failure {
             eprintln!(
                 "the backup is like a disk after a power failure, because the freeze has failed: {why}"
             );
         }
         let begun = run.within(ANSWER, &mut begin, job.as_bytes());
-        thaw(self.name)?;
+        if freezes {
+ thaw(self.name)?;
+}
         begun?.0.succeeded()?;
         // A snapshot just before the job would give the saved state other disks than these.
         let now = Self::read(self.name, run)?;

@@ -9,6 +9,7 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::sync::{Mutex, OnceLock};
 use std::time::{Duration, Instant};
@@ -20,7 +21,8 @@ use palisade_client::size;
 use palisade_libvirt::{SYSTEM, connect, description};
 use palisade_os::destroy::{Made, NoData, Owner as _};
 
-use super::{backup_job, domain, end_backup, has_agent, is_frozen, release, socket, thaw};
+use super::freeze::{FileSystems, thaw};
+use super::{backup_job, domain, end_backup, socket};
 use crate::job::Stopped;
 use crate::leftovers::Leftover;
 use crate::run::Run;
@@ -60,6 +62,8 @@ pub(crate) struct Guard<'a> {
     heard: Mutex<Instant>,
     scratch_files: OnceLock<BTreeMap<String, PathBuf>>,
     is_noted: OnceLock<()>,
+    /// Whether the guest's agent has answered before the backup, and has not reported a thaw since the job began.
+    may_be_frozen: AtomicBool,
     /// Why the guard has ended libvirt's job.
     trouble: OnceLock<Trouble>,
 }
@@ -79,8 +83,9 @@ impl<'a> Guard<'a> {
         run.will_remove(noted.clone())?;
         let mut last_resort = last_resort(name, &socket)?;
         let (scratch_files, is_noted, trouble) = Default::default();
+        let may_be_frozen = matches!(FileSystems::read(name), FileSystems::Thawed | FileSystems::Frozen).into();
         let guard =
-            Self { name, socket, sizes, heard: Instant::now().into(), scratch_files, is_noted, trouble };
+            Self { name, socket, sizes, heard: Instant::now().into(), scratch_files, is_noted, may_be_frozen, trouble };
         let result = std::thread::scope(|threads| {
             let ((_goes_on, for_room), (_goes_on_too, for_thaw), guard) =
                 (mpsc::channel(), mpsc::channel(), &guard);
@@ -88,7 +93,10 @@ impl<'a> Guard<'a> {
             threads.spawn(move || guard.keep_thawed(&for_thaw));
             backup(guard)
         });
-        let released = release(name);
+        let ended = end_backup(name);
+        // The silence of an agent that has frozen nothing, as in a paused guest, fails no backup.
+        let needs_thaw = guard.may_be_frozen.load(Relaxed) || FileSystems::read(name) == FileSystems::Frozen;
+        let released = if needs_thaw { thaw(name).and(ended) } else { ended };
         // If the process has ended, nothing is left to do.
         drop(last_resort.stdin.take().map(|mut pipe| pipe.write_all(b"\n")));
         drop(last_resort.wait());
@@ -132,7 +140,8 @@ impl<'a> Guard<'a> {
             return Ok(());
         }
         if self.scratch_files.get().is_none() {
-            let job = backup_job(self.name)
+            // If libvirt does not answer, the next look asks again.
+            let job = backup_job(self.name).unwrap_or_default()
                 .filter(|job| description::socket(job).is_some_and(|one| self.socket == *one));
             let Some(job) = job else { return Ok(()) };
             self.scratch_files.get_or_init(|| description::scratch_files(&job));
@@ -159,11 +168,10 @@ impl<'a> Guard<'a> {
         while goes_on.recv_timeout(ASK) == Err(RecvTimeoutError::Timeout) {
             // The tool freezes only before it begins the job.
             let has_begun = self.scratch_files.get().is_some();
-            let is_frozen = if has_agent(self.name) { is_frozen(self.name) } else { Some(false) };
-            match is_frozen {
-                Some(false) if has_begun => return,
-                Some(false) => frozen_since = None,
-                Some(true) if frozen_since.get_or_insert_with(Instant::now).elapsed() >= FROZEN_MAX => {
+            match FileSystems::read(self.name) {
+                FileSystems::Thawed | FileSystems::OutOfReach if has_begun => return self.may_be_frozen.store(false, Relaxed),
+                FileSystems::Thawed | FileSystems::OutOfReach => frozen_since = None,
+                FileSystems::Frozen if frozen_since.get_or_insert_with(Instant::now).elapsed() >= FROZEN_MAX => {
                     eprintln!(
                         "the file systems of {} were frozen for {} s, and are thawed",
                         self.name,
@@ -171,7 +179,7 @@ impl<'a> Guard<'a> {
                     );
                     thaw(self.name).unwrap_or_else(|why| eprintln!("{why}"));
                 }
-                Some(true) | None => {}
+                FileSystems::Frozen | FileSystems::Unknown(_) => {}
             }
         }
     }

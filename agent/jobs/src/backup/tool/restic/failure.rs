@@ -24,7 +24,7 @@ const BEGINNINGS: [(&str, Failure); 8] = [
 ];
 
 /// The beginnings of the last part of a line, in lower case: errors of Linux, Go, ssh and S3.
-const REASONS: [(&str, Failure); 20] = [
+const REASONS: [(&str, Failure); 21] = [
     ("invalid data returned", Failure::Damaged),
     ("no space left on device", Failure::Full),
     ("disk quota exceeded", Failure::Full),
@@ -32,6 +32,7 @@ const REASONS: [(&str, Failure); 20] = [
     ("the access key id you provided does not exist", Failure::LoginRejected),
     ("the aws access key id you provided does not exist", Failure::LoginRejected),
     ("ciphertext verification failed", Failure::Damaged),
+    ("connection lost", Failure::Unreachable),
     ("connection refused", Failure::Unreachable),
     ("connection timed out", Failure::Unreachable),
     ("i/o timeout", Failure::Unreachable),
@@ -121,6 +122,7 @@ fn of_line(line: &str) -> Failure {
         Some(502..=504) => Failure::Unreachable,
         Some(507) => Failure::Full,
         Some(_) => Failure::Refused,
+        None if step == "ssh command exited" => Failure::Unreachable,
         None if line.split(": ").skip(1).any(|part| part == "x509") => Failure::Refused,
         None if line.split(": ").any(|part| part.starts_with("unable to start the sftp session")) => {
             Failure::NoSftpSession
@@ -191,6 +193,8 @@ mod tests {
                 Failure::Full,
             ),
             (1, "Fatal: repository contains errors", Failure::Damaged),
+            (1, "pack 1f failed to download: StreamPack: connection lost\nFatal: repository contains errors", Failure::Unreachable),
+            (1, "Load(<data/1f>) failed: ssh command exited: exit status 255\nFatal: repository contains errors", Failure::Unreachable),
             (
                 1,
                 "Fatal: unable to open repository at sftp:b:/r: unable to start the sftp session, error: EOF",

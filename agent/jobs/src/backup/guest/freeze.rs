@@ -1,0 +1,73 @@
+//! The file systems of a guest, which its agent freezes while a backup begins. They count as thawed only when the agent says so.
+
+use palisade_libvirt::description;
+use serde_json::Value;
+
+use super::{ask, ask_running};
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum FileSystems {
+    Thawed,
+    Frozen,
+    /// The guest does not run, has no agent, or forbids the freeze.
+    OutOfReach,
+    /// libvirt or the agent does not answer, for this reason.
+    Unknown(String),
+}
+
+impl FileSystems {
+    pub(super) fn read(name: &str) -> Self {
+        let question = r#"{"execute":"guest-fsfreeze-status"}"#;
+        match ask_running(name, &["dumpxml"]) {
+            Ok(Some(xml)) if description::has_agent(&xml) => {
+                Self::of(ask(name, &["qemu-agent-command", "--timeout", "5", "--cmd", question]))
+            }
+            Ok(Some(_) | None) => Self::OutOfReach,
+            Err(why) => Self::Unknown(why),
+        }
+    }
+
+    fn of(answer: Result<String, String>) -> Self {
+        let json = answer.as_ref().ok().and_then(|text| serde_json::from_str::<Value>(text).ok());
+        match (json.as_ref().and_then(|json| json.get("return")?.as_str()), answer) {
+            (Some("thawed"), _) => Self::Thawed,
+            (Some("frozen"), _) => Self::Frozen,
+            // The agent itself has refused. A frozen one always answers this question.
+            (_, Err(why)) if why.contains("unable to execute QEMU agent command") => Self::OutOfReach,
+            (_, Ok(text) | Err(text)) => Self::Unknown(text),
+        }
+    }
+}
+
+pub(super) fn thaw(name: &str) -> Result<(), String> {
+    if matches!(FileSystems::read(name), FileSystems::Thawed | FileSystems::OutOfReach) {
+        return Ok(());
+    }
+    let why = ask(name, &["domfsthaw"]).err().unwrap_or_default();
+    let (state, why) = match FileSystems::read(name) {
+        FileSystems::Thawed | FileSystems::OutOfReach => return Ok(()),
+        FileSystems::Frozen => ("are still frozen", why),
+        FileSystems::Unknown(why) => ("may still be frozen", why),
+    };
+    Err(format!("the file systems of {name} {state}. Run `virsh domfsthaw {name}`. {why}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::FileSystems;
+
+    #[test]
+    fn a_silent_agent_has_not_said_that_the_guest_is_thawed() {
+        let silent = "error: Guest agent is not responding: Guest agent not available for now";
+        let forbidden = "error: unable to execute QEMU agent command 'guest-fsfreeze-status': Command has been disabled";
+        for (answer, expected) in [
+            (Ok(r#"{"return":"thawed"}"#), FileSystems::Thawed),
+            (Ok(r#"{"return":"frozen"}"#), FileSystems::Frozen),
+            (Ok(""), FileSystems::Unknown(String::new())),
+            (Err(silent), FileSystems::Unknown(silent.to_owned())),
+            (Err(forbidden), FileSystems::OutOfReach),
+        ] {
+            assert_eq!(FileSystems::of(answer.map(str::to_owned).map_err(str::to_owned)), expected);
+        }
+    }
+}
