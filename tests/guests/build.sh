@@ -20,7 +20,7 @@ fail() {
 case $kernel in
     stable)
         modules="virtio_pci virtio_net virtio_scsi virtio_blk sd_mod sg
-            target_core_mod target_core_iblock target_core_file iscsi_target_mod crc32c_generic brd loop ext4
+            target_core_mod target_core_iblock target_core_file iscsi_target_mod crc32c_generic brd loop ext4 fuse
             watchdog i6300esb lpc_ich iTCO_wdt softdog pretimeout_panic pretimeout_noop
             nvme-tcp nvmet nvmet-tcp
             dm-mod dm-thin-pool nfsd nfsv4 drbd

@@ -295,15 +295,22 @@ const acts = {
     await inspect(page);
     await page.click("a:text('Restore db to a time')");
     await page.locator("#at:focus").waitFor();
+    await page.locator("button:text('Choose tuesday')").waitFor();
     await page.keyboard.type("2024-01-02 13:00 UTC");
     await page.click("button:text('Continue')");
-    await shows(page, ".verdict.alarm", /2024-01-02T13:00:00Z.*replaces its live data/s);
+    await shows(page, ".verdict.alarm", /data of 2024-01-02T12:00:00Z.*The backup tuesday of .*replaces its live data/s);
     await page.locator("#reason:focus").waitFor();
     await page.keyboard.type("a DELETE");
     await page.click("button.down");
+    await shows(page, "#result", /the data that you expect\?\s*$/);
     await page.click("button:text('Yes')");
     await shows(page, "#result", /^done/);
     assert.equal(read("/srv/db/from"), "tuesday");
+    await page.goto(`${address}orders/new?order=plan-run+restore-db`);
+    await inspect(page, "restore-choice");
+    await page.click("button:text('Choose monday')");
+    await shows(page, "main", /The backup monday of .*replaces \/srv\/db/s);
+    await inspect(page, "restore-plan");
   },
 
   // nginx has its defaults, and serves the page of b under /ha/, and that of a on another port of the same name.

@@ -1,5 +1,7 @@
 //! The backups of the configuration, as commands about them need them.
 
+pub(crate) mod choice;
+
 use std::path::Path;
 use std::process::ExitCode;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
@@ -89,6 +91,14 @@ impl Backups {
         }
     }
 
+    /// Fails unless this host can make the backup now.
+    pub(crate) fn check_saves_here(&self, backup: &BackupHere) -> Result<(), Failure> {
+        if self.status.as_ref().is_some_and(|status| backup.has_stopped_guest(status)) {
+            return Ok(());
+        }
+        self.check_here(&backup.job(BackupTask::Save))
+    }
+
     /// Runs a job of a backup now, and prints its result.
     pub(crate) fn run_now(&self, backup: &BackupHere, task: BackupTask) -> Ended {
         let job = backup.job(task);
@@ -107,7 +117,7 @@ impl Backups {
     /// Makes a backup now, and prints its result. If it `is_routine`, `keep` treats it like a scheduled one.
     pub(crate) fn save_now(&self, backup: &BackupHere, is_routine: bool) -> Ended {
         let job = backup.job(BackupTask::Save);
-        self.check_here(&job)?;
+        self.check_saves_here(backup)?;
         job.catch_up();
         run_job(job.name(), || backup.set_next_is_routine(is_routine))
     }
@@ -116,15 +126,24 @@ impl Backups {
 /// Pins a backup with a `note`, or unpins it without one, and prints the result.
 pub(crate) fn set_pin(backup: &BackupHere, id: Option<&str>, note: Option<&str>) -> Ended {
     let results = backup.set_pin(id, note, &by_operator(None));
-    let state = if note.is_some() { "is pinned" } else { "is not pinned, and stays as long as `keep` wants it" };
+    let state =
+        if note.is_some() { "is pinned" } else { "is not pinned, and stays as long as `keep` wants it" };
     for one in results.iter().flatten() {
-        print(&format!("snapshot {} of {} in {} {state}\n", one.short_id(), time::shown(one.time), one.repository));
+        print(&format!(
+            "snapshot {} of {} in {} {state}\n",
+            one.short_id(),
+            time::shown(one.time),
+            one.repository
+        ));
     }
     if results.is_empty() {
         let name = &backup.settings.name;
-        return Err(Failure::failed(format!("there is no such backup. `palisade backup list {name}` shows the ids")));
+        return Err(Failure::failed(format!(
+            "there is no such backup. `palisade backup list {name}` shows the ids"
+        )));
     }
-    let failures: Vec<String> = results.iter().filter_map(|one| Some(one.as_ref().err()?.to_string())).collect();
+    let failures: Vec<String> =
+        results.iter().filter_map(|one| Some(one.as_ref().err()?.to_string())).collect();
     if failures.is_empty() { Ok(ExitCode::SUCCESS) } else { Err(Failure::failed(failures.join(". "))) }
 }
 

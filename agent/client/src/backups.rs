@@ -1,8 +1,13 @@
 //! The part of a backup's ledger that other programs read.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
+
+use crate::RestorePoint;
+use crate::restore::{RestorePlan, Writes};
 
 /// The name of the note is this, followed by the name of the backup.
 pub const LEDGER: &str = "backup-";
@@ -13,6 +18,20 @@ pub struct Listing {
     /// The newest ones that each repository has listed after the last backup, by its place.
     #[serde(default)]
     pub listed: BTreeMap<String, Vec<Listed>>,
+    /// Absent if release 0.4.0 has changed the ledger last.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scope: Option<Scope>,
+}
+
+/// What the backups of a workload have in common.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Scope {
+    /// The places of the repositories, in the order in which a restore tries them.
+    pub repositories: Vec<String>,
+    /// What the newest backup has saved.
+    pub paths: Vec<PathBuf>,
+    /// Whether the WAL leads on from each backup.
+    pub has_log: bool,
 }
 
 /// One backup in a repository.
@@ -25,6 +44,9 @@ pub struct Listed {
     /// Whether it was proven by restoring it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub proven: bool,
+    /// Whether it has much less data than the ones before.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub shrunk: bool,
 }
 
 impl Listing {
@@ -38,11 +60,64 @@ impl Listing {
         self.listed.values().flatten().map(|one| one.time_ms).min().filter(|_| is_whole)
     }
 
+    /// What a restore on this host would do. `None`: no listed backup has that data.
+    #[must_use]
+    pub fn plan(&self, point: &RestorePoint, host: &str) -> Option<RestorePlan> {
+        let Scope { repositories, paths, has_log } = self.scope.as_ref()?;
+        let second = point.time().map(crate::time::seconds);
+        let fits = |one: &&Listed| {
+            point.snapshot().is_none_or(|id| id == one.id)
+                && second.is_none_or(|second| one.time_ms / 1000 <= second)
+        };
+        let rank = |one: &&Listed| (second == Some(one.time_ms / 1000), !one.shrunk, one.time_ms);
+        let (place, chosen) = repositories
+            .iter()
+            .find_map(|place| Some((place, self.listed.get(place)?.iter().filter(fits).max_by_key(rank)?)))?;
+        Some(RestorePlan {
+            time: SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(chosen.time_ms))?,
+            id: chosen.id.clone(),
+            repository: place.clone(),
+            writes: has_log.then(|| Writes::of(point.time(), point.snapshot().is_some())),
+            host: host.to_owned(),
+            paths: paths.clone(),
+            proven: chosen.proven,
+        })
+    }
+
     /// Those of all repositories, the newest first.
     #[must_use]
     pub fn newest_first(&self) -> Vec<&Listed> {
         let mut all: Vec<&Listed> = self.listed.values().flatten().collect();
         all.sort_by_key(|one| std::cmp::Reverse(one.time_ms));
         all
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_plan_names_the_backup_that_a_time_leads_to() {
+        let listing: Listing = serde_json::from_str(
+            r#"{"scope":{"repositories":["/z","/a"],"paths":[],"has_log":false},"listed":{
+            "/z":[{"id":"3","time_ms":30500,"shrunk":true},{"id":"2","time_ms":20500}],
+            "/a":[{"id":"4","time_ms":21000},{"id":"1","time_ms":10000}]}}"#,
+        )
+        .unwrap();
+        for (point, expected) in [
+            ("newest", Some("2")),
+            ("1970-01-01T00:00:20Z", Some("2")),
+            ("1970-01-01T00:00:30Z", Some("3")),
+            ("1970-01-01T00:00:19Z", Some("1")),
+            ("1970-01-01T00:00:09Z", None),
+            ("snapshot 4", Some("4")),
+        ] {
+            assert_eq!(
+                listing.plan(&point.parse().unwrap(), "a").map(|plan| plan.id).as_deref(),
+                expected,
+                "{point}"
+            );
+        }
     }
 }

@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use crate::format::{self, JOB};
 
 /// The results of the jobs, which outlive a reboot.
-const RESULTS: &str = "/var/lib/palisade/jobs";
+pub const RESULTS: &str = "/var/lib/palisade/jobs";
 /// Locks and progress, which do not.
 const RUNS: &str = "/run/palisade/jobs";
 /// Ends the name of the file in which a run notes what has to be removed if it is interrupted.

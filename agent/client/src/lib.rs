@@ -24,6 +24,7 @@ pub mod plans;
 pub mod processes;
 pub mod push;
 pub mod readiness;
+pub mod restore;
 mod restore_point;
 pub mod routes;
 pub mod statement;

@@ -298,25 +298,39 @@ impl PlanRun {
     /// The state in a sentence, with the commands that help.
     #[must_use]
     pub fn summary(&self) -> String {
-        let (plan, step) = (&self.plan, self.step());
+        let plan = &self.plan;
         let named = self.question().map(|question| format!(" --question {question}")).unwrap_or_default();
+        let help = match &self.state {
+            RunState::Asks(_) if self.takes_time => {
+                format!(
+                    " Run `palisade plan answer {plan}{named} --at TIME` (or `--snapshot ID`, or `--at newest`), or answer no"
+                )
+            }
+            RunState::Halted(_) if self.takes_time => {
+                format!(
+                    ". Run `palisade plan answer {plan}{named} again`, add `--at TIME` for another time, or answer no"
+                )
+            }
+            RunState::Asks(_) => {
+                format!(" Run `palisade plan answer {plan}{named} yes`, or answer no or undo")
+            }
+            RunState::Halted(_) => {
+                format!(". Run `palisade plan answer {plan}{named} again`, or answer skip or undo")
+            }
+            RunState::Running | RunState::Done | RunState::Undone | RunState::Stopped(_) => String::new(),
+        };
+        self.state_in_words() + &help
+    }
+
+    /// The state in a sentence, for a page that has buttons for the answers.
+    #[must_use]
+    pub fn state_in_words(&self) -> String {
+        let (plan, step) = (&self.plan, self.step());
         match &self.state {
             RunState::Running if self.undoes => format!("plan {plan} undoes {step} on {}", self.host),
             RunState::Running => format!("plan {plan} is at {step} on {}", self.host),
-            RunState::Asks(question) if self.takes_time => format!(
-                "plan {plan} waits for an answer: {question} Run `palisade plan answer {plan}{named} --at TIME` (or `--snapshot ID`, or `--at newest`), or answer no"
-            ),
-            RunState::Halted(why) if self.takes_time => format!(
-                "plan {plan} waits at {step}: {why}. Run `palisade plan answer {plan}{named} again`, add `--at TIME` for another time, or answer no"
-            ),
-            RunState::Asks(question) => {
-                format!(
-                    "plan {plan} waits for an answer: {question} Run `palisade plan answer {plan}{named} yes`, or answer no or undo"
-                )
-            }
-            RunState::Halted(why) => format!(
-                "plan {plan} waits at {step}: {why}. Run `palisade plan answer {plan}{named} again`, or answer skip or undo"
-            ),
+            RunState::Asks(question) => format!("plan {plan} waits for an answer: {question}"),
+            RunState::Halted(why) => format!("plan {plan} waits at {step}: {why}"),
             RunState::Done => format!("plan {plan} is done"),
             RunState::Undone => format!("plan {plan} is undone"),
             RunState::Stopped(by) => match &self.ends_on {

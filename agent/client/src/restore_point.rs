@@ -33,6 +33,12 @@ impl RestorePoint {
         if let Point::Time(time) = self.0 { Some(time) } else { None }
     }
 
+    /// The id of its backup, if it is given by one.
+    #[must_use]
+    pub fn snapshot(&self) -> Option<&str> {
+        if let Point::Snapshot(id) = &self.0 { Some(id) } else { None }
+    }
+
     /// The option of `palisade restore`. The newest data needs none.
     #[must_use]
     pub fn option(&self) -> Option<String> {

@@ -2,6 +2,7 @@
 
 pub mod devices;
 pub mod ownership;
+pub mod plan;
 
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -13,7 +14,7 @@ use palisade_os::file::{self, Access, Survives};
 
 use crate::libvirt::{self, Domain};
 use crate::state::seal::Seal;
-use crate::state::{LocalGuestState, Reader, RestoredOn, State};
+use crate::state::{LocalGuestState, Reader, RestoredOn, State, is_standby};
 use crate::{at, unique};
 
 /// The file with the UEFI variables in a state that is restored to another place.
@@ -36,7 +37,30 @@ pub fn capture(name: &str) -> Result<(PathBuf, Vec<u8>), String> {
         ..State::default()
     };
     state.take_files(running, SystemTime::UNIX_EPOCH)?;
-    Ok((folder, state.encode()?))
+    let bytes = state.encode()?;
+    // Without the seal, a restore asks the operator to trust the backup.
+    Ok((folder, own.seal(&bytes).unwrap_or(bytes)))
+}
+
+/// The definition of a stopped guest, and its saved state as [`capture`] returns it.
+///
+/// # Errors
+/// This host cannot read the state.
+pub fn capture_stopped(name: &str) -> Result<(String, (PathBuf, Vec<u8>)), String> {
+    let own = LocalGuestState::of(name);
+    let folder = own.place().map(|place| PathBuf::from(place.folder));
+    if folder.as_deref().is_some_and(is_standby) {
+        return Err(format!(
+            "DRBD lets no host read the disks of {name} while it is stopped. Start it first"
+        ));
+    }
+    let (folder, saved) = folder
+        .zip(devices::present(&own)?)
+        .ok_or_else(|| format!("this host has no saved state of {name}. Start it first"))?;
+    let definition = saved.definition()?.without_backing_files();
+    let State { variables, tpm, snapshots, .. } = saved;
+    let state = State { definition, variables, tpm, snapshots, ..State::default() };
+    Ok((saved.definition, (folder, state.encode()?)))
 }
 
 /// The definition from which a guest without `xml` starts next, if this host has its state.
@@ -84,16 +108,20 @@ pub fn restore(
         .flatten()
         .filter(|now| now.seal != Seal::Broken)
         .unwrap_or_default();
-    let definition = state.definition()?.with_images(images);
+    let saved = state.definition()?;
+    // libvirt takes an empty name for an empty drive.
+    let ejected = plan::missing_media(&saved).into_iter().map(|disk| (disk.target.clone(), PathBuf::new()));
+    let definition = saved.with_images(&ejected.chain(images.iter().cloned()).collect::<Vec<_>>());
     State {
         definition,
         series: place.series,
-        snapshots: Vec::new(),
+        variables: state.variables,
+        tpm: state.tpm,
         came_with_disks,
         restored_on: Some(RestoredOn { host: me.to_owned(), has_devices: !images.is_empty() }),
         identities,
         same_disks,
-        ..state
+        ..State::default()
     }
     .write(target, &own)
 }

@@ -70,7 +70,8 @@ impl From<Error> for Interrupted {
 
 /// Starts a server that the run needs. It dies with this process.
 pub(crate) fn start(command: &mut Command) -> Result<Running, Trouble> {
-    Running::start(without_terminal(command).stdin(Stdio::null()), Group::Tied).map_err(|error| trouble(&error, Limit::OfRun))
+    Running::start(without_terminal(command).stdin(Stdio::null()), Group::Tied)
+        .map_err(|error| trouble(&error, Limit::OfRun))
 }
 
 /// restic gives the terminal to ssh, and then takes it for its own process group. A command could no longer read its operator's answer.

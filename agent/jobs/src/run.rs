@@ -239,7 +239,7 @@ impl<'a> Run<'a> {
     }
 
     /// Tells operators what the run does now.
-    pub(crate) fn step(&self, step: &str) {
+    pub fn step(&self, step: &str) {
         self.tell(Progress { step: step.to_owned(), ..Progress::default() }, false);
     }
 

@@ -61,6 +61,8 @@ pub struct Disk {
     pub is_written: bool,
     /// The guest also starts without it.
     pub is_optional: bool,
+    /// Whether it is a drive for CDs or floppy disks, which may be empty.
+    pub is_removable: bool,
     /// The file to which a block job writes, and which may replace the disk at any time.
     pub mirror: Option<PathBuf>,
     /// The file or device to which a block job copies the disk, with whether it has all data.
@@ -306,6 +308,7 @@ pub(crate) fn disk(node: Node<'_, '_>) -> Disk {
         has_backing: children(node, "backingStore").any(|backing| backing.has_children()),
         is_encrypted,
         is_optional: of_source("startupPolicy") == Some("optional"),
+        is_removable: matches!(node.attribute("device"), Some("cdrom" | "floppy")),
         mirror: child(node, "mirror")
             .and_then(|mirror| attribute(mirror, "source", "file"))
             .map(PathBuf::from),

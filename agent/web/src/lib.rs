@@ -23,6 +23,7 @@ mod protection;
 mod records;
 mod refusal;
 mod report;
+mod restore;
 mod server;
 mod sessions;
 mod source;

@@ -9,6 +9,7 @@ commands! {
     Guests(guests),
     Run(run),
     Restore(restore),
+    Files(files),
     Test(test),
     Verify(verify),
     Pin(pin),

@@ -8,7 +8,6 @@ mod volumes;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::mpsc;
-use std::time::SystemTime;
 
 use clap::Args;
 use live::LiveWorkload;
@@ -16,8 +15,9 @@ use palisade_client::jobs::JobFiles;
 use palisade_client::time;
 use palisade_jobs::Run;
 use palisade_jobs::backup::restore::{RESTORE, Restore, Wanted};
-use palisade_jobs::backup::{BackupHere, Fetched, Snapshot, Which};
+use palisade_jobs::backup::{BackupHere, Fetched, Snapshot};
 
+use crate::backups::choice::Choice;
 use crate::backups::{Backups, by_operator, show_progress};
 use crate::command::{Ended, Failure, failed, print};
 use crate::files::JOURNAL;
@@ -33,24 +33,8 @@ use crate::terminal;
 pub(crate) struct Options {
     /// The backup's name in the configuration.
     name: String,
-    /// Restore the last backup from this time or before. With pgbackrest, restore the data of exactly this time. By default, the newest data.
-    ///
-    /// Examples: "2026-12-24 15:30", "2026-12-24 15:30:01.25+01", "2026-12-24 14:30:01 UTC", "yesterday 18:00", "2h ago". A time without an
-    /// offset is in this host's time zone. A day without a time means its end.
-    #[arg(long, value_name = "TIME", value_parser = moment)]
-    at: Option<At>,
-    /// Restore the backup with this id, as `palisade backup list NAME` shows it.
-    #[arg(long, value_name = "ID")]
-    snapshot: Option<String>,
-    /// Restore only a backup that has passed a restore test.
-    #[arg(long)]
-    proven: bool,
-    /// Restore only from this repository: `first`, `second`, or its place as the configuration has it.
-    #[arg(long, value_name = "PLACE")]
-    repository: Option<String>,
-    /// Restore a backup that the cluster with this name has made.
-    #[arg(long, value_name = "NAME", conflicts_with = "snapshot")]
-    cluster: Option<String>,
+    #[command(flatten)]
+    choice: Choice,
     /// Restore only this file or directory of the backup.
     #[arg(long, value_name = "PATH")]
     only: Option<PathBuf>,
@@ -66,6 +50,9 @@ pub(crate) struct Options {
     /// Go on past damaged data in a repository of restic, and say what is missing.
     #[arg(long)]
     salvage: bool,
+    /// With virtnbdbackup: use the paths and the definition in the backup, although no present key of this cluster has sealed them.
+    #[arg(long, conflicts_with = "other")]
+    trust_backup: bool,
     /// Leave the workload stopped afterwards.
     #[arg(long, conflicts_with = "other")]
     no_start: bool,
@@ -77,56 +64,16 @@ pub(crate) struct Options {
     yes: bool,
 }
 
-/// People also copy the id of a snapshot into `--at`.
-#[derive(Clone, Debug)]
-enum At {
-    Time(SystemTime),
-    Snapshot(String),
-}
-
-fn moment(text: &str) -> Result<At, String> {
-    match text.len() >= 8 && text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-        true => Ok(At::Snapshot(text.to_owned())),
-        false => time::typed(text, SystemTime::now()).map(At::Time),
-    }
-}
-
 impl Options {
     fn wanted<'a>(&'a self, backup: &'a BackupHere, below: Option<&'a Path>) -> Result<Wanted<'a>, Failure> {
-        let (at, snapshot) = match &self.at {
-            Some(At::Time(time)) => (Some(*time), self.snapshot.as_deref()),
-            Some(At::Snapshot(_)) if self.snapshot.is_some() => {
-                return Err(Failure::usage("--at and --snapshot both name a backup. Leave one out"));
-            }
-            Some(At::Snapshot(id)) => (None, Some(id.as_str())),
-            None => (None, self.snapshot.as_deref()),
-        };
-        let places: Vec<&str> = backup.settings.repositories.iter().map(|one| one.place.as_str()).collect();
-        let place = |typed: &str| {
-            let is_it = |(word, place): &(&str, &str)| {
-                *word == typed || place.trim_end_matches('/') == typed.trim_end_matches('/')
-            };
-            ["first", "second"]
-                .into_iter()
-                .zip(places.iter().copied())
-                .find(is_it)
-                .map(|(_, place)| place)
-                .ok_or_else(|| {
-                    Failure::usage(format!(
-                        "backup {} has no repository `{typed}`. Configured: {}",
-                        self.name,
-                        places.join(", ")
-                    ))
-                })
-        };
-        let repository = self.repository.as_deref().map(place).transpose()?;
-        let which = Which { snapshot, proven: self.proven, cluster: self.cluster.as_deref(), repository };
+        let (at, which) = self.choice.of(backup)?;
         Ok(Wanted {
             at,
             only: self.only.as_deref(),
             below,
             images: Some(&self.images),
             salvages: self.salvage,
+            trusts_backup: self.trust_backup,
             which,
         })
     }
@@ -188,7 +135,7 @@ fn restore(
                 "the agent is writing to {JOURNAL}. Restore other files with --only, or all of them with --as DIR, or stop the agent first"
             )));
         }
-        agree(options, backup, &restore, wanted, live)?;
+        agree(options, &restore, live)?;
         let record = |text: String| {
             let (Snapshot { repository, .. }, id) = (&restore.snapshot, restore.snapshot.short_id());
             let into =
@@ -241,13 +188,7 @@ fn put_in_place(
 }
 
 /// Says what will happen, and asks.
-fn agree(
-    options: &Options,
-    backup: &BackupHere,
-    restore: &Restore<'_>,
-    wanted: Wanted<'_>,
-    live: Option<&LiveWorkload<'_>>,
-) -> Result<(), Failure> {
+fn agree(options: &Options, restore: &Restore<'_>, live: Option<&LiveWorkload<'_>>) -> Result<(), Failure> {
     let time = time::shown(restore.snapshot.time);
     if let Some(there) = restore.paths.iter().find(|place| place.kept.is_some()).filter(|_| !options.replace)
     {
@@ -262,24 +203,25 @@ fn agree(
     devices::check(restore, options.replace, live.is_some() && !options.no_start)?;
     live.and_then(|live| live.lost.as_ref()).map_or(Ok(()), |lost| lost.check(restore))?;
     live.map_or(Ok(()), |live| live.check_mounts(restore, !options.no_start))?;
-    let log = match wanted.at {
-        _ if !backup.settings.archives() => String::new(),
-        Some(at) => format!(", with the writes until {}", time::shown(at)),
-        None if wanted.which.snapshot.is_some() => ", without later writes".to_owned(),
-        None => ", with all later writes that the archive has".to_owned(),
-    };
-    print(&format!("The backup of {time} will be restored from {}{log}:\n", restore.snapshot.repository));
+    match &restore.obstacle {
+        Some(why) if live.is_some() && !options.no_start => {
+            return Err(Failure::failed(format!(
+                "nothing was restored, because the guest of this backup could not start here: {why}. To restore it all the same, add --no-start. To keep the present definition, restore each disk with --only"
+            )));
+        }
+        Some(why) => eprintln!("warning: the guest of this backup cannot start here: {why}"),
+        None => {}
+    }
+    let plan = restore.plan();
+    print(&format!("{}:\n", plan.headline()));
     print(&devices::in_words(restore, &options.images));
     for place in restore.paths.iter().filter(|place| !place.is_for_device) {
         let kept = place.kept.as_deref().map(Path::display);
         let kept = kept.map(|kept| format!("\n    The present files are kept as {kept}"));
         print(&format!("  {}{}\n", place.target.display(), kept.unwrap_or_default()));
     }
-    print(if restore.snapshot.proven {
-        "This backup has passed a restore test.\n"
-    } else {
-        "This backup has not passed a restore test. For the newest one that has, add --proven\n"
-    });
+    print(plan.tested());
+    print(if plan.proven { "\n" } else { " For the newest one that has, add --proven\n" });
     restore.remarks.iter().for_each(|remark| print(&format!("{remark}\n")));
     live.iter().flat_map(|live| &live.lost).for_each(|lost| print(&lost.in_words()));
     live.iter().for_each(|live| print(&live.in_words(restore, !options.no_start)));

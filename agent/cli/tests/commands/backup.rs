@@ -20,7 +20,7 @@ fn a_backup_is_made_on_the_host_that_runs_the_workload() {
         ]
         .concat(),
     );
-    let said = host.refused("backup run shop");
+    let said = host.refused("backup run shop --routine");
     assert!(said.contains("run `palisade backup run shop --init`"), "{said}");
     let said = host.palisade("backup run shop --init");
     assert!(said.contains("saved 0.0 KiB in snapshot "), "{said}");
@@ -34,7 +34,7 @@ fn a_backup_is_made_on_the_host_that_runs_the_workload() {
     host.waits("hosts", |row| row["succeeded_ms"].is_u64());
     host.runs_workload("b");
     host.waits("shop", |row| row["not_here"] == "workload db runs on host b");
-    let said = host.refused("backup run shop");
+    let said = host.refused("backup run shop --routine");
     assert!(said.contains("workload db runs on host b"), "{said}");
     jobs.kill().unwrap();
     jobs.wait().unwrap();
@@ -45,11 +45,13 @@ fn a_backup_is_made_on_the_host_that_runs_the_workload() {
 fn each_trouble_with_a_repository_is_named_and_the_next_run_goes_on() {
     let host = Host::start(&backup("shop", "workload = \"db\"", "DIR/shop", "paths = [\"/run/shop\"], "));
     host.create_repository("shop");
-    host.palisade("backup run shop");
-    host.palisade("backup run shop");
+    host.palisade("backup run shop --routine");
+    host.palisade("backup run shop --routine");
     let write = |path: &str, text: &str| std::fs::write(host.path(path), text).unwrap();
     write("/etc/palisade/b.pass", "other");
-    assert!(host.refused("backup run shop").contains("Check the password in file /etc/palisade/b.pass"));
+    assert!(
+        host.refused("backup run shop --routine").contains("Check the password in file /etc/palisade/b.pass")
+    );
     host.waits("shop", |row| row["cause"] == "password");
     // As an editor of Windows saves it.
     write("/etc/palisade/b.pass", "\u{feff}secret\r\n");
@@ -64,7 +66,7 @@ fn each_trouble_with_a_repository_is_named_and_the_next_run_goes_on() {
     let mut other = host.command("unshare", "--uts sh -c");
     let mut other = other.arg(script).stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
     host.waits("shop", |_| palisade_testing::read_dir(repository.join("locks")).unwrap().count() > 0);
-    let said = host.palisade("backup run shop");
+    let said = host.palisade("backup run shop --routine");
     assert!(said.contains("old backups were not deleted: the repository is locked by process"), "{said}");
     host.waits("shop", |row| row["cause"] == "locked");
     other.kill().unwrap();
@@ -73,7 +75,7 @@ fn each_trouble_with_a_repository_is_named_and_the_next_run_goes_on() {
     for lock in palisade_testing::read_dir(repository.join("locks")).unwrap() {
         palisade_testing::remove_file(lock.unwrap().path()).unwrap();
     }
-    let said = host.palisade("backup run shop");
+    let said = host.palisade("backup run shop --routine");
     assert!(!said.contains("warning"), "{said}");
     let kept: Vec<Value> = serde_json::from_str(&host.palisade("backup list shop --json")).unwrap();
     assert_eq!(kept.len(), 2);
@@ -95,11 +97,11 @@ fn own_programs_save_and_restore_and_nothing_outlasts_a_killed_proof() {
     let write = |path: &str, text: &str| std::fs::write(host.path(path), text).unwrap();
     write("/run/tar", "exit 0");
     assert!(
-        host.refused("backup run shop")
+        host.refused("backup run shop --routine")
             .contains("has ended without an error, but `/bin/sh /run/tar list` shows no new backup")
     );
     write("/run/tar", &example.replace("srv/shop", "run/shop"));
-    host.palisade("backup run shop");
+    host.palisade("backup run shop --routine");
     // The check has the restored files and a loopback of its own. It reaches neither the live data, the repository, the agent nor a server.
     let server = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let attempts = [
@@ -156,10 +158,10 @@ fn own_programs_save_and_restore_and_nothing_outlasts_a_killed_proof() {
     jobs.wait().unwrap();
 
     // Of the three earlier backups, the proven one stays, and the one that Palisade has not made.
-    host.palisade("backup run shop");
+    host.palisade("backup run shop --routine");
     host.shell("tar -cf DIR/2020-01-01T00:00:00Z.tar /run/shop");
     write("/run/shop/large", &"x".repeat(2 << 20));
-    host.palisade("backup run shop");
+    host.palisade("backup run shop --routine");
     assert_eq!(host.palisade("backup list shop --json").matches("\"id\"").count(), 3);
     let said = host.refused("backup prove shop");
     assert!(
@@ -179,11 +181,11 @@ fn programs_run_around_a_backup_and_only_a_file_that_cannot_be_read_makes_it_inc
     host.create_repository("shop");
     host.shell("echo 'echo no room >&2; exit 1' >/run/before; touch /run/shop/cache.tmp; cd /run/shop/empty; seq -f %g.a 2000 | xargs touch");
     assert!(
-        host.refused("backup run shop")
+        host.refused("backup run shop --routine")
             .contains("nothing was saved, because `before` has failed: /bin/sh: no room")
     );
     host.shell("echo 'kill -KILL $PPID' >/run/before");
-    assert!(host.refused("backup run shop").contains("the last run was interrupted"));
+    assert!(host.refused("backup run shop --routine").contains("the last run was interrupted"));
 
     // The repository is there only after `before`. A service replaces its session files all the time.
     host.shell("mv DIR/shop DIR/asleep; echo 'echo rows >/run/shop/dump; ! test -e DIR/asleep || mv DIR/asleep DIR/shop' >/run/before");
@@ -198,7 +200,8 @@ fn programs_run_around_a_backup_and_only_a_file_that_cannot_be_read_makes_it_inc
                 .unwrap();
             }
         });
-        let saved = host.command(env!("CARGO_BIN_EXE_palisade"), "backup run shop").output().unwrap();
+        let saved =
+            host.command(env!("CARGO_BIN_EXE_palisade"), "backup run shop --routine").output().unwrap();
         is_done.store(true, Ordering::Relaxed);
         saved
     });
@@ -210,7 +213,7 @@ fn programs_run_around_a_backup_and_only_a_file_that_cannot_be_read_makes_it_inc
         "touch /run/shop/broken; mount --bind /proc/{}/mem /run/shop/broken",
         std::process::id()
     ));
-    let said = host.refused("backup run shop");
+    let said = host.refused("backup run shop --routine");
     assert!(said.contains("the backup is incomplete: ") && said.contains("/run/shop/broken"), "{said}");
     let said = host.palisade("restore shop --as /run/copy --yes");
     assert!(

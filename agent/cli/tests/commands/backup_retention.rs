@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::backup_host::Host;
+use crate::backup_host::{Host, backup};
 
 fn host() -> Host {
     let host = Host::start(
@@ -51,10 +51,10 @@ fn only_the_backups_of_this_cluster_count_and_are_deleted() {
         let other = self::host();
         let (own, theirs) = (other.dir.path().display(), host.dir.path().display());
         other.shell(&format!("sed -i -e \"{change}\" -e 's#{own}/first#{theirs}/first#' /etc/palisade/cluster.toml; echo other >/run/shop/orders"));
-        other.palisade("backup run shop");
+        other.palisade("backup run shop --routine");
     }
     has(&host.shell(&format!("{} run backup-shop", env!("CARGO_BIN_EXE_palisade-jobs"))), "first: saved");
-    has(&host.palisade("backup run shop"), "until `palisade backup adopt shop` has run: 1");
+    has(&host.palisade("backup run shop --routine"), "until `palisade backup adopt shop` has run: 1");
     assert_eq!(
         [listed(&host, "first", ""), listed(&host, "first", "--cluster paris")],
         ["manual unclaimed own", "other_cluster"]
@@ -64,14 +64,14 @@ fn only_the_backups_of_this_cluster_count_and_are_deleted() {
     assert_eq!(host.shell("cat /run/own/run/shop/orders /run/paris/run/shop/orders"), "first\nother\n");
 
     has(&host.palisade("backup adopt shop --yes"), "Backups to adopt: 1,");
-    host.palisade("backup run shop");
+    host.palisade("backup run shop --routine");
     assert_eq!(
         [listed(&host, "first", ""), listed(&host, "first", "--cluster paris")],
         ["manual own", "other_cluster"]
     );
 
     host.shell("restic -r DIR/first backup --host shop --time '2043-02-05 00:09:49' /run/shop");
-    has(&host.palisade("backup run shop"), "is dated 2043-02-0");
+    has(&host.palisade("backup run shop --routine"), "is dated 2043-02-0");
     has(
         &host.palisade("restore shop --as /run/now --yes"),
         "is passed over, because it is dated in the future",
@@ -82,15 +82,15 @@ fn only_the_backups_of_this_cluster_count_and_are_deleted() {
 #[ignore = "needs root and restic"]
 fn nothing_is_deleted_after_a_shrink_until_an_operator_accepts_the_size() {
     let host = host();
-    host.palisade("backup run shop");
+    host.palisade("backup run shop --routine");
     host.palisade("backup prove shop");
     host.shell("head -c 1M /dev/urandom >/run/shop/picture");
-    host.palisade("backup run shop");
-    host.palisade("backup run shop");
+    host.palisade("backup run shop --routine");
+    host.palisade("backup run shop --routine");
     host.shell("mount -t tmpfs tmpfs /run/shop");
     for _ in 0..2 {
         has(
-            &host.palisade("backup run shop"),
+            &host.palisade("backup run shop --routine"),
             "less than half as large as the one before (1.0 MiB), so no old backups are deleted",
         );
     }
@@ -110,9 +110,9 @@ fn nothing_is_deleted_after_a_shrink_until_an_operator_accepts_the_size() {
     assert_eq!(host.shell("ls /run/good/run/shop /run/proven/run/shop | grep -c picture"), "1\n");
 
     host.shell("umount /run/shop");
-    has(&host.palisade("backup run shop"), "The newest backup has its usual size again");
+    has(&host.palisade("backup run shop --routine"), "The newest backup has its usual size again");
     has(&host.palisade("backup accept shop --yes"), "The size to accept is 1.0 MiB");
-    assert!(!host.palisade("backup run shop").contains("warning"));
+    assert!(!host.palisade("backup run shop --routine").contains("warning"));
     assert_eq!(listed(&host, "second", ""), "proven own");
 }
 
@@ -122,7 +122,7 @@ fn a_repository_is_known_by_its_id() {
     let host = host();
     let ready = format!("{} run ready-for-backups 2>&1 || true", env!("CARGO_BIN_EXE_palisade-jobs"));
     host.shell("chown nobody /run/shop; mv DIR/second DIR/share; cp -r DIR/share DIR/second; mount --bind DIR/share DIR/second");
-    host.palisade("backup run shop");
+    host.palisade("backup run shop --routine");
     has(&host.shell(&ready), "this host could make and restore its backups");
     host.shell("mv DIR/first DIR/away; echo second >/run/shop/orders; sed 's/^nobody:x:/&1/' /etc/passwd >/run/passwd; mount --bind /run/passwd /etc/passwd");
     let said = host.shell(&ready);
@@ -130,11 +130,11 @@ fn a_repository_is_known_by_its_id() {
     has(&said, "belong to nobody with uid 65534, but nobody has uid 165534 here");
     // Each backup notes the owners again, and not every machine has a name for the old uid.
     host.shell("umount /etc/passwd");
-    has(&host.refused("backup run shop"), "If it is on a share or a disk, mount it");
+    has(&host.refused("backup run shop --routine"), "If it is on a share or a disk, mount it");
     has(&host.refused("backup run shop --init"), "nothing was created");
     host.shell("! test -e DIR/first; restic -r DIR/first init");
     for _ in 0..2 {
-        has(&host.refused("backup run shop"), "is not the one that has the earlier backups");
+        has(&host.refused("backup run shop --routine"), "is not the one that has the earlier backups");
     }
     assert_eq!(listed(&host, "first", ""), "own own");
     has(&host.palisade("backup adopt shop --yes"), "This repository is not one that was here before");
@@ -151,8 +151,35 @@ fn a_repository_is_known_by_its_id() {
     // An earlier version has created a repository below the mount point.
     host.shell("umount DIR/second; rm -r DIR/second; restic -r DIR/second init");
     has(
-        &host.refused("backup run shop"),
+        &host.refused("backup run shop --routine"),
         "/second, which has the earlier backups, is not there on this host",
     );
     assert_eq!(listed(&host, "second", ""), "");
+}
+
+#[test]
+#[ignore = "needs root and restic"]
+fn a_backup_that_an_operator_counts_on_stays_also_without_the_ledger_and_each_deletion_is_named() {
+    let table = backup("shop", "workload = \"db\"", "DIR/shop", "paths = [\"/run/shop\"], ")
+        .replace("last = 2", "daily = 1");
+    let first = Host::start(&table);
+    first.create_repository("shop");
+    has(&first.palisade("backup run shop"), "It stays for at least 7 days");
+    first.palisade("backup run shop --routine");
+    has(&first.palisade("backup pin shop --note upgrade"), "is pinned");
+    has(&first.palisade("backup list shop"), "pinned: upgrade");
+    has(&first.refused("backup pin shop 0000000000"), "there is no such backup");
+
+    let rebuilt = Host::start(&table.replace("DIR", &first.dir.path().to_string_lossy()));
+    let list = || serde_json::from_str::<Vec<Value>>(&rebuilt.palisade("backup list shop --json")).unwrap();
+    rebuilt.palisade("backup run shop --routine");
+    let all = list();
+    let holds: Vec<_> = all.iter().map(|one| (one["by_hand"] == true, one["pinned"].is_string())).collect();
+    assert_eq!(holds, [(true, false), (false, true), (false, false)]);
+    rebuilt.palisade(&format!("backup unpin shop {}", all[1]["id"].as_str().unwrap()));
+    let output = rebuilt.palisade("backup run shop --routine");
+    for deleted in &all[1..] {
+        has(&output, &deleted["time"].as_str().unwrap()[..19]);
+    }
+    assert_eq!(list().iter().map(|one| one["id"] == all[0]["id"]).collect::<Vec<_>>(), [true, false]);
 }

@@ -15,6 +15,7 @@ pub(crate) mod notes;
 mod operators;
 mod orders;
 pub(crate) mod peers;
+mod restored;
 mod routes;
 mod server;
 mod waiting;
@@ -46,6 +47,7 @@ use tokio::sync::oneshot;
 
 pub(crate) use members::{Members, forecast_lasts, keep_forecast};
 pub(crate) use palisade_client::{Outcome, SOCKET};
+pub(crate) use restored::follow_restores;
 pub(crate) use routes::Shared;
 pub(crate) use server::{bind, serve, serve_monitoring};
 

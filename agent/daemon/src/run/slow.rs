@@ -152,6 +152,7 @@ pub(crate) fn spawn(runtime: Runtime, start: Start) -> io::Result<(Commands, Eve
     let for_peers = devices.downgrade();
     let (replies, device_replies) = mpsc::channel(fences::REPLIES_MAX);
     let (workloads, workload_work) = mpsc::channel(workload::WORK_MAX);
+    let for_restores = workloads.downgrade();
     let (reports, workload_reports) = mpsc::channel(workload::REPORTS_MAX);
     let (reload_probes, reloaded_probes) = mpsc::channel(health::RELOADS_MAX);
     let (findings, health_findings) = mpsc::channel(health::FINDINGS_MAX);
@@ -213,10 +214,12 @@ pub(crate) fn spawn(runtime: Runtime, start: Start) -> io::Result<(Commands, Eve
         let shared =
             api::Shared::new(counters.clone(), health.clone(), requests.clone(), journal_dir.to_owned());
         let shared = shared.with_devices(for_peers, peers).with_stored_orders();
+        let heads = note_heads.subscribe();
         let shared = Arc::new(shared.with_notes(Notes::new(Path::new(super::start::NOTES_DIR), note_heads)));
         tokio::spawn(api::notes::load(Arc::clone(&shared)));
         tokio::spawn(api::serve(listener, Arc::clone(&shared)));
         tokio::spawn(api::keep_forecast(Arc::clone(&shared), has_news));
+        tokio::spawn(api::follow_restores(Arc::clone(&shared), heads, for_restores));
         tokio::spawn(stay_alive(counters.clone()));
         let spool = Spooling { dir: spool_dir, seat: Some(seat), keeper: None };
         let sessions = Vec::new();

@@ -74,11 +74,13 @@ pub(crate) struct Doubts {
 pub(super) struct Answers {
     run_dir: PathBuf,
     each: BTreeMap<WorkloadId, (CanStart, Doubts)>,
+    /// These replace the readings, by the names of the workloads.
+    pub(super) restored_elsewhere: BTreeMap<String, String>,
 }
 
 impl Answers {
     pub(super) fn new(run_dir: &Path) -> Self {
-        Self { run_dir: run_dir.to_owned(), each: BTreeMap::new() }
+        Self { run_dir: run_dir.to_owned(), each: BTreeMap::new(), restored_elsewhere: BTreeMap::new() }
     }
 
     pub(super) fn reload(&mut self, cluster: &Cluster) {
@@ -104,6 +106,7 @@ impl Answers {
     /// Takes a reading, and reports what has changed. `runs`: whether the workload or one of its `start_after` runs on this host, if that is
     /// known.
     pub(super) fn take(&mut self, workload: &Workload, answer: CanStart, runs: Option<bool>) -> Vec<Report> {
+        let answer = self.restored_elsewhere.get(&workload.name).cloned().map_or(answer, CanStart::No);
         // The agent may restart while the workload runs.
         let (id, path) = (workload.id, self.run_dir.join(format!("doubt-{}", workload.name)));
         let known = self.each.remove(&id);

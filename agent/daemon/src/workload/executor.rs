@@ -61,6 +61,8 @@ pub(crate) enum Work {
     Reload(Arc<Cluster>, WorkloadSet),
     /// What operators want left alone.
     HandsOff { unmanaged: WorkloadSet, is_disarmed: bool },
+    /// Why this host must not start these workloads, by their names.
+    RestoredElsewhere(BTreeMap<String, String>),
 }
 
 /// Runs until `work` closes. It looks at every configured workload first, because a host that has just started sends no heartbeat before
@@ -101,6 +103,11 @@ pub(crate) async fn run(
                 Some(Work::HandsOff { unmanaged, is_disarmed }) => {
                     executor.checks.suspend(unmanaged);
                     executor.host.options.addresses.set_disarmed(is_disarmed);
+                    Vec::new()
+                }
+                Some(Work::RestoredElsewhere(obstacles)) => {
+                    executor.answers.restored_elsewhere = obstacles;
+                    executor.read_autostart();
                     Vec::new()
                 }
                 Some(Work::Reload(cluster, running)) => {

@@ -25,8 +25,9 @@ const FIELD: &str = ",\"seal\":\"";
 const SEAL_BYTES: usize = FIELD.len() + 64 + 2;
 /// This file exists from when a host with version 0.3 is seen until all hosts have a later one.
 const OLDER_HOST: &str = "/var/lib/palisade/older-host";
-/// Where a command of root finds a credential of the agent.
-const CREDENTIALS: [&str; 2] = ["/run/credentials/palisade.service", "/etc/credstore"];
+/// Where a command of root, or a job, finds a credential of the agent.
+const CREDENTIALS: [&str; 3] =
+    ["/run/credentials/palisade.service", "/run/palisade/credentials", "/etc/credstore"];
 
 static KEYS: Mutex<Option<SealKeys>> = Mutex::new(None);
 
@@ -137,9 +138,14 @@ fn has_our_access(found: &Metadata, folder: &Path) -> bool {
 
 impl LocalGuestState {
     /// The JSON of a state with its seal.
-    pub(super) fn seal(&self, json: &[u8]) -> Result<Vec<u8>, String> {
+    pub(crate) fn seal(&self, json: &[u8]) -> Result<Vec<u8>, String> {
         let keys = keys()?;
         Ok(sealed(keys.0.first().ok_or("the key of the cluster cannot be read")?, &self.name, json))
+    }
+
+    /// Whether a key that this host can read has sealed these bytes.
+    pub(crate) fn is_sealed(&self, bytes: &[u8]) -> bool {
+        keys().is_ok_and(|keys| sealed_by(&keys, &self.name, bytes).is_some())
     }
 
     /// Judges a state that was read from the file `found` in `folder`.

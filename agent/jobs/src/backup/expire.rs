@@ -42,7 +42,8 @@ pub(super) fn run(
         outdated.spare(&tool.needed_for_log(run).map_err(undeleted)?);
     }
     let today = time::seconds(SystemTime::now()) / (24 * 3600);
-    let may_wait = run.memory.borrow().pruned_day.get(&tool.repository().place).is_some_and(|day| day + 2 >= today);
+    let may_wait =
+        run.memory.borrow().pruned_day.get(&tool.repository().place).is_some_and(|day| day + 2 >= today);
     let deleted = match tool.delete(&outdated, run) {
         // Another backup in this repository is being made or read. That is worth an alarm only if it lasts for days.
         Err(Stopped::Failed(why)) if why.cause == Cause::Locked && may_wait && !run.is_asked => return Ok(()),
@@ -65,8 +66,14 @@ pub(super) fn run(
     Ok(compared.and(recorded)?)
 }
 
-fn tell_deleted(backup: &BackupHere, place: &str, gone: &[&Snapshot], result: &mut String) -> Result<(), String> {
-    let names: Vec<String> = gone.iter().map(|one| format!("{} of {}", one.short_id(), time::shown(one.time))).collect();
+fn tell_deleted(
+    backup: &BackupHere,
+    place: &str,
+    gone: &[&Snapshot],
+    result: &mut String,
+) -> Result<(), String> {
+    let names: Vec<String> =
+        gone.iter().map(|one| format!("{} of {}", one.short_id(), time::shown(one.time))).collect();
     if let Some(first) = names.chunks(NAMED_MAX).next() {
         *result += &format!(". Retention has deleted {}", first.join(", "));
     }
@@ -75,7 +82,8 @@ fn tell_deleted(backup: &BackupHere, place: &str, gone: &[&Snapshot], result: &m
     }
     names.chunks(NAMED_MAX).try_for_each(|some| {
         let name = &backup.settings.name;
-        backup.record(&format!("the retention of backup {name} has deleted from {place}: {}", some.join(", ")))
+        backup
+            .record(&format!("the retention of backup {name} has deleted from {place}: {}", some.join(", ")))
     })
 }
 

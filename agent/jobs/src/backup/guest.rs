@@ -1,12 +1,16 @@
 //! The virtual machines of libvirt: the one that is saved, and the one that a proof starts.
 
 pub(super) mod bitmaps;
+pub(super) mod changes;
 pub(super) mod export;
+pub(super) mod files;
 mod freeze;
 pub(super) mod guard;
 pub(super) mod image;
+pub(super) mod nbd;
 pub(super) mod restore;
 pub(super) mod scratch;
+pub(super) mod stopped;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -109,7 +113,8 @@ fn ask_running(name: &str, words: &[&str]) -> Result<Option<String>, String> {
 /// The description of the guest's backup job, if it has one.
 fn backup_job(name: &str) -> Result<Option<String>, String> {
     // libvirt's words for `VIR_ERR_NO_DOMAIN_BACKUP`.
-    ask_running(name, &["backup-dumpxml"]).or_else(|why| if why.contains("backup job id not found") { Ok(None) } else { Err(why) })
+    ask_running(name, &["backup-dumpxml"])
+        .or_else(|why| if why.contains("backup job id not found") { Ok(None) } else { Err(why) })
 }
 
 /// Whether this host has the programs for the backups of a guest. `own` is one that only this tool needs, with its package.
@@ -154,12 +159,16 @@ fn end_backup(name: &str) -> Result<(), String> {
     // QEMU pauses a guest whose write has found the scratch file full.
     let is_paused = || {
         let state = ask_running(name, &["domstate", "--reason"])?;
-        Ok::<_, String>(state.and_then(|state| State::with_reason(&state)) == Some(State::Paused(Pause::StorageFailed)))
+        Ok::<_, String>(
+            state.and_then(|state| State::with_reason(&state)) == Some(State::Paused(Pause::StorageFailed)),
+        )
     };
     if is_paused()? {
         ask(name, &["resume"])?;
         if is_paused()? {
-            return Err(format!("{name} is paused, because a write has failed. Check its storage, and run `virsh resume {name}`"));
+            return Err(format!(
+                "{name} is paused, because a write has failed. Check its storage, and run `virsh resume {name}`"
+            ));
         }
     }
     Ok(())

@@ -104,7 +104,9 @@ impl BackupHere {
             all.retain(|one| id.map_or(one.owner == Owner::Own && one.complete, |id| one.is_called(id)));
             let Some(one) = all.pop() else { return Ok(None) };
             if let (Some(id), false) = (id, all.is_empty()) {
-                return Err(format!("the ids of several backups begin with `{id}`. Write more of the id").into());
+                return Err(
+                    format!("the ids of several backups begin with `{id}`. Write more of the id").into()
+                );
             }
             if tool.repository().append_only {
                 return Err(restic::pin_on_server(&one, note.is_some()).into());
@@ -130,7 +132,8 @@ impl BackupHere {
             Some(note) => (Hold::Pinned(note.to_owned()), format!("pinned ({note})")),
             None => (Hold::Released, "unpinned".to_owned()),
         };
-        let record = format!("the backup {name} of {} in {repository} was {change}, {by}", time::shown(one.time));
+        let record =
+            format!("the backup {name} of {} in {repository} was {change}, {by}", time::shown(one.time));
         Ledger::change(self, Some(&record), |ledger| {
             let stored = ledger.stored_mut(self, repository);
             stored.holds.set(one, hold.clone());

@@ -82,8 +82,17 @@ impl Job for BackupJob {
     }
 
     fn runs_here(&self, status: &Status) -> RunsHere {
+        let files = JobFiles(&self.name);
         match &self.backup.workload {
             None => RunsHere::Yes,
+            // A stopped guest is saved only on request.
+            Some(_)
+                if self.task == BackupTask::Save
+                    && self.backup.has_stopped_guest(status)
+                    && (files.is_asked() || files.runs()) =>
+            {
+                RunsHere::Yes
+            }
             Some(workload) if self.backup.follows_workload(self.task) => where_it_runs(workload, status),
             Some(workload) => scrub::where_a_copy_is(workload, status),
         }

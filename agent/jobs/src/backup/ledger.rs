@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use palisade_client::backups::{LEDGER, Listed, Listing};
+use palisade_client::backups::{LEDGER, Listed, Listing, Scope};
 use palisade_client::format;
 use palisade_client::jobs::{JobFiles, JobRecord};
 use palisade_client::notes::{Note, NoteHead};
@@ -39,6 +39,7 @@ pub(super) struct Ledger {
     jobs: BTreeMap<String, JobRecord>,
     /// See [`Listing`].
     listed: BTreeMap<String, Vec<Listed>>,
+    scope: Option<Scope>,
     /// Why the note cannot be read, if a later release has written it.
     #[serde(skip)]
     newer: Option<String>,
@@ -228,7 +229,13 @@ impl Ledger {
             id: one.short_id().to_owned(),
             time_ms: one.time_ms(),
             proven: one.proven,
+            shrunk: one.shrunk,
         };
+        self.scope = Some(Scope {
+            repositories: backup.settings.repositories.iter().map(|one| one.place.clone()).collect(),
+            paths: usable.clone().next().map(|newest| newest.paths.clone()).unwrap_or_default(),
+            has_log: backup.settings.archives(),
+        });
         self.listed.retain(|known, _| backup.settings.repositories.iter().any(|one| one.place == *known));
         self.listed.insert(place.to_owned(), usable.take(Listing::MAX).map(listed).collect());
     }

@@ -37,12 +37,24 @@ pub(super) struct Marks {
 
 impl Marks {
     pub(super) fn read(has: impl Fn(&str) -> bool) -> Self {
-        Self { proven: has(PROVEN), shrunk: has(SHRUNK), incomplete: has(INCOMPLETE), by_hand: has(BY_HAND), pinned: has(PINNED) }
+        Self {
+            proven: has(PROVEN),
+            shrunk: has(SHRUNK),
+            incomplete: has(INCOMPLETE),
+            by_hand: has(BY_HAND),
+            pinned: has(PINNED),
+        }
     }
 
     /// Each name, and whether the backup has that mark.
     pub(super) fn by_name(self) -> [(&'static str, bool); 5] {
-        [(PROVEN, self.proven), (SHRUNK, self.shrunk), (INCOMPLETE, self.incomplete), (BY_HAND, self.by_hand), (PINNED, self.pinned)]
+        [
+            (PROVEN, self.proven),
+            (SHRUNK, self.shrunk),
+            (INCOMPLETE, self.incomplete),
+            (BY_HAND, self.by_hand),
+            (PINNED, self.pinned),
+        ]
     }
 }
 
@@ -63,7 +75,13 @@ pub(super) fn is_behind(one: &Snapshot) -> bool {
 }
 
 fn wanted(one: &Snapshot) -> Marks {
-    Marks { proven: one.proven, shrunk: one.shrunk, incomplete: !one.complete, by_hand: one.by_hand, pinned: one.pinned.is_some() }
+    Marks {
+        proven: one.proven,
+        shrunk: one.shrunk,
+        incomplete: !one.complete,
+        by_hand: one.by_hand,
+        pinned: one.pinned.is_some(),
+    }
 }
 
 /// Writes the changes of the ledger into the repositories. After a failure, the next job of the backup tries again.

@@ -233,7 +233,15 @@ fn asked(backup: &BackupHere, snapshot: &Snapshot, only: Option<&Path>) -> Resul
     if is_plain(only) && snapshot.paths.iter().any(is_part) {
         return Ok(vec![only.components().collect()]);
     }
-    Err(format!("{} is not a part of the backup, which has {}", only.display(), listed(&snapshot.paths)))
+    let mut why =
+        format!("{} is not a part of the backup, which has {}", only.display(), listed(&snapshot.paths));
+    if let BackupTool::ResticGuest { .. } = backup.settings.tool {
+        why += &format!(
+            ". For a file inside the guest, run `palisade backup files {} PATH --as DIR`",
+            backup.settings.name
+        );
+    }
+    Err(why)
 }
 
 /// The parts of these paths that cluster.toml names, and the other paths.

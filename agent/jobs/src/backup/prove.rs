@@ -118,6 +118,7 @@ fn prove(
                 without: &[],
                 host: &backup.host,
                 images: &[],
+                guest_state: None,
                 stage: &scratch,
                 destination: &below(&scratch, path),
             },

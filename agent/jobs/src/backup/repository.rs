@@ -191,7 +191,8 @@ impl BackupHere {
             let place = &tool.repository().place;
             match tool.periods_with_log(&Run::for_questions()) {
                 Ok(periods) => sentences.extend(periods.iter().map(|period| {
-                    let [from, until] = [period.start(), period.end()].map(|second| crate::time::shown_ms(second.saturating_mul(1000)));
+                    let [from, until] = [period.start(), period.end()]
+                        .map(|second| crate::time::shown_ms(second.saturating_mul(1000)));
                     format!("Every second from {from} to {until} can be restored from {place}")
                 })),
                 Err(why) => sentences.push(format!("The WAL in {place} cannot be listed: {why}")),

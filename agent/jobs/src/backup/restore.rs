@@ -1,5 +1,7 @@
 //! Brings data back from a backup. Nothing is overwritten: all data is first restored beside its place, and what it replaces is kept.
 
+mod plan;
+
 use std::fs;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
@@ -7,6 +9,7 @@ use std::process::Command;
 use std::time::SystemTime;
 
 use palisade_client::jobs::Cause;
+pub use palisade_client::restore::RESTORE;
 use palisade_core::config::BackupTool;
 
 use super::attributes::Attributes;
@@ -15,7 +18,7 @@ pub use super::places::RestoredPath;
 use super::swap::{Exchange, Swap};
 use super::tool::restic::ReadLock;
 use super::tool::{self, Fetch, Fetched, Snapshot, Tool};
-use super::{BackupHere, archive, attributes, marks, places, repository, write_back};
+use super::{BackupHere, archive, attributes, excluded, marks, places, repository, write_back};
 use crate::disks::{self, Room};
 use crate::job::Stopped;
 use crate::layout::{Layout, exists, is_directory, resolved_way};
@@ -24,8 +27,6 @@ use crate::run::Run;
 use crate::trouble::Trouble;
 use crate::{at, time};
 
-/// The name of the run of `palisade restore`. One at a time: two would rename each other's files.
-pub const RESTORE: &str = "restore";
 /// Begins the name of the directory into which a tool writes. It disappears when the files are in their place.
 pub(super) const STAGE: &str = ".palisade-restore-";
 pub(super) const RESTORING: &str = "restoring";
@@ -43,6 +44,8 @@ pub struct Wanted<'a> {
     pub images: Option<&'a Path>,
     /// Go on past damaged data.
     pub salvages: bool,
+    /// Use the paths and the definition of a guest that only its repository vouches for.
+    pub trusts_backup: bool,
     /// Which of the backups.
     pub which: Which<'a>,
 }
@@ -58,6 +61,9 @@ pub struct Restore<'a> {
     pub remarks: Vec<String>,
     /// Each file or directory, and each file system that is mounted in one.
     pub paths: Vec<RestoredPath>,
+    /// Why the restored guest could not start on this host.
+    pub obstacle: Option<String>,
+    guest_state: Option<Vec<u8>>,
     /// All of the backup is restored.
     is_whole: bool,
     /// The backup keeps its data and its id, also while the operator reads the question.
@@ -119,7 +125,23 @@ impl<'a> Restore<'a> {
             )
         }));
         let is_whole = wanted.only.is_none() && left_out.is_empty();
-        Ok(Self { backup, tool, wanted, snapshot, remarks, paths, is_whole, lock, _marks })
+        let mut restore = Self {
+            backup,
+            tool,
+            wanted,
+            snapshot,
+            remarks,
+            paths,
+            obstacle: None,
+            guest_state: None,
+            is_whole,
+            lock,
+            _marks,
+        };
+        if wanted.below.is_none() {
+            restore.check_replacement(run)?;
+        }
+        Ok(restore)
     }
 
     /// Whether it only brings back one missing file or directory, which needs no stop of the workload.
@@ -221,6 +243,7 @@ impl<'a> Restore<'a> {
         let wanted = Fetch {
             host: &self.backup.host,
             images: &images,
+            guest_state: self.guest_state.as_deref(),
             snapshot: &self.snapshot,
             at: self.wanted.at,
             path: lost.unwrap_or(&place.saved),
@@ -233,8 +256,9 @@ impl<'a> Restore<'a> {
         };
         let tool = self.tool.as_ref();
         let fetched = repository::read(self.backup, tool, self.lock.as_ref(), || {
- make_empty(&place.stage)?;
- fetch(tool, &wanted, run)})?;
+            make_empty(&place.stage)?;
+            fetch(tool, &wanted, run)
+        })?;
         for one in [place].iter().chain(others) {
             let staged = tool::below(&place.stage, &one.saved);
             if !exists(&staged) || !is_inside(&staged) {
@@ -278,6 +302,15 @@ impl<'a> Restore<'a> {
             database.as_ref().map(|database| database.hold()).transpose().map_err(NotInPlace::AsBefore)?;
         let plan = || {
             self.exchanges()?;
+            for (place, kept) in self.paths.iter().filter_map(|place| Some((place, place.kept.as_ref()?))) {
+                // Some file systems have no hard links.
+                excluded::carry_over(place, &self.snapshot.excludes, run).unwrap_or_else(|why| {
+                    eprintln!(
+                        "warning: some excluded files are only in {}. Move them back: {why}",
+                        kept.display()
+                    );
+                });
+            }
             let mut tablespaces = Vec::new();
             for (database, place) in database.iter().zip(&self.paths) {
                 database.take_over(&place.staged(), run)?;

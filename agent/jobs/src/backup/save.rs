@@ -45,6 +45,7 @@ struct Saving<'a> {
     begun_ms: u64,
     /// Why a repository does not count, by its place. It gets its backup, which is better than none, but nothing is deleted there.
     unknown: BTreeMap<String, String>,
+    warnings: Vec<Trouble>,
 }
 
 pub(super) fn run(backup: &BackupHere, run: &Run<'_>) -> Result<Succeeded, Stopped> {
@@ -58,6 +59,7 @@ pub(super) fn run(backup: &BackupHere, run: &Run<'_>) -> Result<Succeeded, Stopp
             ledger: Ledger::read(backup),
             begun_ms: time::now_ms(),
             unknown: BTreeMap::new(),
+            warnings: Vec::new(),
         },
     );
     let mut turns =
@@ -98,6 +100,7 @@ pub(super) fn run(backup: &BackupHere, run: &Run<'_>) -> Result<Succeeded, Stopp
         Some(Turn::Ended(ended)) => ended,
         Some(Turn::Due(..) | Turn::Saved(..)) | None => Err("nothing was saved".to_owned().into()),
     });
+    warnings.append(&mut saving.warnings);
     warnings.splice(..0, expire::hold(backup, &saving.ledger));
     match ended {
         Ok(succeeded) => {
@@ -209,6 +212,8 @@ impl Saving<'_> {
         let added =
             saved.new_bytes.map(|bytes| format!(", of which {} are new", size(bytes))).unwrap_or_default();
         let mut result = format!("saved {} in snapshot {}{added}", size(saved.bytes), saved.id);
+        result.extend(saved.read_bytes.map(|bytes| format!(", after reading {}", size(bytes))));
+        self.warnings.extend(saved.warning.map(Trouble::from));
         if backup.is_by_hand && backup.settings.keep.is_some() {
             result += &format!(". It stays for at least {BY_HAND_DAYS} days");
         }

@@ -9,11 +9,13 @@ mod virtnbdbackup;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::{Duration, SystemTime};
 
 use palisade_core::config::{BackupTool, Repository};
 use serde::Serialize;
 
+use super::fuse::ReadFailure;
 use super::marks::Marks;
 use super::prove::Check;
 use super::{BackupHere, Maker, Owner};
@@ -64,6 +66,9 @@ pub struct Snapshot {
     /// The id that it had before its first tag.
     #[serde(skip)]
     pub(super) first_id: Option<String>,
+    /// The administrator's patterns of what it has left out.
+    #[serde(skip)]
+    pub(super) excludes: Vec<String>,
 }
 
 fn as_text<S: serde::Serializer>(time: &SystemTime, out: S) -> Result<S::Ok, S::Error> {
@@ -89,6 +94,7 @@ impl Snapshot {
             pinned: None,
             stored_marks: None,
             first_id: None,
+            excludes: Vec::new(),
         }
     }
 
@@ -139,6 +145,10 @@ pub(super) struct Saved {
     pub(super) new_bytes: Option<u64>,
     /// The bytes on each disk of a guest that are not zeros, if the tool counts them.
     pub(super) disks: BTreeMap<PathBuf, u64>,
+    /// How much of these disks was read.
+    pub(super) read_bytes: Option<u64>,
+    /// What is wrong with earlier backups.
+    pub(super) warning: Option<String>,
 }
 
 /// A path of a backup that is to be restored.
@@ -159,6 +169,8 @@ pub(super) struct Fetch<'a> {
     pub(super) host: &'a str,
     /// Each device of a guest that is replaced, with the file that gets its data first.
     pub(super) images: &'a [(PathBuf, PathBuf)],
+    /// The state of a guest, as the plan of the restore has checked it.
+    pub(super) guest_state: Option<&'a [u8]>,
     /// All other paths of the backup are restored too.
     pub(super) is_whole: bool,
     /// The tool goes on past damaged data, if it can.
@@ -305,8 +317,23 @@ pub(super) trait Tool {
     /// Deletes these backups, which may be none, and the data that no other backup needs. A chain is given whole.
     fn delete(&self, outdated: &Outdated, run: &Run<'_>) -> Result<(), Stopped>;
 
+    /// The state of the guest in a backup, if it has one.
+    fn guest_state(&self, _: &Snapshot, _: &Run<'_>) -> Result<Option<Vec<u8>>, Stopped> {
+        Ok(None)
+    }
+
     /// Restores one path. It changes nothing in the repository.
     fn fetch(&self, fetch: &Fetch<'_>, run: &Run<'_>) -> Result<Fetched, Stopped>;
+
+    /// Gives a command of guestfish the disks in a guest's backup. `None`: they cannot be read without a restore.
+    fn show_disks(
+        &self,
+        _: &Snapshot,
+        _guestfish: &mut Command,
+        _: &Run<'_>,
+    ) -> Result<Option<ReadFailure>, Stopped> {
+        Ok(None)
+    }
 
     /// Starts the copy that was restored below `scratch`, apart from everything, and lets `check` ask it.
     fn try_out(

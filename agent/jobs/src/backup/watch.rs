@@ -24,6 +24,7 @@ pub(crate) struct Watch {
 impl Watch {
     /// Shows the runs of the other hosts to this host's programs. If a backup needs something new, the host checks again that it is ready.
     pub(crate) fn look(&mut self, cluster: &Cluster, status: &Status) {
+        super::first_start::end_for_running(status);
         let mut has_changed = self.settings.as_ref() != Some(&cluster.backups);
         for backup in &cluster.backups {
             let name = ledger::note(backup);

@@ -5,12 +5,14 @@ use std::time::{Duration, Instant, SystemTime};
 
 use palisade_client::effect::Progress;
 use palisade_client::notes::NoteHead;
+use palisade_client::plans::RunState;
+use palisade_client::restore::RESTORE;
 use palisade_client::{routes, span};
 use palisade_core::record::{Dead, Event};
 use palisade_journal::incident::Moment;
 
 use super::result::Reading;
-use super::{Before, Ending, Order, OrderStep, Stage};
+use super::{Before, Ending, Order, OrderStep, Share, Stage};
 use crate::source::{Source, agent};
 use crate::{App, locked};
 
@@ -82,6 +84,9 @@ async fn read(app: &App, order: &mut Order) -> Option<Reading> {
             run.map_or_else(|error| unread(error.to_string()), |run| Reading::of_run(run, order.age())),
         );
     }
+    if is_given && let Some(reading) = read_restore(app, order).await {
+        return Some(reading);
+    }
     let clusters = locked(&app.clusters);
     let view = clusters.view(Some(&order.cluster), Instant::now()).ok();
     if let Some(view) = view.as_ref().filter(|_| order.stage == Stage::Waiting) {
@@ -91,6 +96,18 @@ async fn read(app: &App, order: &mut Order) -> Option<Reading> {
         let reading = view.and_then(|view| order.before.read(&order.wanted, age, &view));
         reading.unwrap_or_else(|| unread("no host has reported since the action".to_owned()))
     })
+}
+
+/// How far the restore of a plan is, while it runs.
+async fn read_restore(app: &App, order: &Order) -> Option<Reading> {
+    let Source::Agent(socket) = &app.source else { return None };
+    let run = locked(&app.clusters).all.get(&order.cluster)?.notes.runs.get(&order.wanted.name)?.clone();
+    if order.wanted.at.is_none() || run.state != RunState::Running {
+        return None;
+    }
+    let progress = agent::send(socket, routes::last_run(RESTORE).at(&run.host)).await.ok()?.progress?;
+    let share = Share { done_bytes: progress.done_bytes, total_bytes: progress.total_bytes };
+    Some(Reading::working(format!("{}: {}", run.state_in_words(), progress.step), Some(share)))
 }
 
 /// The records of all hosts about the subject of an order, since it was given.

@@ -20,7 +20,7 @@ use crate::access::Visitor;
 use crate::refusal::Refusal;
 use crate::source::{Source, agent};
 use crate::view::{Part, View};
-use crate::{App, locked};
+use crate::{App, locked, restore};
 
 const UNITS: [&str; 9] = ["ms", "s", "min", "h", "days", "KiB", "MiB", "GiB", "TiB"];
 
@@ -252,11 +252,26 @@ impl Preview {
         );
     }
 
+    fn add_restore(&mut self, view: &View<'_>, name: &str, point: &RestorePoint) {
+        let Some(plan) = restore::plan(view, name, point) else {
+            if point.time().is_some() {
+                self.warnings.push("No backup of that time is listed here. Without a WAL, you get the last backup before it.".to_owned());
+            }
+            return;
+        };
+        self.warnings.push(format!("{}. {}", plan.headline(), plan.tested()));
+        let paths: Vec<String> = plan.paths.iter().map(|path| path.display().to_string()).collect();
+        self.say(format!("the restore replaces {}", all_of(&paths)));
+        self.say("the workload is stopped only when the data is ready. If it does not answer afterwards, the present data comes back");
+    }
+
     fn add_plan(&mut self, wanted: &Wanted, view: &View<'_>) {
         let run = view.cluster.notes.runs.get(&wanted.name).filter(|_| wanted.verb != Verb::PlanRun);
         self.consequences.extend(run.and_then(|run| answered(run, wanted)));
-        let listing =
-            wanted.name.strip_prefix("restore-").and_then(|backup| view.cluster.notes.listings.get(backup));
+        if let Some(point) = &wanted.at {
+            self.add_restore(view, &wanted.name, point);
+        }
+        let listing = restore::listing(view, &wanted.name);
         if let (Some(time), Some(oldest_ms)) =
             (wanted.at.as_ref().and_then(RestorePoint::time), listing.and_then(Listing::oldest_ms))
             && time + Duration::from_secs(1) <= UNIX_EPOCH + Duration::from_millis(oldest_ms)

@@ -60,7 +60,7 @@ impl Reading {
         Self { progress, share: None, limit: Some(EFFECT_TIMEOUT) }
     }
 
-    fn working(words: String, share: Option<Share>) -> Self {
+    pub(super) fn working(words: String, share: Option<Share>) -> Self {
         Self {
             progress: Progress::Pending(words),
             share: share.filter(|share| share.total_bytes > 0),
@@ -170,6 +170,7 @@ impl Before {
         let words = head.summary.clone();
         if verb.is_drill() || verb.names() == Names::Plan {
             let run = view.cluster.notes.runs.get(&wanted.name).filter(|run| run.summary() == head.summary);
+            let words = run.map_or(words, |run| run.state_in_words());
             let is_stop = matches!(verb, Verb::DrillStop | Verb::PlanStop);
             let is_done = match (&head.state, run.map(|run| &run.state)) {
                 _ if head.runs_on.is_some() => None,

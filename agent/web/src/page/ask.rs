@@ -76,12 +76,13 @@ pub(super) async fn ask(visit: Visit, Query(mut chosen): Query<Filled>) -> Resul
     let (verb, about) = link.split_once(' ').unwrap_or((&link, ""));
     let verb = orders::verb(&visit.app, verb)?;
     visit.visitor.may_give(verb)?;
-    let (is_asked, waits_at) = locked(&visit.app.clusters)
+    let (is_asked, waits_at, exact) = locked(&visit.app.clusters)
         .view(visit.cluster.as_deref(), Instant::now())
         .map(|view| {
             (
                 restore_point::is_asked(&view, verb, about),
                 view.cluster.notes.runs.get(about).and_then(PlanRun::question),
+                chosen.at.as_ref().and_then(|typed| restore_point::exact(&view, about, typed)),
             )
         })
         .unwrap_or_default();
@@ -89,10 +90,12 @@ pub(super) async fn ask(visit: Visit, Query(mut chosen): Query<Filled>) -> Resul
     let question = chosen
         .question
         .or(waits_at.filter(|_| [Verb::PlanNext, Verb::PlanAgain, Verb::PlanUndo].contains(&verb)));
-    let at = chosen.at.or_else(|| is_asked.then(String::new));
+    let at = exact.or(chosen.at).or_else(|| is_asked.then(String::new));
     if let Some((typed, Err(fault))) = at.as_ref().map(|typed| (typed, restore_point::read(typed))) {
-        let form = restore_point::question(&visit, &link, about, question, typed, &fault);
-        return Ok(visit.still(&visit.page(Tab::Orders, |_, _| Ok(form))?));
+        let form = visit.page(Tab::Orders, |view, _| {
+            Ok(restore_point::question(&visit, view, &link, about, question, typed, &fault))
+        })?;
+        return Ok(visit.still(&form));
     }
     let (order, about, length) = (verb.name.to_owned(), about.to_owned(), LENGTH.to_owned());
     page(&visit, &Filled { order, about, to: chosen.to, length, at, question, ..Filled::default() }, None)

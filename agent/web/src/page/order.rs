@@ -146,7 +146,7 @@ pub(super) async fn one(
                         dt { "State" } dd { span role="status" { (stage(order.stage)) } p { (prose(&order.message)) } }
                         @if order.stage != Stage::Waiting {
                             dt { "Result" }
-                            dd #result { span role="status" { (ending(order.ending)) } p { (prose(&order.reading)) " " @if let Some(part) = order.share { (share(part)) } } }
+                            dd #result { span role="status" { (ending(order.ending)) } p { (prose(&order.reading)) " " @if let Some(part) = order.share { (share(part)) } @else if restores(view, &order) { progress aria-label="Progress" {} } } }
                         }
                         dt { "Started" } dd { (origin(&order)) }
                         @if order.wanted.verb.lasts { dt { "For" } dd { (span(order.wanted.length_ms)) } }
@@ -156,7 +156,7 @@ pub(super) async fn one(
                         @if read.changed { (ask::rejected(ask::HAS_CHANGED)) }
                         (ask::warnings(preview))
                     }
-                    (last_question(visit, view, &order))
+                    (answers(visit, view, &order))
                     (onward(visit, &order))
                 }
                 div.grid {
@@ -182,23 +182,30 @@ fn second_operator(visit: &Visit, order: &Order, preview: &Preview) -> Markup {
     }
 }
 
-/// A yes to the last question of a plan has no consequence but its end, so it needs no page of its own.
-fn last_question(visit: &Visit, view: &View<'_>, order: &Order) -> Markup {
-    let is_last = |run: &&PlanRun| {
-        matches!(run.state, RunState::Asks(_)) && !run.asks_time() && run.at + 1 == run.steps.len()
-    };
-    let is_open =
-        order.wanted.verb == Verb::PlanRun && order.stage == Stage::Accepted && order.ending == Ending::Open;
-    let run =
-        view.cluster.notes.runs.get(&order.wanted.name).filter(|_| is_open && visit.may_give(Verb::PlanNext));
+/// Whether the order's restore is at work.
+fn restores(view: &View<'_>, order: &Order) -> bool {
+    let run = view.cluster.notes.runs.get(&order.wanted.name);
+    order.ending == Ending::Open
+        && run.is_some_and(|run| run.restores.is_some() && run.state == RunState::Running)
+}
+
+/// The answers to the question that the page shows. A yes to the last one has no consequence but the end of the plan, so it needs no page
+/// of its own.
+fn answers(visit: &Visit, view: &View<'_>, order: &Order) -> Markup {
+    let name = &order.wanted.name;
+    let is_shown = |run: &&PlanRun| order.stage == Stage::Accepted && order.reading == run.state_in_words();
+    let run = view.cluster.notes.runs.get(name).filter(is_shown);
+    let Some((run, question)) = run.zip(run.and_then(PlanRun::question)) else { return Markup::default() };
+    let is_last = matches!(run.state, RunState::Asks(_)) && !run.asks_time() && run.at + 1 == run.steps.len();
+    if !is_last || !visit.may_give(Verb::PlanNext) {
+        return super::plan::buttons(visit, name, Some(run));
+    }
     html! {
-        @if let Some(question) = run.filter(is_last).and_then(PlanRun::question) {
-            form.act method="post" action=(visit.link("/orders")) {
-                input type="hidden" name="order" value=(Verb::PlanNext.name);
-                input type="hidden" name="about" value=(order.wanted.name);
-                input type="hidden" name="question" value=(question);
-                button { "Yes, end the plan" }
-            }
+        form.act method="post" action=(visit.link("/orders")) {
+            input type="hidden" name="order" value=(Verb::PlanNext.name);
+            input type="hidden" name="about" value=(name);
+            input type="hidden" name="question" value=(question);
+            button { "Yes, end the plan" } " " (visit.order_link(Verb::PlanStop, name, "No"))
         }
     }
 }

@@ -45,32 +45,52 @@ pub(super) async fn one(visit: Visit, Path(name): Path<String>) -> Result<Respon
     live::respond(visit, live::QUICK, move |visit| {
         visit.page(Tab::Plans, |view, _| {
             let (plan, run) = (view.plan(&name)?, view.cluster.notes.runs.get(&name));
-            let orders: &[(Verb, &str)] = match run.map(|run| &run.state) {
-                Some(RunState::Running) => &[(Verb::PlanStop, "End the plan")],
-                Some(RunState::Asks(_)) if run.is_some_and(PlanRun::asks_time) => &[(Verb::PlanNext, "Choose the time"), (Verb::PlanStop, "End the plan")],
-                Some(RunState::Asks(_)) => &[(Verb::PlanNext, "Yes"), (Verb::PlanStop, "No, end the plan"), (Verb::PlanUndo, "Undo the plan")],
-                Some(RunState::Halted(_)) => {
-                    &[(Verb::PlanAgain, "Try again"), (Verb::PlanNext, "Skip the step"), (Verb::PlanUndo, "Undo the plan"), (Verb::PlanStop, "End the plan")]
-                }
-                Some(RunState::Done | RunState::Undone | RunState::Stopped(_)) | None => &[(Verb::PlanRun, "Run the plan")],
-            };
-            let about = run.and_then(PlanRun::question).map_or_else(|| name.clone(), |question| format!("{name}&question={question}"));
             let now = html! {
                 @if let Some(run) = run {
                     dl.facts {
-                        dt { "State" } dd { span role="status" { (value(view.state != State::Unknown, &state(run))) } p { (prose(&run.summary())) } }
+                        dt { "State" } dd { span role="status" { (value(view.state != State::Unknown, &state(run))) } p { (prose(&run.state_in_words())) } }
                         dt { "Run " (run.number) } dd { "by " (run.by) " at " (moment(run.began_ms)) ", with the reason “" (run.reason) "”" }
                         @if let Some(point) = &run.restores { dt { "Restores" } dd { (point.words()) } }
                     }
                 }
-                p.act {
-                    @if run.is_some_and(|run| run.takes_time && !run.asks_time()) { (visit.order_link(Verb::PlanAgain, &format!("{about}&at="), "Choose another time")) }
-                    @for (verb, words) in orders { (visit.order_link(*verb, &about, words)) }
-                }
+                (buttons(visit, &name, run))
             };
             Ok((format!("Plan {name}"), steps(plan, view.name, run, &now)))
         })
     })
+}
+
+/// The orders that a plan takes now.
+pub(super) fn buttons(visit: &Visit, name: &str, run: Option<&PlanRun>) -> Markup {
+    let orders: &[(Verb, &str)] = match run.map(|run| &run.state) {
+        Some(RunState::Running) => &[(Verb::PlanStop, "End the plan")],
+        Some(RunState::Asks(_)) if run.is_some_and(PlanRun::asks_time) => {
+            &[(Verb::PlanNext, "Choose the time"), (Verb::PlanStop, "End the plan")]
+        }
+        Some(RunState::Asks(_)) => &[
+            (Verb::PlanNext, "Yes"),
+            (Verb::PlanStop, "No, end the plan"),
+            (Verb::PlanUndo, "Undo the plan"),
+        ],
+        Some(RunState::Halted(_)) => &[
+            (Verb::PlanAgain, "Try again"),
+            (Verb::PlanNext, "Skip the step"),
+            (Verb::PlanUndo, "Undo the plan"),
+            (Verb::PlanStop, "End the plan"),
+        ],
+        Some(RunState::Done | RunState::Undone | RunState::Stopped(_)) | None => {
+            &[(Verb::PlanRun, "Run the plan")]
+        }
+    };
+    let about = run
+        .and_then(PlanRun::question)
+        .map_or_else(|| name.to_owned(), |question| format!("{name}&question={question}"));
+    html! {
+        p.act {
+            @if run.is_some_and(|run| run.takes_time && !run.asks_time()) { (visit.order_link(Verb::PlanAgain, &format!("{about}&at="), "Choose another time")) }
+            @for (verb, words) in orders { (visit.order_link(*verb, &about, words)) }
+        }
+    }
 }
 
 fn state(run: &PlanRun) -> Markup {

@@ -4,13 +4,19 @@ use std::time::SystemTime;
 
 use maud::{Markup, html};
 use palisade_client::RestorePoint;
+use palisade_client::backups::{Listed, Listing};
 use palisade_client::plans::{PlanRun, Question};
 use palisade_client::time::point;
 use palisade_core::config::Verb;
 
 use super::Visit;
-use super::parts::prose;
+use super::parts::{prose, table, text};
+use super::time::moment;
+use crate::restore;
 use crate::view::View;
+
+/// So many of the newest backups are shown at once.
+const SHOWN_MAX: usize = 8;
 
 /// Whether this order about a plan should say which data to restore.
 pub(super) fn is_asked(view: &View<'_>, verb: Verb, plan: &str) -> bool {
@@ -23,9 +29,33 @@ pub(super) fn read(typed: &str) -> Result<RestorePoint, String> {
     if typed.is_empty() { Err(String::new()) } else { point::typed(typed, SystemTime::now()) }
 }
 
+/// Without a WAL, a time means the last backup before it. The order names that backup's own time, so that no page promises later data.
+pub(super) fn exact(view: &View<'_>, plan: &str, typed: &str) -> Option<String> {
+    let point = read(typed).ok().filter(|point| point.time().is_some())?;
+    let plan = restore::plan(view, plan, &point).filter(|plan| plan.writes.is_none())?;
+    Some(palisade_client::time::shown(plan.time))
+}
+
+fn choices(title: &str, backups: &[&Listed]) -> Markup {
+    let row = |Listed { id, time_ms, proven, shrunk }: &&Listed| {
+        vec![
+            html! { (moment(*time_ms)) @if *shrunk { ", much smaller than before" } },
+            text(if *proven { "yes" } else { "no" }),
+            html! { button name="at" value={ (RestorePoint::SNAPSHOT) " " (id) } { "Choose " (id) } },
+        ]
+    };
+    table(
+        title,
+        "",
+        &[("Made", ""), ("Restore tested", ""), ("Snapshot", "")],
+        &backups.iter().map(row).collect::<Vec<_>>(),
+    )
+}
+
 /// The title and the form. `order` is the order with its plan, and `fault` says why `typed` is not valid.
 pub(super) fn question(
     visit: &Visit,
+    view: &View<'_>,
     order: &str,
     plan: &str,
     question: Option<Question>,
@@ -33,6 +63,13 @@ pub(super) fn question(
     fault: &str,
 ) -> (String, Markup) {
     let title = format!("To which time should plan {plan} restore the data?");
+    let hidden = html! {
+        @if let Some(cluster) = &visit.cluster { input type="hidden" name="cluster" value=(cluster); }
+        input type="hidden" name="order" value=(order);
+        @if let Some(question) = question { input type="hidden" name="question" value=(question); }
+    };
+    let backups = restore::listing(view, plan).map(Listing::newest_first).unwrap_or_default();
+    let (newest, older) = backups.split_at(backups.len().min(SHOWN_MAX));
     let main = html! {
         section.verdict {
             h1 { (title) }
@@ -40,9 +77,7 @@ pub(super) fn question(
         }
         div.grid {
             form method="get" action=(visit.address.to("/orders/new")) {
-                @if let Some(cluster) = &visit.cluster { input type="hidden" name="cluster" value=(cluster); }
-                input type="hidden" name="order" value=(order);
-                @if let Some(question) = question { input type="hidden" name="question" value=(question); }
+                (hidden)
                 label for="at" { "Time" }
                 p.hint #hint {
                     (prose("Such as `2026-12-24 14:30 UTC` or `10 min ago`. "))
@@ -53,6 +88,14 @@ pub(super) fn question(
                 input #at name="at" value=(typed) required autofocus maxlength=(point::TYPED_MAX) autocomplete="off"
                     aria-invalid=[(!fault.is_empty()).then_some("true")] aria-describedby={ "hint" @if !fault.is_empty() { " fault" } };
                 div.act { button { "Continue" } " " a href=(visit.link("/")) { "Do nothing" } }
+            }
+            @if !backups.is_empty() {
+                form method="get" action=(visit.address.to("/orders/new")) {
+                    (hidden)
+                    h2 { "Or choose a backup" }
+                    (choices("Backups", newest))
+                    @if !older.is_empty() { details { summary { (older.len()) " older ones" } (choices("Older backups", older)) } }
+                }
             }
         }
     };

@@ -111,7 +111,7 @@ fn replicas(visit: &Visit, view: &View<'_>, workload: &WorkloadStatus) -> Markup
 fn snapshots(visit: &Visit, view: &View<'_>, part: Part<'_>) -> Markup {
     let of = |name: &str, all: &[&Listed]| {
         let plan = format!("restore-{name}");
-        let row = |Listed { id, time_ms, proven }: &&Listed| {
+        let row = |Listed { id, time_ms, proven, .. }: &&Listed| {
             let about = format!("{}&at={}+{}", escaped(&plan), RestorePoint::SNAPSHOT, escaped(id));
             let is_offered = view.plan(&plan).is_ok_and(|plan| plan.asks_time);
             let restore = html! { @if is_offered { (visit.order_link(Verb::PlanRun, &about, &format!("Restore {id}"))) } };

@@ -18,7 +18,7 @@ use crate::terminal;
 pub(crate) struct Options {
     /// The backup's name in the configuration.
     name: String,
-    /// Adopt only the backup with this id, which may also be one that was made by hand. Can be given several times.
+    /// Adopt only the backup with this id, which may also be one that was made without Palisade. Can be given several times.
     #[arg(long, value_name = "ID")]
     snapshot: Vec<String>,
     /// Adopt the backups of the cluster with this name, after this cluster was renamed.

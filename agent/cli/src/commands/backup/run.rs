@@ -12,7 +12,7 @@ use crate::command::{Ended, Failure, print};
 
 /// Make a backup now, and wait for its result. Run this command on the host that runs the workload.
 ///
-/// The backup stays for at least a week, whatever `keep` says.
+/// The backup stays for at least a week, whatever `keep` says. A stopped virtual machine is saved on any host that could start it.
 #[derive(Debug, Args)]
 #[command(after_help = examples!("backup run shop --init", "backup run erp --pin 'before the upgrade'"))]
 pub(crate) struct Options {
@@ -42,7 +42,7 @@ pub(crate) fn run(options @ Options { name, init, anew, .. }: &Options) -> Ended
     }
     let backup = backups.named(name)?;
     if *init {
-        backups.check_here(&backup.job(BackupTask::Save))?;
+        backups.check_saves_here(&backup)?;
         create_repositories(&backup, *anew)?;
     }
     save_one(&backups, &backup, options)

@@ -5,13 +5,14 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use palisade_client::jobs::JobFiles;
-use palisade_client::status::{CheckState, CopyRole, RestoredData, WorkloadStatus};
+use palisade_client::restore::awaits_start;
+use palisade_client::status::{CheckState, CopyRole, HostHealth, RestoredData, WorkloadStatus};
 use palisade_client::verdict::unmanaged;
 use palisade_client::{OrderBody, SOCKET};
 use palisade_core::config::{BackupTask, Verb, Workload};
 use palisade_jobs::Run;
-use palisade_jobs::backup::BackupHere;
 use palisade_jobs::backup::restore::{NotInPlace, Restore};
+use palisade_jobs::backup::{BackupHere, first_start};
 use palisade_os::wait;
 
 use super::devices::Devices;
@@ -130,6 +131,7 @@ impl<'a> LiveWorkload<'a> {
         }
         let lost = lost_volumes(self.backups, self.workload, self.is_origin)?;
         restore.note_stopped(true, run).map_err(Failure::failed)?;
+        run.step("stopping the workload, and exchanging its data");
         let make_volumes =
             |()| lost.map_or(Ok(()), |lost| lost.make(&self.backups.host, &self.workload.name));
         let replaced = match self
@@ -145,10 +147,11 @@ impl<'a> LiveWorkload<'a> {
         let mut devices = None;
         let answered = replaced.as_ref().map_or(Ok(()), |_| {
             let devices = devices.insert(Devices::use_next(restore, self.workload).map_err(Failure::failed)?);
+            if self.keep_start_here()? || (devices.has_disks() && resource_of(self.workload).is_none()) {
+                self.await_only_here();
+            }
             if starts {
-                if devices.has_disks() && resource_of(self.workload).is_none() {
-                    self.await_only_here();
-                }
+                run.step("starting the workload");
                 self.start_and_ask()?;
                 restore.is_visible().and_then(|()| devices.keep_content()).map_err(Failure::failed)?;
             }
@@ -156,6 +159,9 @@ impl<'a> LiveWorkload<'a> {
         });
         let failure = match (replaced, answered) {
             (Ok(_), Ok(())) => {
+                if starts {
+                    self.free_start();
+                }
                 restore.note_stopped(false, run).map_err(Failure::failed)?;
                 devices.map_or(Ok(()), |devices| devices.overwrite(&self.backups.host))?;
                 return self.save_anew(starts, run);
@@ -163,6 +169,7 @@ impl<'a> LiveWorkload<'a> {
             (Ok(in_place), Err(failure)) => {
                 eprintln!("{}. Bringing the previous data back", failure.message);
                 self.stop()?;
+                self.free_start();
                 devices.map_or(Ok(()), Devices::take_back).map_err(|why| self.stays_stopped(&why))?;
                 for written in in_place.take_back(run).map_err(|why| self.stays_stopped(&why))? {
                     eprintln!(
@@ -231,7 +238,41 @@ impl<'a> LiveWorkload<'a> {
         }
     }
 
-    /// Waits until the other hosts have read that the guest is restored here. Until then, each of their starts would count as a failure.
+    /// Keeps the other hosts from starting a service, if the cluster might prefer one of them. They have the restored files only if these
+    /// are on shared storage. Returns whether they were told.
+    fn keep_start_here(&self) -> Result<bool, Failure> {
+        let here = &self.backups.host;
+        let state = self.state()?;
+        let able = state.can_run_on.unwrap_or_default();
+        let is_first = self
+            .backups
+            .cluster
+            .host_named(here)
+            .is_some_and(|host| self.workload.hosts.first() == Some(&host.id));
+        let is_healthy = socket::status(Path::new(SOCKET))?
+            .host_named(here)
+            .is_some_and(|host| host.health == Some(HostHealth::Healthy));
+        let is_service = state.guest.is_none() && state.copies.is_none();
+        let is_preferred = is_first && is_healthy && !self.workload.spreads;
+        if is_service && !is_preferred && able.contains(here) {
+            return first_start::set(&self.workload.name, true).map(|()| true).map_err(Failure::failed);
+        }
+        // An earlier restore may have been on another host.
+        self.free_start();
+        Ok(false)
+    }
+
+    fn free_start(&self) {
+        let name = &self.workload.name;
+        if socket::status(Path::new(SOCKET))
+            .is_ok_and(|status| status.notes.iter().any(|head| awaits_start(head) == Some(name)))
+        {
+            // `palisade-jobs` does the same when the workload runs.
+            drop(first_start::set(name, false));
+        }
+    }
+
+    /// Waits until the other hosts have read that the workload is restored here.
     fn await_only_here(&self) {
         let is_only_here = |hosts: Vec<String>| hosts.iter().all(|host| *host == self.backups.host);
         wait::within(NOTICED, POLL_INTERVAL, || {
@@ -239,7 +280,7 @@ impl<'a> LiveWorkload<'a> {
         });
     }
 
-    /// The cluster starts a service on its preferred host, which has the restored files only if they are on shared storage.
+    /// A host with release 0.4.0 starts a service although it was restored here.
     fn bring_here(&self) -> Result<(), Failure> {
         let (name, here, state) = (&self.workload.name, &self.backups.host, self.state()?);
         let is_service = state.guest.is_none() && state.copies.is_none();

@@ -41,29 +41,43 @@ pub(crate) struct Guest<'a> {
 /// An open image of QEMU.
 #[derive(Deserialize)]
 #[serde(rename_all = "kebab-case")]
-struct Node {
-    node_name: String,
+pub(super) struct Node {
+    pub(super) node_name: String,
     ro: bool,
     image: Value,
     #[serde(default)]
-    dirty_bitmaps: Vec<Bitmap>,
+    pub(super) dirty_bitmaps: Vec<Bitmap>,
 }
 
 #[derive(Deserialize)]
-struct Bitmap {
+pub(super) struct Bitmap {
     #[serde(default)]
-    name: String,
+    pub(super) name: String,
     /// The changed bytes.
     count: u64,
     granularity: u64,
-    recording: bool,
+    pub(super) recording: bool,
+}
+
+impl Node {
+    pub(super) fn all(guest: &str, run: &Run<'_>) -> Result<Vec<Self>, Stopped> {
+        let nodes = monitor(guest, "query-named-block-nodes", &json!({ "flat": true }), run)?;
+        serde_json::from_value(nodes)
+            .map_err(|error| format!("QEMU's list of the images of {guest} cannot be read: {error}").into())
+    }
+
+    /// From version 10.1 on, libvirt opens a raw image without a node for its format.
+    pub(super) fn of<'a>(disk: &WrittenDisk, all: &'a [Self]) -> Option<&'a Self> {
+        let named = |kind| all.iter().find(|node| node.node_name == format!("libvirt-{}-{kind}", disk.index));
+        named("format").or_else(|| named("storage"))
+    }
 }
 
 impl<'a> Guest<'a> {
     pub(crate) fn read(name: &'a str, run: &Run<'_>) -> Result<Self, Stopped> {
         let ask = |words: &[&str]| run.ask(&mut virsh_for(name, words)?);
         let (disks, read_only) = description::disks(&ask(&["dumpxml"])?)?;
-        let nodes = monitor(name, "query-named-block-nodes", &json!({ "flat": true }), run)?;
+        let nodes = Node::all(name, run)?;
         let mut guest = Self {
             name,
             id: ask(&["domid"])?,
@@ -75,8 +89,7 @@ impl<'a> Guest<'a> {
                 .filter(|line| !line.is_empty())
                 .map(str::to_owned)
                 .collect(),
-            nodes: serde_json::from_value(nodes)
-                .map_err(|error| format!("QEMU's list of the images of {name} cannot be read: {error}"))?,
+            nodes,
         };
         for disk in &guest.disks {
             let size = guest.node(disk).and_then(|node| node.image.get("virtual-size")?.as_u64());
@@ -87,11 +100,8 @@ impl<'a> Guest<'a> {
         Ok(guest)
     }
 
-    /// From version 10.1 on, libvirt opens a raw image without a node for its format.
     fn node(&self, disk: &WrittenDisk) -> Option<&Node> {
-        let named =
-            |kind| self.nodes.iter().find(|node| node.node_name == format!("libvirt-{}-{kind}", disk.index));
-        named("format").or_else(|| named("storage"))
+        Node::of(disk, &self.nodes)
     }
 
     fn bitmap(&self, disk: &WrittenDisk, name: &str) -> Option<&Bitmap> {
@@ -180,7 +190,7 @@ impl<'a> Guest<'a> {
     }
 }
 
-fn monitor(name: &str, command: &str, arguments: &Value, run: &Run<'_>) -> Result<Value, Stopped> {
+pub(super) fn monitor(name: &str, command: &str, arguments: &Value, run: &Run<'_>) -> Result<Value, Stopped> {
     let command = json!({ "execute": command, "arguments": arguments }).to_string();
     let answer = run.ask(&mut virsh_for(name, &["qemu-monitor-command", "--cmd", &command])?)?;
     let mut answer: Value = serde_json::from_str(&answer).unwrap_or_default();

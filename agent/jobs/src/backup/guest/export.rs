@@ -3,28 +3,26 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::io::{self, PipeReader};
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use palisade_libvirt::definition::Source;
 use palisade_libvirt::description::{self, WrittenDisk, escaped};
 use palisade_os::destroy::WORK_MARK;
-use palisade_os::program::Running;
 
 use super::freeze::{FileSystems, thaw};
 use super::guard::SCRATCH;
+use super::nbd::Address;
 use super::{ANSWER, ask, socket, virsh, virsh_for};
 use crate::job::Stopped;
+use crate::leftovers;
 use crate::run::Run;
-use crate::{leftovers, program};
 
 /// A disk that QEMU reaches over the network has no path. In a backup, it is named as a device in this folder, which does not exist.
 pub(crate) const NETWORK: &str = "/dev/network";
 
 /// The disks of a running guest.
 pub(crate) struct Export<'a> {
-    name: &'a str,
+    pub(super) name: &'a str,
     pub(crate) xml: String,
     pub(crate) disks: Vec<WrittenDisk>,
     /// The size of each disk, by its target.
@@ -46,12 +44,6 @@ impl<'a> Export<'a> {
             sizes.insert(target.clone(), size);
         }
         Ok(Self { name, xml, disks, sizes })
-    }
-
-    /// The files and devices of this host that hold the disks.
-    pub(crate) fn paths(self) -> Vec<PathBuf> {
-        let paths = self.disks.into_iter().map(|disk| disk.file).filter(|path| !path.starts_with(NETWORK));
-        paths.map(|path| path.canonicalize().unwrap_or(path)).collect()
     }
 
     /// Begins libvirt's job. A [`Guard`](super::guard::Guard) has to end it.
@@ -82,8 +74,8 @@ impl<'a> Export<'a> {
         }
         let begun = run.within(ANSWER, &mut begin, job.as_bytes());
         if freezes {
- thaw(self.name)?;
-}
+            thaw(self.name)?;
+        }
         begun?.0.succeeded()?;
         // A snapshot just before the job would give the saved state other disks than these.
         let now = Self::read(self.name, run)?;
@@ -93,23 +85,16 @@ impl<'a> Export<'a> {
         }
     }
 
-    /// The bytes of a disk, and the program that reads them. If that program fails, the bytes end early.
-    pub(crate) fn open(&self, disk: &WrittenDisk, run: &Run<'_>) -> Result<(PipeReader, Running), Stopped> {
-        let (reader, writer) =
-            io::pipe().map_err(|error| format!("cannot make a pipe for nbdcopy: {error}"))?;
-        let mut copy = Command::new("nbdcopy");
-        // The folder has the guest's name, which may have any letter.
-        let socket = socket(self.name)?;
-        copy.current_dir(socket.parent().unwrap_or(&socket))
-            .arg(format!(
-                "nbd+unix:///{}?socket={}",
-                disk.target,
-                socket.file_name().unwrap_or_default().display()
-            ))
-            .arg("-")
-            .stdout(writer);
-        Ok((reader, program::start(run.marked(&mut copy))?))
+    /// Where the job serves a disk.
+    pub(crate) fn address(&self, disk: &WrittenDisk) -> Result<Address, String> {
+        Ok(Address { socket: socket(self.name)?, name: disk.target.clone() })
     }
+}
+
+/// The files and devices of this host that hold these disks.
+pub(crate) fn paths(disks: Vec<WrittenDisk>) -> Vec<PathBuf> {
+    let paths = disks.into_iter().map(|disk| disk.file).filter(|path| !path.starts_with(NETWORK));
+    paths.map(|path| path.canonicalize().unwrap_or(path)).collect()
 }
 
 pub(super) fn path_of(target: &str, source: &Source) -> Result<PathBuf, String> {

@@ -59,7 +59,8 @@ mod tests {
     #[test]
     fn a_silent_agent_has_not_said_that_the_guest_is_thawed() {
         let silent = "error: Guest agent is not responding: Guest agent not available for now";
-        let forbidden = "error: unable to execute QEMU agent command 'guest-fsfreeze-status': Command has been disabled";
+        let forbidden =
+            "error: unable to execute QEMU agent command 'guest-fsfreeze-status': Command has been disabled";
         for (answer, expected) in [
             (Ok(r#"{"return":"thawed"}"#), FileSystems::Thawed),
             (Ok(r#"{"return":"frozen"}"#), FileSystems::Frozen),

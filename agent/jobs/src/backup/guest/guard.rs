@@ -83,9 +83,18 @@ impl<'a> Guard<'a> {
         run.will_remove(noted.clone())?;
         let mut last_resort = last_resort(name, &socket)?;
         let (scratch_files, is_noted, trouble) = Default::default();
-        let may_be_frozen = matches!(FileSystems::read(name), FileSystems::Thawed | FileSystems::Frozen).into();
-        let guard =
-            Self { name, socket, sizes, heard: Instant::now().into(), scratch_files, is_noted, may_be_frozen, trouble };
+        let may_be_frozen =
+            matches!(FileSystems::read(name), FileSystems::Thawed | FileSystems::Frozen).into();
+        let guard = Self {
+            name,
+            socket,
+            sizes,
+            heard: Instant::now().into(),
+            scratch_files,
+            is_noted,
+            may_be_frozen,
+            trouble,
+        };
         let result = std::thread::scope(|threads| {
             let ((_goes_on, for_room), (_goes_on_too, for_thaw), guard) =
                 (mpsc::channel(), mpsc::channel(), &guard);
@@ -141,7 +150,8 @@ impl<'a> Guard<'a> {
         }
         if self.scratch_files.get().is_none() {
             // If libvirt does not answer, the next look asks again.
-            let job = backup_job(self.name).unwrap_or_default()
+            let job = backup_job(self.name)
+                .unwrap_or_default()
                 .filter(|job| description::socket(job).is_some_and(|one| self.socket == *one));
             let Some(job) = job else { return Ok(()) };
             self.scratch_files.get_or_init(|| description::scratch_files(&job));
@@ -169,9 +179,13 @@ impl<'a> Guard<'a> {
             // The tool freezes only before it begins the job.
             let has_begun = self.scratch_files.get().is_some();
             match FileSystems::read(self.name) {
-                FileSystems::Thawed | FileSystems::OutOfReach if has_begun => return self.may_be_frozen.store(false, Relaxed),
+                FileSystems::Thawed | FileSystems::OutOfReach if has_begun => {
+                    return self.may_be_frozen.store(false, Relaxed);
+                }
                 FileSystems::Thawed | FileSystems::OutOfReach => frozen_since = None,
-                FileSystems::Frozen if frozen_since.get_or_insert_with(Instant::now).elapsed() >= FROZEN_MAX => {
+                FileSystems::Frozen
+                    if frozen_since.get_or_insert_with(Instant::now).elapsed() >= FROZEN_MAX =>
+                {
                     eprintln!(
                         "the file systems of {} were frozen for {} s, and are thawed",
                         self.name,

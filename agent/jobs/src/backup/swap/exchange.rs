@@ -81,7 +81,10 @@ impl Exchange {
         fixed.extend(layout.begins_at(&place.target).then(|| place.target.clone()));
         let mut open = vec![(place.target.clone(), staged, plan.kept.clone())];
         while let Some((live, staged, kept)) = open.pop() {
-            if inner.contains(&live) {
+            // A file that the backup excludes is in both trees.
+            if inner.contains(&live)
+                || inode(&live).is_some_and(|own| Some(own) == inode(&staged)) && !is_directory(&live)
+            {
                 plan.staying.push(Folder { path: live, before: None, saved: None });
             } else if !fixed.iter().any(|fixed| fixed.starts_with(&live)) {
                 plan.previous.extend(inode(&live).map(|inode| Entry {

@@ -244,6 +244,7 @@ impl Restic<'_> {
             bytes: summary.map(|summary| summary.total_bytes_processed),
             stored_marks: Some(Marks::read(|name| tags.iter().flatten().any(|tag| tag == name))),
             first_id: original,
+            excludes: excludes.into_iter().filter(|pattern| !save::is_own_pattern(pattern)).collect(),
             tags,
             ..Snapshot::new(id, time::parse(&time)?, paths, self.repository)
         })

@@ -222,6 +222,11 @@ impl Tool for VirtNbdBackup<'_> {
         Ok(chains_of(outdated).into_iter().try_for_each(|chain| self.chains().remove(chain))?)
     }
 
+    fn guest_state(&self, snapshot: &Snapshot, run: &Run<'_>) -> Result<Option<Vec<u8>>, Stopped> {
+        let (folder, point) = self.chains().named(&snapshot.id)?;
+        point.state.as_ref().map(|_| state::read(&folder, &point, run)).transpose()
+    }
+
     fn fetch(&self, fetch: &Fetch<'_>, run: &Run<'_>) -> Result<Fetched, Stopped> {
         let advice = "Restore an earlier backup, or use the other repository";
         self.fetch_path(fetch, run).map_err(|why| self.after_damage(why, advice)).map(|()| fetch.done())

@@ -47,7 +47,10 @@ impl PgBackRest<'_> {
 
     /// The chains with a backup that is not ours, or that is promised.
     fn chains_that_need_log<'a>(&self, info: &'a Info, run: &Run<'_>) -> Result<Vec<&'a str>, Stopped> {
-        let foreign = info.backup.iter().filter(|one| one.maker().is_none_or(|maker| maker.cluster != self.backup.maker.cluster));
+        let foreign = info
+            .backup
+            .iter()
+            .filter(|one| one.maker().is_none_or(|maker| maker.cluster != self.backup.maker.cluster));
         Ok(foreign.chain(self.promised(info, run)?).map(Backup::full).collect())
     }
 

@@ -15,10 +15,18 @@ impl PgBackRest<'_> {
         for database in info.db.iter().map(|one| one.id) {
             let mut stored = Stored::list(self, &info, database, run)?.with_timelines(run)?;
             stored.list_from(0, run)?;
-            let mut backups = info.backup.iter().filter(|one| one.database.id == database && one.error != Some(true)).peekable();
+            let mut backups = info
+                .backup
+                .iter()
+                .filter(|one| one.database.id == database && one.error != Some(true))
+                .peekable();
             while let Some(backup) = backups.next() {
                 let own = backup.timestamp.stop;
-                let Some(until) = reach(&stored, backup, backups.peek().copied()).filter(|until| *until > own) else { continue };
+                let Some(until) =
+                    reach(&stored, backup, backups.peek().copied()).filter(|until| *until > own)
+                else {
+                    continue;
+                };
                 let from = periods.pop_if(|last| *last.end() >= own).map_or(own, |last| *last.start());
                 periods.push(from..=until);
             }

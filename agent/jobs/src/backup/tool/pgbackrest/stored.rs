@@ -57,7 +57,15 @@ impl<'a> Stored<'a> {
                 .extend(crate::backup::database::timeline_of(&name).map(|timeline| (timeline, entry.time)));
             folders.extend(size.read(&format!("{name}00000000")));
         }
-        Ok(Self { tool, path, size, timelines, folders, segments: BTreeMap::new(), archived: BTreeMap::new() })
+        Ok(Self {
+            tool,
+            path,
+            size,
+            timelines,
+            folders,
+            segments: BTreeMap::new(),
+            archived: BTreeMap::new(),
+        })
     }
 
     /// Also reads the history files, and finds the end of each timeline.

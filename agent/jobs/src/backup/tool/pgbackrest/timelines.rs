@@ -193,11 +193,18 @@ impl Timelines {
 
     /// The ends of the backups from which the log leads to each second from `since` on. `backups` has the end of each backup with its
     /// second, the oldest first. The time right after a restore needs the backup that was restored, which may be much older.
-    pub(super) fn bases_since(&self, since: u64, backups: &[(Point, u64)], size: SegmentSize) -> BTreeSet<Point> {
+    pub(super) fn bases_since(
+        &self,
+        since: u64,
+        backups: &[(Point, u64)],
+        size: SegmentSize,
+    ) -> BTreeSet<Point> {
         let begins = self.all().into_iter().filter_map(|timeline| self.began(timeline));
         let base = |second: Option<u64>| {
             let history = self.at(second, size);
-            backups.iter().rfind(|(end, ended)| second.is_none_or(|second| *ended <= second) && history.passes(*end))
+            backups
+                .iter()
+                .rfind(|(end, ended)| second.is_none_or(|second| *ended <= second) && history.passes(*end))
         };
         let seconds = begins.filter(|began| *began > since).chain([since]).map(Some).chain([None]);
         // The log may have a gap before any of these.

@@ -193,8 +193,16 @@ mod tests {
                 Failure::Full,
             ),
             (1, "Fatal: repository contains errors", Failure::Damaged),
-            (1, "pack 1f failed to download: StreamPack: connection lost\nFatal: repository contains errors", Failure::Unreachable),
-            (1, "Load(<data/1f>) failed: ssh command exited: exit status 255\nFatal: repository contains errors", Failure::Unreachable),
+            (
+                1,
+                "pack 1f failed to download: StreamPack: connection lost\nFatal: repository contains errors",
+                Failure::Unreachable,
+            ),
+            (
+                1,
+                "Load(<data/1f>) failed: ssh command exited: exit status 255\nFatal: repository contains errors",
+                Failure::Unreachable,
+            ),
             (
                 1,
                 "Fatal: unable to open repository at sftp:b:/r: unable to start the sftp session, error: EOF",

@@ -1,8 +1,11 @@
-//! A virtual machine in a repository of restic. Each backup reads all disks, and stores only what the repository lacks.
+//! A virtual machine in a repository of restic. Each backup is complete by itself, and reads only what has changed since the last one.
 
 mod archive;
+mod baseline;
 mod mounted;
+mod pieces;
 mod save;
+mod tree;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -15,8 +18,10 @@ use palisade_core::config::Repository;
 use palisade_libvirt::description;
 
 use super::{ReadLock, Restic};
-use crate::backup::guest::export::Export;
+use crate::backup::fuse::{self, ReadFailure, ShownFile};
+use crate::backup::guest::export::{self, Export};
 use crate::backup::guest::image::Image;
+use crate::backup::guest::stopped::StoppedGuest;
 use crate::backup::guest::{self, restore, scratch};
 use crate::backup::keep::Outdated;
 use crate::backup::marks::Marks;
@@ -54,20 +59,18 @@ fn paths_of(snapshot: &Snapshot) -> Vec<PathBuf> {
 }
 
 impl ResticGuest<'_> {
-    fn dump(&self, snapshot: &Snapshot) -> Result<Command, String> {
-        self.restic.command(&["dump", "--no-lock", &snapshot.id, FILE])
+    fn dump(&self, snapshot: &Snapshot, path: &str) -> Result<Command, String> {
+        self.restic.command(&["dump", "--no-lock", &snapshot.id, path])
     }
 
     /// `None`: the backup is one of files.
     fn head(&self, snapshot: &Snapshot, run: &Run<'_>) -> Result<Option<Head>, Stopped> {
-        let read = || self.restic.begin_of_output(self.dump(snapshot)?, run, Head::read);
+        let read = || self.restic.begin_of_output(self.dump(snapshot, FILE)?, run, Head::read);
         (!paths_of(snapshot).is_empty()).then(read).transpose().or_else(|stopped| {
             let (why, archive) = self.past_damage(stopped, snapshot, run)?;
             // The last disk of an older archive could pose as such a copy.
             let has_copy = snapshot.tags.iter().flatten().any(|tag| tag == HAS_LAST_HEAD);
-            let last = has_copy
-                .then(|| Head::read_last(&|buffer, offset| archive.read(buffer, offset), archive.bytes));
-            Ok(Some(last.flatten().ok_or(why)?))
+            Ok(Some(archive.copy_of_head(has_copy).ok_or(why)?))
         })
     }
 
@@ -80,7 +83,6 @@ impl ResticGuest<'_> {
     ) -> Result<(Trouble, Mounted), Stopped> {
         match stopped {
             Stopped::Failed(why) if why.cause == Cause::Corrupt && !self.restic.backup.is_in_job => {
-                self.restic.note_damage(&why);
                 match Mounted::open(&self.restic, snapshot, run) {
                     Ok(archive) => Ok((why, archive)),
                     Err(unmounted) => Err(why.and(unmounted.into_trouble()).into()),
@@ -99,16 +101,20 @@ impl ResticGuest<'_> {
         fetch: &Fetch<'_>,
         run: &Run<'_>,
     ) -> Result<Option<Trouble>, Stopped> {
-        let dumped = self.restic.begin_of_output(self.dump(fetch.snapshot)?, run, |archive| {
-            archive::read_disk(archive, disk, |offset, data| image.write_to_new(offset, data))
-        });
+        let dumped =
+            self.restic.begin_of_output(self.dump(fetch.snapshot, &disk.dumped())?, run, |archive| {
+                archive::read_disk(archive, disk, |offset, data| image.write_to_new(offset, data))
+            });
         let Err(stopped) = dumped else { return Ok(None) };
         let (why, archive) = self.past_damage(stopped, fetch.snapshot, run)?;
-        let read = |buffer: &mut [u8], offset| archive.read(buffer, offset);
-        let missing = head.read_disk_alone(&read, disk, fetch.salvages, |offset, data| {
+        let read = |buffer: &mut [u8], offset| archive.read_disk(head, disk, buffer, offset);
+        let missing = archive::read_disk_alone(&read, disk, fetch.salvages, |offset, data| {
             image.write_to_new(offset, data)?;
             if offset % LOOK_BYTES == 0 { run.pause(Duration::ZERO) } else { Ok(()) }
         })?;
+        if fetch.salvages && !missing.is_empty() {
+            self.restic.note_damage(&why);
+        }
         let (path, parts) =
             (disk.path.display(), missing.iter().map(|part| format!("{} to {}", part.start, part.end - 1)));
         match parts.collect::<Vec<_>>().join(", ") {
@@ -129,7 +135,11 @@ impl Tool for ResticGuest<'_> {
     }
 
     fn sources(&self, run: &Run<'_>) -> Result<Vec<PathBuf>, Stopped> {
-        Ok(Export::read(self.domain, run)?.paths())
+        Ok(export::paths(if self.is_stopped() {
+            StoppedGuest::read(self.domain)?.disks
+        } else {
+            Export::read(self.domain, run)?.disks
+        }))
     }
 
     fn identity(&self, run: &Run<'_>) -> Result<Identity, Stopped> {
@@ -137,8 +147,13 @@ impl Tool for ResticGuest<'_> {
     }
 
     fn check_host(&self, run: &Run<'_>) -> Result<(), Stopped> {
-        guest::check_programs(self.restic.backup, ("nbdcopy", "libnbd-bin"))?;
+        guest::check_programs(self.restic.backup, ("nbdinfo", "libnbd-bin"))?;
+        fuse::open_device()?;
         self.restic.check_host(run)
+    }
+
+    fn for_threads(&self) -> Option<&(dyn Tool + Sync)> {
+        Some(self)
     }
 
     fn create(&self, run: &Run<'_>) -> Result<(), Stopped> {
@@ -162,8 +177,8 @@ impl Tool for ResticGuest<'_> {
         None
     }
 
-    fn save(&self, _: &[Snapshot], run: &Run<'_>) -> Result<Saved, Stopped> {
-        self.back_up(run)
+    fn save(&self, earlier: &[Snapshot], run: &Run<'_>) -> Result<Saved, Stopped> {
+        self.back_up(earlier, run)
     }
 
     fn adopt(&self, snapshots: &[Snapshot], run: &Run<'_>) -> Result<(), Stopped> {
@@ -180,6 +195,10 @@ impl Tool for ResticGuest<'_> {
 
     fn delete(&self, outdated: &Outdated, run: &Run<'_>) -> Result<(), Stopped> {
         self.restic.delete(outdated, run)
+    }
+
+    fn guest_state(&self, snapshot: &Snapshot, run: &Run<'_>) -> Result<Option<Vec<u8>>, Stopped> {
+        Ok(self.head(snapshot, run)?.map(|head| head.state))
     }
 
     fn fetch(&self, fetch: &Fetch<'_>, run: &Run<'_>) -> Result<Fetched, Stopped> {
@@ -203,6 +222,31 @@ impl Tool for ResticGuest<'_> {
             image.finish(run)
         })?;
         Ok(Fetched { gap, ..fetch.done() })
+    }
+
+    fn show_disks(
+        &self,
+        snapshot: &Snapshot,
+        guestfish: &mut Command,
+        run: &Run<'_>,
+    ) -> Result<Option<ReadFailure>, Stopped> {
+        let Some(head) = self.head(snapshot, run)? else { return Ok(None) };
+        let mounted = Mounted::open(&self.restic, snapshot, run)?;
+        let files = head.contents.disks.clone().into_iter().enumerate();
+        let files: Vec<_> = files
+            .map(|(number, key)| ShownFile {
+                path: format!("disk-{number}"),
+                bytes: key.bytes,
+                time_s: 0,
+                key,
+            })
+            .collect();
+        guestfish.args(files.iter().flat_map(|file| ["--format=raw", "--add", &file.path]));
+        let read = move |disk: &SavedDisk, buffer: &mut [u8], offset| {
+            let read = mounted.read_disk(&head, disk, buffer, offset);
+            read.map_err(|error| format!("restic cannot read disk {} at byte {offset}: {error}", disk.target))
+        };
+        Ok(Some(fuse::show(guestfish, files.into_iter(), read)?))
     }
 
     fn try_out(

@@ -161,6 +161,11 @@ impl Restic<'_> {
     }
 }
 
+/// Whether Palisade excludes this from every backup.
+pub(super) fn is_own_pattern(pattern: &str) -> bool {
+    pattern.starts_with(STAGE) || pattern == RECORDING || SET_ASIDE.contains(&pattern)
+}
+
 /// Whether a file was deleted between the reading of its directory and its own turn. A backup a moment later would lack it too.
 fn is_gone(error: &Value, item: &str) -> bool {
     // In JSON, a name that is not UTF-8 has lost some letters.

@@ -36,10 +36,21 @@ impl VirtNbdBackup<'_> {
         fetch: &Fetch<'_>,
         run: &Run<'_>,
     ) -> Result<(), Stopped> {
-        let name = names::state(names::number_of_description(&point.description));
-        let path = folder.join(&name);
-        point.compare(folder, &name, &sum_of(&path, run)?)?;
-        let bytes = fs::read(&path).map_err(|error| damaged(&path, &error.to_string()))?;
+        let bytes = match fetch.guest_state {
+            // The repository may have changed since the restore was planned.
+            Some(checked) => checked.to_vec(),
+            None if fetch.is_live() => {
+                return Err("the backup has changed. Run the command again".to_owned().into());
+            }
+            None => read(folder, point, run)?,
+        };
         Ok(restore::state(self.domain, &bytes, &[], fetch)?)
     }
+}
+
+pub(super) fn read(folder: &Path, point: &Point, run: &Run<'_>) -> Result<Vec<u8>, Stopped> {
+    let name = names::state(names::number_of_description(&point.description));
+    let path = folder.join(&name);
+    point.compare(folder, &name, &sum_of(&path, run)?)?;
+    Ok(fs::read(&path).map_err(|error| damaged(&path, &error.to_string()))?)
 }

@@ -71,7 +71,8 @@ impl Year {
         let new = self.end(self.now()).timeline + 1;
         self.go_on(hour, new);
         let reason = format!("before; restored by Palisade at {}", time::shown(moment(self.now())));
-        self.timelines.read(new, &format!("{timeline}\t{:X}/{:X}\t{reason}", position >> 32, position as u32));
+        self.timelines
+            .read(new, &format!("{timeline}\t{:X}/{:X}\t{reason}", position >> 32, position as u32));
         self.needs_full = true;
     }
 
@@ -96,16 +97,19 @@ impl Year {
         let since = self.now().saturating_sub(WEEK_HOURS) * HOUR_S;
         let bases = self.timelines.bases_since(since, &ends, SegmentSize::of_bytes(SEGMENT).unwrap());
         let promised = self.stored.iter().filter(|(hour, _)| bases.contains(&self.end(*hour)));
-        let (ids, chains): (Vec<_>, Vec<_>) = promised.map(|(_, one)| (one.id.clone(), one.chain.clone().unwrap())).unzip();
+        let (ids, chains): (Vec<_>, Vec<_>) =
+            promised.map(|(_, one)| (one.id.clone(), one.chain.clone().unwrap())).unzip();
         let all = self.ledger.marked(&self.backup, self.stored.iter().map(|(_, one)| one.clone()).collect());
         let series = self.ledger.series(&self.backup);
-        let mut outdated = keep::outdated(&all, &self.backup.settings.keep.unwrap(), &series, moment(self.now()));
+        let mut outdated =
+            keep::outdated(&all, &self.backup.settings.keep.unwrap(), &series, moment(self.now()));
         outdated.spare(&ids);
         let Some(newest) = outdated.last() else { return };
         self.stored.retain(|(_, one)| outdated.iter().all(|gone| gone.id != one.id));
         let mut fulls: Vec<&str> = self.stored.iter().filter_map(|(_, one)| one.chain.as_deref()).collect();
         fulls.dedup();
-        let with_log = fulls_with_log(&fulls, &newest.id, &chains.iter().map(String::as_str).collect::<Vec<_>>());
+        let with_log =
+            fulls_with_log(&fulls, &newest.id, &chains.iter().map(String::as_str).collect::<Vec<_>>());
         self.log_from = self.log_from.max(fulls[fulls.len().saturating_sub(with_log)].parse().unwrap());
     }
 

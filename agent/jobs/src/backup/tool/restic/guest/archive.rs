@@ -1,31 +1,33 @@
-//! The one file of a snapshot that has a guest. It is a tar archive, so that `restic dump` and `tar` bring the disks back without Palisade. Its
-//! entries are `guest.json`, `state.json`, and the raw bytes of each disk, such as `vda.raw`. Damage stays small: zeros keep two disks out
-//! of one blob of restic, and the first two entries are repeated at the end.
+//! The file `guest.tar` of a guest's snapshot, and how its disks are read back. The archive begins with the head: `guest.json` and
+//! `state.json`. In format 2 that is all, and the disks lie beside it in pieces. In format 1, the raw bytes of each disk follow, such as
+//! `vda.raw`, with zeros between them, and the head is repeated at the end.
 
-use std::io::{self, Read, Write};
+use std::io::{self, Read};
 use std::ops::Range;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use palisade_client::format::GUEST_ARCHIVE;
 use palisade_libvirt::description::{self, WrittenDisk};
 use serde::{Deserialize, Serialize};
 
+use super::pieces;
 use crate::backup::guest::restore::Ownership;
 
 pub(super) const FILE: &str = "/guest.tar";
+/// restic saves this name after the disks, and so into another pack.
+pub(super) const COPY_OF_HEAD: &str = "/zz-copy-of-guest.tar";
 const CONTENTS: &str = "guest.json";
 const STATE: &str = "state.json";
 /// The most bytes of each of these two (SAFE-12).
 const HEAD_MAX: u64 = 256 << 20;
-/// restic ends a blob within twice its least size of zeros.
-pub(super) const GAP_BYTES: u64 = 2 * BLOB_MIN;
+/// The least size of a blob of restic.
 const BLOB_MIN: u64 = 512 << 10;
 /// The size of a header of tar. Each entry is filled up to a multiple of it.
 const BLOCK: u64 = 512;
 /// The usual cluster of qcow2.
-const PIECE: u64 = 64 << 10;
+const CLUSTER: u64 = 64 << 10;
 
-/// Fills a buffer from this offset of an archive.
+/// Fills a buffer from this offset of an archive, or of a disk.
 pub(super) type ReadAt<'a> = &'a dyn Fn(&mut [u8], u64) -> io::Result<()>;
 
 /// What `guest.json` says.
@@ -36,17 +38,20 @@ pub(super) struct Contents {
     /// The folder in which the guest has its state.
     pub(super) state: PathBuf,
     pub(super) disks: Vec<SavedDisk>,
-    /// The size of the entry `gap` between two disks. Zero: there is none, as before version 0.4.0.
+    /// The size of the entry `gap` between two disks. Zero: there is none.
     #[serde(default)]
     pub(super) gap_bytes: u64,
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct SavedDisk {
     pub(super) target: String,
     pub(super) path: PathBuf,
     pub(super) bytes: u64,
     pub(super) ownership: Option<Ownership>,
+    /// The numbers of the pieces that the snapshot has. All others are zeros. `None`: the disk is in the archive.
+    #[serde(default)]
+    pub(super) pieces: Option<Vec<Range<u64>>>,
 }
 
 /// All that comes before the disks.
@@ -59,8 +64,16 @@ pub(super) struct Head {
 }
 
 impl SavedDisk {
-    fn entry(&self) -> String {
-        format!("{}.raw", self.target)
+    /// The path in the snapshot whose dump has the disk.
+    pub(super) fn dumped(&self) -> String {
+        if self.pieces.is_some() { format!("/{}", self.target) } else { FILE.to_owned() }
+    }
+
+    /// The entries of that dump, each with its bytes of the disk.
+    fn entries(&self) -> Vec<(String, Range<u64>)> {
+        let Some(ranges) = &self.pieces else { return vec![(format!("{}.raw", self.target), 0..self.bytes)] };
+        let entry = |number| (pieces::path(&self.target, number), pieces::span(number, self.bytes));
+        ranges.iter().cloned().flatten().map(entry).take_while(|(_, span)| !span.is_empty()).collect()
     }
 }
 
@@ -76,33 +89,9 @@ impl Contents {
 }
 
 impl Head {
-    /// Writes the archive. `disks` has a reader for each disk of the contents. A disk with another size than it should have is an error.
-    pub(super) fn write(&self, disks: Vec<impl Read>, out: impl Write) -> io::Result<()> {
-        let (contents, mut archive) = (GUEST_ARCHIVE.encode(&self.contents)?, tar::Builder::new(out));
-        let mut append = |name: &str, bytes: u64, data: &mut dyn Read| {
-            let (mut header, mut data) = (tar::Header::new_gnu(), data.take(bytes));
-            header.set_mode(0o600);
-            header.set_size(bytes);
-            archive.append_data(&mut header, name, &mut data)?;
-            match (data.limit(), data.into_inner().read(&mut [0])?) {
-                (0, 0) => Ok(()),
-                (0, _) => Err(io::Error::other(format!("{name} has more than {bytes} bytes"))),
-                (lacks, _) => {
-                    Err(io::Error::other(format!("{name} ends after {} of {bytes} bytes", bytes - lacks)))
-                }
-            }
-        };
-        append(CONTENTS, contents.len() as u64, &mut contents.as_slice())?;
-        append(STATE, self.state.len() as u64, &mut self.state.as_slice())?;
-        for (number, (disk, mut data)) in self.contents.disks.iter().zip(disks).enumerate() {
-            if let (1.., gap_bytes @ 1..) = (number, self.contents.gap_bytes) {
-                append("gap", gap_bytes, &mut io::repeat(0).take(gap_bytes))?;
-            }
-            append(&disk.entry(), disk.bytes, &mut data)?;
-        }
-        append(CONTENTS, contents.len() as u64, &mut contents.as_slice())?;
-        append(STATE, self.state.len() as u64, &mut self.state.as_slice())?;
-        archive.into_inner()?.flush()
+    /// An archive with only the head.
+    pub(super) fn encode(&self) -> io::Result<Vec<u8>> {
+        archive_of(&[(CONTENTS, &GUEST_ARCHIVE.encode(&self.contents)?), (STATE, &self.state)])
     }
 
     /// Reads only the begin of an archive.
@@ -135,33 +124,46 @@ impl Head {
         None
     }
 
-    /// As [`read_disk`], without reading anything else. Returns the parts of the disk that cannot be read. Unless it `goes_on`, it ends at
-    /// the first one.
-    pub(super) fn read_disk_alone<E>(
-        &self,
-        read: ReadAt<'_>,
-        disk: &SavedDisk,
-        goes_on: bool,
-        mut take: impl FnMut(u64, &[u8]) -> Result<(), E>,
-    ) -> Result<Vec<Range<u64>>, E> {
+    /// Where a disk begins in an archive of format 1.
+    pub(super) fn offset_of(&self, disk: &SavedDisk) -> u64 {
         let gap = if self.contents.gap_bytes == 0 { 0 } else { entry_bytes(self.contents.gap_bytes) };
         let before = self.contents.disks.iter().take_while(|other| other.target != disk.target);
-        let begin = before.fold(self.bytes + BLOCK, |begin, other| begin + entry_bytes(other.bytes) + gap);
-        let (mut offset, mut piece, mut missing) = (0, Vec::new(), Vec::<Range<u64>>::new());
-        while offset < disk.bytes && (goes_on || missing.is_empty()) {
-            piece.resize((disk.bytes - offset).min(PIECE) as usize, 0);
-            if read(&mut piece, begin + offset).is_ok() {
-                take(offset, &piece)?;
-                offset += PIECE;
-                continue;
-            }
-            // restic may need a minute for each failure.
-            let start = missing.pop_if(|last| last.end == offset).map_or(offset, |last| last.start);
-            offset = disk.bytes.min(offset + BLOB_MIN);
-            missing.push(start..offset);
-        }
-        Ok(missing)
+        before.fold(self.bytes + BLOCK, |begin, other| begin + entry_bytes(other.bytes) + gap)
     }
+}
+
+fn archive_of(entries: &[(&str, &[u8])]) -> io::Result<Vec<u8>> {
+    let mut archive = tar::Builder::new(Vec::new());
+    for (name, data) in entries {
+        let mut header = tar::Header::new_gnu();
+        header.set_mode(0o600);
+        header.set_size(data.len() as u64);
+        archive.append_data(&mut header, name, *data)?;
+    }
+    archive.into_inner()
+}
+
+/// As [`read_disk`], by offsets in the disk. Returns its parts that cannot be read. Unless it `goes_on`, it ends at the first one.
+pub(super) fn read_disk_alone<E>(
+    read: ReadAt<'_>,
+    disk: &SavedDisk,
+    goes_on: bool,
+    mut take: impl FnMut(u64, &[u8]) -> Result<(), E>,
+) -> Result<Vec<Range<u64>>, E> {
+    let (mut offset, mut piece, mut missing) = (0, Vec::new(), Vec::<Range<u64>>::new());
+    while offset < disk.bytes && (goes_on || missing.is_empty()) {
+        piece.resize((disk.bytes - offset).min(CLUSTER) as usize, 0);
+        if read(&mut piece, offset).is_ok() {
+            take(offset, &piece)?;
+            offset += CLUSTER;
+            continue;
+        }
+        // restic may need a minute for each failure.
+        let start = missing.pop_if(|last| last.end == offset).map_or(offset, |last| last.start);
+        offset = disk.bytes.min(offset + BLOB_MIN);
+        missing.push(start..offset);
+    }
+    Ok(missing)
 }
 
 fn entry_bytes(content: u64) -> u64 {
@@ -175,61 +177,58 @@ pub(super) fn read_disk(
     mut take: impl FnMut(u64, &[u8]) -> Result<(), String>,
 ) -> Result<(), String> {
     let mut archive = tar::Archive::new(archive);
-    let (mut data, mut piece) = (find(&mut archive.entries().map_err(damaged)?, &disk.entry())?, Vec::new());
-    for offset in (0..disk.bytes).step_by(PIECE as usize) {
-        piece.resize((disk.bytes - offset).min(PIECE) as usize, 0);
-        data.read_exact(&mut piece).map_err(damaged)?;
-        take(offset, &piece)?;
+    let mut entries = archive.entries().map_err(damaged)?;
+    let mut cluster = Vec::new();
+    for (name, span) in disk.entries() {
+        let mut data = find(&mut entries, &name)?;
+        for offset in span.clone().step_by(CLUSTER as usize) {
+            cluster.resize((span.end - offset).min(CLUSTER) as usize, 0);
+            data.read_exact(&mut cluster).map_err(damaged)?;
+            take(offset, &cluster)?;
+        }
     }
     Ok(())
 }
 
 fn find<'a, R: Read>(entries: &mut tar::Entries<'a, R>, name: &str) -> Result<tar::Entry<'a, R>, String> {
-    let is_other = |entry: &tar::Entry<'_, R>| entry.path().is_ok_and(|path| path != Path::new(name));
+    let is_other = |entry: &tar::Entry<'_, R>| entry.path().is_ok_and(|path| !path.ends_with(name));
     let found = entries.find(|entry| !entry.as_ref().is_ok_and(is_other));
     found.ok_or_else(|| format!("the backup has no {name}"))?.map_err(damaged)
 }
 
 fn damaged(error: io::Error) -> String {
-    format!("{FILE} in the backup is cut short or damaged: {error}. Restore another backup")
+    format!("the backup is cut short or damaged: {error}. Restore another backup")
 }
 
 #[cfg(test)]
 mod tests {
+    use std::io::Write as _;
+
     use super::*;
 
     const BYTES: usize = 70_000;
 
-    fn head() -> Head {
-        let disk = |target: &str| SavedDisk {
-            target: target.to_owned(),
-            path: format!("/srv/{target}").into(),
-            bytes: BYTES as u64,
-            ownership: Some((1, 2, 0o600)),
+    /// As the releases up to 0.4.0 write it.
+    fn of_format_1(gap_bytes: usize) -> Vec<u8> {
+        let disk = |target| {
+            format!(r#"{{"target":"{target}","path":"/srv/{target}","bytes":70000,"ownership":[1,2,384]}}"#)
         };
-        let (description, state) = ("<domain/>".to_owned(), "/srv/state".into());
-        Head {
-            contents: Contents {
-                description,
-                state,
-                disks: vec![disk("vda"), disk("vdb")],
-                gap_bytes: GAP_BYTES,
-            },
-            bytes: 0,
-            state: b"{}".into(),
-        }
-    }
-
-    fn written(second_bytes: usize) -> Result<Vec<u8>, String> {
-        let (disks, mut archive) = (vec![&[1; BYTES][..], &[2; BYTES + 1][..second_bytes]], Vec::new());
-        head().write(disks, &mut archive).map(|()| archive).map_err(|error| error.to_string())
+        let contents = format!(
+            r#"{{"format":1,"description":"<domain/>","state":"/srv/state","disks":[{},{}],"gap_bytes":{gap_bytes}}}"#,
+            disk("vda"),
+            disk("vdb")
+        );
+        let head = [(CONTENTS, contents.as_bytes()), (STATE, b"{}")];
+        let gap = vec![0; gap_bytes];
+        let mut entries =
+            [&head[..], &[("vda.raw", &[1; BYTES]), ("gap", &gap), ("vdb.raw", &[2; BYTES])], &head].concat();
+        entries.retain(|(_, data)| !data.is_empty());
+        archive_of(&entries).unwrap()
     }
 
     #[test]
-    fn a_disk_is_saved_and_restored_only_with_its_full_size() {
-        assert_eq!(written(BYTES - 1).unwrap_err(), "vdb.raw ends after 69999 of 70000 bytes");
-        assert_eq!(written(BYTES + 1).unwrap_err(), "vdb.raw has more than 70000 bytes");
-        let archive = written(BYTES).unwrap();
+    fn a_disk_is_restored_only_with_its_full_size() {
+        let archive = of_format_1(1 << 20);
         let second = |archive: &[u8]| {
             let mut disk = Vec::new();
             let append = |_, piece: &[u8]| disk.write_all(piece).map_err(damaged);
@@ -243,29 +242,41 @@ mod tests {
 
     #[test]
     fn damage_in_one_disk_costs_neither_the_head_nor_another_disk() {
-        for gap_bytes in [0, GAP_BYTES] {
-            let (mut head, mut archive) = (head(), Vec::new());
-            head.contents.gap_bytes = gap_bytes;
-            head.write(vec![&[1; BYTES][..], &[2; BYTES]], &mut archive).unwrap();
+        for archive in [0, 1 << 20].map(of_format_1) {
             let read = |buffer: &mut [u8], offset: u64| match offset {
                 ..5000 => Err(io::Error::other("damaged")),
                 _ => (&archive[offset as usize..]).read_exact(buffer),
             };
             let head = Head::read_last(&read, archive.len() as u64).unwrap();
             let disk = |number: usize| {
+                let disk = &head.contents.disks[number];
                 let mut data = Vec::new();
-                let missing = head.read_disk_alone(&read, &head.contents.disks[number], true, |_, piece| {
-                    data.write_all(piece)
-                });
-                (missing.unwrap().pop(), data)
+                let read = |buffer: &mut [u8], offset| read(buffer, head.offset_of(disk) + offset);
+                (read_disk_alone(&read, disk, true, |_, piece| data.write_all(piece)).unwrap().pop(), data)
             };
             assert_eq!([disk(0), disk(1)], [(Some(0..BYTES as u64), vec![]), (None, vec![2; BYTES])]);
         }
     }
 
     #[test]
-    fn the_contents_keep_their_format() {
-        let golden = r#"{"format":1,"description":"<domain/>","state":"/srv/state","disks":[{"target":"vda","path":"/srv/vda","bytes":70000,"ownership":[1,2,384]},"#;
-        assert!(written(BYTES).unwrap()[512..].starts_with(golden.as_bytes()));
+    fn the_contents_keep_their_format_and_a_missing_piece_is_not_taken_for_zeros() {
+        let golden = r#"{"format":2,"description":"","state":"/s","disks":[{"target":"vda","path":"/d","bytes":8388612,"ownership":null,"pieces":[{"start":2,"end":3}]}],"gap_bytes":0}"#;
+        let archive = archive_of(&[(CONTENTS, golden.as_bytes()), (STATE, b"{}")]).unwrap();
+        let head = Head::read(archive.as_slice()).unwrap();
+        assert_eq!(head.encode().unwrap(), archive);
+        let restored = |name, data: &[u8]| {
+            let mut parts = Vec::new();
+            let take = |offset, data: &[u8]| {
+                parts.push((offset, data.to_vec()));
+                Ok(())
+            };
+            read_disk(archive_of(&[(name, data)]).unwrap().as_slice(), &head.contents.disks[0], take)
+                .map(|()| parts)
+        };
+        assert_eq!(restored("vda/00000/00000002", b"data"), Ok(vec![(8 << 20, b"data".to_vec())]));
+        assert!(
+            restored("vda/00000/00000001", b"data").is_err()
+                && restored("vda/00000/00000002", b"dat").is_err()
+        );
     }
 }

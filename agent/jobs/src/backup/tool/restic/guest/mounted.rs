@@ -1,5 +1,6 @@
-//! The archive of a damaged backup, by `restic mount`. `restic dump` ends at the first bad blob, while a mounted file can be read behind it.
+//! A guest's snapshot, by `restic mount`. Unlike a dump, it can be read at any place, and behind a bad blob.
 
+use std::cell::RefCell;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
@@ -8,15 +9,14 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use nix::mount::{MsFlags, mount};
-use nix::sched::{CloneFlags, unshare};
 use palisade_os::program::Running;
 
-use super::archive::FILE;
-use crate::backup::Snapshot;
+use super::archive::{COPY_OF_HEAD, FILE, Head, SavedDisk};
+use super::pieces::{self, PIECE_BYTES};
 use crate::backup::guest::restore::RUNS;
 use crate::backup::restore::make_stage;
 use crate::backup::tool::restic::Restic;
+use crate::backup::{Snapshot, fuse};
 use crate::job::Stopped;
 use crate::program;
 use crate::run::Run;
@@ -24,8 +24,10 @@ use crate::run::Run;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) struct Mounted {
-    file: File,
-    pub(super) bytes: u64,
+    /// The directory of the snapshot.
+    root: String,
+    /// The file that was read last, with its name. restic looks up all blobs of a file when it is opened.
+    open: RefCell<Option<(String, File)>>,
     _restic: Server,
 }
 
@@ -44,30 +46,60 @@ impl Mounted {
         make_stage(&point, run)?;
         let mut command = restic.command(&["mount", "--no-lock"])?;
         command.arg(&point).stdout(Stdio::null()).stderr(Stdio::null());
-        let own_namespace = || {
-            unshare(CloneFlags::CLONE_NEWNS)?;
-            Ok(mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_SLAVE, None::<&str>)?)
-        };
         // SAFETY: between fork and exec, this makes only two system calls.
-        unsafe { command.pre_exec(own_namespace) };
+        unsafe { command.pre_exec(fuse::enter_own_namespace) };
         let mut server = Server(program::start(run.marked(&mut command))?);
         let ids = format!("/proc/{}/root{}/ids", server.0.id(), point.display());
         while !Path::new(&ids).exists() {
             if !server.0.runs() {
-                let why = "`restic mount`, which reads past the damage, has failed. It needs a sound index, and the package fuse3";
+                let why = "`restic mount` has failed. It needs a sound index, and the package fuse3";
                 return Err(why.to_owned().into());
             }
             run.pause(POLL_INTERVAL)?;
         }
-        let open = File::open(format!("{ids}/{}{FILE}", snapshot.short_id()))
-            .and_then(|file| Ok((file.metadata()?.len(), file)));
-        let (bytes, file) = open.map_err(|error| {
-            format!("restic cannot open {FILE}, because its index or its directory is damaged: {error}")
-        })?;
-        Ok(Self { file, bytes, _restic: server })
+        Ok(Self { root: format!("{ids}/{}", snapshot.short_id()), open: RefCell::default(), _restic: server })
     }
 
-    pub(super) fn read(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        self.file.read_exact_at(buffer, offset)
+    /// The second copy of the head. `is_repeated`: the archive has it at its end.
+    pub(super) fn copy_of_head(&self, is_repeated: bool) -> Option<Head> {
+        if !is_repeated {
+            return Head::read(File::open(format!("{}{COPY_OF_HEAD}", self.root)).ok()?).ok();
+        }
+        let bytes = Path::new(&format!("{}{FILE}", self.root)).metadata().ok()?.len();
+        Head::read_last(&|buffer, offset| self.read(FILE, buffer, offset), bytes)
+    }
+
+    pub(super) fn read_disk(
+        &self,
+        head: &Head,
+        disk: &SavedDisk,
+        mut buffer: &mut [u8],
+        mut offset: u64,
+    ) -> io::Result<()> {
+        let Some(stored) = &disk.pieces else {
+            return self.read(FILE, buffer, head.offset_of(disk) + offset);
+        };
+        while !buffer.is_empty() {
+            let number = offset / PIECE_BYTES;
+            let inside = offset % PIECE_BYTES;
+            let (part, rest) = buffer.split_at_mut(buffer.len().min((PIECE_BYTES - inside) as usize));
+            match stored.get(stored.partition_point(|range| range.end <= number)) {
+                Some(range) if range.contains(&number) => {
+                    self.read(&pieces::path(&disk.target, number), part, inside)?
+                }
+                Some(_) | None => part.fill(0),
+            }
+            offset += part.len() as u64;
+            buffer = rest;
+        }
+        Ok(())
+    }
+
+    fn read(&self, name: &str, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        let file = match self.open.take() {
+            Some((last, file)) if last == name => file,
+            Some(_) | None => File::open(format!("{}/{name}", self.root))?,
+        };
+        self.open.borrow_mut().insert((name.to_owned(), file)).1.read_exact_at(buffer, offset)
     }
 }

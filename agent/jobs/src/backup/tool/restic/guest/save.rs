@@ -1,149 +1,274 @@
-//! Streams a running guest into restic. restic takes any end of its input for the end of the file, and ends with status 0. So its input is
-//! closed only after every disk was read in full. Otherwise restic is interrupted, and makes no snapshot.
+//! Lets restic save a guest. A snapshot counts only if restic has read each changed piece, and the repository has all bytes.
 
-use std::io::{self, BufWriter, ErrorKind, Read, Write};
-use std::sync::OnceLock;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::time::SystemTime;
 
-use super::archive::{Contents, FILE, GAP_BYTES, Head, SavedDisk};
-use super::{HAS_LAST_HEAD, ResticGuest, tag_of};
+use palisade_libvirt::description::WrittenDisk;
+
+use super::archive::{Contents, Head, SavedDisk};
+use super::baseline::{self, Baseline};
+use super::pieces::{self, Earlier, Pieces};
+use super::tree::Tree;
+use super::{ResticGuest, tag_of};
+use crate::backup::guest::changes::Changes;
 use crate::backup::guest::export::Export;
 use crate::backup::guest::guard::Guard;
+use crate::backup::guest::nbd::{Address, Connection};
+use crate::backup::guest::stopped::{self, StoppedGuest};
 use crate::backup::guest::{self, restore};
+use crate::backup::ledger::Ledger;
 use crate::backup::save::SAVING;
+use crate::backup::tool::restic::Restic;
 use crate::backup::tool::restic::save::{Line, PATIENCE, Summary};
 use crate::backup::tool::{Saved, Snapshot, Tool};
 use crate::job::Stopped;
 use crate::run::Run;
 
-/// As much as a pipe of Linux holds.
-const BUFFER: usize = 64 << 10;
-
-/// Counts what is written.
-struct Counted<'a, W>(W, &'a AtomicU64);
-
-impl<W: Write> Write for Counted<'_, W> {
-    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
-        let bytes = self.0.write(data)?;
-        self.1.fetch_add(bytes as u64, Relaxed);
-        Ok(bytes)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        self.0.flush()
-    }
-}
-
-/// Counts what is read, without blocks of zeros.
-struct Filled<'a, R>(R, &'a mut u64);
-
-impl<R: Read> Read for Filled<'_, R> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        static ZEROS: [u8; 4096] = [0; 4096];
-        let bytes = self.0.read(buffer)?;
-        let blocks = buffer.get(..bytes).unwrap_or_default().chunks(ZEROS.len());
-        *self.1 +=
-            blocks.filter(|block| !ZEROS.starts_with(block)).map(|block| block.len() as u64).sum::<u64>();
-        Ok(bytes)
-    }
+/// One backup. Its maps are by the targets of the disks.
+struct Saving<'a> {
+    restic: &'a Restic<'a>,
+    run: &'a Run<'a>,
+    /// The id of the last snapshot.
+    parent: &'a str,
+    new: Baseline,
+    /// Only for the disks that have a bitmap.
+    earlier: BTreeMap<String, Earlier>,
+    connections: BTreeMap<String, Connection>,
+    disks: Vec<SavedDisk>,
 }
 
 impl ResticGuest<'_> {
-    pub(super) fn back_up(&self, run: &Run<'_>) -> Result<Saved, Stopped> {
+    pub(super) fn back_up(&self, earlier: &[Snapshot], run: &Run<'_>) -> Result<Saved, Stopped> {
         let restic = &self.restic;
+        let parent =
+            earlier.last().filter(|_| Ledger::read(restic.backup).damage(restic.backup, self).is_none());
+        let last = Baseline::take(restic, parent)?;
         // This takes a lock as a backup does. So the guest is not held while another backup removes unused data.
         let mut lock = restic.command(&["cat", "config"])?;
         restic.succeeded(&restic.when_unlocked(run, PATIENCE, &mut lock, &mut |_| {})?)?;
-        guest::check_is_free(self.domain)?;
-        let export = Export::read(self.domain, run)?;
-        let (folder, state) = palisade_guests::backup::capture(self.domain)?;
-        let disks = export.disks.iter().map(|disk| SavedDisk {
-            target: disk.target.clone(),
-            path: disk.file.clone(),
-            bytes: export.sizes.get(&disk.target).copied().unwrap_or_default(),
-            ownership: restore::ownership(&disk.file),
-        });
-        let contents = Contents {
-            description: export.xml.clone(),
-            state: folder,
-            disks: disks.collect(),
-            gap_bytes: GAP_BYTES,
+        let parent = parent.map_or("", |parent| &parent.id);
+        let mut saving = Saving {
+            restic,
+            run,
+            parent,
+            new: last.next(),
+            earlier: BTreeMap::new(),
+            connections: BTreeMap::new(),
+            disks: Vec::new(),
         };
-        let mut filled = vec![0; export.disks.len()];
-        let (summary, sent) = Guard::during(self.domain, &export.sizes, run, |guard| {
-            export.begin(run)?;
-            self.stream(&Head { contents, state, bytes: 0 }, &export, guard, &mut filled, run)
-        })?;
-
-        let (id, disks) =
-            (summary.snapshot_id, export.disks.iter().map(|disk| disk.file.clone()).zip(filled).collect());
-        let snapshot = Snapshot::new(id.clone(), SystemTime::now(), Vec::new(), restic.repository);
-        match restic.bytes(&snapshot, run) {
-            Some(bytes) if bytes == sent => {
-                Ok(Saved { id, bytes, new_bytes: Some(summary.data_added), disks })
-            }
-            stored => {
-                let stored = stored.map_or_else(|| "an unknown number".to_owned(), |bytes| bytes.to_string());
-                Err(restic.incomplete(&id, &format!("the repository has {stored} of {sent} bytes")))
-            }
-        }
+        let (summary, tree) = if self.is_stopped() {
+            self.save_stopped(&mut saving)
+        } else {
+            self.save_running(last, &mut saving)
+        }?;
+        saving.check(summary, &tree)
     }
 
-    /// Returns what restic says of its snapshot, and how many bytes it was sent. `filled` gets the data on each disk.
-    fn stream(
-        &self,
-        head: &Head,
-        export: &Export<'_>,
-        guard: &Guard<'_>,
-        filled: &mut [u64],
-        run: &Run<'_>,
-    ) -> Result<(Summary, u64), Stopped> {
+    pub(super) fn is_stopped(&self) -> bool {
+        crate::agent::status().is_ok_and(|status| self.restic.backup.has_stopped_guest(&status))
+    }
+
+    fn save_running(&self, mut last: Baseline, saving: &mut Saving<'_>) -> Result<(Summary, Tree), Stopped> {
+        let run = saving.run;
+        guest::check_is_free(self.domain)?;
+        let export = Export::read(self.domain, run)?;
+        let state = palisade_guests::backup::capture(self.domain)?;
+        let series = baseline::series(&self.restic);
+        let changes = or_full_read(Changes::track(&export, &series, &last.token, &saving.new.token, run))?;
+        Guard::during(self.domain, &export.sizes, run, |guard| {
+            export.begin(run)?;
+            for disk in &export.disks {
+                let bytes = export.sizes.get(&disk.target).copied().unwrap_or_default();
+                if let Some(pieces) = last.disks.remove(&disk.target).filter(|pieces| pieces.bytes == bytes)
+                    && let Some(changed) = or_full_read(changes.of(disk, &export, run))?
+                {
+                    let changed = changed.into_iter().flat_map(pieces::touched).collect();
+                    saving.earlier.insert(disk.target.clone(), Earlier { pieces, changed });
+                }
+                saving.add_disk(disk, bytes, &export.address(disk)?)?;
+                guard.look(run)?;
+            }
+            saving.store(&export.xml, state, &|has_advanced| {
+                if has_advanced { guard.look(run) } else { guard.check(run) }
+            })
+        })
+    }
+
+    fn save_stopped(&self, saving: &mut Saving<'_>) -> Result<(Summary, Tree), Stopped> {
+        let StoppedGuest { xml, disks, state } = StoppedGuest::read(self.domain)?;
+        let mut servers = Vec::new();
+        for disk in &disks {
+            let (server, bytes) = stopped::serve(disk, saving.run)?;
+            saving.add_disk(disk, bytes, &server.address)?;
+            servers.push(server);
+        }
+        let started =
+            format!("{} may have been started during its backup. Run the command again", self.domain);
+        let stored = saving
+            .store(&xml, state, &|_| if self.is_stopped() { Ok(()) } else { Err(started.clone().into()) })?;
+        if self.is_stopped() {
+            Ok(stored)
+        } else {
+            Err(self.restic.incomplete(&stored.0.snapshot_id, &started))
+        }
+    }
+}
+
+/// Trouble with a bitmap costs time, and not the backup.
+fn or_full_read<T: Default>(result: Result<T, Stopped>) -> Result<T, Stopped> {
+    let Err(Stopped::Failed(why)) = &result else { return result };
+    eprintln!("the disk is read in full, because its bitmap cannot be used: {why}");
+    Ok(T::default())
+}
+
+impl Saving<'_> {
+    fn add_disk(&mut self, disk: &WrittenDisk, bytes: u64, address: &Address) -> Result<(), Stopped> {
+        const ONLY_ZEROS: u64 = 2;
+        let target = &disk.target;
+        let mut with_data = BTreeSet::new();
+        address.map("base:allocation", bytes, self.run, |part, flags| {
+            if flags & ONLY_ZEROS == 0 {
+                with_data.extend(pieces::touched(part));
+            }
+        })?;
+        let connection =
+            address.connect().map_err(|error| format!("QEMU does not serve disk {target}: {error}"))?;
+        if connection.bytes != bytes {
+            return Err(
+                format!("QEMU serves {} of the {bytes} bytes of disk {target}", connection.bytes).into()
+            );
+        }
+        let pieces = Pieces::plan(bytes, with_data, self.earlier.get(target), self.new.time_s);
+        self.disks.push(SavedDisk {
+            target: target.clone(),
+            path: disk.file.clone(),
+            bytes,
+            ownership: restore::ownership(&disk.file),
+            pieces: Some(pieces.ranges()),
+        });
+        self.connections.insert(target.clone(), connection);
+        self.new.disks.insert(target.clone(), pieces);
+        Ok(())
+    }
+
+    /// Runs restic. `look` learns whether it has advanced, and says whether it may go on.
+    fn store(
+        &mut self,
+        xml: &str,
+        (folder, state): (PathBuf, Vec<u8>),
+        look: &dyn Fn(bool) -> Result<(), Stopped>,
+    ) -> Result<(Summary, Tree), Stopped> {
+        if self.earlier.is_empty() {
+            self.new.full_read_s = self.new.time_s;
+        }
         let mut command = self.restic.backup_command(&[])?;
-        command.args(["--stdin", "--stdin-filename", FILE, "--tag", HAS_LAST_HEAD]);
-        let paths = head.contents.disks.iter().map(|disk| &disk.path).chain([&head.contents.state]);
-        command.args(paths.map(|path| format!("--tag={}", tag_of(path))));
-        let opened = export.disks.iter().map(|disk| export.open(disk, run));
-        let (disks, readers): (Vec<_>, Vec<_>) = opened.collect::<Result<_, _>>()?;
-        let disks = disks.into_iter().zip(filled).map(|(disk, bytes)| Filled(disk, bytes)).collect();
-        let (input, pipe) = io::pipe().map_err(|error| format!("cannot make a pipe for restic: {error}"))?;
-        let (sent, failure) = (AtomicU64::new(0), OnceLock::new());
-        let (total, mut seen, mut summary) = (export.sizes.values().sum(), 0, None);
+        let paths = self.disks.iter().map(|disk| &disk.path).chain([&folder]);
+        command
+            .args(paths.map(|path| tag_of(path)).chain([self.new.tag()]).map(|tag| format!("--tag={tag}")));
+        command
+            .arg(if self.new.reads_all() {
+                "--force".to_owned()
+            } else {
+                format!("--parent={}", self.parent)
+            })
+            .arg(".");
+        let contents =
+            Contents { description: xml.to_owned(), state: folder, disks: self.disks.clone(), gap_bytes: 0 };
+        let tree = Tree::show(
+            &mut command,
+            &Head { contents, state, bytes: 0 },
+            &self.new,
+            std::mem::take(&mut self.connections),
+        )?;
+
+        let done = Cell::new(0);
+        let mut seen = 0;
+        let mut summary = None;
+        let mut line = |line: &str| match serde_json::from_str(line) {
+            Ok(Line::Status { bytes_done, .. }) => done.set(bytes_done),
+            Ok(Line::Summary(last)) => summary = Some(last),
+            Ok(Line::Error { .. } | Line::Other) | Err(_) => {}
+        };
         let note = self.restic.left_lock().note();
         // The intent is on the disk.
-        let ended = std::thread::scope(|threads| {
-            let writing = threads.spawn(|| {
-                let written = head.write(disks, BufWriter::with_capacity(BUFFER, Counted(&pipe, &sent)));
-                let error = written.err()?;
-                // If restic has ended, it says why.
-                if error.kind() != ErrorKind::BrokenPipe {
-                    failure.get_or_init(|| error.to_string());
-                }
-                // The pipe stays open until restic has ended.
-                Some(pipe)
-            });
-            let mut line = |line: &str| {
-                if let Ok(Line::Summary(said)) = serde_json::from_str(line) {
-                    summary = Some(said);
-                }
-            };
-            let ended = run.with_input(&mut command, input.into(), &mut line, &mut || {
-                let done = sent.load(Relaxed);
-                run.count(SAVING, done.min(total), total);
-                if std::mem::replace(&mut seen, done) == done { guard.check(run) } else { guard.look(run) }?;
-                failure.get().map_or(Ok(()), |why| {
-                    Err(format!("nothing was saved, because libvirt's backup job has ended early: {why}")
-                        .into())
-                })
-            });
-            // The thread may wait for either end.
-            drop(command);
-            readers.into_iter().for_each(|mut reader| reader.kill());
-            drop(writing.join());
-            ended
+        let ended = self.run.watched(&mut command, &mut line, &mut || {
+            self.run.count(SAVING, done.get(), tree.bytes);
+            look(std::mem::replace(&mut seen, done.get()) != done.get())
         })?;
         note.end(ended.status.code(), &ended.errors);
+        tree.failure.check().map_err(|why| format!("nothing was saved, because {why}"))?;
         self.restic.succeeded(&ended)?;
-        Ok((Summary::given(summary)?, sent.into_inner()))
+        Ok((Summary::given(summary)?, tree))
+    }
+
+    fn check(mut self, summary: Summary, tree: &Tree) -> Result<Saved, Stopped> {
+        let restic = self.restic;
+        let id = summary.snapshot_id;
+        let read_bytes = tree.note_read(&mut self.new);
+        let filled =
+            |disk: &SavedDisk| Some((disk.path.clone(), self.new.disks.get(&disk.target)?.filled()?));
+        let Some(disks) = self.disks.iter().map(filled).collect() else {
+            return Err(restic.incomplete(&id, "restic has not read all changed data"));
+        };
+        let stored = restic
+            .bytes(&Snapshot::new(id.clone(), SystemTime::now(), Vec::new(), restic.repository), self.run);
+        if stored != Some(tree.bytes) {
+            let stored = stored.map_or_else(|| "an unknown number".to_owned(), |bytes| bytes.to_string());
+            return Err(
+                restic.incomplete(&id, &format!("the repository has {stored} of {} bytes", tree.bytes))
+            );
+        }
+        let warning = match self.with_unmarked_changes(&id) {
+            Ok(None) => None,
+            Ok(Some(target)) => {
+                let why = format!(
+                    "disk {target} has changes that QEMU has not noted, so the backups of {} since the last full read may lack them. Check that no other program writes to this disk",
+                    restic.backup.settings.name
+                );
+                if !self.new.reads_all() {
+                    return Err(restic.incomplete(&id, &why));
+                }
+                // The warning says the same.
+                drop(restic.backup.record(&why));
+                Some(why)
+            }
+            Err(why) => Some(format!("the backup could not be compared with the last one: {why}")),
+        };
+        if warning.is_some() {
+            self.new.full_read_s = 0;
+        }
+        self.new.keep(restic).unwrap_or_else(|why| eprintln!("the next backup reads all data: {why}"));
+        let bytes = self.disks.iter().map(|disk| disk.bytes).sum();
+        Ok(Saved {
+            id,
+            bytes,
+            new_bytes: Some(summary.data_added),
+            read_bytes: Some(read_bytes),
+            disks,
+            warning,
+        })
+    }
+
+    /// The target of a disk whose bitmap was wrong. Only after a full read does restic know each piece that has changed.
+    fn with_unmarked_changes(&self, id: &str) -> Result<Option<String>, Stopped> {
+        let mut modified = BTreeSet::new();
+        if self.new.reads_all() && !self.earlier.is_empty() {
+            let ended = self.run.program(
+                &mut self.restic.command(&["diff", "--no-lock", self.parent, id])?,
+                &mut |line| {
+                    modified.extend(
+                        line.strip_prefix('M').and_then(|line| Some(line.split_once(" /")?.1.to_owned())),
+                    );
+                },
+            )?;
+            self.restic.succeeded(&ended)?;
+        }
+        let is_wrong = |(target, earlier): &(&String, &Earlier)| {
+            let differs = |number| modified.contains(&pieces::path(target, number));
+            self.new.disks.get(*target).is_some_and(|pieces| pieces.contradict(earlier, differs))
+        };
+        Ok(self.earlier.iter().find(is_wrong).map(|(target, _)| target.clone()))
     }
 }

@@ -1,0 +1,79 @@
+//! `palisade backup files`.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use clap::Args;
+use palisade_client::time;
+use palisade_jobs::Run;
+use palisade_jobs::backup::restore::RESTORE;
+use palisade_jobs::backup::{BackupHere, GuestFiles};
+
+use crate::backups::choice::Choice;
+use crate::backups::{Backups, by_operator, for_journal};
+use crate::command::{Ended, Failure, failed, print};
+
+/// List or fetch files inside the backup of a virtual machine, without restoring its disks. This needs the package guestfish.
+#[derive(Debug, Args)]
+#[command(after_help = examples!("backup files erp /etc", "backup files erp /etc/fstab --at yesterday --as /root/restored"))]
+pub(crate) struct Options {
+    /// The backup's name in the configuration, or that of a guest.
+    name: String,
+    /// A file or directory of the guest.
+    #[arg(default_value = "/", value_parser = absolute)]
+    path: String,
+    /// Copy it into a new directory below this one, instead of listing it.
+    #[arg(long = "as", value_name = "DIR")]
+    folder: Option<PathBuf>,
+    /// Open only this file system, such as /dev/sdb1 for the first partition of the second disk, or /dev/GROUP/VOLUME.
+    #[arg(long, value_name = "DEVICE")]
+    filesystem: Option<String>,
+    #[command(flatten)]
+    choice: Choice,
+}
+
+fn absolute(path: &str) -> Result<String, String> {
+    if !path.starts_with('/') || path.split('/').any(|name| name == "..") {
+        return Err(
+            "write an absolute path without `..`, such as /etc/fstab, or /Users for C:\\Users".to_owned()
+        );
+    }
+    Ok(PathBuf::from(path).components().collect::<PathBuf>().display().to_string())
+}
+
+pub(crate) fn run(options: &Options) -> Ended {
+    let backup = Backups::of_this_host()?.named(&options.name)?;
+    let run = Run::begin(RESTORE).map_err(Failure::failed)?;
+    let run = run.ok_or_else(|| Failure::failed("another restore is under way on this host"))?;
+    run.clean_up_earlier().map_err(Failure::failed)?.iter().for_each(|left| eprintln!("warning: {left}"));
+    let ended = read(options, &backup, &run);
+    let cleaned = run.clean_up().map_err(Failure::failed);
+    ended.and(cleaned).map(|_| ExitCode::SUCCESS)
+}
+
+fn read(
+    Options { name, path, folder, filesystem, choice }: &Options,
+    backup: &BackupHere,
+    run: &Run<'_>,
+) -> Result<(), Failure> {
+    let (at, which) = choice.of(backup)?;
+    let files = GuestFiles::open(backup, at, which, filesystem.as_deref(), run)
+        .map_err(|why| Failure::failed(why.to_string()))?;
+    let time = time::shown(files.snapshot.time);
+    eprintln!("reading the backup of {time} in {}", files.snapshot.repository);
+    files.remarks.iter().for_each(|remark| eprintln!("{remark}"));
+    let Some(folder) = folder else {
+        print(&files.list(path).map_err(|why| Failure::failed(why.to_string()))?);
+        return Ok(());
+    };
+    let folder = std::path::absolute(folder).map_err(|error| failed("--as", &error))?;
+    let copy =
+        files.fetch(path, &folder).map_err(|why| Failure::failed(format!("nothing was restored: {why}")))?;
+    print(&format!("the copy of {path} is {}\n", copy.display()));
+    let record =
+        format!("{} was fetched from the backup {name} of {time}, {}", for_journal(path), by_operator(None));
+    backup
+        .record(&record)
+        .unwrap_or_else(|why| eprintln!("warning: this restore is not in the audit log: {why}"));
+    Ok(())
+}

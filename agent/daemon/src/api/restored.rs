@@ -1,0 +1,43 @@
+//! Keeps this host from starting a workload whose files another host has just restored.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use palisade_client::notes::NoteHead;
+use palisade_client::restore::{awaits_start, obstacle};
+use tokio::sync::{mpsc, watch};
+
+use super::routes::{Shared, status};
+use crate::workload::Work;
+
+/// While such a workload waits, its host may be drained or lost.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Ends with the agent.
+pub(crate) async fn follow_restores(
+    shared: Arc<Shared>,
+    mut notes: watch::Receiver<Vec<NoteHead>>,
+    executor: mpsc::WeakSender<Work>,
+) {
+    let mut sent = BTreeMap::new();
+    while notes
+        .wait_for(|heads| !sent.is_empty() || heads.iter().any(|head| awaits_start(head).is_some()))
+        .await
+        .is_ok()
+    {
+        // A busy run loop is asked again in the next round.
+        if let Ok(status) = status(&shared).await {
+            let waiting = status.notes.iter().filter_map(awaits_start);
+            let obstacles: BTreeMap<_, _> =
+                waiting.filter_map(|name| Some((name.to_owned(), obstacle(&status, name)?))).collect();
+            let send = |executor: mpsc::Sender<Work>| {
+                executor.try_send(Work::RestoredElsewhere(obstacles.clone())).is_ok()
+            };
+            if obstacles != sent && executor.upgrade().is_some_and(send) {
+                sent = obstacles;
+            }
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}

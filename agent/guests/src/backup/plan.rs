@@ -1,0 +1,83 @@
+//! What is checked of a guest's backup before the guest is stopped: that a host has written it, and that it could start here.
+
+use std::path::{Path, PathBuf};
+
+use palisade_client::guests::Guest;
+use palisade_libvirt::definition::{Definition, Disk, Source};
+
+use super::devices::present;
+use crate::libvirt::Failure;
+use crate::needs::Host;
+use crate::state::{BESIDE_DISKS, LocalGuestState, State};
+
+/// SAFE-14: checks a backup from a repository without a password. Its `state` and its `paths` count only if a host has sealed them, or if
+/// the guest has the same ones now.
+///
+/// # Errors
+/// What only the repository says.
+pub fn check_origin(guest: &Guest, state: Option<&[u8]>, paths: &[&Path]) -> Result<(), String> {
+    let name = &guest.domain;
+    let own = LocalGuestState::of(name);
+    // A damaged state is a reason for a restore, and only fails to vouch for the backup.
+    let now = present(&own).unwrap_or_default().map(|state| state.definition);
+    let in_file = guest.xml.as_deref().map(palisade_os::file::text_or_empty).transpose()?;
+    let mut known: Vec<Definition> =
+        now.iter().chain(&in_file).filter_map(|xml| Definition::parse(xml).ok()).collect();
+    if let Some(bytes) = state {
+        let saved = State::decode(bytes)?.definition()?;
+        if own.is_sealed(bytes) {
+            known.push(saved);
+        } else if guest.xml.is_none() && known.iter().all(|known| known.without_backing_files() != saved.xml)
+        {
+            return Err(format!(
+                "the backup has another definition of {name}, which no present key of this cluster has sealed"
+            ));
+        }
+    }
+    let disks = known.iter().flat_map(|known| &known.disks).filter(|disk| disk.is_written);
+    let mut places: Vec<PathBuf> = vec![own.unshared()];
+    for disk in disks {
+        let Source::File(image) = &disk.source else { continue };
+        places.extend([image.clone(), image.with_file_name(BESIDE_DISKS).join(name)]);
+    }
+    places.extend(own.place().map(|place| place.folder.into()).or(guest.configured_state()));
+    places.extend(guest.storage.iter().map(|storage| storage.join(BESIDE_DISKS).join(name)));
+    match paths.iter().find(|path| places.iter().all(|place| place != *path)) {
+        Some(path) => {
+            Err(format!("the backup names {}, which is not known as a disk of {name}", path.display()))
+        }
+        None => Ok(()),
+    }
+}
+
+/// Checks what the guest of a backup needs besides its disks. Returns what the operator has to know.
+///
+/// # Errors
+/// What this host lacks.
+pub fn check_start(guest: &Guest, state: &[u8]) -> Result<Vec<String>, String> {
+    // That file is not restored.
+    if guest.xml.is_some() {
+        return Ok(Vec::new());
+    }
+    let mut saved = State::decode(state)?.definition()?;
+    let ejected: Vec<Disk> = missing_media(&saved).into_iter().cloned().collect();
+    saved.disks.retain(|disk| !disk.is_written && ejected.iter().all(|one| one.target != disk.target));
+    let remark = |Disk { target, source, .. }: &Disk| {
+        format!("Drive {target} stays empty, because {source} no longer exists.")
+    };
+    match Host::default().obstacle(&saved, guest.gets_disks_later) {
+        Some(obstacle) => Err(obstacle.why),
+        None => Ok(ejected.iter().map(remark).collect()),
+    }
+}
+
+/// The drives whose medium is gone. A guest seldom needs its installation medium again.
+pub(super) fn missing_media(guest: &Definition) -> Vec<&Disk> {
+    let is_gone = |disk: &&Disk| match Host::default().path_of(&disk.source) {
+        Ok(path) => {
+            path.is_some_and(|path| path.is_absolute() && path.try_exists().is_ok_and(|exists| !exists))
+        }
+        Err(failure) => matches!(failure, Failure::Refused(_)),
+    };
+    guest.disks.iter().filter(|disk| disk.is_removable && !disk.is_written).filter(is_gone).collect()
+}

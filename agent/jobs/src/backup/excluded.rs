@@ -1,0 +1,113 @@
+//! What a backup has left out stays in the live tree. The restored tree gets hard links to it, so the previous tree stays whole too.
+
+use std::ffi::{CString, OsStr};
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use palisade_os::file;
+
+use super::places::RestoredPath;
+use super::swap::is_left_alone;
+use crate::job::Stopped;
+use crate::layout::{Layout, exists, is_directory};
+use crate::run::Run;
+
+/// The most paths in one command line.
+const PATHS_MAX: usize = 200;
+
+/// Links the present files that match these patterns of restic into the restored directories. The workload must be stopped.
+pub(super) fn carry_over(place: &RestoredPath, patterns: &[String], run: &Run<'_>) -> Result<(), Stopped> {
+    if patterns.is_empty() || !place.has_files() {
+        return Ok(());
+    }
+    let mounts: Vec<PathBuf> =
+        Layout::read()?.below(&place.target).into_iter().map(|inner| inner.point).collect();
+    let mut open = vec![(place.target.clone(), place.staged())];
+    while let Some((live, staged)) = open.pop() {
+        if !is_directory(&live) || !is_directory(&staged) {
+            continue;
+        }
+        let mut excluded = Vec::new();
+        for entry in file::list(&live).map_err(String::from)? {
+            let Some(name) =
+                entry.file_name().filter(|name| !is_left_alone(name) && !mounts.contains(&entry))
+            else {
+                continue;
+            };
+            let restored = staged.join(name);
+            if exists(&restored) {
+                open.push((entry, restored));
+            } else if is_excluded(&place.saved_as(&entry), patterns) {
+                excluded.push(entry);
+            }
+        }
+        for some in excluded.chunks(PATHS_MAX) {
+            let mut link = Command::new("cp");
+            link.args(["--archive", "--link", "--one-file-system", "--target-directory"])
+                .arg(&staged)
+                .arg("--")
+                .args(some);
+            run.does(&mut link)?;
+        }
+    }
+    Ok(())
+}
+
+/// By "Excluding Files" in restic's manual: the last pattern that matches the path, or a directory above it, counts.
+fn is_excluded(path: &Path, patterns: &[String]) -> bool {
+    let names: Vec<&OsStr> = path.iter().skip(1).collect();
+    let matches = |pattern: &&String| {
+        let pattern = pattern.strip_prefix('!').unwrap_or(pattern);
+        let anywhere = (!pattern.starts_with('/')).then_some("**");
+        let parts = pattern.split('/').filter(|part| !["", "."].contains(part));
+        // The numbers of the names that the parts so far can have matched.
+        let ends = anywhere.into_iter().chain(parts).fold(vec![0], |ends: Vec<usize>, part| {
+            match (part, ends.first()) {
+                ("**", Some(first)) => (*first..=names.len()).collect(),
+                _ => ends
+                    .iter()
+                    .filter(|end| names.get(**end).is_some_and(|name| is_like(name, part)))
+                    .map(|end| end + 1)
+                    .collect(),
+            }
+        });
+        !pattern.is_empty() && !ends.is_empty()
+    };
+    patterns.iter().rfind(matches).is_some_and(|pattern| !pattern.starts_with('!'))
+}
+
+fn is_like(name: &OsStr, pattern: &str) -> bool {
+    let (Ok(name), Ok(pattern)) = (CString::new(name.as_bytes()), CString::new(pattern)) else {
+        return false;
+    };
+    // SAFETY: both strings end with a zero, and outlive the call.
+    unsafe { nix::libc::fnmatch(pattern.as_ptr(), name.as_ptr(), 0) == 0 }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_pattern_matches_as_in_restic() {
+        for (patterns, expected) in [
+            ("/srv/shop/videos", true),
+            ("/srv/shop/videos/", true),
+            ("/shop/videos", false),
+            ("shop/videos", true),
+            ("video", false),
+            ("*.mp[34]", true),
+            ("/srv/*.mp4", false),
+            ("/srv/**/*.mp4", true),
+            ("/srv/shop/**/videos", true),
+            ("/srv/shop/videos/one.mp4/*", false),
+            ("videos/* !one.*", false),
+        ] {
+            let patterns: Vec<String> = patterns.split(' ').map(str::to_owned).collect();
+            assert_eq!(
+                super::is_excluded("/srv/shop/videos/one.mp4".as_ref(), &patterns),
+                expected,
+                "{patterns:?}"
+            );
+        }
+    }
+}

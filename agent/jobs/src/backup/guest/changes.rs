@@ -1,0 +1,96 @@
+//! Where a running guest has written since a backup, by a bitmap that has that backup's token in its name (`bitmaps.rst` of QEMU).
+//!
+//! QEMU keeps such a bitmap only in memory, and only for the open image. So it works for each kind of disk, and is gone after each start,
+//! migration, snapshot, revert and block copy. A bitmap begins before the moment of its backup, and ends after the moment of the next one.
+//! So it may mark too much, and never too little.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use palisade_libvirt::definition::Definition;
+use palisade_libvirt::description::WrittenDisk;
+use serde_json::json;
+
+use super::bitmaps::{Node, monitor};
+use super::export::Export;
+use super::nbd::Address;
+use crate::job::Stopped;
+use crate::run::Run;
+
+/// The bytes for which a bit stands. The bitmap of 1 TiB takes 128 KiB.
+const GRANULARITY: u64 = 1 << 20;
+
+/// The bitmaps of the last backup.
+#[derive(Default)]
+pub(crate) struct Changes {
+    bitmap: String,
+    /// The node that has the bitmap, by the target of its disk.
+    nodes: BTreeMap<String, String>,
+}
+
+impl Changes {
+    /// Begins the bitmaps for the backup with the token `new`, and removes those of this `series` that are not of the `last` one. Call this
+    /// before libvirt's job begins.
+    pub(crate) fn track(
+        export: &Export<'_>,
+        series: &str,
+        last: &str,
+        new: &str,
+        run: &Run<'_>,
+    ) -> Result<Self, Stopped> {
+        let prefix = format!("palisade-changes-{series}-");
+        let mut changes = Self { bitmap: format!("{prefix}{last}"), nodes: BTreeMap::new() };
+        let nodes = Node::all(export.name, run)?;
+        // Another guest's writes, and SCSI commands that are passed through, reach no bitmap.
+        let mut special = Definition::parse(&export.xml)?.disks;
+        special.retain(|disk| disk.is_special.is_some() && !disk.is_encrypted);
+        let mut actions = Vec::new();
+        for disk in export.disks.iter().filter(|disk| special.iter().all(|one| one.target != disk.target)) {
+            let Some(Node { node_name, dirty_bitmaps, .. }) = Node::of(disk, &nodes) else { continue };
+            for bitmap in dirty_bitmaps.iter().filter(|bitmap| bitmap.name.starts_with(&prefix)) {
+                if bitmap.name == changes.bitmap && bitmap.recording {
+                    changes.nodes.insert(disk.target.clone(), node_name.clone());
+                } else {
+                    actions.push(json!({ "type": "block-dirty-bitmap-remove", "data": { "node": node_name, "name": bitmap.name } }));
+                }
+            }
+            let add =
+                json!({ "node": node_name, "name": format!("{prefix}{new}"), "granularity": GRANULARITY });
+            actions.push(json!({ "type": "block-dirty-bitmap-add", "data": add }));
+        }
+        monitor(export.name, "transaction", &json!({ "actions": actions }), run)?;
+        Ok(changes)
+    }
+
+    /// The parts of a disk that may have changed. `None`: all of it. Call this while libvirt's job runs, whose server shows the bitmap.
+    pub(crate) fn of(
+        &self,
+        disk: &WrittenDisk,
+        export: &Export<'_>,
+        run: &Run<'_>,
+    ) -> Result<Option<Vec<Range<u64>>>, Stopped> {
+        const DIRTY: u64 = 1;
+        let Some((node, bytes)) = self.nodes.get(&disk.target).zip(export.sizes.get(&disk.target)) else {
+            return Ok(None);
+        };
+        let address = Address { name: format!("palisade-changes-{}", disk.target), ..export.address(disk)? };
+        let id = &address.name;
+        monitor(
+            export.name,
+            "block-dirty-bitmap-disable",
+            &json!({ "node": node, "name": self.bitmap }),
+            run,
+        )?;
+        // The end of the job also ends this export.
+        let add = json!({ "type": "nbd", "id": id, "name": id, "node-name": node, "bitmaps": [self.bitmap] });
+        monitor(export.name, "block-export-add", &add, run)?;
+        let mut changed = Vec::new();
+        address.map(&format!("qemu:dirty-bitmap:{}", self.bitmap), *bytes, run, |part, flags| {
+            if flags & DIRTY != 0 {
+                changed.push(part);
+            }
+        })?;
+        monitor(export.name, "block-export-del", &json!({ "id": id, "mode": "hard" }), run)?;
+        Ok(Some(changed))
+    }
+}

@@ -1,0 +1,140 @@
+//! The files inside a guest's backup, by libguestfs. It mounts the guest's file systems in a small virtual machine of its own, so this
+//! host's kernel never reads them. Only the blocks that it asks for leave the repository.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::SystemTime;
+
+use palisade_os::destroy;
+
+use crate::backup::choice::{self, Chosen, Which};
+use crate::backup::restore::{STAGE, make_stage};
+use crate::backup::tool::restic::ReadLock;
+use crate::backup::tool::{self, Snapshot, Tool};
+use crate::backup::{BackupHere, marks};
+use crate::disks::Room;
+use crate::job::Stopped;
+use crate::program::{self, Ended, Limit};
+use crate::run::Run;
+use crate::{at, layout};
+
+/// guestfish's words if it cannot tell where the guest mounts its file systems (`common/options/inspect.c`).
+const NOT_INSPECTED: [&str; 2] = ["virt-filesystems", "dual/multi-boot"];
+
+/// One backup of a guest, which is open for reading.
+pub struct GuestFiles<'a> {
+    tool: Box<dyn Tool + 'a>,
+    /// The backup.
+    pub snapshot: Snapshot,
+    /// What the operator has to know about it, and about newer ones.
+    pub remarks: Vec<String>,
+    /// The one file system to open. `None`: all, as the guest mounts them.
+    device: Option<&'a str>,
+    run: &'a Run<'a>,
+    _locks: (Option<std::fs::File>, Option<ReadLock>),
+}
+
+impl<'a> GuestFiles<'a> {
+    /// Chooses the backup as a restore does.
+    ///
+    /// # Errors
+    /// No repository has such a backup, or guestfish is missing.
+    pub fn open(
+        backup: &'a BackupHere,
+        at: Option<SystemTime>,
+        which: Which<'_>,
+        device: Option<&'a str>,
+        run: &'a Run<'a>,
+    ) -> Result<Self, Stopped> {
+        program::find("guestfish")
+            .ok_or_else(|| "guestfish is missing. Install the package guestfish".to_owned())?;
+        let mut failures = Vec::new();
+        for tool in tool::all(backup) {
+            if which.repository.is_some_and(|wanted| wanted != tool.repository().place) {
+                continue;
+            }
+            let _locks = (marks::hold(backup), tool.lock_for_reading());
+            match choice::for_restore(backup, tool.as_ref(), at, which, run) {
+                Ok(Chosen { snapshot, remarks }) => {
+                    return Ok(Self { tool, snapshot, remarks, device, run, _locks });
+                }
+                Err(why) => failures.push(why.to_string()),
+            }
+        }
+        Err(failures.join(". ").into())
+    }
+
+    /// A directory or a file as `ls -la` shows it.
+    ///
+    /// # Errors
+    /// The guest has no such path, or the backup cannot be read.
+    pub fn list(&self, path: &str) -> Result<String, Stopped> {
+        // The names are the guest's, and go to a terminal.
+        Ok(self
+            .with_mounts(&["ll", path])?
+            .replace(|letter: char| letter.is_control() && letter != '\n', "?"))
+    }
+
+    /// Copies a directory or a file into a new directory in `folder`, and returns the copy. Only root can enter that directory, because a
+    /// guest may have devices and programs with setuid.
+    ///
+    /// # Errors
+    /// The guest has no such path, the backup cannot be read, or the disk has no room.
+    pub fn fetch(&self, path: &str, folder: &Path) -> Result<PathBuf, Stopped> {
+        let stage = folder.join(format!("{STAGE}{}", std::process::id()));
+        make_stage(&stage, self.run)?;
+        self.run.room.replace(Some(Room::new(&stage, 0, u64::MAX)?));
+        // The root directory of the guest brings its own mode.
+        let inner = stage.join("files");
+        std::fs::create_dir(&inner).map_err(at(&inner))?;
+        self.with_mounts(&["copy-out", path, &inner.to_string_lossy()])?;
+        self.run.room.take();
+        let copy = Path::new("files").join(Path::new(path).file_name().unwrap_or_default());
+        if !layout::exists(&stage.join(&copy)) {
+            return Err(format!("guestfish has not copied {path}").into());
+        }
+        let id = self.snapshot.short_id();
+        let mut names = (1..u32::MAX).map(|number| folder.join(format!("{id}-{number}")));
+        let target = names.find(|name| !layout::exists(name)).unwrap_or_default();
+        destroy::rename(&stage, &target).map_err(at(&target))?;
+        Ok(target.join(copy))
+    }
+
+    fn with_mounts(&self, command: &[&str]) -> Result<String, Stopped> {
+        let on = |device: &str| self.guestfish(&[&["--mount", device, "--"], command].concat());
+        let (mut ended, mut output) =
+            self.device.map_or_else(|| self.guestfish(&[&["--inspector", "--"], command].concat()), on)?;
+        if self.device.is_none()
+            && ended.errors.iter().any(|line| NOT_INSPECTED.iter().any(|words| line.contains(words)))
+        {
+            (ended, output) = on(&self.only_file_system()?)?;
+        }
+        ended.succeeded()?;
+        Ok(output)
+    }
+
+    fn only_file_system(&self) -> Result<String, Stopped> {
+        let (ended, output) = self.guestfish(&["run", ":", "list-filesystems"])?;
+        ended.succeeded()?;
+        let all = output.lines().filter_map(|line| line.rsplit_once(": "));
+        let devices: Vec<&str> =
+            all.filter(|(_, kind)| !["swap", "unknown"].contains(kind)).map(|(device, _)| device).collect();
+        match devices[..] {
+            [device] => Ok(device.to_owned()),
+            [] => Err("libguestfs finds no file system in this backup. Restore the guest with --as DIR".to_owned().into()),
+            _ => Err(format!("libguestfs cannot tell how the guest mounts its file systems. Add --filesystem with one of {devices:?}").into()),
+        }
+    }
+
+    fn guestfish(&self, arguments: &[&str]) -> Result<(Ended, String), Stopped> {
+        let mut command = Command::new("guestfish");
+        // A machine that libvirt starts would not see the disks.
+        command.env("LIBGUESTFS_BACKEND", "direct").env("LC_ALL", "C").args(["--ro", "--keys-from-stdin"]);
+        let failure = self.tool.show_disks(&self.snapshot, &mut command, self.run)?.ok_or_else(|| {
+            "only a virtual machine that restic has saved can be read in this way. Run `palisade restore` with --as DIR".to_owned()
+        })?;
+        let answer = self.run.answer(Limit::OfRun, command.args(arguments))?;
+        failure.check()?;
+        Ok(answer)
+    }
+}

@@ -1,0 +1,185 @@
+//! Reaches a disk through QEMU's NBD server, one request at a time (`doc/proto.md` of the NBD project).
+
+use std::io::{self, Read, Write};
+use std::ops::Range;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use palisade_os::destroy::{NoData, Owner as _};
+use palisade_os::program::Running;
+
+use crate::job::Stopped;
+use crate::program;
+use crate::run::Run;
+
+/// qemu-nbd starts and ends within this time.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Longer than a storage needs to change its paths. A run cannot end while it waits for a read.
+const READ_TIMEOUT: Duration = Duration::from_secs(300);
+
+const REQUEST: u32 = 0x2560_9513;
+const REPLY: u32 = 0x6744_6698;
+
+#[derive(Clone, Copy)]
+pub(super) enum Request {
+    Read = 0,
+    Write = 1,
+    Disconnect = 2,
+    Flush = 3,
+    WriteZeros = 6,
+}
+
+/// Where a disk is served.
+#[derive(Clone)]
+pub(crate) struct Address {
+    pub(crate) socket: PathBuf,
+    pub(crate) name: String,
+}
+
+/// A qemu-nbd, which ends when this is dropped.
+pub(crate) struct Server {
+    process: Running,
+    pub(crate) address: Address,
+}
+
+pub(crate) struct Connection {
+    stream: UnixStream,
+    /// The size of the disk.
+    pub(crate) bytes: u64,
+}
+
+impl Address {
+    pub(crate) fn connect(&self) -> io::Result<Connection> {
+        let mut connection = Connection { stream: UnixStream::connect(&self.socket)?, bytes: 0 };
+        connection.set_timeout(READ_TIMEOUT)?;
+        let stream = &mut connection.stream;
+        stream.read_exact(&mut [0; 18])?;
+        // The flags FIXED_NEWSTYLE and NO_ZEROES, and the option EXPORT_NAME.
+        let length = (self.name.len() as u32).to_be_bytes();
+        stream.write_all(&[&b"\0\0\0\x03IHAVEOPT\0\0\0\x01"[..], &length, self.name.as_bytes()].concat())?;
+        let mut bytes = [0; 8];
+        stream.read_exact(&mut bytes)?;
+        stream.read_exact(&mut [0; 2])?;
+        Ok(Connection { bytes: u64::from_be_bytes(bytes), ..connection })
+    }
+
+    /// Hands each extent of a map of the disk to `take`, with its flags. The map has to cover all of its `bytes`.
+    pub(crate) fn map(
+        &self,
+        context: &str,
+        bytes: u64,
+        run: &Run<'_>,
+        mut take: impl FnMut(Range<u64>, u64),
+    ) -> Result<(), Stopped> {
+        let Self { socket, name } = self;
+        let mut command = Command::new("nbdinfo");
+        // The folder has the guest's name, which may have any letter.
+        command.current_dir(socket.parent().unwrap_or(socket)).arg(format!("--map={context}"));
+        command
+            .arg(format!("nbd+unix:///{name}?socket={}", socket.file_name().unwrap_or_default().display()));
+        let mut end = 0;
+        let ended = run.program(&mut command, &mut |line| {
+            let numbers: Vec<u64> =
+                line.split_whitespace().take(3).map_while(|word| word.parse().ok()).collect();
+            if let [offset, length, flags] = numbers[..]
+                && offset == end
+            {
+                end = offset.saturating_add(length).min(bytes);
+                take(offset..end, flags);
+            }
+        })?;
+        ended.succeeded()?;
+        if end == bytes {
+            Ok(())
+        } else {
+            Err(format!("nbdinfo has mapped {end} of {bytes} bytes of {name}").into())
+        }
+    }
+}
+
+impl Server {
+    /// Serves an image, and returns the first connection.
+    pub(super) fn start(
+        image: &Path,
+        options: &[&str],
+        socket: PathBuf,
+        run: &Run<'_>,
+    ) -> Result<(Self, Connection), Stopped> {
+        NoData.remove(&socket).map_err(crate::at(&socket))?;
+        let mut serve = Command::new("qemu-nbd");
+        serve.args(options).arg("--socket").arg(&socket).arg("--").arg(image);
+        let address = Address { socket, name: String::new() };
+        let mut server = Self { process: program::start(run.marked(&mut serve))?, address };
+        loop {
+            match server.address.connect() {
+                Ok(connection) => return Ok((server, connection)),
+                Err(_) if server.process.begun().elapsed() < START_TIMEOUT && server.process.runs() => {
+                    run.pause(POLL_INTERVAL)?
+                }
+                Err(error) => {
+                    return Err(format!("qemu-nbd has not opened {}: {error}", image.display()).into());
+                }
+            }
+        }
+    }
+
+    /// Waits until it has closed its image.
+    pub(super) fn await_end(&mut self, run: &Run<'_>) -> Result<(), Stopped> {
+        let begun = Instant::now();
+        while begun.elapsed() < START_TIMEOUT && self.process.runs() {
+            run.pause(POLL_INTERVAL)?;
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        self.process.kill();
+        // A server that has ended by itself has removed it.
+        drop(NoData.remove(&self.address.socket));
+    }
+}
+
+impl Connection {
+    pub(super) fn set_timeout(&self, time: Duration) -> io::Result<()> {
+        self.stream.set_read_timeout(Some(time))?;
+        self.stream.set_write_timeout(Some(time))
+    }
+
+    pub(crate) fn read(&mut self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        self.request(Request::Read, offset, buffer.len() as u64, &[])?;
+        self.stream.read_exact(buffer)
+    }
+
+    /// Sends a request, and waits for its reply.
+    pub(super) fn request(&mut self, kind: Request, offset: u64, length: u64, data: &[u8]) -> io::Result<()> {
+        self.send(kind, offset, length, data)?;
+        let mut reply = [0; 16];
+        self.stream.read_exact(&mut reply)?;
+        let reply = u128::from_be_bytes(reply);
+        match ((reply >> 96) as u32, (reply >> 64) as i32) {
+            (REPLY, 0) => Ok(()),
+            // The protocol has the error numbers of Linux.
+            (REPLY, error) => Err(io::Error::from_raw_os_error(error)),
+            _ => Err(io::ErrorKind::InvalidData.into()),
+        }
+    }
+
+    pub(super) fn send(&mut self, kind: Request, offset: u64, length: u64, data: &[u8]) -> io::Result<()> {
+        let length = u32::try_from(length).map_err(io::Error::other)?;
+        let header = [
+            &REQUEST.to_be_bytes()[..],
+            &[0; 2],
+            &(kind as u16).to_be_bytes(),
+            &[0; 8],
+            &offset.to_be_bytes(),
+            &length.to_be_bytes(),
+        ];
+        self.stream.write_all(&header.concat())?;
+        self.stream.write_all(data)
+    }
+}

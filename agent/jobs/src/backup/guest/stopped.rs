@@ -1,0 +1,60 @@
+//! Reads the disks of a guest that an operator has stopped. The backup ends as soon as the guest is to start.
+
+use std::path::{Path, PathBuf};
+
+use palisade_client::Status;
+use palisade_core::config::BackupTool;
+use palisade_libvirt::description::{self, WrittenDisk};
+
+use super::export::{NETWORK, path_of};
+use super::nbd::Server;
+use super::restore::RUNS;
+use crate::backup::BackupHere;
+use crate::job::Stopped;
+use crate::run::Run;
+
+/// A guest as it would start next.
+pub(crate) struct StoppedGuest {
+    pub(crate) xml: String,
+    pub(crate) disks: Vec<WrittenDisk>,
+    /// The folder of its state, and the state.
+    pub(crate) state: (PathBuf, Vec<u8>),
+}
+
+impl StoppedGuest {
+    pub(crate) fn read(name: &str) -> Result<Self, String> {
+        let (xml, state) = palisade_guests::backup::capture_stopped(name)?;
+        let (disks, _) = description::disks_by(&xml, path_of)?;
+        match disks.iter().find(|disk| disk.is_encrypted || disk.file.starts_with(NETWORK)) {
+            Some(disk) => {
+                Err(format!("only the running guest can read disk {}. Start {name} first", disk.target))
+            }
+            None => Ok(Self { xml, disks, state }),
+        }
+    }
+}
+
+/// Serves a disk, and returns its size.
+pub(crate) fn serve(disk: &WrittenDisk, run: &Run<'_>) -> Result<(Server, u64), Stopped> {
+    let socket = Path::new(RUNS).join(format!("{}-{}.nbd", std::process::id(), disk.target));
+    // This host may have cached blocks of a device that another host has written since.
+    let cache = if disk.file.is_file() { "--cache=writeback" } else { "--cache=none" };
+    let options = ["--read-only", "--persistent", "--shared=4", cache, "--format", &disk.format];
+    Server::start(&disk.file, &options, socket, run).map(|(server, first)| (server, first.bytes))
+}
+
+impl BackupHere {
+    /// Whether its guest is stopped on all hosts, and this host has its disks.
+    #[must_use]
+    pub fn has_stopped_guest(&self, status: &Status) -> bool {
+        let workload = self.workload.as_ref().and_then(|name| status.workload_named(name));
+        matches!(self.settings.tool, BackupTool::ResticGuest { .. })
+            && status.quorate
+            && workload.is_some_and(|workload| {
+                !workload.is_wanted()
+                    && workload.on.is_empty()
+                    && workload.waits_for.is_empty()
+                    && workload.can_run_on.iter().flatten().any(|host| *host == self.host)
+            })
+    }
+}

@@ -1,0 +1,67 @@
+//! What a restore is going to do, and what is checked before the workload stops.
+
+use palisade_client::guests::guests_of;
+use palisade_client::restore::{RestorePlan, Writes};
+use palisade_core::config::BackupTool;
+use palisade_guests::backup::plan::{check_origin, check_start};
+
+use super::Restore;
+use crate::job::Stopped;
+use crate::run::Run;
+
+impl Restore<'_> {
+    /// For the operator.
+    #[must_use]
+    pub fn plan(&self) -> RestorePlan {
+        let names_backup = self.wanted.which.snapshot.is_some();
+        let at = self.wanted.at.filter(|at| !names_backup || *at != self.snapshot.time);
+        RestorePlan {
+            time: self.snapshot.time,
+            id: self.snapshot.short_id().to_owned(),
+            repository: self.snapshot.repository.clone(),
+            writes: self.backup.settings.archives().then(|| Writes::of(at, names_backup)),
+            host: self.backup.host.clone(),
+            paths: self.paths.iter().map(|place| place.saved.clone()).collect(),
+            proven: self.snapshot.proven,
+        }
+    }
+
+    /// For a restore in the place of the live data.
+    pub(super) fn check_replacement(&mut self, run: &Run<'_>) -> Result<(), Stopped> {
+        if !self.snapshot.excludes.is_empty() && self.paths.iter().any(|place| place.kept.is_some()) {
+            let patterns = self.snapshot.excludes.join(", ");
+            self.remarks.push(format!(
+                "In the restored directories, what the backup excludes stays as it is now: {patterns}"
+            ));
+        }
+        let tool = &self.backup.settings.tool;
+        let (BackupTool::ResticGuest { domain } | BackupTool::VirtNbdBackup { domain, .. }) = tool else {
+            return Ok(());
+        };
+        let cluster = crate::configuration()?;
+        let guest = cluster
+            .hosts
+            .iter()
+            .flat_map(|host| guests_of(&cluster, host.id))
+            .find(|guest| guest.domain == *domain);
+        let guest = guest.ok_or_else(|| format!("cluster.toml no longer has the guest {domain}"))?;
+        // A single disk is restored without the state, which is the last path.
+        if self.wanted.only.is_none_or(|only| self.snapshot.paths.last().is_some_and(|state| state == only)) {
+            self.guest_state = self.tool.guest_state(&self.snapshot, run)?;
+        }
+        // Only a program with the password can write a snapshot of restic.
+        if matches!(tool, BackupTool::VirtNbdBackup { .. }) && !self.wanted.trusts_backup {
+            let paths = self.paths.iter().map(|place| place.saved.as_path());
+            let unnamed: Vec<_> = paths.filter(|path| Some(*path) != self.wanted.only).collect();
+            check_origin(&guest, self.guest_state.as_deref(), &unnamed).map_err(|why| {
+                format!("{why}. Restore it with --as DIR, and check its paths and its definition.xml. If they are right, add --trust-backup")
+            })?;
+        }
+        match self.guest_state.as_ref().map(|state| check_start(&guest, state)) {
+            Some(Ok(remarks)) => self.remarks.extend(remarks),
+            Some(Err(why)) => self.obstacle = Some(why),
+            None => {}
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,83 @@
+//! What this host has shown restic in its last backup of a guest. One token names that record, the snapshot, and QEMU's bitmaps. The next
+//! backup skips a piece only if all three are there.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use palisade_client::format::JOB;
+use palisade_client::jobs::RESULTS;
+use palisade_os::destroy::{Owner as _, Private};
+use palisade_os::file::{self, Access, Survives};
+use serde::{Deserialize, Serialize};
+
+use super::pieces::Pieces;
+use crate::backup::Snapshot;
+use crate::backup::swap::checksum;
+use crate::backup::tool::restic::Restic;
+use crate::{at, time};
+
+/// So often all pieces are read, which checks the bitmap.
+const FULL_READ_INTERVAL_S: u64 = 7 * 24 * 3600;
+
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct Baseline {
+    pub(super) token: String,
+    /// The time of the pieces that were new in that backup.
+    pub(super) time_s: u64,
+    /// The time of the last backup that has read all pieces. Zero: the bitmap was wrong then.
+    pub(super) full_read_s: u64,
+    /// By their targets.
+    pub(super) disks: BTreeMap<String, Pieces>,
+}
+
+/// A short name for the backups of a guest in one repository.
+pub(super) fn series(restic: &Restic<'_>) -> String {
+    format!("{:016x}", checksum(format!("{} {}", restic.backup.owner, restic.repository.place).as_bytes()))
+}
+
+fn file_of(restic: &Restic<'_>) -> PathBuf {
+    Path::new(RESULTS).join(format!("{}.pieces", series(restic)))
+}
+
+impl Baseline {
+    /// Reads and removes the record, so that a run which fails leaves none. It is empty unless it is that of the `last` snapshot.
+    pub(super) fn take(restic: &Restic<'_>, last: Option<&Snapshot>) -> Result<Self, String> {
+        let path = file_of(restic);
+        // A record that cannot be read costs only a full read.
+        let baseline: Option<Self> = JOB.read(&path).unwrap_or_default();
+        Private.remove(&path).map_err(at(&path))?;
+        let tags = last.filter(|last| last.complete).and_then(|last| last.tags.as_ref());
+        Ok(baseline
+            .filter(|baseline| tags.is_some_and(|tags| tags.contains(&baseline.tag())))
+            .unwrap_or_default())
+    }
+
+    /// That of a backup which begins now, without its disks.
+    pub(super) fn next(&self) -> Self {
+        // The clock may have been set back.
+        let time_s = time::seconds(SystemTime::now()).max(self.time_s.saturating_add(1));
+        let is_due = time_s.abs_diff(self.full_read_s) >= FULL_READ_INTERVAL_S;
+        Self {
+            token: format!("{}-{}", time::now_ms(), std::process::id()),
+            time_s,
+            full_read_s: if is_due { time_s } else { self.full_read_s },
+            disks: BTreeMap::new(),
+        }
+    }
+
+    pub(super) fn reads_all(&self) -> bool {
+        self.full_read_s == self.time_s
+    }
+
+    pub(super) fn tag(&self) -> String {
+        format!("palisade-bitmap={}", self.token)
+    }
+
+    /// The bitmaps do not outlast a power failure either.
+    pub(super) fn keep(&self, restic: &Restic<'_>) -> Result<(), String> {
+        let path = file_of(restic);
+        let bytes = JOB.encode(self).map_err(at(&path))?;
+        file::replace(&path, &bytes, Access::Private, Survives::Crash).map_err(at(&path))
+    }
+}

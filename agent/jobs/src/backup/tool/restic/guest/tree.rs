@@ -1,0 +1,103 @@
+//! The files of a guest's snapshot, as restic is shown them: the head, and the pieces of each disk.
+
+use std::collections::BTreeMap;
+use std::process::Command;
+use std::sync::mpsc::{self, Receiver};
+
+use super::archive::{COPY_OF_HEAD, FILE, Head};
+use super::baseline::Baseline;
+use super::pieces;
+use crate::backup::fuse::{self, ReadFailure, ShownFile};
+use crate::backup::guest::nbd::Connection;
+
+static ZEROS: [u8; 4096] = [0; 4096];
+
+enum Content {
+    Head(Vec<u8>),
+    /// The target of its disk, and its number.
+    Piece(String, u64),
+}
+
+pub(super) struct Tree {
+    /// Of all files.
+    pub(super) bytes: u64,
+    pub(super) failure: ReadFailure,
+    /// Each piece that was read to its end, with its bytes that are not zeros.
+    finished: Receiver<(String, u64, u64)>,
+}
+
+impl Tree {
+    /// `disks` are by their targets.
+    pub(super) fn show(
+        restic: &mut Command,
+        head: &Head,
+        new: &Baseline,
+        mut disks: BTreeMap<String, Connection>,
+    ) -> Result<Self, String> {
+        let head = head.encode().map_err(|error| format!("{FILE}: {error}"))?;
+        // With the same bytes, restic would store it only once.
+        let copy = [head.as_slice(), &ZEROS].concat();
+        let heads = [(FILE, head), (COPY_OF_HEAD, copy)].map(|(path, bytes)| ShownFile {
+            path: path.trim_start_matches('/').to_owned(),
+            bytes: bytes.len() as u64,
+            time_s: new.time_s,
+            key: Content::Head(bytes),
+        });
+        let of_disks = new.disks.iter().flat_map(|(target, disk)| {
+            disk.each.iter().map(|(number, piece)| {
+                let span = pieces::span(*number, disk.bytes);
+                ShownFile {
+                    path: pieces::path(target, *number),
+                    bytes: span.end - span.start,
+                    time_s: piece.time_s,
+                    key: Content::Piece(target.clone(), *number),
+                }
+            })
+        });
+        let (finish, finished) = mpsc::channel();
+        let mut begun: BTreeMap<(String, u64), u64> = BTreeMap::new();
+        let read = move |content: &Content, buffer: &mut [u8], offset: u64| match content {
+            Content::Head(bytes) => {
+                buffer.copy_from_slice(
+                    bytes
+                        .get(offset as usize..offset as usize + buffer.len())
+                        .ok_or("the head is too short")?,
+                );
+                Ok(())
+            }
+            Content::Piece(target, number) => {
+                let disk = disks.get_mut(target).ok_or_else(|| format!("disk {target} is not open"))?;
+                let span = pieces::span(*number, disk.bytes);
+                disk.read(buffer, span.start + offset)
+                    .map_err(|error| format!("QEMU has stopped serving disk {target}: {error}"))?;
+                // restic reads a file once, from its beginning.
+                let key = (target.clone(), *number);
+                let filled = begun.remove(&key).unwrap_or(0) + filled(buffer);
+                if span.start + offset + (buffer.len() as u64) < span.end {
+                    begun.insert(key, filled);
+                    return Ok(());
+                }
+                finish.send((key.0, *number, filled)).map_err(|_| "the backup has ended".to_owned())
+            }
+        };
+        let mut bytes = 0;
+        let failure =
+            fuse::show(restic, heads.into_iter().chain(of_disks).inspect(|file| bytes += file.bytes), read)?;
+        Ok(Self { bytes, failure, finished })
+    }
+
+    /// Notes the pieces that restic has read, and returns their bytes.
+    pub(super) fn note_read(&self, new: &mut Baseline) -> u64 {
+        let note = |(target, number, filled): (String, u64, u64)| {
+            let disk = new.disks.get_mut(&target)?;
+            disk.each.get_mut(&number)?.filled = Some(filled);
+            let span = pieces::span(number, disk.bytes);
+            Some(span.end - span.start)
+        };
+        self.finished.try_iter().filter_map(note).sum()
+    }
+}
+
+fn filled(data: &[u8]) -> u64 {
+    data.chunks(ZEROS.len()).filter(|block| !ZEROS.starts_with(block)).map(|block| block.len() as u64).sum()
+}
