@@ -32,6 +32,10 @@ pub(super) fn read(host: &Host) -> Reading {
         if remote.iter().any(|remote| remote == name) {
             continue;
         }
+        if let Some(item) = given_up(host, name)? {
+            items.push(item);
+            continue;
+        }
         // The scan opens no drive, and so calls a SATA drive `scsi`. To let smartctl find that out could wake the drive.
         let is_sata =
             kind == "scsi" && attribute(&host.sys.join("block").join(name), "device/vendor")? == "ATA";
@@ -79,6 +83,15 @@ fn devices(host: &Host) -> Result<(usize, Vec<String>), Unread> {
     Ok((local, remote))
 }
 
+/// A drive that the kernel has disabled. smartctl cannot open it, and so finds no fault.
+fn given_up(host: &Host, name: &str) -> Result<Option<Item>, Unread> {
+    let is_so = attribute(&host.sys.join("class/nvme").join(name), "state")? == "dead"
+        || attribute(&host.sys.join("block").join(name), "device/state")? == "offline";
+    let item = Item::ok(Group::Drives, name, "offline");
+    let what = format!("the drive {} is offline. Its data cannot be used: see `journalctl -k`", item.name);
+    Ok(is_so.then(|| item.with(State::Fault, "offline", &what)))
+}
+
 /// Its exit status is a set of findings, which the JSON has too.
 fn smartctl(arguments: &[&str]) -> Result<Value, Unread> {
     let ended =
@@ -107,7 +120,12 @@ fn drive(device: &str, report: &Value) -> Item {
     ];
     let mut item =
         Item::ok(Group::Drives, device, &value.into_iter().flatten().collect::<Vec<_>>().join(", "));
-    let Some(has_passed) = report.pointer("/smart_status/passed").and_then(Value::as_bool) else {
+    let flag = |pointer: &str| report.pointer(pointer).and_then(Value::as_bool);
+    // A volume of a RAID controller passes without a look at its drives. Those of HPE even claim to have SMART.
+    let is_volume =
+        flag("/smart_support/available") == Some(false) || model.to_lowercase().contains("logical volume");
+    let Some(has_passed) = flag("/smart_status/passed").filter(|has_passed| !(*has_passed && is_volume))
+    else {
         let why = Some(word(report, "/smartctl/messages/0/string")).filter(|why| !why.is_empty());
         return item.not_checked(&format!(
             "{device}: {}",
@@ -152,8 +170,37 @@ fn drive(device: &str, report: &Value) -> Item {
 mod tests {
     use serde_json::json;
 
-    use super::super::states;
+    use super::super::{fake_host, states};
     use super::*;
+
+    #[test]
+    fn a_drive_that_the_kernel_has_disabled_is_a_fault() {
+        let (_folder, host) = fake_host(&[
+            ("class/nvme/nvme0/state", "dead"),
+            ("class/nvme/nvme1/state", "resetting"),
+            ("block/sda/device/state", "offline"),
+            ("block/sdb/device/state", "running"),
+        ]);
+        let items: Vec<Item> = ["nvme0", "nvme1", "sda", "sdb", "bus/0"]
+            .into_iter()
+            .filter_map(|name| given_up(&host, name).unwrap())
+            .collect();
+        assert_eq!(states(&items), "nvme0 fault, sda fault");
+    }
+
+    #[test]
+    fn a_volume_of_a_raid_controller_can_fail_but_never_passes() {
+        for (model, has_smart, passed, expected) in [
+            ("HPE LOGICAL VOLUME", true, true, "sda not checked"),
+            ("AVAGO MR9361-16i", false, true, "sda not checked"),
+            ("HPE LOGICAL VOLUME", true, false, "sda fault"),
+            ("SEAGATE ST4000NM0023", true, true, "sda ok"),
+        ] {
+            let report = json!({ "scsi_model_name": model, "smart_support": { "available": has_smart },
+                "smart_status": { "passed": passed } });
+            assert_eq!(states(&[drive("sda", &report)]), expected, "{report}");
+        }
+    }
 
     #[test]
     fn the_drive_judges_itself() {

@@ -27,19 +27,11 @@ const SHARED: [&str; 11] = [
     "lustre",
     "virtiofs",
 ];
-/// What is mounted here is the system's, a container's, or there for a moment.
-const ELSE: [&str; 10] = [
-    "/boot",
-    "/run",
-    "/tmp",
-    "/snap",
-    "/media",
-    "/var/lib/docker",
-    "/var/lib/containers",
-    "/var/lib/kubelet",
-    "/var/lib/palisade",
-    "/var/cache/palisade",
-];
+/// What is mounted here is the system's, or there for a moment.
+const ELSE: [&str; 7] =
+    ["/boot", "/run", "/tmp", "/snap", "/media", "/var/lib/palisade", "/var/cache/palisade"];
+/// What is mounted below these belongs to one container. A disk that is mounted at one of them holds the volumes of all.
+const CONTAINERS: [&str; 3] = ["/var/lib/docker", "/var/lib/containers", "/var/lib/kubelet"];
 /// The most file systems (SAFE-12).
 const FILE_SYSTEMS_MAX: usize = 128;
 /// A file system that takes longer does not answer.
@@ -86,7 +78,7 @@ pub(super) fn read(host: &Host) -> Reading {
             .filter_map(|path| holder(&all, path))
             .any(|probed| probed.device == mount.device);
         items.push(match answers.get(&at) {
-            Some(Ok(usage)) => with_usage(item, usage, host.round.limits, is_probed),
+            Some(Ok(usage)) => with_usage(item, &mount.kind, usage, host.round.limits, is_probed),
             // A share that is not for root, or a mount of a user.
             Some(Err(error)) if error.kind() == io::ErrorKind::PermissionDenied => {
                 item.not_checked(&format!("{name}: {error}"))
@@ -122,6 +114,9 @@ pub(super) fn holding_data<'a>(mounts: &'a [Mount], data: &[PathBuf]) -> Vec<&'a
         .filter(|mount| LOCAL.iter().chain(&SHARED).any(|kind| *kind == mount.kind))
         .filter(|mount| {
             !ELSE.iter().any(|folder| mount.point.starts_with(folder))
+                && !CONTAINERS
+                    .iter()
+                    .any(|folder| mount.point.parent().is_some_and(|above| above.starts_with(folder)))
                 && !mount.point.iter().any(|name| name == ".zfs")
         })
         .take(FILE_SYSTEMS_MAX * FILE_SYSTEMS_MAX)
@@ -163,7 +158,13 @@ fn usage(point: &Path) -> io::Result<Usage> {
 }
 
 /// `is_probed`: a probe raises the alarm about its bytes.
-fn with_usage(item: Item, Usage { bytes, inodes }: &Usage, limits: SpaceLimits, is_probed: bool) -> Item {
+fn with_usage(
+    item: Item,
+    kind: &str,
+    Usage { bytes, inodes }: &Usage,
+    limits: SpaceLimits,
+    is_probed: bool,
+) -> Item {
     let name = item.name.clone();
     let item = Item {
         value: format!("{} % of {}", bytes.0.saturating_mul(100) / bytes.1.max(1), size(bytes.1)),
@@ -177,12 +178,14 @@ fn with_usage(item: Item, Usage { bytes, inodes }: &Usage, limits: SpaceLimits, 
         &format!("the file system {name} is"),
         "When it is full, its workloads fail",
     );
+    // It has no limit on inodes, and may report that none is free.
+    let inodes = if kind == "fuse.ceph-fuse" { (0, 0) } else { *inodes };
     let of_bytes = item.condition.clone();
     let subject = format!("the table of inodes of {name} is");
     let item = with_fill(
         item,
         &format!("inodes {name}"),
-        *inodes,
+        inodes,
         limits,
         &subject,
         "When it is full, no file can be created",
@@ -207,6 +210,7 @@ mod tests {
             "0:4 / /mnt/nas rw - nfs4",
             "0:5 / /opt/images rw - tmpfs",
             "0:6 / /mnt/later rw - autofs",
+            "8:5 / /var/lib/docker rw - xfs",
             "0:7 / /var/lib/docker/zfs/graph/1 rw - zfs",
             "8:4 / /hidden rw - ext4",
             "0:8 / /hidden rw - tmpfs",
@@ -216,7 +220,16 @@ mod tests {
         let chosen =
             holding_data(&mounts, &["/opt/images/a", "/mnt/later/b", "/mnt/bound/c"].map(PathBuf::from));
         let points: Vec<_> = chosen.iter().map(|mount| mount.point.to_str().unwrap()).collect();
-        assert_eq!(points, ["/", "/mnt/nas", "/opt/images", "/srv"]);
+        assert_eq!(points, ["/", "/mnt/nas", "/opt/images", "/srv", "/var/lib/docker"]);
+    }
+
+    #[test]
+    fn ceph_does_not_run_out_of_inodes() {
+        let (usage, limits) =
+            (Usage { bytes: (1, 1000), inodes: (52, 52) }, SpaceLimits { warning: 900, fault: 990 });
+        let state =
+            |kind| with_usage(Item::ok(Group::Storage, "/srv", ""), kind, &usage, limits, false).state;
+        assert_eq!(["fuse.ceph-fuse", "nfs4"].map(state), [State::Ok, State::Fault]);
     }
 
     #[test]
@@ -230,6 +243,7 @@ mod tests {
             let usage = Usage { bytes: (bytes, 1000), inodes };
             let item = with_usage(
                 Item::ok(Group::Storage, "/srv", ""),
+                "ext4",
                 &usage,
                 SpaceLimits { warning: 900, fault: 990 },
                 is_probed,

@@ -149,6 +149,8 @@ fn sensed(kind: Kind, name: &str, part: &Value) -> Option<Sensed> {
     let item = Item::ok(group, name, "no fault").with_id(name.trim_start_matches("the "));
     match word("State").as_str() {
         "absent" if kind == Kind::Supply => return Some(Sensed { item, role: Role::NoSupply }),
+        // Pulling a failed fan out must not end its alarm.
+        "absent" | "disabled" if kind == Kind::Fan => return Some(Sensed { item, role: Role::Silent }),
         // A supply without input power may be disabled too.
         "absent" | "disabled" if kind != Kind::Supply => return None,
         _ => {}

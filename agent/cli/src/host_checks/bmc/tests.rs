@@ -287,6 +287,10 @@ fn the_last_sessions_are_left_to_the_fences() {
 }
 
 fn by_redfish(system: &Value, power: &Value, thermal: &Value) -> Vec<Item> {
+    together(sensed_by_redfish(system, power, thermal), &mut BTreeSet::new())
+}
+
+fn sensed_by_redfish(system: &Value, power: &Value, thermal: &Value) -> Vec<Sensed> {
     let mut system = system.clone();
     system["Links"] = json!({ "Chassis": [{ "@odata.id": "/c" }] });
     let mut get = |path: &str| {
@@ -298,7 +302,7 @@ fn by_redfish(system: &Value, power: &Value, thermal: &Value) -> Vec<Item> {
             _ => None,
         })
     };
-    together(redfish::read("/s", &mut get).unwrap(), &mut BTreeSet::new())
+    redfish::read("/s", &mut get).unwrap()
 }
 
 fn part(name: &str, state: &str, health: &str) -> Value {
@@ -331,6 +335,16 @@ fn the_oddities_of_sound_redfish_services_raise_no_alarm() {
             "the server: no fault ok"
         ]
     );
+}
+
+#[test]
+fn a_fan_that_is_pulled_out_is_not_checked_by_redfish() {
+    let mut present = BTreeSet::new();
+    for (state, expected) in [("Absent", ""), ("Enabled", "fan0 ok"), ("Absent", "fan0 not checked")] {
+        let sensed =
+            sensed_by_redfish(&json!({}), &Value::Null, &json!({ "Fans": [part("fan0", state, "OK")] }));
+        assert_eq!(crate::host_checks::states(&together(sensed, &mut present)), expected);
+    }
 }
 
 #[test]
