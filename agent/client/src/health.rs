@@ -159,6 +159,9 @@ pub struct Item {
     /// It fails a probe of kind `bmc`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub fails_probe: bool,
+    /// A workload that uses it has no network on this host.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub cuts_off: bool,
     /// How many links or paths it has, also failed ones. The kernel forgets one that is gone, so fewer than before are a fault.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub members: Option<usize>,
@@ -206,6 +209,7 @@ impl Item {
             condition: String::new(),
             has_no_alarm: false,
             fails_probe: false,
+            cuts_off: false,
             members: None,
             measures: Vec::new(),
         }
@@ -297,6 +301,12 @@ impl Row {
     #[must_use]
     pub fn stands(&self) -> bool {
         self.item.state.is_finding() && self.is_confirmed && !self.is_accepted
+    }
+
+    /// Whether a workload may have no network on its host, where it would start or arrive without any error.
+    #[must_use]
+    pub fn cuts_off(&self) -> bool {
+        self.item.cuts_off && !self.is_accepted
     }
 
     /// Whether workloads must not be brought to its host. One reading is enough for that.

@@ -5,7 +5,6 @@
 use std::time::{Duration, Instant};
 
 use palisade_client::failback::{Watch, waiting};
-use palisade_client::health::Row;
 use palisade_client::jobs::ms;
 use palisade_client::{Status, routes};
 use palisade_core::config::Cluster;
@@ -74,10 +73,11 @@ impl Job for Failback {
     }
 }
 
-/// Whether the workload's home is about to fail, or was lately. A home that does not answer may be.
+/// Whether the workload's home is about to fail, was so lately, or has lost a network. A home that does not answer counts too.
 fn is_home_failing(cluster: &Cluster, name: &str) -> bool {
     let Some(home) = cluster.workload_named(name).and_then(|workload| cluster.home_host(workload)) else {
         return false;
     };
-    agent::send(&routes::usage().at(&home.name)).map_or(true, |usage| usage.parts.iter().any(Row::repels))
+    agent::send(&routes::usage().at(&home.name))
+        .map_or(true, |usage| usage.parts.iter().any(|row| row.repels() || row.cuts_off()))
 }

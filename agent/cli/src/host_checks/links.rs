@@ -60,7 +60,7 @@ impl Net {
             false if is_used && !self.has_hardware(name, LAYERS_MAX) => {
                 Some(item.not_checked(&format!("{name} is down, and has no port of its own")))
             }
-            false if is_used => Some(item.with(
+            false if is_used => Some(Item { cuts_off: true, ..item }.with(
                 State::Fault,
                 "",
                 &format!("{name} has no link. The workloads that use it are cut off on this host"),
@@ -86,7 +86,7 @@ impl Net {
         }
         let working = legs.len() - dead.len();
         let item = Item::ok(Group::Network, name, &format!("bond, {working} of {} links", legs.len()));
-        let item = Item { members: Some(legs.len()), ..item };
+        let item = Item { members: Some(legs.len()), cuts_off: working == 0, ..item };
         let consequence = match working {
             0 => "The bond carries no traffic",
             _ if dead.is_empty() => return Ok(Some(item)),
@@ -123,7 +123,11 @@ impl Net {
         let what = format!(
             "the bridge {name} has no link on {ports}. The workloads that use it are cut off on this host"
         );
-        Ok(Some(if has_link && self.is_up(name)? { item } else { item.with(State::Fault, "", &what) }))
+        Ok(Some(if has_link && self.is_up(name)? {
+            item
+        } else {
+            Item { cuts_off: true, ..item }.with(State::Fault, "", &what)
+        }))
     }
 
     fn has(&self, name: &str, entry: &str) -> Result<bool, ReadError> {
@@ -186,7 +190,9 @@ mod tests {
                 ("class/net/vnet0/tun_flags", "0x1002"),
             ]);
             host.round.interfaces.push(used.to_owned());
-            assert_eq!(states(&read(&host).unwrap()), expected, "{cable} {port} {used}");
+            let items = read(&host).unwrap();
+            assert_eq!(states(&items), expected, "{cable} {port} {used}");
+            assert!(items.iter().all(|item| item.cuts_off == (item.state == State::Fault)));
         }
     }
 }

@@ -118,6 +118,18 @@ fn destinations(
                 && row.last.is_finding()
                 && !row.is_accepted
         };
+        // A link that this host lacks too makes nothing worse.
+        let is_lost_here = |row: &Row| {
+            parts
+                .get(&status.host)
+                .into_iter()
+                .flatten()
+                .any(|own| own.item.cuts_off && own.item.id == row.item.id)
+        };
+        if let Some(link) = rows.iter().find(|row| row.cuts_off() && !is_lost_here(row)) {
+            reasons.push(format!("{name} has no link on {}", link.item.name));
+            continue;
+        }
         let there = cluster.workloads.iter().filter(|workload| runs_on(status, workload, name));
         let needed: u64 = there.chain(group.iter().copied()).filter_map(|workload| workload.memory).sum();
         let reason = match () {
@@ -156,7 +168,7 @@ mod tests {
     use crate::status::{HostStatus, WorkloadStatus};
 
     /// Where the workloads of `a` go. Each host is `o` sound, `p` without a spare supply, `m` failing by its memory, `u` the same but not
-    /// confirmed, `t` too hot, `w` warm, `r` recovered, or `-` silent.
+    /// confirmed, `t` too hot, `w` warm, `r` recovered, `l` without a link, `L` failing and without that link, or `-` silent.
     fn moves(hosts: &str, workloads: &str, change: fn(&mut Status)) -> String {
         let names = ["a", "b", "c", "d", "e"].map(str::to_owned).into_iter().take(hosts.len());
         let mut text = "[cluster]\nname = \"t\"\nkeys = [{ id = 1, file = \"/k\" }]\n".to_owned();
@@ -195,12 +207,13 @@ mod tests {
             let (group, state) = match letter {
                 'o' => (Group::Power, State::Ok),
                 'p' => (Group::Power, State::Fault),
-                'm' | 'u' => (Group::Memory, State::Failing),
+                'l' => (Group::Network, State::Fault),
+                'm' | 'u' | 'L' => (Group::Memory, State::Failing),
                 't' => (Group::Cooling, State::Failing),
                 'w' | 'r' => (Group::Cooling, State::Warning),
                 _ => return Vec::new(),
             };
-            let item = Item { state, ..Item::ok(group, "x", "") };
+            let item = Item { state, cuts_off: "lL".contains(letter), ..Item::ok(group, "x", "") };
             vec![Row {
                 check: String::new(),
                 item,
@@ -224,6 +237,9 @@ mod tests {
             ("moo", "bc"),
             ("mpo", "cb"),
             ("mto", "c"),
+            ("mlp", "c"),
+            ("ml", "b has no link on x"),
+            ("Ll", "b"),
             ("mwr", "b"),
             ("mmooo", "cde"),
             ("poo", ""),

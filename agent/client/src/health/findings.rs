@@ -154,7 +154,7 @@ impl Findings {
         let is_named =
             |row: &&Row| row.item.id.eq_ignore_ascii_case(id) || row.item.name.eq_ignore_ascii_case(id);
         let exact: Vec<&Row> = found.iter().filter(|row| row.item.id == id).collect();
-        let meant = if exact.is_empty() { found.iter().filter(is_named).collect() } else { exact };
+        let mut meant = if exact.is_empty() { found.iter().filter(is_named).collect() } else { exact };
         if meant.is_empty() {
             let open: Vec<&str> =
                 found.iter().filter(|row| !row.is_accepted).map(|row| row.item.id.as_str()).collect();
@@ -165,6 +165,14 @@ impl Findings {
             };
             return Err(format!("{} has no finding. {others}", super::text(id)));
         }
+        // A second cord that is missing also shows as a lost redundancy.
+        let follows = |row: &&Row| {
+            row.check == BMC
+                && row.item.has_no_alarm
+                && found.iter().filter(|cause| explains(cause, row)).all(|cause| meant.contains(&cause))
+        };
+        let consequences: Vec<&Row> = found.iter().filter(follows).collect();
+        meant.extend(consequences);
         if self.accepted.findings.len() >= ITEMS_MAX {
             self.accepted
                 .findings
@@ -201,9 +209,9 @@ impl Findings {
         self.checks.iter().flat_map(|(name, check)| self.rows_of(name, check, now)).collect()
     }
 
-    fn rows_of<'a>(&'a self, name: &'a str, check: &'a Check, now: Time) -> impl Iterator<Item = Row> + 'a {
+    fn rows_of(&self, name: &str, check: &Check, now: Time) -> Vec<Row> {
         let is_late = now.since(check.read).0 > check.every.0.saturating_mul(3).saturating_add(LATE.0);
-        check.parts.iter().map(move |part| {
+        let row = |part: &Part| {
             let mut item = Item { measures: Vec::new(), ..part.finding().unwrap_or(&part.last).clone() };
             let accepted = self.accepted.findings.get(&key(name, &item.id));
             let is_accepted = accepted.is_some_and(|accepted| is_same(accepted, &item));
@@ -227,7 +235,14 @@ impl Findings {
                 has_recovered: recovered.is_some(),
                 item,
             }
-        })
+        };
+        let mut rows: Vec<Row> = check.parts.iter().map(row).collect();
+        // A fault that is accepted has no alarm that could tell of a redundancy which is lost later.
+        let causes: Vec<Row> = rows.iter().filter(|row| row.item.state.is_finding()).cloned().collect();
+        for row in rows.iter_mut().filter(|row| row.check == BMC && row.item.has_no_alarm) {
+            row.item.has_no_alarm = causes.iter().any(|cause| explains(cause, row));
+        }
+        rows
     }
 
     /// The alarms of `host`, the worst first. `drains`: its workloads leave by themselves.
@@ -235,8 +250,8 @@ impl Findings {
     pub fn alarms(&self, host: &str, drains: bool, now: Time) -> Vec<Alarm> {
         let mut all = Vec::new();
         for (name, check) in &self.checks {
-            let mut rows: Vec<Row> =
-                self.rows_of(name, check, now).filter(|row| row.stands() && !row.item.has_no_alarm).collect();
+            let mut rows: Vec<Row> = self.rows_of(name, check, now);
+            rows.retain(|row| row.stands() && !row.item.has_no_alarm);
             rows.sort_by_key(|row| std::cmp::Reverse((row.repels(), row.item.state.severity())));
             let more = rows.len().saturating_sub(ALARMS_MAX);
             all.extend(rows.iter().take(ALARMS_MAX).map(|row| alarm(row, host, drains)));
@@ -252,7 +267,7 @@ impl Findings {
     #[must_use]
     pub fn reports(&self, now: Time) -> Vec<(Level, ProbeReport)> {
         let report = |(name, check): (&String, &Check)| {
-            let rows: Vec<Row> = self.rows_of(name, check, now).collect();
+            let rows = self.rows_of(name, check, now);
             let found = grade(&rows, |item| item.state != State::Warning);
             let report = ProbeReport {
                 name: name.clone(),
@@ -270,13 +285,21 @@ impl Findings {
     /// The grade for a probe of kind `bmc`. `None`: the BMC has not been read yet.
     #[must_use]
     pub fn of_bmc(&self, now: Time) -> Option<Finding> {
-        let rows: Vec<Row> = self.rows_of(BMC, self.checks.get(BMC)?, now).collect();
+        let rows = self.rows_of(BMC, self.checks.get(BMC)?, now);
         Some(grade(&rows, |item| item.fails_probe))
     }
 }
 
 fn key(check: &str, id: &str) -> String {
     format!("{check} {id}")
+}
+
+/// Whether the alarm about `cause` stands for a sensor that tells of several parts together.
+fn explains(cause: &Row, summary: &Row) -> bool {
+    (&cause.check, cause.item.group) == (&summary.check, summary.item.group)
+        && cause.item.state.severity() >= State::Fault.severity()
+        && !cause.item.has_no_alarm
+        && !cause.is_accepted
 }
 
 fn is_same((state, condition): &(State, String), item: &Item) -> bool {
@@ -413,6 +436,7 @@ impl Part {
                     item.name, self.members
                 );
                 item = item.with(State::Fault, &format!("only {members}"), &what);
+                item.cuts_off |= members == 0 && item.group == Group::Network;
             }
         }
         for measure in item.measures.clone() {

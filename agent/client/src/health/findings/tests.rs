@@ -165,3 +165,34 @@ fn a_probe_of_kind_bmc_fails_only_by_a_threshold() {
         assert_eq!(bench.findings.of_bmc(bench.now).unwrap().grade, verdict);
     }
 }
+
+#[test]
+fn a_lost_redundancy_is_accepted_with_its_cause_and_a_later_one_is_not() {
+    let fault = |name| Item::ok(Group::Power, name, "").with(State::Fault, "", "bad");
+    let lost = || Item { has_no_alarm: true, ..fault("Redundancy") };
+    for (at_acceptance, later, alarms, verdict) in [
+        (vec![fault("PS2"), lost()], vec![fault("PS2"), lost()], "", Verdict::Healthy),
+        (vec![fault("PS2")], vec![fault("PS2"), lost()], "Redundancy", Verdict::Failed),
+        (vec![fault("PS2"), fault("PS3"), lost()], vec![fault("PS2"), lost()], "Redundancy", Verdict::Failed),
+        (vec![fault("PS2")], vec![fault("PS2"), fault("PS3"), lost()], "PS3", Verdict::Failed),
+    ] {
+        let mut bench = Bench::default();
+        (0..3).for_each(|_| bench.take(at_acceptance.clone(), true));
+        bench.findings.accept("PS2", bench.now).unwrap();
+        (0..3).for_each(|_| bench.take(later.clone(), true));
+        let parts: String =
+            bench.findings.alarms("a", true, bench.now).into_iter().map(|alarm| alarm.part).collect();
+        assert_eq!((parts.as_str(), bench.findings.reports(bench.now)[0].1.verdict), (alarms, verdict));
+    }
+}
+
+#[test]
+fn a_bridge_whose_last_port_is_removed_cuts_off_until_that_is_accepted() {
+    let mut bench = Bench::default();
+    for (ports, cuts_off) in [(0, false), (2, false), (1, false), (0, true)] {
+        bench.take(vec![Item { members: Some(ports), ..Item::ok(Group::Network, "br0", "") }], true);
+        assert_eq!(bench.findings.rows(bench.now)[0].cuts_off(), cuts_off, "{ports}");
+    }
+    bench.findings.accept("br0", bench.now).unwrap();
+    assert!(!bench.findings.rows(bench.now)[0].cuts_off());
+}
