@@ -59,8 +59,8 @@ pub(super) struct GuestThread {
     saved_files: Signature,
     /// The guest as it ran at the last save.
     running: Option<Definition>,
-    /// The guest is being migrated away, so libvirt's definition is no longer saved.
-    is_released: bool,
+    /// The guest's process that is being migrated away. libvirt's definition is no longer saved then.
+    released: Option<u32>,
     /// When it was prepared for a start, until the first save.
     prepared: Option<Instant>,
     /// Another start was prepared just before that.
@@ -81,7 +81,7 @@ impl GuestThread {
             custody.host.watch_running(&custody.guest.domain);
         }
         let now = Instant::now();
-        let (saved, seen, saved_files, running, is_released, prepared, unsaved, tell_at) = Default::default();
+        let (saved, seen, saved_files, running, released, prepared, unsaved, tell_at) = Default::default();
         Self {
             keeper,
             custody,
@@ -90,7 +90,7 @@ impl GuestThread {
             seen,
             saved_files,
             running,
-            is_released,
+            released,
             prepared,
             follows_start: false,
             unsaved,
@@ -155,7 +155,7 @@ impl GuestThread {
     }
 
     fn take_step(&mut self, step: Step, deadline: Instant) -> Result<Option<Start>, String> {
-        (self.is_released, self.saved) = (false, None);
+        (self.released, self.saved) = (None, None);
         if step == Step::Prepare {
             self.unless_locked()?;
             let now = Instant::now();
@@ -179,8 +179,9 @@ impl GuestThread {
             },
             Some(_) | None => return Ok(None),
         };
-        self.is_released = step == Step::Release;
-        if self.is_released {
+        if step == Step::Release {
+            // A guest that has just ended has no process, and each later one has another number than 0.
+            self.released = Some(libvirt::process_of(self.name()).unwrap_or(0));
             // A host that has not rescanned a device refuses the guest only when it has read the new size.
             self.custody.host.read_disks(self.name()).map_or(Ok(()), Err)?;
             self.save_sizes(&mut saved)?;
@@ -308,7 +309,11 @@ impl GuestThread {
         if !is_deferred && (Instant::now() >= self.read_at || kept.is_err()) {
             self.report(found, trouble, is_held || is_active);
         }
-        let soon = if is_deferred || (is_active && !is_held && kept.is_ok()) {
+        let soon = if is_deferred && is_active {
+            // It waits for a pause in the starts. A change of its files wakes it before that.
+            let paused = locked(&self.keeper.last_start).map_or(STARTS_PAUSE, |last| last.elapsed());
+            Some(STARTS_PAUSE.saturating_sub(paused).max(ARRIVAL_POLL))
+        } else if is_deferred || (is_active && !is_held && kept.is_ok()) {
             Some(ARRIVAL_POLL)
         } else {
             kept.is_err().then_some(RETRY_DELAY)
@@ -339,14 +344,23 @@ impl GuestThread {
         }
     }
 
+    /// Whether a guest that has left runs here again. It may be back before this host has read the claim of the other one.
+    fn has_returned(&self) -> bool {
+        let is_new = |released| libvirt::process_of(self.name()).is_some_and(|process| process != released);
+        self.released.is_some_and(is_new) && cluster::runs_here(&self.keeper, &self.custody.guest.workload)
+    }
+
     /// Saves what has changed if this host holds the claim, or has to take it.
     fn keep(&mut self, found: &mut Option<Saved>) -> Result<(), String> {
         let is_active = libvirt::is_active(self.name());
+        if self.has_returned() {
+            self.released = None;
+        }
         if !self.custody.holds(found.as_ref())? {
             (self.running, self.saved, self.prepared) = (None, None, None);
-            self.is_released &= is_active;
+            self.released.take_if(|_| !is_active);
             if !is_active
-                || self.is_released
+                || self.released.is_some()
                 || !cluster::runs_here(&self.keeper, &self.custody.guest.workload)
             {
                 return found.as_ref().map_or(Ok(()), |saved| self.custody.drop_outdated(&saved.state));
@@ -355,7 +369,7 @@ impl GuestThread {
         }
         // What changes in a stopped guest on DRBD is saved before its next start here.
         let Some(saved) = found.as_mut().filter(|saved| !is_standby(&saved.folder)) else { return Ok(()) };
-        if self.is_released {
+        if self.released.is_some() {
             return if is_active { self.save_files(saved) } else { Ok(()) };
         }
         if saved.state.seal != Seal::Current {
