@@ -62,10 +62,12 @@ pub fn unwritten_file(domain: &str) -> PathBuf {
     format!("/run/palisade/guest-{domain}.unwritten").into()
 }
 
-/// The element is written by `virDomainObjFormat` in libvirt's source.
+/// The element is written by `virDomainObjFormat` in libvirt's source, and the job by `qemuDomainObjPrivateXMLFormatJob`.
 fn waiting_process(status: &str) -> Option<&str> {
-    let (_, rest) = status.split_once("<domstatus state='paused' reason='migration' pid='")?;
-    Some(rest.split_once('\'')?.0)
+    let (_, rest) = status.split_once("<domstatus state='paused' reason='")?;
+    let (reason, rest) = rest.split_once("' pid='")?;
+    let waits = reason == "migration" || (reason == "starting up" && rest.contains(" async='migration in'"));
+    waits.then_some(rest.split_once('\'')?.0)
 }
 
 /// Whether a guest's state lies on this volume of DRBD, instead of in a folder.
@@ -196,6 +198,27 @@ pub fn ask_their_hosts(socket: &Path, status: &mut Status) {
     for host in status.hosts_with_news_of_guests() {
         if let Ok(there) = routes::status().at(&host).send(socket) {
             status.add_guests_of(&there);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_guest_that_starts_up_waits_only_if_a_migration_brings_it() {
+        for (state, reason, job, expected) in [
+            ("paused", "migration", "migration out", Some("7")),
+            ("paused", "starting up", "migration in", Some("7")),
+            ("paused", "starting up", "start", None),
+            ("paused", "user", "migration in", None),
+            ("running", "migrated", "migration in", None),
+        ] {
+            let status = format!(
+                "<domstatus state='{state}' reason='{reason}' pid='7'><job type='none' async='{job}'/>"
+            );
+            assert_eq!(waiting_process(&status), expected, "{status}");
         }
     }
 }

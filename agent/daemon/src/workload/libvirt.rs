@@ -261,7 +261,7 @@ impl Domain {
         if self.virsh.uri == SYSTEM && waits_in_migration(self.name()) {
             return Ok(State::Paused(Pause::Passing));
         }
-        let answers = async { self.virsh.uri == SYSTEM && ping::answers().await };
+        let answers = async { self.virsh.uri == SYSTEM && self.host.domains.answers(STATUS_TIMEOUT).await };
         let has_left = || journey::logged_end(&self.virsh) == Some(State::MigratedAway);
         let ask = |age| self.host.domains.of(&self.virsh, self.settings.stays_off, age, STATUS_TIMEOUT);
         self.last_state.or(Path::new(RUNNING), self.name(), answers, has_left, ask).await

@@ -225,6 +225,11 @@ impl Engine {
         self.left_for_guests(self.me.host, self.memory_for_guests(), others, |one| self.memory_of_guest(one))
     }
 
+    /// As [`Self::memory_left`]. `None` also for a workload that needs no further memory, because a status asks this for each one.
+    pub(super) fn memory_left_for(&self, workload: &Workload) -> Option<u64> {
+        (workload.has_guest() && !self.uses_memory(workload.id)).then(|| self.memory_left())?
+    }
+
     /// `left` is from [`Self::memory_left`].
     pub(super) fn lacks_memory(&self, workload: &Workload, left: Option<u64>) -> bool {
         !self.uses_memory(workload.id)

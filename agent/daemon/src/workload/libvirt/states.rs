@@ -7,7 +7,11 @@ use std::time::{Duration, Instant};
 use palisade_libvirt::{DomainRef, LIST_ALL, State};
 use tokio::sync::Mutex;
 
+use super::ping;
 use super::virsh::Virsh;
+
+/// The looks at all guests come together, and share a sign of life for this time.
+const PING_LASTS: Duration = Duration::from_millis(200);
 
 /// The last answer to a question, and when the question was begun.
 struct Shared<T>(Mutex<Option<(Instant, Result<T, String>)>>);
@@ -43,9 +47,16 @@ impl<T> Shared<T> {
 pub(in crate::workload) struct States {
     states: Shared<String>,
     autostarted: Shared<String>,
+    ping: Shared<bool>,
 }
 
 impl States {
+    /// See [`ping::answers`].
+    pub(super) async fn answers(&self, timeout: Duration) -> bool {
+        let ask = async { Ok(ping::answers().await) };
+        self.ping.read(ask, PING_LASTS, timeout, |answers| *answers).await == Ok(true)
+    }
+
     /// The reason is read for a paused domain, and for one that is off if the caller `asks_why_off`. The list of all
     /// domains may have this `age`.
     pub(super) async fn of(
