@@ -18,9 +18,17 @@ pub(super) async fn ask(id: WorkloadId) -> Option<Vec<CopyStatus>> {
         move |host: &str| copies(routes::status().at(host).send(Path::new(SOCKET)).ok()?)?.of(host).cloned();
     let ask_all = move || {
         let status = routes::status().send(Path::new(SOCKET)).ok()?;
+        let able = status.workloads.iter().find(|one| one.id == id.0)?.can_run_on.clone().unwrap_or_default();
+        // A primary with a full disk must not give way to a host that would not get the workload, as by `anti_affinity`.
+        let with_placement = |mut copy: CopyStatus| {
+            if !able.contains(&copy.host) {
+                copy.cannot_take_over.get_or_insert_with(|| "the host is not a failover target".to_owned());
+            }
+            copy
+        };
         let (me, all) = (status.host.clone(), copies(status)?.hosts.into_iter());
         let others = all.filter(|copy| copy.host != me && copy.state != CopyRole::Unknown);
-        Some(others.map(|copy| own_word(&copy.host).unwrap_or(copy)).collect())
+        Some(others.map(|copy| own_word(&copy.host).unwrap_or(copy)).map(with_placement).collect())
     };
     tokio::task::spawn_blocking(ask_all).await.ok()?
 }
