@@ -100,7 +100,10 @@ impl Server {
                     "a file overrides Palisade's `synchronous_standby_names`. Remove that line".to_owned()
                 );
             }
-            File::options().append(true).create(true).open(self.recovery_signal()).map_err(at(&self.data))?;
+            // The administrator's file may belong to root, which PostgreSQL accepts.
+            if !self.recovery_signal().exists() {
+                File::create_new(self.recovery_signal()).map_err(at(&self.recovery_signal()))?;
+            }
             // The start of the workload is the order to accept writes at the target.
             settings.push("recovery_target_action=promote".to_owned());
         } else {
