@@ -76,6 +76,10 @@ pub(super) fn finish(server: &Server) -> Result<(), String> {
     [MIXED_FILE, KEPT_FILE].into_iter().try_for_each(|name| server.remove_generated(name))
 }
 
+pub(super) fn is_mixed(server: &Server) -> bool {
+    server.config.join(MIXED_FILE).exists()
+}
+
 pub(super) fn begin_to_mix(server: &Server) -> Result<(), String> {
     write_if_changed(&server.config.join(MIXED_FILE), "", 0o600)
 }

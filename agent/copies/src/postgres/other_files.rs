@@ -6,7 +6,7 @@ use palisade_os::destroy::{self, Owner, remove_empty_folder};
 use palisade_os::file::{exists, list};
 use palisade_postgres::bytes_in;
 
-use super::full_copy::{make_first, places_aside};
+use super::full_copy::{self, make_first, places_aside};
 use super::old_copy::{OldCopy, move_file};
 use super::probe::ROOM;
 use super::server::Server;
@@ -47,7 +47,7 @@ pub(super) fn put_back(server: &Server) -> Result<(), String> {
     }
     for aside in places_aside(server, ASIDE)? {
         if exists(&aside)?
-            && let Err(why) = move_back(&aside, &server.data)
+            && let Err(why) = move_back(&aside, &server.data, full_copy::is_mixed(server))
         {
             // The replica matters more, and no file is lost.
             let kept = destroy::set_aside(&aside).map_err(at(&aside))?.unwrap_or(aside);
@@ -57,12 +57,16 @@ pub(super) fn put_back(server: &Server) -> Result<(), String> {
     Ok(())
 }
 
-/// It goes on after a failure.
-fn move_back(from: &Path, to: &Path) -> Result<(), String> {
+/// It goes on after a failure. `is_mixed`: files of the primary may have arrived.
+fn move_back(from: &Path, to: &Path, is_mixed: bool) -> Result<(), String> {
     let one = |file: &PathBuf| {
         let place = to.join(file.file_name().unwrap_or_default());
         if file.is_dir() {
-            return move_back(file, &place);
+            return move_back(file, &place, is_mixed);
+        }
+        // SAFE-14: a move between two disks was interrupted, so only one of the two files may be whole.
+        if !is_mixed && exists(&place)? {
+            return Err(format!("{} exists too", place.display()));
         }
         FromPrimary(file).remove(&place).map_err(at(&place))?;
         move_file(file, &place).and_then(|()| sync_folder(to))
@@ -88,9 +92,21 @@ mod tests {
             fs::create_dir_all(folder.join(file).parent().unwrap()).unwrap();
             fs::write(folder.join(file), if *folder == aside { "own" } else { "primary" }).unwrap();
         }
-        move_back(&aside, &data).unwrap();
+        move_back(&aside, &data, true).unwrap();
         let read = |file| fs::read_to_string(data.join(file)).unwrap();
         assert_eq!(["server.key", "dumps/own.sql", "other"].map(read), ["own", "own", "primary"]);
         assert!(!aside.exists());
+    }
+
+    #[test]
+    fn safe_14_half_a_copy_does_not_replace_its_original() {
+        let [aside, data] = ["wh", "whole"].map(|content| {
+            let folder = tempfile::tempdir().unwrap();
+            fs::write(folder.path().join("dump.sql"), content).unwrap();
+            folder
+        });
+        let moved = move_back(aside.path(), data.path(), false);
+        assert_eq!(fs::read_to_string(data.path().join("dump.sql")).unwrap(), "whole");
+        assert!(moved.is_err() && aside.path().join("dump.sql").exists());
     }
 }
