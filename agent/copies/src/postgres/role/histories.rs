@@ -6,6 +6,7 @@ mod keeper;
 mod server;
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use palisade_proto::HostId;
@@ -15,7 +16,8 @@ use self::keeper::FakeKeeper;
 use self::server::{Disk, FakeServer, Record};
 use crate::copy_file::CopyFile;
 
-const HISTORIES: u64 = 10_000;
+/// `PALISADE_HISTORIES=0..10000` chooses others, as the system test `keeper-histories` does.
+const SEEDS: Range<u64> = 0..1000;
 const FAULTS: usize = 8;
 /// The turns in which a cluster gets well again.
 const CALM_TURNS: usize = 4000;
@@ -182,8 +184,12 @@ impl World {
 
 #[test]
 fn safe_13_no_history_loses_an_acknowledged_write() {
+    let seeds = std::env::var("PALISADE_HISTORIES").map_or(SEEDS, |seeds| {
+        let (first, end) = seeds.split_once("..").expect("PALISADE_HISTORIES is a range, such as 0..10000");
+        first.parse().unwrap()..end.parse().unwrap()
+    });
     let mut writes = 0;
-    for seed in 0..HISTORIES {
+    for seed in seeds.clone() {
         let mut world = World::new(seed);
         if let Err(why) = world.play() {
             let mut again = World { story: Some(Vec::new()), ..World::new(seed) };
@@ -193,11 +199,11 @@ fn safe_13_no_history_loses_an_acknowledged_write() {
         }
         writes += world.acknowledged.len() as u64;
     }
-    assert!(writes > HISTORIES * 5, "only {writes} writes were acknowledged");
+    assert!(writes > (seeds.end - seeds.start) * 5, "only {writes} writes were acknowledged");
 }
 
 #[test]
 fn safe_13_the_histories_notice_a_source_that_is_stored_after_the_first_commit() {
     let fails = |seed| World { has_lazy_disks: true, ..World::new(seed) }.play().err();
-    assert!((0..HISTORIES).filter_map(fails).any(|why| why.contains("discards")));
+    assert!((0..10_000).filter_map(fails).any(|why| why.contains("discards")));
 }

@@ -477,3 +477,23 @@ impl Replica {
 pub(super) fn may_be_ahead(file: &CopyFile) -> bool {
     file.state == CopyState::Usable || file.sync_set.by.is_some()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn safe_13_a_stopped_standby_is_compared_with_its_known_primary_too() {
+        let ([me, primary], now) = ([0, 1].map(|number| HostId::new(number).unwrap()), Instant::now());
+        let settings = serde_json::from_str(r#"{"me":0,"hosts":{},"password":""}"#).unwrap();
+        let mut replica = Replica::new(settings, Positions::of(me), now);
+        replica.positions.source = Some(primary);
+        let running = Process::Standby { pid: Pid::from_raw(7), primary: Some(primary) };
+        for (server, link) in
+            [(running, Link::Connected(primary)), (Process::Stopped, Link::OnTrial(primary))]
+        {
+            let found = Found { file: CopyFile::origin(me), server, is_corrupt: false };
+            assert_eq!(replica.follow(primary, &found, now).last(), Some(&link.configuration()));
+        }
+    }
+}
