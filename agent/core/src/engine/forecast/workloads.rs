@@ -2,6 +2,7 @@
 //! two.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 
 use palisade_proto::message::HealthClass;
 use palisade_proto::mutant::{self, Mutant};
@@ -266,10 +267,12 @@ impl<'a> Forecast<'a> {
         } else {
             report.and_then(|report| report.memory_for_guests)
         };
-        let needs = |one: &Workload| {
-            let reported = report.and_then(|report| report.workload_named(&one.name)?.guest.as_ref()?.memory);
-            reported.or_else(|| engine.memory_of_guest(one))
-        };
+        // A search for each name would make a forecast cubic in the number of guests.
+        let reported = report.into_iter().flat_map(|report| &report.workloads);
+        let reported: BTreeMap<&str, u64> =
+            reported.filter_map(|one| Some((one.name.as_str(), one.guest.as_ref()?.memory?))).collect();
+        let needs =
+            |one: &Workload| reported.get(one.name.as_str()).copied().or_else(|| engine.memory_of_guest(one));
         let others = engine
             .cluster
             .workloads
