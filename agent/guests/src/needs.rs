@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use disks::{Disks, Used};
 use nix::net::if_::if_nametoindex;
 use palisade_libvirt::definition::{Definition, Disk, Need, Source};
+use palisade_libvirt::network;
 use palisade_os::file;
 use reading::Place;
 
@@ -306,10 +307,14 @@ fn has_usb_device(vendor: u64, product: u64) -> bool {
 
 /// Tells the host's checks which links the guest needs. If that fails, they find its bridges once it runs.
 fn note_interfaces(guest: &Definition) {
-    let names = guest
-        .needs
-        .iter()
-        .filter_map(|need| if let Need::Interface(name) = need { Some(format!("{name}\n")) } else { None });
+    let link = |need: &Need| match need {
+        Need::Interface(name) => Some(name.clone()),
+        Need::Network(name) => {
+            network::host_bridge(&fs::read_to_string(format!("{}/{name}.xml", network::ACTIVE)).ok()?)
+        }
+        Need::File(..) | Need::Secret(_) | Need::Device(..) | Need::Usb(..) => None,
+    };
+    let names = guest.needs.iter().filter_map(link).map(|name| name + "\n");
     let (names, path) = (names.collect::<String>(), palisade_client::health::interfaces_file(&guest.name));
     if file::text_or_empty(&path).is_ok_and(|known| known != names) {
         drop(file::replace(&path, names.as_bytes(), file::Access::Private, file::Survives::Crash));

@@ -6,6 +6,7 @@ pub mod definition;
 pub mod description;
 mod domain;
 pub mod mark;
+pub mod network;
 pub mod processor;
 mod state;
 pub mod trial;
