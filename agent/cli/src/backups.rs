@@ -123,6 +123,22 @@ impl Backups {
     }
 }
 
+/// The retention of an earlier release knows neither pins nor backups by hand.
+pub(crate) fn warn_of_older_hosts(backup: &BackupHere) {
+    let Ok(status) = socket::status(Path::new(SOCKET)) else { return };
+    if backup.settings.keep.is_none() || backup.workload.is_none() {
+        return;
+    }
+    for host in status.view.iter().filter(|host| **host != status.host) {
+        let there = socket::status_at(Path::new(SOCKET), host);
+        if there.is_ok_and(|there| there.version.is_some_and(|version| version.starts_with("0.4."))) {
+            eprintln!(
+                "warning: {host} has release 0.4, whose next backup of this workload may delete this one. Upgrade {host} before the workload moves there"
+            );
+        }
+    }
+}
+
 /// Pins a backup with a `note`, or unpins it without one, and prints the result.
 pub(crate) fn set_pin(backup: &BackupHere, id: Option<&str>, note: Option<&str>) -> Ended {
     let results = backup.set_pin(id, note, &by_operator(None));
@@ -131,10 +147,13 @@ pub(crate) fn set_pin(backup: &BackupHere, id: Option<&str>, note: Option<&str>)
     for one in results.iter().flatten() {
         print(&format!(
             "snapshot {} of {} in {} {state}\n",
-            one.short_id(),
+            one.lasting_id(),
             time::shown(one.time),
             one.repository
         ));
+    }
+    if note.is_some() {
+        warn_of_older_hosts(backup);
     }
     if results.is_empty() {
         let name = &backup.settings.name;

@@ -7,6 +7,7 @@ use std::process::Command;
 
 use palisade_os::file;
 
+use super::attributes::Attributes;
 use super::places::RestoredPath;
 use super::swap::is_left_alone;
 use crate::job::Stopped;
@@ -16,7 +17,7 @@ use crate::run::Run;
 /// The most paths in one command line.
 const PATHS_MAX: usize = 200;
 
-/// Links the present files that match these patterns of restic into the restored directories. The workload must be stopped.
+/// Links the present files that match these patterns of restic into the restored tree. The workload must be stopped.
 pub(super) fn carry_over(place: &RestoredPath, patterns: &[String], run: &Run<'_>) -> Result<(), Stopped> {
     if patterns.is_empty() || !place.has_files() {
         return Ok(());
@@ -25,7 +26,7 @@ pub(super) fn carry_over(place: &RestoredPath, patterns: &[String], run: &Run<'_
         Layout::read()?.below(&place.target).into_iter().map(|inner| inner.point).collect();
     let mut open = vec![(place.target.clone(), place.staged())];
     while let Some((live, staged)) = open.pop() {
-        if !is_directory(&live) || !is_directory(&staged) {
+        if !is_directory(&live) || (exists(&staged) && !is_directory(&staged)) {
             continue;
         }
         let mut excluded = Vec::new();
@@ -36,13 +37,14 @@ pub(super) fn carry_over(place: &RestoredPath, patterns: &[String], run: &Run<'_
                 continue;
             };
             let restored = staged.join(name);
-            if exists(&restored) {
-                open.push((entry, restored));
-            } else if is_excluded(&place.saved_as(&entry), patterns) {
+            if !exists(&restored) && is_excluded(&place.saved_as(&entry), patterns) {
                 excluded.push(entry);
+            } else {
+                open.push((entry, restored));
             }
         }
         for some in excluded.chunks(PATHS_MAX) {
+            make_like(&live, &staged)?;
             let mut link = Command::new("cp");
             link.args(["--archive", "--link", "--one-file-system", "--target-directory"])
                 .arg(&staged)
@@ -52,6 +54,16 @@ pub(super) fn carry_over(place: &RestoredPath, patterns: &[String], run: &Run<'_
         }
     }
     Ok(())
+}
+
+/// Makes the directories that are newer than the backup.
+fn make_like(live: &Path, staged: &Path) -> Result<(), String> {
+    let missing: Vec<_> =
+        live.ancestors().zip(staged.ancestors()).take_while(|(_, staged)| !exists(staged)).collect();
+    missing.into_iter().rev().try_for_each(|(live, staged)| {
+        std::fs::create_dir(staged).map_err(crate::at(staged))?;
+        Attributes::of(live)?.give_to(staged)
+    })
 }
 
 /// By "Excluding Files" in restic's manual: the last pattern that matches the path, or a directory above it, counts.

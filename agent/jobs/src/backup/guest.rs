@@ -20,9 +20,12 @@ use std::time::Duration;
 use palisade_client::jobs::Cause;
 use palisade_libvirt::{DomainRef, Pause, RUNNING, SYSTEM, State, connect, description};
 use palisade_os::{file, wait};
+use serde_json::{Value, json};
 
 use super::BackupHere;
+use crate::job::Stopped;
 use crate::program::{self, Limit};
+use crate::run::Run;
 
 /// libvirt itself gives up after 30 s if another command holds the guest.
 const ANSWER: Duration = Duration::from_secs(45);
@@ -129,11 +132,25 @@ pub(super) fn check_programs(backup: &BackupHere, own: (&str, &str)) -> Result<(
 /// Whether a backup job can begin. The job of a process that has ended is ended first.
 pub(super) fn check_is_free(name: &str) -> Result<(), String> {
     end_backup(name)?;
+    check_survives(name).map_err(|why| why.to_string())?;
     backup_job(name)?.map_or(Ok(()), |_| {
         Err(format!(
             "another program is making a backup of {name}, and libvirt allows only one. If no such program runs, run `virsh domjobabort {name}`"
         ))
     })
+}
+
+/// Before version 9, QEMU closes a client of NBD in the I/O thread of its disk. Since the fix of CVE-2024-7409, that fails an assertion.
+fn check_survives(name: &str) -> Result<(), Stopped> {
+    let query = |command| bitmaps::monitor(name, command, &json!({}), &Run::for_questions());
+    if query("query-iothreads")? == json!([])
+        || query("query-version")?.pointer("/qemu/major").and_then(Value::as_u64) >= Some(9)
+    {
+        return Ok(());
+    }
+    Err(format!(
+        "nothing was saved, because a backup can crash a guest with I/O threads before QEMU 9. Restart {name} with a newer QEMU, or without `iothreads` in its definition"
+    ).into())
 }
 
 /// Undoes all that a backup does to a guest: its frozen file systems, and libvirt's job.

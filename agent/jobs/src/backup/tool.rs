@@ -127,6 +127,12 @@ impl Snapshot {
                 && self.first_id.iter().chain([&self.id]).any(|own| own.starts_with(id)))
     }
 
+    /// The name that still means it after restic has given it further tags.
+    #[must_use]
+    pub fn lasting_id(&self) -> &str {
+        self.first_id.as_ref().and_then(|id| id.get(..8)).unwrap_or_else(|| self.short_id())
+    }
+
     /// The name that people see and type.
     #[must_use]
     pub fn short_id(&self) -> &str {

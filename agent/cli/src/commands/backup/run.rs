@@ -7,7 +7,7 @@ use palisade_client::all_of;
 use palisade_core::config::BackupTask;
 use palisade_jobs::backup::BackupHere;
 
-use crate::backups::{Backups, create_repositories, set_pin};
+use crate::backups::{Backups, create_repositories, set_pin, warn_of_older_hosts};
 use crate::command::{Ended, Failure, print};
 
 /// Make a backup now, and wait for its result. Run this command on the host that runs the workload.
@@ -49,8 +49,15 @@ pub(crate) fn run(options @ Options { name, init, anew, .. }: &Options) -> Ended
 }
 
 fn save_one(backups: &Backups, backup: &BackupHere, options: &Options) -> Ended {
-    let saved = backups.save_now(backup, options.routine)?;
-    options.pin.as_deref().map_or(Ok(saved), |note| set_pin(backup, None, Some(note)))
+    match (backups.save_now(backup, options.routine), &options.pin) {
+        (Ok(_), Some(note)) => set_pin(backup, None, Some(note)),
+        (Err(failure), Some(_)) => Err(Failure::failed(format!("nothing was pinned: {}", failure.message))),
+        (Ok(saved), None) if !options.routine => {
+            warn_of_older_hosts(backup);
+            Ok(saved)
+        }
+        (ended, None) => ended,
+    }
 }
 
 /// Saves the guests of this host in turn, also after a failure.

@@ -110,6 +110,13 @@ impl<'a> GuestFiles<'a> {
             (ended, output) = on(&self.only_file_system()?)?;
         }
         ended.succeeded()?;
+        // guestfish ends with status 0 if it could mount the root alone.
+        if ended.errors.iter().any(|line| line.contains("could not be mounted")) {
+            eprintln!(
+                "warning: files may be missing. To open a file system by itself, add --filesystem. {}",
+                ended.errors.join(" ")
+            );
+        }
         Ok(output)
     }
 

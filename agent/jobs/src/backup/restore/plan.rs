@@ -30,9 +30,7 @@ impl Restore<'_> {
     pub(super) fn check_replacement(&mut self, run: &Run<'_>) -> Result<(), Stopped> {
         if !self.snapshot.excludes.is_empty() && self.paths.iter().any(|place| place.kept.is_some()) {
             let patterns = self.snapshot.excludes.join(", ");
-            self.remarks.push(format!(
-                "In the restored directories, what the backup excludes stays as it is now: {patterns}"
-            ));
+            self.remarks.push(format!("What the backup excludes stays as it is now: {patterns}"));
         }
         let tool = &self.backup.settings.tool;
         let (BackupTool::ResticGuest { domain } | BackupTool::VirtNbdBackup { domain, .. }) = tool else {

@@ -177,7 +177,12 @@ impl Restic<'_> {
                 .to_owned()
                 .into();
         }
-        let errors: Vec<String> = ended.errors.iter().map(|line| plain(line)).collect();
+        // After a lost connection, restic 0.18 goes on to advise a repair.
+        let is_about_cause = |line: &&String| {
+            failure != Failure::Unreachable || Failure::of(None, std::slice::from_ref(line)) == failure
+        };
+        let errors: Vec<String> =
+            ended.errors.iter().filter(is_about_cause).map(|line| plain(line)).collect();
         let why = if errors.is_empty() {
             ended.status.to_string()
         } else {
