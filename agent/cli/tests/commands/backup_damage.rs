@@ -247,7 +247,7 @@ fn a_lowered_keep_makes_room_in_a_full_repository() {
             "sed -i 's/last = 2/last = {}/' /etc/palisade/cluster.toml",
             1 + u8::from(is_saved)
         ));
-        assert_eq!(tried(&host, "backup run shop").is_some(), is_saved);
+        assert_eq!(tried(&host, "backup run shop --routine").is_some(), is_saved);
     }
     host.palisade("backup run shop");
 }

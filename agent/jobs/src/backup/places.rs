@@ -237,7 +237,7 @@ fn asked(backup: &BackupHere, snapshot: &Snapshot, only: Option<&Path>) -> Resul
         format!("{} is not a part of the backup, which has {}", only.display(), listed(&snapshot.paths));
     if let BackupTool::ResticGuest { .. } = backup.settings.tool {
         why += &format!(
-            ". For a file inside the guest, run `palisade backup files {} PATH --as DIR`",
+            ". For a file inside the guest, run `palisade backup files {} /PATH --as DIR`",
             backup.settings.name
         );
     }

@@ -269,6 +269,12 @@ impl Saving<'_> {
             run.memory.borrow_mut().pruned_day.remove(place);
             expire::run(backup, tool, &mut earlier.to_vec(), ledger, text, run)
                 .unwrap_or_else(|why| eprintln!("warning: {why}"));
+            if earlier.iter().any(|one| one.pinned.is_some() || one.kept_until(SystemTime::now()).is_some()) {
+                let name = &backup.settings.name;
+                *text += &format!(
+                    ". To let retention delete a backup that an operator has made or pinned, run `palisade backup unpin {name} ID`"
+                );
+            }
         }
         stopped
     }

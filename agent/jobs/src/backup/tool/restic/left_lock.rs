@@ -143,6 +143,15 @@ mod tests {
         shell("kill -KILL $(tail -c 4 /var/lib/palisade/restic-processes | od -An -tu4)");
     }
 
+    /// Until then it still reads the other locks, and would retry for seconds if one of them were removed.
+    fn wait_until_own_prints() {
+        let calls =
+            "cat /proc/$(($(tail -c 4 /var/lib/palisade/restic-processes | od -An -tu4)))/task/*/syscall";
+        let write = format!("{} 0x1 ", nix::libc::SYS_write);
+        let prints = || shell(calls).lines().any(|call| call.starts_with(&write));
+        assert!(wait::within(Duration::from_secs(60), Duration::from_millis(10), prints));
+    }
+
     fn leave_own_lock(restic: &Restic<'_>) {
         let (before, lock) = (locks().len(), restic.lock_for_reading());
         wait_for_locks(before + 1);
@@ -186,6 +195,7 @@ mod tests {
 
             let living = restic.lock_for_reading();
             wait_for_locks(2);
+            wait_until_own_prints();
             leave_own_lock(&restic);
             assert_eq!((clean_up(backup), locks().len()), (1, 2), "{place}: a reader");
             drop(living);
