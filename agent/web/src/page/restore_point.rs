@@ -46,7 +46,7 @@ fn choices(title: &str, backups: &[&Listed]) -> Markup {
     };
     table(
         title,
-        "",
+        "fold",
         &[("Made", ""), ("Restore tested", ""), ("Snapshot", "")],
         &backups.iter().map(row).collect::<Vec<_>>(),
     )
