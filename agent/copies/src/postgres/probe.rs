@@ -14,6 +14,8 @@ use crate::files::free_bytes;
 
 /// The pause between two writes.
 const INTERVAL: Duration = Duration::from_secs(1);
+/// A server that works has written within this time.
+const STALL: Duration = Duration::from_millis(1500);
 /// A refusal that lasts so long raises an alarm.
 const REFUSAL_ALARM: Duration = Duration::from_secs(3);
 /// PostgreSQL stops at the next 16 MiB of its log that it cannot write.
@@ -33,6 +35,8 @@ struct Attempt {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Health {
     Works,
+    /// It has written nothing for a moment. Either it writes again, or it counts as hung.
+    Stalls,
     /// It rejects new connections of the keeper, and why.
     Refuses(String),
     /// It has been recovering from a crash, or stopping, for so long.
@@ -126,7 +130,9 @@ impl Probe {
                 Health::Refuses(why.clone())
             }
             Some((since, Failure::NotReady(_))) => Health::NotReady(now - *since),
-            Some((_, Failure::Refused(_) | Failure::Crowded(_) | Failure::Broken(_))) | None => Health::Works,
+            Some((_, Failure::Refused(_) | Failure::Crowded(_) | Failure::Broken(_))) | None => {
+                if now > self.last_answer + STALL { Health::Stalls } else { Health::Works }
+            }
         }
     }
 }

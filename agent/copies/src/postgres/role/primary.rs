@@ -35,6 +35,8 @@ pub(in crate::postgres) struct Primary {
     is_proved: bool,
     /// Whether the settings have to be written again.
     is_unwritten: bool,
+    /// Whether the server cannot write at present.
+    is_stalled: bool,
     pub(in crate::postgres) test: Option<Test>,
     catching_up: Option<CatchUp>,
     followers: BTreeMap<HostId, Follower>,
@@ -104,6 +106,7 @@ impl Primary {
             waits_for,
             is_proved: true,
             is_unwritten: false,
+            is_stalled: false,
             test: None,
             catching_up: None,
             followers: BTreeMap::new(),
@@ -295,7 +298,10 @@ impl Primary {
             let must_reach = if is_waited_for { Lsn::default() } else { self.end };
             let follower = self.followers.entry(host).or_insert_with(|| Follower::new(now, must_reach));
             let standby = standbys.iter().find(|standby| standby.host == host).copied();
+            // A server that cannot write cannot serve its standby either. Its clients would gain nothing, and no host could take over.
+            let is_excused = self.is_stalled && is_waited_for && !follower.is_suspect;
             if let Some(follows) = follower.follows(standby, self.end, is_waited_for, now)
+                && (follows || !is_excused)
                 && follower.reported.replace(follows) != Some(follows)
             {
                 steps.push(Step::Report(if follows {
@@ -379,6 +385,7 @@ impl Replica {
         let Role::Primary(primary) = &mut self.role else { return Vec::new() };
         let mut steps = Vec::new();
         primary.release_archiving(&reading.others, &self.settings);
+        primary.is_stalled = matches!(reading.health, Health::Stalls | Health::Hangs(_));
         if let Some(replication) = &reading.replication {
             steps = primary.take_replication(replication, &self.settings, now);
         }
@@ -411,7 +418,10 @@ impl Replica {
                     *time,
                 ))
             }
-            (Health::Works | Health::Full(_) | Health::Refuses(_) | Health::NotReady(_), _) => None,
+            (
+                Health::Works | Health::Stalls | Health::Full(_) | Health::Refuses(_) | Health::NotReady(_),
+                _,
+            ) => None,
         };
         if let Some((why, lost)) = fault {
             self.recovery_deadline = takeover.map(|takeover| now + takeover.saturating_sub(lost));
@@ -434,5 +444,42 @@ impl Replica {
         let steps = vec![primary.configuration()];
         self.role = Role::Primary(primary);
         steps
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_primary_drops_a_missing_standby_only_while_it_can_write_itself() {
+        let settings = r#"{"me":0,"hosts":{"1":{"name":"b","address":"10.0.0.2"}},"password":""}"#;
+        let (standby, begun) = (HostId::new(1).unwrap(), Instant::now());
+        for (health, found, is_dropped) in [
+            (Health::Works, guard::Found::InEffect, true),
+            (Health::Stalls, guard::Found::InEffect, false),
+            (Health::Hangs(String::new()), guard::Found::InEffect, false),
+            (Health::Stalls, guard::Found::Undermined, true),
+        ] {
+            let mut replica =
+                Replica::new(serde_json::from_str(settings).unwrap(), Positions::default(), begun);
+            replica.role = Role::Primary(Primary::new(vec![standby], begun));
+            let replication = Some(Replication {
+                end: Lsn(9),
+                first: WalPosition { system: String::new(), timeline: 1, lsn: 9 },
+                senders: Vec::new(),
+                settings: found,
+                gate: gate::Progress::Waits,
+            });
+            let reading = PrimaryReading { life: Life::Runs, health, replication, others: Vec::new() };
+            let steps =
+                [begun, begun + ARRIVAL * 2].map(|now| replica.next_as_primary(&reading, now)).concat();
+            assert_eq!(
+                steps.contains(&Step::Report(CopyReport::Lags(standby))),
+                is_dropped,
+                "{:?}",
+                reading.health
+            );
+        }
     }
 }
