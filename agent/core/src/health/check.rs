@@ -7,7 +7,7 @@ use palisade_proto::{Duration, Time};
 
 use super::{Sample, Verdict};
 use crate::action::Answering;
-use crate::config::{Probe, Workload};
+use crate::config::{Probe, ProbeKind, Workload};
 
 /// Until the first answer, a check runs this often, so that a workload counts as started soon after it answers.
 const SOON: Duration = Duration::secs(1);
@@ -159,7 +159,11 @@ impl Course {
             }
             Verdict::Unknown => {
                 (self.failures, self.untold) = (0, self.untold.saturating_add(1));
-                if self.untold >= self.probe.after {
+                // Until a guest has booted, libvirt reports the same as for a guest without an agent.
+                let may_boot = matches!(self.probe.kind, ProbeKind::GuestAgent(_))
+                    && !self.answered
+                    && look.ended < self.first_answer_until;
+                if self.untold >= self.probe.after && !may_boot {
                     self.says = Answering::Unknown(found.why);
                 }
             }
@@ -206,8 +210,8 @@ mod tests {
 
     /// The course of looks that begin every 2 s: `y` an answer, `n` none within 1 s, `r` refused, `1` exit status 1, `?` not to be told, `z` the host stood
     /// still for 20 s.
-    fn course(started: bool, looks: &str) -> String {
-        let (mut checks, mut now) = (checks(started), 0);
+    fn course(mut checks: Checks, looks: &str) -> String {
+        let mut now = 0;
         let mut letter = '.';
         let mut see = |look| {
             let begun = now;
@@ -255,9 +259,18 @@ mod tests {
             ("ynnznnn", "yfffffH"),
             ("rrrzrrr", "......S"),
         ] {
-            assert_eq!(course(true, looks), says, "{looks}");
+            assert_eq!(course(checks(true), looks), says, "{looks}");
         }
         // The agent does not know whether it has answered before: it is not taken for a failed start.
-        assert_eq!(course(false, "rrrrrrrr"), ".....ffH");
+        assert_eq!(course(checks(false), "rrrrrrrr"), ".....ffH");
+    }
+
+    #[test]
+    fn a_guest_has_its_start_timeout_to_connect_its_agent() {
+        let mut guest = checks(true);
+        guest.courses[0].probe.kind = ProbeKind::GuestAgent(crate::config::probe::GuestAgent);
+        assert_eq!(course(guest.clone(), "????y???"), "....yyy?");
+        assert_eq!(course(guest, "???????"), ".....??");
+        assert_eq!(course(checks(true), "????"), "..??");
     }
 }
