@@ -14,6 +14,9 @@ use crate::reference::{tables, tables_with};
 use crate::setting::{Setting, Table, nearest};
 use crate::source::{Source, shown};
 
+/// Further ones are named when these are corrected.
+const DOUBTS_MAX: usize = 100;
+
 /// The name of a table without its brackets.
 fn name_of(table: &Table) -> &'static str {
     table.header.trim_matches(['[', ']'])
@@ -51,14 +54,13 @@ type Key<'a, 't> = &'a Spanned<std::borrow::Cow<'t, str>>;
 impl Source<'_> {
     /// Refuses the first table, setting or value of the file that the reference does not have.
     pub(crate) fn shape(&self, document: &DeTable<'_>) -> Result<(), ConfigError> {
-        let mut found = Vec::new();
-        for (key, value) in document {
-            match table_named(key.get_ref()) {
-                Some(table) => self.table(&table, value, &mut found),
-                None => found.push(self.unknown_table(key, value.get_ref())),
-            }
-        }
-        found.into_iter().min_by_key(ConfigError::line_column).map_or(Ok(()), Err)
+        // The words of an error cost a pass over the text, so each kind of table yields only its first one.
+        let unknown = document.iter().filter(|(key, _)| table_named(key.get_ref()).is_none());
+        let unknown = unknown.min_by_key(|(key, _)| key.span().start);
+        let known =
+            document.iter().filter_map(|(key, value)| self.table(&table_named(key.get_ref())?, value));
+        let found = known.chain(unknown.map(|(key, value)| self.unknown_table(key, value.get_ref())));
+        found.min_by_key(ConfigError::line_column).map_or(Ok(()), Err)
     }
 
     fn unknown_table(&self, key: Key<'_, '_>, value: &DeValue<'_>) -> ConfigError {
@@ -95,36 +97,36 @@ impl Source<'_> {
     }
 
     /// `[x]` for one table, `[[x]]` for several.
-    fn table(&self, table: &Table, value: &Spanned<DeValue<'_>>, found: &mut Vec<ConfigError>) {
+    fn table(&self, table: &Table, value: &Spanned<DeValue<'_>>) -> Option<ConfigError> {
         let is_list = table.header.starts_with("[[");
         let (name, header) = (name_of(table), table.header);
         match value.get_ref() {
-            DeValue::Table(own) if !is_list => self.settings(table, own, found),
+            DeValue::Table(own) if !is_list => self.settings(table, own),
             DeValue::Array(list) if is_list => {
-                for entry in list {
-                    if let DeValue::Table(own) = entry.get_ref() {
-                        self.settings(table, own, found);
-                    } else {
-                        found.push(self.no_table(entry.span(), name, header));
-                    }
-                }
+                list.iter().find_map(|entry| match entry.get_ref().as_table() {
+                    Some(own) => self.settings(table, own),
+                    None => Some(self.no_table(entry.span(), name, header)),
+                })
             }
             DeValue::Table(_) => {
                 let help = format!("write `{header}`, also if there is only one");
-                found.push(self.error(value.span(), format!("`[{name}]` needs two pairs of brackets"), help));
+                Some(self.error(value.span(), format!("`[{name}]` needs two pairs of brackets"), help))
             }
             DeValue::Array(list) if list.iter().any(|entry| matches!(entry.get_ref(), DeValue::Table(_))) => {
                 let what =
                     format!("`[[{name}]]` needs one pair of brackets, because there is only one such table");
-                found.push(self.error(value.span(), what, format!("write `{header}`")));
+                Some(self.error(value.span(), what, format!("write `{header}`")))
             }
             // The values would be taken for those of the table's settings, in some order.
-            DeValue::Array(_) => self.doubt(self.no_table(value.span(), name, header)),
+            DeValue::Array(_) => {
+                self.doubt(self.no_table(value.span(), name, header));
+                None
+            }
             DeValue::String(_)
             | DeValue::Integer(_)
             | DeValue::Float(_)
             | DeValue::Boolean(_)
-            | DeValue::Datetime(_) => found.push(self.no_table(value.span(), name, header)),
+            | DeValue::Datetime(_) => Some(self.no_table(value.span(), name, header)),
         }
     }
 
@@ -133,18 +135,20 @@ impl Source<'_> {
         self.error(span, format!("`{name}` is not a table"), help)
     }
 
-    fn settings(&self, table: &Table, own: &DeTable<'_>, found: &mut Vec<ConfigError>) {
+    fn settings(&self, table: &Table, own: &DeTable<'_>) -> Option<ConfigError> {
         let kind = own.get("kind").and_then(|kind| kind.get_ref().as_str());
         let (settings, all) = (settings_of(table.header, kind), settings_of(table.header, None));
-        for (key, value) in own {
+        let mut own: Vec<_> = own.iter().collect();
+        own.sort_by_key(|(key, _)| key.span().start);
+        own.into_iter().find_map(|(key, value)| {
             let written: &str = key.get_ref();
             match settings.iter().find(|setting| setting.name == written) {
-                Some(setting) => found.extend(self.value(setting, value)),
+                Some(setting) => self.value(setting, value),
                 // One of another kind: the reader of the kind names both kinds.
-                None if all.iter().any(|setting| setting.name == written) => {}
-                None => found.push(self.unknown_in_table(key.span(), written, &settings)),
+                None if all.iter().any(|setting| setting.name == written) => None,
+                None => Some(self.unknown_in_table(key.span(), written, &settings)),
             }
-        }
+        })
     }
 
     /// Whether a value has the form of the reference's example.
@@ -189,12 +193,13 @@ impl Source<'_> {
             }
             _ => rewritten(setting.name, setting.example, raw),
         };
-        let error = self.error(span, what, help);
         // An earlier release took the entries of a list for the settings of a table, and ignored the rest.
         if wanted == Form::Table && texts.is_some() {
-            self.doubt(error);
+            if self.doubts.borrow().len() < DOUBTS_MAX {
+                self.doubt(self.error(span, what, help));
+            }
             return None;
         }
-        Some(error)
+        Some(self.error(span, what, help))
     }
 }

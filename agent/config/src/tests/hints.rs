@@ -151,3 +151,12 @@ fn a_copy_that_is_usually_older_than_max_loss_is_warned_of() {
     };
     assert_eq!(["10s", "1min", "5min", "0s"].map(is_warned), [true, true, false, false]);
 }
+
+#[test]
+fn the_first_of_sixty_thousand_unknown_keys_is_named() {
+    let keys: Vec<String> = (0..60_000).rev().map(|number| format!("k{number}=1")).collect();
+    for header in ["", "[cluster]\n"] {
+        let error = crate::Cluster::parse(&format!("{header}{}", keys.join("\n")), "t").unwrap_err();
+        assert!(error.to_string().contains("`k59999`"), "{error}");
+    }
+}
