@@ -172,7 +172,7 @@ impl Reader {
             let mut bytes = Vec::new();
             file.take(BYTES_MAX).read_to_end(&mut bytes).map_err(at(&path))?;
             let state = State::decode(&bytes).map_err(at(&path))?;
-            let seal = own.check_seal(&bytes, &found, folder)?;
+            let seal = own.check_seal(&bytes)?;
             let seal = if seal == Seal::Broken && folder == own.unshared() { Seal::Earlier } else { seal };
             self.0 = Some((stamp, State { seal, ..state }));
         }

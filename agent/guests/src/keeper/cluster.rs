@@ -102,14 +102,7 @@ pub(super) fn follow(keeper: &Keeper) {
 fn places_of_others(own: &Status) -> BTreeMap<String, (bool, StatePlace)> {
     let mut places = BTreeMap::<String, (bool, StatePlace)>::new();
     let others = own.view.iter().filter(|host| **host != own.host);
-    let others: Vec<Status> =
-        others.filter_map(|host| routes::status().at(host).send(Path::new(SOCKET)).ok()).collect();
-    // Version 0.3 does not tell its version.
-    let has_older = others.iter().any(|there| there.version.is_none());
-    if has_older || others.len() + 1 == own.hosts.len() {
-        crate::state::seal::note_older_host(has_older);
-    }
-    for there in others {
+    for there in others.filter_map(|host| routes::status().at(host).send(Path::new(SOCKET)).ok()) {
         for workload in &there.workloads {
             let runs_it = workload.runs_on() == Some(&there.host);
             for place in workload.guest.iter().flat_map(|guest| &guest.saved_in) {

@@ -1,17 +1,14 @@
 //! Proves that a host of the cluster has written a state. Others may write to the shared storage too, and a state says what runs as root.
 //!
-//! The seal is the last field of the JSON: an HMAC of the guest's name and of all bytes before the field. Version 0.3 reads such a state,
-//! and writes it without a seal.
+//! The seal is the last field of the JSON: an HMAC of the guest's name and of all bytes before the field. Any other state counts only if this
+//! host has accepted the same bytes before, or if an operator trusts it.
 
-use std::fs::Metadata;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 
 use palisade_client::guests::SealKeys;
 use palisade_core::config::SecretRef;
 use palisade_os::config_file::{self, CONFIG};
-use palisade_os::destroy::{Owner as _, Private};
 use palisade_os::file::{self, Access, Survives};
 use palisade_os::secret::load_key;
 use ring::digest::{SHA256, digest};
@@ -23,8 +20,6 @@ use crate::{at, hexadecimal};
 const FIELD: &str = ",\"seal\":\"";
 /// The field, 64 digits, and the end of the JSON.
 const SEAL_BYTES: usize = FIELD.len() + 64 + 2;
-/// This file exists from when a host with version 0.3 is seen until all hosts have a later one.
-const OLDER_HOST: &str = "/var/lib/palisade/older-host";
 /// Where a command of root, or a job, finds a credential of the agent.
 const CREDENTIALS: [&str; 3] =
     ["/run/credentials/palisade.service", "/run/palisade/credentials", "/etc/credstore"];
@@ -39,7 +34,7 @@ pub(crate) enum Seal {
     Current,
     /// Another key of the cluster, or one that was valid when this host first read the state.
     Earlier,
-    /// Only the owner and the mode of its file, as version 0.3 has written it.
+    /// Version 0.3 has written it without a seal, and version 0.4 has accepted it on this host.
     Missing,
     /// Nothing.
     Broken,
@@ -66,19 +61,6 @@ fn keys() -> Result<SealKeys, String> {
     Ok(known.insert(keys).clone())
 }
 
-/// Notes whether the cluster has a host that writes no seals.
-pub(crate) fn note_older_host(has_one: bool) {
-    let path = Path::new(OLDER_HOST);
-    if has_one != path.exists() {
-        // The next look at the hosts tries again.
-        drop(if has_one {
-            file::replace(path, b"", Access::Private, Survives::PowerFailure)
-        } else {
-            Private.remove(path)
-        });
-    }
-}
-
 fn tag(key: &[u8], guest: &str, body: &[u8]) -> hmac::Tag {
     let mut context = hmac::Context::with_key(&hmac::Key::new(hmac::HMAC_SHA256, key));
     [guest.as_bytes(), b"\0", body].into_iter().for_each(|bytes| context.update(bytes));
@@ -101,39 +83,16 @@ fn sealed_by(keys: &SealKeys, guest: &str, bytes: &[u8]) -> Option<usize> {
     keys.0.iter().position(is_by)
 }
 
-/// What a host knows besides the bytes of a state that no key has sealed.
-#[derive(Clone, Copy, Default)]
-struct Unsealed {
-    /// This host has accepted these very bytes before.
-    is_known: bool,
-    /// This host has read a sealed state of the guest.
-    has_seen_seal: bool,
-    has_older_host: bool,
-    /// The state has no field `seal`, and its file has the owner and the mode that a host gives it.
-    looks_like_ours: bool,
-}
-
-impl Unsealed {
-    fn judge(self) -> Seal {
-        match () {
-            () if self.is_known && self.has_seen_seal && !self.looks_like_ours => Seal::Earlier,
-            () if self.is_known => Seal::Missing,
-            () if self.looks_like_ours && (!self.has_seen_seal || self.has_older_host) => Seal::Missing,
-            () => Seal::Broken,
-        }
+/// `is_known`: this host has accepted these very bytes before.
+fn judge(keys: &SealKeys, guest: &str, bytes: &[u8], is_known: bool) -> Seal {
+    let end = bytes.len().checked_sub(SEAL_BYTES).and_then(|end| bytes.get(end..));
+    match sealed_by(keys, guest, bytes) {
+        Some(0) => Seal::Current,
+        Some(_) => Seal::Earlier,
+        None if !is_known => Seal::Broken,
+        None if end.is_some_and(|end| end.starts_with(FIELD.as_bytes())) => Seal::Earlier,
+        None => Seal::Missing,
     }
-}
-
-/// A storage may give root's files to another user, and show any mode.
-fn has_our_access(found: &Metadata, folder: &Path) -> bool {
-    let probe = || {
-        let path = folder.join(format!(".palisade-probe-{}", crate::unique().ok()?));
-        let made = file::replace(&path, b"", Access::Private, Survives::Crash).and_then(|()| path.metadata());
-        drop(Private.remove(&path));
-        made.ok()
-    };
-    (found.uid(), found.mode() & 0o022) == (0, 0)
-        || probe().is_some_and(|own| (own.uid(), own.mode()) == (found.uid(), found.mode()))
 }
 
 impl LocalGuestState {
@@ -148,30 +107,15 @@ impl LocalGuestState {
         keys().is_ok_and(|keys| sealed_by(&keys, &self.name, bytes).is_some())
     }
 
-    /// Judges a state that was read from the file `found` in `folder`.
-    pub(super) fn check_seal(&self, bytes: &[u8], found: &Metadata, folder: &Path) -> Result<Seal, String> {
+    /// Judges a state that was read from the storage.
+    pub(super) fn check_seal(&self, bytes: &[u8]) -> Result<Seal, String> {
         let (path, sum) = (self.folder.join("accepted"), hexadecimal(digest(&SHA256, bytes).as_ref()));
         let accepted = file::text_or_empty(&path)?;
-        let (has_seen_seal, by) = (accepted.starts_with("sealed"), sealed_by(&keys()?, &self.name, bytes));
-        let has_field = bytes
-            .len()
-            .checked_sub(SEAL_BYTES)
-            .and_then(|end| bytes.get(end..))
-            .is_some_and(|end| end.starts_with(FIELD.as_bytes()));
-        let seal = match by {
-            Some(0) => Seal::Current,
-            Some(_) => Seal::Earlier,
-            None => Unsealed {
-                is_known: accepted.ends_with(&sum),
-                has_seen_seal,
-                has_older_host: Path::new(OLDER_HOST).exists(),
-                looks_like_ours: !has_field && has_our_access(found, folder),
-            }
-            .judge(),
-        };
+        let is_known = accepted.ends_with(&sum);
+        let seal = judge(&keys()?, &self.name, bytes, is_known);
         // So the state of a stopped guest outlasts a change of the keys.
-        let note = format!("{} {sum}", if has_seen_seal || by.is_some() { "sealed" } else { "plain" });
-        if seal != Seal::Broken && note != accepted && self.folder.exists() {
+        if seal != Seal::Broken && !is_known && self.folder.exists() {
+            let note = format!("sealed {sum}");
             file::replace(&path, note.as_bytes(), Access::Private, Survives::Crash).map_err(at(&path))?;
         }
         Ok(seal)
@@ -209,29 +153,24 @@ mod tests {
     }
 
     #[test]
-    fn a_state_without_a_seal_counts_only_during_an_upgrade() {
-        let plain = Unsealed { looks_like_ours: true, ..Unsealed::default() };
-        let stripped = Unsealed { has_seen_seal: true, ..plain };
-        let of_deleted_key = Unsealed { is_known: true, has_seen_seal: true, ..Unsealed::default() };
-        let states = [
-            plain,
-            Unsealed::default(),
-            stripped,
-            Unsealed { has_older_host: true, ..stripped },
-            of_deleted_key,
-        ];
-        assert_eq!(
-            states.map(Unsealed::judge),
-            [Seal::Missing, Seal::Broken, Seal::Broken, Seal::Missing, Seal::Earlier]
-        );
+    fn a_state_without_a_valid_seal_counts_only_where_it_was_accepted_before() {
+        let (keys, plain) = (SealKeys(vec![b"new".to_vec(), b"old".to_vec()]), br#"{"format":1}"#);
+        for (bytes, expected) in [
+            (sealed(b"new", "erp", plain), [Seal::Current; 2]),
+            (sealed(b"old", "erp", plain), [Seal::Earlier; 2]),
+            (sealed(b"deleted", "erp", plain), [Seal::Broken, Seal::Earlier]),
+            (plain.to_vec(), [Seal::Broken, Seal::Missing]),
+        ] {
+            assert_eq!([false, true].map(|is_known| judge(&keys, "erp", &bytes, is_known)), expected);
+        }
     }
 
     #[test]
-    fn a_note_that_cannot_be_read_does_not_mean_that_no_seal_was_seen() {
+    fn a_note_that_cannot_be_read_is_an_error() {
         let folder = tempfile::tempdir().unwrap();
         fs::create_dir(folder.path().join("accepted")).unwrap();
         let own = LocalGuestState { name: "erp".to_owned(), folder: folder.path().to_owned() };
-        let why = own.check_seal(b"{}", &folder.path().metadata().unwrap(), folder.path()).unwrap_err();
+        let why = own.check_seal(b"{}").unwrap_err();
         assert!(why.contains("/accepted: "), "{why}");
     }
 }
