@@ -303,7 +303,7 @@ fn certificate_in_words(path: &Path, shown: &Shown) -> String {
 }
 
 fn word_in_words(word: &Word) -> String {
-    let Word { n, host, checked, signer, unknown_key } = word;
+    let Word { n, deed, signer, unknown_key } = word;
     let whose = match (signer, unknown_key) {
         (Some(signer), _) => format!("The statement is signed by {signer}, and the signature is valid"),
         (None, true) => {
@@ -312,7 +312,7 @@ fn word_in_words(word: &Word) -> String {
         }
         (None, false) => "The statement is NOT signed, so root on the audit log's host may have forged it".to_owned(),
     };
-    format!("  record {n}: an operator stated that host {host} is off (checked: {checked}). {whose}\n")
+    format!("  record {n}: an operator {deed}. {whose}\n")
 }
 
 fn in_words(finding: &cross::Finding) -> String {

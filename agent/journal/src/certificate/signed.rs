@@ -7,15 +7,13 @@ use palisade_core::record::{self, Event};
 
 use crate::Line;
 
-/// The statement of an operator.
+/// A statement or a signed command of an operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Word {
     /// The record.
     pub n: u64,
-    /// Which host is dead.
-    pub host: String,
-    /// How the operator knows.
-    pub checked: String,
+    /// What the operator did, such as "stated that host b is off (checked: no power cord)".
+    pub deed: String,
     /// Whose signature it is; `None`: nobody signed.
     pub signer: Option<String>,
     /// Signed, but by a key that was not given: whose word it is cannot be told.
@@ -34,11 +32,11 @@ pub fn words(entries: &[Line], operators: &[Operator]) -> Result<Vec<Word>, (usi
         let (text, signatures) = split(&stated);
         let order = Written::parse(text).ok();
         let purpose = if order.is_some() { PURPOSE } else { statement::NAMESPACE };
-        let (host, checked) = match order {
-            Some(order) => (order.about.clone(), format!("signed order: {}", order.words())),
+        let deed = match order {
+            Some(order) => format!("gave the command `{}`", order.words()),
             None => {
                 let parsed = Statement::parse(text).map_err(|refusal| (at, refusal.to_string()))?;
-                (parsed.host, parsed.checked)
+                format!("stated that host {} is off (checked: {})", parsed.host, parsed.checked)
             }
         };
         let (mut signers, mut unknown_key) = (Vec::new(), false);
@@ -50,7 +48,7 @@ pub fn words(entries: &[Line], operators: &[Operator]) -> Result<Vec<Word>, (usi
             }
         }
         let signer = (!signers.is_empty()).then(|| signers.join(" and "));
-        words.push(Word { n: entry.n, host, checked, signer, unknown_key });
+        words.push(Word { n: entry.n, deed, signer, unknown_key });
     }
     Ok(words)
 }

@@ -257,7 +257,7 @@ fn a_remote_order_is_held_against_its_signatures() {
     };
     let words = shown(&whole, &operators).unwrap();
     assert_eq!(words[0].signer.as_deref(), Some("anna and bert"));
-    assert_eq!((words[0].host.as_str(), words[0].checked.as_str()), ("b", "signed order: fence b (hangs)"));
+    assert_eq!(words[0].deed, "gave the command `fence b (hangs)`");
     assert!(shown(&whole.replace("about: b", "about: c"), &operators).is_err());
 }
 
