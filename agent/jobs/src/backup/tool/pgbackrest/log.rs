@@ -83,7 +83,7 @@ impl PgBackRest<'_> {
         )?;
         let segment = self.database.ask("select pg_walfile_name(pg_switch_wal())", run)?;
         let waits = self.database.data()?.join(format!("pg_wal/archive_status/{segment}.ready"));
-        while waits.exists() {
+        while waits.try_exists().map_err(crate::at(&waits))? {
             if begun.elapsed() > SENT || self.database.ask(FAILURES, run)? != failures {
                 return Err("PostgreSQL does not archive its WAL. Its log in /var/log/postgresql says why"
                     .to_owned()
