@@ -211,7 +211,7 @@ impl Saving<'_> {
         run.memory.borrow_mut().saved = Some((saved.id.clone(), saved.bytes));
         let added =
             saved.new_bytes.map(|bytes| format!(", of which {} are new", size(bytes))).unwrap_or_default();
-        let mut result = format!("saved {} in snapshot {}{added}", size(saved.bytes), saved.id);
+        let mut result = format!("saved {} in snapshot {}{added}", size(saved.bytes), new.short_id());
         result.extend(saved.read_bytes.map(|bytes| format!(", after reading {}", size(bytes))));
         self.warnings.extend(saved.warning.map(Trouble::from));
         if backup.is_by_hand && backup.settings.keep.is_some() {
