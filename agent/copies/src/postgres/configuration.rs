@@ -24,6 +24,7 @@ pub(super) use follower::Follower;
 pub(super) use ledger::Ledger;
 pub(super) use publisher::Publisher;
 pub(super) use replace::replaced_files;
+pub(super) use sealed::PATH as OFFER_FILE;
 
 /// A standby shows the version that it has dealt with as the name of its session on the primary, after these words.
 const CONFIRMS: &str = "palisade upkeep ";

@@ -2,13 +2,14 @@
 
 use std::fs::{self, File};
 use std::io::Write as _;
+use std::path::Path;
 
-use palisade_os::destroy::Owner as _;
+use palisade_os::destroy::Owner;
 use palisade_os::file;
 use palisade_postgres::Cluster;
 use palisade_postgres::files::{FileKind, POSITIONS_FILE, REPLACED_FOLDER, ServerMarks};
 
-use super::positions::OwnPositions;
+use super::configuration::OFFER_FILE;
 use super::server::{ROLE, Server};
 use super::session::Session;
 use super::settings::without_login_rules;
@@ -18,6 +19,16 @@ use crate::copy_file::CopyFile;
 use crate::files::{at, write_if_changed};
 
 const LISTENS: &str = "\nlisten_addresses = '*' # as under Palisade\n";
+const KEEPER_FILES: [&str; 2] = [POSITIONS_FILE, OFFER_FILE];
+
+/// Owns the files with these names in a folder of data.
+struct KeeperFiles;
+
+impl Owner for KeeperFiles {
+    fn owns(&self, path: &Path) -> bool {
+        KEEPER_FILES.iter().any(|name| path.ends_with(name))
+    }
+}
 
 /// Takes Palisade's files and lines out of a cluster whose keeper has ended. Only the data of the primary will accept writes.
 ///
@@ -36,8 +47,9 @@ pub fn remove_settings(cluster: &Cluster, is_primary: bool) -> Result<(), String
     }
     let hba = server.config.join("pg_hba.conf");
     write_if_changed(&hba, &without_login_rules(&fs::read_to_string(&hba).map_err(at(&hba))?), 0o640)?;
-    let positions = server.data.join(POSITIONS_FILE);
-    OwnPositions.remove(&positions).map_err(at(&positions))?;
+    for path in KEEPER_FILES.map(|name| server.data.join(name)) {
+        KeeperFiles.remove(&path).map_err(at(&path))?;
+    }
     CopyFile::remove(&server.data)?;
     server.remove_idle_signal()?;
     guard::switch_name(&server, true)?;

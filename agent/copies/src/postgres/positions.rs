@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 
 use palisade_client::format::COPY_FILE;
 use palisade_core::status::WalPosition;
-use palisade_os::destroy::Owner;
 use palisade_os::file::{self, Access, Survives};
 use palisade_postgres::Lsn;
 use palisade_postgres::files::POSITIONS_FILE;
@@ -37,15 +36,6 @@ pub(super) struct Positions {
     pub(super) newest_write_ms: Option<u64>,
     /// Where and when this host has gone on as the primary without a new timeline. PostgreSQL's history has no line about that.
     resumed: Vec<(WalPosition, u64)>,
-}
-
-/// Owns the file with this name in a folder of data.
-pub(super) struct OwnPositions;
-
-impl Owner for OwnPositions {
-    fn owns(&self, path: &Path) -> bool {
-        path.ends_with(POSITIONS_FILE)
-    }
 }
 
 /// When changed positions go to the disk.

@@ -8,7 +8,7 @@ use ring::rand::{SecureRandom as _, SystemRandom};
 use super::Offer;
 
 /// The role of the copies may read only in the data directory. Backups and new copies leave this folder out.
-pub(super) const PATH: &str = "pg_stat_tmp/palisade-configuration";
+pub(in crate::postgres) const PATH: &str = "pg_stat_tmp/palisade-configuration";
 /// The file begins with so many random bytes, which name its version.
 pub(super) const VERSION_BYTES: usize = NONCE_LEN;
 /// Names the start of the server. An offer is valid for one start, so a file from an earlier time as the primary is never followed.
