@@ -119,6 +119,10 @@ impl System {
                 ),
             ),
         }?;
+        if lost.is_none() {
+            // `patronictl` may return before the switchover has begun.
+            lab.wait_until(WELL, "the switchover", |lab| lab.shell(standby, HAS_STANDBY))?;
+        }
         // A write that was under way may still be acknowledged.
         let struck = clock_ms() + 100;
         lab.wait_until(WELL, "a write", |_| {
