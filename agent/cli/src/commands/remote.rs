@@ -261,6 +261,13 @@ fn running(cluster: &Cluster) -> Result<Vec<String>, Failure> {
     Ok(running.iter().map(|(workload, _)| workload.name.clone()).collect())
 }
 
+/// Stops and disables the services of one workload that this configuration adds.
+pub(crate) fn release_workload(configuration: &str, name: &str) -> Result<(), String> {
+    let mut cluster = Cluster::parse(configuration, CONFIG).map_err(|error| error.to_string())?;
+    cluster.workloads.retain(|workload| workload.name == name);
+    release(&cluster)
+}
+
 fn release(cluster: &Cluster) -> Result<(), String> {
     let quietly = |program: &str, arguments: &[&str]| {
         let mut command = Command::new(program);

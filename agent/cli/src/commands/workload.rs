@@ -1,5 +1,6 @@
 //! `palisade workload`: the workloads, and orders about one of them.
 
+mod add;
 pub(super) mod home;
 mod restart;
 
@@ -31,6 +32,7 @@ enum Command {
         #[arg(long)]
         json: bool,
     },
+    Add(add::Options),
     /// Stop a workload on whichever host runs it. The workload stays stopped, also after reboots, until you run `palisade workload start`.
     #[command(after_help = examples!("workload stop web --reason 'new release'"))]
     Stop {
@@ -98,6 +100,7 @@ pub(super) struct Order {
 pub(crate) fn run(options: &Options) -> Ended {
     match &options.command {
         Command::List { json } => list(*json),
+        Command::Add(options) => add::run(options),
         Command::Home(options) => home::run(options),
         Command::Stop { on, yes, waiting } => {
             orders::give(Verb::Stop, &on.workload, &on.reason, *yes)?;

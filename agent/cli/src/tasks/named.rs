@@ -17,7 +17,7 @@ use palisade_proto::HostId;
 use zeroize::Zeroizing;
 
 use super::Task;
-use crate::commands::{init, rotate_keys};
+use crate::commands::{init, remote, rotate_keys};
 use crate::files::{CONFIG, configuration};
 use crate::this_host;
 
@@ -51,6 +51,8 @@ tasks! {
     /// For a BMC that its own host cannot reach.
     fn certificate(address: &SocketAddr) -> init::Shown { init::certificate(*address) }
     fn remove_key(path: &Path, digest: &[u8]) -> bool { rotate_keys::remove_key(path, digest) }
+
+    fn release_workload(configuration: &str, name: &str) -> () { remote::release_workload(configuration, name) }
 
     fn database_facts(cluster: &Cluster) -> DatabaseFacts { DatabaseFacts::of(cluster) }
     fn check_database_needs(cluster: &Cluster, needs: &Needs) -> Findings { needs.check(cluster) }

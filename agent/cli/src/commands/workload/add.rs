@@ -1,0 +1,117 @@
+//! `palisade workload add`: brings a service under protection, with its virtual IP and its health check.
+
+mod plan;
+
+use std::cell::Cell;
+use std::path::Path;
+use std::process::ExitCode;
+
+use clap::{ArgGroup, Args};
+use palisade_client::SOCKET;
+use plan::{Check, Plan};
+
+use crate::command::{Ended, Failure, print};
+use crate::commands::guest::{ask, file_to_push};
+use crate::commands::push::{outdated, push_with};
+use crate::effect::{Effect, Waiting};
+use crate::facts::look_at;
+use crate::files::CONFIG;
+use crate::hosts::{Host, Hosts, all_succeed, of_cluster, together};
+use crate::{socket, tasks};
+
+/// Protect a service or a container, with its virtual IP and its health check.
+///
+/// Install the service on its hosts first. The command shows the new lines of cluster.toml, and asks. It then stops and disables the
+/// service on these hosts, pushes the file, and waits until the cluster has started the service on one of them. Its data is not replicated.
+#[derive(Debug, Args)]
+#[command(group = ArgGroup::new("parts").required(true).multiple(true))]
+#[command(after_help = examples!(
+    "workload add web --unit nginx --address 10.0.0.50/24 --check http://10.0.0.50/",
+    "workload add wiki --container wiki --hosts b,a --check 127.0.0.1:8080",
+))]
+pub(crate) struct Options {
+    /// A name for the new workload.
+    name: String,
+    /// A systemd unit, such as nginx. May be repeated: the units start in this order.
+    #[arg(long, group = "parts", value_parser = |name: &str| Ok::<_, String>(plan::unit(name)))]
+    unit: Vec<String>,
+    /// A Podman container that exists on each host. It starts after the units. May be repeated.
+    #[arg(long, group = "parts", value_name = "NAME")]
+    container: Vec<String>,
+    /// A virtual IP, such as 10.0.0.50/24. It is added first, so that the service can bind to it. May be repeated.
+    #[arg(long, group = "parts", value_name = "IP/PREFIX")]
+    address: Vec<String>,
+    /// The health check: a URL that must answer with a status of 2xx or 3xx, or a TCP port that must accept connections.
+    #[arg(long, value_name = "URL|IP:PORT")]
+    check: Option<Check>,
+    /// The hosts that may run the workload, the preferred one first. By default all, beginning with one that runs the unit now.
+    #[arg(long, value_name = "HOST,...", value_delimiter = ',')]
+    hosts: Vec<String>,
+    /// Do not ask for confirmation.
+    #[arg(long)]
+    yes: bool,
+    #[command(flatten)]
+    waiting: Waiting,
+}
+
+pub(super) fn run(options: &Options) -> Ended {
+    let name = &options.name;
+    let before = file_to_push(options.yes)?;
+    // A mistyped option is found before any host gets it.
+    Plan::new(options, &before, &[])?;
+    let hosts = Hosts::reach_living(of_cluster(before.cluster())?)?;
+    let facts = look_at(&hosts, options.unit.iter().map(String::as_str))?;
+    let is_started = facts.iter().any(|host| host.agent);
+    if is_started && !socket::status(Path::new(SOCKET))?.quorate {
+        return Err(Failure::failed("this host has no quorum. To see the cause, run `palisade status`"));
+    }
+    let facts: Vec<_> = hosts.all().iter().map(|host| host.name.as_str()).zip(&facts).collect();
+    let plan = Plan::new(options, &before, &facts)?;
+    let chosen: Vec<&Host> = hosts.all().iter().filter(|host| plan.hosts.contains(&host.name)).collect();
+    check_hosts(&hosts, &chosen, &plan, name)?;
+    print(&plan.in_words(is_started));
+    ask(options.yes)?;
+    // `palisade start` takes the service over by itself.
+    push(&hosts, if is_started { &chosen } else { &[] }, &plan, name)?;
+    outdated::tell(&hosts);
+    if !is_started {
+        print(&format!("To start the cluster with {name}, run `palisade start`\n"));
+        return Ok(ExitCode::SUCCESS);
+    }
+    let way_out = format!(
+        "The workload stays in {CONFIG}. To correct it, run `palisade workload stop {name}`, edit that file, and run `palisade push` and \
+         `palisade workload start {name}`"
+    );
+    options.waiting.until(Effect::Runs(name)).map_err(|failure| failure.with(true, &way_out))
+}
+
+/// Fails with each chosen host that could not start the workload.
+fn check_hosts(hosts: &Hosts, chosen: &[&Host], plan: &Plan, name: &str) -> Result<(), Failure> {
+    let answers = all_succeed(hosts.ask_each(chosen.iter().copied(), &tasks::unable(plan.new.text())))?;
+    let mut faults = Vec::new();
+    for (host, unable) in chosen.iter().zip(answers) {
+        let reasons = unable.iter().filter(|(workload, _)| workload == name);
+        faults.extend(reasons.map(|(_, why)| format!("{name} cannot run on {}: {why}", host.name)));
+    }
+    if faults.is_empty() {
+        return Ok(());
+    }
+    faults.push("nothing was changed. Correct the causes, or choose other hosts with --hosts".to_owned());
+    Err(together(&faults))
+}
+
+/// The service stops on the `releasing` hosts after all have accepted the file, and before an agent reads it, which would kill the service.
+fn push(hosts: &Hosts, releasing: &[&Host], plan: &Plan, name: &str) -> Result<(), Failure> {
+    let text = plan.new.text();
+    let may_be_stopped = Cell::new(false);
+    let pushed =
+        push_with(hosts, plan.new.cluster(), text.as_bytes(), &[], Some("palisade workload add"), &|_| {
+            may_be_stopped.set(!releasing.is_empty());
+            all_succeed(hosts.ask_each(releasing.iter().copied(), &tasks::release_workload(text, name)))
+                .map(drop)
+        });
+    pushed.map_err(|failure| {
+        failure
+            .with(may_be_stopped.get(), "The service may be stopped and disabled until this command succeeds")
+    })
+}
