@@ -7,6 +7,7 @@
 use std::path::{Path, PathBuf};
 
 pub mod guests;
+pub mod how_to;
 pub mod lab;
 pub mod machines;
 pub mod measure;

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use super::budget;
 use super::step::{Action, AgentAct, BmcKnob, DiskAct, Service, ServiceAct};
+use crate::how_to;
 use crate::lab::trouble::{Context, Result, Trouble};
 use crate::lab::{Lab, disk, install, packets, postgres, shell, wait};
 
@@ -57,6 +58,9 @@ pub fn perform(lab: &mut Lab, scenario: &Path, action: &Action) -> Result<()> {
             }
         }
         Action::Run(host, command) => lab.shell(host, command),
+        Action::Follow { page, heading, host } => {
+            how_to::follow(page, heading, |prompt, line| lab.told(host.as_deref().unwrap_or(prompt), line))
+        }
         Action::WatchSecrets => lab.watch_secrets(),
         Action::Measure(time) => budget::hold(lab, *time),
         Action::Pass(time) => {

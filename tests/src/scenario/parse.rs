@@ -98,6 +98,10 @@ fn action(words: &[&str]) -> Result<Action> {
         ["watch", "secrets"] => Action::WatchSecrets,
         ["measure", "for", time] => Action::Measure(duration(time)?),
         ["on", host, "run", command] => Action::Run(name(host), name(command)),
+        ["follow", page, heading] => Action::Follow { page: name(page), heading: name(heading), host: None },
+        ["follow", page, heading, "on", host] => {
+            Action::Follow { page: name(page), heading: name(heading), host: Some(name(host)) }
+        }
         ["pass", time] => Action::Pass(duration(time)?),
         ["mark"] => Action::Mark,
         _ => return Err(Trouble::new("not a step")),

@@ -93,6 +93,15 @@ pub enum Action {
     Measure(Duration),
     /// A shell on a host runs this; what it leaves in the background stays there until the host's power goes.
     Run(String, String),
+    /// A reader follows a section of a how-to page.
+    Follow {
+        /// The name of its file, without `.md`.
+        page: String,
+        /// The heading of the section.
+        heading: String,
+        /// The host that takes the place of those in the prompts.
+        host: Option<String>,
+    },
     /// Time goes by.
     Pass(Duration),
     /// `since` starts again here.
