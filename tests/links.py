@@ -1,5 +1,7 @@
 #!/usr/bin/env python3
-"""Checks the links in all pages and messages, that the manual links only to what the packages install, and its length."""
+"""Checks the links in all pages and messages, that the manual links only to what the packages install, its length, and that tests
+follow its how-to pages."""
+import functools
 import os
 import re
 import subprocess
@@ -12,6 +14,18 @@ CONTENTS = MANUAL / "README.md"
 # As in cross/stage.sh.
 INSTALLED = ("manual", "monitoring", "daemon/doc", "web/openapi.yaml")
 GUIDE_WORDS, HOW_TO_WORDS = 12_000, 900
+# No test compares the outputs of these how-to pages.
+UNFOLLOWED = {
+    "ansible",
+    "rebuild-from-backups",
+    "remove-palisade",
+    "replicate-a-file-system",
+    "replicate-a-vm",
+    "add-a-witness",
+    "from-pacemaker",
+    "other-fence-devices",
+    "test-your-hardware",
+}
 
 
 def is_installed(page, link):
@@ -40,6 +54,31 @@ def words(page):
     return len(page.read_text().split())
 
 
+@functools.cache
+def followed_sections():
+    """The page and the heading of each `follow`, in a scenario or in a check of guests."""
+    files = [*ROOT.glob("tests/*/*/steps"), *ROOT.glob("tests/src/guests/**/*.rs")]
+    step = r'(?m)(?:^follow |\bfollow\([^"]*")([\w-]+)(?:",)?\s+"([^"]+)"'
+    return {section for file in files for section in re.findall(step, file.read_text())}
+
+
+def untested(page):
+    heading, with_commands = None, set()
+    for title, kind, first in re.findall(r"(?m)^#+ (.*)|^ *```(\w*)\n(.*)(?s:.*?)^ *```", page.read_text()):
+        heading = title or heading
+        if kind in ("sh", "bash", "shell"):
+            yield f'"{heading}" has commands without their output. Write a `console` block'
+        elif kind == "console" or first.startswith("# Append to "):
+            with_commands.add(heading)
+    followed = {heading for name, heading in followed_sections() if name == page.stem}
+    if not with_commands:
+        yield "the page has no `console` block"
+    for heading in sorted(with_commands - followed):
+        yield f'no test has the step: follow {page.stem} "{heading}"'
+    for heading in sorted(followed - with_commands):
+        yield f'a test follows "{heading}", but the page has no commands below such a heading'
+
+
 def faults(file):
     # Messages, comments and units name a page by its path.
     mention = r"manual/((?:[\w-]+/)*[\w-]+\.md|examples/[\w-]+)(?:#([\w-]+))?"
@@ -59,6 +98,8 @@ def faults(file):
             yield "the table of contents lacks this file"
     if file.parent == MANUAL / "how-to" and words(file) > HOW_TO_WORDS:
         yield f"{words(file)} words are more than the {HOW_TO_WORDS} of a how-to page"
+    if file.parent == MANUAL / "how-to" and file.stem not in UNFOLLOWED:
+        yield from untested(file)
     if file == CONTENTS and (total := sum(map(words, MANUAL.glob("guide/*.md")))) > GUIDE_WORDS:
         yield f"{total} words are more than the {GUIDE_WORDS} of the guide"
 

@@ -73,10 +73,15 @@ fn each_command_in_a_block_of_the_manual_is_valid() {
     let mut found = 0;
     let pages = |folder| palisade_testing::read_dir(Path::new(FOLDER).join(folder)).unwrap().flatten();
     for file in ["guide", "how-to", "reference"].into_iter().flat_map(pages) {
-        let text = std::fs::read_to_string(file.path()).unwrap();
-        let blocks = text.split("```sh\n").skip(1).map(|block| block.split("```").next().unwrap());
-        for line in blocks.flat_map(str::lines).map(str::trim).filter(|line| line.starts_with("palisade ")) {
-            let parts = line.split(" # ").next().unwrap().split('"').zip([false, true].into_iter().cycle());
+        let text = std::fs::read_to_string(file.path()).unwrap().replace("\\\n", "");
+        let lines = |fence| {
+            text.split(fence).skip(1).flat_map(|block: &str| block.split("```").next().unwrap().lines())
+        };
+        let typed = lines("```console\n").filter_map(|line| Some(line.split_once("# ")?.1));
+        for line in lines("```sh\n").chain(typed).map(str::trim).filter(|line| line.starts_with("palisade "))
+        {
+            let command = line.split(['#', '|', '&', '>']).next().unwrap();
+            let parts = command.split(['"', '\'']).zip([false, true].into_iter().cycle());
             let words =
                 parts.flat_map(
                     |(part, is_quoted)| {
