@@ -3,7 +3,7 @@
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
-use palisade_client::NO_UNIT;
+use palisade_client::{CONFIG, NO_UNIT};
 use serde::{Deserialize, Serialize};
 
 use super::command::Failure;
@@ -62,6 +62,18 @@ pub(crate) fn have_units(seen: &[HostFacts]) -> Result<(), Failure> {
         .map(|host| format!("{}: {NO_UNIT}", host.name))
         .collect();
     if without.is_empty() { Ok(()) } else { Err(together(&without)) }
+}
+
+/// Fails with the hosts whose `cluster.toml` has another text.
+pub(crate) fn have_configuration(hosts: &Hosts, seen: &[HostFacts], text: &str) -> Result<(), Failure> {
+    let different =
+        hosts.all().iter().zip(seen).filter(|(_, seen)| seen.configuration.as_deref() != Some(text));
+    let faults: Vec<String> = different
+        .map(|(host, _)| {
+            format!("{}: {CONFIG} differs from the file on this host. Run `palisade push`", host.name)
+        })
+        .collect();
+    if faults.is_empty() { Ok(()) } else { Err(together(&faults)) }
 }
 
 #[cfg(test)]

@@ -1,18 +1,23 @@
 //! Commands on the hosts of a cluster: by the system's ssh as an administrator uses it, and without ssh on this host.
 //!
 //! ssh asks for passwords itself, and once for each host: all later commands use the same connection. `agents` takes the steps of a push
-//! without ssh, and `installing` gives a new host the package.
+//! without ssh, `login` becomes root, and `installing` and `root_keys` prepare a new machine.
 
 mod agents;
-mod installing;
+pub(crate) mod installing;
+mod login;
+pub(crate) mod root_keys;
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Write;
 use std::net::ToSocketAddrs;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
+use std::sync::{Mutex, PoisonError};
 
+use login::{Account, Login, Sudo};
 use palisade_agent::identity;
 use palisade_agent::run::in_force;
 use palisade_client::SOCKET;
@@ -20,8 +25,9 @@ use palisade_client::status::HostStatus;
 use palisade_core::config::Cluster;
 use palisade_os::destroy::{Owner as _, Private};
 
-use crate::command::Failure;
+use crate::command::{Failure, print};
 use crate::tasks::Task;
+use crate::terminal;
 
 /// The program of this release, by its name on every host.
 pub(crate) const PALISADE: &str = "palisade";
@@ -29,8 +35,8 @@ pub(crate) const PALISADE: &str = "palisade";
 const SSH_FAILED: i32 = 255;
 /// The exit status of a shell if there is no such program.
 const NOT_FOUND: i32 = 127;
-/// An administrator who may not log in as root uses sudo.
-const AS_ROOT: &str = r#"if [ "$(id -u)" = 0 ]; then exec "$@"; else exec sudo -n "$@"; fi"#;
+/// How often the password of sudo is asked for.
+const TRIES: usize = 3;
 
 /// One host and the way to it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,6 +61,8 @@ pub(crate) struct Hosts {
     by_agents: Vec<String>,
     /// Where ssh keeps its connections.
     sockets: PathBuf,
+    /// By the destination of ssh.
+    logins: Mutex<BTreeMap<String, Login>>,
 }
 
 /// What a command needs of the hosts.
@@ -111,8 +119,14 @@ impl Hosts {
         drop(Private.remove_all(&sockets));
         let made = std::fs::DirBuilder::new().mode(0o700).create(&sockets);
         made.map_err(|error| Failure::failed(format!("{}: {error}", sockets.display())))?;
-        let (mut hosts, mut faults) =
-            (Self { all: Vec::new(), absent: Vec::new(), by_agents: Vec::new(), sockets }, Vec::new());
+        let mut hosts = Self {
+            all: Vec::new(),
+            absent: Vec::new(),
+            by_agents: Vec::new(),
+            sockets,
+            logins: Mutex::default(),
+        };
+        let mut faults = Vec::new();
         for host in all {
             let version = host.at.as_ref().map(|_| hosts.version(&host, purpose));
             let fault = match version {
@@ -154,7 +168,7 @@ impl Hosts {
                 answer(host.destination(), output).or_else(|why| match is_missing {
                     true => installing::install(self, host, yes)
                         .map_err(|also| format!("{why}. {also}"))
-                        .and_then(|()| by_ssh(self)),
+                        .and_then(|()| self.run(host, &[PALISADE, "--version"], b"")),
                     false => Err(why),
                 })
             }
@@ -183,31 +197,95 @@ impl Hosts {
 
     fn first_output(&self, host: &Host, words: &[&str]) -> Result<Output, String> {
         let at = host.destination();
-        let errors = self.sockets.join("errors");
-        // The connection outlives this command and would keep a pipe open.
-        let asked = File::create(&errors)
-            .and_then(|file| self.ssh(at, words).stdin(Stdio::null()).stderr(file).output())
-            .map_err(|error| format!("cannot run ssh: {error}. Install the package openssh-client"))?;
-        Ok(Output { stderr: std::fs::read(&errors).unwrap_or_default(), ..asked })
+        let login = self.log_in(at)?;
+        self.logins.lock().unwrap_or_else(PoisonError::into_inner).insert(at.to_owned(), login.clone());
+        fed(self.ssh(&login, at, words), &login.input(b""))
     }
 
-    fn ssh(&self, at: &str, words: &[&str]) -> Command {
+    /// Opens the connection with the first account that the machine accepts.
+    fn log_in(&self, at: &str) -> Result<Login, String> {
+        let accounts = match login::operator() {
+            Some(operator) => {
+                login::accounts(at, ssh_setting(at, "user").as_deref().unwrap_or("root"), operator)
+            }
+            None => vec![Account::Configured],
+        };
+        let errors = self.sockets.join("errors");
+        let mut refusal = String::new();
+        for account in accounts {
+            let login = Login { account, sudo: Sudo::NotNeeded };
+            // The connection outlives this command and would keep a pipe open.
+            let output = File::create(&errors)
+                .and_then(|file| {
+                    self.ssh(&login, at, &["sh", "-c", login::WHO]).stdin(Stdio::null()).stderr(file).output()
+                })
+                .map_err(|error| format!("cannot run ssh: {error}. Install the package openssh-client"))?;
+            match output.status.code() {
+                Some(login::IS_ROOT) => return Ok(login),
+                Some(login::HAS_SUDO) => return Ok(Login { sudo: Sudo::WithoutPassword, ..login }),
+                Some(login::NEEDS_PASSWORD) => return self.with_password(at, login),
+                _ => {}
+            }
+            // Without its errors, the exit status is the reason.
+            refusal = reason(at, &Output { stderr: std::fs::read(&errors).unwrap_or_default(), ..output });
+            if !refusal.contains("Permission denied") {
+                break;
+            }
+        }
+        Err(refusal)
+    }
+
+    /// Asks for the password of sudo. That of one machine is never tried on another.
+    fn with_password(&self, at: &str, mut login: Login) -> Result<Login, String> {
+        if !terminal::is_interactive() {
+            return Err(format!(
+                "sudo on {at} needs a password. Run the same command on a terminal, or let ssh log in as root"
+            ));
+        }
+        for _ in 0..TRIES {
+            let password = terminal::secret(&format!("Password for sudo on {at}: "))
+                .map_err(|failure| failure.message)?;
+            let output =
+                fed(self.ssh(&login, at, &["sudo", "-S", "-k", "-p", "", "true"]), &[&password, b"\n"])?;
+            if output.status.success() {
+                login.sudo = Sudo::Password(password);
+                return Ok(login);
+            }
+            print(&format!(
+                "{}\n",
+                String::from_utf8_lossy(&output.stderr).trim().lines().next().unwrap_or_default()
+            ));
+        }
+        Err(format!(
+            "sudo on {at} has refused {TRIES} times. Check the password, and that the user is in the group `sudo` there"
+        ))
+    }
+
+    /// The login that [`Self::connect`] has found, or else that of root.
+    fn login(&self, at: &str) -> Login {
+        self.logins.lock().unwrap_or_else(PoisonError::into_inner).get(at).cloned().unwrap_or_default()
+    }
+
+    fn ssh(&self, login: &Login, at: &str, words: &[&str]) -> Command {
         let mut ssh = Command::new("ssh");
         ssh.args(["-o", "ControlMaster=auto", "-o", "ControlPersist=10m", "-o", "ConnectTimeout=10"]);
         // A host that dies meanwhile is noticed after 15 s.
         ssh.args(["-o", "ServerAliveInterval=5", "-o", "ServerAliveCountMax=3", "-o"]);
         ssh.arg(format!("ControlPath={}/%C", self.sockets.display()));
-        ssh.args(["--", at, &remote_line(words)]);
+        login.complete(&mut ssh, at, words);
         ssh
     }
 
     /// Runs a command on a host. Returns its output, or the reason why it failed.
     pub(crate) fn run(&self, host: &Host, words: &[&str], input: &[u8]) -> Result<Vec<u8>, String> {
-        let mut command = match (&host.at, words.split_first()) {
+        let command = match (&host.at, words.split_first()) {
             (Some(_), Some((&PALISADE, rest))) if self.by_agents.contains(&host.name) => {
                 return agents::run(&host.name, rest, input);
             }
-            (Some(at), _) => self.ssh(at, words),
+            (Some(at), _) => {
+                let login = self.login(at);
+                return answer(at, fed(self.ssh(&login, at, words), &login.input(input))?);
+            }
             (None, Some((&PALISADE, rest))) => {
                 let mut own = Command::new(std::env::current_exe().map_err(|error| error.to_string())?);
                 own.args(rest);
@@ -220,14 +298,7 @@ impl Hosts {
             }
             (None, None) => return Ok(Vec::new()),
         };
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut running = command.spawn().map_err(|error| error.to_string())?;
-        if let Some(mut pipe) = running.stdin.take() {
-            // One that has ended says why by itself.
-            let _ = pipe.write_all(input);
-        }
-        let output = running.wait_with_output().map_err(|error| error.to_string())?;
-        answer(host.destination(), output)
+        answer(host.destination(), fed(command, &[input])?)
     }
 
     /// Runs a command on several hosts at once. The results are in the order of the hosts.
@@ -340,27 +411,39 @@ fn is_known(name: &str) -> bool {
 
 /// The name or address that ssh connects to.
 pub(crate) fn target(at: &str) -> String {
-    let told = Command::new("ssh").args(["-G", "--", at]).stdin(Stdio::null()).output();
-    let told = told.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default();
-    told.lines().find_map(|line| line.strip_prefix("hostname ")).unwrap_or(at).to_owned()
+    ssh_setting(at, "hostname").unwrap_or_else(|| at.to_owned())
 }
 
-/// The line for the login shell of the remote host.
-fn remote_line(words: &[&str]) -> String {
-    let words = ["sh", "-c", AS_ROOT, "sh"].iter().chain(words);
-    words.map(|word| format!("'{}'", word.replace('\'', r"'\''"))).collect::<Vec<_>>().join(" ")
+/// A setting that ssh would use for this destination. An ssh that fails here says why when it connects.
+fn ssh_setting(at: &str, name: &str) -> Option<String> {
+    let output = Command::new("ssh").args(["-G", "--", at]).stdin(Stdio::null()).output().ok()?;
+    let settings = String::from_utf8_lossy(&output.stdout);
+    settings.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')).map(str::to_owned)
+}
+
+/// Runs a command that reads these pieces.
+fn fed(mut command: Command, input: &[&[u8]]) -> Result<Output, String> {
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut running = command.spawn().map_err(|error| error.to_string())?;
+    if let Some(mut pipe) = running.stdin.take() {
+        // One that has ended says why by itself.
+        let _ = input.iter().try_for_each(|piece| pipe.write_all(piece));
+    }
+    running.wait_with_output().map_err(|error| error.to_string())
 }
 
 /// The output of a command that succeeded; or else the reason, and what to do.
 fn answer(at: &str, output: Output) -> Result<Vec<u8>, String> {
-    if output.status.success() {
-        return Ok(output.stdout);
-    }
+    if output.status.success() { Ok(output.stdout) } else { Err(reason(at, &output)) }
+}
+
+/// Why a command has failed, and what to do.
+fn reason(at: &str, output: &Output) -> String {
     let errors = String::from_utf8_lossy(&output.stderr);
     let lines = sentences(&errors);
     let said = lines.join("; ");
     let host = at.rsplit('@').next().unwrap_or(at);
-    Err(match output.status.code() {
+    match output.status.code() {
         Some(SSH_FAILED) if said.contains("HOST IDENTIFICATION HAS CHANGED") => {
             format!(
                 "the ssh host key of {host} has changed. If {host} is a new machine, or was reinstalled, run `ssh-keygen -R {host}`, then `ssh {at}` once"
@@ -377,7 +460,7 @@ fn answer(at: &str, output: Output) -> Result<Vec<u8>, String> {
                 "the user of ssh is not root, and sudo is not installed on {host}. Let ssh log in as root"
             )
         }
-        _ if lacks_package(&output) => {
+        _ if lacks_package(output) => {
             format!(
                 "the package `palisade` is not installed on {host}. Install it with `apt install palisade` or `dnf install palisade`"
             )
@@ -387,7 +470,7 @@ fn answer(at: &str, output: Output) -> Result<Vec<u8>, String> {
         }
         _ if said.is_empty() => output.status.to_string(),
         _ => said,
-    })
+    }
 }
 
 /// Whether a shell or sudo has not found [`PALISADE`].
@@ -417,15 +500,6 @@ mod tests {
     use std::process::ExitStatus;
 
     use super::*;
-
-    #[test]
-    #[ignore = "needs root, because any other user takes the way through sudo"]
-    fn a_word_stays_one_word_on_the_other_host() {
-        let word = "it's \"$HOME\" `id` \\ ; x";
-        let line = remote_line(&["printf", "%s|", word, ""]);
-        let said = Command::new("sh").args(["-c", &line]).output().unwrap();
-        assert_eq!(String::from_utf8(said.stdout).unwrap(), format!("{word}||"));
-    }
 
     #[test]
     fn a_failure_says_what_to_do() {

@@ -64,8 +64,12 @@ pub(crate) fn parts(cluster: &Cluster) -> (Vec<String>, Vec<String>) {
                     Err(Objection::Doubted(why)) => doubts.push(told(why)),
                 },
                 PartKind::Address(address) => {
-                    wrong
-                        .extend(address::foreign(address, Path::new(RUN_DIR)).unwrap_or_else(Some).map(told));
+                    let Some(why) = address::foreign(address, Path::new(RUN_DIR)).unwrap_or_else(Some) else { continue };
+                    match crate::pacemaker::manages(address.ip) {
+                        Ok(true) => doubts.push(told(format!("Pacemaker still holds the virtual IP {}", address.ip))),
+                        Ok(false) => wrong.push(told(why)),
+                        Err(why) => wrong.push(told(format!("this host has the address {}, which may be Pacemaker's: {why}", address.ip))),
+                    }
                 }
                 PartKind::Drbd(Drbd { resource }) if is_lost(workload, resource) => doubts.push(told(format!(
                     "this host lacks the volumes of the guest. Run `palisade host replace {}` on its other host",

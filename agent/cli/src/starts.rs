@@ -25,3 +25,11 @@ pub(crate) fn in_words(Reading { workload, can_start, .. }: &Reading) -> Option<
         CanStart::No(why) => Some(format!("workload `{workload}` cannot start on this host, because {why}")),
     }
 }
+
+/// Fails with the reasons why this host would not be armed with this configuration.
+pub(crate) fn check_armed(configuration: &str) -> Result<(), String> {
+    let cluster = Cluster::parse(configuration, crate::files::CONFIG).map_err(|error| error.to_string())?;
+    let readings = read(&cluster).map_err(|failure| failure.message)?;
+    let reasons: Vec<String> = readings.into_iter().filter_map(|reading| reading.unfit).collect();
+    if reasons.is_empty() { Ok(()) } else { Err(reasons.join("; ")) }
+}

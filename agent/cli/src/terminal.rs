@@ -53,6 +53,11 @@ pub(crate) fn agrees(question: &str) -> Result<bool, Failure> {
     Ok(line()?.trim_ascii() == b"yes")
 }
 
+/// Whether the operator answers `yes` to something that the command can do without. A script is not asked.
+pub(crate) fn takes_offer(question: &str) -> Result<bool, String> {
+    Ok(is_interactive() && agrees(question).map_err(|failure| failure.message)?)
+}
+
 /// The line that the operator answers.
 pub(crate) fn answer(question: &str) -> Result<String, Failure> {
     print(question);

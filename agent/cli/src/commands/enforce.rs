@@ -39,7 +39,7 @@ pub(crate) fn enforce(hosts: &Hosts, written: &Written, reason: &str, yes: bool)
     let (unprovable, unfenced) = (fence_paths::unprovable(cluster), fence_paths::unfenced(cluster));
     if !unprovable.is_empty() {
         return Err(Failure::failed(format!(
-            "shadow mode has ended, but no fence device can power {} off. Add a [[device]] for each host, or a [watchdog]",
+            "shadow mode has ended, but no fence device can power {} off. Add a [[device]] for each host, or run `palisade watchdog setup`",
             all_of(&unprovable)
         )));
     }

@@ -7,12 +7,14 @@ mod convert;
 mod devices;
 mod element;
 mod file;
+mod for_init;
 mod input;
 mod leftovers;
 mod messages;
 mod parts;
 mod rules;
 mod settings;
+mod state;
 mod topology;
 mod units;
 mod values;
@@ -27,7 +29,9 @@ use std::process::ExitCode;
 use clap::{Args, Subcommand};
 use palisade_os::secret;
 
+pub(crate) use self::for_init::{BmcLogin, ForInit, for_init, virtual_ips};
 use self::input::WAY_OUT;
+pub(crate) use self::state::{Active, active};
 use crate::command::{Ended, Failure, print, write_new};
 
 /// Convert the configuration of another cluster software.
@@ -42,7 +46,8 @@ pub(crate) struct Options {
 enum Command {
     /// Print a cluster.toml made from the configuration of a Pacemaker cluster. Changes nothing.
     ///
-    /// Messages on standard error name everything that was left out or needs your attention.
+    /// Messages on standard error name everything that was left out or needs your attention. To move the cluster, run
+    /// `palisade init --from-pacemaker`, which fills in the values that a CIB lacks.
     Pacemaker(ImportOptions),
 }
 

@@ -4,11 +4,13 @@ mod bmc;
 mod board;
 mod broker;
 mod draft;
+mod firewall;
+mod from_pacemaker;
+mod ports;
 mod sites;
 
 use std::fs;
-use std::net::IpAddr;
-use std::path::PathBuf;
+use std::net::{IpAddr, Ipv4Addr};
 use std::process::ExitCode;
 
 pub(crate) use bmc::redfish::{Shown, certificate};
@@ -16,6 +18,7 @@ pub(crate) use bmc::{Given, Target, misnamed, suite, try_login};
 use clap::Args;
 pub(crate) use draft::{Bmc, DraftHost, certificate_file, password_file, quoted};
 use draft::{Draft, DraftWorkload};
+use from_pacemaker::Import;
 use palisade_core::config::Cluster;
 use sites::GivenSite;
 use zeroize::Zeroizing;
@@ -25,21 +28,23 @@ use crate::commands::push::{distribute, packed};
 use crate::commands::{copy, keygen};
 use crate::facts::{HostFacts, look_at};
 use crate::files::CONFIG;
-use crate::hosts::{Host, Hosts, Purpose, together};
+use crate::hosts::{Host, Hosts, Purpose, root_keys, together};
 use crate::parcel::{self, Made};
-use crate::{tasks, this_host};
+use crate::{tasks, terminal, this_host};
 
 const KEY: &str = "/etc/palisade/cluster.key";
 const WITNESS_KEY: &str = "/etc/palisade/witness.key";
 
 /// Set up a cluster: write its configuration, make its keys, and copy both to every host. Starts nothing.
 ///
-/// Run this command as root on one of the hosts. The command logs in to the other hosts with ssh, which may ask for passwords. A host
-/// without the package gets it from this host's repository, or as a copy of this host's package.
+/// Run this command with sudo, or as root, on one of the hosts. It logs in to the other machines with ssh: as root if root has a key, and
+/// otherwise as you. It installs the packages that they lack, and names the ports that their firewalls block.
 #[derive(Debug, Args)]
 #[command(after_help = examples!(
     "init shop a b --witness w --workload web=nginx.service",
     "init shop a b c --bmc a=admin@10.0.0.101 --bmc b=admin@10.0.0.102 --bmc c=admin@10.0.0.103",
+    "init shop a b c --no-bmc",
+    "init shop a b --witness w --from-pacemaker",
 ))]
 pub(crate) struct Options {
     /// The cluster's name: 1 to 32 lower-case letters, digits and hyphens.
@@ -51,7 +56,7 @@ pub(crate) struct Options {
     #[arg(long, value_name = "NAME=UNIT", value_parser = named_unit)]
     workload: Vec<(String, String)>,
     /// The witness host, by the name that ssh uses. The witness decides which half continues if the hosts can no longer reach each
-    /// other. The machine needs the package palisade-witness and an MQTT broker.
+    /// other. It gets an MQTT broker, and the package palisade-witness from this host's repository or from the current directory.
     #[arg(long, value_name = "HOST")]
     witness: Option<String>,
     /// The user name with which the hosts log in to the witness's MQTT broker, if the broker requires a login. You are asked for the
@@ -68,13 +73,19 @@ pub(crate) struct Options {
     /// the hosts.
     #[arg(long, value_name = "HOST=USER@ADDRESS")]
     bmc: Vec<Given>,
+    /// The hosts have no BMCs. They fail over by their watchdogs, after `palisade watchdog setup`, or by other fence devices.
+    #[arg(long, conflicts_with = "bmc")]
+    no_bmc: bool,
+    /// Take the fence devices, their passwords and the workloads from the Pacemaker on these hosts. It runs on until `palisade start`.
+    #[arg(long, conflicts_with_all = ["workload", "no_bmc"])]
+    from_pacemaker: bool,
     /// One of two sites and its hosts, such as north=a,b. The site that is named first goes on if only the link between the sites breaks.
     #[arg(long, value_name = "SITE=HOST,...", requires = "witness")]
     site: Vec<GivenSite>,
     /// The BMCs can be reached only from their own site. `palisade start` then checks those of the other site.
     #[arg(long, requires = "site")]
     power_from_site: bool,
-    /// Do not ask before a host gets a copy of this host's package.
+    /// Install the packages and the broker, and use every shared network, without asking. Firewalls and root's ssh keys stay as they are.
     #[arg(long)]
     yes: bool,
 }
@@ -98,8 +109,9 @@ pub(crate) fn run(options: &Options) -> Ended {
         )));
     }
     let hosts = Hosts::reach_but(hosts, Purpose::SetUp { yes: options.yes }, |_| false)?;
-    let seen = look_at(&hosts, options.workload.iter().map(|(_, unit)| unit.as_str()))?;
+    let mut seen = look_at(&hosts, options.workload.iter().map(|(_, unit)| unit.as_str()))?;
     let names: Vec<String> = hosts.all().iter().zip(&seen).map(|(host, seen)| name(host, seen)).collect();
+    let import = if options.from_pacemaker { Some(Import::read(&names, &mut seen)?) } else { None };
     let known: Vec<(&str, &HostFacts)> = names.iter().map(String::as_str).zip(&seen).collect();
     let own = hosts.all().iter().zip(&seen).find(|(host, _)| host.at.is_none());
     let own = own.and_then(|(_, seen)| seen.configuration.as_deref());
@@ -130,9 +142,14 @@ pub(crate) fn run(options: &Options) -> Ended {
     if !obstacles.is_empty() {
         return Err(together(&obstacles));
     }
+    root_keys::offer(&hosts, &seen, options.yes)?;
+    offer_links(&names, &mut links, options.yes)?;
     let user = options.broker_user.as_deref();
-    let board =
-        options.witness.as_deref().map(|at| board::find(&hosts, at, &options.name, user)).transpose()?;
+    let board = options
+        .witness
+        .as_deref()
+        .map(|at| board::find(&hosts, at, &options.name, user, options.yes))
+        .transpose()?;
 
     let mut made: Vec<Made> = vec![(KEY.into(), parcel::SECRET, key(KEY)?)];
     if let Some(board) = &board {
@@ -147,7 +164,7 @@ pub(crate) fn run(options: &Options) -> Ended {
         hosts: Vec::new(),
         workloads: options.workload.iter().map(|(name, unit)| workload(name, unit, &known, &sites)).collect(),
         broker: board.as_ref().map(|board| board.broker.lines()),
-        watchdog: shared(&seen),
+        more_devices: import.as_ref().map(Import::devices).unwrap_or_default(),
         preferred_site: options.site.first().map(|site| site.name.clone()),
         power_from_site: options.power_from_site,
     };
@@ -161,13 +178,25 @@ pub(crate) fn run(options: &Options) -> Ended {
     let sound = |draft: &Draft| {
         Cluster::parse(&draft.text(), CONFIG).map_err(|error| Failure::usage(error.to_string()))
     };
-    sound(&draft)?;
-    if let Some(board) = &board {
-        made.extend(board.broker.files().map_err(Failure::failed)?);
+    sound(&Draft { more_devices: Vec::new(), ..draft.clone() })?;
+    for ((host, seen), drafted) in hosts.all().iter().zip(&seen).zip(&draft.hosts) {
+        if !seen.agent && names.len() > 1 {
+            ports::check_links(&hosts, host, &drafted.links, options.yes)?;
+        }
     }
-    let logins = bmc::log_in(&hosts, &options.bmc, &known, &draft)?;
-    for (host, login) in draft.hosts.iter_mut().zip(logins) {
-        made.extend(host.take_login(login));
+    if let Some(board) = &board {
+        made.extend(board.broker.files(&board.password).map_err(Failure::failed)?);
+    }
+    let mut given = options.bmc.clone();
+    if let Some(import) = &import {
+        import.add_bmcs(&mut given)?;
+        made.extend(import.secrets());
+    }
+    if !options.no_bmc {
+        let logins = bmc::log_in(&hosts, &given, &known, &draft)?;
+        for (host, login) in draft.hosts.iter_mut().zip(logins) {
+            made.extend(host.take_login(login));
+        }
     }
 
     let text = draft.text();
@@ -185,27 +214,47 @@ pub(crate) fn run(options: &Options) -> Ended {
     for warning in cluster.warnings().into_iter().chain(own_data(&options.workload, &seen)) {
         print(&format!("warning: {warning}\n"));
     }
-    print(&format!(
-        "{CONFIG}, the keys and the passwords were copied to {}.\nCheck {CONFIG}, then run `palisade start`\n",
-        names.join(", ")
-    ));
-    print(&offer_watchdog(draft.watchdog.as_deref()));
-    print(&offer_guests(&hosts));
+    print(&format!("{CONFIG}, the keys and the passwords were copied to {}.\n", names.join(", ")));
+    match &import {
+        Some(import) => import.save_workloads()?,
+        None => print(&(next_steps(&cluster, &seen) + &offer_guests(&hosts))),
+    }
     Ok(ExitCode::SUCCESS)
 }
 
-/// `device` is the hardware watchdog that every host has.
-fn offer_watchdog(device: Option<&std::path::Path>) -> String {
+/// Lets the operator decline each shared network after the first one. `links` has the addresses of each host.
+fn offer_links(names: &[String], links: &mut [Vec<Ipv4Addr>], yes: bool) -> Result<(), Failure> {
+    for network in (1..links.iter().map(Vec::len).min().unwrap_or(0)).rev() {
+        let addresses = names
+            .iter()
+            .zip(&*links)
+            .filter_map(|(name, links)| Some(format!("{name} {}", links.get(network)?)));
+        print(&format!(
+            "The hosts share another network: {}. As a further link, it lets them bear the loss of a switch.\n",
+            addresses.collect::<Vec<_>>().join(", ")
+        ));
+        if !yes && terminal::is_interactive() && !terminal::agrees("Type yes to use it: ")? {
+            for links in links.iter_mut() {
+                links.remove(network);
+            }
+        }
+    }
+    Ok(())
+}
+
+fn next_steps(cluster: &Cluster, seen: &[HostFacts]) -> String {
     let cord = "If a host loses its power together with its BMC, as by a pulled cord, its workloads";
-    match device {
-        Some(device) => format!(
-            "Every host has the hardware watchdog {}. {cord} recover by themselves only with it. To use it, run `palisade check watchdog` \
-             on each host, which resets the host. Then remove the # before [watchdog] and its settings in {CONFIG}, and run `palisade push`\n",
-            device.display()
-        ),
-        None => format!(
-            "No hardware watchdog was found that every host has. {cord} wait for `palisade confirm`. `palisade check hardware` shows what a host lacks\n"
-        ),
+    if cluster.devices.is_empty() {
+        "Without a fence device, a failover waits until the lost host's watchdog has reset it, and no host can be switched off or on.\n\
+         Run `palisade watchdog setup`, then `palisade start`\n".to_owned()
+    } else if seen.iter().all(|host| host.watchdog.is_some()) {
+        format!(
+            "Run `palisade start` next\n{cord} recover by themselves only after `palisade watchdog setup`\n"
+        )
+    } else {
+        format!(
+            "Run `palisade start` next\nNot every host has a hardware watchdog. {cord} wait for `palisade confirm`. `palisade check hardware` shows what a host lacks\n"
+        )
     }
 }
 
@@ -242,9 +291,9 @@ fn own_data(workloads: &[(String, String)], hosts: &[HostFacts]) -> Vec<String> 
     if hosts.len() > 1 { workloads.iter().filter_map(told).collect() } else { Vec::new() }
 }
 
-/// A host as it was typed: a name or an address, with or without `root@`.
+/// A host as it was typed: a name or an address, with or without `USER@`.
 pub(crate) fn host(typed: &str) -> Result<Host, Failure> {
-    let (user, target) = typed.rsplit_once('@').unwrap_or(("root", typed));
+    let target = typed.rsplit_once('@').map_or(typed, |(_, target)| target);
     let own = this_host::host_name()?;
     let (is_own, name) = match target.parse::<IpAddr>() {
         Ok(address) => (this_host::addresses()?.iter().any(|(own, _)| *own == address), target),
@@ -252,13 +301,6 @@ pub(crate) fn host(typed: &str) -> Result<Host, Failure> {
         Err(_) if short(target).eq_ignore_ascii_case(&own) => (true, own.as_str()),
         Err(_) => (false, short(target)),
     };
-    if user != "root" && !is_own {
-        return Err(Failure::usage(format!(
-            "{typed}: to log in as a user other than root, write `Host {0}` and `User {user}` into /root/.ssh/config, then run the command again with `{0}`. `palisade push` and `palisade start` \
-             need this too",
-            short(target)
-        )));
-    }
     Ok(Host { name: name.to_owned(), at: (!is_own).then(|| typed.to_owned()) })
 }
 
@@ -285,12 +327,6 @@ fn key(path: &str) -> Result<Zeroizing<Vec<u8>>, Failure> {
     }
 }
 
-/// The watchdog's device, if it is the same on all hosts.
-fn shared(hosts: &[HostFacts]) -> Option<PathBuf> {
-    let first = hosts.first()?.watchdog.clone();
-    first.filter(|device| hosts.iter().all(|host| host.watchdog.as_ref() == Some(device)))
-}
-
 /// A workload may run on all hosts. It stays where it runs now, if it can, or else at that site.
 fn workload(name: &str, unit: &str, hosts: &[(&str, &HostFacts)], sites: &[Option<String>]) -> DraftWorkload {
     let runs = |seen: &HostFacts| seen.running.iter().any(|running| running == unit);
@@ -311,6 +347,7 @@ mod tests {
         let own = this_host::host_name().unwrap();
         for (typed, name, at) in [
             ("b-1.example.org", "b-1", Some("b-1.example.org")),
+            ("admin@b-1", "b-1", Some("admin@b-1")),
             ("root@b-1", "b-1", Some("root@b-1")),
             ("root@192.0.2.1", "192.0.2.1", Some("root@192.0.2.1")),
             (own.as_str(), own.as_str(), None),
@@ -318,11 +355,6 @@ mod tests {
             let host = host(typed).unwrap();
             assert_eq!((host.name.as_str(), host.at.as_deref()), (name, at), "{typed}");
         }
-        let refused = host("admin@b-1.example.org").unwrap_err();
-        assert!(
-            refused.status == 2 && refused.message.contains("`Host b-1` and `User admin`"),
-            "{refused:?}"
-        );
     }
 
     #[test]

@@ -225,7 +225,7 @@ fn look(units: &[String]) -> Result<HostFacts, Failure> {
         machine: identity::machine_uuid().map_err(|error| Failure::failed(error.to_string()))?,
         addresses: this_host::addresses()?,
         bmc: lan,
-        watchdog: watchdog::found(),
+        watchdog: watchdog::found(false),
         configuration: written(Path::new(CONFIG)),
         keys: configuration(Path::new(CONFIG))
             .map(|cluster| crate::parcel::key_files(&cluster))

@@ -1,5 +1,7 @@
 //! `palisade start`: from a configuration that every host has to a cluster that guards its workloads.
 
+mod from_pacemaker;
+
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -18,10 +20,10 @@ use palisade_os::wait::{Poll, Unreached, until};
 use crate::command::{Ended, Failure, print};
 use crate::commands::enforce::enforce;
 use crate::commands::status;
-use crate::facts::{have_units, look_at};
-use crate::files::{CONFIG, written};
+use crate::facts::{have_configuration, have_units, look_at};
+use crate::files::written;
 use crate::hosts::{Hosts, of_cluster, together};
-use crate::{fence_paths, socket, tasks, terminal};
+use crate::{fence_paths, pacemaker, socket, tasks, terminal};
 
 /// From the last agent's start to a quorum, and from there to a workload's start. The rest is the workloads' own.
 const ABOUT: &str = "10 s";
@@ -39,11 +41,11 @@ const ENFORCES: &str = "--shadow cannot be used, because the fencing mode in clu
 /// Start the cluster that `palisade init` has set up, and protect its workloads.
 ///
 /// If workloads are running, you are asked before they are interrupted. If every fence device works from every host, shadow mode ends.
-/// From then on, an unreachable host is powered off.
+/// From then on, an unreachable host is powered off. After `palisade init --from-pacemaker`, the workloads are taken over from Pacemaker.
 #[derive(Debug, Args)]
 #[command(after_help = examples!("start", "start --shadow"))]
 pub(crate) struct Options {
-    /// Stay in shadow mode: fences are only recorded, and no host is switched off.
+    /// Stay in shadow mode: fences are only recorded, and no host is switched off. Pacemaker keeps its workloads.
     #[arg(long)]
     shadow: bool,
     /// Interrupt running workloads without asking.
@@ -56,27 +58,32 @@ pub(crate) fn run(options: &Options) -> Ended {
 }
 
 fn start(stay_in_shadow: bool, yes: bool) -> Ended {
-    let written = written()?;
+    let mut written = written()?;
     if stay_in_shadow && written.cluster().fencing.mode == FencingMode::Enforce {
         return Err(Failure::usage(ENFORCES));
     }
     let hosts = Hosts::reach(of_cluster(written.cluster())?)?;
     let names: Vec<&str> = hosts.all().iter().map(|host| host.name.as_str()).collect();
-    let mut different = Vec::new();
     let seen = look_at(&hosts, [])?;
     have_units(&seen)?;
-    for (name, seen) in names.iter().zip(seen) {
-        if seen.configuration.as_deref() != Some(written.text()) {
-            different
-                .push(format!("{name}: {CONFIG} differs from the file on this host. Run `palisade push`"));
-        }
-    }
-    if !different.is_empty() {
-        return Err(together(&different));
-    }
+    have_configuration(&hosts, &seen, written.text())?;
     let mut running = Vec::new();
     for (name, workloads) in names.iter().zip(hosts.ask_all(&tasks::running())?) {
         running.extend(workloads.into_iter().map(|workload| ((*name).to_owned(), workload)));
+    }
+    let imported = pacemaker::workloads()?;
+    if imported.is_none()
+        && let Some(host) = from_pacemaker::hosts_of(&hosts)?.first()
+    {
+        let conflict = format!(
+            "Pacemaker runs on {host}, and may start the same services. Run this command where you ran `palisade init` with --from-pacemaker, or stop Pacemaker"
+        );
+        if !running.is_empty()
+            || written.cluster().workloads.iter().any(|workload| workload.addresses().next().is_some())
+        {
+            return Err(Failure::failed(conflict));
+        }
+        terminal::accept(&[conflict], yes)?;
     }
     if !running.is_empty() {
         print(&interruption(&running));
@@ -86,6 +93,12 @@ fn start(stay_in_shadow: bool, yes: bool) -> Ended {
     }
     let stopped = Instant::now();
     take_over(&hosts, &written, &names).map_err(|failure| still_stopped(failure, &running))?;
+    if let Some(workloads) = imported
+        && !stay_in_shadow
+    {
+        from_pacemaker::take_over(&hosts, &written, &workloads, yes)?;
+        written = crate::files::written()?;
+    }
     // A workload that does not start is shown by the status below.
     let up = wait(WORKLOAD_LIMIT, all_answer).is_ok();
     if up && !running.is_empty() {
@@ -167,8 +180,14 @@ fn guard(hosts: &Hosts, written: &Written, stay_in_shadow: bool, yes: bool) -> R
         return Ok(());
     }
     let unfenced = fence_paths::unprovable(written.cluster());
-    let mut gaps: Vec<String> =
-        unfenced.iter().map(|host| format!("{host}: the host has no fence device")).collect();
+    let mut gaps: Vec<String> = unfenced
+        .iter()
+        .map(|host| {
+            format!(
+                "{host}: the host has no fence device. Add a [[device]], or run `palisade watchdog setup`"
+            )
+        })
+        .collect();
     gaps.extend(hosts.ask_all(&tasks::fences(None)).err().map(|failure| failure.message));
     if !gaps.is_empty() {
         let effect = if in_shadow {

@@ -1,18 +1,22 @@
-//! Installs the package on a host that lacks it: from this host's repository, or else as a copy of this host's own package.
+//! Installs a package on a machine that lacks it, from this host's repository. Without one, a host gets a copy of this host's own package,
+//! and the witness a file of the operator.
+
+use std::io::Read as _;
+use std::os::unix::fs::MetadataExt as _;
 
 use palisade_os::program::{self, TimeLimit};
 
-use super::{Host, Hosts};
+use super::{Host, Hosts, login};
 use crate::command::print;
 use crate::terminal;
 
-/// Where the manual puts the repository's file, and the commands that install the version `$2` from it.
+/// Where the manual puts the repository's file, and the commands that install the version `$2` of the package `$3` from it.
 const REPOSITORIES: [(&str, &str); 2] = [
     (
         "/etc/apt/sources.list.d/palisade.sources",
-        r#"apt-get -qq update; apt-get -qq -o DPkg::Lock::Timeout=120 install "palisade=$2-*""#,
+        r#"apt-get -qq update; apt-get -qq -o DPkg::Lock::Timeout=120 install "$3=$2-*""#,
     ),
-    ("/etc/yum.repos.d/palisade.repo", r#"dnf --quiet --assumeyes install "palisade-$2""#),
+    ("/etc/yum.repos.d/palisade.repo", r#"dnf --quiet --assumeyes install "$3-$2""#),
 ];
 /// A repository that the host has already stays as it is.
 const ADD_REPOSITORY: &str =
@@ -23,21 +27,15 @@ const INSTALL_COPY: &str = r#"file=$(mktemp --suffix .deb) && trap 'rm -f "$file
 /// Fails with a sentence that says why the host still lacks the package.
 pub(super) fn install(hosts: &Hosts, host: &Host, yes: bool) -> Result<(), String> {
     let name = &host.name;
-    let mut why = "This host has neither Palisade's repository nor its Debian package".to_owned();
-    for (path, commands) in REPOSITORIES {
-        let Ok(repository) = std::fs::read(path) else { continue };
-        print(&format!("{name}: installing the package palisade from the repository\n"));
-        let script = format!("{ADD_REPOSITORY} {commands}");
-        match hosts.run(host, &["sh", "-c", &script, "sh", path, env!("CARGO_PKG_VERSION")], &repository) {
-            Ok(_) => return Ok(()),
-            Err(error) => why = format!("The installation from the repository has failed: {error}"),
-        }
-        print(&format!("{name}: {why}\n"));
+    if from_repository(hosts, host, "palisade")? {
+        return Ok(());
     }
     let mut status =
         program::command("dpkg-query", &["--show", "--showformat=${db:Status-Status}", "palisade"]);
     if !program::stdout(&mut status, TimeLimit::QUESTION).is_ok_and(|status| status.trim() == "installed") {
-        return Err(why);
+        return Err(
+            "This host has neither a working repository of Palisade nor its Debian package".to_owned()
+        );
     }
     let question = format!(
         "{name} does not have the package palisade. Type yes to install a copy of this host's package there: "
@@ -52,4 +50,55 @@ pub(super) fn install(hosts: &Hosts, host: &Host, yes: bool) -> Result<(), Strin
         .map_err(|error| format!("The copy of this host's package has failed: {error}"))?;
     print(&format!("{name}: a copy of this host's package palisade was installed\n"));
     Ok(())
+}
+
+/// Fails with a sentence that says why the machine still lacks the witness.
+pub(crate) fn install_witness(hosts: &Hosts, host: &Host, yes: bool) -> Result<(), String> {
+    if from_repository(hosts, host, "palisade-witness")? {
+        return Ok(());
+    }
+    let architecture = hosts.run(host, &["dpkg", "--print-architecture"], b"");
+    let architecture = architecture.map_err(|_| "Install it there, then run the same command again")?;
+    let path = format!(
+        "./palisade-witness_{}-1_{}.deb",
+        env!("CARGO_PKG_VERSION"),
+        String::from_utf8_lossy(&architecture).trim()
+    );
+    let unreadable = |error| {
+        format!("{path}: {error}. Copy this file into the current directory, then run the same command again")
+    };
+    let mut file = std::fs::File::open(&path).map_err(unreadable)?;
+    // Every user can write to a folder such as /tmp.
+    let owner = file.metadata().map_err(unreadable)?.uid();
+    if owner != 0 && login::operator().is_none_or(|operator| operator.uid.as_raw() != owner) {
+        return Err(format!("{path} belongs to another user. If you trust it, run `chown root {path}`"));
+    }
+    if !yes && !terminal::takes_offer(&format!("Type yes to install {path} on {}: ", host.name))? {
+        return Err(format!("To install {path} there, add --yes"));
+    }
+    let mut package = Vec::new();
+    file.read_to_end(&mut package).map_err(unreadable)?;
+    let installed = hosts.run(host, &["sh", "-c", INSTALL_COPY], &package);
+    installed.map(drop).map_err(|error| format!("The installation of {path} has failed: {error}"))
+}
+
+/// Whether this host has a repository, and the package was installed from it.
+fn from_repository(hosts: &Hosts, host: &Host, package: &str) -> Result<bool, String> {
+    let name = &host.name;
+    for (path, commands) in REPOSITORIES {
+        let Some(repository) = palisade_os::file::read_if_exists(path.as_ref())? else { continue };
+        print(&format!("{name}: installing the package {package} from the repository\n"));
+        let script = format!("{ADD_REPOSITORY} {commands}");
+        match hosts.run(
+            host,
+            &["sh", "-c", &script, "sh", path, env!("CARGO_PKG_VERSION"), package],
+            &repository,
+        ) {
+            Ok(_) => return Ok(true),
+            Err(error) => {
+                print(&format!("{name}: The installation from the repository has failed: {error}\n"))
+            }
+        }
+    }
+    Ok(false)
 }

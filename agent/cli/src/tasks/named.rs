@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use palisade_client::guests::Guest;
 use palisade_copies::setup::{self, DatabaseFacts, Findings, Needs, Route};
@@ -17,8 +18,10 @@ use palisade_proto::HostId;
 use zeroize::Zeroizing;
 
 use super::Task;
+use crate::commands::watchdog::here::{self as watchdog, WatchdogFacts};
 use crate::commands::{init, remote, rotate_keys};
 use crate::files::{CONFIG, configuration};
+use crate::port_probe::{self, Port};
 use crate::this_host;
 
 /// Each function here makes a [`Task`]. Its body runs on the host that is asked.
@@ -48,6 +51,23 @@ macro_rules! tasks {
 tasks! {
     /// The host's own address from which it reaches each of these.
     fn links(peers: &[IpAddr]) -> Vec<Option<IpAddr>> { Ok(peers.iter().map(|peer| this_host::towards(*peer).ok()).collect()) }
+    fn stand_in_for_agent(links: &[SocketAddr]) -> () { port_probe::stand_in(links) }
+    fn end_stand_in(links: &[SocketAddr]) -> () { port_probe::end(links) }
+    fn silent_ports(ports: &[Port], limit: &Duration) -> Vec<Port> { port_probe::silent(ports, *limit) }
+    /// Fails unless the host can log in to all others.
+    fn reach_hosts() -> () {
+        let hosts = configuration(Path::new(CONFIG)).and_then(|cluster| crate::hosts::of_cluster(&cluster));
+        hosts.and_then(crate::hosts::Hosts::reach).map(drop).map_err(|failure| failure.message)
+    }
+    /// Fails if the host would take over no workloads with this configuration, such as for a unit that starts at boot.
+    fn check_armed(configuration: &str) -> () { crate::starts::check_armed(configuration) }
+    fn runs_pacemaker() -> bool { crate::pacemaker::runs() }
+    fn find_watchdog(never_paused: &bool) -> PathBuf { watchdog::find(*never_paused) }
+    fn watchdog_facts(configuration: &str) -> WatchdogFacts { watchdog::facts(configuration) }
+    fn keep_watchdog_on_reboot() -> () { watchdog::keep_on_reboot() }
+    fn running_guests() -> Vec<String> { watchdog::running_guests() }
+    /// It answers only if the watchdog fails.
+    fn test_watchdog(configuration: &str) -> () { watchdog::test(configuration) }
     /// For a BMC that its own host cannot reach.
     fn certificate(address: &SocketAddr) -> init::Shown { init::certificate(*address) }
     fn remove_key(path: &Path, digest: &[u8]) -> bool { rotate_keys::remove_key(path, digest) }

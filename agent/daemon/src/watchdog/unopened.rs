@@ -12,9 +12,9 @@ use super::{MAGIC_CLOSE, WatchdogError};
 const CLASS: &str = "/sys/class/watchdog";
 
 /// The first watchdog of this host that can prove that the host is off.
-pub fn found() -> Option<PathBuf> {
+pub fn found(never_paused: bool) -> Option<PathBuf> {
     devices().into_iter().find(|device| {
-        check_unopened(device, &sysfs_of(device)).is_ok() && stands_still(device, false).is_none()
+        check_unopened(device, &sysfs_of(device)).is_ok() && stands_still(device, never_paused).is_none()
     })
 }
 

@@ -7,7 +7,7 @@ use clap::Args;
 use palisade_core::config::{Cluster, Device};
 
 use crate::command::{Ended, Failure, print, table};
-use crate::fence_paths::{Verdict, power, reached, unfenced, verdicts};
+use crate::fence_paths::{Verdict, power, reached, unprovable, verdicts};
 use crate::files::{Checked, configuration};
 
 /// Log in to every fence device and read its permissions, identity and power state. Switches nothing.
@@ -23,6 +23,12 @@ pub(crate) fn run(options: &Options) -> Ended {
 
 fn check(config: &Path) -> Ended {
     let cluster = configuration(config)?;
+    if cluster.devices.is_empty() && unprovable(&cluster).is_empty() {
+        print(
+            "no fence device is configured. The cluster relies on its watchdogs, and `palisade status` shows whether they cover each loss\n",
+        );
+        return Ok(ExitCode::SUCCESS);
+    }
     if cluster.devices.is_empty() {
         return Err(Failure::failed(
             "no fence device is configured, so no host can be fenced. Add a [[device]] for each host to cluster.toml",
@@ -38,7 +44,7 @@ fn check(config: &Path) -> Ended {
         );
     }
     let unproven = verdicts.iter().filter(|verdict| verdict.is_err()).count();
-    let unfenced = unfenced(&cluster);
+    let unfenced = unprovable(&cluster);
     if unproven > 0 {
         return Err(Failure::failed(format!(
             "{unproven} of {} fence devices do not work. The table above shows why",

@@ -27,6 +27,7 @@ const PATIENCE: Duration = Duration::from_secs(10);
 ///
 /// After the reset, run the command again to see the result. If the test has passed, the agent uses the short `device_timeout` on this
 /// host, so that its workloads recover sooner after a power failure. If it has failed, the agent does not arm the watchdog.
+/// `palisade watchdog setup` runs this test on all hosts in turn.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(flatten)]
@@ -37,10 +38,7 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> Ended {
-    let boot = identity::boot_id().map_err(|error| Failure::failed(error.to_string()))?.to_string();
-    let last = WATCHDOG_TEST
-        .read_if_intact::<Trial>(Path::new(NOTE))
-        .map_err(|error| Failure::failed(error.to_string()))?;
+    let (boot, last) = last_test()?;
     if let Some(last) = last.as_ref().filter(|last| last.boot != boot && !last.was_shown) {
         note(&Trial { was_shown: true, ..last.clone() })?;
         return result(last).map(|result| {
@@ -52,14 +50,27 @@ pub(crate) fn run(options: &Options) -> Ended {
     let path = options.checked.path();
     let has_cluster = path != Path::new(CONFIG) || palisade_client::is_set_up();
     let cluster = has_cluster.then(|| configuration(path)).transpose()?;
-    let (device, timeout, long, margin) = match cluster.as_ref().and_then(|cluster| cluster.watchdog.as_ref())
-    {
+    test(cluster.as_ref().and_then(|cluster| cluster.watchdog.as_ref()), options.yes)
+}
+
+/// The id of this boot, and the record of the last test.
+pub(crate) fn last_test() -> Result<(String, Option<Trial>), Failure> {
+    let boot = identity::boot_id().map_err(|error| Failure::failed(error.to_string()))?.to_string();
+    let last =
+        WATCHDOG_TEST.read_if_intact(Path::new(NOTE)).map_err(|error| Failure::failed(error.to_string()))?;
+    Ok((boot, last))
+}
+
+/// Returns only if the watchdog does not reset this host.
+pub(crate) fn test(configured: Option<&palisade_core::config::Watchdog>, yes: bool) -> Ended {
+    let (boot, last) = last_test()?;
+    let (device, timeout, long, margin) = match configured {
         Some(configured) => {
             let ms = |length: palisade_proto::Duration| Duration::from_millis(length.0);
             let timeout = configured.short_timeout().unwrap_or(configured.timeout);
             (configured.device.clone(), ms(timeout), ms(configured.timeout), ms(configured.margin))
         }
-        None => (watchdog::found().ok_or_else(|| Failure::failed(NONE))?, TIMEOUT, LONG_TIMEOUT, MARGIN),
+        None => (watchdog::found(false).ok_or_else(|| Failure::failed(NONE))?, TIMEOUT, LONG_TIMEOUT, MARGIN),
     };
     if !palisade_client::is_absent(Path::new(palisade_client::SOCKET)) {
         return Err(Failure::failed(
@@ -72,7 +83,7 @@ pub(crate) fn run(options: &Options) -> Ended {
         device.display(),
         timeout.as_secs()
     );
-    if !options.yes && !terminal::agrees(&question)? {
+    if !yes && !terminal::agrees(&question)? {
         return Err(Failure::failed("nothing was done"));
     }
     let (hardware, timeout_ms, margin_ms) = (Trial::hardware_of(&device), millis(timeout), millis(margin));
@@ -94,7 +105,7 @@ pub(crate) fn run(options: &Options) -> Ended {
 }
 
 /// Why there is nothing to test.
-const NONE: &str = "this host has no watchdog that keeps running while the host is frozen, or its driver is not loaded. /usr/share/doc/palisade/manual/reference/watchdogs.md#drivers lists the \
+pub(crate) const NONE: &str = "this host has no watchdog that keeps running while the host is frozen, or its driver is not loaded. /usr/share/doc/palisade/manual/reference/watchdogs.md#drivers lists the \
     drivers, and says how to load them";
 
 /// Starts the watchdog and does not feed it. Returns only if the watchdog fails. A device that refuses a short time-out gets the `long` one.

@@ -12,7 +12,7 @@ use crate::commands::init::{self, DraftHost, Target, misnamed};
 use crate::commands::push::{outdated, push_with};
 use crate::facts::{HostFacts, have_units, look_at};
 use crate::files::written;
-use crate::hosts::{Host, Hosts, Purpose, of_cluster, together};
+use crate::hosts::{Host, Hosts, Purpose, of_cluster, root_keys, together};
 use crate::parcel::Made;
 use crate::tasks;
 
@@ -60,6 +60,7 @@ pub(crate) fn run(options: &Options) -> Ended {
     let seen = look_at(&hosts, [])?;
     have_units(&seen)?;
     let status = change::status(&seen)?;
+    root_keys::offer(&hosts, &seen, options.yes)?;
     let (Some(host), Some(facts)) = (hosts.all().last(), seen.last()) else {
         return Err(change::unseen(&options.host));
     };

@@ -16,7 +16,7 @@ use crate::facts::{HostFacts, have_units, look_at};
 use crate::fence_paths::gaps_of;
 use crate::files::written;
 use crate::guests::refill::Refill;
-use crate::hosts::{Host, Hosts, Purpose, of_cluster, together};
+use crate::hosts::{Host, Hosts, Purpose, of_cluster, root_keys, together};
 use crate::parcel::Made;
 use crate::{orders, tasks};
 
@@ -69,6 +69,7 @@ pub(crate) fn run(options: &Options) -> Ended {
     let seen = look_at(&hosts, [])?;
     have_units(&seen)?;
     let status = change::status(&seen)?;
+    root_keys::offer(&hosts, &seen, options.yes)?;
     let found = hosts.all().iter().zip(&seen).find(|(host, _)| host.name == name);
     let Some((host, facts)) = found else { return Err(change::unseen(name)) };
     let obstacles = obstacles(&before, old, facts, status.as_ref());

@@ -88,7 +88,22 @@ pub(super) struct Operation<'a> {
     pub(super) options: Settings<'a>,
 }
 
+impl Resource<'_> {
+    /// Whether it is DRBD with one primary, which Palisade promotes itself.
+    pub(super) fn is_drbd(&self) -> bool {
+        let [primitive] = self.primitives.as_slice() else { return false };
+        let has_one_primary = ["promoted-max", "master-max"]
+            .iter()
+            .all(|name| primitive.meta.peek(name).is_none_or(|most| most == "1"));
+        self.shape == Shape::Promotable && primitive.is_drbd() && has_one_primary
+    }
+}
+
 impl Primitive<'_> {
+    pub(super) fn is_drbd(&self) -> bool {
+        self.agent_name() == "ocf:linbit:drbd" && self.options.peek("drbd_resource").is_some()
+    }
+
     /// As `crm` and `pcs` write an agent.
     pub(super) fn agent_name(&self) -> String {
         let parts = [self.class, self.provider, self.agent].into_iter().filter(|part| !part.is_empty());

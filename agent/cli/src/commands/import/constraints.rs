@@ -164,7 +164,16 @@ impl<'a> Constraints<'a> {
         {
             return Err(OPTIONAL);
         }
-        if says(&["first-action", "then-action", "action"], &|action| action != "start") {
+        // To start the part `drbd` is to promote it.
+        let is_start = |(set, name): (&Set<'_>, &str)| match set
+            .element
+            .attribute(if set.element.tag() == "resource_set" { "action" } else { name })
+        {
+            None | Some("start") => true,
+            Some("promote") => set.members.iter().all(|id| names.drbd.contains(id)),
+            Some(_) => false,
+        };
+        if !sets.iter().zip(["first-action", "then-action"].into_iter().cycle()).all(is_start) {
             return Err(OTHER_ACTIONS);
         }
         if says(&["require-all"], &|all| is_false(Some(all))) {
@@ -239,6 +248,8 @@ struct Names<'r, 'a> {
     resources: BTreeMap<&'a str, Vec<&'a str>>,
     /// The resources that are not part of another one.
     outer: Vec<&'a str>,
+    /// Those of them that become a part `drbd`.
+    drbd: Vec<&'a str>,
     nodes: &'r [Member<'a>],
 }
 
@@ -253,7 +264,9 @@ impl<'r, 'a> Names<'r, 'a> {
         let all = resources.iter().map(|resource| resource.id).chain(primitives);
         names.extend(all.map(|id| (id, vec![id])));
         let outer = resources.iter().map(|resource| resource.id).collect();
-        Self { reader, resources: names, outer, nodes }
+        let drbd =
+            resources.iter().filter(|resource| resource.is_drbd()).map(|resource| resource.id).collect();
+        Self { reader, resources: names, outer, drbd, nodes }
     }
 
     /// Pacemaker does not look for resources inside of others.

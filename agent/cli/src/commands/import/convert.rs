@@ -25,7 +25,11 @@ const MAINTENANCE: &str = "host<|s> {} <is|are> in maintenance in Pacemaker. Aft
 const NO_DEVICE: &str = "host<|s> {} <has|have> no fence device, so no other host can switch <it|them> off. `palisade describe` on <this host|each of these hosts> prints a [[device]] for its BMC";
 const NOT_YET: &str = "workload<|s> {} <starts|start> without waiting for the workloads in brackets, which are commented out. Once these are in use, write their names into `start_after`";
 const ONLY_AT_START: &str = "workload<|s> {} <waits|wait> for the workloads in brackets only when <it starts|they start>. If those stop later, <it keeps|they keep> running";
-const EXAMPLE: &str = "the values marked EXAMPLE in the new file are not real. Run `palisade describe` on each host, and copy `machine`, `links` and `guid` from its output";
+const EXAMPLE: &str = "the values marked EXAMPLE in the new file are not real. `palisade init NAME HOST... --from-pacemaker` finds the real ones, and takes the passwords and certificates along";
+
+/// The messages about steps that `palisade init` takes, or names by itself.
+pub(super) const DONE_BY_INIT: [&str; 6] =
+    [EXAMPLE, WITNESS, NO_DEVICE, devices::SECRET, devices::NO_ADDRESS, devices::CERTIFICATE];
 
 #[derive(Debug)]
 pub(crate) struct Imported {
@@ -36,21 +40,35 @@ pub(crate) struct Imported {
 
 /// Makes a configuration of a CIB, or of its `configuration` alone.
 pub(crate) fn imported(xml: &str) -> Result<Imported, String> {
+    let document = parse(xml)?;
+    let account = Account::default();
+    let (_, text, messages) = converted(&document, &account)?;
+    Ok(Imported { text, messages: messages.lines() })
+}
+
+pub(super) fn parse(xml: &str) -> Result<Document<'_>, String> {
     let options = ParsingOptions { nodes_limit: ELEMENTS_MAX, ..ParsingOptions::default() };
-    let document = Document::parse_with_options(xml, options)
-        .map_err(|error| format!("the input is not valid XML: {error}"))?;
-    let (account, mut messages) = (Account::default(), Messages::default());
-    let cib = cib::read(Element::new(configuration(&document)?, &account), &mut messages)?;
+    Document::parse_with_options(xml, options).map_err(|error| format!("the input is not valid XML: {error}"))
+}
+
+/// The new file in its parts and as text, and what is to be said of it.
+pub(super) fn converted<'a>(
+    document: &'a Document<'a>,
+    account: &'a Account,
+) -> Result<(Draft<'a>, String, Messages), String> {
+    let mut messages = Messages::default();
+    let cib = cib::read(Element::new(configuration(document)?, account), &mut messages)?;
     let hosts = hosts(&cib, &mut messages)?;
     let workloads = workloads::workloads(&cib, &hosts, &mut messages)?;
     let devices = devices::devices(&cib, &hosts, &mut messages);
     let uses_watchdog = devices.uses_watchdog || cib.properties.says("have-watchdog", is_true);
     let name = cib.properties.get("cluster-name").unwrap_or_default();
-    let mut draft = Draft { name, hosts, uses_watchdog, devices: devices.devices, workloads };
+    let mut draft =
+        Draft { name, hosts, uses_watchdog, devices: devices.devices, secrets: devices.secrets, workloads };
     let text = accepted::text(&mut draft, &mut messages);
     tell(&cib, &draft, &mut messages);
     leftovers::tell(&cib, &mut messages);
-    Ok(Imported { text, messages: messages.lines() })
+    Ok((draft, text, messages))
 }
 
 fn configuration<'a>(document: &'a Document<'a>) -> Result<Node<'a, 'a>, String> {

@@ -6,7 +6,10 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
+use zeroize::Zeroizing;
+
 use super::cib::{Cib, Primitive};
+use super::for_init::BmcLogin;
 use super::messages::{Messages, Weight};
 use super::parts::is_secret;
 use super::settings::Settings;
@@ -44,14 +47,16 @@ const NO_TEMPLATE: &str = "fence device<|s> {} <was|were> left out, because <its
 const NO_LEVEL: &str = "fence device<|s> {} <was|were> left out for the hosts in brackets, because the fencing levels of these hosts do not use <it|them>";
 const DELAY: &str = "{} <was|were> left out. Hosts cannot fence each other at the same time, because only hosts with a quorum fence";
 /// Also for clusters that say so in an option.
-pub(super) const WATCHDOG_USED: &str = "the Pacemaker cluster uses a watchdog ({}). Palisade uses the hardware watchdog itself. Remove the package sbd, run `palisade check watchdog` on each host, then remove the # before the lines of [watchdog] in the new file";
-const SECRET: &str = "secrets were not copied. Create each of these files with `install -m 600 /dev/null FILE`, and write the secret into it with an editor: {}";
-const NO_ADDRESS: &str = "the address<|es> of fence device<|s> {} <is|are> not numeric. Write the IP address of the BMC into `address`, because names may fail to resolve in an outage";
-const CERTIFICATE: &str = "write the certificate of each BMC, or of the CA that signed it, into the file in brackets: {}. `openssl s_client -connect ADDRESS:443 </dev/null | openssl x509` prints it";
+pub(super) const WATCHDOG_USED: &str = "the Pacemaker cluster uses a watchdog ({}). Palisade uses the hardware watchdog itself. Once Pacemaker is stopped, remove the package sbd, and run `palisade watchdog setup`";
+pub(super) const SECRET: &str = "secrets were not copied. Create each of these files with `install -m 600 /dev/null FILE`, and write the secret into it with an editor: {}";
+pub(super) const NO_ADDRESS: &str = "the address<|es> of fence device<|s> {} <is|are> not numeric. Write the IP address of the BMC into `address`, because names may fail to resolve in an outage";
+pub(super) const CERTIFICATE: &str = "write the certificate of each BMC, or of the CA that signed it, into the file in brackets: {}. `openssl s_client -connect ADDRESS:443 </dev/null | openssl x509` prints it";
 const BMC_KEY: &str = "the BMC key Kg of fence device<|s> {} must be written as text, not in hexadecimal";
 
+/// The secrets of fence agents that the CIB has, by the file that is to get each.
+pub(super) type Secrets = BTreeMap<String, Zeroizing<Vec<u8>>>;
+
 /// A fence device.
-#[derive(Debug)]
 pub(super) struct Device {
     pub(super) name: String,
     /// The ids of the stonith resource, and of its fencing level.
@@ -61,21 +66,22 @@ pub(super) struct Device {
     pub(super) kind: &'static str,
     /// Written values, each with a remark if it is only an example.
     pub(super) settings: Vec<(&'static str, String, &'static str)>,
+    pub(super) bmc: Option<BmcLogin>,
     /// Why it is written as a comment.
     pub(super) held: Vec<String>,
 }
 
 /// The fence devices that the stonith resources describe.
-#[derive(Debug)]
 pub(super) struct Devices<'m> {
     pub(super) devices: Vec<Device>,
+    pub(super) secrets: Secrets,
     pub(super) uses_watchdog: bool,
     messages: &'m mut Messages,
 }
 
 pub(super) fn devices<'m>(cib: &Cib<'_>, hosts: &[&str], messages: &'m mut Messages) -> Devices<'m> {
     let topology = Topology::read(cib, hosts, messages);
-    let mut found = Devices { devices: Vec::new(), uses_watchdog: false, messages };
+    let mut found = Devices { devices: Vec::new(), secrets: Secrets::new(), uses_watchdog: false, messages };
     let all = cib.resources.iter().flat_map(|resource| &resource.primitives);
     for primitive in all.filter(|primitive| primitive.is_fence_device()) {
         if WATCHDOG.contains(&primitive.agent) {
@@ -146,7 +152,8 @@ impl Devices<'_> {
             };
             let sources = [(*id).to_owned(), constraint.to_owned()];
             let (fences, held) = (label(host), Vec::new());
-            self.devices.push(Device { name, sources, fences, level, kind, settings, held });
+            let bmc = if is_bmc || is_redfish { Some(login(options, is_redfish)) } else { None };
+            self.devices.push(Device { name, sources, fences, level, kind, settings, bmc, held });
         }
         Ok(())
     }
@@ -272,6 +279,7 @@ impl Devices<'_> {
             if value == "lrm://" || is_secret(name, value) {
                 let file = format!("/etc/palisade/{id}.{}", label(name));
                 secrets.push((name, self.secret(id, &format!("option {name}"), &file)));
+                self.secrets.extend(known_secret(value).map(|secret| (file, secret)));
             } else {
                 told.insert(name, quoted(value));
             }
@@ -289,6 +297,22 @@ impl Devices<'_> {
         }
         settings
     }
+}
+
+fn login(options: &Settings<'_>, is_redfish: bool) -> BmcLogin {
+    let port = options.either(&["ipport"]).and_then(|port| port.trim().parse().ok());
+    BmcLogin {
+        is_redfish,
+        address: options.either(&["ip", "ipaddr"]).unwrap_or_default().trim().to_owned(),
+        port: port.unwrap_or(if is_redfish { 443 } else { 623 }),
+        user: options.either(&["username", "login", "userid"]).unwrap_or_default().to_owned(),
+        password: options.either(&["password", "passwd"]).and_then(known_secret),
+    }
+}
+
+/// `None`: `cibsecret` keeps it outside the CIB.
+fn known_secret(value: &str) -> Option<Zeroizing<Vec<u8>>> {
+    if value == "lrm://" { None } else { Some(Zeroizing::new(value.into())) }
 }
 
 /// The hosts that a device switches, each with the plug that is the host's. Those that only the fencing topology names count too.

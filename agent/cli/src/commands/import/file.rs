@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use super::devices::Device;
+use super::devices::{Device, Secrets};
 use super::workloads::Workload;
 use super::written::{label, list, plain, quoted};
 use crate::generated_config::TIMING;
@@ -12,12 +12,12 @@ use crate::this_host::PORT;
 const CLUSTER_NAME_MAX: usize = 32;
 
 /// What the new file consists of.
-#[derive(Debug)]
 pub(super) struct Draft<'a> {
     pub(super) name: &'a str,
     pub(super) hosts: Vec<&'a str>,
     pub(super) uses_watchdog: bool,
     pub(super) devices: Vec<Device>,
+    pub(super) secrets: Secrets,
     pub(super) workloads: Vec<Workload>,
 }
 
@@ -57,15 +57,12 @@ impl Draft<'_> {
         );
         text.push_str(TIMING);
         if self.uses_watchdog {
-            text.push_str(
-                "\n# Run `palisade check watchdog` on each host before you remove the # from these lines.\n\
-                 #[watchdog]\n#device = \"/dev/watchdog0\"\n#runs_while_frozen = true\n#require_test = true\n",
-            );
+            text.push_str("\n# `palisade watchdog setup` tests the watchdogs, and adds their table.\n");
         }
         text
     }
 
-    fn workload(&self, index: usize) -> String {
+    pub(super) fn workload(&self, index: usize) -> String {
         let Some(workload) = self.workloads.get(index) else { return String::new() };
         let Workload { name, parts, hosts, anti_affinity, priority, sources, held, .. } = workload;
         // Tells which constraints a setting comes from.
@@ -115,8 +112,8 @@ fn written_host(id: usize, name: &str) -> String {
     )
 }
 
-fn written_device(device: &Device) -> String {
-    let Device { name, sources: [source, constraint], fences, level, kind, settings, held } = device;
+pub(super) fn written_device(device: &Device) -> String {
+    let Device { name, sources: [source, constraint], fences, level, kind, settings, held, .. } = device;
     let source = if source == name { String::new() } else { format!("   # {}", plain(source)) };
     let constraint =
         if constraint.is_empty() { String::new() } else { format!("   # {}", plain(constraint)) };

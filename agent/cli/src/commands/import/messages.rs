@@ -70,6 +70,11 @@ impl Messages {
         }
     }
 
+    /// Drops these messages, and those that need no attention.
+    pub(super) fn shorten(&mut self, texts: &[&str]) {
+        self.kinds.retain(|(weight, text), _| *weight != Weight::Unneeded && !texts.contains(text));
+    }
+
     /// The messages, the weightiest first.
     pub(super) fn lines(&self) -> Vec<String> {
         let mut kinds: Vec<_> = self.kinds.iter().collect();

@@ -47,6 +47,7 @@ const MOUNT: &str = "workload<|s> {} <is|are> commented out, because a mount uni
 const NO_SERVICE: &str = "workload<|s> {} <is|are> commented out, because <its unit is|their units are> not a service. Write the name of the service that <this unit starts|these units start>";
 const INIT_SCRIPT: &str = "resource<|s> {} <is an init script|are init scripts>, which systemd must know as a unit. Check this on each host with `systemctl cat NAME.service`";
 const DOMAIN: &str = "the `domain` of {} must be the <name> in the file that `xml` names. Compare the two, because the CIB does not contain this name";
+const DRBD: &str = "Palisade promotes DRBD itself ({}). Right before `palisade start`, write `fencing resource-and-stonith;` and the handler `fence-peer \"/usr/bin/palisade drbd-fence-peer\";` into /etc/drbd.d on both hosts, and remove Pacemaker's handlers";
 const UNREADABLE: &str =
     "options of {} were left out, because a resource agent cannot read options with these names";
 
@@ -98,6 +99,16 @@ pub(super) fn part(primitive: &Primitive<'_>) -> Part {
             }
             None => Some(part.ocf(primitive)),
         },
+        _ if primitive.is_drbd() => {
+            part.remarks.push((Weight::Step, DRBD, String::new()));
+            // A part of this kind is promoted on one host, whatever these say.
+            for name in
+                ["promotable", "promoted-max", "promoted-node-max", "master-max", "master-node-max", "notify"]
+            {
+                primitive.meta.get(name);
+            }
+            primitive.options.get("drbd_resource").map(|resource| vec![("drbd", quoted(resource))])
+        }
         ("ocf", _, _) => Some(part.ocf(primitive)),
         ("", _, _) => {
             part.faults.push((NO_TEMPLATE, primitive.template.unwrap_or_default().to_owned()));

@@ -95,6 +95,35 @@ fn a_cluster_of_crmsh_is_carried_over_as_far_as_it_can_be() {
     }
 }
 
+#[test]
+fn a_drbd_pair_is_one_workload() {
+    let pair = include_str!("golden/drbd.xml");
+    let kinds = |xml: &str| -> Vec<String> {
+        let cluster = Cluster::parse(&imported(xml).0, "x").unwrap();
+        cluster
+            .workloads
+            .iter()
+            .map(|one| one.parts.iter().map(|part| part.kind.name()).collect::<Vec<_>>().join(" "))
+            .collect()
+    };
+    assert_eq!(kinds(pair), ["drbd ocf address systemd"]);
+    // Without a group, nothing says whether the address starts before the file system.
+    let needs = ["files", "ip"].map(|id| {
+        format!(r#"<rsc_colocation id="c-{id}" rsc="server" with-rsc="{id}" score="INFINITY"/><rsc_order id="o-{id}" first="{id}" then="server"/>"#)
+    });
+    let loose =
+        pair.replace("<group id=\"web\">", "").replace("</group>", "").replace("\"web\"", "\"files\"");
+    assert_eq!(kinds(&loose.replace("</constraints>", &(needs.concat() + "</constraints>"))), kinds(pair));
+    assert_eq!(kinds(&pair.replace("\"Promoted\"", "\"Unpromoted\"")), ["drbd"]);
+    assert_eq!(
+        kinds(&pair.replace(
+            "</meta_attributes>",
+            r#"<nvpair id="m2" name="promoted-max" value="2"/></meta_attributes>"#
+        )),
+        [""; 0]
+    );
+}
+
 /// The configurations that these tests know, and made ones, more of them with `tests/all.sh --deep`. To look at others, name their folder:
 /// `PALISADE_CIBS=/srv/cibs cargo nextest run -p palisade nothing_vanishes`.
 #[test]

@@ -18,14 +18,14 @@ const UNITS_MAX: usize = 1024;
 pub(super) const PARTS_MAX: usize = 16;
 
 const CLONE: &str = "clone<|s> {} <was|were> left out. A clone runs on several hosts at once, and a workload of Palisade on one. Let systemd start <its service|their services> on every host";
-const PROMOTABLE: &str = "promotable clone<|s> {} <was|were> left out, because Palisade does not promote resources. Let the service itself choose its primary, or use storage that all hosts can reach";
+const PROMOTABLE: &str = "promotable clone<|s> {} <was|were> left out, because only DRBD with one primary is imported. For PostgreSQL, run `palisade replica setup`. For other data, write a part `copy`";
 const BUNDLE: &str = "bundle<|s> {} <was|were> left out. Create <its container|their containers> with `podman create` on every host, and write a workload with `podman`";
 const REMOTE: &str = "resource<|s> {} <was|were> left out, because <it connects|they connect> to remote nodes. Palisade has no such nodes, so every host runs the Palisade agent";
 const EMPTY: &str = "resource<|s> {} <was|were> left out, because <it has|they have> no parts";
 const FENCE_GROUP: &str = "{} <was|were> left out, because every host with a quorum can use all fence devices without a group or a clone";
 
 const WITH_CLONE: &str = "workload<|s> {} <is|are> commented out, because <it|each> must run on the same host as a clone, which was left out. If the service of the clone runs on all hosts, remove the # before the lines, and let a [[probe]] of the service with on_failure = \"drain\" move the workload. If it does not, write the service into `parts` too";
-const WITH_PROMOTED: &str = "workload<|s> {} <is|are> commented out, because <it|each> must run on the same host as a promotable clone, and Palisade does not promote resources. Write the service of the clone into `parts` too, with storage that all hosts can reach";
+const WITH_PROMOTED: &str = "workload<|s> {} <is|are> commented out, because <it|each> must run on the same host as a promotable clone, in a way that cannot be imported. Write a part `drbd`, `postgres` or `copy` before its other parts";
 const WITH_OTHER: &str = "workload<|s> {} <is|are> commented out, because <it|each> must run on the same host as a resource that was left out. Write that resource into `parts` too";
 const APART_FROM_OTHER: &str = "workload<|s> {} <is|are> commented out, because <it|each> must not share a host with a resource that was left out. Write only hosts without that resource into `hosts`, then remove the # before the lines";
 const TICKET: &str = "workload<|s> {} <is|are> commented out, because <it|each> may only run while the site holds a ticket, and Palisade does not have tickets. Make a separate cluster for each site, and write the workload into one of them";
@@ -111,6 +111,7 @@ impl<'a, 'm> Units<'a, 'm> {
             Shape::Primitive if others.iter().any(is_remote) => (Place::Other, REMOTE),
             Shape::Group if others.is_empty() => (Place::Other, EMPTY),
             Shape::Primitive | Shape::Group => (Place::Unit(self.units.len()), ""),
+            Shape::Promotable if resource.is_drbd() => (Place::Unit(self.units.len()), ""),
             Shape::Clone => (Place::Clone, CLONE),
             Shape::Promotable => (Place::Promotable, PROMOTABLE),
             Shape::Bundle => (Place::Other, BUNDLE),
@@ -145,6 +146,10 @@ impl<'a, 'm> Units<'a, 'm> {
             Place::Unit(unit) => Some(unit),
             Place::Clone | Place::Promotable | Place::Other | Place::FenceDevice => None,
         }
+    }
+
+    fn is_drbd(&self, unit: usize) -> bool {
+        self.units.get(unit).is_some_and(|unit| unit.primitives.iter().any(|primitive| primitive.is_drbd()))
     }
 
     /// Holds a unit back, for a reason that the new file tells too. The detail says which of its things is the cause.
@@ -191,7 +196,7 @@ impl<'a, 'm> Units<'a, 'm> {
             if together.len() < 2 {
                 continue;
             }
-            if let Some(chain) = chain(&together, &orders) {
+            if let Some(chain) = chain(&together, &orders, |unit| self.is_drbd(unit)) {
                 self.merge(&chain);
                 continue;
             }
@@ -214,6 +219,13 @@ impl<'a, 'm> Units<'a, 'm> {
         };
         let is_running = role.is_none_or(|role| ["Started", "Slave", "Unpromoted"].contains(&role));
         match place {
+            Place::Unit(other) if self.is_drbd(other) => {
+                if score >= INFINITY && matches!(role, Some("Promoted" | "Master")) {
+                    return Some((one, other));
+                }
+                self.hold(one, WITH_PROMOTED, constraint.id());
+                None
+            }
             // `Units::apart` writes these.
             Place::Unit(_) if score < 0 => None,
             Place::Unit(_) if score == 0 => {
@@ -282,16 +294,26 @@ impl<'a, 'm> Units<'a, 'm> {
     }
 }
 
-/// The units in the order of their starts, if there is exactly one.
-fn chain(together: &[usize], orders: &BTreeSet<(usize, usize)>) -> Option<Vec<usize>> {
+/// The units in the order of their starts, if there is exactly one. Those on DRBD cannot run apart, so any order that Pacemaker allows will
+/// do for them, with DRBD first.
+fn chain(
+    together: &[usize],
+    orders: &BTreeSet<(usize, usize)>,
+    is_drbd: impl Fn(usize) -> bool,
+) -> Option<Vec<usize>> {
     let (mut left, mut chain) = (together.to_vec(), Vec::new());
     if left.len() > PARTS_MAX {
         return None;
     }
+    left.sort_by_key(|unit| !is_drbd(*unit));
+    let has_drbd = left.iter().any(|unit| is_drbd(*unit));
     while !left.is_empty() {
         let waits = |unit: usize| left.iter().any(|first| orders.contains(&(*first, unit)));
         let mut free = left.iter().copied().filter(|unit| !waits(*unit));
-        let (Some(next), None) = (free.next(), free.next()) else { return None };
+        let next = free.next()?;
+        if free.next().is_some() && !has_drbd {
+            return None;
+        }
         drop(free);
         left.retain(|unit| *unit != next);
         chain.push(next);

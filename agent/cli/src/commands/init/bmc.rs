@@ -15,6 +15,7 @@ use zeroize::Zeroizing;
 
 use super::draft::{self, Bmc, Draft, DraftHost, Login};
 use crate::command::{Failure, print};
+use crate::commands::import::BmcLogin;
 use crate::facts::HostFacts;
 use crate::fence_paths::hint;
 use crate::hosts::{Host, Hosts, together};
@@ -29,9 +30,33 @@ const TRIES: usize = 3;
 /// `--bmc HOST=USER@ADDRESS`, or `--bmc HOST=USER@https://ADDRESS`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Given {
-    host: String,
+    pub(super) host: String,
     user: String,
     place: BmcEndpoint,
+    password: Option<KnownPassword>,
+}
+
+/// A password that the operator need not type.
+#[derive(Clone, PartialEq, Eq)]
+struct KnownPassword(Password);
+
+impl std::fmt::Debug for KnownPassword {
+    fn fmt(&self, to: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        to.write_str("..")
+    }
+}
+
+impl Given {
+    /// The login that Pacemaker uses.
+    pub(super) fn imported(host: &str, bmc: &BmcLogin, address: SocketAddr) -> Self {
+        let place = if bmc.is_redfish { BmcEndpoint::Redfish(address) } else { BmcEndpoint::Ipmi(address) };
+        Self {
+            host: host.to_owned(),
+            user: bmc.user.clone(),
+            place,
+            password: bmc.password.clone().map(KnownPassword),
+        }
+    }
 }
 
 /// Where a BMC listens, and for what.
@@ -84,7 +109,7 @@ impl std::str::FromStr for Given {
         if host.is_empty() || user.is_empty() {
             return Err(way_out());
         }
-        Ok(Self { host: host.to_owned(), user: user.to_owned(), place })
+        Ok(Self { host: host.to_owned(), user: user.to_owned(), place, password: None })
     }
 }
 
@@ -115,7 +140,7 @@ pub(crate) fn misnamed(given: &[Given], names: &[String]) -> Vec<String> {
 
 /// A password that is wiped when dropped.
 pub(crate) type Password = Zeroizing<Vec<u8>>;
-/// Makes an account in the host's BMC, and gives its password.
+/// Gives a password without a question: a known one, or that of a new account in the host's BMC.
 type Make<'a> = &'a dyn Fn() -> Result<Password, String>;
 /// The login of a BMC, and its password.
 pub(crate) type Found = Option<(Bmc, Password)>;
@@ -158,16 +183,18 @@ pub(super) fn log_in(
 impl Target<'_> {
     /// How the other hosts log in to the BMC of this host; `None`: it has none.
     pub(crate) fn log_in(&self, given: Option<&Given>) -> Result<Found, String> {
+        let known = given.and_then(|given| given.password.as_ref()).map(|password| || Ok(password.0.clone()));
+        let known = known.as_ref().map(|known| -> Make<'_> { known });
         match given {
             Some(Given { user, place: BmcEndpoint::Redfish(address), .. }) => {
-                redfish::log_in(self, user, *address).map(Some)
+                redfish::log_in(self, user, *address, known).map(Some)
             }
-            Some(_) | None => by_ipmi(self, given),
+            Some(_) | None => by_ipmi(self, given, known),
         }
     }
 }
 
-fn by_ipmi(target: &Target<'_>, given: Option<&Given>) -> Result<Found, String> {
+fn by_ipmi(target: &Target<'_>, given: Option<&Given>, known: Option<Make<'_>>) -> Result<Found, String> {
     let (name, told) = (&target.draft.name, target.seen.bmc.as_ref());
     let written = given.and_then(|given| match given.place {
         BmcEndpoint::Ipmi(address) => Some(address),
@@ -202,9 +229,9 @@ fn by_ipmi(target: &Target<'_>, given: Option<&Given>) -> Result<Found, String> 
             )
         })
     };
+    let make = if given.is_some() { known } else { Some(make) };
     if target.is_far && guid.is_some() {
         // The host has told all about its BMC, and a host of its site proves the login before the start.
-        let make = Some(make).filter(|_| given.is_none());
         let ((), password) = with_any_password(name, &login.user, address, None, make, &|_| Ok(()))?;
         return Ok(Some((Bmc::Ipmi(login), password)));
     }
@@ -220,7 +247,6 @@ fn by_ipmi(target: &Target<'_>, given: Option<&Given>) -> Result<Found, String> 
             (failure, why + &way_out)
         })
     };
-    let make = Some(make).filter(|_| given.is_none());
     let (login, password) =
         with_any_password(name, &login.user, address, Some(draft::password_file(name)), make, &log_in)
             .map_err(|why| format!("BMC {address}: {why}"))?;

@@ -1,4 +1,4 @@
-//! The machine of the witness: what it tells of its broker, and the cluster's file for it.
+//! The machine of the witness: its package, its broker, and the cluster's file for it.
 
 use std::net::ToSocketAddrs;
 
@@ -6,11 +6,15 @@ use palisade_core::config::Cluster;
 use zeroize::Zeroizing;
 
 use super::broker::{self, Broker, WitnessMachine};
+use super::ports;
 use crate::command::{Failure, print};
 use crate::commands::keygen;
-use crate::hosts::{Host, Hosts, target, together};
+use crate::hosts::{Host, Hosts, installing, target, together};
+use crate::terminal;
 
 const CONFIG: &str = "/etc/palisade-witness/witness.toml";
+/// The password of a broker that `palisade init` has set up.
+const PASSWORD: &str = "/etc/palisade-witness/broker.pass";
 /// Prints settings of mosquitto, which need not be installed there.
 const MOSQUITTO: &str =
     r#"grep -hsE "^ *($1) " /etc/mosquitto/mosquitto.conf /etc/mosquitto/conf.d/*.conf || true"#;
@@ -21,25 +25,32 @@ pub(super) struct Board {
     file: String,
     /// The content of that file, if it exists.
     there: Zeroizing<Vec<u8>>,
+    /// The content of [`PASSWORD`], if it exists.
+    pub(super) password: Zeroizing<Vec<u8>>,
     pub(super) broker: Broker,
 }
 
-/// Asks the board `at`, and changes nothing there. `user` is the hosts' name at its broker.
-pub(super) fn find(hosts: &Hosts, at: &str, cluster: &str, user: Option<&str>) -> Result<Board, Failure> {
-    let host = Host { name: "the witness".to_owned(), at: Some(at.to_owned()) };
+/// Gives the machine `at` the witness and a broker if it lacks them, and asks it. `user` is the hosts' name at its broker.
+pub(super) fn find(
+    hosts: &Hosts,
+    at: &str,
+    cluster: &str,
+    user: Option<&str>,
+    yes: bool,
+) -> Result<Board, Failure> {
+    let host = Host { name: at.to_owned(), at: Some(at.to_owned()) };
     let failed = |why: String| Failure::failed(format!("witness {at}: {why}"));
-    hosts.connect(&host, &["true"]).map_err(failed)?;
-    let config = hosts.run(&host, &["cat", CONFIG], b"").map_err(|why| {
-        failed(format!(
-            "{why}. Install the package `palisade-witness` on the witness's machine, and set up the MQTT broker (/usr/share/doc/palisade/manual/how-to/add-a-witness.md)"
-        ))
-    })?;
+    install(hosts, &host, yes).map_err(failed)?;
+    let read_or_empty = |path: &str| {
+        hosts
+            .run(&host, &["sh", "-c", r#"[ ! -e "$1" ] || cat "$1""#, "sh", path], b"")
+            .map(Zeroizing::new)
+            .map_err(failed)
+    };
+    let config = read_or_empty(CONFIG)?;
     let file = keygen::file_on_board(cluster);
-    let there = hosts.run(
-        &host,
-        &["sh", "-c", &format!("cat '{}' 2>/dev/null || true", file.replace('\'', ""))],
-        b"",
-    );
+    let there = read_or_empty(&file)?;
+    let password = read_or_empty(PASSWORD)?;
     let mosquitto =
         hosts.run(&host, &["sh", "-c", MOSQUITTO, "sh", broker::SETTINGS], b"").map_err(failed)?;
     let name = target(at);
@@ -60,6 +71,9 @@ pub(super) fn find(hosts: &Hosts, at: &str, cluster: &str, user: Option<&str>) -
             hosts.run(&host, &["sed", "-n", certificates, path], b"")
         },
     };
+    if let Some(address) = broker::on_machine(&told).map_err(failed)? {
+        ports::check_broker(hosts, &host, address, yes)?;
+    }
     let broker = broker::find(&told, user).map_err(failed)?;
     if let Some(name) = broker.name() {
         let asked = hosts.each(hosts.all(), &["getent", "ahosts", &name]);
@@ -73,7 +87,24 @@ pub(super) fn find(hosts: &Hosts, at: &str, cluster: &str, user: Option<&str>) -
             return Err(together(&unknown));
         }
     }
-    Ok(Board { host, file, there: Zeroizing::new(there.map_err(failed)?), broker })
+    Ok(Board { host, file, there, password, broker })
+}
+
+fn install(hosts: &Hosts, host: &Host, yes: bool) -> Result<(), String> {
+    if hosts.connect(host, &["sh", "-c", r#"[ ! -e "$1" ] || echo installed"#, "sh", CONFIG])?.is_empty() {
+        installing::install_witness(hosts, host, yes)
+            .map_err(|why| format!("the package palisade-witness is not installed. {why}"))?;
+    }
+    let mosquitto =
+        |step| hosts.run(host, &["sh", "-c", include_str!("mosquitto.sh"), "sh", step, PASSWORD], b"");
+    let question = format!(
+        "Type yes to set up the MQTT broker mosquitto on {}, with a password for all its clients: ",
+        host.name
+    );
+    if mosquitto("stock")? == b"yes\n" && (yes || terminal::takes_offer(&question)?) {
+        mosquitto("set-up").map_err(|why| format!("mosquitto was not set up: {why}"))?;
+    }
+    Ok(())
 }
 
 impl Board {
@@ -108,6 +139,7 @@ mod tests {
             host: host.clone(),
             file: String::new(),
             there: Zeroizing::new(there.to_vec()),
+            password: Zeroizing::default(),
             broker: Broker::default(),
         };
         assert_eq!(board(b"").obstacle(b"5a5a\n"), None);

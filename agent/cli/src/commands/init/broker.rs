@@ -1,7 +1,7 @@
 //! The witness's MQTT broker as the hosts reach it: its address, the CA that they believe, and their login.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, TcpStream, ToSocketAddrs};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream, ToSocketAddrs};
 use std::time::Duration;
 
 use palisade_broker::{Access, Settings};
@@ -87,6 +87,16 @@ pub(super) fn find(told: &WitnessMachine<'_>, user: Option<&str>) -> Result<Brok
         "the certificate of the MQTT broker does not match the broker's address ({}). Make a new certificate with the commands in /usr/share/doc/palisade/manual/how-to/broker-with-tls.md",
         misnamed.join("; ")
     ))
+}
+
+/// Where the hosts reach the broker, if it is a mosquitto on the witness's machine that listens to the network.
+pub(super) fn on_machine(machine: &WitnessMachine<'_>) -> Result<Option<SocketAddr>, String> {
+    let (urls, _) = places(machine)?;
+    let listens = |port: u16| {
+        machine.mosquitto.lines().any(|line| line.split_whitespace().eq(["listener", &port.to_string()]))
+    };
+    let mut addresses = urls.iter().filter_map(|url| url.split_once("://")?.1.parse::<SocketAddr>().ok());
+    Ok(addresses.find(|address| address.ip() == machine.address && listens(address.port())))
 }
 
 const BY_HAND: &str = "the witness's MQTT broker requires a certificate from each host, and `palisade init` cannot make these. Run `palisade init` without --witness, \
@@ -222,20 +232,22 @@ impl Broker {
         Some(broker.host.clone()).filter(|host| host.parse::<IpAddr>().is_err())
     }
 
-    /// The files that [`Broker::lines`] name. Asks for the password, if the broker requires one.
-    pub(super) fn files(&self) -> Result<Vec<Made>, String> {
+    /// The files that [`Broker::lines`] name. Asks for the password, if the broker requires another one than that of the witness.
+    pub(super) fn files(&self, of_witness: &[u8]) -> Result<Vec<Made>, String> {
         let ca = self.ca.iter().map(|ca| (CA.into(), parcel::OPEN, Zeroizing::new(ca.clone())));
         let mut files: Vec<Made> = ca.collect();
         if let Some(user) = &self.user {
-            files.push((PASSWORD.into(), parcel::SECRET, self.password(user)?));
+            files.push((PASSWORD.into(), parcel::SECRET, self.password(user, of_witness)?));
         }
         Ok(files)
     }
 
-    /// That of an earlier run, or as the operator types it.
-    fn password(&self, user: &str) -> Result<Zeroizing<Vec<u8>>, String> {
-        if let Ok(password) = secret::load(&SecretRef::File(PASSWORD.into())) {
-            let password = Zeroizing::new(password.into_bytes());
+    /// That of an earlier run or of the witness, or as the operator types it.
+    fn password(&self, user: &str, of_witness: &[u8]) -> Result<Zeroizing<Vec<u8>>, String> {
+        let earlier = secret::load(&SecretRef::File(PASSWORD.into())).map(|password| password.into_bytes());
+        let known: Vec<_> =
+            earlier.into_iter().chain([of_witness.trim_ascii().to_vec()]).map(Zeroizing::new).collect();
+        for password in known.into_iter().filter(|password| !password.is_empty()) {
             if self.log_in(Some((user, &password))).is_ok() {
                 return Ok(password);
             }
@@ -272,8 +284,8 @@ impl Broker {
         let broker = understood(&self.lines()).map_err(other)?;
         reach(&broker.host, broker.port).map_err(|error| {
             let default = if self.ca.is_none() {
-                ". By default, mosquitto accepts only connections from its own machine. On that machine, write `listener 1883` and \
-                 `allow_anonymous true` into /etc/mosquitto/conf.d/palisade.conf, and restart mosquitto"
+                ". By default, mosquitto accepts only connections from its own machine. To have it set up, add --yes. If it is set up \
+                 already, check that it is running, and that no firewall blocks this port"
             } else {
                 ". Check that mosquitto is running on the broker's machine, and that no firewall blocks this port"
             };

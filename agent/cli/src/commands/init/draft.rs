@@ -2,7 +2,6 @@
 
 use std::fmt::Write as _;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::path::PathBuf;
 
 use palisade_ladder::{Failure as DeviceFailure, Identity};
 
@@ -24,11 +23,19 @@ pub(super) struct Draft {
     pub(super) workloads: Vec<DraftWorkload>,
     /// The witness's broker, as lines of `[witness]`.
     pub(super) broker: Option<String>,
-    /// The hardware watchdog that all hosts have.
-    pub(super) watchdog: Option<PathBuf>,
+    /// For each host, the fence devices of an import.
+    pub(super) more_devices: Vec<MoreDevices>,
     pub(super) preferred_site: Option<String>,
     /// Whether the BMCs can be reached only from their own site.
     pub(super) power_from_site: bool,
+}
+
+/// The fence devices of a host beside its BMC.
+#[derive(Clone, Debug)]
+pub(super) struct MoreDevices {
+    pub(super) tables: String,
+    /// The place of the BMC among them.
+    pub(super) bmc_level: u8,
 }
 
 #[derive(Clone, Debug)]
@@ -116,18 +123,16 @@ impl Draft {
                  [witness]\n{broker}keys = [ {{ id = 1, file = \"/etc/palisade/witness.key\" }} ]\n"
             );
         }
-        if let Some(watchdog) = &self.watchdog {
-            let _ = write!(
-                text,
-                "\n# Every host has a hardware watchdog, which resets a host that hangs or has lost its quorum. The other hosts then know that the host\n\
-                 # is off, even if its BMC has no power. To use the watchdog, run `palisade check watchdog` on each host, which resets the host. Then\n\
-                 # remove the # from these lines, and run `palisade push`.\n\
-                 #[watchdog]\n#device = {}\n#runs_while_frozen = true\n#require_test = true\n",
-                quoted(&watchdog.display().to_string())
-            );
-        }
         for (id, host) in self.hosts.iter().enumerate() {
-            text.push_str(&format!("\n{}\n{}", host.table(id), host.device()));
+            let devices = match (self.more_devices.get(id).filter(|more| !more.tables.is_empty()), &host.bmc)
+            {
+                (None, _) => format!("\n{}", host.device()),
+                (Some(more), None) => more.tables.clone(),
+                (Some(more), Some(_)) => {
+                    format!("\n{}level = {}\n{}", host.device(), more.bmc_level, more.tables)
+                }
+            };
+            let _ = write!(text, "\n{}{devices}", host.table(id));
         }
         for (index, workload) in self.workloads.iter().enumerate() {
             let _ = write!(
@@ -206,7 +211,7 @@ impl DraftHost {
                 quoted(&certificate_file(&self.name)),
             ),
             None => format!(
-                "# Host {} has no fence device yet, so no other host can switch it off. Add a [[device]].\n",
+                "# Host {} has no BMC. A failover needs another [[device]] for it, or `palisade watchdog setup`.\n",
                 plain(&self.name)
             ),
         }
@@ -368,7 +373,6 @@ mod tests {
                 hosts: ["b", "a", "c"].map(str::to_owned).to_vec(),
             }],
             broker: Some("broker = \"mqtt://10.0.0.9:1883\"\n".to_owned()),
-            watchdog: Some("/dev/watchdog0".into()),
             ..Draft::default()
         }
     }
@@ -382,18 +386,6 @@ mod tests {
         assert_eq!((cluster.hosts.len(), cluster.devices.len(), cluster.workloads.len()), (4, 3, 1));
         assert_eq!(cluster.workloads[0].hosts[0], cluster.host_named("b").unwrap().id);
         assert!(cluster.witness.is_some() && cluster.hazards.is_empty() && cluster.watchdog.is_none());
-        let used: String = text
-            .lines()
-            .map(|line| {
-                format!("{}\n", line.strip_prefix('#').filter(|rest| !rest.starts_with(' ')).unwrap_or(line))
-            })
-            .collect();
-        let used = Cluster::parse(&used, "x").unwrap_or_else(|error| panic!("{error}\n{used}"));
-        assert!(
-            used.watchdog
-                .as_ref()
-                .is_some_and(|watchdog| watchdog.runs_while_frozen && watchdog.require_test)
-        );
         let lines: Vec<&str> = text.lines().collect();
         for (above, line) in lines.iter().zip(lines.iter().skip(1)) {
             assert!(!line.starts_with('[') || above.starts_with("# "), "{line} is not explained");

@@ -37,6 +37,7 @@ pub(super) fn log_in(
     target: &Target<'_>,
     user: &str,
     address: SocketAddr,
+    password: Option<super::Make<'_>>,
 ) -> Result<(Bmc, Password), String> {
     let name = &target.draft.name;
     let at = |why: String| format!("BMC {address}: {why}");
@@ -62,7 +63,7 @@ pub(super) fn log_in(
     };
     // Without an earlier run that used this service, the stored password is that of another account. Each wrong one may lock the account.
     let earlier = Some(draft::password_file(name)).filter(|_| is_known);
-    let ((), password) = with_any_password(name, user, address, earlier, None, &log_in).map_err(at)?;
+    let ((), password) = with_any_password(name, user, address, earlier, password, &log_in).map_err(at)?;
     if !is_reached {
         print(&super::unreached(name));
     }

@@ -1,0 +1,131 @@
+//! The import as `palisade init` takes it: with the names of its hosts, with the secrets, and without examples. Pure.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use zeroize::Zeroizing;
+
+use super::convert::{DONE_BY_INIT, converted, parse};
+use super::devices::{Device, Secrets};
+use super::element::Account;
+use super::file::written_device;
+use super::messages::{Messages, Weight};
+use super::written::label;
+
+const SECOND_BMC: &str = "fence device<|s> {} <was|were> left out, because <its host has|their hosts have> another BMC. To use both, add a [[device]] to cluster.toml";
+
+pub(crate) struct ForInit {
+    /// In the order of the hosts of `palisade init`.
+    pub(crate) hosts: Vec<HostFencing>,
+    pub(crate) secrets: Secrets,
+    /// The tables `[[workload]]`.
+    pub(crate) workloads: String,
+    pub(crate) messages: Vec<String>,
+}
+
+/// How Pacemaker fences a host.
+pub(crate) struct HostFencing {
+    pub(crate) name: String,
+    pub(crate) bmc: Option<BmcLogin>,
+    /// A BMC that Pacemaker does not use comes after the other devices.
+    pub(crate) bmc_level: u8,
+    /// The tables of the other devices.
+    pub(crate) devices: String,
+}
+
+#[derive(Clone)]
+pub(crate) struct BmcLogin {
+    pub(crate) is_redfish: bool,
+    /// It may be a name.
+    pub(crate) address: String,
+    pub(crate) port: u16,
+    pub(crate) user: String,
+    pub(crate) password: Option<Zeroizing<Vec<u8>>>,
+}
+
+/// `host_of` finds the one of the `hosts` that a node of Pacemaker is.
+pub(crate) fn for_init(
+    xml: &str,
+    hosts: &[String],
+    host_of: impl Fn(&str) -> Option<String>,
+) -> Result<ForInit, String> {
+    let document = parse(xml)?;
+    let account = Account::default();
+    let (mut draft, _, mut messages) = converted(&document, &account)?;
+    let mut names = BTreeMap::new();
+    for node in &draft.hosts {
+        let host = host_of(node).ok_or_else(|| {
+            format!(
+                "Pacemaker has the node {}, but the hosts are {}. Name every node as a host",
+                label(node),
+                hosts.join(", ")
+            )
+        })?;
+        names.insert(label(node), host);
+    }
+    let of_workloads = draft.workloads.iter_mut().flat_map(|workload| &mut workload.hosts);
+    for node in of_workloads.chain(draft.devices.iter_mut().map(|device| &mut device.fences)) {
+        if let Some(host) = names.get(node) {
+            node.clone_from(host);
+        }
+    }
+    let hosts = hosts.iter().map(|host| fencing(host, &draft.devices, &mut messages)).collect();
+    let workloads: String = (0..draft.workloads.len()).map(|index| draft.workload(index)).collect();
+    messages.shorten(&DONE_BY_INIT);
+    Ok(ForInit {
+        hosts,
+        secrets: draft.secrets,
+        workloads: workloads.trim_start().to_owned(),
+        messages: messages.lines(),
+    })
+}
+
+/// The addresses that Pacemaker moves between the hosts.
+pub(crate) fn virtual_ips(xml: &str) -> Result<Vec<IpAddr>, String> {
+    let document = parse(xml)?;
+    let resources = document
+        .descendants()
+        .filter(|element| matches!(element.attribute("type"), Some("IPaddr" | "IPaddr2")));
+    let options = resources
+        .flat_map(|resource| resource.descendants())
+        .filter(|pair| pair.attribute("name") == Some("ip"));
+    Ok(options.filter_map(|pair| pair.attribute("value")?.trim().parse().ok()).collect())
+}
+
+fn fencing(host: &str, devices: &[Device], messages: &mut Messages) -> HostFencing {
+    let (bmcs, others): (Vec<&Device>, Vec<&Device>) =
+        devices.iter().filter(|device| device.fences == host).partition(|device| device.bmc.is_some());
+    bmcs.iter().skip(1).for_each(|device| messages.add(Weight::Fencing, SECOND_BMC, &device.name));
+    let last_level = others.iter().map(|device| device.level).max().unwrap_or(0);
+    HostFencing {
+        name: host.to_owned(),
+        bmc: bmcs.first().and_then(|device| device.bmc.clone()),
+        bmc_level: bmcs.first().map_or(last_level.saturating_add(1), |device| device.level),
+        devices: others.into_iter().map(written_device).collect(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn init_gets_its_own_names_and_the_secrets_apart_from_the_text() {
+        let cib = include_str!("golden/crmsh.xml");
+        let hosts = ["host3", "host2", "host1"].map(str::to_owned);
+        let import = for_init(cib, &hosts, |node| Some(node.replace('n', "host"))).unwrap();
+        let last = &import.hosts[2];
+        let bmc = last.bmc.as_ref().unwrap();
+        assert_eq!((bmc.address.as_str(), bmc.port, last.bmc_level), ("bmc-n1.lan", 623, 1));
+        assert!(last.devices.contains("fences = \"host1\"") && import.workloads.contains("\"host2\""));
+        assert!(bmc.password.is_some() && import.secrets.keys().any(|file| last.devices.contains(file)));
+        let text = format!("{}{}{:?}", last.devices, import.workloads, import.messages);
+        assert!(!text.contains("Tulip") && !text.contains("EXAMPLE"), "{text}");
+        assert!(for_init(cib, &hosts, |_| None).err().unwrap().contains("the node n1"));
+    }
+
+    #[test]
+    fn the_address_of_a_bmc_is_not_a_virtual_ip() {
+        assert_eq!(virtual_ips(include_str!("golden/pcs.xml")).unwrap(), [IpAddr::from([10, 20, 1, 50])]);
+    }
+}

@@ -1,0 +1,24 @@
+//! `palisade watchdog`.
+
+pub(crate) mod here;
+mod reset;
+
+use clap::Args;
+
+use crate::command::Ended;
+
+commands! {
+    Setup(setup),
+}
+
+/// Set up the hardware watchdogs, which let workloads fail over without a BMC.
+#[derive(Debug, Args)]
+#[command(after_help = examples!("watchdog setup"))]
+pub(crate) struct Options {
+    #[command(subcommand)]
+    command: Command,
+}
+
+pub(crate) fn run(options: &Options) -> Ended {
+    options.command.run()
+}

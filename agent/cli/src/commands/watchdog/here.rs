@@ -1,0 +1,112 @@
+//! The part of `palisade watchdog setup` that each host does with its own watchdog.
+
+use std::path::{Path, PathBuf};
+
+use palisade_agent::watchdog::{self, Tested};
+use palisade_core::config::{Cluster, Watchdog};
+use palisade_os::file::{self, Access, Survives};
+use palisade_os::program::{self, TimeLimit};
+use serde::{Deserialize, Serialize};
+
+use crate::commands::check;
+use crate::files::CONFIG;
+use crate::this_host::unit_property;
+
+/// The unit in which a host goes on with the command of another one.
+pub(super) const UNIT: &str = "palisade-watchdog-setup";
+pub(super) const PARAMETER: &str = "watchdog.stop_on_reboot=0";
+const GRUB_FOLDER: &str = "/etc/default/grub.d";
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct WatchdogFacts {
+    pub(super) boot: String,
+    pub(super) test: Test,
+    /// Why the running kernel would stop the watchdog.
+    pub(super) obstacle: Option<String>,
+    /// Whether [`UNIT`] runs.
+    pub(super) is_setting_up: bool,
+}
+
+/// The result of the last test.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Test {
+    Missing,
+    Failed,
+    /// The host was reset. A late reset counts only with a longer `margin`.
+    Reset {
+        after_ms: u64,
+        needs_margin_s: Option<u64>,
+    },
+}
+
+impl WatchdogFacts {
+    pub(super) fn is_ready(&self) -> bool {
+        self.obstacle.is_none() && matches!(self.test, Test::Reset { .. })
+    }
+}
+
+pub(crate) fn find(never_paused: bool) -> Result<PathBuf, String> {
+    watchdog::found(never_paused).ok_or_else(|| {
+        if watchdog::found(true).is_some() {
+            return "this host is a virtual machine, whose watchdog stops while it is paused or migrated. If that never happens, add --never-paused".to_owned();
+        }
+        let obstacle = watchdog::described(never_paused).into_iter().find_map(|device| device.obstacle);
+        obstacle.map_or_else(|| check::watchdog::NONE.to_owned(), |why| why.to_string())
+    })
+}
+
+pub(crate) fn facts(configuration: &str) -> Result<WatchdogFacts, String> {
+    let settings = settings(configuration)?;
+    let (boot, last) = check::watchdog::last_test().map_err(|failure| failure.message)?;
+    let test = last.map_or(Test::Missing, |last| match last.says(&settings) {
+        Tested::Not => Test::Missing,
+        Tested::Failed => Test::Failed,
+        Tested::Late(margin_s) => Test::Reset { after_ms: last.ran_ms, needs_margin_s: Some(margin_s) },
+        Tested::Passed(_) | Tested::PassedOnlyShort(_) => {
+            Test::Reset { after_ms: last.ran_ms, needs_margin_s: None }
+        }
+    });
+    let obstacle =
+        watchdog::runs_while_frozen(&settings.device, settings.never_paused).err().map(|why| why.to_string());
+    let is_setting_up = unit_property(UNIT, "ActiveState")?.as_deref() == Some("active");
+    Ok(WatchdogFacts { boot, test, obstacle, is_setting_up })
+}
+
+/// Adds [`PARAMETER`] to the kernel's command line, from the next boot on.
+pub(crate) fn keep_on_reboot() -> Result<(), String> {
+    let mut update = if program::find("update-grub").is_some() {
+        let path = Path::new(GRUB_FOLDER).join("palisade-watchdog.cfg");
+        let line = format!("GRUB_CMDLINE_LINUX=\"$GRUB_CMDLINE_LINUX {PARAMETER}\"\n");
+        if !file::exists(&path)? {
+            std::fs::create_dir_all(GRUB_FOLDER)
+                .and_then(|()| {
+                    file::replace(&path, line.as_bytes(), Access::Mode(0o644), Survives::PowerFailure)
+                })
+                .map_err(file::at(&path))?;
+        }
+        program::command("update-grub", &[])
+    } else if program::find("grubby").is_some() {
+        program::command("grubby", &["--update-kernel=ALL", &format!("--args={PARAMETER}")])
+    } else {
+        return Err(format!(
+            "this host does not boot with GRUB. Add {PARAMETER} to its kernel's command line, and reboot it"
+        ));
+    };
+    program::stdout(&mut update, TimeLimit::Unlimited)?;
+    Ok(())
+}
+
+/// By libvirt's files, which also tell it on a host where libvirt is stopped or missing.
+pub(crate) fn running_guests() -> Result<Vec<String>, String> {
+    let files = file::names(Path::new(palisade_libvirt::RUNNING))?;
+    Ok(files.iter().filter_map(|name| name.strip_suffix(".xml")).map(str::to_owned).collect())
+}
+
+pub(crate) fn test(configuration: &str) -> Result<(), String> {
+    check::watchdog::test(Some(&settings(configuration)?), true).map(drop).map_err(|failure| failure.message)
+}
+
+fn settings(configuration: &str) -> Result<Watchdog, String> {
+    let cluster = Cluster::parse(configuration, CONFIG).map_err(|error| error.to_string())?;
+    cluster.watchdog.clone().ok_or_else(|| "internal error: the configuration has no [watchdog]".to_owned())
+}

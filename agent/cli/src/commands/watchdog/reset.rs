@@ -1,0 +1,124 @@
+//! Lets the watchdog of one other host reset it. A member is emptied before, and is a member again afterwards, also after a failed test.
+
+use std::path::Path;
+use std::time::Duration;
+
+use palisade_client::SOCKET;
+use palisade_client::forecast::{Going, predict};
+use palisade_client::status::Departure;
+use palisade_client::verdict::Reboot;
+use palisade_core::config::Verb;
+use palisade_os::wait::{Poll, Unreached, until};
+
+use super::here::{Test, WatchdogFacts};
+use crate::command::{Failure, print};
+use crate::effect::{Effect, Waiting};
+use crate::hosts::{Host, Hosts};
+use crate::{orders, socket, tasks};
+
+const REASON: &str = "test of the watchdog";
+/// A server may test its memory for many minutes.
+const BOOT_LIMIT: Duration = Duration::from_secs(1200);
+/// The replicas of the previous host have to catch up.
+const SAFE_LIMIT: Duration = Duration::from_secs(300);
+const LOOK_EVERY: Duration = Duration::from_secs(2);
+
+pub(super) struct Reset<'a> {
+    pub(super) hosts: &'a Hosts,
+    pub(super) host: &'a Host,
+    pub(super) before: &'a WatchdogFacts,
+    /// With the `[watchdog]` to test.
+    pub(super) configuration: &'a str,
+}
+
+impl Reset<'_> {
+    pub(super) fn of_member(&self) -> Result<(), Failure> {
+        let name = self.host.name.as_str();
+        self.await_safe()?;
+        let was_drained =
+            socket::status(Path::new(SOCKET))?.host_named(name).is_some_and(|host| host.drained);
+        let order =
+            |verb| if was_drained { Ok(()) } else { orders::give(verb, name, REASON, true).map(drop) };
+        order(Verb::Drain)?;
+        let tested = Waiting::default()
+            .until(Effect::Drained(name))
+            .and_then(|_| self.agent("stop"))
+            .and_then(|()| self.of_idle_host());
+        let returned = self
+            .agent("start")
+            .and_then(|()| Waiting::default().until(Effect::Member(name)))
+            .and_then(|_| order(Verb::Undrain));
+        let is_left_drained = returned.is_err() && !was_drained;
+        tested.and(returned).map_err(|failure| {
+            failure.with(is_left_drained, &format!("When {name} is back, run `palisade host undrain {name}`"))
+        })
+    }
+
+    /// For a host whose agent does not run.
+    pub(super) fn of_idle_host(&self) -> Result<(), Failure> {
+        self.is_idle()?;
+        print(&format!("{}: waiting for the reset and the boot\n", self.host.name));
+        // A reset ends the connection, so only the record on the host tells the result.
+        let ended = self.hosts.ask(self.host, &tasks::test_watchdog(self.configuration));
+        let read = || match self.hosts.ask(self.host, &tasks::watchdog_facts(self.configuration)) {
+            Ok(facts) => Poll::Done(facts),
+            Err(failure) => Poll::Pending(failure.message),
+        };
+        let after = until(BOOT_LIMIT, LOOK_EVERY, read).map_err(
+            |(Unreached::Failed(why) | Unreached::Late(why))| {
+                self.failed(&format!("the host has not returned. Look at its console ({why})"))
+            },
+        )?;
+        if after.boot == self.before.boot {
+            ended?;
+        }
+        match (after.test, after.obstacle) {
+            (Test::Reset { .. }, None) => Ok(()),
+            (Test::Reset { .. }, Some(why)) => Err(self.failed(&why)),
+            (Test::Missing | Test::Failed, _) => {
+                Err(self.failed("the test has not passed. `palisade check watchdog` on that host shows why"))
+            }
+        }
+    }
+
+    /// A reset would crash a workload that no agent has moved away, and a VM that is not protected.
+    fn is_idle(&self) -> Result<(), Failure> {
+        let mut running = self.hosts.ask(self.host, &tasks::running())?;
+        running.extend(self.hosts.ask(self.host, &tasks::running_guests())?);
+        match running.first() {
+            None => Ok(()),
+            Some(name) => Err(self.failed(&format!("{name} still runs there, and the reset would crash it. Stop it, then run the same command again"))),
+        }
+    }
+
+    fn await_safe(&self) -> Result<(), Failure> {
+        let name = &self.host.name;
+        let mut is_shown = false;
+        let read = || {
+            let against = Reboot::of(name, predict(Path::new(SOCKET), Going::Host(name), Departure::Leave))
+                .against
+                .join("; ");
+            if against.is_empty() {
+                return Poll::Done(());
+            }
+            if !std::mem::replace(&mut is_shown, true) {
+                print(&format!("{name}: waiting until the cluster can do without it: {against}\n"));
+            }
+            Poll::Pending(against)
+        };
+        until(SAFE_LIMIT, LOOK_EVERY, read).map_err(|(Unreached::Failed(why) | Unreached::Late(why))| {
+            self.failed(&format!("the host was not reset: {why}"))
+        })
+    }
+
+    fn agent(&self, verb: &str) -> Result<(), Failure> {
+        self.hosts
+            .run(self.host, &["systemctl", verb, "palisade"], b"")
+            .map(drop)
+            .map_err(|why| self.failed(&why))
+    }
+
+    fn failed(&self, why: &str) -> Failure {
+        Failure::failed(format!("{}: {why}", self.host.name))
+    }
+}

@@ -1,0 +1,232 @@
+//! `palisade watchdog setup`: tests each watchdog that has not passed, and then lets the cluster rely on them. Its only state is the record
+//! of each host's test, so any host can go on with it.
+
+use std::path::Path;
+use std::process::ExitCode;
+
+use clap::Args;
+use palisade_client::all_of;
+use palisade_core::config::{FencingMode, Written};
+
+use super::here::{PARAMETER, Test, UNIT, WatchdogFacts};
+use super::reset::Reset;
+use crate::command::{Ended, Failure, print, span, table};
+use crate::commands::init::quoted;
+use crate::commands::push::push;
+use crate::facts::{HostFacts, have_configuration, look_at};
+use crate::files::{CONFIG, written};
+use crate::hosts::{Host, Hosts, PALISADE, of_cluster};
+use crate::{tasks, terminal};
+
+/// Test the watchdog of each host in turn, which resets the host. Then add the watchdogs to the configuration.
+///
+/// In a running cluster, each host is drained first. This host comes last, and another host finishes the work. Run the command again to see
+/// the result, or after a failure: a host that has passed is not reset again.
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// The hosts are virtual machines, and you promise that they are never paused or migrated.
+    #[arg(long)]
+    never_paused: bool,
+    /// Reset the hosts without asking.
+    #[arg(long)]
+    yes: bool,
+}
+
+pub(crate) fn run(options: &Options) -> Ended {
+    let before = written()?;
+    let hosts = Hosts::reach(of_cluster(before.cluster())?)?;
+    let seen = look_at(&hosts, [])?;
+    have_configuration(&hosts, &seen, before.text())?;
+    let is_running = is_running(&hosts, &seen)?;
+    let mut text = with_watchdog(&hosts, &before, options.never_paused)?;
+    if let Some(own) = test_others(&hosts, &text, is_running, options.yes)? {
+        return hand_over(&hosts, own, options);
+    }
+    let facts = hosts.ask_all(&tasks::watchdog_facts(&text))?;
+    print(&results(hosts.all(), &facts));
+    if let Some(margin_s) = facts.iter().filter_map(|facts| needed_margin_s(facts.test)).max() {
+        let line = format!("margin = \"{margin_s}s\"");
+        if text == before.text() {
+            return Err(Failure::failed(format!(
+                "a watchdog resets its host late. Write `{line}` under [watchdog], and run `palisade push`"
+            )));
+        }
+        text = appended(&text, &format!("{line}\n"));
+    }
+    if text != before.text() {
+        let new = Written::parse(&text, CONFIG).map_err(|error| Failure::usage(error.to_string()))?;
+        push(
+            &hosts,
+            new.cluster(),
+            text.as_bytes(),
+            Some("every watchdog has passed its test"),
+            options.yes,
+        )?;
+    }
+    let is_enforced = is_running && before.cluster().fencing.mode == FencingMode::Enforce;
+    let next = if is_enforced {
+        "`palisade failback` returns the workloads that have moved"
+    } else {
+        "Run `palisade start` next"
+    };
+    print(&format!("the watchdogs are set up. {next}\n"));
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Whether the cluster runs. Fails if it cannot give up one host after the other.
+fn is_running(hosts: &Hosts, seen: &[HostFacts]) -> Result<bool, Failure> {
+    if hosts.ask_all(&tasks::runs_pacemaker())?.contains(&true) {
+        return Err(Failure::failed(
+            "Pacemaker still runs on the hosts, and a reset would crash its resources. Run `palisade start` first",
+        ));
+    }
+    let is_running = seen.iter().any(|host| host.agent);
+    match seen.iter().find(|host| host.agent != is_running) {
+        Some(host) => Err(Failure::failed(format!(
+            "the agent of {} does not run. Run `systemctl start palisade` there first",
+            host.name
+        ))),
+        None => Ok(is_running),
+    }
+}
+
+/// The configuration with a `[watchdog]`. A new one is its last table.
+fn with_watchdog(hosts: &Hosts, before: &Written, never_paused: bool) -> Result<String, Failure> {
+    match &before.cluster().watchdog {
+        Some(watchdog) if watchdog.runs_while_frozen => return Ok(before.text().to_owned()),
+        Some(_) => {
+            return Err(Failure::failed(format!(
+                "[watchdog] in {CONFIG} has `runs_while_frozen = false`, so no failover relies on it. Remove that table, and run `palisade push` first"
+            )));
+        }
+        None => {}
+    }
+    let devices = hosts.ask_all(&tasks::find_watchdog(&never_paused))?;
+    let Some(device) = devices.first().filter(|first| devices.iter().all(|device| device == *first)) else {
+        let each: Vec<String> = hosts
+            .all()
+            .iter()
+            .zip(&devices)
+            .map(|(host, device)| format!("{} on {}", device.display(), host.name))
+            .collect();
+        return Err(Failure::failed(format!(
+            "the watchdog needs the same name on all hosts, but is {}. Keep the drivers of the other watchdogs from loading",
+            all_of(&each)
+        )));
+    };
+    Ok(appended(before.text(), &watchdog_table(device, never_paused)))
+}
+
+fn watchdog_table(device: &Path, never_paused: bool) -> String {
+    format!(
+        "\n# The watchdog resets a host that hangs or has lost its quorum. Run `palisade watchdog setup` again for each new host or mainboard.\n\
+         [watchdog]\ndevice = {}\nruns_while_frozen = true\nrequire_test = true\n{}",
+        quoted(&device.display().to_string()),
+        if never_paused { "never_paused = true\n" } else { "" }
+    )
+}
+
+fn appended(text: &str, lines: &str) -> String {
+    format!("{text}{}", lines.replace('\n', if text.contains("\r\n") { "\r\n" } else { "\n" }))
+}
+
+/// Tests the other hosts that need it. Returns this host if it needs a test too.
+fn test_others<'a>(
+    hosts: &'a Hosts,
+    configuration: &str,
+    is_running: bool,
+    yes: bool,
+) -> Result<Option<&'a Host>, Failure> {
+    let facts = hosts.ask_all(&tasks::watchdog_facts(configuration))?;
+    let mut due: Vec<(&Host, &WatchdogFacts)> = hosts.all().iter().zip(&facts).collect();
+    if let Some((host, _)) = due.iter().find(|(host, facts)| facts.is_setting_up && host.at.is_some()) {
+        return Err(Failure::failed(format!(
+            "{} is still setting up the watchdogs. `journalctl -fu {UNIT}` there shows how far it is",
+            host.name
+        )));
+    }
+    due.retain(|(_, facts)| !facts.is_ready());
+    due.sort_by_key(|(host, _)| host.at.is_none());
+    if due.is_empty() {
+        return Ok(None);
+    }
+    print(&(results(hosts.all(), &facts) + &effects(&due, is_running)));
+    if !yes && !terminal::agrees("Type yes to continue: ")? {
+        return Err(Failure::failed("nothing was done"));
+    }
+    for (host, before) in due {
+        if before.obstacle.is_some() {
+            hosts.ask(host, &tasks::keep_watchdog_on_reboot())?;
+        }
+        let reset = Reset { hosts, host, before, configuration };
+        match host.at {
+            None => return Ok(Some(host)),
+            Some(_) if is_running => reset.of_member()?,
+            Some(_) => reset.of_idle_host()?,
+        }
+        print(&format!("{}: the watchdog has passed\n", host.name));
+    }
+    Ok(None)
+}
+
+/// This command would not survive the reset of its own host, so another host runs it.
+fn hand_over(hosts: &Hosts, own: &Host, options: &Options) -> Ended {
+    let own = &own.name;
+    let other = hosts.all().iter().find(|host| host.at.is_some());
+    let other = other.ok_or_else(|| {
+        Failure::failed(
+            "the cluster has no other host to watch the test. Run `palisade check watchdog` first",
+        )
+    })?;
+    let name = &other.name;
+    let mut words =
+        vec!["systemd-run", "--quiet", "--collect", "--unit", UNIT, PALISADE, "watchdog", "setup", "--yes"];
+    if options.never_paused {
+        words.push("--never-paused");
+    }
+    // The unit has neither the operator's login nor an ssh agent.
+    let as_unit = |words: &[&str], input: &[u8]| {
+        hosts.run(other, &[&["env", "-u", "SUDO_USER", "-u", "SSH_AUTH_SOCK"], words].concat(), input)
+    };
+    tasks::reach_hosts().by(as_unit).and_then(|()| hosts.run(other, &words, b"")).map_err(|why| {
+        Failure::failed(format!("only {own} is left, but {name} cannot test it by itself ({why}). Log in to {name}, and run the same command there"))
+    })?;
+    print(&format!(
+        "{name} now tests {own}, which ends your session. When {own} is back, run the same command again to see the result\n"
+    ));
+    Ok(ExitCode::SUCCESS)
+}
+
+/// What the operator agrees to.
+fn effects(due: &[(&Host, &WatchdogFacts)], is_running: bool) -> String {
+    let names: Vec<&str> = due.iter().map(|(host, _)| host.name.as_str()).collect();
+    let mut text =
+        format!("One after the other, these hosts are reset without a shutdown: {}\n", names.join(", "));
+    if is_running {
+        text += "The workloads of each host move away first.\n";
+    }
+    if due.iter().any(|(_, facts)| facts.obstacle.is_some()) {
+        text += &format!("{PARAMETER} is added to the kernel's command line.\n");
+    }
+    text
+}
+
+fn needed_margin_s(test: Test) -> Option<u64> {
+    match test {
+        Test::Reset { needs_margin_s, .. } => needs_margin_s,
+        Test::Missing | Test::Failed => None,
+    }
+}
+
+fn results(hosts: &[Host], facts: &[WatchdogFacts]) -> String {
+    let mut rows = vec![vec!["HOST".to_owned(), "WATCHDOG".to_owned()]];
+    for (host, facts) in hosts.iter().zip(facts) {
+        let result = match facts.test {
+            Test::Missing => "not tested".to_owned(),
+            Test::Failed => "FAILED its last test".to_owned(),
+            Test::Reset { after_ms, .. } => format!("reset the host after {}", span(after_ms)),
+        };
+        rows.push(vec![host.name.clone(), result]);
+    }
+    table(&rows)
+}

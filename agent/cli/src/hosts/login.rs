@@ -1,0 +1,133 @@
+//! How a command becomes root on another machine: ssh logs in as root, or as a user who may run sudo.
+
+use std::process::Command;
+
+use nix::unistd::User;
+use zeroize::Zeroizing;
+
+/// Ends with [`IS_ROOT`], [`HAS_SUDO`] or [`NEEDS_PASSWORD`]. A missing sudo shows at the first command.
+pub(super) const WHO: &str = r#"[ "$(id -u)" != 0 ] || exit 0; if ! command -v sudo || sudo -n true || sudo -n palisade --version; then exit 10; fi; exit 11"#;
+pub(super) const IS_ROOT: i32 = 0;
+pub(super) const HAS_SUDO: i32 = 10;
+pub(super) const NEEDS_PASSWORD: i32 = 11;
+/// SAFE-6: the password is the first line of the input, and an empty line follows. So the command never reads it, even if sudo does not.
+const AFTER_PASSWORD: &str = r#"while IFS= read -r line && [ -n "$line" ]; do :; done; exec "$@""#;
+/// The keys that ssh tries by default.
+const KEYS: [&str; 5] = ["id_ed25519", "id_ecdsa", "id_rsa", "id_ed25519_sk", "id_ecdsa_sk"];
+
+/// The way to root on one machine.
+#[derive(Clone, Default)]
+pub(super) struct Login {
+    pub(super) account: Account,
+    pub(super) sudo: Sudo,
+}
+
+/// As whom ssh logs in.
+#[derive(Clone, Default)]
+pub(super) enum Account {
+    /// The destination and root's configuration of ssh decide.
+    #[default]
+    Configured,
+    /// Root, by a key. Debian's sshd asks for root's password, but never accepts it.
+    RootByKey,
+    /// A user, with the keys of the operator who has run sudo on this host.
+    User { name: String, operator: User },
+}
+
+/// What the account needs to become root.
+#[derive(Clone, Default)]
+pub(super) enum Sudo {
+    #[default]
+    NotNeeded,
+    WithoutPassword,
+    Password(Zeroizing<Vec<u8>>),
+}
+
+/// The user who has run this command with sudo.
+pub(super) fn operator() -> Option<User> {
+    // Without such a user, root's own login is tried, and says what it lacks.
+    let user = User::from_name(&std::env::var("SUDO_USER").ok()?).ok()?;
+    user.filter(|user| !user.uid.is_root())
+}
+
+/// The accounts to try at the destination `at`, in order. `configured` is the user that ssh would choose.
+pub(super) fn accounts(at: &str, configured: &str, operator: User) -> Vec<Account> {
+    match (at.contains('@'), configured) {
+        (false, "root") => {
+            vec![
+                Account::RootByKey,
+                Account::User { name: operator.name.clone(), operator },
+                Account::Configured,
+            ]
+        }
+        (true, name) if name != "root" => {
+            vec![Account::User { name: name.to_owned(), operator }, Account::Configured]
+        }
+        _ => vec![Account::Configured],
+    }
+}
+
+impl Login {
+    /// Gives ssh the account, the destination and the command.
+    pub(super) fn complete(&self, ssh: &mut Command, at: &str, words: &[&str]) {
+        match &self.account {
+            Account::Configured => {}
+            Account::RootByKey => {
+                ssh.args(["-o", "PasswordAuthentication=no", "-o", "KbdInteractiveAuthentication=no"]);
+            }
+            Account::User { name, operator } => {
+                ssh.args(["-l", name]);
+                for key in
+                    KEYS.iter().map(|key| operator.dir.join(".ssh").join(key)).filter(|key| key.exists())
+                {
+                    ssh.arg("-i").arg(key);
+                }
+            }
+        }
+        ssh.args(["--", at, &self.line(words)]);
+    }
+
+    /// The line for the login shell of the other machine.
+    fn line(&self, words: &[&str]) -> String {
+        let before: &[&str] = match self.sudo {
+            Sudo::NotNeeded => &[],
+            Sudo::WithoutPassword => &["sudo", "-n"],
+            Sudo::Password(_) => &["sudo", "-S", "-k", "-p", "", "sh", "-c", AFTER_PASSWORD, "sh"],
+        };
+        // Each login shell has its own words for a missing program.
+        let words = ["sh", "-c", r#"exec "$@""#, "sh"].iter().chain(before).chain(words);
+        words.map(|word| format!("'{}'", word.replace('\'', r"'\''"))).collect::<Vec<_>>().join(" ")
+    }
+
+    /// What ssh reads, for a command that is to read `input`.
+    pub(super) fn input<'a>(&'a self, input: &'a [u8]) -> Vec<&'a [u8]> {
+        match &self.sudo {
+            Sudo::NotNeeded | Sudo::WithoutPassword => vec![input],
+            Sudo::Password(password) => vec![password, b"\n\n", input],
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_word_stays_one_word_on_the_other_host() {
+        let word = "it's \"$HOME\" `id` \\ ; x";
+        let line = Login::default().line(&["printf", "%s|", word, ""]);
+        let output = Command::new("sh").args(["-c", &line]).output().unwrap();
+        assert_eq!(String::from_utf8(output.stdout).unwrap(), format!("{word}||"));
+    }
+
+    #[test]
+    fn safe_6_a_command_never_reads_the_password_of_sudo() {
+        let login = Login { sudo: Sudo::Password(b" se\\same".to_vec().into()), ..Login::default() };
+        assert!(!login.line(&["cat"]).contains("same"));
+        for sudo in ["", "read -r password; "] {
+            let mut shell = Command::new("sh");
+            shell.args(["-c", &format!("{sudo}{AFTER_PASSWORD}"), "sh", "cat"]);
+            assert_eq!(crate::hosts::fed(shell, &login.input(b"\ndata")).unwrap().stdout, b"\ndata");
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! Lets root log in from each host to the others by a key, as live migration, plans and the update of a returning host need it. It only adds
+//! lines to root's files, and changes no setting of sshd.
+
+use palisade_client::all_of;
+
+use super::login::Sudo;
+use super::{Host, Hosts, all_succeed, at_once, target};
+use crate::command::{Failure, print};
+use crate::facts::HostFacts;
+use crate::terminal;
+
+/// Prints root's public key, which it makes if there is none, and then the keys of the host.
+const KEYS: &str = r#"set -e; umask 077; mkdir -p ~root/.ssh; cd ~root/.ssh
+    [ -e id_ed25519 ] || ssh-keygen -q -t ed25519 -N '' -f id_ed25519
+    cat id_ed25519.pub /etc/ssh/ssh_host_*_key.pub"#;
+/// Adds the lines that the file `$1` lacks. Its last line may have no end.
+const ADD: &str = r#"set -e; umask 077; cd ~root/.ssh; touch "$1"; [ -z "$(tail -c 1 "$1")" ] || echo >>"$1"
+    while read -r line; do grep -qxF -- "$line" "$1" || printf '%s\n' "$line" >>"$1"; done"#;
+
+/// Makes the offer if a host was reached through sudo. `--yes` skips the question, and gives no login.
+pub(crate) fn offer(hosts: &Hosts, seen: &[HostFacts], yes: bool) -> Result<(), Failure> {
+    let is_root = |host: &Host| matches!(hosts.login(host.destination()).sudo, Sudo::NotNeeded);
+    if yes || hosts.all().iter().all(is_root) {
+        return Ok(());
+    }
+    let names: Vec<&str> = hosts.all().iter().map(|host| host.name.as_str()).collect();
+    let question = format!(
+        "With ssh keys for root, later commands need no passwords, and VMs can migrate live.\nType yes to let root log in between {}: ",
+        all_of(&names)
+    );
+    if !terminal::takes_offer(&question).map_err(Failure::failed)? {
+        return Ok(());
+    }
+    exchange(hosts, seen)?;
+    for host in hosts.all() {
+        let others = hosts.all().iter().filter(|other| *other != host);
+        let log_in = |other: &Host| {
+            hosts.run(
+                host,
+                &[
+                    "sh",
+                    "-c",
+                    r#"ssh -o BatchMode=yes -o ConnectTimeout=10 -- "$1" true || exit 1"#,
+                    "sh",
+                    &other.name,
+                ],
+                b"",
+            )
+        };
+        for (other, why) in
+            at_once(others, log_in).into_iter().filter_map(|(other, done)| Some((other, done.err()?)))
+        {
+            print(&format!(
+                "warning: root on {0} still cannot run `ssh {1}` ({why}). Check that {0} knows this name, and `PermitRootLogin` on {1}\n",
+                host.name, other.name
+            ));
+        }
+    }
+    Ok(())
+}
+
+fn exchange(hosts: &Hosts, seen: &[HostFacts]) -> Result<(), Failure> {
+    let keys = all_succeed(hosts.each(hosts.all(), &["sh", "-c", KEYS]))?;
+    let mut authorized = String::new();
+    let mut known = String::new();
+    for ((host, seen), keys) in hosts.all().iter().zip(seen).zip(keys) {
+        let mut names = vec![host.name.clone(), seen.name.clone(), target(host.destination())];
+        names.extend(seen.addresses.iter().map(|(address, _)| address.to_string()));
+        names.dedup();
+        let keys = String::from_utf8_lossy(&keys);
+        let mut keys = keys.lines();
+        authorized.extend(keys.next().map(|key| format!("{key}\n")));
+        known.extend(keys.map(|key| format!("{} {key}\n", names.join(","))));
+    }
+    for (file, lines) in [("authorized_keys", authorized), ("known_hosts", known)] {
+        all_succeed(at_once(hosts.all(), |host| {
+            hosts.run(host, &["sh", "-c", ADD, "sh", file], lines.as_bytes())
+        }))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,57 @@
+//! The Pacemaker of this host, while a cluster moves from it. The import reads its answers.
+
+use std::net::IpAddr;
+use std::path::Path;
+
+use palisade_os::program::{self, TimeLimit};
+use palisade_os::{config_file, file};
+use zeroize::Zeroizing;
+
+use crate::command::Failure;
+use crate::commands::import::{self, Active};
+use crate::this_host::unit_property;
+
+/// The imported workloads, from `palisade init` until `palisade start` has taken them over.
+pub(crate) const WORKLOADS: &str = "/etc/palisade/from-pacemaker.toml";
+/// Undoes [`stop_resources`].
+pub(crate) const RESUME: &str = "crm_attribute --name stop-all-resources --delete";
+
+pub(crate) fn workloads() -> Result<Option<String>, Failure> {
+    let path = Path::new(WORKLOADS);
+    if !file::exists(path).map_err(Failure::failed)? {
+        return Ok(None);
+    }
+    config_file::read(path).map(Some).map_err(Failure::usage)
+}
+
+pub(crate) fn runs() -> Result<bool, String> {
+    if program::find("pacemakerd").is_none() {
+        return Ok(false);
+    }
+    let state = unit_property("pacemaker.service", "ActiveState")?;
+    Ok(!matches!(state.as_deref(), None | Some("inactive" | "failed")))
+}
+
+/// It has the passwords of the fence devices.
+pub(crate) fn cib() -> Result<Zeroizing<String>, String> {
+    run("cibadmin --query").map(Zeroizing::new)
+}
+
+/// Whether an address is a virtual IP of a running Pacemaker.
+pub(crate) fn manages(address: IpAddr) -> Result<bool, String> {
+    Ok(runs()? && import::virtual_ips(&cib()?)?.contains(&address))
+}
+
+pub(crate) fn active() -> Result<Vec<Active>, String> {
+    import::active(&run("crm_mon --output-as=xml --inactive")?)
+}
+
+/// The setting stays in the CIB, so a Pacemaker that is started by mistake starts nothing.
+pub(crate) fn stop_resources() -> Result<(), String> {
+    run("crm_attribute --name stop-all-resources --update true").map(drop)
+}
+
+fn run(line: &'static str) -> Result<String, String> {
+    let words: Vec<String> = line.split(' ').map(str::to_owned).collect();
+    Ok(program::stdout(&mut program::of_words(&words), TimeLimit::QUESTION)?)
+}
