@@ -18,11 +18,11 @@ PAGES = Path("/mnt/guide")
 PROGRESS, FAULTS, TRANSCRIPT = (Path("/srv") / name for name in ("progress", "faults", "transcript"))
 WRITES = bool(os.environ.get("PALISADE_WRITE_EXAMPLES"))
 # These only end a command that hangs, and a wait for a state that does not come.
-COMMAND_LIMIT_S, STATE_LIMIT_S = 200, 75
+COMMAND_LIMIT_S, STATE_LIMIT_S = 280, 75
 
 STEP = re.compile(
     r"^# Append to (?P<file>\S+) on (?P<owner>\w+)\n(?P<lines>(?s:.*?))(?=^```)"
-    r"|^(?P<host>\w+)# (?P<command>.*)\n(?P<output>(?s:.*?))(?=^\w+# |^```)",
+    r"|^(?P<host>\w+)(?P<sign>[#$]) (?P<command>.*)\n(?P<output>(?s:.*?))(?=^\w+[#$] |^```)",
     re.M,
 )
 # A reader repeats these until the cluster has got there.
@@ -42,7 +42,7 @@ VARYING = [
     r"\b[0-9a-f]{8,}\b",
     r"\b(?:process\s+|record\s+|[abc]:)\d+\b",
     r"\b(?:[0-9A-Za-z]{4,5}-){3,}[0-9A-Za-z]{1,5}\b",
-    r"(?<![\d.])(?:15\.\d+|0\.\d+\.\d+)",
+    r"(?<![\d.])(?:17\.\d+|0\.\d+\.\d+)",
     r"\s+",
 ]
 
@@ -58,6 +58,10 @@ def pattern(shown):
 
 
 def answer(question, command):
+    if login := re.search(r"(?:anna@(\w+)'s password|Password for sudo on (\w+)|\[sudo\] password for anna): $", question):
+        return f"sesame on {login[1] or login[2] or 'a'}"
+    if question.endswith("(yes/no/[fingerprint])? "):
+        return "yes"
     if bmc := re.match(r"Password of admin at the BMC of (\w+) .*: $", question):
         return Path(f"/srv/bmc-{bmc[1]}.pass").read_text().strip()
     if question.endswith("name to continue: "):
@@ -67,7 +71,8 @@ def answer(question, command):
 
 def type_in(host, command):
     """The exit status of a command, and what its terminal shows."""
-    line = f"stty cols 130 rows 60; export NO_COLOR=1 PAGER=cat; {command}"
+    # Root has the variable that `sudo -i` leaves.
+    line = f"stty cols 130 rows 60; export SUDO_USER=anna NO_COLOR=1 PAGER=cat; {command}"
     ssh = ["timeout", str(COMMAND_LIMIT_S), "ssh", "-qtt", host, line]
     printed = b""
     with subprocess.Popen(ssh, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as session:
@@ -109,8 +114,8 @@ def take(page, number):
         subprocess.run(["ssh", step["owner"], f"cat >>{step['file']}"], input=f"\n{step['lines']}", text=True, check=True)
         return
     host, command, shown = step.group("host", "command", "output")
-    status, screen, match = run(host, command, pattern(shown), repeats=shown and ONLY_READS.match(command))
-    seen = f"{host}# {command}\n{screen}"
+    status, screen, match = run(f"anna@{host}" if step["sign"] == "$" else host, command, pattern(shown), repeats=shown and ONLY_READS.match(command))
+    seen = f"{host}{step['sign']} {command}\n{screen}"
     note(TRANSCRIPT, seen)
     if status != 0:
         note(FAULTS, f"{page.name}: exit status {status}:\n{seen}\n")
