@@ -405,6 +405,7 @@ mod tests {
             steps: (0..steps).map(|at| step(i64::try_from(at).unwrap() * 17, (at % 11) as u8)).collect(),
             not_done: (0..9).map(|at| format!("thing {at}: {}", "because ".repeat(20))).collect(),
             moments: Vec::new(),
+            moved: Default::default(),
             is_open: false,
         }
     }

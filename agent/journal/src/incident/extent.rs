@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use palisade_core::record::{Event, OrderAnswered, OrderIntended, Quorum, Subject};
+use palisade_core::record::{Event, OrderAnswered, OrderIntended, Quorum, Subject, View};
 use palisade_core::with_record;
 
 use super::facts::OUTAGE_MS;
@@ -17,6 +17,8 @@ pub(super) const AFTERMATH_MS: i64 = 60_000;
 const WARNING_MS: i64 = 1_000;
 /// A host that was reachable so lately did not fall silent: it announced that it goes, or another host's word changed the view.
 pub(super) const SILENT_MS: i64 = 500;
+/// A host that falls silent after it was well for so long has a new incident. Sooner, its link flaps, or a drill has announced the fault.
+const CALM_MS: i64 = 5_000;
 /// How far before its own loss of the quorum the host's lost peers are looked for.
 const PRELUDE_MS: i64 = 5_000;
 const PRELUDE_RECORDS: usize = 64;
@@ -43,7 +45,8 @@ pub(super) struct Incident {
 }
 
 impl Incident {
-    /// Whether only hosts that were cut off themselves have lost this host: it ran on, and has recorded their end. Then the incident is theirs.
+    /// Whether only hosts that were cut off themselves have lost this host: it has recorded their end, or kept its quorum without them.
+    /// Then the incident is theirs.
     pub(super) fn is_seen_only_by_victims(&self, moments: &[Moment]) -> bool {
         let mut is_lost = false;
         for (at, moment) in self.moments.iter().filter_map(|at| Some((*at, moments.get(*at)?))) {
@@ -55,15 +58,27 @@ impl Incident {
             let later = moments.iter().skip(at).take_while(|later| later.ms - moment.ms <= AFTERMATH_MS);
             let mut own =
                 later.filter(|later| later.writer() == self.host && later.entry.life == lost.who.life);
-            if !own.any(
+            let has_outlived = own.any(
                 |own| matches!(&own.event, Some(Event::Dead(dead)) if dead.victim.life == moment.entry.life),
-            ) {
+            );
+            if !has_outlived && !keeps_quorum_without(moments, &self.host, moment) {
                 return false;
             }
             is_lost = true;
         }
         is_lost
     }
+}
+
+/// Whether `host` had a quorum without the writer of `loss`, once both had noticed that they were apart.
+fn keeps_quorum_without(moments: &[Moment], host: &str, loss: &Moment) -> bool {
+    let until = moments.partition_point(|moment| moment.ms <= loss.ms + SILENT_MS);
+    let near = moments.iter().take(until).rev().take_while(|moment| loss.ms - moment.ms <= PRELUDE_MS);
+    let mut own = near.filter(|moment| moment.writer() == host).filter_map(Moment::event);
+    own.clone().find_map(Event::of_kind::<Quorum>).is_some_and(|quorum| quorum.quorate)
+        && own
+            .find_map(Event::of_kind::<View>)
+            .is_some_and(|view| view.view.iter().all(|who| who.host != loss.writer()))
 }
 
 /// The part of a record in the incidents of one host.
@@ -375,6 +390,14 @@ impl Finder {
     fn settle(&mut self, ms: i64) {
         if let Some(open) = &mut self.open {
             open.over.get_or_insert(ms);
+        }
+    }
+
+    /// The host has been silent or cut off since `ms`. What it had got over by then is another incident.
+    pub(super) fn falls_silent(&mut self, ms: i64) {
+        let Some(Open { over: Some(since), dead: false, .. }) = self.open else { return };
+        if ms - since > CALM_MS {
+            self.close();
         }
     }
 

@@ -5,7 +5,7 @@
     reason = "each match looks for a few kinds of records and ignores all others"
 )]
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_core::health::Verdict;
 use palisade_core::record::{
@@ -18,7 +18,7 @@ use palisade_ladder::Command;
 use super::clocks::span_ms;
 use super::extent::{Incident, Restart, host_of};
 use super::fact::{Fact, FailedProbe, HostOrder, KeptOut, Loss, Moved, Votes};
-use super::places::{Places, placed};
+use super::places::{Places, ends_for_its_own_reason, placed};
 use super::{Moment, Names};
 
 /// A state of the quorum that lasted so long was more than a change of the view.
@@ -348,7 +348,11 @@ impl<'a> Facts<'a> {
         let mut ran = self.before.ran.clone();
         let is_reload = |at: &&Moment| at.ms > from && matches!(at.event, Some(Event::Configuration(_)));
         let reloaded_ms = self.all.iter().find(is_reload).map_or(i64::MAX, |at| at.ms);
+        let mut ended_elsewhere = BTreeSet::new();
         for (at, event) in self.events() {
+            if at.ms >= from && !self.own(at) {
+                ended_elsewhere.extend(ends_for_its_own_reason(event));
+            }
             let Some((name, on, runs)) = placed(at, event).filter(|_| at.ms >= from) else {
                 ran.note(at, event);
                 continue;
@@ -357,6 +361,7 @@ impl<'a> Facts<'a> {
                 // Where it ran first is what the incident led to; where it went later is another story.
                 Some(one) if one.runs.is_some() => {}
                 Some(one) => (one.on, one.runs) = (on, runs),
+                None if ended_elsewhere.contains(name) => {}
                 // It may have been added since.
                 None if at.ms >= reloaded_ms && !ran.knows(name) => {}
                 // A workload that ran on another host has not moved because of this incident.
@@ -369,6 +374,31 @@ impl<'a> Facts<'a> {
             ran.note(at, event);
         }
         moved
+    }
+
+    /// The workloads that the incident has taken from the host.
+    pub(super) fn displaced(&self) -> Vec<Moved<'a>> {
+        self.moved(self.last_reached_ms().unwrap_or(self.began_ms()))
+    }
+
+    /// Leaves out what happens to workloads after the failover from a lost host, such as a failback, or the failover from another host.
+    pub(super) fn end_with_failover(&mut self) {
+        let (Some(death), Some(_)) = (self.death(), self.last_reached_ms()) else { return };
+        let displaced = self.displaced();
+        let end_ms = displaced.iter().filter_map(|one| one.runs).fold(death.at.ms, i64::max);
+        let waits = |name: &str| displaced.iter().any(|one| one.workload == name && one.runs.is_none());
+        self.moments.retain(|moment| match &moment.event {
+            _ if moment.ms <= end_ms => true,
+            Some(Event::Copies(copies)) if copies.host == self.host => true,
+            Some(Event::DataLoss(_)) | None => true,
+            Some(Event::Desired(_)) => false,
+            Some(event) => event.workload().is_none_or(|workload| waits(&workload.name)),
+        });
+    }
+
+    /// The places of the incident's records among all records.
+    pub(super) fn places(&self) -> Vec<usize> {
+        self.moments.iter().filter_map(|moment| self.all.element_offset(moment)).collect()
     }
 
     /// The hosts that this host had lost by then.

@@ -98,6 +98,9 @@ pub struct Account {
     /// Places among the moments, oldest first.
     #[serde(skip)]
     pub moments: Vec<usize>,
+    /// The workloads that the host has lost by this, each with the host that has taken it over. `None`: no record tells that it runs.
+    #[serde(skip)]
+    pub moved: BTreeMap<String, Option<String>>,
     /// Whether the journal of another host may say more: who gave the order, why, or what followed.
     #[serde(skip)]
     pub is_open: bool,
@@ -187,7 +190,14 @@ fn newest_of(moments: &[Moment], names: &Names, most: usize, only_unplanned: boo
 }
 
 fn account(moments: &[Moment], incident: &Incident, names: &Names) -> Account {
-    told(moments, incident, names, cause::tell)
+    let mut facts = Facts::of(moments, incident, names);
+    facts.end_with_failover();
+    let moved = facts
+        .displaced()
+        .iter()
+        .map(|one| (one.workload.to_owned(), one.runs.map(|_| one.on.to_owned())))
+        .collect();
+    Account { moved, ..of_facts(&facts, incident, cause::tell(&facts)) }
 }
 
 /// The account of an incident that `tell` names.
@@ -198,7 +208,10 @@ fn told(
     tell: impl FnOnce(&Facts<'_>) -> (Cause, String),
 ) -> Account {
     let facts = Facts::of(moments, incident, names);
-    let (cause, headline) = tell(&facts);
+    of_facts(&facts, incident, tell(&facts))
+}
+
+fn of_facts(facts: &Facts<'_>, incident: &Incident, (cause, headline): (Cause, String)) -> Account {
     let first = facts.moments.first();
     let mut told_by: Vec<String> = facts.moments.iter().map(|moment| moment.entry.host.clone()).collect();
     told_by.sort();
@@ -212,9 +225,10 @@ fn told(
         headline,
         since: first.map(|moment| moment.entry.time.clone()),
         told_by,
-        steps: step::steps(&facts),
-        not_done: undone::tell(&facts),
-        moments: incident.moments.clone(),
+        steps: step::steps(facts),
+        not_done: undone::tell(facts),
+        moments: facts.places(),
+        moved: BTreeMap::new(),
         is_open: cause.is_open() || facts.is_hearsay(),
     }
 }
@@ -233,6 +247,7 @@ fn alone(moment: &Moment, at: usize) -> Account {
         steps: Vec::new(),
         not_done: Vec::new(),
         moments: vec![at],
+        moved: BTreeMap::new(),
         is_open: false,
     }
 }
@@ -275,6 +290,7 @@ fn nothing(moments: &[Moment], host: &str) -> Account {
         steps: Vec::new(),
         not_done: Vec::new(),
         moments: Vec::new(),
+        moved: BTreeMap::new(),
         is_open: true,
     }
 }

@@ -86,3 +86,10 @@ pub(crate) fn placed<'a>(at: &'a Moment, event: &'a Event) -> Option<(&'a str, &
         _ => None,
     }
 }
+
+/// The workload that has run on the record's writer, until an operator stopped or moved it there, or it failed.
+pub(super) fn ends_for_its_own_reason(event: &Event) -> Option<&str> {
+    let Workload { workload, reason, well_before_ms, .. } = event.of_kind()?;
+    let is_ordered = matches!(reason, Some(WorkloadReason::Stopped | WorkloadReason::Moved { .. }));
+    (is_ordered || well_before_ms.is_some()).then_some(&workload.name)
+}

@@ -14,6 +14,9 @@ impl InStory for View {
         if let Some(lost) = self.lost.iter().find(|lost| lost.who.host == finder.host) {
             finder.lost_by.insert(at.writer().to_owned());
             let was_silent = span_ms(lost.silent_ms) >= SILENT_MS;
+            if was_silent {
+                finder.falls_silent(at.ms - span_ms(lost.silent_ms));
+            }
             return Role::opens(&lost.who.life, was_silent, Kind::Lasts);
         }
         if self.view.iter().any(|who| who.host == finder.host) && finder.lost_by.remove(at.writer()) {
@@ -57,6 +60,7 @@ impl InStory for View {
 impl InStory for Quorum {
     fn role(&self, at: &Moment, finder: &mut Finder) -> Role {
         if finder.begins_outage {
+            finder.falls_silent(at.ms);
             Role::lasts(&at.entry.life)
         } else if self.quorate && finder.is_own(at) && finder.lost_by.is_empty() {
             Role::Settles

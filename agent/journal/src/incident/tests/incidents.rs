@@ -56,6 +56,45 @@ fn a_fence_that_was_given_up_and_a_later_one_are_two_incidents() {
     }
 }
 
+#[test]
+fn a_pulled_cable_and_a_crash_in_the_same_minute_are_two_incidents() {
+    let pulled = three().loses(60_000, "b", 1_020, &["a", "c"]).views(4_000, &["a", "b", "c"]);
+    let (last, all) = incidents(pulled.loses(20_000, "b", 1_100, &["a", "c"]));
+    assert_eq!(all.iter().map(|account| account.cause).collect::<Vec<_>>(), [Cause::NotFenced, Cause::Lost]);
+    assert_eq!(last.steps.iter().map(|step| step.at_ms).collect::<Vec<_>>(), [0, 1_100]);
+}
+
+#[test]
+fn a_pulled_cable_is_an_incident_only_of_the_side_without_a_quorum() {
+    for (a_is_quorate, expected) in [(true, vec!["b"]), (false, vec!["a", "b"])] {
+        let a = three().loses(60_000, "b", 1_020, &["a", "c"]).stands(10, a_is_quorate, &["a"], "2 of 3");
+        let b = Journal::of("b").loses(60_050, "a", 1_020, &["b"]).stands(0, false, &["b"], "1 of 3");
+        let all = newest(&merge(vec![a.entries, b.entries]), &Names::default(), usize::MAX);
+        let hosts: BTreeSet<&str> = all.iter().map(|account| account.host.as_str()).collect();
+        assert_eq!(Vec::from_iter(hosts), expected);
+    }
+}
+
+#[test]
+fn what_an_operator_does_after_a_failover_is_not_part_of_it() {
+    let restarts = |journal: Journal, name: &str| {
+        let stopping = record::Workload {
+            workload: what(name),
+            state: WorkloadState::Stopping,
+            detail: String::new(),
+            reason: Some(record::WorkloadReason::Stopped),
+            migrates: false,
+            well_before_ms: None,
+        };
+        journal.says(9_000, stopping).workload(50, name, WorkloadState::Stopped, "").runs(2_000, name)
+    };
+    let failover = || fenced(three().runs(0, "files"));
+    let (alone, _) = incidents(failover());
+    let (last, _) = incidents(restarts(restarts(failover(), "files"), "db"));
+    assert_eq!(last.moved, [("db".to_owned(), Some("a".to_owned()))].into());
+    assert_eq!((last.headline, last.moments), (alone.headline, alone.moments));
+}
+
 /// Two fences by hand, past the agents, whose devices proved nothing.
 #[test]
 fn a_fence_that_is_not_tried_again_is_over() {
