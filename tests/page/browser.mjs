@@ -103,6 +103,7 @@ const acts = {
     figure(`from a record to the page, ms: ${delays.join(" ")}`);
     await enter(page, "section:has(h2:text('Incidents')) a");
     await shows(page, ".fall", /Last contact.*Detected.*Confirmed off.*Workloads back on b.*Clients back at 10\.77/);
+    await enter(page, "summary:text('All records')");
     await shows(page, ".log", /last contact.*decides to fence c/s);
     await inspect(page);
     await enter(page, "nav a:text('Incidents')");
@@ -176,13 +177,13 @@ const acts = {
     await inspect(page);
     await page.getByLabel("Time").clear();
     await enter(page, "#at", "snapshot sunday");
-    await confirm("Run plan restore-db with the data of snapshot sunday");
+    await confirm("Restore db with the data of snapshot sunday");
     // There is no such backup.
     await enter(page, "a:text('Choose another time')");
     await enter(page, "#at", "2024-01-01 14:00+01");
-    await confirm("with the data of 2024-01-01T12:00:00Z");
+    await confirm("with the data of 2024-01-01 12:00:00 UTC");
     await shows(page, ".steps .now", "the data that you expect");
-    await shows(page, ".steps", /anna .* has chosen the data of 2024-01-01T12:00:00Z/);
+    await shows(page, ".steps", /anna .* has chosen the data of 2024-01-01 12:00:00 UTC/);
     assert.equal(read("/srv/db/from"), "monday");
     const order = (body) => api("anna", "orders", { about: "restore-db", reason: "test", ...body });
     assert.equal(api("anna", "plans/restore-db").last_run.restores, "2024-01-01T12:00:00Z");
@@ -264,7 +265,7 @@ const acts = {
   async "moves-in-three-clicks"() {
     shell("palisade workload move db --to b --reason test");
     await page.goto(address);
-    for (const target of ["th a:text-is('db')", "a:text('Move to c')", "button:text('Move db to c')"]) await page.click(target);
+    for (const target of ["th a:text-is('db')", "a:text('Fail back db to c')", "button:text('Move db to c')"]) await page.click(target);
     await shows(page, "#result", /^done.*db runs on c/);
     assert.deepEqual(api("anna", "previews", { order: "drain", about: "c" }).consequences.filter((one) => /^workload db.* b/.test(one)).length, 1);
     await choose(page, "c", "Drain");
@@ -298,11 +299,13 @@ const acts = {
     await page.locator("button:text('Choose tuesday')").waitFor();
     await page.keyboard.type("2024-01-02 13:00 UTC");
     await page.click("button:text('Continue')");
-    await shows(page, ".verdict.alarm", /data of 2024-01-02T12:00:00Z.*The backup tuesday of .*replaces its live data/s);
+    await shows(page, ".verdict.alarm", /data of 2024-01-02 12:00:00 UTC.*replaces its live data/s);
+    await shows(page, "li", "The backup tuesday of ");
     await page.locator("#reason:focus").waitFor();
     await page.keyboard.type("a DELETE");
     await page.click("button.down");
     await shows(page, "#result", /the data that you expect\?\s*$/);
+    await inspect(page);
     await page.click("button:text('Yes')");
     await shows(page, "#result", /^done/);
     assert.equal(read("/srv/db/from"), "tuesday");

@@ -19,12 +19,12 @@ const browser = await require("playwright-core").chromium.launch({
   // Without the last one, each new connection first fails on the self-signed certificate, and its request begins again.
   args: ["--disable-gpu", "--disable-quic", "--disable-background-networking", "--ignore-certificate-errors"],
 });
-const address = read("/srv/address");
+const address = process.env.PALISADE_WEB_ADDRESS ?? read("/srv/address");
 // Errors of the script, and violations of the content security policy.
 const errors = [];
 
 async function visitor(options = {}, link = address) {
-  const context = await browser.newContext({ ignoreHTTPSErrors: true, viewport: { width: 1280, height: 900 }, ...options });
+  const context = await browser.newContext({ ignoreHTTPSErrors: true, timezoneId: "UTC", viewport: { width: 1280, height: 900 }, ...options });
   context.setDefaultTimeout(45000);
   const tab = await context.newPage();
   tab.on("pageerror", (error) => errors.push(error.message));
@@ -73,6 +73,7 @@ async function inspect(tab, picture) {
   const folder = process.env.PALISADE_PICTURES;
   const others = folder ? [[390, 844, "light"], [1280, 900, "dark"]] : [];
   inspected++;
+  assert.doesNotMatch(await tab.textContent("main"), /\((process|os error) \d+\)/);
   for (const [width, height, colorScheme, end] of [...others, [390, 844, "dark", "-phone"], [1280, 900, "light", ""]]) {
     await tab.setViewportSize({ width, height });
     await tab.emulateMedia({ colorScheme, reducedMotion: "reduce" });

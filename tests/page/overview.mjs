@@ -20,7 +20,7 @@ export const overview = {
     await shows(page, "main", /This service.*fails over to a.*No host reports a backup/s);
     await page.goto(`${address}orders/new?order=plan-run+power-down&at=`);
     await enter(page, "#at", "2024-01-02 9:00");
-    await shows(page, ".verdict", /2024-01-02T00:00:00Z.*That is 2024-01-02 09:00:00 GMT\+9/);
+    await shows(page, "h1 time[datetime='2024-01-02T00:00:00Z']", "2024-01-02 09:00:00 GMT+9");
     await page.goto(address);
   },
 
@@ -83,7 +83,8 @@ export const overview = {
   async "confirms"() {
     assert.equal(api("anna", "orders", { order: "confirm", about: "b", reason: "test", checked: "the cords" }).status, 403);
     await choose(page, "b", "Confirm that b is off…");
-    await shows(page, ".verdict", /destroy.*What Palisade knows: .*bmc-b/s);
+    await shows(page, ".verdict", /destroy.*fencing has failed.*bmc-b/s);
+    assert.doesNotMatch(await page.textContent("main"), /palisade confirm/);
     await inspect(page);
     await page.fill("#checked", "both cords are out");
     await page.fill("#typed", "a");

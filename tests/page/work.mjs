@@ -19,7 +19,7 @@ export const work = {
     await order("files", "Back up files now", "before the update");
     await order("files", "Test the restore of files", "monthly check");
     await order("shop", "Move to b", "new memory for a");
-    await order("shop", "Move to a", "a is back");
+    await order("shop", "Fail back shop to a", "a is back");
     await choose(page, "c", "Begin maintenance");
     await inspect(page, "order");
     await give(page, "new disks");
@@ -56,7 +56,7 @@ export const work = {
 
   async "sees-an-outage"() {
     await shows(page, ".verdict.down", "palisade confirm c");
-    await inspect(page, "incident");
+    await inspect(page);
     await tour(page, "c", "intranet");
   },
 

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 
 use palisade_core::config::{Cluster, Workload};
 
-use crate::status::{HostState, Status};
+use crate::status::{HostState, Status, WorkloadStatus};
 
 /// A workload that runs on another host than its home.
 #[derive(Clone, Copy, Debug)]
@@ -30,24 +30,29 @@ pub fn away<'a>(cluster: &'a Cluster, status: &'a Status) -> Vec<Away<'a>> {
     all
 }
 
+/// Why the workload in this state cannot move to its home now.
+#[must_use]
+pub fn obstacle(status: &Status, state: &WorkloadStatus, home: &str) -> Option<String> {
+    let host = status.host_named(home).filter(|host| host.state == HostState::Member);
+    let is_able = state.can_run_on.iter().flatten().any(|able| able == home);
+    let lacks_data =
+        state.copies.as_ref().and_then(|copies| copies.of(home)).is_some_and(|copy| !copy.complete);
+    Some(match host {
+        _ if !status.quorate => format!("{} has no quorum", status.host),
+        _ if state.unmanaged_ms.is_some() => "it is unmanaged".to_owned(),
+        None => format!("{home} is not a member"),
+        Some(host) if host.drained => format!("{home} is drained"),
+        Some(_) if is_able => return None,
+        Some(_) if lacks_data => format!("the replica on {home} is not in sync yet"),
+        Some(_) => format!("{home} cannot run it now. `palisade status` on {home} shows why"),
+    })
+}
+
 impl Away<'_> {
     /// Why it cannot move home now.
     #[must_use]
     pub fn obstacle(&self, status: &Status) -> Option<String> {
-        let (home, state) = (self.home, status.workload_named(&self.workload.name)?);
-        let host = status.host_named(home).filter(|host| host.state == HostState::Member);
-        let is_able = state.can_run_on.iter().flatten().any(|able| able == home);
-        let lacks_data =
-            state.copies.as_ref().and_then(|copies| copies.of(home)).is_some_and(|copy| !copy.complete);
-        Some(match host {
-            _ if !status.quorate => format!("{} has no quorum", status.host),
-            _ if state.unmanaged_ms.is_some() => "it is unmanaged".to_owned(),
-            None => format!("{home} is not a member"),
-            Some(host) if host.drained => format!("{home} is drained"),
-            Some(_) if is_able => return None,
-            Some(_) if lacks_data => format!("the replica on {home} is not in sync yet"),
-            Some(_) => format!("{home} cannot run it now. `palisade status` on {home} shows why"),
-        })
+        obstacle(status, status.workload_named(&self.workload.name)?, self.home)
     }
 
     /// What the move means for its clients.

@@ -82,6 +82,8 @@ pub struct WorkloadInventory {
     pub parts: Vec<(String, String)>,
     /// The hosts that may run it, the preferred one first.
     pub hosts: Vec<String>,
+    /// The host to which a failback moves it. Versions before 0.5 do not tell.
+    pub home: Option<String>,
     /// Its shared storage.
     pub storage: Vec<String>,
     /// The bytes of memory that it needs.
@@ -102,6 +104,7 @@ impl From<&Cluster> for Inventory {
             let one = WorkloadInventory {
                 parts,
                 hosts,
+                home: cluster.home_host(workload).map(|host| host.name.clone()),
                 storage: workload.storage.clone(),
                 memory: workload.memory,
             };

@@ -1,5 +1,6 @@
 //! The orders that make sense now for a host, a workload or the cluster. The agent decides whether it carries one out.
 
+use palisade_client::home;
 use palisade_client::order::is_name;
 use palisade_client::status::{HostState, HostStatus, NoteState, Status, WorkloadStatus};
 use palisade_client::verdict::Problem;
@@ -10,6 +11,8 @@ use crate::view::{Backup, Part, View};
 
 /// A host that was heard more recently may only be joining.
 pub(crate) const SILENT_MS: u64 = 1000;
+/// The failbacks that a page offers at once. The next ones follow when these are done.
+pub(crate) const FAILBACKS_MAX: usize = 4;
 /// The commands that have an order of the same effect, with the words of its button.
 const COMMANDS: [(&str, Verb, &str); 19] = [
     ("fence", Verb::Fence, "Fence {}"),
@@ -75,7 +78,8 @@ pub(crate) fn of_host(view: &View<'_>, host: &HostStatus) -> Vec<Action> {
             (is_member, Verb::DrillLink, "Drill its links"),
         ],
     );
-    confirm(view, host).into_iter().chain(others).collect()
+    let coming_home = failbacks(view).into_iter().filter(|failback| failback.to == host.name);
+    confirm(view, host).into_iter().chain(coming_home.take(FAILBACKS_MAX)).chain(others).collect()
 }
 
 /// Offered for a silent host of which it is not known whether it is off. A signature can be made only where the key is.
@@ -123,14 +127,32 @@ fn of_command(command: &str) -> Option<Action> {
     })
 }
 
-pub(crate) fn of_workload(workload: &WorkloadStatus) -> Vec<Action> {
+/// The moves of all workloads that can return to their homes now.
+pub(crate) fn failbacks(view: &View<'_>) -> Vec<Action> {
+    let workloads = view.report.iter().flat_map(|report| &report.status().workloads);
+    workloads.filter_map(|workload| failback(view, workload)).collect()
+}
+
+fn failback(view: &View<'_>, workload: &WorkloadStatus) -> Option<Action> {
+    let name = &workload.name;
+    let home = view.cluster.inventory.workloads.get(name)?.home.as_ref()?;
+    let is_away = workload.is_wanted() && workload.runs_on()? != home;
+    if !is_away || home::obstacle(view.report?.status(), workload, home).is_some() {
+        return None;
+    }
+    Some(Action { to: home.clone(), ..Action::new(Verb::Move, name, format!("Fail back {name} to {home}")) })
+}
+
+pub(crate) fn of_workload(view: &View<'_>, workload: &WorkloadStatus) -> Vec<Action> {
     let (name, runs) = (&workload.name, workload.runs_on().is_some());
     if workload.unmanaged_ms.is_some() {
         return vec![Action::new(Verb::Manage, name, "Manage again")];
     }
     let others = workload.can_run_on.iter().flatten().filter(|_| runs);
-    let moves =
-        others.map(|to| Action { to: to.clone(), ..Action::new(Verb::Move, name, format!("Move to {to}")) });
+    let moves = others.map(|to| match failback(view, workload) {
+        Some(failback) if failback.to == *to => failback,
+        Some(_) | None => Action { to: to.clone(), ..Action::new(Verb::Move, name, format!("Move to {to}")) },
+    });
     let offers = [
         (!runs, Verb::Start, "Start"),
         (workload.is_wanted(), Verb::Stop, "Stop"),

@@ -5,7 +5,8 @@ use std::time::{Duration, SystemTime};
 
 use palisade_client::jobs::ms;
 use palisade_client::{Status, all_of};
-use palisade_core::record::{Event, Workload, WorkloadReason, WorkloadState};
+use palisade_core::config::Verb;
+use palisade_core::record::{Event, FenceFailed, Operator, Workload, WorkloadReason, WorkloadState};
 use palisade_journal::incident::{self, Account, Moment, Names, Needs, Step};
 use serde::Serialize;
 
@@ -31,9 +32,18 @@ pub(crate) struct Incident {
     /// When a host with a quorum decided to fence, since the last contact.
     #[serde(skip)]
     pub(crate) decided_ms: Option<i64>,
+    /// When the host was a member again, since the last contact.
+    #[serde(skip)]
+    pub(crate) rejoined_ms: Option<i64>,
     /// The time of the last record, by the clock of its host.
     #[serde(skip)]
     pub(crate) last: Option<SystemTime>,
+    /// The order that has caused or ended it.
+    #[serde(skip)]
+    pub(crate) order: Option<Operator>,
+    /// What the fence devices have answered in the last attempt that failed.
+    #[serde(skip)]
+    pub(crate) fence_answers: Option<String>,
     #[serde(skip)]
     workloads: BTreeSet<String>,
 }
@@ -73,6 +83,15 @@ impl Incident {
 
     pub(crate) fn reached(&self, phase: Phase) -> Option<&Milestone> {
         self.milestones.iter().find(|one| one.what == phase)
+    }
+
+    /// From the last contact with the host until all of its workloads were back.
+    pub(crate) fn failover_ms(&self) -> Option<i64> {
+        if self.account.moved.values().any(Option::is_none) {
+            return None;
+        }
+        let ends = [Phase::WorkloadsBack, Phase::ClientsBack].into_iter();
+        ends.filter_map(|phase| Some(self.reached(phase)?.at_ms)).max()
     }
 
     /// Whether it tells of this workload, also as one of several on a host.
@@ -183,11 +202,23 @@ fn told(account: Account, moments: &[Moment], status: Option<&Status>) -> Incide
             .checked_sub(Duration::from_millis(at_ms.unsigned_abs()))
     });
     let decision = recorded().find(|(_, moment)| matches!(moment.event(), Some(Event::FenceDecided(_))));
+    let rejoin = recorded().find(|(_, moment)| {
+        matches!(moment.event(), Some(Event::Electorate(now)) if now.joined.iter().any(|who| who.host == account.host))
+    });
+    let events = || own.iter().filter_map(|moment| moment.event());
+    let order = events().filter_map(Event::of_kind::<Operator>).find(|order| {
+        let is_decisive = matches!(order.order, Some(Verb::Fence | Verb::Confirm));
+        order.refused.is_none() && (is_decisive || account.cause.is_planned())
+    });
+    let failure = events().filter_map(Event::of_kind::<FenceFailed>).rfind(|one| !one.said.is_empty());
     Incident {
+        order: order.cloned(),
+        fence_answers: failure.map(|failure| failure.said.clone()),
         began: began
             .and_then(|time| crate::page::rfc3339(ms(time.duration_since(SystemTime::UNIX_EPOCH).ok()?)))
             .or(account.since.clone()),
         decided_ms: decision.map(|(at_ms, _)| at_ms),
+        rejoined_ms: rejoin.map(|(at_ms, _)| at_ms),
         id: format!("{}-{time}", account.workload.as_ref().unwrap_or(&account.host)),
         planned: account.cause.is_planned(),
         workloads: own
@@ -208,7 +239,9 @@ fn milestones(account: &Account, moments: &[&Moment], status: Option<&Status>) -
             moments.iter().find(|moment| moment.entry.host == step.by && Some(moment.entry.n) == step.n)?;
         incident::event(&moment.entry)
     };
-    let mut steps = account.steps.iter().filter_map(|step| Some((step, event(step)?)));
+    // A link that flaps has losses before the last contact.
+    let since_contact = account.steps.iter().filter(|step| step.at_ms >= 0);
+    let mut steps = since_contact.filter_map(|step| Some((step, event(step)?)));
     let host = &account.host;
     let loses = |event: &Event| matches!(event, Event::View(view) if view.lost.iter().any(|lost| lost.who.host == *host));
     let Some((noticed, _)) = steps.find(|(_, event)| loses(event)) else { return Vec::new() };
@@ -222,8 +255,11 @@ fn milestones(account: &Account, moments: &[&Moment], status: Option<&Status>) -
     }));
     let runs =
         |(step, event)| if let Event::Workload(workload) = event { Some((step, workload)) } else { None };
+    let has_failed_over = |run: &Workload| {
+        run.state == WorkloadState::Running && account.moved.contains_key(&run.workload.name)
+    };
     let runs: Vec<(&Step, Workload)> =
-        steps.filter_map(runs).filter(|(_, workload)| workload.state == WorkloadState::Running).collect();
+        steps.filter_map(runs).filter(|(_, run)| has_failed_over(run)).collect();
     let starts = || {
         runs.iter()
             .filter(|(_, workload)| workload.reason != Some(WorkloadReason::Answers))

@@ -237,6 +237,11 @@ impl Order {
 
 /// An order in words, such as `fence b`.
 pub(crate) fn words(wanted: &Wanted) -> String {
+    if let (Verb::PlanRun, Some(backup), Some(point)) =
+        (wanted.verb, crate::restore::backup_of(&wanted.name), &wanted.at)
+    {
+        return format!("restore {backup} with {}", point.words());
+    }
     let own = [(Verb::Confirm, "confirm that {} is off"), (Verb::Prove, "test the restore of {}")];
     own.iter()
         .find(|(verb, _)| *verb == wanted.verb)

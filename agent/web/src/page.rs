@@ -49,7 +49,7 @@ use time::clock;
 pub(crate) use time::rfc3339;
 
 /// The addresses that need no login. None of them tells anything about a cluster.
-pub(crate) const PUBLIC: [&str; 4] = ["/login", "/page.css", "/page.js", "/time.js"];
+pub(crate) const PUBLIC: [&str; 5] = ["/login", "/login.js", "/page.css", "/page.js", "/time.js"];
 
 pub(crate) fn routes() -> Router<Arc<App>> {
     let file = |kind: &'static str, text: &'static str| get(([(header::CONTENT_TYPE, kind)], text));
@@ -71,6 +71,7 @@ pub(crate) fn routes() -> Router<Arc<App>> {
         .route("/login", get(login::ask).post(login::log_in))
         .route("/logout", post(login::log_out))
         .route("/page.css", file("text/css; charset=utf-8", include_str!("../assets/page.css")))
+        .route("/login.js", file("text/javascript; charset=utf-8", include_str!("../assets/login.js")))
         .route("/page.js", file("text/javascript; charset=utf-8", include_str!("../assets/page.js")))
         .route("/time.js", file("text/javascript; charset=utf-8", include_str!("../assets/time.js")))
 }

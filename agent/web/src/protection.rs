@@ -106,6 +106,23 @@ impl View<'_> {
         paths.into_iter().map(|path| (rate(path), path)).collect()
     }
 
+    /// What the fence devices of a host have answered, if its fence has failed. Their states stand in until the records have arrived.
+    pub(crate) fn fence_answers(&self, host: &HostStatus) -> Option<String> {
+        self.alarm(AlarmCode::FenceFailed, &host.name)?;
+        let incident = self
+            .incidents()
+            .into_iter()
+            .find(|one| one.account.host == host.name && one.account.life == host.incarnation);
+        if let Some(answers) = incident.and_then(|one| one.fence_answers.clone()) {
+            return Some(answers);
+        }
+        let states = self.fence_devices(host).into_iter();
+        let states: Vec<String> = states
+            .map(|((_, state), path)| format!("{}: {}", path.device, path.error.as_ref().unwrap_or(&state)))
+            .collect();
+        Some(if states.is_empty() { "no fence device has answered".to_owned() } else { states.join("; ") })
+    }
+
     /// What a workload is, such as `VM`.
     pub(crate) fn kind(&self, workload: &WorkloadStatus) -> &'static str {
         let parts = self.cluster.inventory.workloads.get(&workload.name).map(|one| &one.parts);

@@ -41,6 +41,12 @@ fn cause(problem: &Problem, host: &str) -> String {
     if let Topic::Probe(name) = &problem.topic {
         return format!("probe {name} is not healthy on {reporters}");
     }
+    // Its sentence has a parenthesis in the middle of its first clause.
+    if let Topic::Alarm(AlarmCode::LinkFlaps, about) = &problem.topic
+        && let Some(other) = &about.host
+    {
+        return format!("the link to {other} is unstable");
+    }
     let what = &problem.what;
     let end = CLAUSE_ENDS.iter().filter_map(|end| what.find(end)).min().unwrap_or(what.len());
     let clause = what.get(..end).unwrap_or(what);

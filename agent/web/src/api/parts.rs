@@ -37,7 +37,7 @@ pub(super) async fn workload(
             "availability": Value::Object(periods.into_iter().collect()),
             "unread_journals": view.cluster.history.unread(report.status()),
         });
-        Ok(with_common(own, view, Part::Workload(&name), actions::of_workload(workload), &app.source))
+        Ok(with_common(own, view, Part::Workload(&name), actions::of_workload(view, workload), &app.source))
     })
 }
 

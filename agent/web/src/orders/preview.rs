@@ -12,7 +12,6 @@ use palisade_client::statement::SILENCE_IS_NO_PROOF;
 use palisade_client::status::{Departure, HostStatus, Prediction, Status, WorkloadStatus, all_of, one_of};
 use palisade_client::verdict::could_start_on;
 use palisade_core::config::Verb;
-use palisade_core::record::AlarmCode;
 use serde::Serialize;
 
 use super::give::request;
@@ -172,7 +171,7 @@ impl Preview {
 
     fn add_confirm(&mut self, name: &String, view: &View<'_>, status: &Status) {
         self.warnings = vec![
-            format!("Go on only if you have seen that {name} has no power, and that it cannot get any."),
+            format!("Go on only if {name} has no power and cannot get any, as when its power cords are out."),
             format!(
                 "Its workloads then start on other hosts without any further check. If {name} is still running, both write to the same data, and destroy it."
             ),
@@ -187,7 +186,7 @@ impl Preview {
                 "{host} may get a quorum by this, and then starts every workload that it can run"
             ));
         }
-        self.evidence = view.alarm(AlarmCode::FenceFailed, name).map(str::to_owned);
+        self.evidence = status.host_named(name).and_then(|host| view.fence_answers(host));
         for workload in status
             .workloads
             .iter()
@@ -259,10 +258,10 @@ impl Preview {
             }
             return;
         };
-        self.warnings.push(format!("{}. {}", plan.headline(), plan.tested()));
+        self.say(format!("{}. {}", plan.headline(), plan.tested()));
         let paths: Vec<String> = plan.paths.iter().map(|path| path.display().to_string()).collect();
-        self.say(format!("the restore replaces {}", all_of(&paths)));
-        self.say("the workload is stopped only when the data is ready. If it does not answer afterwards, the present data comes back");
+        self.say(format!("The restore replaces {}.", all_of(&paths)));
+        self.say("The workload is stopped only when the data is ready. If it does not answer afterwards, the present data comes back.");
     }
 
     fn add_plan(&mut self, wanted: &Wanted, view: &View<'_>) {

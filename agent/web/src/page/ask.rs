@@ -5,14 +5,14 @@ use std::time::Instant;
 use axum::extract::{Form, Query};
 use axum::response::Response;
 use maud::{Markup, html};
+use palisade_client::command_line;
 use palisade_client::order::{REASON_MAX, Wanted, one_line};
 use palisade_client::plans::{PlanRun, Question};
-use palisade_client::{RestorePoint, command_line};
 use palisade_core::config::{Verb, duration};
 use serde::Deserialize;
 
 use super::parts::{capital, label, prose};
-use super::time::date;
+use super::time::dated;
 use super::{Tab, Visit, order, restore_point};
 use crate::locked;
 use crate::orders::{self, NewOrder, Preview};
@@ -154,9 +154,8 @@ async fn page(visit: &Visit, filled: &Filled, fault: Option<&str>) -> Result<Res
         let words = capital(&orders::words(&wanted));
         let main = html! {
             section.verdict.alarm[preview.is_dangerous()] {
-                h1 { (words) " in " (view.name) "?" }
+                h1 { (dated(&words)) " in " (view.name) "?" }
                 @if let Some(fault) = fault { (rejected(fault)) }
-                @if let Some(time) = wanted.at.as_ref().and_then(RestorePoint::time) { p { "That is " (date(&humantime::format_rfc3339_seconds(time).to_string())) "." } }
                 (warnings(&preview))
                 @if view.state == State::Unknown { p { (label(State::Unknown, "unknown")) " " (prose(&view.last_word())) } }
             }
@@ -166,7 +165,7 @@ async fn page(visit: &Visit, filled: &Filled, fault: Option<&str>) -> Result<Res
                     form method="post" action=(visit.link("/orders")) {
                         (hidden_fields(&wanted, &form, &preview))
                         @if visit.app.source.is_fleet() { (signed_fields(view, &wanted, filled)) } @else { (own_fields(&wanted, filled, &preview, fault.is_none())) }
-                        div.act { button.down[preview.is_dangerous()] { (words) } " " a href=(visit.link("/")) { "Do nothing" } }
+                        div.act { button.down[preview.is_dangerous()] { (dated(&words)) } " " a href=(visit.link("/")) { "Do nothing" } }
                     }
                 }
             }
@@ -183,8 +182,8 @@ pub(super) fn rejected(why: &str) -> Markup {
 pub(super) fn warnings(preview: &Preview) -> Markup {
     html! {
         @if let Some(why) = &preview.obstacle { p { (label(State::Down, "not possible")) " " (prose(why)) } }
-        @else { @for warning in &preview.warnings { p { strong { (prose(warning)) } } } }
-        @if let Some(words) = &preview.evidence { p { "What Palisade knows: " (prose(words)) } }
+        @else { @for (at, warning) in preview.warnings.iter().enumerate() { p { @if at == 0 { strong { (prose(warning)) } } @else { (prose(warning)) } } } }
+        @if let Some(words) = &preview.evidence { p { (label(State::Alarm, "fencing has failed")) " " (prose(words)) } }
     }
 }
 

@@ -4,7 +4,7 @@ use maud::{Markup, html};
 use palisade_client::notes::NoteHead;
 use palisade_client::notices::{NOTICES, Notice, notices_of};
 use palisade_client::status::{HostState, HostStatus, NoteState};
-use palisade_client::verdict::{outlook, spared_ms, without_watchdog};
+use palisade_client::verdict::{Problem, outlook, spared_ms, without_watchdog};
 use palisade_core::config::Verb;
 use palisade_core::record::AlarmCode;
 
@@ -66,12 +66,15 @@ fn content(visit: &Visit, view: &View<'_>, trouble: Option<&str>, orders: &Marku
         is_awaited && view.needs_confirmation(name)
     });
     buttons.extend(is_unacknowledged.then(|| Action::new(Verb::Acknowledge, "", "Acknowledge")));
+    if view.state < State::Unknown && !is_under_way {
+        buttons.extend(actions::failbacks(view).into_iter().take(actions::FAILBACKS_MAX));
+    }
     html! {
         section class={ "verdict " (class(view.state)) } data-now {
             h1 { span role="status" { (headline(view)) } (lasting(view.for_ms())) }
             p {
                 (prose(&reason(view)))
-                @if let Some(name) = unfenced { " No fence device has confirmed that. " strong { "If you can see that " (name) " has no power, confirm it." } }
+                @if let Some(name) = unfenced { " No fence device has confirmed that. " strong { "Pull the power cords of " (name) ", then confirm that it is off." } }
             }
             p.act.offers {
                 (visit.buttons(&buttons))
@@ -83,6 +86,9 @@ fn content(visit: &Visit, view: &View<'_>, trouble: Option<&str>, orders: &Marku
             @if let Some(trouble) = trouble { p { (label(State::Unknown, "no reports")) " " (prose(trouble)) } }
         }
         div.grid {
+            @if let Some((steps, incident)) = past_steps.zip(incident) {
+                section { h2 { "Last failover " small { (incident::link(visit, incident)) } } (steps) }
+            }
             (orders)
             (under_way(visit, view))
             @if let Some(status) = &status {
@@ -92,7 +98,6 @@ fn content(visit: &Visit, view: &View<'_>, trouble: Option<&str>, orders: &Marku
             }
             (alarms(visit, view, view.findings.iter().filter(|finding| finding.state != State::Down)))
             (notices)
-            @if let Some(steps) = past_steps { section { h2 { "Last failover" } (steps) } }
             (incident::section(visit, view, Part::All, LISTED))
             @if let Some(note) = status.as_ref().and_then(without_watchdog) { p.quiet #watchdog { (prose(&note)) } }
         }
@@ -249,11 +254,11 @@ fn notifications(view: &View<'_>) -> (Markup, bool) {
                 h2 { "Notifications " @if head.state == NoteState::Waiting { small { (head.summary) } } }
                 ul.list {
                     @for notice in open {
-                        @if let Some((by, _)) = &notice.acknowledged { li { "Incident " (notice.label()) " is acknowledged by " (by) } }
+                        @if let Some((by, _)) = &notice.acknowledged { li { "Incident " (notice.label()) " is acknowledged by " (prose(by)) } }
                         @for (channel, sent) in notice.deliveries.iter().filter(|_| notice.waits()) {
                             li {
                                 "Incident " (notice.label()) " to " (channel) " at " (moment(sent.time_ms)) ": "
-                                @if sent.has_failed { (label(State::Alarm, "not sent")) " " } (sent.answer)
+                                @if sent.has_failed { (label(State::Alarm, "not sent")) " " } (prose(&sent.answer))
                             }
                         }
                     }
@@ -312,16 +317,31 @@ pub(super) fn alarms<'a>(
                                 @if let Some(ms) = problem.for_ms { " for " (length(ms)) }
                                 @if !reported_by.is_empty() && *state != State::Planned { span.quiet { " reported by " (some_of(reported_by)) } }
                             }
-                            div {
-                                (prose(&problem.what))
-                                @for more in [&problem.why, &problem.now, &problem.remedy].into_iter().flatten() { ". " (prose(more)) }
-                                @for one in &problem.follows { br; span.quiet { "As a result: " (prose(&one.what)) } }
-                                (visit.actions(&actions::of_problem(view, problem)))
-                            }
+                            (alarm(visit, view, problem))
                         }
                     }
                 }
             }
+        }
+    }
+}
+
+/// Its first sentence, and its buttons. The rest advises commands, so it is folded up if a button does their work.
+fn alarm(visit: &Visit, view: &View<'_>, problem: &Problem) -> Markup {
+    let mut sentences = problem.what.splitn(2, ". ");
+    let first = sentences.next().unwrap_or_default();
+    let advice = [&problem.why, &problem.now, &problem.remedy].into_iter().filter_map(Option::as_deref);
+    let rest = html! {
+        @for more in sentences.chain(advice) { p.quiet { (prose(more)) } }
+        @for one in &problem.follows { p.quiet { "As a result: " (prose(&one.what)) } }
+    };
+    let buttons = actions::of_problem(view, problem);
+    let is_folded = !rest.0.is_empty() && buttons.iter().any(|button| visit.may_give(button.verb));
+    html! {
+        div {
+            p { (prose(first)) }
+            (visit.actions(&buttons))
+            @if is_folded { details { summary { "Details" } (rest) } } @else { (rest) }
         }
     }
 }

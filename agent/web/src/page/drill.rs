@@ -67,7 +67,7 @@ pub(crate) fn all(drills: &[&Drill], link: impl Fn(&Drill) -> Option<String>) ->
     };
     let columns = [("Drill", ""), ("Verdict", ""), ("Began", ""), ("Fault", ""), ("Result", "")];
     html! {
-        section {
+        section.card {
             h2 { "All drills" }
             @if drills.is_empty() { p.quiet { "None is known" } } @else { (table("All drills", "fold", &columns, &drills.iter().map(row).collect::<Vec<_>>())) }
         }
@@ -88,9 +88,9 @@ pub(crate) fn report(drill: &Drill, cluster: &str, order: Option<Markup>) -> Mar
             dl.facts {
                 dt { "Verdict" } dd { span role="status" { (verdict(drill.verdict)) } ": " (prose(&drill.result())) }
                 dt { "When" } dd { (moment(drill.began_ms)) @if let Some(end) = drill.ended_ms { " to " (moment(end)) } }
-                dt { "By" } dd { (drill.by) ", with the reason “" (drill.reason) "”" }
+                dt { "By" } dd { (prose(&drill.by)) ", with the reason “" (drill.reason) "”" }
             }
-            @if let Some(order) = order { p.act { (order) } }
+            @if let Some(order) = order { p.act.offers { (order) } }
         }
         div.grid {
             @if !measured.is_empty() {

@@ -1,14 +1,11 @@
 //! Where a failover stands, in five steps. Their times count from the last contact with the host.
 
-use std::time::SystemTime;
-
 use maud::{Markup, html};
 use palisade_client::span;
 use palisade_client::status::{HostState, HostStatus, Status};
 use palisade_client::verdict::spared_ms;
 
 use super::parts::{length, some_of};
-use super::time::ms_of;
 use crate::incidents::{Incident, Phase};
 use crate::protection;
 
@@ -36,7 +33,8 @@ fn five(status: &Status, host: &HostStatus, incident: Option<&Incident>) -> [Ste
     let time_of = |phase| Some(incident?.reached(phase)?.at_ms);
     let is_off = !protection::is_unreachable(host);
     let quorum = match incident.and_then(|one| one.decided_ms) {
-        decided if is_off => ("Quorum".to_owned(), true, after(decided)),
+        Some(ms) if is_off => ("Fence decided".to_owned(), true, after(Some(ms))),
+        None if is_off => ("Quorum".to_owned(), true, after(None)),
         Some(_) | None => {
             let witness = if status.witness.granting { " and the witness" } else { "" };
             let words = if status.quorate { "Quorum holds" } else { "No quorum" };
@@ -65,26 +63,24 @@ fn five(status: &Status, host: &HostStatus, incident: Option<&Incident>) -> [Ste
     };
     let own = status.workloads.iter().filter(|one| {
         let was_there = !is_back && (host.last_ran.contains(&one.name) || one.waits_for.contains(name));
-        one.is_wanted() && (was_there || incident.is_some_and(|incident| incident.concerns(&one.name)))
+        one.is_wanted()
+            && (was_there || incident.is_some_and(|incident| incident.account.moved.contains_key(&one.name)))
     });
-    let is_back_too = own.clone().all(|one| one.runs_on().is_some());
+    let failover_ms = incident.and_then(Incident::failover_ms);
+    // After the host has rejoined, a workload that does not run may be failing back.
+    let has_ended = is_back && failover_ms.is_some();
+    let is_back_too = has_ended || own.clone().all(|one| one.runs_on().is_some());
     let start = match own.map(|one| &one.name).collect::<Vec<_>>().as_slice() {
         _ if !status.quorate => ("Start workloads".to_owned(), false, "unknown".to_owned()),
         [] => ("Start workloads".to_owned(), fence.1, "none ran there".to_owned()),
         all => (
             format!("Start {}", some_of(all)),
             is_back_too,
-            if is_back_too { after(time_of(Phase::WorkloadsBack)) } else { "waits".to_owned() },
+            if is_back_too { after(failover_ms) } else { "waits".to_owned() },
         ),
     };
-    let rejoined_ms = || {
-        let began_ms = ms_of(incident?.began.as_ref()?)?;
-        let ms =
-            super::ms_since(SystemTime::UNIX_EPOCH).checked_sub(began_ms)?.checked_sub(host.state_for_ms?)?;
-        Some(format!("after {}", length(ms)))
-    };
     let rejoin =
-        if is_back { rejoined_ms().unwrap_or_else(|| after(None)) } else { protection::of_host(host).1 };
+        if is_back { after(incident.and_then(|one| one.rejoined_ms)) } else { protection::of_host(host).1 };
     [
         ("Detected".to_owned(), true, after(time_of(Phase::Noticed))),
         quorum,

@@ -1,17 +1,22 @@
 //! Incidents: their list, and one of them with its time line.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use axum::extract::Path;
 use axum::response::Response;
 use maud::{Markup, html};
-use palisade_client::all_of;
-use palisade_journal::incident::Step;
+use palisade_client::{all_of, span};
+use palisade_journal::incident::{Account, Cause, Step};
 
-use super::parts::{prose, seconds, table, text};
+use super::parts::{capital, nothing, prose, seconds, some_of, table, text};
 use super::time::{date, story};
 use super::{Tab, Visit, live};
 use crate::incidents::{Incident, Milestone, Phase};
 use crate::refusal::Refusal;
 use crate::view::{Part, View};
+
+/// The steps of this weight or more tell the story. The others are folded up.
+const KEY_WEIGHT: u8 = 8;
 
 pub(super) async fn list(visit: Visit) -> Result<Response, Refusal> {
     live::respond(visit, live::SLOW, |visit| {
@@ -24,8 +29,8 @@ pub(super) async fn list(visit: Visit) -> Result<Response, Refusal> {
             let main = html! {
                 section.verdict { h1 { "Incidents" } p { (known) " " (prose("For older ones, run `palisade why` on a host.")) } }
                 div.grid {
-                    section { (links(visit, &others)) }
-                    section { h2 { "Planned work " small { "the newest" } } (links(visit, &planned)) }
+                    section { h2 { "Failures" } (listed(visit, "Incidents", &others)) }
+                    section { h2 { "Planned work " small { "the newest" } } (listed(visit, "Planned work", &planned)) }
                 }
             };
             Ok(("Incidents".to_owned(), main))
@@ -37,41 +42,114 @@ pub(super) async fn one(visit: Visit, Path(id): Path<String>) -> Result<Response
     live::respond(visit, live::QUICK, move |visit| {
         visit.page(Tab::Incidents, |view, _| {
             let incident = view.incident(&id)?;
-            let title = format!("Incident of {}", incident.subject());
-            let main = content(&title, incident, !visit.app.source.is_fleet());
+            let title = title(incident);
+            let main = content(visit, incident);
             Ok((title, main))
         })
     })
 }
 
-/// `has_numbers`: the steps have the numbers of their records in the journals. Telemetry does not tell these.
-fn content(title: &str, incident: &Incident, has_numbers: bool) -> Markup {
-    let account = &incident.account;
-    let row = |step: &Step| {
-        let record =
-            step.n.filter(|_| has_numbers).map_or_else(|| step.by.clone(), |n| format!("{}:{n}", step.by));
-        vec![text(seconds(step.at_ms)), text(seconds(step.after_ms)), text(record), sentence(step)]
+/// What happened, in a few words.
+fn title(incident: &Incident) -> String {
+    let what = match incident.account.cause {
+        Cause::Fenced => "was fenced",
+        Cause::FoundOff => "lost its power",
+        Cause::Isolated => "was isolated",
+        Cause::Left => "left the cluster",
+        Cause::Reborn | Cause::EndedUnsaid => "restarted unexpectedly",
+        Cause::Stated | Cause::ToldDead => "was confirmed off",
+        Cause::Watchdog => "was reset by its watchdog",
+        Cause::NotFenced if incident.milestones.is_empty() => "was not fenced",
+        Cause::NotFenced => "was unreachable, and not fenced",
+        Cause::Lost => "became unreachable",
+        Cause::Rebooted => "rebooted itself",
+        Cause::Drained => "was drained",
+        Cause::SelfFenced => "killed its workloads",
+        Cause::NoQuorum => "lost its quorum",
+        Cause::Restarted => "restarted its agent",
+        Cause::LetReturn | Cause::Ordered => "was changed by an operator",
+        Cause::Refused => "was left unchanged",
+        Cause::Alarm => "had an alarm",
+        Cause::WorkloadFailed => "failed",
+        Cause::GivenAway => "was moved away",
+        Cause::Waits => "was down",
+        Cause::Started => "was started",
+        Cause::Nothing => "has no incident",
     };
-    let rows: Vec<_> = account.steps.iter().map(row).collect();
+    match (&incident.account.workload, &incident.order) {
+        (_, Some(order)) if incident.planned => {
+            // Its reason follows in parentheses.
+            capital(order.asked.split_once(" (").map_or(&order.asked, |(action, _)| action))
+        }
+        (Some(workload), _) => format!("{workload} {what}"),
+        (None, _) => format!("Host {} {what}", incident.account.host),
+    }
+}
+
+/// What the list and the page of an incident say about it. `None`: it does not apply.
+fn facts(incident: &Incident) -> [(&'static str, Option<Markup>); 4] {
+    let mut by_host: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for (workload, host) in &incident.account.moved {
+        if let Some(host) = host {
+            by_host.entry(host).or_default().push(workload);
+        }
+    }
+    let moves: Vec<String> =
+        by_host.iter().map(|(host, all)| format!("{} to {host}", some_of(all))).collect();
+    [
+        ("Began", incident.began.as_deref().map(date)),
+        ("Moved", (!moves.is_empty()).then(|| text(moves.join("; ")))),
+        ("Failover took", incident.failover_ms().map(|ms| text(span(ms.unsigned_abs())))),
+        ("Operator", incident.order.as_ref().map(|order| prose(&order.by))),
+    ]
+}
+
+fn content(visit: &Visit, incident: &Incident) -> Markup {
+    let account = &incident.account;
     html! {
         section.verdict {
-            h1 { (title) @if let Some(began) = &incident.began { " " small { (date(began)) } } }
-            p { (story(&account.headline, incident.began.as_deref())) }
+            h1 { (title(incident)) }
+            dl.facts { @for (name, fact) in facts(incident) { @if let Some(fact) = fact { dt { (name) } dd { (fact) } } } }
         }
         (bars(&incident.milestones))
         div.grid {
+            section {
+                h2 { "What happened" }
+                ul.list { @for clause in account.headline.split("; ") { li { (story(clause, incident.began.as_deref())) } } }
+            }
             @if !account.not_done.is_empty() {
                 section { h2 { "Not done, and why" } ul.list { @for line in &account.not_done { li { (prose(line)) } } } }
             }
-            section {
-                h2 { "Timeline " small { "from the audit logs of " (all_of(&account.told_by)) ", whose clocks may differ" } }
-                (table("Timeline", "log", &[("Seconds", "n"), ("Later", "n"), ("Record", ""), ("What", "")], &rows))
-            }
+            (timeline(visit, account))
             @if account.workload.is_none() {
                 section {
                     h2 { "Fence certificate" }
                     p { (prose(&format!("To save the records with their hashes, run `palisade audit export {} --out FILE` on the host that decided.", account.host))) }
                 }
+            }
+        }
+    }
+}
+
+fn timeline(visit: &Visit, account: &Account) -> Markup {
+    let row = |step: &Step| {
+        let record = match step.n {
+            // Telemetry does not tell the numbers of records.
+            Some(n) if !visit.app.source.is_fleet() => format!("{}:{n}", step.by),
+            Some(_) | None => step.by.clone(),
+        };
+        vec![text(seconds(step.at_ms)), text(seconds(step.after_ms)), text(record), sentence(step)]
+    };
+    let rows: Vec<_> = account.steps.iter().map(row).collect();
+    html! {
+        section {
+            h2 { "Timeline " small { "in seconds, from the audit logs of " (all_of(&account.told_by)) ", whose clocks may differ" } }
+            ol.steps aria-label="Main steps" {
+                @for step in account.steps.iter().filter(|step| step.weight >= KEY_WEIGHT) { li { span { (seconds(step.at_ms)) } span { (sentence(step)) } } }
+            }
+            details {
+                summary { "All records: " (rows.len()) }
+                (table("Timeline", "log", &[("Seconds", "n"), ("Later", "n"), ("Record", ""), ("What", "")], &rows))
             }
         }
     }
@@ -118,21 +196,30 @@ pub(super) fn address(visit: &Visit, incident: &Incident) -> String {
 }
 
 pub(super) fn link(visit: &Visit, incident: &Incident) -> Markup {
-    let began = incident.began.as_deref();
-    html! { a href=(address(visit, incident)) { (began.map_or_else(|| text("time unknown"), date)) } " " (story(&incident.account.headline, began)) }
+    html! { a href=(address(visit, incident)) { (title(incident)) } }
 }
 
-pub(super) fn links(visit: &Visit, incidents: &[&Incident]) -> Markup {
-    html! {
-        ul.list {
-            @if incidents.is_empty() { li.quiet { "None is known" } }
-            @for incident in incidents { li { (link(visit, incident)) } }
-        }
+/// A table without the columns that none of these incidents fills.
+fn listed(visit: &Visit, name: &str, incidents: &[&Incident]) -> Markup {
+    let all: Vec<_> = incidents.iter().map(|incident| facts(incident)).collect();
+    let Some(first) = all.first() else { return html! { p.quiet { "None is known" } } };
+    let filled: BTreeSet<&str> =
+        all.iter().flatten().filter(|(_, fact)| fact.is_some()).map(|(column, _)| *column).collect();
+    let mut columns = vec![("What", "")];
+    columns
+        .extend(first.iter().map(|(column, _)| (*column, "")).filter(|(column, _)| filled.contains(column)));
+    let mut rows = Vec::new();
+    for (incident, facts) in incidents.iter().zip(all) {
+        let mut row = vec![link(visit, incident)];
+        let shown = facts.into_iter().filter(|(column, _)| filled.contains(column));
+        row.extend(shown.map(|(_, fact)| fact.unwrap_or_else(nothing)));
+        rows.push(row);
     }
+    table(name, "fold", &columns, &rows)
 }
 
 /// The newest incidents of a part of the cluster, without planned work.
 pub(super) fn section(visit: &Visit, view: &View<'_>, part: Part<'_>, most: usize) -> Markup {
     let own = view.incidents().into_iter().filter(|one| !one.planned && part.has_incident(one));
-    html! { section { h2 { "Incidents" } (links(visit, &own.take(most).collect::<Vec<_>>())) } }
+    html! { section { h2 { "Incidents" } (listed(visit, "Incidents", &own.take(most).collect::<Vec<_>>())) } }
 }

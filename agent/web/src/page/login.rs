@@ -37,6 +37,7 @@ pub(super) fn form(address: &Address, trouble: Option<&str>) -> Response {
                 div.act { button { "Log in" } }
             }
         }
+        script src=(address.to("/login.js")) defer {}
     };
     document(address, "Log in", &body, false)
 }

@@ -9,7 +9,7 @@ use palisade_core::config::Verb;
 use palisade_core::config::order::Names;
 
 use super::parts::{capital, label, prose, share, table, text};
-use super::time::{date, exact};
+use super::time::{date, dated, exact};
 use super::{Tab, Visit, ask, escaped, live};
 use crate::orders::{self, Ending, Order, Preview, Stage};
 use crate::refusal::Refusal;
@@ -54,7 +54,7 @@ fn lines(visit: &Visit, is_meant: impl Fn(&Order) -> bool) -> Markup {
     html! {
         @for order in own.filter(|order| is_meant(order)) {
             li {
-                a href=(visit.link(&format!("/orders/{}", order.id))) { (order.words()) } " "
+                a href=(visit.link(&format!("/orders/{}", order.id))) { (dated(&capital(&order.words()))) } " "
                 @if order.stage == Stage::Accepted { (ending(order.ending)) } @else { (stage(order.stage)) } " " (origin(order))
             }
         }
@@ -71,11 +71,11 @@ pub(super) fn earlier(view: &View<'_>, part: Part<'_>, most: usize) -> Markup {
         .iter()
         .filter(|(_, order)| part.has(&order.about.host, order.about.workload.as_ref()));
     let rows: Vec<_> = own.take(most).map(|(time, order)| {
-        vec![date(time), html! { (order.asked) @if order.refused.is_some() { " " (label(State::Planned, "rejected")) } }, text(&order.by)]
+        vec![date(time), html! { (prose(&capital(&order.asked))) @if order.refused.is_some() { " " (label(State::Planned, "rejected")) } }, prose(&order.by)]
     }).collect();
     html! {
         @if !rows.is_empty() {
-            section { h2 { "Audit log" } (table("Audit log", "", &[("When", ""), ("Action and reason", ""), ("By", "")], &rows)) }
+            section { h2 { "Audit log" } (table("Audit log", "fold", &[("When", ""), ("Action", ""), ("By", "")], &rows)) }
         }
     }
 }
@@ -138,12 +138,15 @@ pub(super) async fn one(
             steps.map(|step| vec![exact(&step.time), text(&step.host), prose(&step.text)]).collect();
         let preview = preview.as_ref().filter(|_| order.stage == Stage::Waiting);
         let words = capital(&order.words());
+        // That answer only names the command that follows the job, as this page does.
+        let has_begun_job = order.stage == Stage::Accepted
+            && (order.wanted.verb == Verb::PlanRun || order.wanted.verb.is_drill());
         visit.page(Tab::Orders, |view, _| {
             let main = html! {
                 section.verdict.down[order.ending == Ending::Failed && order.stage != Stage::Withdrawn] {
-                    h1 { (words) }
+                    h1 { (dated(&words)) }
                     dl.facts {
-                        dt { "State" } dd { span role="status" { (stage(order.stage)) } p { (prose(&order.message)) } }
+                        dt { "State" } dd { span role="status" { (stage(order.stage)) } @if !has_begun_job { p { (prose(&order.message)) } } }
                         @if order.stage != Stage::Waiting {
                             dt { "Result" }
                             dd #result { span role="status" { (ending(order.ending)) } p { (prose(&order.reading)) " " @if let Some(part) = order.share { (share(part)) } @else if restores(view, &order) { progress aria-label="Progress" {} } } }
@@ -162,7 +165,7 @@ pub(super) async fn one(
                 div.grid {
                     @if let Some(preview) = preview { (ask::consequences(preview)) (second_operator(visit, &order, preview)) }
                     @if !rows.is_empty() {
-                        section { h2 { "Steps" } (table("Steps", "", &[("Time", ""), ("Host", ""), ("What", "")], &rows)) }
+                        section { h2 { "Steps" } (table("Steps", "fold", &[("Time", ""), ("Host", ""), ("What", "")], &rows)) }
                     }
                 }
             };

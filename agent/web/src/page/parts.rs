@@ -3,6 +3,7 @@
 use maud::{Markup, html};
 use palisade_client::{size, span};
 
+use super::time::dated;
 use crate::orders::Share;
 use crate::protection::Rated;
 use crate::view::State;
@@ -38,9 +39,28 @@ pub(super) fn value(is_fresh: bool, last: &Markup) -> Markup {
 pub(super) fn prose(text: &str) -> Markup {
     html! {
         @for (at, part) in text.split('`').enumerate() {
-            @if at % 2 == 0 { (part) } @else if part.starts_with("palisade ") { code.cmd { (part) } } @else { code { (part) } }
+            @if at % 2 == 0 { (dated(&without_codes(part))) } @else if part.starts_with("palisade ") { code.cmd { (part) } } @else { code { (part) } }
         }
     }
+}
+
+/// Without the numbers of processes and of the kernel's errors, which help only on a host. The audit log and the API keep them.
+fn without_codes(text: &str) -> String {
+    let mut parts = text.split(" (");
+    let mut kept = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let code = part.strip_prefix("process ").or_else(|| part.strip_prefix("os error "));
+        match code.and_then(|code| code.split_once(')')) {
+            Some((number, rest)) if number.parse::<u32>().is_ok() => kept.push_str(rest),
+            Some(_) | None => kept.extend([" (", part]),
+        }
+    }
+    kept
+}
+
+/// A cell that does not apply. A phone leaves it out.
+pub(super) fn nothing() -> Markup {
+    html! { span.none { "–" } }
 }
 
 /// In whole seconds, so that a page does not flicker.
@@ -120,4 +140,18 @@ pub(super) fn capital(words: &str) -> String {
 
 pub(super) fn text(text: impl AsRef<str>) -> Markup {
     html! { (text.as_ref()) }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn prose_loses_only_the_numbers_of_processes_and_errors() {
+        for (text, shown) in [
+            ("anna (web) (process 209) on b", "anna (web) on b"),
+            ("no (bmc: refused (os error 111)). <b>", "no (bmc: refused). &lt;b&gt;"),
+            ("stop db (process hangs) (process 7", "stop db (process hangs) (process 7"),
+        ] {
+            assert_eq!(super::prose(text).0, shown);
+        }
+    }
 }

@@ -34,7 +34,7 @@ pub(super) async fn list(visit: Visit) -> Result<Response, Refusal> {
                         p { (prose("For all plans, run `palisade plan list` on a host.")) }
                     }
                 }
-                @if !rows.is_empty() { section { (table("Plans", "fold", &[("Plan", ""), ("State", ""), ("For", ""), ("Last run", "")], &rows)) } }
+                @if !rows.is_empty() { section.card { (table("Plans", "fold", &[("Plan", ""), ("State", ""), ("For", ""), ("Last run", "")], &rows)) } }
             };
             Ok(("Plans".to_owned(), main))
         })
@@ -49,8 +49,8 @@ pub(super) async fn one(visit: Visit, Path(name): Path<String>) -> Result<Respon
                 @if let Some(run) = run {
                     dl.facts {
                         dt { "State" } dd { span role="status" { (value(view.state != State::Unknown, &state(run))) } p { (prose(&run.state_in_words())) } }
-                        dt { "Run " (run.number) } dd { "by " (run.by) " at " (moment(run.began_ms)) ", with the reason “" (run.reason) "”" }
-                        @if let Some(point) = &run.restores { dt { "Restores" } dd { (point.words()) } }
+                        dt { "Run " (run.number) } dd { "by " (prose(&run.by)) " at " (moment(run.began_ms)) ", with the reason “" (run.reason) "”" }
+                        @if let Some(point) = &run.restores { dt { "Restores" } dd { (prose(&point.words())) } }
                     }
                 }
                 (buttons(visit, &name, run))
@@ -86,7 +86,7 @@ pub(super) fn buttons(visit: &Visit, name: &str, run: Option<&PlanRun>) -> Marku
         .and_then(PlanRun::question)
         .map_or_else(|| name.to_owned(), |question| format!("{name}&question={question}"));
     html! {
-        p.act {
+        p.act.offers {
             @if run.is_some_and(|run| run.takes_time && !run.asks_time()) { (visit.order_link(Verb::PlanAgain, &format!("{about}&at="), "Choose another time")) }
             @for (verb, words) in orders { (visit.order_link(*verb, &about, words)) }
         }
@@ -106,7 +106,7 @@ fn state(run: &PlanRun) -> Markup {
 pub(crate) fn steps(plan: &PlanText, cluster: &str, run: Option<&PlanRun>, now: &Markup) -> Markup {
     html! {
         section.verdict { h1 { "Plan " (plan.name) " of " (cluster) } p { (plan.about) } (now) }
-        section {
+        section.card {
             h2 { "Steps " small { "with the commands that do them by hand, as root" } }
             ol.steps aria-label="Steps" {
                 @for (at, step) in plan.steps.iter().enumerate() {

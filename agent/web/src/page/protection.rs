@@ -3,7 +3,7 @@
 use maud::{Markup, html};
 use palisade_client::status::{Status, WorkloadStatus};
 
-use super::parts::{rating, some_of, table, value};
+use super::parts::{nothing, rating, some_of, table, value};
 use super::{Visit, backups, chart};
 use crate::history::now_ms;
 use crate::protection::{Rated, rated};
@@ -49,10 +49,7 @@ pub(super) fn cells(
 }
 
 pub(super) fn cell(view: &View<'_>, rated: Option<&Rated>) -> Markup {
-    rated.map_or_else(
-        || html! { span.none { "–" } },
-        |rated| value(view.state != State::Unknown, &rating(rated)),
-    )
+    rated.map_or_else(nothing, |rated| value(view.state != State::Unknown, &rating(rated)))
 }
 
 /// `status` has what all hosts know about replicas.

@@ -62,7 +62,10 @@ pub(super) fn question(
     typed: &str,
     fault: &str,
 ) -> (String, Markup) {
-    let title = format!("To which time should plan {plan} restore the data?");
+    let title = match restore::backup_of(plan) {
+        Some(backup) => format!("To which time should {backup} be restored?"),
+        None => format!("To which time should plan {plan} restore the data?"),
+    };
     let hidden = html! {
         @if let Some(cluster) = &visit.cluster { input type="hidden" name="cluster" value=(cluster); }
         input type="hidden" name="order" value=(order);
@@ -73,7 +76,7 @@ pub(super) fn question(
     let main = html! {
         section.verdict {
             h1 { (title) }
-            p { "Choose a time before the damage. The newest data also has the last mistake, such as a DELETE." }
+            p { "Choose a time before the damage. The newest data also has the last mistake, such as a DELETE. Nothing changes before you confirm it on the next page." }
         }
         div.grid {
             form method="get" action=(visit.address.to("/orders/new")) {
@@ -82,7 +85,7 @@ pub(super) fn question(
                 p.hint #hint {
                     (prose("Such as `2026-12-24 14:30 UTC` or `10 min ago`. "))
                     span #zone { "A time without a zone is in the zone of this server. " }
-                    (prose("For one backup, write `snapshot ID`. For the newest data, write `newest`. The next page shows your choice, and asks you."))
+                    (prose("You can also write `newest`, or `snapshot ID`."))
                 }
                 @if !fault.is_empty() { (super::ask::rejected(fault)) }
                 input #at name="at" value=(typed) required autofocus maxlength=(point::TYPED_MAX) autocomplete="off"

@@ -17,7 +17,7 @@ pub(crate) fn rfc3339(time_ms: u64) -> Option<String> {
     Some(humantime::format_rfc3339_millis(time).to_string())
 }
 
-pub(super) fn ms_of(time: &str) -> Option<u64> {
+fn ms_of(time: &str) -> Option<u64> {
     humantime::parse_rfc3339(time).ok()?.duration_since(SystemTime::UNIX_EPOCH).ok().map(ms)
 }
 
@@ -51,6 +51,18 @@ pub(super) fn clock(ago_ms: u64) -> Markup {
 /// `for 6 min, since 13:57:01 UTC`.
 pub(super) fn lasting(ms: Option<u64>) -> Markup {
     html! { @if let Some(ms) = ms { " " small { "for " (length(ms)) ", since " (clock(ms)) } } }
+}
+
+/// A text whose times, such as `2026-12-23T14:03:21Z`, are shown like all others.
+pub(super) fn dated(words: &str) -> Markup {
+    html! {
+        @for word in words.split_inclusive(' ') {
+            @match word.split_at_checked("2026-12-23T14:03:21Z".len()) {
+                Some((time, rest)) if time.ends_with('Z') && ms_of(time).is_some() => { (date(time)) (rest) }
+                Some(_) | None => (word),
+            }
+        }
+    }
 }
 
 /// Sentences of `palisade why`, whose times of day are in UTC and lie near the time `around`.

@@ -38,7 +38,7 @@ pub(super) async fn one(visit: Visit, Path(name): Path<String>) -> Result<Respon
                 Some(host) => (State::Well, format!("{name} runs on {host}")),
                 None => (State::Planned, format!("{name} is stopped")),
             };
-            let (title, verdict) = cluster::of_part(visit, view, part, state, &actions::of_workload(workload));
+            let (title, verdict) = cluster::of_part(visit, view, part, state, &actions::of_workload(view, workload));
             let status = view.with_copies(report.status());
             let workload = status.workload_named(&name).unwrap_or(workload);
             let main = html! {
