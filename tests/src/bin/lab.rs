@@ -35,6 +35,30 @@ enum Command {
         /// Also lists each step of the failover.
         #[arg(long)]
         records: bool,
+        /// Starts a cluster with a web service, a database and the web UI instead, and opens a shell to play with it.
+        #[arg(long, conflicts_with = "records")]
+        stay: bool,
+    },
+    /// (of the demonstration's shell) Has its lab play steps of a scenario.
+    #[command(hide = true)]
+    DemoSteps {
+        /// The lab's directory.
+        dir: PathBuf,
+        /// The steps.
+        #[arg(required = true)]
+        steps: Vec<String>,
+    },
+    /// (of the demonstration's shell) Runs a command on the first of these hosts that works.
+    #[command(hide = true)]
+    DemoEnter {
+        /// The lab's directory.
+        dir: PathBuf,
+        /// The hosts.
+        #[arg(required = true)]
+        hosts: Vec<String>,
+        /// The command.
+        #[arg(last = true)]
+        command: Vec<String>,
     },
     /// Measures recovery times, what an agent of eight takes, the witness with 1,000 clusters, and BMC orders beside ipmitool's and
     /// fence_ipmilan's.
@@ -313,7 +337,10 @@ fn main() -> ExitCode {
 
 fn run(command: Command) -> Result<ExitCode> {
     match command {
-        Command::Demo { records } => demo::run(records)?,
+        Command::Demo { stay: true, .. } => demo::stay::run()?,
+        Command::Demo { records, .. } => demo::run(records)?,
+        Command::DemoSteps { dir, steps } => demo::console::play(&dir, &steps)?,
+        Command::DemoEnter { dir, hosts, command } => demo::console::enter(&dir, &hosts, &command)?,
         Command::Backups { speed: Some(turns), mib, only, .. } => {
             backups::speed(turns, mib, only.as_deref())?
         }

@@ -144,6 +144,7 @@ impl Lab {
             clock: self.hardware.clock.get(host).cloned(),
             folders: self.hardware.folders.clone(),
             jobs: self.hardware.jobs,
+            boot: self.hardware.boot.clone(),
             watchdog: self.hardware.watchdog.is_some(),
             image: image.transpose()?,
         };
@@ -223,6 +224,7 @@ impl Lab {
                 clock: None,
                 folders: Vec::new(),
                 jobs: false,
+                boot: Vec::new(),
                 watchdog: false,
                 image: Some(machines::image(systemd, machines::WITNESS)?),
             };

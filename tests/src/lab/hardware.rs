@@ -50,6 +50,9 @@ pub struct Hardware {
     /// Whether each host keeps `palisade-jobs` running, as its unit does.
     #[serde(default)]
     pub jobs: bool,
+    /// Scripts below `tests` that each host runs at each boot, before its agent starts.
+    #[serde(default)]
+    pub boot: Vec<String>,
     /// Whether a fault beyond the assumptions of the protocol makes a workload run twice.
     #[serde(default)]
     pub runs_twice: bool,
@@ -309,6 +312,7 @@ impl Hardware {
             watchdog: None,
             telemetry: false,
             jobs: false,
+            boot: Vec::new(),
             runs_twice: false,
             postgres: None,
             tables: String::new(),

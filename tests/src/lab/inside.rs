@@ -18,7 +18,7 @@ use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::{Pid, sethostname};
 
 use super::power::Machine;
-use super::trouble::{Context, Result};
+use super::trouble::{Context, Result, Trouble};
 use super::{postgres, shell};
 
 /// As `RestartSec=` in the shipped unit: how long after a crash the agent starts again.
@@ -44,10 +44,22 @@ pub fn main(dir: &Path) -> Result<()> {
     let machine = Machine::load(dir)?;
     let signals: SigSet = [Signal::SIGCHLD, Signal::SIGUSR1].into_iter().collect();
     lay_out(&machine, &signals)?;
+    for script in &machine.boot {
+        run_at_boot(&machine, script)?;
+    }
     if machine.jobs {
         keep_jobs_running(&machine)?;
     }
     supervise(&machine, &signals)
+}
+
+/// Its output goes to the host's console.
+fn run_at_boot(machine: &Machine, script: &str) -> Result<()> {
+    let mut shell = Command::new("sh");
+    shell.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join(script)).current_dir("/").env_clear();
+    shell.env("PATH", format!("{}:{PATH}", machine.dir.display())).env("PG", postgres::version());
+    let status = shell.status().during(script)?;
+    if status.success() { Ok(()) } else { Err(Trouble::new(format!("{script}: {status}"))) }
 }
 
 /// As the shipped unit does. [`supervise`] reaps the shell.

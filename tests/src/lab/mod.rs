@@ -57,7 +57,7 @@ pub use self::binaries::{Binaries, earlier_palisade, install};
 /// What a person has a host do: a package's installation, or tests, on a busy machine.
 const COMMAND_LIMIT: Duration = Duration::from_secs(120);
 /// What `nsenter` enters, for a program that sees a host as a login there does.
-const INSIDE: [&str; 6] = ["--mount", "--uts", "--ipc", "--net", "--pid", "--cgroup"];
+pub(crate) const INSIDE: [&str; 6] = ["--mount", "--uts", "--ipc", "--net", "--pid", "--cgroup"];
 /// Runs the rest of the command line in that namespace of processes. If `nsenter` forked for that, it would stop itself when systemd stops all
 /// processes of a machine that shuts down, and the machine would never end.
 const FORK: [&str; 6] = ["--no-fork", "--", "sh", "-c", "\"$@\"; exit", "sh"];
@@ -391,8 +391,10 @@ impl Lab {
             for line in tail(&log.lines().collect::<Vec<_>>()) {
                 out.push_str(&format!("{line}\n"));
             }
-            let jobs = fs::read_to_string(machine.dir.join("jobs.log")).unwrap_or_default();
-            out.extend(tail(&jobs.lines().collect::<Vec<_>>()).iter().map(|line| format!("{line}\n")));
+            for name in ["jobs.log", "console.log"] {
+                let log = fs::read_to_string(machine.dir.join(name)).unwrap_or_default();
+                out.extend(tail(&log.lines().collect::<Vec<_>>()).iter().map(|line| format!("{line}\n")));
+            }
         }
         let log = fs::read_to_string(self.dir.join("witness/witness.log")).unwrap_or_default();
         out.push_str(&format!("--- witness\n{log}"));

@@ -54,6 +54,9 @@ pub struct Machine {
     /// Whether it keeps `palisade-jobs` running.
     #[serde(default)]
     pub jobs: bool,
+    /// Scripts below `tests` that it runs before its agent starts.
+    #[serde(default)]
+    pub boot: Vec<String>,
     /// Whether it has a fake watchdog.
     #[serde(default)]
     pub watchdog: bool,

@@ -1,9 +1,16 @@
 //! The demonstration: three hosts with a BMC each. A pulled cable harms nothing. Then a host hangs with its power on, is fenced, and comes back.
 
+pub mod console;
+mod relay;
+pub mod stay;
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
 use super::{READY_LIMIT, RECOVERY_LIMIT, ready, wait};
 use crate::lab::hardware::Hardware;
-use crate::lab::trouble::Result;
-use crate::lab::{Lab, client, clock_ms, shell};
+use crate::lab::trouble::{Result, Trouble};
+use crate::lab::{Lab, api, client, clock_ms, shell};
 use crate::scenario::check::{self, Mark};
 use crate::scenario::play_text;
 use crate::scenario::step::Condition;
@@ -13,29 +20,26 @@ const VICTIM: &str = "a";
 /// The host that coordinates after it, and is asked what happened.
 const ASKED: &str = "b";
 const WORKLOAD: &str = "db";
-/// How long a host that returns is watched before it is a member again; the default is 10 s.
-const REJOIN_HOLD: &str = "4s";
 /// For so many seconds the cable is out.
 const PULL_S: u64 = 5;
+/// The alarms of a boot or a failover end sooner.
+const WELL_LIMIT: Duration = Duration::from_secs(30);
+const BOOTS: &str =
+    "Three hosts (a, b, c) boot. Each is a set of namespaces on this machine, with an emulated BMC.
+They share its kernel, so they raise no alarm about its clock, its load or its out-of-memory killer.";
 
 /// Plays it and tells it. With `records`, it prints the whole answer of `palisade why`.
 ///
 /// # Errors
 /// Something did not happen as it should.
 pub fn run(records: bool) -> Result<()> {
-    let mut hardware = Hardware::plain(3, false, "default").with_fence_delay();
-    hardware.timing.insert("rejoin_hold".into(), REJOIN_HOLD.into());
-    println!(
-        "Three hosts (a, b, c) boot. Each is a set of namespaces on this machine, with an emulated BMC."
-    );
+    let hardware = Hardware::read(&file("hardware.toml"))?;
+    println!("{BOOTS}");
     let mut lab = ready(&hardware)?;
     client::ask(&lab, WORKLOAD, READY_LIMIT)?;
     println!("\nThese lines of /etc/palisade/cluster.toml describe host {VICTIM}, its BMC and a workload:\n");
     indent(&excerpt(&shell::read(&lab.configuration_of(ASKED)?.join("cluster.toml"))?));
-    show(&lab, &["status"], usize::MAX)?;
-    println!(
-        "\nThe hosts share this machine's kernel, so an alarm about the clock, the load or the memory concerns this machine."
-    );
+    show_status(&lab)?;
 
     pull_cable(&mut lab)?;
 
@@ -59,15 +63,18 @@ pub fn run(records: bool) -> Result<()> {
     back.iter().try_for_each(|wanted| wait(&lab, &mark, READY_LIMIT, wanted))?;
     check::invariants(&lab)?;
     println!("{VICTIM} is powered on again, and rejoins the cluster. {WORKLOAD} stays on {}.", after.host);
-    show(&lab, &["status"], usize::MAX)?;
+    show_status(&lab)?;
     show(&lab, &["why", VICTIM], if records { usize::MAX } else { 1 })?;
 
     println!("\nWhat to do next:");
+    println!(
+        "    sh tests/demo.sh --stay                   break a cluster yourself, and watch it in the web UI"
+    );
     if !records {
-        println!("    sh tests/demo.sh --records          the same, with each step of the failover");
+        println!("    sh tests/demo.sh --records                the same, with each step of the failover");
     }
     println!("    agent/manual/guide/03-first-cluster.md    set up a cluster on your own hosts");
-    println!("    sh tests/all.sh                     run the tests");
+    println!("    sh tests/all.sh                           run the tests");
     Ok(())
 }
 
@@ -86,6 +93,33 @@ fn pull_cable(lab: &mut Lab) -> Result<()> {
     play_text(lab, &steps)?;
     println!("{VICTIM} is back. No host was powered off, and {WORKLOAD} still runs in the same process.");
     Ok(())
+}
+
+/// A file of the demonstration.
+fn file(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("demo").join(name)
+}
+
+/// Shows the status as soon as all is well. An alarm that stays, such as about a drive of this machine, does not end the demonstration.
+fn show_status(lab: &Lab) -> Result<()> {
+    let deadline = Instant::now() + WELL_LIMIT;
+    lab.wait_until(
+        READY_LIMIT,
+        "the status",
+        |lab| if Instant::now() > deadline { Ok(()) } else { is_well(lab) },
+    )?;
+    show(lab, &["status"], usize::MAX)
+}
+
+/// The health of a host follows its probes, which may be some seconds older than the verdict.
+fn is_well(lab: &Lab) -> Result<()> {
+    let status = api::status(lab.machine(ASKED)?)?;
+    let mut hosts = status.get("hosts").and_then(|hosts| hosts.as_array()).into_iter().flatten();
+    if hosts.any(|host| host.get("health") != Some(&"healthy".into())) {
+        return Err(Trouble::new("a host is not healthy"));
+    }
+    let verdict = lab.cli(ASKED, &["status", "--check"])?;
+    if verdict.code == Some(0) { Ok(()) } else { Err(Trouble::new(verdict.text)) }
 }
 
 /// Prints a command as an operator types it, and the first lines of its output.

@@ -1,0 +1,160 @@
+// demo.mjs LAB: a visitor of `sh tests/demo.sh --stay` types into its terminal, and follows the printed link in Chromium.
+import assert from "node:assert/strict";
+import { spawn } from "node:child_process";
+import { once } from "node:events";
+import fs from "node:fs";
+
+// Only ends a test that hangs.
+const LIMIT_MS = 240000;
+const terminal = spawn("script", ["-qec", `${process.argv[2]} demo --stay`, "/dev/null"], { env: { ...process.env, TERM: "dumb" } });
+process.on("exit", () => terminal.kill());
+let screen = "";
+terminal.stdout.setEncoding("utf8").on("data", (text) => (screen += text)).pipe(process.stdout);
+
+// What the terminal shows up to the next prompt.
+async function output() {
+  const signal = AbortSignal.timeout(LIMIT_MS);
+  while (!screen.endsWith("demo# ")) await once(terminal.stdout, "data", { signal });
+  return screen.replaceAll("\r", "");
+}
+
+async function type(command, status = 0) {
+  screen = "";
+  terminal.stdin.write(`${command}; echo "status $?"\n`);
+  const lines = (await output()).split("\n");
+  assert.equal(lines.at(-2), `status ${status}`, command);
+  return lines.slice(1, -2).join("\n");
+}
+
+const newestIncident = () => page.locator("table[aria-label=Incidents] tbody tr").first().textContent();
+const isWell = () => type("until palisade status --check >/dev/null; do sleep 1; done");
+const databaseStart = () => type("psql -P pager=off -Atc 'select pg_postmaster_start_time()'");
+
+async function isServedBy(host) {
+  for (const name of ["web", "shop"]) await shows(page, `${card(host)} .runs`, name);
+  assert.equal(await type("curl -sS 10.77.1.50"), `Hello from ${host}`);
+  assert.equal(await type("psql -P pager=off -Atc 'select max(id) from orders'"), "4");
+}
+
+// Its picture and its example are of one failover. The hosts show the load of this machine, so it has to be idle.
+async function renewReadme() {
+  const [readme, path] = ["README.md", "agent/manual/pictures/failover.png"].map((name) => new URL(`../../${name}`, import.meta.url).pathname);
+  const why = (await type("palisade why a | head -n 1")).replace(/(.{1,130})( |$)/g, "$1\n");
+  await page.locator("#hosts", { hasText: /(CPU[1-5]?\d %.*){3}/ }).waitFor({ timeout: LIMIT_MS });
+  await page.screenshot({ path, clip: { x: 0, y: 0, width: 1280, height: 808 } });
+  fs.writeFileSync(readme, fs.readFileSync(readme, "utf8").replace(/^a was fenced at [^`]*/m, why));
+}
+
+const welcome = await output();
+assert.match(welcome, /All is well/);
+const [link, , linkOfA] = welcome.match(/https:\/\/localhost:\S+/g);
+process.env.PALISADE_WEB_ADDRESS = new URL("/", link).href;
+const { address, card, errors, give, inspect, shown, shows, tour, visitor } = await import("./helpers.mjs");
+const page = await visitor({}, link);
+
+const acts = {
+  async "logs in by the link"() {
+    await shows(page, ".verdict.well", "All is well");
+    assert.equal(page.url(), address);
+    const elsewhere = await visitor({}, link.replace("localhost", "127.0.0.1"));
+    assert.equal(await elsewhere.inputValue("#token"), "");
+    await elsewhere.context().close();
+    await type("psql -c 'insert into orders values (4)'");
+    await isServedBy("a");
+  },
+
+  async "mistypes"() {
+    for (const command of ["crash", "crash d", "pull-cord a b", "pull-cable a soon"]) await type(command, 2);
+  },
+
+  async "crashes a host"() {
+    await type("crash a");
+    await shows(page, ".phases [aria-current]", "Power off a");
+    await shows(page, ".phases .done", "a rejoins");
+    await isServedBy("b");
+    await shows(page, ".verdict.well", "Fail back shop to a");
+    await shows(page, ".phases", /^Detected after \d\.\d s.*a confirmed off after.*Start web and shop after/);
+    if (process.env.PALISADE_WRITE_EXAMPLES) await renewReadme();
+    await inspect(page);
+    const rebooted = await visitor({}, linkOfA);
+    await shows(rebooted, ".foot", "visitor");
+    await rebooted.context().close();
+  },
+
+  async "fails back"() {
+    const before = await newestIncident();
+    await page.click("a:text-is('Fail back web to a')");
+    await give(page, "");
+    await type("palisade failback --yes");
+    await page.goto(address);
+    await isServedBy("a");
+    assert.equal(await newestIncident(), before);
+    await page.click("th a:text-is('Host a was fenced')");
+    await shows(page, ".facts", "shop and web to b");
+    await inspect(page);
+    await page.goto(address);
+  },
+
+  async "pulls a cord"() {
+    await isWell();
+    await type("pull-cord a");
+    await type("on a true", 1);
+    await page.locator(".verdict.down strong").waitFor({ timeout: LIMIT_MS });
+    assert.doesNotMatch(await newestIncident(), / to b/);
+    await inspect(page, "incident");
+    await tour(page, "a", "shop");
+    await page.click(".verdict a:text('Confirm that a is off')");
+    await page.fill("#checked", "the cord is out");
+    await page.fill("#typed", "a");
+    await inspect(page);
+    await give(page, "a test");
+    await page.goto(address);
+    await isServedBy("b");
+    await type("power-on a");
+    await isWell();
+  },
+
+  async "disturbs the network"() {
+    const lives = () => type("palisade status --json | jq -cM '[.hosts[].incarnation]'");
+    const before = [await lives(), await databaseStart()];
+    for (const command of ["restart-switch", "pull-cable b"]) {
+      await type(command);
+      await type("until palisade status --json | jq -e '.quorate and (.view | length) == 3'; do sleep 1; done");
+      await isServedBy("b");
+      assert.deepEqual([await lives(), await databaseStart()], before);
+    }
+    await page.goto(`${address}incidents`);
+    await shows(page, "tr", /Host a was confirmed off.*visitor \(web\)/);
+    await inspect(page);
+  },
+
+  async "cuts the power"() {
+    await page.goto(address);
+    await type("until palisade status --json | jq -e '.workloads | all(.can_run_on | index(\"a\"))'; do sleep 1; done");
+    await type("power-off b");
+    await shows(page, ".phases .done", "Start web and shop");
+    await isServedBy("a");
+  },
+
+  async "leaves"() {
+    const dir = await type("echo $LAB_DIR");
+    const id = dir.match(/lab-\d+-\d+$/)[0];
+    terminal.stdin.write("exit\n");
+    assert.deepEqual(await once(terminal, "exit"), [0, null]);
+    const cgroups = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"].map((root) => `${root}/palisade-${id}`);
+    assert.deepEqual([dir, ...cgroups].filter(fs.existsSync), []);
+    assert.deepEqual(fs.readdirSync("/run/netns").filter((name) => name.startsWith(id)), []);
+    await assert.rejects(page.goto(address), /CONNECTION_REFUSED/);
+  },
+};
+
+for (const [name, act] of Object.entries(acts)) {
+  try {
+    await act();
+    assert.deepEqual(errors, []);
+  } catch (error) {
+    console.error(`\nThe visitor ${name}: ${error.stack}\n${await shown()}`);
+    process.exit(1);
+  }
+}
+process.exit(0);

@@ -1,0 +1,96 @@
+//! The visitor's shell, and how its commands (`tests/demo/bashrc`) reach the lab and the hosts.
+
+use std::fs::DirBuilder;
+use std::io::{self, Write as _};
+use std::net::Shutdown;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::os::unix::process::CommandExt as _;
+use std::path::Path;
+use std::process::Command;
+use std::thread;
+
+use super::file;
+use crate::lab::power::Machine;
+use crate::lab::trouble::{Context, Result, Trouble};
+use crate::lab::{INSIDE, Lab, api, cleanup, shell};
+use crate::scenario::play_text;
+
+/// In the lab's directory. A step can run a command as root, so only root may enter it.
+const FOLDER: &str = "console";
+/// Takes steps, and answers with their error or with nothing.
+const SOCKET: &str = "console/steps.sock";
+/// Sent instead of steps when the shell has ended.
+const END: &str = "end";
+
+/// Opens the shell, and plays the steps that it sends until it ends.
+pub(super) fn run(lab: &mut Lab, links: &str) -> Result<()> {
+    DirBuilder::new().mode(0o700).create(lab.dir.join(FOLDER)).during(FOLDER)?;
+    let listener = UnixListener::bind(lab.dir.join(SOCKET)).during(SOCKET)?;
+    let mut bash = bash(lab, links)?.spawn().during("bash")?;
+    let dir = lab.dir.clone();
+    thread::spawn(move || {
+        // Its status is that of the visitor's last command.
+        drop(bash.wait());
+        play(&dir, &[END.to_owned()])
+    });
+    loop {
+        let (mut stream, _) = listener.accept().during(SOCKET)?;
+        let steps = io::read_to_string(&stream).during(SOCKET)?;
+        if steps == END {
+            return Ok(());
+        }
+        if let Err(trouble) = play_text(lab, &steps) {
+            // The visitor may have interrupted the command.
+            drop(write!(stream, "{trouble}"));
+        }
+    }
+}
+
+/// It runs in the lab's cgroup, so that its background jobs end with the lab.
+fn bash(lab: &Lab, links: &str) -> Result<Command> {
+    let start = r#"echo 0 >"$1/cgroup.procs" && exec nsenter --net="/run/netns/$2" bash --rcfile "$3" -i"#;
+    let mut bash = Command::new("sh");
+    bash.args(["-c", start, "sh"]).arg(cleanup::cgroup(&lab.id)?.join("infra"));
+    bash.arg(lab.network.netns("broker")).arg(file("bashrc"));
+    bash.env("LAB", shell::own_program()?).env("LAB_DIR", &lab.dir).env("LAB_LINKS", links);
+    Ok(bash)
+}
+
+/// Has the lab in this directory play steps of a scenario.
+///
+/// # Errors
+/// The lab has ended, or a step has failed.
+pub fn play(dir: &Path, steps: &[String]) -> Result<()> {
+    let mut stream = UnixStream::connect(dir.join(SOCKET)).during(SOCKET)?;
+    stream.write_all(steps.join("\n").as_bytes()).during(SOCKET)?;
+    stream.shutdown(Shutdown::Write).during(SOCKET)?;
+    let trouble = io::read_to_string(stream).during(SOCKET)?;
+    if trouble.is_empty() { Ok(()) } else { Err(Trouble::new(trouble)) }
+}
+
+/// Becomes a command on the first of these hosts that has a quorum, or else on the first one that runs.
+///
+/// # Errors
+/// All of them are off or hang.
+pub fn enter(dir: &Path, hosts: &[String], command: &[String]) -> Result<()> {
+    let machines = hosts.iter().map(|host| Machine::load(&dir.join("hosts").join(host)));
+    let mut machines = machines.collect::<Result<Vec<_>>>()?;
+    machines.retain(|machine| machine.is_on() && !machine.is_frozen());
+    let has_quorum = |machine: &&Machine| {
+        api::status(machine).is_ok_and(|status| status.get("quorate") == Some(&true.into()))
+    };
+    let Some(machine) = machines.iter().find(has_quorum).or(machines.first()) else {
+        let hosts = hosts.join(", ");
+        return Err(Trouble::new(format!(
+            "{hosts}: off or hung. To reset a host, run `power-off HOST` and `power-on HOST`"
+        )));
+    };
+    let path = format!("{}:{}", machine.dir.display(), std::env::var("PATH").during("PATH")?);
+    let mut inside = Command::new("nsenter");
+    inside.args(INSIDE).args(["--target", &machine.init_pid()?.to_string(), "--"]).args(command);
+    // A login has nothing of the client's environment, such as the address of its database.
+    inside.env_clear().env("PATH", path);
+    inside.envs(std::env::vars_os().filter(|(name, _)| name == "TERM" || name == "LANG" || name == "TZ"));
+    Err(inside.exec()).during("nsenter")
+}

@@ -1,0 +1,40 @@
+//! Passes connections from this machine's loopback on to that of a host. It changes no route or interface of this machine.
+
+use std::fs::File;
+use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};
+use std::{io, thread};
+
+use nix::sched::{CloneFlags, setns};
+
+use crate::lab::trouble::{Context, Result};
+
+/// Listens until this process ends. Returns the port, which is another one if `wanted_port` is taken.
+pub(super) fn open(wanted_port: u16, netns: &str, host_port: u16) -> Result<u16> {
+    let listen = |port| TcpListener::bind((Ipv4Addr::LOCALHOST, port));
+    let listener = listen(wanted_port).or_else(|_| listen(0)).during("a port on localhost")?;
+    let port = listener.local_addr().during("a port on localhost")?.port();
+    let netns = File::open(format!("/run/netns/{netns}")).during(netns)?;
+    thread::spawn(move || {
+        // This thread and its children move there. The listener stays where it was opened.
+        if let Err(error) = setns(netns, CloneFlags::CLONE_NEWNET) {
+            return eprintln!("lab: port {port} cannot be passed on: {error}");
+        }
+        for browser in listener.incoming().flatten() {
+            // If the host is off, the browser sees a closed connection.
+            thread::spawn(move || pass_on(&browser, host_port));
+        }
+    });
+    Ok(port)
+}
+
+fn pass_on(browser: &TcpStream, host_port: u16) -> io::Result<()> {
+    let host = TcpStream::connect((Ipv4Addr::LOCALHOST, host_port))?;
+    let copy = |mut from: &TcpStream, mut to: &TcpStream| {
+        let copied = to.set_nodelay(true).and_then(|()| io::copy(&mut from, &mut to));
+        copied.and(to.shutdown(Shutdown::Both))
+    };
+    thread::scope(|scope| {
+        scope.spawn(|| copy(browser, &host));
+        copy(&host, browser)
+    })
+}
