@@ -328,15 +328,16 @@ pub(super) fn alarms<'a>(
 
 /// Its first sentence, and its buttons. The rest advises commands, so it is folded up if a button does their work.
 fn alarm(visit: &Visit, view: &View<'_>, problem: &Problem) -> Markup {
-    let mut sentences = problem.what.splitn(2, ". ");
+    let buttons = actions::of_problem(view, problem);
+    let has_button = buttons.iter().any(|button| visit.may_give(button.verb));
+    let mut sentences = problem.what.splitn(if has_button { 2 } else { 1 }, ". ");
     let first = sentences.next().unwrap_or_default();
     let advice = [&problem.why, &problem.now, &problem.remedy].into_iter().filter_map(Option::as_deref);
     let rest = html! {
         @for more in sentences.chain(advice) { p.quiet { (prose(more)) } }
         @for one in &problem.follows { p.quiet { "As a result: " (prose(&one.what)) } }
     };
-    let buttons = actions::of_problem(view, problem);
-    let is_folded = !rest.0.is_empty() && buttons.iter().any(|button| visit.may_give(button.verb));
+    let is_folded = has_button && !rest.0.is_empty();
     html! {
         div {
             p { (prose(first)) }
