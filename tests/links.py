@@ -21,10 +21,6 @@ UNFOLLOWED = {
     "remove-palisade",
     "replicate-a-file-system",
     "replicate-a-vm",
-    "add-a-witness",
-    "from-pacemaker",
-    "other-fence-devices",
-    "test-your-hardware",
 }
 
 

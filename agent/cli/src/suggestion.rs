@@ -27,7 +27,7 @@ const GUESSES: [(&str, &str); 18] = [
         "see `palisade workload unmanage` and `palisade workload manage` for work on a workload, `palisade maintenance` for work on a host, and `palisade disarm` and `palisade arm` for work on the network",
     ),
     (
-        "config,configure,edit,apply,workload add,workload remove",
+        "config,configure,edit,apply,workload remove",
         "edit /etc/palisade/cluster.toml, then run `palisade check config` and `palisade push`",
     ),
     (
