@@ -211,7 +211,7 @@ impl Hosts {
             None => vec![Account::Configured],
         };
         let errors = self.sockets.join("errors");
-        let mut refusal = String::new();
+        let (mut refusal, mut of_sudo) = (String::new(), None);
         for account in accounts {
             let login = Login { account, sudo: Sudo::NotNeeded };
             // The connection outlives this command and would keep a pipe open.
@@ -223,7 +223,18 @@ impl Hosts {
             match output.status.code() {
                 Some(login::IS_ROOT) => return Ok(login),
                 Some(login::HAS_SUDO) => return Ok(Login { sudo: Sudo::WithoutPassword, ..login }),
-                Some(login::NEEDS_PASSWORD) => return self.with_password(at, login),
+                Some(login::NEEDS_PASSWORD) => match self.with_password(at, login) {
+                    Ok(login) => return Ok(login),
+                    // Root may still log in by its password.
+                    Err(why) => {
+                        of_sudo = Some(why);
+                        continue;
+                    }
+                },
+                Some(login::LACKS_SUDO) => {
+                    of_sudo = Some(format!("{at} has no sudo. Install it there, or let ssh log in as root"));
+                    continue;
+                }
                 _ => {}
             }
             // Without its errors, the exit status is the reason.
@@ -232,7 +243,7 @@ impl Hosts {
                 break;
             }
         }
-        Err(refusal)
+        Err(of_sudo.unwrap_or(refusal))
     }
 
     /// Asks for the password of sudo. That of one machine is never tried on another.
@@ -455,11 +466,6 @@ fn reason(at: &str, output: &Output) -> String {
                 "ssh has failed ({last}). Make sure that root on this host can run `ssh {at}`, then run the same command again"
             )
         }
-        _ if said.contains("sudo: not found") => {
-            format!(
-                "the user of ssh is not root, and sudo is not installed on {host}. Let ssh log in as root"
-            )
-        }
         _ if lacks_package(output) => {
             format!(
                 "the package `palisade` is not installed on {host}. Install it with `apt install palisade` or `dnf install palisade`"
@@ -476,7 +482,7 @@ fn reason(at: &str, output: &Output) -> String {
 /// Whether a shell or sudo has not found [`PALISADE`].
 fn lacks_package(output: &Output) -> bool {
     let errors = String::from_utf8_lossy(&output.stderr);
-    let is_other_program = ["apt-get", "dnf", "sudo: not found"].iter().any(|other| errors.contains(other));
+    let is_other_program = ["apt-get", "dnf"].iter().any(|other| errors.contains(other));
     (output.status.code() == Some(NOT_FOUND) && !is_other_program)
         || errors.contains("palisade: command not found")
 }
@@ -516,7 +522,6 @@ mod tests {
             ),
             (127, "sh: palisade: not found", "apt install"),
             (1, "sudo: palisade: command not found", "apt install"),
-            (127, "sh: 1: exec: sudo: not found", "sudo is not installed"),
             (1, "sudo: a password is required", "Let ssh log in as root"),
             (2, "palisade: one\npalisade: two\n", "one; two"),
             (3, "", "exit status: 3"),

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::path::Path;
 
+use palisade_core::config::{Cluster, Workload};
 use palisade_os::program::{self, TimeLimit};
 use palisade_os::{config_file, file};
 use zeroize::Zeroizing;
@@ -40,6 +41,23 @@ pub(crate) fn cib() -> Result<Zeroizing<String>, String> {
 /// Whether an address is a virtual IP of a running Pacemaker.
 pub(crate) fn manages(address: IpAddr) -> Result<bool, String> {
     Ok(runs()? && import::virtual_ips(&cib()?)?.contains(&address))
+}
+
+/// SAFE-1: fails if a configuration has workloads that Pacemaker may still run. Only `palisade start` takes them over.
+pub(crate) fn refuse_shared(cluster: &Cluster) -> Result<(), Failure> {
+    if cluster.workloads.is_empty() || !runs().map_err(Failure::failed)? {
+        return Ok(());
+    }
+    let mut may_share = workloads()?.is_some();
+    for address in cluster.workloads.iter().flat_map(Workload::addresses) {
+        may_share |= manages(address).map_err(Failure::failed)?;
+    }
+    if may_share && !active().map_err(Failure::failed)?.is_empty() {
+        return Err(Failure::failed(format!(
+            "Pacemaker still runs its resources, so a workload could run twice. Move the workloads from cluster.toml to {WORKLOADS}, and let `palisade start` take them over"
+        )));
+    }
+    Ok(())
 }
 
 pub(crate) fn active() -> Result<Vec<Active>, String> {

@@ -85,6 +85,7 @@ fn start(stay_in_shadow: bool, yes: bool) -> Ended {
         }
         terminal::accept(&[conflict], yes)?;
     }
+    pacemaker::refuse_shared(written.cluster())?;
     if !running.is_empty() {
         print(&interruption(&running));
         if !yes && !terminal::agrees("Type yes to continue: ")? {
@@ -93,6 +94,8 @@ fn start(stay_in_shadow: bool, yes: bool) -> Ended {
     }
     let stopped = Instant::now();
     take_over(&hosts, &written, &names).map_err(|failure| still_stopped(failure, &running))?;
+    // Data that has no origin yet is no outage, unless Pacemaker has served it until now.
+    let is_new = imported.is_none();
     if let Some(workloads) = imported
         && !stay_in_shadow
     {
@@ -107,7 +110,7 @@ fn start(stay_in_shadow: bool, yes: bool) -> Ended {
     let guarded = guard(&hosts, &written, stay_in_shadow, yes);
     let objection = match up {
         true => objection(guarded.is_ok() && !stay_in_shadow),
-        false => (!awaits_data()).then(|| "not every workload answers".to_owned()),
+        false => (!(is_new && awaits_data())).then(|| "not every workload answers".to_owned()),
     };
     print("\n");
     status::show(Path::new(palisade_client::SOCKET), false)?;

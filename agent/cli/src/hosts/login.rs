@@ -5,11 +5,12 @@ use std::process::Command;
 use nix::unistd::User;
 use zeroize::Zeroizing;
 
-/// Ends with [`IS_ROOT`], [`HAS_SUDO`] or [`NEEDS_PASSWORD`]. A missing sudo shows at the first command.
-pub(super) const WHO: &str = r#"[ "$(id -u)" != 0 ] || exit 0; if ! command -v sudo || sudo -n true || sudo -n palisade --version; then exit 10; fi; exit 11"#;
+/// Ends with [`IS_ROOT`], [`HAS_SUDO`], [`NEEDS_PASSWORD`] or [`LACKS_SUDO`].
+pub(super) const WHO: &str = r#"[ "$(id -u)" != 0 ] || exit 0; command -v sudo || exit 12; if sudo -n true || sudo -n palisade --version; then exit 10; fi; exit 11"#;
 pub(super) const IS_ROOT: i32 = 0;
 pub(super) const HAS_SUDO: i32 = 10;
 pub(super) const NEEDS_PASSWORD: i32 = 11;
+pub(super) const LACKS_SUDO: i32 = 12;
 /// SAFE-6: the password is the first line of the input, and an empty line follows. So the command never reads it, even if sudo does not.
 const AFTER_PASSWORD: &str = r#"while IFS= read -r line && [ -n "$line" ]; do :; done; exec "$@""#;
 /// The keys that ssh tries by default.

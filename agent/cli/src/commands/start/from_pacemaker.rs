@@ -64,7 +64,13 @@ fn switch(hosts: &Hosts, before: &Written, workloads: &str, yes: bool) -> Result
         }
         hosts.ask_all(&tasks::fences(None))?;
         hosts.ask_all(&tasks::check_armed(&text))?;
-        print(&effects(&pacemaker::active().map_err(Failure::failed)?, workloads, &cluster, &reports.losses));
+        let active = pacemaker::active().map_err(Failure::failed)?;
+        print(&effects(&active, workloads, &cluster, &reports.losses));
+        if let Some(Active { id, .. }) = active.iter().find(|resource| yes && !resource.is_in(workloads)) {
+            return Err(Failure::failed(format!(
+                "{id} would stay stopped. Stop it in Pacemaker first, or leave out --yes"
+            )));
+        }
         if !yes && !terminal::agrees("Type yes to continue: ")? {
             return Err(Failure::failed("you did not answer yes"));
         }

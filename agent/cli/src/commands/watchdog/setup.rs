@@ -192,7 +192,8 @@ fn hand_over(hosts: &Hosts, own: &Host, options: &Options) -> Ended {
         Failure::failed(format!("only {own} is left, but {name} cannot test it by itself ({why}). Log in to {name}, and run the same command there"))
     })?;
     print(&format!(
-        "{name} now tests {own}, which ends your session. When {own} is back, run the same command again to see the result\n"
+        "{name} now tests {own}, which ends your session. When {own} is back, run the same command again to see the result\n\
+         If nothing happens, see `journalctl -u {UNIT}` on {name}\n"
     ));
     Ok(ExitCode::SUCCESS)
 }

@@ -68,6 +68,13 @@ pub(super) fn run(options: &Options) -> Ended {
     let facts: Vec<_> = hosts.all().iter().map(|host| host.name.as_str()).zip(&facts).collect();
     let plan = Plan::new(options, &before, &facts)?;
     let chosen: Vec<&Host> = hosts.all().iter().filter(|host| plan.hosts.contains(&host.name)).collect();
+    crate::pacemaker::refuse_shared(plan.new.cluster())?;
+    let mut others = facts.iter().filter(|(host, _)| chosen.iter().all(|one| one.name != *host));
+    if let Some((host, unit)) = others.find_map(|(host, facts)| Some((host, facts.running.first()?))) {
+        return Err(Failure::failed(format!(
+            "{unit} runs on {host}, which --hosts leaves out. Stop and disable it there, or add that host"
+        )));
+    }
     check_hosts(&hosts, &chosen, &plan, name)?;
     print(&plan.in_words(is_started));
     ask(options.yes)?;
