@@ -80,6 +80,8 @@ fn each_command_in_a_block_of_the_manual_is_valid() {
         let typed = lines("```console\n").filter_map(|line| Some(line.split_once("# ")?.1));
         for line in lines("```sh\n").chain(typed).map(str::trim).filter(|line| line.starts_with("palisade "))
         {
+            // That file has a time.
+            let line = line.replace("$(cat before)", "1h ago");
             let command = line.split(['#', '|', '&', '>']).next().unwrap();
             let parts = command.split(['"', '\'']).zip([false, true].into_iter().cycle());
             let words =

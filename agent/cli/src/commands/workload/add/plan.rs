@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
 use palisade_client::all_of;
-use palisade_core::config::{Cluster, Edit, Workload, Written};
+use palisade_core::config::{Cluster, ConfigError, Edit, Workload, Written};
 
 use super::Options;
 use crate::command::Failure;
@@ -56,9 +56,13 @@ impl Plan {
         })?;
         edit.add_workload(&table(options, &hosts));
         // The place of a mistake would be a line of a file that the operator has never seen.
-        let new = Written::parse(&edit.text(), CONFIG).map_err(|error| {
+        let refusal = |error: &ConfigError| {
             Failure::usage(format!("the workload cannot be added: {}\n  fix: {}", error.what(), error.fix()))
-        })?;
+        };
+        let new = Written::parse(&edit.text(), CONFIG).map_err(|error| refusal(&error))?;
+        if let Some(hazard) = new.cluster().hazards.first() {
+            return Err(refusal(hazard.error()));
+        }
         for address in new.cluster().workload_named(name).into_iter().flat_map(Workload::addresses) {
             refuse_taken(address, facts)?;
         }
@@ -196,7 +200,7 @@ mod tests {
     #[test]
     fn a_service_follows_its_address_and_stays_where_it_runs() {
         let b = HostFacts { running: vec!["php8.4-fpm.service".to_owned()], ..HostFacts::default() };
-        let line = "web --container wiki --unit php8.4-fpm --unit web.target --address fd00::50/64 --check [fd00::50]:80";
+        let line = "web --container wiki --unit php8.4-fpm --unit web.service --address fd00::50/64 --check [fd00::50]:80";
         let lines = r#"+ [[workload]]
 + id = 2
 + name = "web"
@@ -205,7 +209,7 @@ mod tests {
 + parts = [
 +   { address = "fd00::50/64" },
 +   { systemd = "php8.4-fpm.service" },
-+   { systemd = "web.target" },
++   { systemd = "web.service" },
 +   { podman = "wiki" },
 + ]
 "#;
