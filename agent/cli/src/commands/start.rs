@@ -94,7 +94,7 @@ fn start(stay_in_shadow: bool, yes: bool) -> Ended {
     }
     let stopped = Instant::now();
     take_over(&hosts, &written, &names).map_err(|failure| still_stopped(failure, &running))?;
-    // Data that has no origin yet is no outage, unless Pacemaker has served it until now.
+    // A new workload may wait for `palisade replica origin`. One that Pacemaker has run until now must answer.
     let is_new = imported.is_none();
     if let Some(workloads) = imported
         && !stay_in_shadow
