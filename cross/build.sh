@@ -1,9 +1,9 @@
 #!/bin/sh
 # Builds the shipped programs, each as one static file, and checks that they are.
 #   sh cross/build.sh [--no-sbom] [--only palisade|witness|witness-tls] [TARGET...]     aarch64, armv7, x86_64; all three unless said
-# Installs what is missing and says so. The last lines name the files, as target/TRIPLE/PROFILE/NAME; beside each one lies
-# NAME.cdx.json, its software bill of materials, unless --no-sbom comes first. The same commit gives the same bytes, in whatever folder
-# it is built. With PALISADE_PROFILE=lab, the programs contain no list of their libraries.
+# Installs what is missing and says so. The last lines name the files, as target/TRIPLE/PROFILE/NAME. The same commit gives the same
+# bytes, in whatever folder it is built. With PALISADE_PROFILE=dist, each program contains a list of its libraries, and beside it lies
+# NAME.cdx.json, its software bill of materials, unless --no-sbom comes first.
 set -eu
 cd "$(dirname "$0")/.."
 folder=$(pwd -P)
@@ -15,6 +15,8 @@ fail() {
 }
 
 . cross/profile.sh
+# A test that asks for a static agent gets that of a release.
+[ "$agent_profile" = local ] && static_profile=local quiet= || static_profile=dist quiet=--quiet
 sbom=$release
 if [ "${1-}" = --no-sbom ]; then
     sbom=
@@ -46,7 +48,7 @@ flag() {
     flags="$flags${flags:+$separator}$1"
 }
 # Panics name source files: without the folders of this machine, and short.
-cargo fetch --quiet --locked
+cargo fetch $quiet --locked
 sysroot=$(rustc --print sysroot)
 cargo_home=${CARGO_HOME:-$HOME/.cargo}
 flag "--remap-path-prefix=$sysroot=rust"
@@ -64,7 +66,7 @@ export SOURCE_DATE_EPOCH
 
 # The one puts the list of all libraries into each program, where `cargo audit bin` reads it; the other writes it beside.
 sh tests/tool.sh ${release:+cargo-auditable} ${sbom:+cargo-cyclonedx}
-sh tests/packages.sh cross jq=jq readelf=binutils
+sh tests/packages.sh cross ${sbom:+jq=jq} readelf=binutils
 
 wanted() {
     [ "${only:-$1}" = "$1" ]
@@ -95,9 +97,10 @@ program() {
         flag -Clink-arg=--no-eh-frame-hdr
     fi
     export CARGO_ENCODED_RUSTFLAGS="$flags"
+    progress "compiling $3 for $target"
     # By itself: cargo joins the features of what it builds together, and the witness would get the agent's TLS.
     # No compiler here writes a date, and a new one would have all that stands on C built anew with each commit.
-    env -u SOURCE_DATE_EPOCH cargo ${release:+auditable} build --quiet --locked --profile "$profile" --target "$triple" -p "$package" \
+    env -u SOURCE_DATE_EPOCH $level cargo ${release:+auditable} build $quiet --locked --profile "$profile" --target "$triple" -p "$package" \
         ${feature:+--features "$feature"}
     built=$out/$triple/$profile/$package
     [ "$built" = "$file" ] || cp -p "$built" "$file"
@@ -110,6 +113,8 @@ program() {
 }
 
 for target; do
+    # Without optimisation, the agent is too large for the linker of armv7, and crashes when it starts.
+    [ "$target" = armv7 ] && level=CARGO_PROFILE_LOCAL_OPT_LEVEL=s || level=
     # ring has C and assembler in it, which needs no C library.
     case $target in
         aarch64)
@@ -147,10 +152,10 @@ for target; do
         program palisade-witness board palisade-witness
     fi
     if wanted palisade; then
-        program palisade dist palisade
+        program palisade "$static_profile" palisade
         # Built by the same call.
         for name in palisade-agent palisade-jobs palisade-web; do
-            built=$out/$triple/dist/$name
+            built=$out/$triple/$static_profile/$name
             sh cross/elf.sh "$built" "$machine"
             made="$made$built
 "

@@ -1,7 +1,7 @@
 #!/bin/sh
-# Makes the Debian packages `palisade` and `palisade-witness` from the static programs, and has lintian look at them.
+# Makes the Debian packages `palisade` and `palisade-witness` from the static programs.
 #   sh cross/deb.sh [TARGET...]     x86_64 (amd64), aarch64 (arm64), armv7 (armhf); all three unless named
-# The packages are target/debian/*.deb. lintian is installed if it is missing.
+# The packages are target/debian/*.deb. lintian checks those of a release and of the tests, and is installed if it is missing.
 set -eu
 cd "$(dirname "$0")/.."
 out=${CARGO_TARGET_DIR:-target}
@@ -13,14 +13,18 @@ fail() {
     exit 1
 }
 
-sh tests/packages.sh deb lintian=lintian
+[ "$agent_profile" = local ] || sh tests/packages.sh deb lintian=lintian
 
 # The same sources make the same packages.
 SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git log -1 --format=%ct)}
 export SOURCE_DATE_EPOCH
 version=$(sed -n '/^\[workspace.package\]/,/^\[/s/^version = "\(.*\)"/\1/p' Cargo.toml)
 maintainer=$(sed -n 's/^Maintainer: //p' cross/debian/palisade/control)
-[ -n "$release" ] && compression=-Zxz || compression=-Znone
+case $agent_profile in
+dist) compression=-Zxz ;;
+local) compression='-Zxz -z1' ;;
+lab) compression=-Znone ;;
+esac
 # A package for the tests does not have the programs of a release. A unit test renders the manual pages in a hundredth of the time.
 unchecked=
 [ -n "$release" ] || unchecked="--dont-check-part binaries/prerequisites,binaries/spelling,libraries/embedded,documentation/manual
@@ -35,6 +39,7 @@ changelog() {
 # package NAME TRIPLE PROFILE FILE: packs what stage.sh has laid out, with Debian's own places and papers.
 package() {
     name=$1 root=$out/$2/$3/package/debian
+    progress "packing $name for $architecture"
     cp -a "$out/$2/$3/package/root" "$root"
     rm -r "$root/usr/share/licenses"
     [ ! -d "$root/usr/share/zsh" ] || mv "$root/usr/share/zsh/site-functions" "$root/usr/share/zsh/vendor-completions"
@@ -55,7 +60,8 @@ package() {
     dpkg-deb --root-owner-group $compression --build "$root" "$4" >/dev/null
     rm -r "$root"
     # shellcheck disable=SC2086 # options
-    lintian $unchecked --allow-root --fail-on error,warning --tag-display-limit 0 "$4" || fail "lintian found errors in $4"
+    [ "$agent_profile" = local ] ||
+        lintian $unchecked --allow-root --fail-on error,warning --tag-display-limit 0 "$4" || fail "lintian found errors in $4"
     echo "$4"
 }
 

@@ -1,8 +1,15 @@
-# Read by the other scripts of this folder: whether they build a release, or packages for the tests.
-# With PALISADE_PROFILE=lab, the agent's package gets the programs of `cargo build` by way of target/TRIPLE/lab. These are not optimised and
-# not static, and the packages have no list of libraries. Never ship these packages.
-case ${PALISADE_PROFILE:-dist} in
-    dist) release=yes agent_profile=dist ;;
-    lab) release= agent_profile=lab ;;
-    *) echo "cross: \"$PALISADE_PROFILE\" is not a valid value of PALISADE_PROFILE. Valid are dist and lab" >&2; exit 2 ;;
+# Read by the other scripts of this folder: what PALISADE_PROFILE makes them build. README.md compares the profiles.
+#   local   packages for your own hosts. The default
+#   dist    a release
+#   lab     packages for the tests, with the programs of `cargo build`. Never ship these
+agent_profile=${PALISADE_PROFILE:-local}
+case $agent_profile in
+    dist) release=yes ;;
+    local | lab) release= ;;
+    *) echo "cross: \"$agent_profile\" is not a valid value of PALISADE_PROFILE. Valid are local, dist and lab" >&2; exit 2 ;;
 esac
+
+# Names the next step to a person who waits for it.
+progress() {
+    [ "$agent_profile" != local ] || echo "==> $*" >&2
+}

@@ -1,7 +1,7 @@
 #!/bin/sh
 # Builds the programs and lays out the files of both packages as they lie on a host. deb.sh, rpm.sh and tar.sh pack these files.
 #   sh cross/stage.sh TARGET...     x86_64, aarch64, armv7
-# The files of `palisade` are in target/TRIPLE/dist/package/root, those of `palisade-witness` in target/TRIPLE/board/package/root.
+# The files of `palisade` are in target/TRIPLE/PROFILE/package/root, those of `palisade-witness` in target/TRIPLE/board/package/root.
 set -eu
 cd "$(dirname "$0")/.."
 out=${CARGO_TARGET_DIR:-target}
@@ -21,7 +21,7 @@ done
 
 # build_agent TARGET
 build_agent() {
-    if [ -n "$release" ]; then
+    if [ "$agent_profile" != lab ]; then
         sh cross/build.sh --only palisade "$1"
         return
     fi
@@ -136,12 +136,13 @@ witness() {
 umask 022
 papers
 for machine; do
-    build_agent "$machine"
+    [ "$machine" = "$(uname -m)" ] || build_agent "$machine"
     sh cross/build.sh --only witness "$machine"
     case $machine in
     armv7) target=armv7-unknown-linux-gnueabihf ;;
     *) target=$machine-unknown-linux-musl ;;
     esac
+    progress "collecting the manual and the licences"
     agent "$target"
     witness "$target"
 done
