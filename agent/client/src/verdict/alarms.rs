@@ -235,7 +235,9 @@ fn hosts(status: &Status, outages: &[Outage<'_>]) -> Vec<Problem> {
             },
             None => Problem::alarm(format!("{} is not connected: its state is `{}`", host.name, host.state)),
         };
-        (problem.for_ms, problem.topic) = (host.heard_ms, Topic::Missing(host.name.clone()));
+        // A joining host is heard all the time, so its last heartbeat does not tell how long it has waited.
+        problem.for_ms = if host.state == HostState::Joining { host.state_for_ms } else { host.heard_ms };
+        problem.topic = Topic::Missing(host.name.clone());
         problem
     });
     let ailing: Vec<&str> = super::ailing(status).collect();

@@ -113,6 +113,15 @@ fn a_reboot_is_planned_with_its_consequences_until_it_lasts_too_long() {
     }
 }
 
+#[test]
+fn a_joining_host_has_waited_since_it_began_to_join() {
+    let mut status = well();
+    status.host = "b".to_owned();
+    status.hosts[0].state = "joining".into();
+    status.hosts[0].state_for_ms = Some(2 * MINUTE);
+    assert_eq!(Verdict::of(&status).problems[0].for_ms, Some(2 * MINUTE));
+}
+
 /// Host b was lost six minutes ago, with db.
 fn lost() -> Status {
     let mut status = well();
