@@ -152,10 +152,13 @@ impl Source<'_> {
         let (least, most) = (spelled(*range.start(), SIZES), spelled(*range.end(), SIZES));
         let help =
             format!("a whole number with its unit, KiB, MiB, GiB or TiB, from \"{least}\" to \"{most}\"");
-        // `64GB`, `64G`, `64 Gi` and `1.5TiB`.
+        // `64GB`, `64G`, `64 Gi`, `1.5TiB` and `100Mbit`.
         let factor = |unit: &str| {
             let first = unit.get(..1)?.to_ascii_uppercase();
-            SIZES.iter().find(|(name, _)| name.starts_with(&first)).map(|(_, factor)| *factor)
+            let (_, factor) = SIZES.iter().find(|(name, _)| name.starts_with(&first))?;
+            let counts_bits = unit.to_ascii_lowercase().contains("bit") || unit.ends_with("bps");
+            // A megabit is a million bits.
+            Some(if counts_bits { 1000_u64.pow(factor.ilog(1024)) / 8 } else { *factor })
         };
         let near = decimal(written.trim(), factor).map(|bytes| bytes.next_multiple_of(1 << 10));
         let near = near.filter(|bytes| range.contains(bytes)).map(|bytes| spelled(bytes, SIZES));

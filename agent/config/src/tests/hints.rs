@@ -70,6 +70,7 @@ fn a_hint_leads_to_what_was_meant() {
         (BACKUP, "prove = { space = \"2TB\" }", "write \"2TiB\""),
         (BACKUP, "prove = { space = \"500 GB\" }", "write \"500GiB\""),
         (BACKUP, "prove = { space = \"1.5TiB\" }", "write \"1536GiB\""),
+        (BACKUP, "bandwidth = \"100Mbit\"", "write \"12208KiB\""),
         (BACKUP, "prove = { space = \"20KB\" }", "fix: write a whole number"),
         (BACKUP, "password = { file = \"/p\" }", "fix: move it into `restic`"),
         (BACKUP, "path = \"/srv\"", "did you mean `paths` in `restic`?"),
