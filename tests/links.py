@@ -14,14 +14,6 @@ CONTENTS = MANUAL / "README.md"
 # As in cross/stage.sh.
 INSTALLED = ("manual", "monitoring", "daemon/doc", "web/openapi.yaml")
 GUIDE_WORDS, HOW_TO_WORDS = 12_000, 900
-# No test compares the outputs of these how-to pages.
-UNFOLLOWED = {
-    "ansible",
-    "rebuild-from-backups",
-    "remove-palisade",
-    "replicate-a-file-system",
-    "replicate-a-vm",
-}
 
 
 def is_installed(page, link):

@@ -3,6 +3,7 @@
 pub(super) mod adding;
 pub(super) mod disks;
 pub(super) mod guest;
+pub(super) mod how_to;
 pub(super) mod keeper;
 pub(super) mod many;
 pub(super) mod resource;

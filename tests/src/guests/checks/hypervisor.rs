@@ -10,7 +10,7 @@ use crate::lab::shell;
 use crate::lab::trouble::{Context, Result, Trouble};
 use crate::machines;
 
-const PACKAGES: [&str; 15] = [
+const PACKAGES: [&str; 18] = [
     "libvirt-daemon-system",
     "libvirt-clients",
     "qemu-system-x86",
@@ -26,6 +26,9 @@ const PACKAGES: [&str; 15] = [
     "restic",
     "libnbd-bin",
     "apparmor",
+    "resource-agents",
+    "psmisc",
+    "e2fsprogs",
 ];
 const SHARED_PACKAGES: [&str; 3] = ["nfs-kernel-server", "open-iscsi", "multipath-tools"];
 /// Of the disk with the volume group.

@@ -210,6 +210,12 @@ const CHECKS: &[Check] = &[
         run: drbd::adding::check,
     },
     Check {
+        name: "drbd-how-to",
+        label: (Release, &[Drbd], Alone),
+        shows: "the commands of the how-to pages replicate a guest and a file system, and print what the pages show",
+        run: drbd::how_to::check,
+    },
+    Check {
         name: "drbd-three",
         label: (Release, &[Drbd, Guests], Alone),
         shows: "three guests on DRBD lose their host together, and go on with their acknowledged writes",
