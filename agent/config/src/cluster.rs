@@ -248,7 +248,12 @@ impl Cluster {
     /// The workload with this id.
     #[must_use]
     pub fn workload(&self, id: WorkloadId) -> Option<&Workload> {
-        self.workloads.get(self.workloads.binary_search_by_key(&id, |workload| workload.id).ok()?)
+        // The engine asks this many times in each turn, and most files number their workloads from 1 without a gap.
+        let guess =
+            self.workloads.get(usize::from(id.0).wrapping_sub(1)).filter(|workload| workload.id == id);
+        guess.or_else(|| {
+            self.workloads.get(self.workloads.binary_search_by_key(&id, |workload| workload.id).ok()?)
+        })
     }
 
     /// The workload with this name.

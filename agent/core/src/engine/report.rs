@@ -216,6 +216,7 @@ impl Engine {
                     error: path.and_then(|path| path.error.clone()),
                 }
             });
+        let memory_left = self.memory_left();
         Status {
             cluster: self.cluster.name.clone(),
             host: self.name(self.me.host).to_owned(),
@@ -243,7 +244,7 @@ impl Engine {
                 .cluster
                 .workloads
                 .iter()
-                .map(|workload| self.workload_status(workload, now))
+                .map(|workload| self.workload_status(workload, memory_left, now))
                 .collect(),
             witness: self.witness_status(now),
             memory_for_guests: self.memory_for_guests(),
@@ -412,7 +413,12 @@ impl Engine {
         }
     }
 
-    fn workload_status(&self, workload: &crate::config::Workload, now: Time) -> WorkloadStatus {
+    fn workload_status(
+        &self,
+        workload: &crate::config::Workload,
+        memory_left: Option<u64>,
+        now: Time,
+    ) -> WorkloadStatus {
         let id = workload.id;
         let is_stopped = self.workloads.desired().stopped.contains(id);
         let said = self.cluster.hosts.iter().filter_map(|host| self.accepted(host.id));
@@ -451,6 +457,7 @@ impl Engine {
             !is_stopped || self.accepted(*host).is_some_and(|last| last.heartbeat.busy.contains(id))
         });
         let names = |hosts: Vec<HostId>| hosts.into_iter().map(|host| self.name(host).to_owned()).collect();
+        let refusals: Vec<_> = self.refusals_with(workload, memory_left).collect();
         WorkloadStatus {
             name: workload.name.clone(),
             id: id.0,
@@ -461,8 +468,10 @@ impl Engine {
             not_yet_on: those(&|busy| busy != Busy::Runs),
             claimed_on: those(&|busy| busy == Busy::Starts),
             waits_for: names(waits_for),
-            can_run_on: self.is_quorate(now).then(|| names(self.could_move_to(workload))),
-            lacks: self.lacks(workload),
+            can_run_on: self
+                .is_quorate(now)
+                .then(|| names(self.could_move_to(workload, !refusals.is_empty()))),
+            lacks: self.lacks(workload, memory_left),
             // Only the agent's readings have these two.
             doubt: None,
             doubt_before_start: None,
@@ -471,7 +480,7 @@ impl Engine {
                 Some(home) if workload.hosts.iter().all(|host| home.has(*host)) => Some(Pinned::Site),
                 Some(_) | None => None,
             },
-            refusals: Some(self.refusals_of(workload).collect()),
+            refusals: Some(refusals),
             // Since when is not the engine's to say.
             down_for_ms: None,
             running_for_ms: None,

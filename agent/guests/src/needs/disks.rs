@@ -147,8 +147,10 @@ impl Disks {
     /// Notes the readings that are due. Returns how many threads are to call [`Self::read_due`], and the guests with a lost disk.
     pub(crate) fn plan(&self) -> (usize, Vec<String>) {
         let known = &mut *self.known();
-        let used: BTreeSet<&Place> = known.used.values().flatten().map(|used| &used.place).collect();
-        known.entries.retain(|place, entry| entry.is_busy || used.contains(place));
+        known.entries.retain(|place, entry| {
+            let mut of_users = entry.users.iter().filter_map(|domain| known.used.get(domain)).flatten();
+            entry.is_busy || of_users.any(|used| used.place == *place)
+        });
         let age = |entry: &Entry| entry.begun.map_or(Duration::MAX, |begun| begun.elapsed());
         // A network disk costs a process. So a server that works is asked for one of its disks at a time.
         let mut servers = BTreeMap::<&str, (Duration, bool)>::new();

@@ -2,6 +2,7 @@
 //!
 //! A guest starts only if this host has memory for all of it. Otherwise the kernel would choose a guest to kill.
 
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_proto::{Duration, HostId, Incarnation, Time, WorkloadId, WorkloadSet};
@@ -220,12 +221,12 @@ impl Engine {
     }
 
     /// The memory that is left for further guests on this host.
-    pub(super) fn memory_left(&self) -> Option<u64> {
+    pub(in crate::engine) fn memory_left(&self) -> Option<u64> {
         let others = self.cluster.workloads.iter().filter(|other| self.uses_memory(other.id));
         self.left_for_guests(self.me.host, self.memory_for_guests(), others, |one| self.memory_of_guest(one))
     }
 
-    /// As [`Self::memory_left`]. `None` also for a workload that needs no further memory, because a status asks this for each one.
+    /// As [`Self::memory_left`]. `None` also for a workload that needs no further memory, which spares the sum.
     pub(super) fn memory_left_for(&self, workload: &Workload) -> Option<u64> {
         (workload.has_guest() && !self.uses_memory(workload.id)).then(|| self.memory_left())?
     }
@@ -251,20 +252,21 @@ impl Engine {
         let cluster = std::sync::Arc::clone(&self.cluster);
         let known: Vec<WorkloadId> = self.workloads.guests.each.keys().copied().collect();
         self.run_lost_storage();
-        let left = self.memory_left();
+        let left = OnceCell::new();
         for workload in known.into_iter().filter_map(|id| cluster.workload(id)) {
             self.help_paused(workload);
-            self.tell_about_memory(workload, left);
+            self.tell_about_memory(workload, &left);
             self.follow_migration(workload);
         }
     }
 
-    fn tell_about_memory(&mut self, workload: &Workload, left: Option<u64>) {
+    /// `left` gets [`Self::memory_left`] when a guest first needs it.
+    fn tell_about_memory(&mut self, workload: &Workload, left: &OnceCell<Option<u64>>) {
         let id = workload.id;
         let waits = !self.workloads.desired.stopped.contains(id)
             && !self.someone_busy(id)
             && self.is_quorate(self.now)
-            && self.lacks_memory(workload, left)
+            && self.lacks_memory(workload, *left.get_or_init(|| self.memory_left()))
             && !self.has_elsewhere(workload);
         let what = waits.then(|| {
             let (name, host) = (&workload.name, self.name(self.me.host));
@@ -315,7 +317,10 @@ impl Engine {
         let may_act = what.is_some() && self.is_quorate(now) && !self.is_unmanaged(id);
         let what = what.filter(|_| self.lost_disk(id).is_none());
         self.alarms.set(&mut self.actions, (id, AlarmCode::GuestPaused), what);
-        let pause = self.guest_mut(id).pause.as_mut().filter(|pause| may_act && now >= pause.resume_at);
+        if !may_act {
+            return;
+        }
+        let pause = self.guest_mut(id).pause.as_mut().filter(|pause| now >= pause.resume_at);
         if let Some(pause) = pause.filter(|pause| matches!(pause.cause, Condition::StorageFailed(_))) {
             pause.resume_at = now.after(RESUME_INTERVAL);
             self.act(id, WorkloadAction::Resume);

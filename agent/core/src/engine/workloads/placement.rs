@@ -122,7 +122,9 @@ impl Engine {
                 Some(on) if *on != self.me => {
                     format!("{name} cannot start it: see `palisade status` on {name}")
                 }
-                Some(_) if let Some(lacks) = self.lacks(workload) => format!("on {name}, {lacks}"),
+                Some(_) if let Some(lacks) = self.lacks(workload, self.memory_left_for(workload)) => {
+                    format!("on {name}, {lacks}")
+                }
                 Some(_) if self.lacks_data_to_read(workload) => {
                     format!(
                         "{name} has neither the primary nor a standby that is recent enough for `reads_from`"
@@ -175,10 +177,16 @@ impl Engine {
         lost.filter(|who| !self.is_harmless_to(*who, id)).map(|who| who.host).collect()
     }
 
-    /// The members that could take it over now, the preferred one first.
-    pub(in crate::engine) fn could_move_to(&self, workload: &Workload) -> Vec<HostId> {
+    /// The members that could take it over now, the preferred one first. The caller knows whether it `is_refused_here`.
+    pub(in crate::engine) fn could_move_to(&self, workload: &Workload, is_refused_here: bool) -> Vec<HostId> {
         let on = |host: &HostId| self.quorum.view().iter().copied().find(|who| who.host == *host);
-        let able = |on: &Incarnation| !self.is_busy(*on, workload.id) && self.may_take(workload, *on);
+        let refuses = |on| if on == self.me { is_refused_here } else { self.refuses(on, workload.id) };
+        let able = |&on: &Incarnation| {
+            !self.is_busy(on, workload.id)
+                && self.takes_work(on)
+                && self.is_allowed_on(workload, on)
+                && !refuses(on)
+        };
         workload.hosts.iter().filter_map(on).filter(able).map(|on| on.host).collect()
     }
 
@@ -206,7 +214,11 @@ impl Engine {
 
     /// Whether a member could take the workload, whatever has to start before it.
     pub(super) fn may_take(&self, workload: &Workload, on: Incarnation) -> bool {
-        self.health_of(on) != HealthClass::Failed && !self.is_drained(on.host) && self.could_run(workload, on)
+        self.takes_work(on) && self.could_run(workload, on)
+    }
+
+    fn takes_work(&self, on: Incarnation) -> bool {
+        self.health_of(on) != HealthClass::Failed && !self.is_drained(on.host)
     }
 
     /// The health that a member reports.
@@ -233,10 +245,13 @@ impl Engine {
 
     /// Whether it could start there as soon as nothing else has to start before it.
     pub(in crate::engine) fn could_run(&self, workload: &Workload, on: Incarnation) -> bool {
+        self.is_allowed_on(workload, on) && !self.refuses(on, workload.id)
+    }
+
+    fn is_allowed_on(&self, workload: &Workload, on: Incarnation) -> bool {
         self.quorum.view().contains(&on)
             && workload.hosts.contains(&on.host)
             && !self.electorate.is_cut(on)
-            && !self.refuses(on, workload.id)
             && !self.has_neighbour(workload, on)
             && self.kept_home(workload, on.host).is_none()
     }
