@@ -36,6 +36,20 @@ enum Incident {
     DirtySwitchover,
 }
 
+/// The incidents of one cluster, with its `shared_buffers`. Larger buffers than the default slow each stop and start.
+type Round = (&'static str, &'static [(&'static str, Incident)]);
+const ROUNDS: [Round; 2] = [
+    (
+        "128MB",
+        &[
+            ("switchover", Incident::Switchover),
+            ("primary dies", Incident::PrimaryDies),
+            ("standby dies", Incident::StandbyDies),
+        ],
+    ),
+    ("1280MB", &[("1 GiB dirty", Incident::DirtySwitchover)]),
+];
+
 /// Measures each incident so many times with each system.
 ///
 /// # Errors
@@ -46,15 +60,20 @@ pub fn run(times: usize) -> Result<()> {
         std::process::Command::new("sh").args(install).args(PACKAGES).status().during("packages.sh")?;
     installed.success().then_some(()).during("the installation of Patroni")?;
     println!("{:<28} {:>8} {:>8} {:>8}", "ms without a write", "median", "best", "worst");
-    for system in [System::Palisade, System::Patroni] {
+    for (system, round) in
+        [System::Palisade, System::Patroni].into_iter().flat_map(|system| ROUNDS.map(|round| (system, round)))
+    {
         let lab = Lab::build(&Hardware::read(&folder().join("three-hosts.toml"))?.with_fence_delay())?;
-        system.measure(&lab, times).map_err(|trouble| Trouble::new(format!("{trouble}\n{}", story(&lab))))?;
+        system
+            .measure(&lab, round, times)
+            .map_err(|trouble| Trouble::new(format!("{trouble}\n{}", story(&lab))))?;
     }
     Ok(())
 }
 
 impl System {
-    fn measure(self, lab: &Lab, times: usize) -> Result<()> {
+    fn measure(self, lab: &Lab, (buffers, incidents): Round, times: usize) -> Result<()> {
+        lab.shell("a", &format!("echo {buffers} >/srv/buffers"))?;
         ["c", "b", "a"].into_iter().try_for_each(|host| self.install(lab, host))?;
         lab.shell(self.await_roles(lab)?.0, TABLE)?;
         let login = format!(
@@ -64,12 +83,7 @@ impl System {
         let load = format!("timeout 12 pgbench --no-vacuum --client 2 --rate 100 --time 10 {login}");
         lab.shell("c", &format!("while :; do {load}; sleep 0.2; done {IN_BACKGROUND}"))?;
         let writers = Writers::start(lab, SERVERS)?;
-        for (name, incident) in [
-            ("switchover", Incident::Switchover),
-            ("primary dies", Incident::PrimaryDies),
-            ("standby dies", Incident::StandbyDies),
-            ("1 GiB dirty", Incident::DirtySwitchover),
-        ] {
+        for &(name, incident) in incidents {
             let gaps = (0..times).map(|_| self.gap_ms(lab, &writers, incident)).collect::<Result<_>>()?;
             bench::row(&format!("{self:?}: {name}"), gaps, None);
         }
@@ -81,7 +95,7 @@ impl System {
             Self::Patroni => lab.shell(host, &shell::read(&folder().join("patroni"))?),
             Self::Palisade => {
                 lab.shell(host, &shell::read(&folder().join(SET_UP))?)?;
-                lab.shell(host, "pg_conftool set shared_buffers 1280MB")?;
+                lab.shell(host, "pg_conftool set shared_buffers $(cat /srv/buffers)")?;
                 let table = format!(
                     "\n[[workload]]\nid = 1\nname = '{WORKLOAD}'\nhosts = ['a', 'b']\npostgres = '${{PG}}/main'"
                 );
