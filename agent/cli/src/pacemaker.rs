@@ -10,6 +10,7 @@ use zeroize::Zeroizing;
 
 use crate::command::Failure;
 use crate::commands::import::{self, Active};
+use crate::hosts::Hosts;
 use crate::this_host::unit_property;
 
 /// The imported workloads, from `palisade init` until `palisade start` has taken them over.
@@ -44,11 +45,12 @@ pub(crate) fn manages(address: IpAddr) -> Result<bool, String> {
 }
 
 /// SAFE-1: fails if a configuration has workloads that Pacemaker may still run. Only `palisade start` takes them over.
-pub(crate) fn refuse_shared(cluster: &Cluster) -> Result<(), Failure> {
+pub(crate) fn refuse_shared(hosts: &Hosts, cluster: &Cluster) -> Result<(), Failure> {
     if cluster.workloads.is_empty() || !runs().map_err(Failure::failed)? {
         return Ok(());
     }
-    let mut may_share = workloads()?.is_some();
+    let imports = hosts.each(hosts.all(), &["test", "-e", WORKLOADS]);
+    let mut may_share = workloads()?.is_some() || imports.iter().any(|(_, found)| found.is_ok());
     for address in cluster.workloads.iter().flat_map(Workload::addresses) {
         may_share |= manages(address).map_err(Failure::failed)?;
     }

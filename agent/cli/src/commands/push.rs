@@ -95,7 +95,7 @@ pub(crate) fn push(
     reason: Option<&str>,
     yes: bool,
 ) -> Result<(), Failure> {
-    crate::pacemaker::refuse_shared(cluster)?;
+    crate::pacemaker::refuse_shared(hosts, cluster)?;
     push_with(hosts, cluster, text, &[], reason, &|reports| terminal::accept(&reports.losses, yes))
 }
 

@@ -85,7 +85,7 @@ fn start(stay_in_shadow: bool, yes: bool) -> Ended {
         }
         terminal::accept(&[conflict], yes)?;
     }
-    pacemaker::refuse_shared(written.cluster())?;
+    pacemaker::refuse_shared(&hosts, written.cluster())?;
     if !running.is_empty() {
         print(&interruption(&running));
         if !yes && !terminal::agrees("Type yes to continue: ")? {

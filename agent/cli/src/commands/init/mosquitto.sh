@@ -9,6 +9,8 @@ password = { file = \"$2\" }"
 if [ "$1" = stock ]; then
     grep -q '^broker = "mqtt://127.0.0.1:1883"' $config && command -v apt-get >/dev/null || exit 0
     ! grep -E '^ *(username|password) *=' $config | grep -qvxF "$login" || exit 0
+    # A password would shut out another program that is connected to port 1883.
+    ! grep -hsE ':075B 01 ' /proc/net/tcp /proc/net/tcp6 | awk '{ print $8 }' | grep -qvx "$(id -u palisade-witness)" || exit 0
     if [ -e /etc/mosquitto/mosquitto.conf ]; then
         # Debian's own file has only these settings.
         ! grep -qsvE '^\s*(#|$|pid_file|persistence|log_|include_dir /etc/mosquitto/conf.d$)' \

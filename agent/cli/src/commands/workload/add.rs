@@ -68,7 +68,12 @@ pub(super) fn run(options: &Options) -> Ended {
     let facts: Vec<_> = hosts.all().iter().map(|host| host.name.as_str()).zip(&facts).collect();
     let plan = Plan::new(options, &before, &facts)?;
     let chosen: Vec<&Host> = hosts.all().iter().filter(|host| plan.hosts.contains(&host.name)).collect();
-    crate::pacemaker::refuse_shared(plan.new.cluster())?;
+    for host in &plan.hosts {
+        let way_out =
+            "The service may start there at boot. Start that host first, or leave it out with --hosts";
+        hosts.needs(host).map_err(|failure| failure.with(true, way_out))?;
+    }
+    crate::pacemaker::refuse_shared(&hosts, plan.new.cluster())?;
     let mut others = facts.iter().filter(|(host, _)| chosen.iter().all(|one| one.name != *host));
     if let Some((host, unit)) = others.find_map(|(host, facts)| Some((host, facts.running.first()?))) {
         return Err(Failure::failed(format!(
