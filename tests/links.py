@@ -86,7 +86,7 @@ def faults(file):
             yield "the table of contents lacks this file"
     if file.parent == MANUAL / "how-to" and words(file) > HOW_TO_WORDS:
         yield f"{words(file)} words are more than the {HOW_TO_WORDS} of a how-to page"
-    if file.parent == MANUAL / "how-to" and file.stem not in UNFOLLOWED:
+    if file.parent == MANUAL / "how-to":
         yield from untested(file)
     if file == CONTENTS and (total := sum(map(words, MANUAL.glob("guide/*.md")))) > GUIDE_WORDS:
         yield f"{total} words are more than the {GUIDE_WORDS} of the guide"

@@ -81,10 +81,12 @@ impl fmt::Display for NotADuration {
 
 impl fmt::Display for Duration {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.0 >= 1000 && self.0.is_multiple_of(1000) {
-            write!(f, "{} s", self.0 / 1000)
-        } else {
-            write!(f, "{} ms", self.0)
+        match self.0 {
+            ms @ 3_600_000.. if ms.is_multiple_of(3_600_000) => write!(f, "{} h", ms / 3_600_000),
+            ms @ 120_000.. if ms.is_multiple_of(60_000) => write!(f, "{} min", ms / 60_000),
+            ms @ 1000.. if ms.is_multiple_of(1000) => write!(f, "{} s", ms / 1000),
+            ms @ 10_000.. if ms.is_multiple_of(100) => write!(f, "{}.{} s", ms / 1000, ms % 1000 / 100),
+            ms => write!(f, "{ms} ms"),
         }
     }
 }
@@ -154,6 +156,22 @@ mod tests {
         assert_eq!(voter_length(Duration::ms(1000), Drift { ppm: 0 }), Duration::ms(1001));
         assert_eq!(Drift { ppm: u32::MAX }.stretch(Duration(u64::MAX)), Duration(u64::MAX));
     }
+
+    #[test]
+    fn a_length_is_shown_exactly_in_a_unit_that_suits_it() {
+        extern crate std;
+        for (ms, text) in [
+            (0, "0 ms"),
+            (1020, "1020 ms"),
+            (32_300, "32.3 s"),
+            (60_000, "60 s"),
+            (5_400_000, "90 min"),
+            (14_400_000, "4 h"),
+        ] {
+            assert_eq!(std::format!("{}", Duration(ms)), text);
+        }
+    }
+
     #[test]
     fn lengths_and_drifts_are_read_strictly() {
         for (text, ms) in [("200ms", 200), ("1s", 1000), ("10 min", 600_000), ("2h", 7_200_000), ("0s", 0)] {

@@ -447,7 +447,7 @@ fn an_order_tells_beforehand_what_it_takes_away() {
     let fence = Request::Fence { host: host(2), reason: reason.clone(), by: by.clone() };
     assert!(losses(&bench, &fence).starts_with("until c is back, no other host may fail"));
     assert!(bench.engine.losses_of_stop()[0].starts_with("until a is back, no other host may fail"));
-    assert!(losses(&bench, &disarm(HOUR)).starts_with("for 3600 s, lost hosts are not fenced"));
+    assert!(losses(&bench, &disarm(HOUR)).starts_with("for 1 h, lost hosts are not fenced"));
     assert_eq!(losses(&bench, &disarm(Duration(0))), "");
     // The last host that can run it. The remote order has the same answer.
     bench.drain_host(1, true).unwrap();

@@ -150,7 +150,7 @@ impl Drive for Domain {
             result = ended => result,
             never = asked => never,
             () = sleep(limit) => {
-                Err(format!("the guest {} has not shut down within {} ms", self.name(), limit.as_millis()))
+                Err(format!("the guest {} has not shut down within {} s", self.name(), limit.as_secs_f32()))
             }
         };
         if result.is_err() {

@@ -48,7 +48,7 @@ cluster.toml:9:9: `0.01` is not a valid clock drift
         "timeout = \"10s\"",
         "timeout = \"10500ms\"",
         r#"
-cluster.toml:13:11: the watchdog's `timeout` of 10500 ms is not a whole number of seconds
+cluster.toml:13:11: the watchdog's `timeout` of 10.5 s is not a whole number of seconds
 13 | timeout = "10500ms"
    |           ^^^^^^^^^
   fix: write whole seconds, such as "10s"

@@ -445,8 +445,9 @@ impl Replica {
             Link::Outdated(_) => Old::Rewind,
         };
         let was_primary = found.file.state == CopyState::Usable && self.positions.source.is_none();
-        // With `max_loss`, the configuration accepts such a loss.
-        let has_lost_writes = was_alone && old == Old::Keep && !self.settings.reports_age;
+        // With `max_loss`, the configuration accepts such a loss. Debian's own database on a new host has never had the workload's clients.
+        let has_lost_writes =
+            was_alone && found.file.is_made && old == Old::Keep && !self.settings.reports_age;
         self.role = Role::Rebuilding(Rebuilding { primary: from, retry_delay: standby.retry_delay });
         self.positions = Positions::of(self.settings.me);
         let mut steps = Vec::from_iter(was_primary.then_some(Step::NoteUnarchived));

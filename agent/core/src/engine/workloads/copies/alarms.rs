@@ -118,7 +118,9 @@ impl Engine {
                 )
             }
             Some(Some(CopyState::Partial | CopyState::Absent)) => {
-                format!("the replica on {name} is being rebuilt. `palisade replica list` shows what it does")
+                format!(
+                    "the replica on {name} has no complete data yet. `palisade replica list` shows whether it is being rebuilt"
+                )
             }
         }
     }
