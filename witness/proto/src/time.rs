@@ -159,7 +159,6 @@ mod tests {
 
     #[test]
     fn a_length_is_shown_exactly_in_a_unit_that_suits_it() {
-        extern crate std;
         for (ms, text) in [
             (0, "0 ms"),
             (1020, "1020 ms"),

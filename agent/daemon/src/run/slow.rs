@@ -35,7 +35,7 @@ use crate::workload::{self, Options};
 
 /// More than the deepest call on this thread needs (JSON, D-Bus, RMCP+). All of it is resident: memory is locked.
 // An unoptimised build keeps each future several times over.
-const STACK_BYTES: usize = if cfg!(debug_assertions) { 2048 * 1024 } else { 512 * 1024 };
+const STACK_BYTES: usize = if cfg!(unoptimised) { 2048 * 1024 } else { 512 * 1024 };
 /// Requests of the run loop to this thread itself: a signal, or a reload, which takes four.
 const CONTROL_MAX: usize = 8;
 /// For the goodbyes to the brokers when the agent ends.
