@@ -23,6 +23,17 @@
       ansible.builtin.command: palisade remote fences
       changed_when: false
 
+    - name: Look for Pacemaker
+      ansible.builtin.systemd:
+        name: pacemaker
+      register: palisade_pacemaker
+
+    - name: Leave a host of Pacemaker alone
+      ansible.builtin.assert:
+        quiet: true
+        that: palisade_pacemaker.status.ActiveState | default('inactive') in ['inactive', 'failed']
+        fail_msg: Pacemaker runs on this host, so a workload could run twice. Stop and disable it on all hosts first
+
     - name: Look for workloads that already run
       ansible.builtin.command: palisade remote running
       register: palisade_running
