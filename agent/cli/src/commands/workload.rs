@@ -6,15 +6,21 @@ mod restart;
 
 use std::path::Path;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use palisade_client::{OrderBody, SOCKET};
 use palisade_core::config::Verb;
+use palisade_core::status::{CopyRole, Status};
+use palisade_os::wait;
 
 use super::{failover, status};
 use crate::command::{Ended, Failure, NO_REASON, print};
 use crate::effect::{Effect, Waiting};
 use crate::{orders, socket};
+
+/// A keeper reads the data of a stopped server within this time.
+const KEEPER_LOOKS: Duration = Duration::from_secs(3);
 
 /// Manage workloads: services, containers and virtual machines.
 #[derive(Debug, Args)]
@@ -111,6 +117,7 @@ pub(crate) fn run(options: &Options) -> Ended {
             waiting.until(Effect::Runs(&on.workload))
         }
         Command::Start { on, waiting, .. } => {
+            await_own_replica(&on.workload);
             orders::give(Verb::Start, &on.workload, &on.reason, true)?;
             waiting.until(Effect::Runs(&on.workload))
         }
@@ -130,6 +137,20 @@ pub(crate) fn run(options: &Options) -> Ended {
         Command::Restart(options) => restart::run(options),
         Command::Move(options) => failover::run(options),
     }
+}
+
+/// A script may have just put a base backup in place. Until the keeper has seen it, another host would start with its own data.
+fn await_own_replica(workload: &str) {
+    let is_unusable = |status: Status| {
+        let stopped = status.workload_named(workload).filter(|one| !one.is_wanted());
+        let mut replicas = stopped.into_iter().flat_map(|one| &one.copies).flat_map(|copies| &copies.hosts);
+        replicas
+            .any(|one| one.host == status.host && matches!(one.state, CopyRole::Absent | CopyRole::Partial))
+    };
+    // The order itself reports an agent that does not answer.
+    wait::within(KEEPER_LOOKS, KEEPER_LOOKS / 10, || {
+        !socket::status(Path::new(SOCKET)).is_ok_and(is_unusable)
+    });
 }
 
 fn list(json: bool) -> Ended {

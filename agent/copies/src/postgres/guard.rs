@@ -133,6 +133,13 @@ impl Guard {
         self.fault = None;
         for _ in 0..ROUNDS_MAX {
             let lines = lines(session)?;
+            if lines
+                .iter()
+                .any(|line| line.name == "archive_command" && line.file != own_file && !line.value.is_empty())
+            {
+                // The next look tries again, and a failure must not hide an edit of the other settings.
+                server.stop_discarding_wal().unwrap_or_else(|why| eprintln!("{why}"));
+            }
             let broken = lines.iter().find(|line| line.error.is_some());
             let is_unread = lines.iter().all(|line| line.file != own_file);
             if blocks && is_unread && broken.is_none() && include_own_file(server).is_ok() {

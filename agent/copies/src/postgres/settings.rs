@@ -24,6 +24,8 @@ pub(super) const HBA_END: &str = "# Palisade: end";
 
 /// The log goes to the repository at least so often. Each time begins a new file of 16 MiB, which is kept for a standby that returns.
 const ARCHIVE_TIMEOUT_S: u32 = 240;
+/// After its backup was removed, `archive_mode` stays on until the next start, and without a command the log would fill the disk.
+const DISCARD_WAL: &str = "archive_command = 'true'\n";
 /// The name of a standby that does not exist. The commits of a server that the agent has not promoted wait for it.
 const NOBODY: &str = "palisade_not_promoted";
 /// The name of another one, for which PostgreSQL waits while the keeper tests its settings.
@@ -230,9 +232,8 @@ impl Server {
     /// The settings by which PostgreSQL sends its log to the repository of a backup.
     fn archiving(&self, settings: &CopySettings) -> String {
         let Some(backup) = &settings.archive else {
-            // `archive_mode` stays on until the next start, and without a command the log would fill the disk.
-            let still_archives = self.has_own_archive() && self.pid().is_some();
-            return if still_archives { "archive_command = 'true'\n".to_owned() } else { String::new() };
+            let still_archives = self.wanted("archive_command").is_some() && self.pid().is_some();
+            return if still_archives { DISCARD_WAL.to_owned() } else { String::new() };
         };
         let [restoring, config, script] = [RESTORING_FILE, PGBACKREST_FILE, ARCHIVE_SCRIPT]
             .map(|name| self.config.join(name).display().to_string());
@@ -269,7 +270,13 @@ impl Server {
 
     /// Whether PostgreSQL archives into a backup of Palisade, to which the next primary sends what is missing.
     pub(super) fn has_own_archive(&self) -> bool {
-        self.wanted("archive_command").is_some()
+        self.wanted("archive_command").is_some_and(|command| command.contains("archive-push"))
+    }
+
+    /// For a server with an administrator's `archive_command`, which [`DISCARD_WAL`] would override.
+    pub(super) fn stop_discarding_wal(&self) -> Result<(), String> {
+        let Some((text, settings)) = self.lock_wanted().files.clone() else { return Ok(()) };
+        text.strip_suffix(DISCARD_WAL).map_or(Ok(()), |rest| self.write_files(rest, &settings))
     }
 
     /// Lets the other hosts log in, for replication and for `pg_rewind`.
