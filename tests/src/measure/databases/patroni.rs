@@ -134,7 +134,8 @@ impl System {
             ),
         }?;
         if lost.is_none() {
-            // `patronictl` may return before the switchover has begun.
+            // `patronictl` may return before the switchover has begun. Each question takes a processor from the server that starts.
+            wait::pause(LOAD_TIME);
             lab.wait_until(WELL, "the switchover", |lab| lab.shell(standby, HAS_STANDBY))?;
         }
         // A write that was under way may still be acknowledged.
