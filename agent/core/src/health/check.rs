@@ -11,6 +11,8 @@ use crate::config::{Probe, ProbeKind, Workload};
 
 /// Until the first answer, a check runs this often, so that a workload counts as started soon after it answers.
 const SOON: Duration = Duration::secs(1);
+/// A guest's `start_timeout` is meant for libvirt. Its system gets this much longer to connect the guest agent.
+const BOOT: Duration = Duration::secs(300);
 
 /// One look of a check.
 #[derive(Clone, Debug)]
@@ -162,7 +164,8 @@ impl Course {
                 // Until a guest has booted, libvirt reports the same as for a guest without an agent.
                 let may_boot = matches!(self.probe.kind, ProbeKind::GuestAgent(_))
                     && !self.answered
-                    && look.ended < self.first_answer_until;
+                    && look.ended
+                        < self.first_answer_until.after(if self.started { BOOT } else { Duration(0) });
                 if self.untold >= self.probe.after && !may_boot {
                     self.says = Answering::Unknown(found.why);
                 }
@@ -266,11 +269,11 @@ mod tests {
     }
 
     #[test]
-    fn a_guest_has_its_start_timeout_to_connect_its_agent() {
+    fn a_guest_has_the_time_of_a_boot_to_connect_its_agent() {
         let mut guest = checks(true);
         guest.courses[0].probe.kind = ProbeKind::GuestAgent(crate::config::probe::GuestAgent);
         assert_eq!(course(guest.clone(), "????y???"), "....yyy?");
-        assert_eq!(course(guest, "???????"), ".....??");
+        assert_eq!(course(guest, &"?".repeat(157)), ".".repeat(155) + "??");
         assert_eq!(course(checks(true), "????"), "..??");
     }
 }
