@@ -1,8 +1,8 @@
 # Read by the other scripts of this folder: what PALISADE_PROFILE makes them build. README.md compares the profiles.
-#   local   packages for your own hosts. The default
-#   dist    a release
+#   local   packages that are built sooner, and need more memory
+#   dist    a release. The default
 #   lab     packages for the tests, with the programs of `cargo build`. Never ship these
-agent_profile=${PALISADE_PROFILE:-local}
+agent_profile=${PALISADE_PROFILE:-dist}
 case $agent_profile in
     dist) release=yes ;;
     local | lab) release= ;;

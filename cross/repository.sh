@@ -50,7 +50,6 @@ gpg --armor --export "$fingerprint" >"$work/palisade.asc"
     fail "$folder is signed with another key, so its hosts would reject this one. Use that key, or a new folder"
 
 if [ $# -eq 0 ]; then
-    export PALISADE_PROFILE="${PALISADE_PROFILE:-dist}"
     sh "$here/deb.sh" >"$work/built"
     sh "$here/rpm.sh" >>"$work/built"
     # shellcheck disable=SC2046 # a list of files

@@ -18,7 +18,6 @@ for check; do
     esac
 done
 { sh tests/setup.sh demo && sh tests/packages.sh cross mosquitto=mosquitto; } || { echo "0 passed, 1 failed (setup)"; exit 1; }
-export PALISADE_PROFILE="${PALISADE_PROFILE:-dist}"
 : "${UNITS=armv7 aarch64}" "${TARGETS=x86_64 armv7 aarch64}" "${SAME=witness palisade}"
 out=${CARGO_TARGET_DIR:-$PWD/target}
 temporary=$(mktemp -d)
