@@ -2,16 +2,22 @@
 
 use std::path::Path;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use clap::Args;
 use palisade_agent::identity;
 use palisade_client::SOCKET;
 use palisade_client::copies::data;
-use palisade_client::status::CopyRole;
+use palisade_client::status::{CopyRole, Status};
+use palisade_os::wait;
 
 use crate::command::{Ended, Failure, print};
 use crate::files::{CONFIG, configuration};
 use crate::socket;
+
+/// After the push of a new workload, its keepers have so long to look at their data.
+const KEEPERS_START: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Bootstrap replication from the data on this host. The other hosts then replicate it, and lose what they had before.
 #[derive(Debug, Args)]
@@ -22,7 +28,9 @@ pub(crate) struct Options {
 
 pub(crate) fn run(options: &Options) -> Ended {
     let name = &options.workload;
-    let status = socket::status(Path::new(SOCKET))?;
+    let read = || socket::status(Path::new(SOCKET));
+    wait::within(KEEPERS_START, POLL_INTERVAL, || !read().is_ok_and(|status| awaits_keeper(&status, name)));
+    let status = read()?;
     let cluster = configuration(Path::new(CONFIG))?;
     let names: Vec<String> = cluster.workloads.iter().map(|workload| workload.name.clone()).collect();
     let workload = cluster.workloads.iter().find(|workload| workload.name == *name);
@@ -56,4 +64,12 @@ pub(crate) fn run(options: &Options) -> Ended {
         me.name
     ));
     Ok(ExitCode::SUCCESS)
+}
+
+/// Whether a connected host has not reported its replica yet.
+fn awaits_keeper(status: &Status, name: &str) -> bool {
+    let copies = status.workload_named(name).and_then(|workload| workload.copies.as_ref());
+    copies.is_some_and(|copies| {
+        copies.hosts.iter().any(|one| one.state == CopyRole::Unknown && status.view.contains(&one.host))
+    })
 }
