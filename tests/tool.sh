@@ -5,7 +5,7 @@ set -eu
 
 # A machine with micromamba gets the program ready-made from conda-forge, if that has it.
 ready_made() {
-    case $1 in cargo-deny | cargo-nextest) ;; *) return 1 ;; esac
+    case $1 in cargo-deny | cargo-nextest | mdbook) ;; *) return 1 ;; esac
     home=${CARGO_HOME:-$HOME/.cargo}
     command -v micromamba >/dev/null 2>&1 && micromamba create --quiet --yes --prefix "$home/ready-made/$1" --channel conda-forge "$1" >/dev/null &&
         ln -sf "$home/ready-made/$1/bin/$1" "$home/bin/$1"
