@@ -53,7 +53,8 @@ write:
     mov $16, %cx
     rep outsb
     sti
-    .rept 6
+    # The assembler gets this number of interrupts between two records.
+    .rept PAUSE
     hlt
     .endr
     # PM1_STS

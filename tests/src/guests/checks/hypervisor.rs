@@ -71,7 +71,8 @@ pub(super) fn prepare(rack: &Rack, hosts: &[&str], load: Load) -> Result<()> {
     let path = |name: &str| rack.dir().join(name).display().to_string();
     hosts.iter().try_for_each(|host| make_disks(rack, host, load))?;
     shell::run("ssh-keygen", &["-q", "-t", "ed25519", "-N", "", "-f", &path("id")])?;
-    shell::run("as", &["--32", "-o", &path("sector.o"), &source])?;
+    let pause = if load == Load::Guests { "PAUSE=90" } else { "PAUSE=6" };
+    shell::run("as", &["--32", "--defsym", pause, "-o", &path("sector.o"), &source])?;
     shell::run(
         "ld",
         &[
@@ -95,7 +96,7 @@ pub(super) fn equip(rack: &Rack, hardware: &mut Hardware, id: usize, load: Load)
     hardware.memory_mib = 2048;
     hardware.kernel.push_str(" net.ifnames=0");
     if load == Load::Guests {
-        hardware.device(["-smp", "2"]);
+        hardware.kernel.push_str(" apparmor=0");
     }
     if let Load::SharedGuest(script) = load {
         hardware.storage_lans(id).files.copy(&scripts().join("shared").join(script), "/opt/storage")?;

@@ -28,7 +28,7 @@ pub(super) enum Load {
     Records,
     /// A guest of libvirt. The pair begins without a resource and without a workload.
     Guest,
-    /// As `Guest`, on hosts with a second processor for further guests.
+    /// As `Guest`, with room for more on the emulated processor: guests write slowly, and no profile of AppArmor is compiled.
     Guests,
     /// A guest of libvirt on shared storage, which this script of `tests/guests/shared` attaches. The pair begins without a workload.
     SharedGuest(&'static str),

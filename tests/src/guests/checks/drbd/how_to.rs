@@ -11,7 +11,7 @@ const PREPARE: &str = "in-debian /bin/sh -ec 'vgremove --quiet data; pvremove --
     printf \"[Service]\\nExecStart=sleep infinity\\n\" >/etc/systemd/system/shop.service; mkdir /srv/shop; hostname >/srv/shop/origin'";
 
 pub(in crate::guests::checks) fn check(rack: &Rack) -> Result<()> {
-    let pair = &mut Pair::start(rack, Load::Guest)?;
+    let pair = &mut Pair::start(rack, Load::Guests)?;
     for host in 0..HOSTS.len() {
         run(pair, host, PREPARE)?;
         follow(pair, host, "replicate-a-vm", "Prepare both hosts")?;
@@ -20,8 +20,6 @@ pub(in crate::guests::checks) fn check(rack: &Rack) -> Result<()> {
     follow(pair, 0, "replicate-a-vm", "Replicate the VMs")?;
     follow(pair, 0, "replicate-a-vm", "Check it")?;
     pair.writes_on(1, 1)?;
-    // An emulated guest takes most of its emulated host's processor.
-    run(pair, 1, "virsh suspend erp")?;
 
     for host in 0..HOSTS.len() {
         follow(pair, host, "replicate-a-file-system", "Create the resource")?;

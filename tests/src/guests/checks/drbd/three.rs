@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use super::guest::{protect, settle};
+use super::guest::settle;
 use crate::guests::Rack;
 use crate::guests::checks::hypervisor::run;
 use crate::guests::checks::pair::{Load, Pair, are_all_in};
@@ -13,25 +13,19 @@ const OTHERS: [&str; 2] = ["stock", "wiki"];
 
 pub(in crate::guests::checks) fn check(rack: &Rack) -> Result<()> {
     let mut pair = Pair::start(rack, Load::Guests)?;
-    protect(&mut pair).during("the first guest is protected")?;
-    // Each guest that runs slows the emulated host down.
-    run(&mut pair, 0, "palisade workload stop shop --yes")?;
+    run(&mut pair, 0, "define")?;
     for name in OTHERS {
         run(&mut pair, 0, &format!("NAME={name} CONSOLE=file CONSOLE_PATH=/var/log/{name} define"))?;
-        run(
-            &mut pair,
-            0,
-            &format!("palisade guest add {name} --copy --yes && palisade workload stop {name} --yes"),
-        )?;
+    }
+    for name in OTHERS.into_iter().chain(["shop"]).rev() {
+        println!("{name} gets its replica");
+        run(&mut pair, 0, &format!("palisade guest add {name} --copy --yes"))?;
     }
     run(
         &mut pair,
         0,
         "sed -i '/^..workload..$/a start_timeout = \"5min\"' /os/etc/palisade/cluster.toml && palisade push --yes",
     )?;
-    for name in OTHERS.into_iter().chain(["shop"]) {
-        run(&mut pair, 0, &format!("palisade workload start {name}"))?;
-    }
     settle(&mut pair)?;
     let before = OTHERS.map(|name| acknowledged(&mut pair, 0, name));
     pair.switch_off(0)?;
