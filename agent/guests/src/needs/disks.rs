@@ -237,12 +237,13 @@ mod tests {
                 secret: None,
             })
         };
+        let unread = || Entry { users: ["erp".to_owned()].into(), ..Entry::default() };
         let disks = with(["a", "b", "c"].map(disk));
         for (last, due) in [(Answer::Read, 0), (Answer::Failed(String::new()), 2)] {
-            disks.known().entries.insert(
-                disk("a"),
-                Entry { begun: Some(Instant::now()), last: Some(last), ..Entry::default() },
-            );
+            disks
+                .known()
+                .entries
+                .insert(disk("a"), Entry { begun: Some(Instant::now()), last: Some(last), ..unread() });
             disks.plan();
             assert_eq!(disks.known().due.len(), due);
         }
@@ -250,8 +251,8 @@ mod tests {
         assert!(!disks.is_old_fault(&disk("a")), "the other hosts may be reading the two other disks");
         disks.known().entries.get_mut(&disk("b")).unwrap().last = Some(Answer::Missing);
         assert!(disks.is_old_fault(&disk("a")));
-        disks.known().entries.insert(disk("b"), Entry::default());
-        disks.known().entries.insert(disk("a"), Entry::default());
+        disks.known().entries.insert(disk("b"), unread());
+        disks.known().entries.insert(disk("a"), unread());
         disks.plan();
         assert_eq!(disks.known().due.len(), 1);
     }
