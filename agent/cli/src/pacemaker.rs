@@ -49,8 +49,9 @@ pub(crate) fn refuse_shared(hosts: &Hosts, cluster: &Cluster) -> Result<(), Fail
     if cluster.workloads.is_empty() || !runs().map_err(Failure::failed)? {
         return Ok(());
     }
-    let imports = hosts.each(hosts.all(), &["test", "-e", WORKLOADS]);
-    let mut may_share = workloads()?.is_some() || imports.iter().any(|(_, found)| found.is_ok());
+    // A host that does not answer may have an import.
+    let without_import = hosts.each(hosts.all(), &["test", "!", "-e", WORKLOADS]);
+    let mut may_share = workloads()?.is_some() || without_import.iter().any(|(_, answer)| answer.is_err());
     for address in cluster.workloads.iter().flat_map(Workload::addresses) {
         may_share |= manages(address).map_err(Failure::failed)?;
     }

@@ -69,8 +69,7 @@ pub(super) fn run(options: &Options) -> Ended {
     let plan = Plan::new(options, &before, &facts)?;
     let chosen: Vec<&Host> = hosts.all().iter().filter(|host| plan.hosts.contains(&host.name)).collect();
     for host in &plan.hosts {
-        let way_out =
-            "The service may start there at boot. Start that host first, or leave it out with --hosts";
+        let way_out = "The service may start there at boot. Start that host first. Only if it lacks the service, leave it out with --hosts";
         hosts.needs(host).map_err(|failure| failure.with(true, way_out))?;
     }
     crate::pacemaker::refuse_shared(&hosts, plan.new.cluster())?;
