@@ -219,16 +219,22 @@ impl Drive for Domain {
     }
 
     async fn autostart(&self) -> Autostart {
+        let (definitions, name) = (Path::new(palisade_libvirt::DEFINITIONS), self.name());
+        if self.virsh.uri == SYSTEM && unchanged::starts_at_next_boot(definitions, name) {
+            let what = format!(
+                "libvirt starts domain {name} at the next boot. Run `virsh autostart --once --disable` for it, so that only the agent starts it"
+            );
+            return Autostart::On { what };
+        }
         if self.virsh.uri == SYSTEM
             && self.last_state.has_answered()
-            && unchanged::lacks_autostart(Path::new(palisade_libvirt::DEFINITIONS), self.name())
+            && unchanged::lacks_autostart(definitions, name)
         {
             return Autostart::Off;
         }
         match self.host.domains.starts_at_boot(&self.virsh, STATUS_TIMEOUT).await {
             Ok(None) => Autostart::Off,
             Ok(Some(uuid)) => {
-                let name = self.name();
                 let domain = DomainRef::by_plain_name(name).unwrap_or(uuid);
                 let what = format!(
                     "libvirt starts domain {name} at boot. Run `virsh autostart --disable {domain}`, so that only the agent starts it"

@@ -104,6 +104,11 @@ pub(super) fn lacks_autostart(folder: &Path, name: &str) -> bool {
     folder.is_dir() && link.is_err_and(|error| error.kind() == ErrorKind::NotFound)
 }
 
+/// SAFE-9: whether this `folder` has the link of `virsh autostart --once`. `virsh list --autostart` leaves such a guest out.
+pub(super) fn starts_at_next_boot(folder: &Path, name: &str) -> bool {
+    folder.join("autostart").join(format!("{name}.xml.once")).is_symlink()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
