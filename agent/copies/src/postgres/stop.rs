@@ -53,7 +53,13 @@ impl Server {
     }
 
     fn shut_down(&self, leaves_archiver: bool) -> Result<(), String> {
-        let Some(pid) = self.begin_stop() else { return Ok(()) };
+        let Some(pid) = self.begin_stop() else {
+            // SAFE-1: a server goes on for up to a minute without its `postmaster.pid`. `postgres --single` has no checkpointer.
+            if Running::titles(&self.data).any(|(_, title)| title.contains(": checkpointer")) {
+                self.kill();
+            }
+            return Ok(());
+        };
         let begun = Instant::now();
         let patience = if self.has_own_archive() { OWN_ARCHIVER_TIMEOUT } else { ARCHIVER_TIMEOUT };
         let mut next_look = begun + OTHERS_INTERVAL;
