@@ -13,6 +13,7 @@ use palisade_core::config::{BackupTask, Verb, Workload};
 use palisade_jobs::Run;
 use palisade_jobs::backup::restore::{NotInPlace, Restore};
 use palisade_jobs::backup::{BackupHere, first_start};
+use palisade_os::host::is_shared;
 use palisade_os::wait;
 
 use super::devices::Devices;
@@ -152,7 +153,7 @@ impl<'a> LiveWorkload<'a> {
             }
             if starts {
                 run.step("starting the workload");
-                self.start_and_ask()?;
+                self.start_and_ask(restore)?;
                 restore.is_visible().and_then(|()| devices.keep_content()).map_err(Failure::failed)?;
             }
             Ok::<_, Failure>(())
@@ -280,16 +281,20 @@ impl<'a> LiveWorkload<'a> {
         });
     }
 
-    /// A host with release 0.4.0 starts a service although it was restored here.
-    fn bring_here(&self) -> Result<(), Failure> {
+    /// Another host starts the service if it has release 0.4.0, or if this host cannot.
+    fn bring_here(&self, restore: &Restore<'_>) -> Result<(), Failure> {
         let (name, here, state) = (&self.workload.name, &self.backups.host, self.state()?);
         let is_service = state.guest.is_none() && state.copies.is_none();
         let Some(host) = state.runs_on().filter(|host| is_service && host != here) else { return Ok(()) };
         if !state.can_run_on.iter().flatten().any(|able| able == here) {
-            eprintln!(
-                "warning: {here} cannot run workload {name} now, and {host} has the restored files only if they are on shared storage"
-            );
-            return Ok(());
+            let mut targets = restore.paths.iter().map(|place| place.target.as_path());
+            let own = targets.find(|target| !is_shared(target).is_ok_and(|is_shared| is_shared));
+            return own.map_or(Ok(()), |own| {
+                Err(Failure::failed(format!(
+                    "{here} cannot run workload {name} now, and does not share {} with {host}. Run the command on {host}",
+                    own.display()
+                )))
+            });
         }
         let moved = crate::effect::moved(name, Some(here));
         orders::give_to(Verb::Move, name, here, &self.reason)?;
@@ -297,7 +302,7 @@ impl<'a> LiveWorkload<'a> {
     }
 
     /// Starts the workload, and waits until its `check` has passed.
-    fn start_and_ask(&self) -> Result<(), Failure> {
+    fn start_and_ask(&self, restore: &Restore<'_>) -> Result<(), Failure> {
         let (name, here) = (&self.workload.name, &self.backups.host);
         if self.is_origin {
             let is_noticed = |state: WorkloadStatus| {
@@ -312,7 +317,7 @@ impl<'a> LiveWorkload<'a> {
         let failed_before = self.state()?.last_failure;
         self.order(Verb::Start)?;
         Waiting::FOR_START.until(Effect::Runs(name))?;
-        self.bring_here()?;
+        self.bring_here(restore)?;
         let started = Instant::now();
         loop {
             let state = self.state()?;
