@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use palisade_client::jobs::{JobFiles, ms};
+use palisade_client::jobs::{JobFiles, JobStatus, ms};
 use palisade_client::notices::{Item, NOTICES, Notices, NotifyEvent, notices_of};
 use palisade_client::status::{GapCause, HostHealth, HostState, NoteHead};
 use palisade_client::verdict::{Problem, STARTS, Topic, Verdict};
@@ -318,6 +318,14 @@ fn without_quorum(status: &Status) -> Duration {
     DOWN + borne.filter(|borne| *borne > DOWN).unwrap_or_default()
 }
 
+/// Whether a failed job runs again, or has just succeeded. Its probe looks too seldom to know that.
+fn may_be_mended(job: &JobStatus) -> bool {
+    match job.failure {
+        Some(_) => job.progress.is_some(),
+        None => job.warning.is_none() && job.succeeded_ms.is_some_and(|age| age < ms(UNDER_WAY)),
+    }
+}
+
 fn seen(problem: &Problem, status: &Status) -> (Observation, Duration) {
     // A long text is cut at its end, so the remedy comes first.
     let more = [&problem.remedy, &problem.why].into_iter().flatten();
@@ -412,12 +420,14 @@ fn seen(problem: &Problem, status: &Status) -> (Observation, Duration) {
             what,
             if is_drill { UNDER_WAY * 3 } else { ALARM_DELAY },
         ),
-        Topic::Probe(name) => one(
-            format!("probe {host} {name}"),
-            NotifyEvent::Alarm,
-            &of_host(),
-            if is_drill { UNDER_WAY * 3 } else { ALARM_DELAY },
-        ),
+        Topic::Probe(name) => {
+            let hold = match () {
+                () if is_drill => UNDER_WAY * 3,
+                () if status.jobs.iter().any(|job| job.name == *name && may_be_mended(job)) => UNDER_WAY,
+                () => ALARM_DELAY,
+            };
+            one(format!("probe {host} {name}"), NotifyEvent::Alarm, &of_host(), hold)
+        }
         Topic::Uncovered(cause, workloads) => {
             let hold = match () {
                 // The budget is spent after each fence, which has been told.
@@ -457,6 +467,26 @@ mod tests {
                 ..Status::default()
             };
             assert_eq!(shows_each_outage(&status), is_shown, "on {on}");
+        }
+    }
+
+    #[test]
+    fn the_failure_of_a_job_is_not_sent_right_after_its_repair() {
+        let problem = Problem { topic: Topic::Probe("backup-shop".to_owned()), ..Problem::alarm("failed") };
+        for (name, has_failed, succeeded_ms, hold) in [
+            ("backup-shop", false, 17_000, UNDER_WAY),
+            ("backup-shop", true, 17_000, ALARM_DELAY),
+            ("backup-shop", false, 86_400_000, ALARM_DELAY),
+            ("backup-wiki", false, 17_000, ALARM_DELAY),
+        ] {
+            let job = JobStatus {
+                name: name.to_owned(),
+                failure: has_failed.then(|| "the repository does not exist".to_owned()),
+                succeeded_ms: Some(succeeded_ms),
+                ..JobStatus::default()
+            };
+            let status = Status { jobs: vec![job], ..Status::default() };
+            assert_eq!(seen(&problem, &status).1, hold, "{:?}", status.jobs);
         }
     }
 
