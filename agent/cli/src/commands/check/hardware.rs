@@ -138,15 +138,29 @@ fn row(device: &Device, Survey { answer, took, transcript }: &Survey) -> String 
 
 /// Tells about each watchdog, and returns their lines of the report.
 fn watchdogs(cluster: Option<&Cluster>) -> Vec<String> {
-    let all = watchdog::described(
-        cluster.and_then(|cluster| cluster.watchdog.as_ref()).is_some_and(|its| its.never_paused),
-    );
+    let configured = cluster.and_then(|cluster| cluster.watchdog.as_ref());
+    let all = watchdog::described(configured.is_some_and(|its| its.never_paused));
+    let has_failed = |device: &Path| {
+        let Ok((boot, Some(last))) = super::watchdog::last_test() else { return false };
+        let margin_ms = configured.map_or(last.margin_ms, |its| its.margin.0);
+        last.has_failed_on(&watchdog::Trial::hardware_of(device), margin_ms, &boot)
+    };
     if all.is_empty() {
         print(
             "this host has no watchdog, or its driver is not loaded. /usr/share/doc/palisade/manual/reference/watchdogs.md#drivers lists the drivers\n",
         );
     }
     let tell = |watchdog::Described { device, identity, obstacle }: watchdog::Described| {
+        if has_failed(&device) {
+            print(&format!(
+                "watchdog \"{identity}\": {} has FAILED its last test. See `palisade check watchdog`\n",
+                device.display()
+            ));
+            return format!(
+                "| watchdog | {}: FAILED to reset its host in time | |\n",
+                identity.replace('|', " ")
+            );
+        }
         let (words, result) = match obstacle {
             None => (
                 format!(
