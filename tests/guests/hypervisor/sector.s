@@ -6,8 +6,19 @@
     mov %ax, %ss
     mov %ax, %ds
     mov %ax, %es
-    mov $0x7c00, %sp
+    # An emulator checks each write to a page with code.
+    mov $0x7000, %sp
     cld
+    # On an emulated host, the 18 interrupts a second of the PIT take a quarter of the processor. So it gets mode 0, which counts only once,
+    # and the registers A and B of the RTC ask for two interrupts a second.
+    mov $0x30, %al
+    out %al, $0x43
+    out %al, $0x40
+    out %al, $0x40
+    mov $0x2f0a, %ax
+    out %ax, $0x70
+    mov $0x420b, %ax
+    out %ax, $0x70
     # ACPI's register PM1_EN: notice the power button.
     mov $0x602, %dx
     mov $0x100, %ax

@@ -71,7 +71,7 @@ pub(super) fn prepare(rack: &Rack, hosts: &[&str], load: Load) -> Result<()> {
     let path = |name: &str| rack.dir().join(name).display().to_string();
     hosts.iter().try_for_each(|host| make_disks(rack, host, load))?;
     shell::run("ssh-keygen", &["-q", "-t", "ed25519", "-N", "", "-f", &path("id")])?;
-    let pause = if load == Load::Guests { "PAUSE=90" } else { "PAUSE=6" };
+    let pause = if load == Load::Guests { "PAUSE=10" } else { "PAUSE=1" };
     shell::run("as", &["--32", "--defsym", pause, "-o", &path("sector.o"), &source])?;
     shell::run(
         "ld",
