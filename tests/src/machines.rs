@@ -180,15 +180,18 @@ fn is_up(lab: &Lab, host: &str) -> Result<()> {
 }
 
 fn install_on(lab: &Lab, host: &str, name: &str) -> Result<()> {
-    // The configuration is there already, as a tool that lays out hosts has it.
-    let install = format!("dpkg --install {SHARED}/packages/{name}.deb");
-    lab.shell(host, &install)?;
+    let mut folder = "packages".to_owned();
     if let Some(release) = lab.hardware.agent.get(host) {
-        let earlier = lab.dir.join("shared/packages").join(host);
+        folder = format!("packages/{host}");
+        let earlier = lab.dir.join("shared").join(&folder);
         shell::make_dir(&earlier)?;
-        crate::lab::install(&earlier_palisade(release)?, &earlier)?;
-        lab.shell(host, &format!("install {SHARED}/packages/{host}/* /usr/bin"))?;
+        for file in ["palisade.deb", "palisade-witness.deb"] {
+            fs::copy(earlier_palisade(release)?.with_file_name(file), earlier.join(file))
+                .during(format!("copying {file}; build it: sh tests/previous-packages.sh {release}"))?;
+        }
     }
+    // The configuration is there already, as a tool that lays out hosts has it.
+    lab.shell(host, &format!("dpkg --install {SHARED}/{folder}/{name}.deb"))?;
     lab.shell(host, &format!("systemctl enable --now {name}"))
 }
 

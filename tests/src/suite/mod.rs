@@ -103,7 +103,8 @@ fn scenario_and_variants(folder: &Path, name: String) -> Result<Vec<Test>> {
         label.prepare.push(format!("$LAB images {name}"));
     }
     for release in hardware.agent.values() {
-        label.prepare.push(format!("sh tests/previous.sh {release}"));
+        let script = if hardware.systemd.is_some() { "previous-packages" } else { "previous" };
+        label.prepare.push(format!("sh tests/{script}.sh {release}"));
     }
     // A library gives a host its wrong clock, and the agent of a release is static.
     let lab = if hardware.clock.is_empty() { "$LAB" } else { "$TARGET/debug/lab" };
