@@ -11,6 +11,7 @@ use zeroize::Zeroizing;
 use crate::command::Failure;
 use crate::commands::import::{self, Active};
 use crate::hosts::Hosts;
+use crate::tasks;
 use crate::this_host::unit_property;
 
 /// The imported workloads, from `palisade init` until `palisade start` has taken them over.
@@ -49,9 +50,7 @@ pub(crate) fn refuse_shared(hosts: &Hosts, cluster: &Cluster) -> Result<(), Fail
     if cluster.workloads.is_empty() || !runs().map_err(Failure::failed)? {
         return Ok(());
     }
-    // A host that does not answer may have an import.
-    let without_import = hosts.each(hosts.all(), &["test", "!", "-e", WORKLOADS]);
-    let mut may_share = workloads()?.is_some() || without_import.iter().any(|(_, answer)| answer.is_err());
+    let mut may_share = workloads()?.is_some() || hosts.ask_all(&tasks::has_import())?.contains(&true);
     for address in cluster.workloads.iter().flat_map(Workload::addresses) {
         may_share |= manages(address).map_err(Failure::failed)?;
     }

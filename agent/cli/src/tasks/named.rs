@@ -61,6 +61,7 @@ tasks! {
     }
     /// Fails if the host would take over no workloads with this configuration, such as for a unit that starts at boot.
     fn check_armed(configuration: &str) -> () { crate::starts::check_armed(configuration) }
+    fn has_import() -> bool { palisade_os::file::exists(crate::pacemaker::WORKLOADS.as_ref()).map_err(String::from) }
     fn runs_pacemaker() -> bool { crate::pacemaker::runs() }
     fn find_watchdog(never_paused: &bool) -> PathBuf { watchdog::find(*never_paused) }
     fn watchdog_facts(configuration: &str) -> WatchdogFacts { watchdog::facts(configuration) }
