@@ -53,13 +53,7 @@ impl Server {
     }
 
     fn shut_down(&self, leaves_archiver: bool) -> Result<(), String> {
-        let Some(pid) = self.begin_stop() else {
-            // SAFE-1: a server goes on for up to a minute without its `postmaster.pid`. `postgres --single` has no checkpointer.
-            if Running::titles(&self.data).any(|(_, title)| title.contains(": checkpointer")) {
-                self.kill();
-            }
-            return Ok(());
-        };
+        let Some(pid) = self.begin_stop() else { return self.kill_without_pid_file() };
         let begun = Instant::now();
         let patience = if self.has_own_archive() { OWN_ARCHIVER_TIMEOUT } else { ARCHIVER_TIMEOUT };
         let mut next_look = begun + OTHERS_INTERVAL;
@@ -89,6 +83,22 @@ impl Server {
                     let _ = kill(pid, Signal::SIGQUIT);
                 }
             }
+            crate::pause(POLL_INTERVAL);
+        }
+        self.kill_without_pid_file()
+    }
+
+    /// SAFE-1: a server goes on for up to a minute without its `postmaster.pid`. `postgres --single` has no checkpointer, and is left alone.
+    fn kill_without_pid_file(&self) -> Result<(), String> {
+        if !Running::titles(&self.data).any(|(_, title)| title.contains(": checkpointer")) {
+            return Ok(());
+        }
+        let begun = Instant::now();
+        while Running::processes(&self.data).next().is_some() {
+            if begun.elapsed() > STOP_TIMEOUT {
+                return Err(self.with_last_error("PostgreSQL does not stop"));
+            }
+            self.kill();
             crate::pause(POLL_INTERVAL);
         }
         Ok(())
