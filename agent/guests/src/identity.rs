@@ -12,6 +12,7 @@ use palisade_os::file;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
+use crate::backup::devices::is_image_for;
 use crate::images::Image;
 use crate::needs::Host;
 use crate::state::is_shared;
@@ -173,17 +174,22 @@ impl Host {
     }
 
     /// What each disk that a guest writes to is on this host, and each of its backing files. One that is away now stays as it was `before`.
+    /// So does a device while a restored image stands in for it.
     pub(crate) fn identities(
         &self,
         guest: &Definition,
         storage: &Storage,
         before: &BTreeMap<String, Identity>,
     ) -> BTreeMap<String, Identity> {
-        let each = self.layers(guest).into_iter().filter_map(|layer| {
+        let layers = self.layers(guest);
+        let paths = || layers.iter().filter_map(|layer| layer.path.as_deref());
+        let mut all = before.clone();
+        all.retain(|device, _| paths().any(|path| is_image_for(&guest.name, Path::new(device), path)));
+        all.extend(layers.into_iter().filter_map(|layer| {
             let identity = layer.identity(storage).or_else(|| before.get(&layer.key).cloned())?;
             Some((layer.key, identity))
-        });
-        each.collect()
+        }));
+        all
     }
 
     /// Why a disk on this host may not be the one that the host `there` has.
@@ -300,6 +306,23 @@ mod tests {
         ] {
             assert_eq!(now.replaces(&before), replaces, "{now:?} {before:?}");
         }
+    }
+
+    #[test]
+    fn safe_14_a_device_stays_known_while_its_guest_runs_on_the_restored_image() {
+        let image = crate::backup::devices::image_for("erp", Path::new("/dev/sdb"), Path::new("/nowhere"));
+        let guest = Definition::parse(&format!(
+            "<domain type='qemu'><name>erp</name><uuid>0f8fad5b-d9cb-469f-a165-70867728950e</uuid><memory>1024</memory><devices>\
+             <disk type='file' device='disk'><source file='{}'/><target dev='vda'/></disk></devices></domain>",
+            image.display()
+        ))
+        .unwrap();
+        let known = |path: &str| (path.to_owned(), device(&[("device/wwid", path)], ""));
+        let before = BTreeMap::from(["/dev/sdb", "/dev/sdc"].map(known));
+        assert_eq!(
+            Host::default().identities(&guest, &Storage::Unknown, &before),
+            [known("/dev/sdb")].into()
+        );
     }
 
     #[test]

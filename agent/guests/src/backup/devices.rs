@@ -35,7 +35,7 @@ pub fn image_for(name: &str, device: &Path, folder: &Path) -> PathBuf {
 }
 
 /// Whether an interrupted restore has left the guest on this file instead of the device.
-pub(super) fn is_image_for(name: &str, device: &Path, file: &Path) -> bool {
+pub(crate) fn is_image_for(name: &str, device: &Path, file: &Path) -> bool {
     file.file_name().is_some_and(|file| file.to_string_lossy().starts_with(&(stem(name, device) + RESTORED)))
 }
 

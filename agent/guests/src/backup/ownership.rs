@@ -6,7 +6,7 @@ use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use palisade_client::guests::Guest;
-use palisade_libvirt::definition::{Definition, Disk};
+use palisade_libvirt::definition::{Definition, Disk, Source};
 use palisade_libvirt::{DEFINITIONS, RUNNING};
 use palisade_os::file;
 
@@ -14,7 +14,7 @@ use super::devices::{is_image_for, present};
 use crate::custody::{Custody, Saved};
 use crate::libvirt::Domain;
 use crate::needs::Host;
-use crate::state::{LocalGuestState, OWN, State, is_standby};
+use crate::state::{LocalGuestState, OWN, RestoredOn, State, is_standby};
 
 /// Checks a device before the host `me` restores onto it. A guest without a state is on a rebuilt cluster.
 ///
@@ -33,7 +33,7 @@ pub fn check_device(me: &str, guest: Guest, device: &Path) -> Result<(), String>
     let path_of = |disk: &Disk| custody.host.path_of(&disk.source).ok().flatten().filter(|_| disk.is_written);
     let is_it = |path: PathBuf| path == device || is_image_for(name, device, &path);
     definition.disks.retain(|disk| path_of(disk).is_some_and(is_it));
-    let disk = definition.disks.first().ok_or_else(|| {
+    let disk = definition.disks.first_mut().ok_or_else(|| {
         format!(
             "{} is no longer a disk of {name}. Attach it again, or restore with --as DIR",
             device.display()
@@ -42,8 +42,12 @@ pub fn check_device(me: &str, guest: Guest, device: &Path) -> Result<(), String>
     if let Some(why) = disk.is_special {
         return Err(format!("disk {} {why}. Restore with --as DIR", disk.target));
     }
-    // An interrupted restore on another host does not keep this one from being repeated here.
-    let saved = Saved { folder, state: State { restored_on: None, ..state } };
+    // An interrupted restore may be repeated on another host, if that has the same device.
+    if path_of(disk).is_some_and(|path| path != device) {
+        disk.source = Source::Device(device.to_owned());
+    }
+    let restored_on = state.restored_on.map(|on| RestoredOn { has_devices: false, ..on });
+    let saved = Saved { folder, state: State { restored_on, ..state } };
     custody
         .other_disk(&definition, &saved)
         .map_or(Ok(()), |why| Err(format!("{name} cannot be restored on this host: {why}")))
