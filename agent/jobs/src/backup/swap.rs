@@ -69,7 +69,10 @@ impl Swap {
     /// # Errors
     /// The workload is left with a part of the previous files. The caller tries again later.
     pub(crate) fn undo(&self) -> Result<Option<String>, String> {
-        let status = self.workload.as_ref().and_then(|_| crate::agent::status().ok());
+        // An agent that does not answer may run the workload.
+        let is_asked =
+            self.workload.is_some() && !palisade_client::is_absent(Path::new(palisade_client::SOCKET));
+        let status = is_asked.then(crate::agent::status).transpose()?;
         let workload =
             status.as_ref().zip(self.workload.as_ref()).and_then(|(all, name)| all.workload_named(name));
         let is_running = workload.is_some_and(|workload| !workload.on.is_empty());
