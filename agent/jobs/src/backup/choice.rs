@@ -123,12 +123,10 @@ fn choose(
 ) -> Result<Chosen, String> {
     let names_cluster = |one: &Snapshot, name| one.maker.as_ref().is_some_and(|maker| maker.cluster == name);
     let others = all.iter().filter(|one| one.owner == Owner::OtherCluster).find_map(|one| one.maker.clone());
-    let fits = |one: &Snapshot| match (which.snapshot, which.cluster, one.owner) {
-        (Some(id), ..) => one.is_called(id),
-        (None, Some(name), _) => names_cluster(one, name),
-        (None, None, Owner::Own | Owner::Unclaimed) => true,
-        (None, None, Owner::Manual) => paths.iter().any(|path| one.paths.contains(path)),
-        (None, None, Owner::OtherCluster) => false,
+    let fits = |one: &Snapshot| match (which.snapshot, which.cluster) {
+        (Some(id), _) => one.is_called(id),
+        (None, Some(name)) => names_cluster(one, name),
+        (None, None) => is_offered(one, paths),
     };
     let mut all: Vec<Snapshot> = all.into_iter().filter(fits).collect();
     match (which.snapshot, all.as_slice(), others) {
@@ -197,6 +195,15 @@ fn flaws(one: &Snapshot, now: SystemTime) -> impl Iterator<Item = &'static str> 
         (one.age_at(now).is_none(), "is dated in the future"),
     ];
     others.into_iter().filter_map(|(has_it, flaw)| has_it.then_some(flaw)).chain(owner)
+}
+
+/// Whether a restore of these `paths` may take this backup without being told its id or its cluster.
+pub(super) fn is_offered(one: &Snapshot, paths: &[PathBuf]) -> bool {
+    match one.owner {
+        Owner::Own | Owner::Unclaimed => true,
+        Owner::Manual => paths.iter().any(|path| one.paths.contains(path)),
+        Owner::OtherCluster => false,
+    }
 }
 
 #[cfg(test)]

@@ -12,6 +12,7 @@ use palisade_client::status::NoteState;
 use palisade_core::config::Backup;
 use serde::{Deserialize, Serialize};
 
+use super::choice::is_offered;
 use super::hold::Holds;
 use super::shrink::Sizes;
 use super::tool::{Identity, Tool};
@@ -224,7 +225,8 @@ impl Ledger {
 
     /// `all` are the backups in the repository at `place`, the oldest first.
     pub(super) fn note_listed(&mut self, backup: &BackupHere, place: &str, all: &[Snapshot]) {
-        let usable = all.iter().rev().filter(|one| one.complete && one.owner != Owner::OtherCluster);
+        let usable =
+            all.iter().rev().filter(|one| one.complete && is_offered(one, backup.settings.tool.paths()));
         let listed = |one: &Snapshot| Listed {
             id: one.short_id().to_owned(),
             time_ms: one.time_ms(),

@@ -29,9 +29,10 @@ pub(super) fn read(typed: &str) -> Result<RestorePoint, String> {
     if typed.is_empty() { Err(String::new()) } else { point::typed(typed, SystemTime::now()) }
 }
 
-/// Without a WAL, a time means the last backup before it. The order names that backup's own time, so that no page promises later data.
+/// Without a WAL, a time means the last backup before it. The order names that backup's own time, also for `newest`, so that it
+/// restores the backup that the page has shown.
 pub(super) fn exact(view: &View<'_>, plan: &str, typed: &str) -> Option<String> {
-    let point = read(typed).ok().filter(|point| point.time().is_some())?;
+    let point = read(typed).ok().filter(|point| point.snapshot().is_none())?;
     let plan = restore::plan(view, plan, &point).filter(|plan| plan.writes.is_none())?;
     Some(palisade_client::time::shown(plan.time))
 }
