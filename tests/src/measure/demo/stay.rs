@@ -11,6 +11,8 @@ const WEB_PORT: u16 = 9754;
 const SET_UP: &str = r#"
     wait quorate a b c within 60s
     wait armed a b c within 60s
+    # It starts on the host that is ready first.
+    wait a succeeds "test -e /run/nginx.pid || palisade workload move web --to a --reason demonstration" within 60s
     wait workload web running on a within 60s
     wait shop standby in sync on b within 60s
     wait shop standby in sync on c within 60s
