@@ -258,6 +258,12 @@ impl<'a> LiveWorkload<'a> {
         if is_service && !is_preferred && able.contains(here) {
             return first_start::set(&self.workload.name, true).map(|()| true).map_err(Failure::failed);
         }
+        if is_service && !able.is_empty() && !able.contains(here) {
+            eprintln!(
+                "warning: {here} cannot run workload {} now, and the other hosts have the restored files only if they are on shared storage",
+                self.workload.name
+            );
+        }
         // An earlier restore may have been on another host.
         self.free_start();
         Ok(false)
