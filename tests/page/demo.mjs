@@ -130,10 +130,13 @@ const acts = {
 
   async "cuts the power"() {
     await page.goto(address);
-    await type("until palisade status --json | jq -e '.workloads | all(.can_run_on | index(\"a\"))'; do sleep 1; done");
+    // A host is degraded until its probes have looked again, and a failover prefers a healthy one.
+    const isReady = 'all(.hosts[]; .health == "healthy") and all(.workloads[]; .can_run_on | index("a"))';
+    await type(`until palisade status --json | jq -e '${isReady}'; do sleep 1; done`);
     await type("power-off b");
     await shows(page, ".phases .done", "Start web and shop");
     await isServedBy("a");
+    assert.equal(await page.locator("tr", { hasText: /lost its quorum.* to / }).count(), 0);
   },
 
   async "leaves"() {

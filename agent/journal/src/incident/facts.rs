@@ -376,6 +376,11 @@ impl<'a> Facts<'a> {
         moved
     }
 
+    /// Whether the records tell where this workload was before the incident.
+    pub(super) fn knows_place_of(&self, workload: &str) -> bool {
+        self.before.ran.knows(workload)
+    }
+
     /// The workloads that the incident has taken from the host.
     pub(super) fn displaced(&self) -> Vec<Moved<'a>> {
         self.moved(self.last_reached_ms().unwrap_or(self.began_ms()))

@@ -192,12 +192,15 @@ fn newest_of(moments: &[Moment], names: &Names, most: usize, only_unplanned: boo
 fn account(moments: &[Moment], incident: &Incident, names: &Names) -> Account {
     let mut facts = Facts::of(moments, incident, names);
     facts.end_with_failover();
+    let account = of_facts(&facts, incident, cause::tell(&facts));
+    // Only the host itself tells of its quorum, so its records also name its workloads.
     let moved = facts
         .displaced()
         .iter()
+        .filter(|one| account.cause != Cause::NoQuorum || facts.knows_place_of(one.workload))
         .map(|one| (one.workload.to_owned(), one.runs.map(|_| one.on.to_owned())))
         .collect();
-    Account { moved, ..of_facts(&facts, incident, cause::tell(&facts)) }
+    Account { moved, ..account }
 }
 
 /// The account of an incident that `tell` names.

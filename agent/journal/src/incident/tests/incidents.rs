@@ -76,6 +76,16 @@ fn a_pulled_cable_is_an_incident_only_of_the_side_without_a_quorum() {
 }
 
 #[test]
+fn a_lost_quorum_does_not_get_the_failover_from_another_host() {
+    let all = ["a", "b", "c"];
+    let a = three().loses(60_000, "b", 1_020, &["a"]).stands(0, false, &["a"], "1 of 3");
+    let a = a.views(20_000, &all).stands(0, true, &all, "3 of 3");
+    let c = Journal::of("c").runs(100_000, "db");
+    let account = of_host(&merge(vec![a.entries, c.entries]), "a", &Names::default());
+    assert_eq!((account.cause, account.moved), (Cause::NoQuorum, [].into()));
+}
+
+#[test]
 fn what_an_operator_does_after_a_failover_is_not_part_of_it() {
     let restarts = |journal: Journal, name: &str| {
         let stopping = record::Workload {
