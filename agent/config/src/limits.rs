@@ -11,14 +11,6 @@ use crate::watchdog::Watchdog;
 /// How long killing every workload of a host may take once `grace` has run out: a kill, never a graceful shutdown.
 pub const KILL: Duration = Duration::secs(5);
 
-impl Timing {
-    /// Whether the broker, as measured, is too slow for the lease (SAFE-10): a reason not to arm.
-    #[must_use]
-    pub fn too_slow_a_broker(&self, measured: Duration) -> Option<Contradiction> {
-        round_trip_contradiction(self, measured)
-    }
-}
-
 /// Every inequality that does not hold among these (SAFE-10).
 pub(crate) fn contradictions(
     timing: &Timing,
@@ -50,7 +42,13 @@ pub(crate) fn contradictions(
         &["timing.rejoin_hold", "timing.suspect"],
     );
     if with_witness {
-        found.0.extend(round_trip_contradiction(timing, timing.broker_round_trip));
+        // SAFE-10: broker round trip < Ls/2, else the witness's support expires before it arrives.
+        found.require(
+            ("timing.broker_round_trip", timing.broker_round_trip),
+            Relation::Below,
+            ("timing.lease/2", Duration(timing.lease.0 / 2)),
+            &["timing.broker_round_trip", "timing.lease"],
+        );
     }
     if let Some(watchdog) = watchdog {
         watchdog_contradictions(timing, watchdog, &mut found);
@@ -195,17 +193,4 @@ fn device_contradictions(timing: &Timing, device: &Device, found: &mut Findings)
         (&format!("the deadline of device `{name}`"), *deadline),
         &["timing.rejoin_hold", &settings[0]],
     );
-}
-
-/// Whether the broker is too slow for the lease: `round_trip` assumed at load, measured later (SAFE-10).
-pub(crate) fn round_trip_contradiction(timing: &Timing, round_trip: Duration) -> Option<Contradiction> {
-    let mut found = Findings::default();
-    // SAFE-10: broker round trip < Ls/2, else the witness's support expires before it arrives.
-    found.require(
-        ("timing.broker_round_trip", round_trip),
-        Relation::Below,
-        ("timing.lease/2", Duration(timing.lease.0 / 2)),
-        &["timing.broker_round_trip", "timing.lease"],
-    );
-    found.0.pop()
 }

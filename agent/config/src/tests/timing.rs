@@ -22,17 +22,6 @@ fn another_lease_moves_the_suspicion_with_it() {
     assert_eq!(Cluster::parse(&text, "").unwrap().timing.suspect, Duration::ms(2101));
 }
 
-/// SAFE-10: the same inequality with the round trip that was measured.
-#[test]
-fn a_measured_broker_is_checked_too() {
-    let timing = Timing::of(Profile::Default);
-    assert_eq!(timing.too_slow_a_broker(Duration::ms(499)), None);
-    assert_eq!(
-        timing.too_slow_a_broker(Duration::ms(500)).map(|found| found.to_string()).as_deref(),
-        Some("timing.broker_round_trip (500 ms) must be less than timing.lease/2 = 500 ms")
-    );
-}
-
 #[test]
 fn without_a_watchdog_its_inequalities_do_not_apply() {
     let text = SOUND.replacen(
