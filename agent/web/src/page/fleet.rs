@@ -5,7 +5,7 @@ use std::time::Instant;
 use maud::html;
 use serde::Deserialize;
 
-use super::parts::{ago, class, label, length, prose, value};
+use super::parts::{ago, class, label, length, prose, value, without_codes};
 use super::time::clock;
 use super::{Page, Visit};
 use crate::locked;
@@ -113,6 +113,7 @@ fn summary(view: &View<'_>) -> String {
                 .join(": ")
         },
     );
+    let whole = without_codes(&whole);
     let cut = if whole.chars().count() > TEXT_MAX { "…" } else { "" };
     whole.chars().take(TEXT_MAX).filter(|char| *char != '`').chain(cut.chars()).collect()
 }

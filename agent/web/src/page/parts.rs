@@ -45,7 +45,7 @@ pub(super) fn prose(text: &str) -> Markup {
 }
 
 /// Without the numbers of processes and of the kernel's errors, which help only on a host. The audit log and the API keep them.
-fn without_codes(text: &str) -> String {
+pub(super) fn without_codes(text: &str) -> String {
     let mut parts = text.split(" (");
     let mut kept = parts.next().unwrap_or_default().to_owned();
     for part in parts {
