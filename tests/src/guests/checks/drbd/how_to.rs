@@ -30,7 +30,9 @@ pub(in crate::guests::checks) fn check(rack: &Rack) -> Result<()> {
     pair.wait(
         0,
         "systemctl is-active shop && in-debian mountpoint /srv/shop && grep -x a /os/srv/shop/origin",
-    )
+    )?;
+    pair.wait(0, "palisade replica list shop | grep 'standby  yes .*follows a'")?;
+    follow(pair, 0, "replicate-a-file-system", "Check it")
 }
 
 fn follow(pair: &mut Pair<'_>, host: usize, page: &str, heading: &str) -> Result<()> {
