@@ -49,7 +49,7 @@ const FAULTS: [Errno; 14] = {
 /// The reason for a network disk whose server answers with an error.
 pub(crate) const READ_FAILED: &str = "its server reports an error";
 /// QEMU locks the first byte while it writes an image, and the second one while no other program may (`block/file-posix.c`).
-const LOCKED_BYTES: [i64; 2] = [101, 201];
+const LOCKED_BYTES: [libc::off_t; 2] = [101, 201];
 
 /// What is read.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -178,7 +178,7 @@ fn read_block(path: &Path) -> io::Result<Answer> {
     }
     let (mut file, mut memory) = (open(path)?, [0; 2 * BLOCK]);
     // For a file system without direct I/O. If it fails, the reading may come from the cache.
-    let _ = posix_fadvise(&file, 0, BLOCK as i64, PosixFadviseAdvice::POSIX_FADV_DONTNEED);
+    let _ = posix_fadvise(&file, 0, BLOCK as libc::off_t, PosixFadviseAdvice::POSIX_FADV_DONTNEED);
     let aligned = memory.as_ptr().align_offset(BLOCK);
     file.read_at(memory.get_mut(aligned..aligned + BLOCK).unwrap_or_default(), 0)?;
     Ok(if is_device { Answer::Device(file.seek(SeekFrom::End(0))?) } else { Answer::Read })
