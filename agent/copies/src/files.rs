@@ -27,5 +27,7 @@ pub(crate) fn free_bytes(folder: &Path) -> Result<u64, String> {
 pub(crate) fn disk_bytes(folder: &Path) -> Result<(u64, u64), String> {
     let disk =
         nix::sys::statvfs::statvfs(folder).map_err(|error| format!("{}: {error}", folder.display()))?;
-    Ok((disk.blocks_available() * disk.fragment_size(), disk.blocks() * disk.fragment_size()))
+    #[allow(clippy::useless_conversion, reason = "the numbers are smaller on 32-bit systems")]
+    let bytes = |blocks| u64::from(blocks).saturating_mul(u64::from(disk.fragment_size()));
+    Ok((bytes(disk.blocks_available()), bytes(disk.blocks())))
 }

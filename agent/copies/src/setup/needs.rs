@@ -8,7 +8,6 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use nix::sys::statvfs::statvfs;
 use palisade_client::size;
 use palisade_os::file::{self, ReadError};
 use palisade_os::program::{self, TimeLimit};
@@ -170,7 +169,7 @@ impl Needs {
             }
         }
         let lacks = |(path, needed): (&Path, u64)| {
-            let free = statvfs(path).map_or(0, |disk| disk.blocks_available() * disk.fragment_size());
+            let free = crate::files::disk_bytes(path).map_or(0, |(free, _)| free);
             (free < needed).then(|| {
                 format!(
                     "{} has {} free, and the replica needs {} there. Free some space",
@@ -243,7 +242,7 @@ mod tests {
     #[test]
     fn folders_on_one_disk_share_its_room() {
         let disk = tempfile::tempdir().unwrap();
-        let free = statvfs(disk.path()).map(|disk| disk.blocks_available() * disk.fragment_size()).unwrap();
+        let (free, _) = crate::files::disk_bytes(disk.path()).unwrap();
         let folder = |name: &str| Folder { path: disk.path().join(name), bytes: free / 3 * 2 };
         let mut needs = Needs { data: folder("data"), ..Needs::default() };
         assert_eq!(needs.lacking_room(disk.path()), [""; 0]);

@@ -5,7 +5,6 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, lchown};
 use std::path::{Path, PathBuf};
 
-use nix::sys::statvfs::statvfs;
 use palisade_client::copies::COPY_FILE;
 use palisade_client::size;
 use palisade_os::destroy::Owner;
@@ -202,9 +201,7 @@ fn bytes_to_copy(folder: &Path) -> u64 {
 }
 
 fn has_room(folder: &Path, needed: u64) -> Result<(), String> {
-    let disk = statvfs(folder).map_err(|error| at(folder)(std::io::Error::from(error)))?;
-    #[allow(clippy::useless_conversion, reason = "the numbers are smaller on 32-bit systems")]
-    let free = u64::from(disk.blocks_available()).saturating_mul(u64::from(disk.fragment_size()));
+    let (free, _) = crate::files::disk_bytes(folder)?;
     if free >= needed {
         return Ok(());
     }
