@@ -10,7 +10,7 @@ use crate::guests::{Guest, Hardware, Rack, scripts};
 use crate::lab::trouble::{Context, Result};
 
 const SERVER: &str = "server";
-/// The guest writes at most three records in a second. So many take longer than Palisade needs to give up a host's storage.
+/// The guest writes at most two records in a second. So many take longer than Palisade needs to give up a host's storage.
 const OUTLIVES: usize = 120;
 const IS_LOST: &str = "palisade status --json | grep -q guest_storage_lost";
 
