@@ -138,7 +138,8 @@ fn the_missing_disk_of_one_guest_is_its_own_alarm() {
 fn safe_1_a_host_whose_storage_hangs_gives_the_rest_away_and_reboots() {
     let mut host = Host::new();
     host.reads(ERP, lost(Impact::Hangs));
-    assert_eq!(host.live(30), [(SERVICE, WorkloadAction::Stop), (MAIL, WorkloadAction::Stop)]);
+    assert_eq!(host.live(14), []);
+    assert_eq!(host.live(2), [(SERVICE, WorkloadAction::Stop), (MAIL, WorkloadAction::Stop)]);
     host.report(SERVICE, WorkloadReport::Stopped);
     assert!(host.live(5).is_empty() && !host.has_rebooted() && host.bench.told().busy.contains(ERP));
     host.report(MAIL, WorkloadReport::Stopped);

@@ -15,8 +15,10 @@ use crate::needs::reading::{Answer, Place};
 
 /// For so long a server may be silent before that counts against this host.
 const SERVER_STALLS: Duration = Duration::from_secs(20);
+/// TCP may send again only after 25 s, although the outage was too short for another host to notice.
+const FILE_STALLS: Duration = Duration::from_secs(25);
 /// multipath changes to another path only after SCSI's time-out of 30 s, and its handling of that error.
-const DEVICE_STALLS: Duration = Duration::from_secs(55);
+const DEVICE_STALLS: Duration = Duration::from_secs(60);
 
 /// Adds the worst fault among the `answers` to a reading. `running` gives the guest as it runs on this host. `most` is the
 /// worst impact that the other evidence about a disk allows.
@@ -59,10 +61,11 @@ fn impact(used: &Used, answer: &Answer, running: Option<&Definition>) -> Impact 
     });
     let (stalls, hangs) = match &used.place {
         Place::Remote(_) => (SERVER_STALLS, Impact::Fails),
-        Place::Path(path) if path.starts_with("/dev") && !has_lost_all_paths(path) => {
-            (DEVICE_STALLS, Impact::Hangs)
+        Place::Path(path) if path.starts_with("/dev") => {
+            // The kernel has already waited for each path, with multipath for `fast_io_fail_tmo`.
+            (if has_lost_all_paths(path) { Duration::ZERO } else { DEVICE_STALLS }, Impact::Hangs)
         }
-        Place::Path(_) | Place::State(_) => (SERVER_STALLS, Impact::Hangs),
+        Place::Path(_) | Place::State(_) => (FILE_STALLS, Impact::Hangs),
     };
     match answer {
         Answer::Failed(_) | Answer::Silent(_) if !is_in_use => Impact::NoStart,
@@ -138,10 +141,10 @@ mod tests {
             (file, None, failed(), Some(Impact::NoStart)),
             (file, Some(device), silent(600), Some(Impact::NoStart)),
             (file, Some(file), failed(), Some(Impact::Fails)),
-            (file, Some(file), silent(19), Some(Impact::Stalls)),
-            (file, Some(file), silent(20), Some(Impact::Hangs)),
-            (device, Some(device), silent(54), Some(Impact::Stalls)),
-            (device, Some(device), silent(55), Some(Impact::Hangs)),
+            (file, Some(file), silent(24), Some(Impact::Stalls)),
+            (file, Some(file), silent(25), Some(Impact::Hangs)),
+            (device, Some(device), silent(59), Some(Impact::Stalls)),
+            (device, Some(device), silent(60), Some(Impact::Hangs)),
             (remote, Some(remote), silent(20), Some(Impact::Fails)),
         ] {
             let disk = guest(source).disks.remove(0);

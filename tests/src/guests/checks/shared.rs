@@ -8,10 +8,13 @@ use super::pair::{HOSTS, Load, Pair, add_disks, address, are_all_in};
 use crate::guests::guest::STORAGE_WIRES;
 use crate::guests::{Guest, Hardware, Rack, scripts};
 use crate::lab::trouble::{Context, Result};
+use crate::suite::run::print_figure;
 
 const SERVER: &str = "server";
 /// The guest writes at most two records in a second. So many take longer than Palisade needs to give up a host's storage.
 const OUTLIVES: usize = 120;
+/// What a failover may take beyond the storage's own time-outs and the start of the guest.
+const ADDED_MAX: Duration = Duration::from_secs(30);
 const IS_LOST: &str = "palisade status --json | grep -q guest_storage_lost";
 
 pub(super) fn nfs(rack: &Rack) -> Result<()> {
@@ -95,8 +98,9 @@ impl<'a> Site<'a> {
         let plug = |pair: &mut Pair<'_>, is_plugged| {
             STORAGE_WIRES.into_iter().try_for_each(|wire| pair.guest(host)?.set_plugged(wire, is_plugged))
         };
+        let of_paths = seconds(&run(&mut self.pair, host, "storage path-timeout")?)?;
         plug(&mut self.pair, false)?;
-        self.fails_over(1 - host, "a host loses the storage")?;
+        self.fails_over(1 - host, "a host loses the storage", of_paths)?;
         if self.pair.guest(host)?.ends_within(Duration::ZERO) {
             println!("that host has rebooted itself");
             self.pair.bring_back(host)?;
@@ -110,24 +114,23 @@ impl<'a> Site<'a> {
 
     fn crash(&mut self, host: usize) -> Result<()> {
         self.pair.switch_off(host)?;
-        self.fails_over(1 - host, "a host crashes")?;
+        self.fails_over(1 - host, "a host crashes", Duration::ZERO)?;
         self.pair.bring_back(host)?;
         self.settle(1 - host)
     }
 
-    /// Waits until the guest writes on this host, and prints the time.
-    fn fails_over(&mut self, to: usize, fault: &str) -> Result<()> {
+    /// The guest writes on this host in time. `of_paths`: how long the other host's kernel waits for its paths.
+    fn fails_over(&mut self, to: usize, fault: &str, of_paths: Duration) -> Result<()> {
         let begun = Instant::now();
         self.pair.writes_on(to, 1)?;
         let (took, start) = (begun.elapsed(), self.start_by_hand);
-        let lease =
-            Duration::from_secs(self.ask_server("storage lease")?.trim().parse().during("the lease")?);
-        println!(
-            "{fault}: the guest writes on the other host after {took:.0?}. The storage keeps a lock for {lease:.0?}, \
-             a start by hand takes {start:.0?}, and Palisade adds {:.0?}",
-            took.saturating_sub(lease + start)
-        );
-        self.has_all().map(drop)
+        let own = of_paths + seconds(&self.ask_server("storage lease")?)?;
+        let added = took.saturating_sub(own + start);
+        let parts =
+            format!("the storage {} s, a start by hand {start:.0?}, Palisade {added:.0?}", own.as_secs());
+        print_figure(fault, format!("{took:.0?} ({parts})"));
+        self.has_all()?;
+        expect(added <= ADDED_MAX, || format!("Palisade has added more than {ADDED_MAX:?}"))
     }
 
     fn is_undisturbed(&mut self, host: usize, process: &str) -> Result<()> {
@@ -154,6 +157,10 @@ impl<'a> Site<'a> {
     fn ask_server(&mut self, command: &str) -> Result<String> {
         self.server.as_mut().during("the server")?.run(command)
     }
+}
+
+fn seconds(printed: &str) -> Result<Duration> {
+    printed.trim().parse().map(Duration::from_secs).during(printed)
 }
 
 /// `name` is that of this boot.

@@ -18,6 +18,8 @@ use crate::status::StartRefusal;
 
 /// Within this time, the other hosts have read the storage again, and have noticed that it hangs.
 const LOST_HERE_ALONE: Duration = Duration::secs(20);
+/// This host has waited for an answer before it reports a hang, and the others have done so at the same time.
+const HANGS_HERE_ALONE: Duration = Duration::secs(15);
 /// After an outage of the storage itself, a host may find it so much later than the others, because its retries have become rare. This is
 /// the longest pause of TCP.
 const LOST_AFTER_OTHERS: Duration = Duration::secs(120);
@@ -123,13 +125,15 @@ impl Engine {
         let may_act = self.is_quorate(now) && !is_held;
         let (remedy, has_elsewhere) = (self.remedy(workload), self.has_elsewhere(workload));
         let is_lost = remedy.is_some() || self.lost_disk(id).is_some();
+        let hangs = self.fault(id).is_some_and(|fault| fault.impact == Impact::Hangs);
+        let alone = if hangs { HANGS_HERE_ALONE } else { LOST_HERE_ALONE };
         let loss = &mut self.guest_mut(id).loss;
         loss.last = is_lost.then_some(now).or(loss.last);
         loss.was_shared = is_lost && (loss.was_shared || !has_elsewhere);
         loss.since = (remedy.is_some() && has_elsewhere && may_act).then(|| loss.since.unwrap_or(now));
         // A guest that QEMU has paused has had its answer from the storage.
         let may_return = loss.was_shared && !matches!(remedy, Some(Remedy::Stop(_)));
-        let due = loss.since?.after(if may_return { LOST_AFTER_OTHERS } else { LOST_HERE_ALONE });
+        let due = loss.since?.after(if may_return { LOST_AFTER_OTHERS } else { alone });
         loss.since.take_if(|_| now >= due && matches!(remedy, Some(Remedy::Kill)));
         self.wake_at(due);
         remedy.filter(|_| now >= due)
