@@ -202,6 +202,26 @@ fn damage_stays_with_its_disk_while_disks_take_turns() {
 
 #[test]
 #[ignore = "needs root and restic"]
+fn a_partial_backup_is_incomplete_also_if_its_repository_is_lost_in_that_run() {
+    let host = proven_host();
+    // Each read of this file fails. The repository vanishes as soon as restic has saved the others.
+    host.shell(&format!(
+        r#"touch /run/shop/broken; mount --bind /proc/{}/mem /run/shop/broken
+        restic=$(command -v restic); cp $restic DIR/restic
+        printf '#!/bin/sh\nDIR/restic "$@"; status=$?; [ $status != 3 ] || mv DIR/first DIR/away; exit $status' >DIR/loses
+        chmod +x DIR/loses; mount --bind DIR/loses $restic"#,
+        std::process::id()
+    ));
+    assert!(host.refused("backup run shop").contains("the backup is incomplete"));
+    host.shell("mv DIR/away DIR/first; umount /run/shop/broken");
+    let said = host.palisade("restore shop --as /run/copy --yes");
+    assert!(said.contains("is passed over, because it is incomplete"), "{said}");
+    host.palisade("backup run shop");
+    assert_eq!(host.shell("restic -r DIR/first snapshots | grep -c incomplete"), "1\n");
+}
+
+#[test]
+#[ignore = "needs root and restic"]
 fn a_mark_that_a_lock_has_kept_out_reaches_the_repository_later() {
     let host = proven_host();
     let (palisade, me) = (env!("CARGO_BIN_EXE_palisade"), std::process::id());

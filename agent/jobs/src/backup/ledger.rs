@@ -2,6 +2,7 @@
 //! a note, so every member has it, and it goes on with the workload on the next host.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
 use palisade_client::backups::{LEDGER, Listed, Listing, Scope};
@@ -71,6 +72,8 @@ pub(super) struct Stored {
     /// The backup that has last passed a proof. It is kept even if a later proof fails, because that may be the fault of the `check`.
     pub(super) last_passed_ms: Option<u64>,
     incomplete_ms: BTreeSet<u64>,
+    /// The failed runs after which the repository did not answer. A backup with such a time is incomplete.
+    pub(super) failed_runs_ms: Vec<RangeInclusive<u64>>,
     pub(super) holds: Holds,
     /// The backups whose last proof has failed.
     unproven_ms: BTreeSet<u64>,
@@ -87,6 +90,11 @@ pub(super) struct Stored {
 }
 
 impl Stored {
+    pub(super) fn note_failed_run(&mut self, run_ms: RangeInclusive<u64>) {
+        self.failed_runs_ms.push(run_ms);
+        self.failed_runs_ms.drain(..self.failed_runs_ms.len().saturating_sub(TIMES_MAX));
+    }
+
     /// Backups share their data, and the tools do not say which of them the damage concerns. So none stays proven.
     fn note_verdict(&mut self, id: &str, verdict: Verdict<'_>, now_ms: u64) {
         match verdict {
@@ -215,6 +223,8 @@ impl Ledger {
             one.proven = ((one.proven || marks.proven) && still_holds)
                 || (one.owner != Owner::OtherCluster && stored.proven_ms.contains(&time_ms));
             one.complete &= !marks.incomplete && !stored.incomplete_ms.contains(&time_ms);
+            one.complete &= matches!(one.owner, Owner::Manual | Owner::OtherCluster)
+                || !stored.failed_runs_ms.iter().any(|run| run.contains(&time_ms));
             one.proven &= one.complete;
             one.shrunk = (marks.shrunk && !series.sizes.is_accepted(time_ms))
                 || (one.owner == Owner::Own && series.sizes.is_shrunk(time_ms));

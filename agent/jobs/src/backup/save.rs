@@ -193,6 +193,8 @@ impl Saving<'_> {
             if backup.is_by_hand {
                 ledger.stored_mut(backup, place).holds.set(new, Hold::ByHand);
             }
+            // The clock may have been set back.
+            ledger.stored_mut(backup, place).failed_runs_ms.retain(|run| !run.contains(&new.time_ms()));
             let lacks_marks = ledger.marked(backup, all.clone()).iter().any(marks::is_behind);
             let stored = ledger.stored_mut(backup, place);
             stored.has_new_marks |= lacks_marks && !tool.repository().append_only;
@@ -283,15 +285,28 @@ impl Saving<'_> {
     fn note_failed(&self, tool: &dyn Tool, earlier: &[Snapshot], why: &Stopped) {
         let Stopped::Failed(_) = why else { return };
         let known: BTreeSet<_> = earlier.iter().map(|one| (&one.id, one.time)).collect();
-        let all = tool.snapshots(&Run::for_quick_questions()).unwrap_or_default();
+        // That the backup has failed is told even if the ledger takes no note.
+        let note = |change: &dyn Fn(&mut Ledger)| drop(Ledger::change(self.backup, None, change));
+        let ended_ms = time::now_ms();
+        let all = tool.snapshots(&Run::for_quick_questions()).ok();
+        // A mount point without its file system may be listed as an empty repository.
+        let Some(all) = all.filter(|all| !all.is_empty() || earlier.is_empty()) else {
+            // A tool may date its backups in whole seconds.
+            let after_earlier = earlier.iter().map(|one| one.time_ms() + 1).filter(|ms| *ms <= ended_ms);
+            let begun_ms = after_earlier.fold(self.begun_ms / 1000 * 1000, u64::max);
+            return note(&|ledger| {
+                let stored = ledger.stored_mut(self.backup, &tool.repository().place);
+                stored.note_failed_run(begun_ms..=ended_ms);
+                stored.has_new_marks |= earlier.iter().any(|one| one.stored_marks.is_some());
+            });
+        };
         let is_ours = |one: &&Snapshot| {
             one.owner != Owner::Manual && one.maker.as_ref().is_none_or(|maker| *maker == self.backup.maker)
         };
         for new in
             all.iter().filter(is_ours).filter(|one| one.complete && !known.contains(&(&one.id, one.time)))
         {
-            // That the backup has failed is told even if this fails, too.
-            drop(Ledger::change(self.backup, None, |ledger| ledger.note_incomplete(self.backup, new)));
+            note(&|ledger| ledger.note_incomplete(self.backup, new));
         }
     }
 }
