@@ -6,7 +6,7 @@ use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use nix::sys::signal::Signal;
 use palisade_os::program::Running;
@@ -20,7 +20,7 @@ use crate::backup::prove::let_pass;
 use crate::job::Stopped;
 use crate::run::Run;
 use crate::sandbox::Sandbox;
-use crate::{at, leftovers, program};
+use crate::{at, leftovers, program, time};
 
 /// How often the server is looked at while it starts or stops.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -93,6 +93,8 @@ pub(in crate::backup) struct Replayed {
     pub(in crate::backup) is_at_target: bool,
     /// In ms since 1970.
     pub(in crate::backup) last_commit_ms: Option<u64>,
+    /// The date of the first transaction that it has left out.
+    pub(in crate::backup) stopped_before: Option<SystemTime>,
     /// Such as `16/B374D848`.
     pub(in crate::backup) position: String,
 }
@@ -138,6 +140,7 @@ impl<'a> Scratch<'a> {
                 return Ok(Replayed {
                     is_at_target: target.is_some(),
                     last_commit_ms: ms.parse().ok(),
+                    stopped_before: stopped_before(&self.messages()),
                     position: position.to_owned(),
                 });
             }
@@ -253,6 +256,12 @@ impl<'a> Scratch<'a> {
     fn does_not_start(&self) -> Stopped {
         format!("PostgreSQL does not start with the restored data: {}", self.last_words()).into()
     }
+}
+
+/// Reads `recovery stopping before commit of transaction 734, time 2026-12-24 15:30:01.5+00`.
+fn stopped_before(messages: &str) -> Option<SystemTime> {
+    let (_, rest) = messages.rsplit_once("recovery stopping before ")?;
+    time::parse(rest.lines().next()?.split_once(", time ")?.1)
 }
 
 impl Server<'_> {

@@ -144,7 +144,7 @@ impl PgBackRest<'_> {
         let replayed =
             copy.replay(&timeline, target.as_deref(), &mut |name, file| supply.give(name, file, run), run)?;
 
-        let Replayed { is_at_target, last_commit_ms, position: end_of_log } = replayed;
+        let Replayed { is_at_target, last_commit_ms, stopped_before, position: end_of_log } = replayed;
         let committed =
             last_commit_ms.and_then(|ms| SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(ms)));
         if is_own_moment {
@@ -159,12 +159,13 @@ impl PgBackRest<'_> {
             )
             .into());
         }
-        if let Some(at) = fetch.at.filter(|_| is_at_target) {
-            return Ok((at, None));
-        }
         let reached = committed.unwrap_or(fetch.snapshot.time);
         let end_of_log = position(&end_of_log)
             .ok_or_else(|| format!("PostgreSQL has returned {end_of_log:?} instead of a position"))?;
+        if let Some(at) = fetch.at.filter(|_| is_at_target) {
+            let doubt = supply.dated_too_late(end_of_log, stopped_before.unwrap_or(at));
+            return Ok((if doubt.is_some() { reached } else { at }, doubt));
+        }
         let until = time::shown(reached);
         let gap = supply.gap(end_of_log).map(|why| {
             let next = info.backup.iter().find(|one| {

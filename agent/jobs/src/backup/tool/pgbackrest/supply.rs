@@ -2,6 +2,7 @@
 
 use std::path::Path;
 use std::process::Command;
+use std::time::SystemTime;
 
 use palisade_client::jobs::Cause;
 use palisade_os::destroy::{Owner as _, Private};
@@ -12,7 +13,11 @@ use super::timelines::History;
 use crate::backup::database::{timeline_of, write_as_postgres};
 use crate::job::Stopped;
 use crate::run::Run;
+use crate::time;
 use crate::trouble::Trouble;
+
+/// The clock of a repository may be so many seconds behind that of the database.
+const CLOCKS_DIFFER_S: u64 = 60;
 
 /// Gives a scratch server the log of one history.
 pub(super) struct Supply<'a> {
@@ -77,6 +82,26 @@ impl Supply<'_> {
         let mut get =
             self.tool.command(&["archive-get", &format!("--pg1-path={}", self.data.display()), name])?;
         self.tool.does(get.arg(to), run)
+    }
+
+    /// PostgreSQL stops before the first transaction that is `dated` after its target, also if earlier dates follow. That date is
+    /// wrong if the log behind this position was archived before it.
+    pub(super) fn dated_too_late(&self, position: u64, dated: SystemTime) -> Option<Trouble> {
+        let Stored { archived, size, .. } = &self.stored;
+        let later = archived
+            .iter()
+            .filter(|(one, _)| one.position >= size.begin(position) && self.history.has(**one, *size));
+        let second = later.map(|(_, second)| *second).filter(|second| *second > 0).min()?;
+        (second.saturating_add(CLOCKS_DIFFER_S) < time::seconds(dated)).then(|| {
+            format!(
+                "the restored data can lack writes from before the wanted time. It ends before a transaction that is dated {}, but was \
+                 archived by {}, so the clock of the database's host was ahead of the repository's. If only the repository's \
+                 clock is wrong, nothing is missing. Check the data. A restore with --as and without --at has all writes, also the later ones",
+                time::shown(dated),
+                time::shown_ms(second.saturating_mul(1000))
+            )
+            .into()
+        })
     }
 
     /// Why the server has stopped at this position, if the archive goes on.
