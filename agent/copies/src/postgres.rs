@@ -140,7 +140,8 @@ impl Keeper {
             Some(_) if self.primary.is_some() => Process::Primary,
             Some(_) => Process::Unexpected(self.server.configured(settings)),
         };
-        Ok(Found { file: self.file()?, server, is_corrupt: self.server.config.join(CORRUPT_FILE).exists() })
+        let is_corrupt = palisade_os::file::exists(&self.server.config.join(CORRUPT_FILE))?;
+        Ok(Found { file: self.file()?, server, is_corrupt })
     }
 
     fn demote(&mut self) -> Result<(), String> {

@@ -270,7 +270,7 @@ pub fn learn(place: &StatePlace) -> Result<(), String> {
     let own = LocalGuestState::of(&place.domain);
     let _lock = own.lock()?;
     own.note_place(place)?;
-    if libvirt::is_defined(&place.domain) { disable_autostart(&place.domain) } else { Ok(()) }
+    if libvirt::is_defined(&place.domain)? { disable_autostart(&place.domain) } else { Ok(()) }
 }
 
 /// Defines a guest that runs nowhere in the libvirt of this host, named `me`. If the operator `trusts` the state, it needs no seal.

@@ -347,7 +347,7 @@ impl Custody {
         }
         let snapshots = domain.snapshots(self.name())?;
         // libvirt drops the list of a guest that has just ended, or that was undefined.
-        if libvirt::is_active(self.name()) || (self.travels() && libvirt::is_defined(self.name())) {
+        if libvirt::is_active(self.name()) || (self.travels() && libvirt::is_defined(self.name())?) {
             (state.snapshots, state.owes_snapshots) = (snapshots, false);
         }
         Ok(())

@@ -68,8 +68,8 @@ pub(crate) fn list(options: &[&str]) -> Result<Vec<(DomainRef, String)>, Failure
     Ok(listed(&all).map(|(uuid, name)| (uuid, name.to_owned())).collect())
 }
 
-pub(crate) fn is_defined(name: &str) -> bool {
-    Path::new(DEFINITIONS).join(format!("{name}.xml")).exists()
+pub(crate) fn is_defined(name: &str) -> Result<bool, file::ReadError> {
+    file::exists(&Path::new(DEFINITIONS).join(format!("{name}.xml")))
 }
 
 /// Whether libvirt has written a guest's definition since its process began on this host.
@@ -162,7 +162,7 @@ pub(crate) struct Domain {
 
 impl Domain {
     pub(crate) fn read(name: &str) -> Result<Option<Self>, String> {
-        let (is_defined, is_active) = (is_defined(name), is_active(name));
+        let (is_defined, is_active) = (is_defined(name)?, is_active(name));
         if !is_defined && !is_active {
             return Ok(None);
         }

@@ -233,12 +233,14 @@ impl BackupHere {
 fn own_files(cluster: &Cluster) -> Vec<PathBuf> {
     let mut paths = vec![PathBuf::from(SETTINGS), PathBuf::from(JOURNAL)];
     let files = files::files(cluster).into_iter().map(|(path, _)| path);
+    // A file that cannot be read has to fail the backup.
+    let may_exist = |path: &PathBuf| path.try_exists().unwrap_or(true);
     // Each host has its own certificate for a broker.
     let own = files::broker_certificates(cluster).filter_map(|(_, tls)| Some(tls.client()?.0.to_owned()));
     let secrets = files::secrets(cluster).into_iter().filter_map(|(_, secret, _)| match secret {
         SecretRef::File(path) => Some(path.clone()),
         // A drop-in may have taken it from elsewhere.
-        SecretRef::Credential(name) => Some(Path::new(CREDENTIALS).join(name)).filter(|path| path.exists()),
+        SecretRef::Credential(name) => Some(Path::new(CREDENTIALS).join(name)).filter(may_exist),
     });
     // What a workload needs before its data can be restored, as far as this host has it.
     let parts = cluster.workloads.iter().flat_map(|workload| &workload.parts).filter_map(|part| {
@@ -250,7 +252,7 @@ fn own_files(cluster: &Cluster) -> Vec<PathBuf> {
         }
         matches!(part.kind, PartKind::Drbd(_)).then(|| PathBuf::from("/etc/drbd.d"))
     });
-    for path in files.chain(own).chain(secrets).chain(parts.filter(|path| path.exists())) {
+    for path in files.chain(own).chain(secrets).chain(parts.filter(may_exist)) {
         // Certificates are often links. Of a link, restic saves only the link.
         let path = path.canonicalize().unwrap_or(path);
         if !paths.iter().any(|saved| path.starts_with(saved)) {

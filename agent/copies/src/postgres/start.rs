@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use palisade_core::status::WalPosition;
 use palisade_os::destroy::{NoData, Owner as _};
+use palisade_os::file;
 use palisade_os::program::{self, TimeLimit};
 use palisade_postgres::State;
 use palisade_postgres::files::ServerMarks;
@@ -66,7 +67,9 @@ impl Server {
     /// as a primary.
     pub(super) fn remove_idle_signal(&self) -> Result<(), String> {
         let path = self.recovery_signal();
-        if !path.exists() || (self.awaits_recovery() && !lineage::is_restored(&self.data)) {
+        // No server starts while it is not known whether the data is a backup.
+        file::exists(&self.data.join("backup_label"))?;
+        if !file::exists(&path)? || (self.awaits_recovery() && !lineage::is_restored(&self.data)) {
             return Ok(());
         }
         eprintln!("{} is removed, because no recovery from an archive is set up", path.display());

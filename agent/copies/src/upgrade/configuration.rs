@@ -51,7 +51,10 @@ pub(super) fn copy_data_files(record: &Record, into: &Path) -> Result<(), String
     let (names, before) = (Names::of(old, new, data)?, old.data()?);
     let named = FILES.into_iter().map(|name| old.setting(name)).collect::<Result<Vec<_>, _>>()?;
     for file in named.iter().map(String::as_str).chain([AUTO_FILE]).map(|file| before.join(file)) {
-        let Some(inside) = file.strip_prefix(&before).ok().filter(|_| file.is_file()) else { continue };
+        let Ok(inside) = file.strip_prefix(&before) else { continue };
+        if !file::exists(&file)? || file.is_dir() {
+            continue;
+        }
         let target = into.join(inside);
         fs::create_dir_all(target.parent().unwrap_or(into)).map_err(at(&target))?;
         remove(record, &target)?;

@@ -103,7 +103,7 @@ impl Custody {
         let mut found = self.find()?;
         let is_held = self.holds(found.as_ref())?;
         // This host's libvirt has all of the guest, so it also starts while the storage takes no state, with an alarm.
-        let is_at_home = is_held && self.travels() && libvirt::is_defined(self.name());
+        let is_at_home = is_held && self.travels() && libvirt::is_defined(self.name())?;
         if let Some(saved) = found.as_mut().filter(|_| is_held) {
             // A snapshot that libvirt rejects has an alarm, and does not keep the guest from starting.
             self.save(saved)
@@ -128,7 +128,7 @@ impl Custody {
             let keeps_uuid = guest.tpm.is_some() || !saved.state.snapshots.is_empty();
             guest = Definition::parse(&guest.keeping_its_tpm(before.uuid.as_deref().filter(|_| keeps_uuid)))?;
         }
-        let is_defined = self.travels() && libvirt::is_defined(self.name());
+        let is_defined = self.travels() && libvirt::is_defined(self.name())?;
         self.redefine(&mut saved.state, &guest)?;
         saved.state.owes_snapshots |= !is_defined;
         saved.state.mirrors.clear();
@@ -164,7 +164,7 @@ impl Custody {
         if !self.own.holds(&saved.state)? || saved.state.seal == Seal::Broken {
             self.claim(&mut saved)?;
         }
-        if !libvirt::is_defined(self.name()) {
+        if !libvirt::is_defined(self.name())? {
             saved.state.give_files(&saved.state.definition()?, &saved.folder, &self.own)?;
             saved.state.owes_snapshots = true;
             libvirt::define(&saved.state.definition, &self.own.scratch())?;

@@ -124,6 +124,8 @@ impl State {
                 Ok(present) if own.is_new() => {
                     own.set_aside(&path.file_name().unwrap_or_default().to_string_lossy(), &present)?
                 }
+                // An NFS server may keep root from a file that QEMU can read.
+                Err(error) if error.kind() != std::io::ErrorKind::NotFound && is_newest(path) => continue,
                 Ok(_) | Err(_) => {}
             }
             let missing: Vec<&Path> =

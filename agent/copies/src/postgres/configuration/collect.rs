@@ -104,7 +104,7 @@ pub(super) fn settings(site: &Instance, lines: &[Line], access: &[(PathBuf, Kind
     let named: BTreeSet<&Path> = shared.iter().map(|line| line.sourcefile.as_path()).collect();
     add(&mut group, site, &main, Kind::Main, &guarded)?;
     let altered = site.data.join(AUTO_FILE);
-    if altered.exists() {
+    if file::exists(&altered)? {
         add(&mut group, site, &altered, Kind::Altered, &guarded)?;
     }
     group.files.entry(AUTO_FILE.into()).or_insert(File {

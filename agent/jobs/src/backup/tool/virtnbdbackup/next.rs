@@ -82,7 +82,7 @@ impl Next {
         for name in settings
             .chain(boot_files)
             .chain([point.description.clone(), names::state(self.number)])
-            .filter(|name| folder.join(name).is_file())
+            .filter(|name| folder.join(name).try_exists().unwrap_or(true))
         {
             sums.insert(name.clone(), sum_of(&folder.join(name), run)?);
         }
