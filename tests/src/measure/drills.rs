@@ -42,7 +42,9 @@ pub(super) fn begin() -> Result<Lab> {
 pub(super) fn return_all(lab: &Lab) -> Result<()> {
     lab.machines.values().try_for_each(|machine| machine.switch_on())?;
     lab.wait_until(WELL, "a cluster without problems", |lab| {
-        lab.hardware.hosts.iter().try_for_each(|host| lab.shell(host, "palisade drill host a --dry-run"))
+        // The agent needs a few readings to notice that its scheduler was killed.
+        let is_ready = "ss -Hxlp | grep -q palisade-jobs && palisade drill host a --dry-run";
+        lab.hardware.hosts.iter().try_for_each(|host| lab.shell(host, is_ready))
     })
 }
 

@@ -20,7 +20,7 @@ const OWN_FILES: [&str; 10] = [
     "sed -i '/^synchronous_standby_names/d' conf.d/palisade.conf",
     "echo synchronous_commit = off >>conf.d/palisade.conf",
     "rm -f conf.d/palisade.conf",
-    "rm -f palisade*",
+    "rm -rf palisade*",
     "echo other >palisade.pass",
     "echo '{' >palisade-shared.json",
     "sed -i '/ palisade /d' pg_hba.conf",
