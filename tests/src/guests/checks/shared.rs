@@ -131,6 +131,7 @@ impl<'a> Site<'a> {
         print_figure(fault, format!("{took:.0?} ({parts})"));
         self.has_all()?;
         expect(added <= ADDED_MAX, || format!("Palisade has added more than {ADDED_MAX:?}"))
+            .map_err(|trouble| self.pair.with_story(&trouble))
     }
 
     fn is_undisturbed(&mut self, host: usize, process: &str) -> Result<()> {
