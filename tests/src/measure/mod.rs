@@ -66,7 +66,8 @@ pub fn prove_watchdog(lab: &mut Lab, host: &str) -> Result<()> {
         wait armed {0} within 40s",
         lab.hardware.hosts.join(" ")
     );
-    crate::scenario::play_text(lab, &steps)?;
+    crate::scenario::play_text(lab, &steps)
+        .map_err(|trouble| crate::lab::trouble::Trouble::new(format!("{trouble}\n{}", lab.dump())))?;
     let is_short = format!(
         "palisade status --json | jq -e '.hosts[] | select(.name == \"{host}\") | (.watchdog_bound_ms // 1e9) < 16000'"
     );
