@@ -60,7 +60,8 @@ fn seeds_with_owed_power_end_with_all_hosts_on() {
 /// I8: a single failure is recovered within the stated time.
 #[test]
 fn seeds_with_a_single_failure_recover_in_time() {
-    passes(sim::Plot::Single, 0..60);
+    // In the last two, the BMC stalls just between the reading and the order.
+    passes(sim::Plot::Single, (0..60).chain([98_544_849, 98_550_192]));
 }
 
 /// I0, I2, P: an operator at the part of a cluster that is cut off takes the other part for dead.

@@ -69,6 +69,15 @@ pub(super) fn fail_one(rng: &mut Rng, setup: &Setup) -> (Vec<Micros>, Timeline) 
 }
 
 impl World {
+    /// A BMC may answer `off` only when it has switched. So an order that it has lost is waited for longer than a reading, and the
+    /// history ends that much later.
+    pub(super) fn allow_for_lost_off(&mut self, waited: Micros) {
+        let is_earlier = |(_, fault): &&mut (Micros, Fault)| !matches!(fault, Fault::RecoveryIsDue { .. });
+        for (at, _) in self.timeline.iter_mut().skip_while(is_earlier) {
+            *at += waited.saturating_sub(ms(self.setup.deadline));
+        }
+    }
+
     pub(super) fn check_recovered(&mut self, failed: usize) {
         let cluster = std::sync::Arc::clone(&self.cluster);
         for workload in cluster.workloads.iter().filter(|workload| cluster.held_back(workload.id).is_none()) {
