@@ -105,8 +105,11 @@ fn play(lab: &Lab, number: usize, random: &mut Random) -> Result<String> {
             continue;
         }
         // So the report says that a host was fenced if and only if it was.
-        let is_told = kind == "host" && host == target && report.contains(&format!("{host} has booted"));
-        if (before != after) != is_told || !lab.machine(host)?.is_on() {
+        let is_told =
+            kind == "host" && host == target && report.contains(&format!("{host} is a member again"));
+        // If its fault is killed, it can hear of its fence, and leave before the order is sent.
+        let may_have_left = is_told && kill == Kill::LeaderAndFault;
+        if ((before != after) != is_told && !may_have_left) || !lab.machine(host)?.is_on() {
             return wrong(format!("the report does not tell what has become of {host}"));
         }
         if lab.told(host, "nft list table inet palisade_drill")?.text.contains("expires") {

@@ -247,10 +247,8 @@ impl Lead {
                 (agent::status().unwrap_or_default(), read(self.number).unwrap_or_else(|_| drill.clone()));
             let state = status.host_named(host).map(|host| &host.state);
             match (state, drill.has_ended(host, &status)) {
-                (Some(HostState::Member), true) => {
-                    let booted = if drill.fault.kind == DrillKind::Host { "has booted, and " } else { "" };
-                    return Ok(Ok(format!("{host} {booted}is a member again")));
-                }
+                // It need not have booted: a host also leaves by itself when it hears of its fence.
+                (Some(HostState::Member), true) => return Ok(Ok(format!("{host} is a member again"))),
                 // A host that has just fallen silent still counts as a member.
                 (Some(HostState::Member), false)
                     if noted.has_fault_ended || begun.elapsed() > fault::silence_length(&self.cluster) =>
