@@ -123,7 +123,12 @@ fn seeds_with_sites_pass() {
         2_748_366, 2_908_569,
     ];
     passes(sim::Plot::Sites, (0..60).chain(rare));
-    passes(sim::Plot::LargeSites, 0..8);
+    let rare = [
+        // The last member of a site reboots while it powers off the host beside it, whose BMC no other member reaches.
+        38_763_146, // The budget is spent, and an operator fences the last member of a site.
+        38_765_928,
+    ];
+    passes(sim::Plot::LargeSites, (0..8).chain(rare));
     passes(sim::Plot::SiteStories, 0..36);
 }
 

@@ -144,7 +144,18 @@ impl World {
                     && !is_admitted(by.host)
                     && self.machines.iter().any(lacks_quorum))
         };
+        // The other site cannot prove that the host is off, and so admits no host that reaches its BMC.
+        let waits_for_proof = |by: usize| {
+            let process = self.machines[by].process.as_ref().filter(|_| is_admitted(by));
+            process.is_some_and(|it| it.engine.counted().iter().any(|who| who.host.index() == host))
+        };
+        let is_out_of_reach = self.setup.sites.filter(|sites| sites.switch_own_power).is_some_and(|sites| {
+            self.is_mended_since(ms(120_000))
+                && !sites.hosts_at(sites.of(host), self.machines.len()).any(is_admitted)
+                && (0..self.machines.len()).any(waits_for_proof)
+        });
         machine.switched_off_by.is_some_and(|by| !is_forgotten(by) && !is_helpless(by))
+            && !is_out_of_reach
             && !machine.power
             && !machine.is_kept_off
             && self.setup.after_off_on
