@@ -7,16 +7,18 @@ use std::process::ExitCode;
 
 use clap::Args;
 use palisade_client::guests::{Guest, is_volume};
-use palisade_core::config::Workload;
+use palisade_core::config::{Verb, Workload};
 use palisade_guests::adoption::Found;
 use palisade_guests::deletion::Deleted;
 
 use super::{ask, changed, file_to_push};
 use crate::command::{Ended, Failure, print};
 use crate::commands::push::push_with;
-use crate::guests::{self};
+use crate::effect::{Effect, Waiting};
 use crate::hosts::{Hosts, of_cluster};
-use crate::tasks;
+use crate::{guests, orders, tasks};
+
+const REASON: &str = "palisade guest remove";
 
 /// Hand guests back to libvirt, without a restart.
 ///
@@ -96,8 +98,9 @@ pub(crate) fn run(options: &Options) -> Ended {
         if restarts.is_empty() { "No guest is restarted." } else { &restarts }
     ));
     ask(options.yes)?;
+    deleted.iter().try_for_each(|one| end_starts(&one.guest.workload))?;
     copied.iter().try_for_each(|leaving| leaving.leave_volumes(&hosts))?;
-    push_with(&hosts, new.cluster(), new.text().as_bytes(), &[], Some("palisade guest remove"), &|_| Ok(()))?;
+    push_with(&hosts, new.cluster(), new.text().as_bytes(), &[], Some(REASON), &|_| Ok(()))?;
     copied.iter().try_for_each(|leaving| leaving.start(&hosts))?;
     for one in &deleted {
         hosts.all().iter().try_for_each(|host| hosts.ask(host, &tasks::discard_guest(one)))?;
@@ -138,6 +141,15 @@ fn deleted(hosts: &Hosts, guests: &[Guest]) -> Result<Vec<Deleted>, Failure> {
         Deleted::check(guest, &its, hosts.absent().is_empty())
     };
     Ok(guests.iter().enumerate().filter_map(check).collect())
+}
+
+/// The hosts try to start a deleted guest in turn, and an agent rejects the removal of a workload that it is starting.
+fn end_starts(workload: &str) -> Result<(), Failure> {
+    // A cluster that takes no such order, as for an unmanaged workload, does not start it either.
+    if orders::give(Verb::Stop, workload, REASON, true).is_ok() {
+        Waiting::default().until(Effect::Stopped(workload))?;
+    }
+    Ok(())
 }
 
 /// A stopped guest is defined only on its last host. After the removal, no command would define it on another one.

@@ -52,7 +52,7 @@ impl<'a> Leaving<'a> {
     pub(super) fn leave_volumes(&self, hosts: &Hosts) -> Result<(), Failure> {
         let Copied { on, layout, status, .. } = &self.copied;
         copied::move_disks(hosts, on, layout.domain(), &self.places)?;
-        let stop = [PALISADE, "workload", "stop", &status.name, "--reason", "palisade guest remove"];
+        let stop = [PALISADE, "workload", "stop", &status.name, "--reason", super::REASON];
         hosts.run(on, &stop, &[]).map(drop).map_err(Failure::failed)
     }
 
