@@ -22,7 +22,7 @@ const STEPS: [&str; 7] = [
     "grep -q /dev/drbd101 /os/etc/libvirt/qemu/shop.xml",
     "grep -q 'domain = ' /os/etc/palisade/cluster.toml",
 ];
-const SHARED_DISK: &str = r#"<disk type="file"><driver type="raw"/><source file="/root/shared"/><target dev="vdb" bus="virtio"/><shareable/></disk>"#;
+const SHARED_DISK: &str = r#"<disk type="file"><driver type="raw"/><source file="/srv/shared"/><target dev="vdb" bus="virtio"/><shareable/></disk>"#;
 const MODULE: &str = "/os/usr/lib/modules/*/kernel/drivers/block/drbd/drbd.ko";
 
 pub(in crate::guests::checks) fn check(rack: &Rack) -> Result<()> {
@@ -44,7 +44,7 @@ fn is_refused(pair: &mut Pair<'_>, words: &str) -> Result<()> {
 
 fn refuse(pair: &mut Pair<'_>) -> Result<()> {
     // Until it is stopped, it does not write to the console.
-    run(pair, 0, &format!("truncate -s 1M /os/root/shared && CONSOLE=null define '{SHARED_DISK}'"))?;
+    run(pair, 0, &format!("truncate -s 1M /os/srv/shared && CONSOLE=null define '{SHARED_DISK}'"))?;
     is_refused(pair, "its disk vdb is shared with other guests")?;
     run(pair, 0, "virsh -q 'destroy shop; undefine shop' && define")?;
     run(pair, 1, "in-debian lvcreate --quiet --extents 100%FREE --name filler data")?;
