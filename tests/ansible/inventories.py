@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """inventories.py PROGRAMS: the role with the oldest and the newest ansible-core, and inventories as people write them. Run it as root.
 
-Both hosts are this machine, in a mount and network namespace. The facts of a host and its running workload are fakes. The play ends where it
-refuses to interrupt that workload. The machines `ansible` run the whole role.
+Both hosts are this machine, in a mount and network namespace. The facts of a host, its systemctl and its running workload are fakes. The play ends
+where it refuses to interrupt that workload. The machines `ansible` run the whole role.
 """
 import json
 import os
@@ -24,6 +24,9 @@ case "$1 $2" in
 'remote release') touch /etc/palisade/released; exit 1 ;;
 *) exec PROGRAMS/palisade "$@" ;;
 esac
+"""
+FAKE_SYSTEMCTL = """#!/bin/sh
+[ "$1" = show ] && printf '%s\\n' LoadState=not-found ActiveState=inactive
 """
 PLAY = """- hosts: palisade_hosts
   gather_facts: false
@@ -79,8 +82,9 @@ def holds(program, case, work):
     typed, arguments, words, password, key, existing, delays = case
     shutil.copytree(ROOT / "cross/ansible/roles", work / "roles")
     (work / "bin").mkdir()
-    (work / "bin/palisade").write_text(FAKE.replace("PROGRAMS", os.path.abspath(sys.argv[1])))
-    (work / "bin/palisade").chmod(0o755)
+    for name, text in ("palisade", FAKE.replace("PROGRAMS", os.path.abspath(sys.argv[1]))), ("systemctl", FAKE_SYSTEMCTL):
+        (work / "bin" / name).write_text(text)
+        (work / "bin" / name).chmod(0o755)
     (work / "bin/configuration-0").write_text(json.dumps(existing))
     (work / "bin/configuration-1").write_text("null")
     (work / "site.yml").write_text(PLAY)
