@@ -400,6 +400,8 @@ impl DeviceAttempt {
         };
         let before = self.last_reading.replace(reads);
         self.device.doubted &= reads != Reading::On;
+        // SAFE-4: an `off` from before the fence was wrong, so it confirms no later one.
+        self.device.has_read_off &= reads != Reading::On;
         let is_first_off = reads == Reading::Off && self.off_since.is_none();
         self.off_since = self
             .off_since
@@ -467,6 +469,7 @@ impl DeviceAttempt {
         let before = back.last;
         back.last = reads.or(before);
         self.last_reading = reads.or(self.last_reading);
+        self.device.has_read_off &= reads != Some(Reading::On);
         self.device.doubted = reads.map_or(self.device.doubted || self.is_power(), |reads| {
             self.device.doubted && reads != Reading::On
         });
