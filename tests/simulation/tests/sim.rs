@@ -74,6 +74,8 @@ fn seeds_with_operators_who_are_wrong_run_nothing_twice() {
 #[test]
 fn seeds_with_a_bmc_that_restarts_prove_nothing_too_early() {
     assert_eq!([562, 2507, 4209].map(|seed| sim::run(seed, false).failure), [None, None, None]);
+    // It has read `on` between two wrong readings, and has lost the first order.
+    passes(sim::Plot::Single, [669_644, 699_154].into_iter());
 }
 
 /// I5: hosts that lose each other by turns never power each other off.
@@ -157,6 +159,8 @@ fn seeds_keep_the_forecast() {
     assert!(counts.kept >= 100 && counts.hosts_compared >= 40 && counts.disputed <= 3, "{counts:?}");
     // A workload that stops frees a better host, and a fenced host returns before the start.
     passes(sim::Plot::Forecast, [29_806, 79_434].into_iter());
+    // A host with a failed probe is drained while fencing is disarmed.
+    passes(sim::Plot::Forecast, [624_241, 669_228].into_iter());
 }
 
 fn passes(plot: sim::Plot, seeds: impl Iterator<Item = u64>) {
