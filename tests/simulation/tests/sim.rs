@@ -76,6 +76,8 @@ fn seeds_with_a_bmc_that_restarts_prove_nothing_too_early() {
     assert_eq!([562, 2507, 4209].map(|seed| sim::run(seed, false).failure), [None, None, None]);
     // It has read `on` between two wrong readings, and has lost the first order.
     passes(sim::Plot::Single, [669_644, 699_154].into_iter());
+    // The reading of a silent host follows that of an order under way at once, and one wrong moment gives both.
+    assert_eq!(sim::run(86_894_365, false).failure, None);
 }
 
 /// I5: hosts that lose each other by turns never power each other off.

@@ -85,7 +85,10 @@ impl Engine {
                 };
                 for (device, _) in self.first_level(host).into_iter().filter(is_quick).collect::<Vec<_>>() {
                     let id = self.send_to_device(host, device, Command::Read, last.after(suspect), None);
-                    self.cold.reads.entry(host).or_default().in_flight.insert(id, (device, self.now));
+                    let reads = self.cold.reads.entry(host).or_default();
+                    reads.in_flight.insert(id, (device, self.now));
+                    // SAFE-4: this reading follows the last one without a rest, so one wrong moment could give both.
+                    reads.row.remove(&device);
                 }
             }
         }
@@ -163,8 +166,9 @@ impl Engine {
         });
         if off {
             reads.off.insert(device, sent);
+            let overlaps = reads.in_flight.values().any(|(other, _)| *other == device);
             let row = reads.row.entry(device).or_default();
-            row.push(sent);
+            row.extend((!overlaps).then_some(sent));
             row.drain(..row.len().saturating_sub(UNORDERED));
         } else {
             reads.off.remove(&device);
