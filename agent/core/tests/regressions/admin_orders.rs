@@ -8,6 +8,7 @@ use palisade_core::persisted::{Saved, SavedState};
 use palisade_core::record::Event;
 use palisade_ladder::{Command, Reading, Response};
 use palisade_proto::message::{AdminOrders, Maintenance, Presence};
+use palisade_proto::wire::UNMANAGED_VERSION;
 use palisade_proto::{Duration, Founding, Heartbeat, HostId, Incarnation, Names, Time, WorkloadId};
 
 use crate::common::{BEGIN, Bench, cluster, life};
@@ -385,6 +386,24 @@ fn a_maintenance_that_lasts_too_long_is_told_and_goes_on() {
     bench.maintain(1, None).unwrap();
     bench.live_new(100, &b_and_c(), |_| ());
     assert!(!bench.has_alarm("maintenance") && bench.told().admin_orders.maintenance.is_empty());
+}
+
+#[test]
+fn an_older_agent_that_returns_does_not_keep_a_workload_unmanaged() {
+    let mut bench = runs(|saved| {
+        saved.admin_state.version = 1;
+        saved.admin_state.unmanaged.insert(WorkloadId(0), Time(BEGIN).after(HOUR));
+        saved.admin_state.maintenance.insert(life(2, 1).host, Time(BEGIN).after(HOUR));
+    });
+    bench.live_new(500, &b_and_c(), |word| word.speaks = UNMANAGED_VERSION - 1);
+    assert_eq!(bench.told().admin_orders, AdminOrders::default());
+    assert_eq!(bench.maintain(2, None), Err(RequestRefused::OlderAgents));
+
+    let (reason, by) = ("test".to_owned(), "root".to_owned());
+    bench.asks(Request::Unmanage { workload: WorkloadId(0), length: None, reason, by }).unwrap();
+    bench.maintain(2, None).unwrap();
+    bench.live_new(500, &b_and_c(), |word| word.speaks = UNMANAGED_VERSION - 1);
+    assert_eq!(bench.told().admin_orders, AdminOrders { version: 3, ..AdminOrders::default() });
 }
 
 #[test]

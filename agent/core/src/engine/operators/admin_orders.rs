@@ -152,8 +152,8 @@ impl Engine {
             return Ok(format!("{name} is not in maintenance"));
         }
         // An order that no other host may be told takes effect on this host alone.
-        let others_stay = self.admin.admin_state.maintenance.len() > 1;
-        let needed = if others_stay { MAINTENANCE_VERSION } else { CARE_VERSION };
+        let state = &self.admin.admin_state;
+        let needed = version_that_tells(!state.unmanaged.is_empty(), state.maintenance.len() > 1);
         if host != self.me.host && self.speaks_to_older(needed) {
             return Err(RequestRefused::OlderAgents);
         }
@@ -223,11 +223,7 @@ impl Engine {
     /// The wire version that tells all of the operators' present orders.
     fn told_by(&self) -> u8 {
         let state = &self.admin.admin_state;
-        match () {
-            () if !state.unmanaged.is_empty() => UNMANAGED_VERSION,
-            () if !state.maintenance.is_empty() => MAINTENANCE_VERSION,
-            () => CARE_VERSION,
-        }
+        version_that_tells(!state.unmanaged.is_empty(), !state.maintenance.is_empty())
     }
 
     pub(in crate::engine) fn merge_admin_orders(&mut self, heartbeat: &Heartbeat) {
@@ -320,5 +316,14 @@ impl Engine {
             return self.membership.presence() == Presence::Left;
         }
         !self.electorate.of_host(host).any(|who| self.electorate.is_living(who))
+    }
+}
+
+/// The lowest wire version that has room for these orders.
+pub(super) fn version_that_tells(has_unmanaged: bool, has_maintenance: bool) -> u8 {
+    match () {
+        () if has_unmanaged => UNMANAGED_VERSION,
+        () if has_maintenance => MAINTENANCE_VERSION,
+        () => CARE_VERSION,
     }
 }

@@ -7,6 +7,7 @@ use palisade_proto::message::MAX_UNMANAGED;
 use palisade_proto::wire::UNMANAGED_VERSION;
 use palisade_proto::{Duration, HostId, WorkloadId, WorkloadSet};
 
+use super::admin_orders::version_that_tells;
 use crate::action::RequestRefused;
 use crate::admin::MAINTENANCE_MAX;
 use crate::config::{PartKind, Workload};
@@ -66,11 +67,19 @@ impl Engine {
     }
 
     pub(super) fn manage_by_hand(&mut self, id: WorkloadId, by: &str) -> Result<String, RequestRefused> {
-        self.may_change_admin_state(UNMANAGED_VERSION)?;
+        // Beside an older agent, this order is the only way to have the other orders told again.
+        let has_maintenance = !self.admin.admin_state.maintenance.is_empty();
+        self.may_change_admin_state(version_that_tells(false, has_maintenance))?;
         if self.admin.admin_state.unmanaged.remove(&id).is_some() {
             self.change_admin_state(format!("operator {by}"));
         }
-        Ok(format!("workload {} is managed. If it does not run, it starts", self.named_workload(id)))
+        let name = self.named_workload(id);
+        Ok(match self.speaks_to_older(UNMANAGED_VERSION) && !self.unmanaged().is_empty() {
+            true => format!(
+                "only this host takes workload {name} for managed, because another host runs an older agent. To tell all hosts, manage the other unmanaged workloads here too"
+            ),
+            false => format!("workload {name} is managed. If it does not run, it starts"),
+        })
     }
 
     /// Refuses an order that would start, stop or move an unmanaged workload.
