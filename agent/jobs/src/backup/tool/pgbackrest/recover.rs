@@ -184,8 +184,9 @@ impl PgBackRest<'_> {
                 format!("the WAL has a gap, so the restored data ends at {until}: {why}. {way_out}")
             })
         });
-        // Another moment than the wanted one is a failure, and the other repository may have the right one.
-        if let Some(gap) = gap.as_ref().filter(|_| fetch.at.is_some()) {
+        // Another moment than the wanted one is a failure, and the other repository may have the right one. A copy of the newest data
+        // replaces nothing, so it has all that comes before the gap.
+        if let Some(gap) = gap.as_ref().filter(|_| fetch.at.is_some() || is_live(fetch)) {
             return Err(Stopped::failed(
                 gap.cause,
                 format!("{gap}. To restore the data before the gap, write --at {until}"),
