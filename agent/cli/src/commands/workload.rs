@@ -117,7 +117,7 @@ pub(crate) fn run(options: &Options) -> Ended {
             waiting.until(Effect::Runs(&on.workload))
         }
         Command::Start { on, waiting, .. } => {
-            await_own_replica(&on.workload);
+            await_replicas(&on.workload);
             orders::give(Verb::Start, &on.workload, &on.reason, true)?;
             waiting.until(Effect::Runs(&on.workload))
         }
@@ -140,12 +140,11 @@ pub(crate) fn run(options: &Options) -> Ended {
 }
 
 /// A script may have just put a base backup in place. Until the keeper has seen it, another host would start with its own data.
-fn await_own_replica(workload: &str) {
+fn await_replicas(workload: &str) {
     let is_unusable = |status: Status| {
         let stopped = status.workload_named(workload).filter(|one| !one.is_wanted());
         let mut replicas = stopped.into_iter().flat_map(|one| &one.copies).flat_map(|copies| &copies.hosts);
-        replicas
-            .any(|one| one.host == status.host && matches!(one.state, CopyRole::Absent | CopyRole::Partial))
+        replicas.any(|one| matches!(one.state, CopyRole::Absent | CopyRole::Partial))
     };
     // The order itself reports an agent that does not answer.
     wait::within(KEEPER_LOOKS, KEEPER_LOOKS / 10, || {
