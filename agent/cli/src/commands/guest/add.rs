@@ -84,7 +84,8 @@ pub(crate) fn run(options: &Options) -> Ended {
     let found = hosts.all().iter().map(|host| Ok((host, hosts.ask(host, &tasks::survey_guests())?)));
     let found = found.collect::<Result<Vec<_>, Failure>>()?;
     vouch(&hosts, &before, &status, options)?;
-    let mut plan = Plan::new(before, is_upgraded(&status));
+    // A host that is down may have an earlier release, which rejects the new settings.
+    let mut plan = Plan::new(before, hosts.absent().is_empty() && is_upgraded(&status));
     let chosen = plan.choose(&found, &options.names, options.state.as_deref())?;
     if options.copy {
         return copy::add(&hosts, &plan, &chosen, options);
