@@ -1,6 +1,7 @@
 //! Compares the tables, settings and values of a file with the reference, before the file is read. So a slip gets the word that was meant,
 //! wherever it stands.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use toml::Spanned;
@@ -55,10 +56,12 @@ impl Source<'_> {
     /// Refuses the first table, setting or value of the file that the reference does not have.
     pub(crate) fn shape(&self, document: &DeTable<'_>) -> Result<(), ConfigError> {
         // The words of an error cost a pass over the text, so each kind of table yields only its first one.
-        let unknown = document.iter().filter(|(key, _)| table_named(key.get_ref()).is_none());
-        let unknown = unknown.min_by_key(|(key, _)| key.span().start);
+        let names: BTreeSet<&str> = tables().map(|table| name_of(&table)).collect();
+        let (known, unknown): (Vec<_>, Vec<_>) =
+            document.iter().partition(|(key, _)| names.contains(key.get_ref().as_ref()));
+        let unknown = unknown.into_iter().min_by_key(|(key, _)| key.span().start);
         let known =
-            document.iter().filter_map(|(key, value)| self.table(&table_named(key.get_ref())?, value));
+            known.into_iter().filter_map(|(key, value)| self.table(&table_named(key.get_ref())?, value));
         let found = known.chain(unknown.map(|(key, value)| self.unknown_table(key, value.get_ref())));
         found.min_by_key(ConfigError::line_column).map_or(Ok(()), Err)
     }
