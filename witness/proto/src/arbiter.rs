@@ -19,8 +19,6 @@ pub const BEACON_TTL: Duration = Duration::secs(15);
 
 /// An arbiter for clusters of up to 4 hosts, with room for the last life of two of them.
 pub type SmallArbiter = Arbiter<4, 6>;
-/// An arbiter for any cluster, with room for the last life of every host.
-pub type LargeArbiter = Arbiter<{ crate::MAX_HOSTS }, { 2 * crate::MAX_HOSTS }>;
 
 /// The witness of one cluster of up to `HOSTS` hosts; it remembers `LIVES` incarnations at once.
 #[derive(Clone, Debug, Serialize)]
