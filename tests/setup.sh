@@ -109,6 +109,8 @@ if [ "$what" = system ]; then
     # For postgres.sh, which gives the PostgreSQL of Debian 13 its own libraries.
     need patchelf patchelf
     need /usr/bin/time time
+    # It delays a thread, to force a race.
+    need strace strace
     # The packages, and machines with a systemd that they are installed on.
     need lintian lintian
     need debootstrap debootstrap

@@ -390,7 +390,9 @@ impl Controller {
                 Control::Monitoring(at) => self.listening.set(at),
             }
         }
-        // The run loop has ended: say goodbye where somebody listens.
+        // The run loop has ended. If an order has ended it, the task of that connection has the answer, and needs a turn to write it.
+        tokio::task::yield_now().await;
+        // Say goodbye where somebody listens.
         let goodbyes = async {
             for session in self.sessions {
                 drop(session.await);
