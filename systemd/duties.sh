@@ -337,7 +337,7 @@ inside sh -c 'cd /run && exec 2>/dev/null
 check "a second --name keeps the first one" inside sh -c 'palisade web --name one.lan && palisade web --name two.lan &&
     curl -sS --cacert /etc/palisade/web/certificate.pem --resolve one.lan:443:127.0.0.1 https://one.lan/login'
 check "the page takes a link to one file with the chain in reverse order and the key" inside sh -c \
-    'palisade web --certificate /run/link.pem && ! grep KEY /etc/palisade/web/certificate.pem && curl -sS --cacert /run/root.pem https://127.0.0.1/login'
+    'palisade web --certificate /run/link.pem && ! grep "PRIVATE KEY" /etc/palisade/web/certificate.pem && curl -sS --cacert /run/root.pem https://127.0.0.1/login'
 check "a broker that does not answer leaves the page as it was" inside sh -c \
     '! palisade web --broker mqtt://127.0.0.1:1 && ! grep broker /etc/palisade/web/web.toml && systemctl is-active palisade-web'
 check "a login outlasts these restarts" inside curl -sfk -b /run/jar https://127.0.0.1/orders
