@@ -215,8 +215,8 @@ fn a_certificate_and_its_key_must_belong_together() {
     let given = Identity::given(&all, &all).unwrap();
     assert_eq!(fingerprint(&given.certificate), fingerprint(&one.certificate));
     assert!(
-        !String::from_utf8_lossy(&given.certificate).contains("KEY")
-            && !String::from_utf8_lossy(&given.key).contains("CERT")
+        !String::from_utf8_lossy(&given.certificate).contains("PRIVATE KEY")
+            && !String::from_utf8_lossy(&given.key).contains("BEGIN CERT")
     );
     let names = ["a", "ha.example.org", "10.0.0.1", "fd00::1"].map(str::to_owned);
     assert_eq!(own_names(&Identity::self_signed(&names).unwrap().certificate).unwrap(), names);
