@@ -1,8 +1,8 @@
-//! A restart of an agent or a host loses nothing that a fence needs (PROTOCOL, counterexample 72).
+//! A restart of an agent or a host loses nothing that a fence or a quorum needs (PROTOCOL, counterexamples 72 and 74).
 
 use palisade_core::persisted::SavedState;
 use palisade_ladder::Reading;
-use palisade_proto::{Duration, Heartbeat};
+use palisade_proto::{Duration, Heartbeat, Time};
 
 use crate::common::{BEGIN, Bench, WATCHDOG, life};
 use crate::orders_under_way::live;
@@ -41,4 +41,18 @@ pub(crate) fn ce72_a_fence_from_before_the_boot_keeps_its_age() {
     assert!(bench.offs().is_empty());
     live(&mut bench, 5_000, &[b], Reading::On, |_| ());
     assert!(bench.offs() == [2] && bench.now < BEGIN + 15_000);
+}
+
+/// Host c notices the crash of b first, so the view of a is {a, b} for a moment. A vote for b would then block a's own for a whole lease.
+#[test]
+fn ce74_a_crashed_host_gets_no_late_vote() {
+    let (b, c) = (life(1, 1), life(2, 1));
+    let mut bench = Bench::new(3, "", &[b, c]);
+    bench.live(500, &[b, c]);
+    bench.live_in_view(850, &[c], &[b, c]);
+    bench.live(50, &[c]);
+    assert!(bench.engine.view().contains(&b) && !bench.engine.view().contains(&c));
+    assert_eq!(bench.lease_of(b), None);
+    bench.live(300, &[c]);
+    assert!(bench.engine.is_quorate(Time(bench.now)));
 }
