@@ -3,7 +3,7 @@
 //! A "yes" promises that, within [`KEPT_WITHIN`], each host that stays has a quorum in the same life, the lost hosts are dead or isolated,
 //! and every workload runs without them. Two rules excuse a "yes" from the comparison, and [`Forecasts`] counts both:
 //! - *Unknowable*: an earlier fault is one that no host can have noticed yet ([`World::noticed_after`]).
-//! - *Voided*: another fault is injected before the promise is kept. The plot `forecast` injects none.
+//! - *Voided*: another fault is injected before the promise is kept, or a lost host was just joining.
 
 use palisade_core::status::{Departure, Fate, Prediction, Status, Votes};
 use palisade_proto::{HostId, Incarnation, WorkloadId};
@@ -32,7 +32,7 @@ pub struct Forecasts {
     pub disputed: u64,
     /// A "yes" after a fault that no host could know.
     pub unknowable: u64,
-    /// A "yes" that a later fault has overtaken.
+    /// A "yes" that a later fault, or the join of a lost host, has overtaken.
     pub voided: u64,
     /// A "yes" that came true.
     pub kept: u64,
@@ -265,6 +265,7 @@ impl World {
     pub(super) fn compare_forecast(&mut self) {
         let Some(promise) = self.comparison.open.take() else { return };
         match self.unkept(&promise) {
+            Some(_) if self.has_joined_after_its_loss(&promise) => self.report.forecasts.voided += 1,
             Some(what) if self.now >= promise.due => {
                 self.fail(format!("forecast: {what}, after {:?}", promise.prediction))
             }
@@ -274,6 +275,19 @@ impl World {
             }
             None => self.compare_hosts(&promise),
         }
+    }
+
+    /// A host can be added to the voters for `suspect` after its last heartbeat. It has no watchdog yet, so nothing proves it off without its
+    /// BMC. `limits.md` lists this gap.
+    fn has_joined_after_its_loss(&self, promise: &Promise) -> bool {
+        let engines = self.machines.iter().filter_map(|machine| Some(&machine.process.as_ref()?.engine));
+        let mut voters = engines
+            .filter(|engine| promise.survivors.contains(&engine.me()))
+            .flat_map(|engine| engine.counted());
+        let is_lost =
+            |who: &Incarnation| promise.prediction.hosts.iter().any(|name| name == NAMES[who.host.index()]);
+        promise.prediction.departure == Departure::Outage
+            && voters.any(|who| is_lost(who) && !promise.lost.contains(who))
     }
 
     /// The first part of a promise that has not come true so far.

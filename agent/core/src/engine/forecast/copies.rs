@@ -6,7 +6,7 @@ use palisade_proto::{Duration, HostId, Incarnation};
 use super::Forecast;
 use crate::config::Workload;
 use crate::status::{
-    Concern, CopiesStatus, CopyStatus, Departure, Fate, Obstacle, PredictedWorkload, StartRefusal,
+    Concern, CopiesStatus, CopyStatus, Departure, Fate, LocalState, Obstacle, PredictedWorkload, StartRefusal,
 };
 
 impl Forecast<'_> {
@@ -39,9 +39,14 @@ impl Forecast<'_> {
     }
 
     /// PROTOCOL, "Sites": with `replication = "async"`, the primary waits for a copy at the other site once its own site is drained.
+    /// A primary that is already stopping does not wait.
     pub(super) fn catches_up(&self, workload: &Workload, host: HostId) -> bool {
         let is_abroad = self.engine.cluster.home_of(workload).is_some_and(|home| !home.has(host));
-        workload.is_async && is_abroad && self.drains_home_of(workload)
+        let stops = |who: &Incarnation| {
+            let there = self.report(*who).and_then(|report| report.workload_named(&workload.name));
+            there.is_some_and(|there| there.here == LocalState::Stopping)
+        };
+        workload.is_async && is_abroad && self.drains_home_of(workload) && !self.lives.iter().any(stops)
     }
 
     /// The workloads whose last complete copy goes, or whose writes would wait.
