@@ -65,7 +65,7 @@ impl fmt::Display for ClientError {
             Self::Malformed { path } => {
                 write!(
                     f,
-                    "{}: a program other than the Palisade agent answers on this socket. To find the program, run `ss -xlp`",
+                    "{}: no valid answer. The agent has just ended, or another program listens here. See `journalctl -u palisade` and `ss -xlp`",
                     path.display()
                 )
             }

@@ -166,6 +166,7 @@ impl Engine {
         });
         if off {
             reads.off.insert(device, sent);
+            // SAFE-4: two readings that were under way together can come from one wrong moment, so only the last one counts.
             let overlaps = reads.in_flight.values().any(|(other, _)| *other == device);
             let row = reads.row.entry(device).or_default();
             row.extend((!overlaps).then_some(sent));

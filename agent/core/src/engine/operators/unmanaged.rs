@@ -76,7 +76,7 @@ impl Engine {
         let name = self.named_workload(id);
         Ok(match self.speaks_to_older(UNMANAGED_VERSION) && !self.unmanaged().is_empty() {
             true => format!(
-                "only this host takes workload {name} for managed, because another host runs an older agent. To tell all hosts, manage the other unmanaged workloads here too"
+                "workload {name} is managed again only on this host, because another host runs an older agent. To tell all hosts, manage the other unmanaged workloads here too"
             ),
             false => format!("workload {name} is managed. If it does not run, it starts"),
         })
