@@ -47,7 +47,7 @@ pub(crate) struct Options {
     /// With --replace of a guest on block devices: the directory for the restored images, and for the previous content of the devices.
     #[arg(long, value_name = "DIR", default_value = "/var/lib/libvirt/images")]
     images: PathBuf,
-    /// Go on past damaged data in a repository of restic, and say what is missing.
+    /// Restore what a damaged repository still has, and say what is missing: with restic all sound data, with pgbackrest all before a gap.
     #[arg(long)]
     salvage: bool,
     /// With virtnbdbackup: use the paths and the definition in the backup, although no present key of this cluster has sealed them.
@@ -114,7 +114,7 @@ fn restore(
         .transpose()
         .map_err(|error| failed("--as", &error))?;
     let wanted = options.wanted(backup, other.as_deref())?;
-    let mut last = String::new();
+    let (mut last, mut may_have_more_log) = (String::new(), false);
     for (tried, restore) in Restore::of_each(backup, wanted, run).enumerate() {
         if tried > 0 {
             eprintln!("warning: {last}. Trying the second repository");
@@ -150,6 +150,9 @@ fn restore(
         };
         record(format!("has begun, {}", by_operator(options.reason.as_deref())));
         match with_progress(|| restore.fetch(run)) {
+            Ok(Fetched { gap: Some(gap), .. }) if may_have_more_log && other.is_none() => {
+                last = format!("{gap}. To restore this data, add --repository {}", restore.snapshot.repository);
+            }
             Ok(fetched) => {
                 let placed = put_in_place(options, &restore, &fetched, live, run);
                 record(match &placed {
@@ -160,6 +163,8 @@ fn restore(
             }
             Err(why) => last = why.to_string(),
         }
+        // The repository that has failed may reach further than the next one.
+        may_have_more_log = backup.settings.archives();
         record(format!("has failed: {last}"));
     }
     Err(Failure::failed(format!("nothing was restored: {last}")))

@@ -33,12 +33,13 @@ pub(super) struct Chosen {
     pub(super) remarks: Vec<String>,
 }
 
-/// The backup of one repository for a restore.
+/// The backup of one repository for a restore. One that `replaces` live data loses newer writes only if the operator says so.
 pub(super) fn for_restore(
     backup: &BackupHere,
     tool: &dyn Tool,
     at: Option<SystemTime>,
     which: Which<'_>,
+    replaces: bool,
     run: &Run<'_>,
 ) -> Result<Chosen, Stopped> {
     let ledger = Ledger::read(backup);
@@ -72,8 +73,8 @@ pub(super) fn for_restore(
         match of(other.as_ref(), &Run::for_quick_questions()) {
             Ok(_) if has_more_log() => {
                 let why = format!("{place} lacks the newest writes, which {there} has");
-                if is_first && which.repository.is_none() {
-                    return Err(why.into());
+                if (is_first || replaces) && which.repository.is_none() {
+                    return Err(format!("{why}. To restore without them, add --repository {place}").into());
                 }
                 chosen.remarks.push(format!("Warning: {why}"));
             }

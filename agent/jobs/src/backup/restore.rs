@@ -113,7 +113,7 @@ impl<'a> Restore<'a> {
     ) -> Result<Self, Stopped> {
         let (_marks, lock) = (marks::hold(backup), tool.lock_for_reading());
         let Chosen { snapshot, mut remarks } =
-            choice::for_restore(backup, tool.as_ref(), wanted.at, wanted.which, run)?;
+            choice::for_restore(backup, tool.as_ref(), wanted.at, wanted.which, wanted.below.is_none(), run)?;
         // An operator who names a backup wants its data, and not the later writes that the log has.
         let wanted = Wanted { at: wanted.at.or(wanted.which.snapshot.map(|_| snapshot.time)), ..wanted };
         let time = wanted.at.filter(|_| backup.settings.archives()).unwrap_or(snapshot.time);

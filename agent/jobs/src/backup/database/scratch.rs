@@ -127,6 +127,8 @@ impl<'a> Scratch<'a> {
         run: &Run<'_>,
     ) -> Result<Replayed, Stopped> {
         const QUERY: &str = "select floor(extract(epoch from pg_last_xact_replay_timestamp()) * 1000)::bigint, pg_last_wal_replay_lsn()";
+        // A server knows only the commits that it has replayed itself.
+        let mut earlier_commit_ms = None;
         for _ in 0..STARTS_MAX {
             let mut requests = Requests::open(&self.folder.join("socket"), &self.archived_file())?;
             let mut settings = vec![Requests::setting(), format!("recovery_target_timeline={timeline}")];
@@ -139,13 +141,14 @@ impl<'a> Scratch<'a> {
                 let (ms, position) = answer.split_once('|').unwrap_or_default();
                 return Ok(Replayed {
                     is_at_target: target.is_some(),
-                    last_commit_ms: ms.parse().ok(),
+                    last_commit_ms: ms.parse().ok().or(earlier_commit_ms),
                     stopped_before: stopped_before(&self.messages()),
                     position: position.to_owned(),
                 });
             }
             // The words only say what to try next. The next server goes on from the last checkpoint that this one has read.
             let messages = self.messages();
+            earlier_commit_ms = last_commit_ms(&messages).or(earlier_commit_ms);
             if messages.contains("recovery ended before configured recovery target")
                 && target.take().is_some()
             {
@@ -262,6 +265,13 @@ impl<'a> Scratch<'a> {
 fn stopped_before(messages: &str) -> Option<SystemTime> {
     let (_, rest) = messages.rsplit_once("recovery stopping before ")?;
     time::parse(rest.lines().next()?.split_once(", time ")?.1)
+}
+
+/// The date of the last commit, by the messages of a server that has read the log to its end.
+fn last_commit_ms(messages: &str) -> Option<u64> {
+    let (_, rest) = messages.rsplit_once("last completed transaction was at log time ")?;
+    let since_1970 = time::parse(rest.lines().next()?)?.duration_since(SystemTime::UNIX_EPOCH).ok()?;
+    since_1970.as_millis().try_into().ok()
 }
 
 impl Server<'_> {

@@ -54,7 +54,7 @@ impl<'a> GuestFiles<'a> {
                 continue;
             }
             let _locks = (marks::hold(backup), tool.lock_for_reading());
-            match choice::for_restore(backup, tool.as_ref(), at, which, run) {
+            match choice::for_restore(backup, tool.as_ref(), at, which, false, run) {
                 Ok(Chosen { snapshot, remarks }) => {
                     return Ok(Self { tool, snapshot, remarks, device, run, _locks });
                 }
