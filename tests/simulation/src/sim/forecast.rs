@@ -20,6 +20,8 @@ const KEPT_WITHIN: Micros = ms(60_000);
 const COMPARE_EVERY: Micros = ms(100);
 /// A host asks the witness so often while it does not need its vote.
 const BEACON_EVERY: u64 = 5000;
+/// The last part of a promise that is compared.
+const DOWN: &str = "does not run on another host";
 
 /// What became of the forecasts of one history, or of many.
 #[derive(Clone, Copy, Debug, Default)]
@@ -265,7 +267,13 @@ impl World {
     pub(super) fn compare_forecast(&mut self) {
         let Some(promise) = self.comparison.open.take() else { return };
         match self.unkept(&promise) {
-            Some(_) if self.has_joined_after_its_loss(&promise) => self.report.forecasts.voided += 1,
+            Some(what)
+                if self.now >= promise.due
+                    && what.ends_with(DOWN)
+                    && self.has_joined_after_its_loss(&promise) =>
+            {
+                self.report.forecasts.voided += 1
+            }
             Some(what) if self.now >= promise.due => {
                 self.fail(format!("forecast: {what}, after {:?}", promise.prediction))
             }
@@ -308,7 +316,7 @@ impl World {
             }
         }
         let down = promise.desired.iter().find(|id| self.new_host(promise, **id).is_none());
-        down.map(|id| format!("w{id} does not run on another host"))
+        down.map(|id| format!("w{id} {DOWN}"))
     }
 
     /// The host on which a workload runs, unless that is a life which was to go.
