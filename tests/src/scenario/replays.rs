@@ -11,6 +11,8 @@ use crate::lab::{Lab, earlier_palisade, shell};
 const REPLAY_LIMIT: Duration = Duration::from_secs(60);
 /// How `palisade replay` ends its refusal of what another version recorded.
 const OTHER_VERSION: &str = "Replay it with the version that recorded it";
+/// More hosts are frozen first. They would take the processors from the replays, and their recordings would grow meanwhile.
+const RUNNING_MAX: usize = 8;
 /// How much of a replay that parts is shown.
 const SHOWN_LINES: usize = 30;
 
@@ -19,6 +21,9 @@ const SHOWN_LINES: usize = 30;
 /// # Errors
 /// A recording and the engine part, or a host that has run has no recording.
 pub fn check(lab: &Lab, name: &str) -> Result<()> {
+    for host in lab.hardware.hosts.iter().filter(|_| lab.hardware.hosts.len() > RUNNING_MAX) {
+        lab.machine(host)?.freeze(true)?;
+    }
     for host in &lab.hardware.hosts {
         let journal = lab.machine(host)?.dir.join("var/journal");
         let files = files(&journal, "jsonl");
