@@ -165,6 +165,8 @@ fn seeds_keep_the_forecast() {
     passes(sim::Plot::Forecast, [624_241, 669_228].into_iter());
     // A fenced host returns with a full disk. A site is drained while its asynchronous primary stops for a maintenance.
     passes(sim::Plot::Forecast, [226_618_298, 226_696_252].into_iter());
+    // A restarted agent reads its replica just after the forecast.
+    passes(sim::Plot::Forecast, [263_054_531].into_iter());
 }
 
 fn passes(plot: sim::Plot, seeds: impl Iterator<Item = u64>) {

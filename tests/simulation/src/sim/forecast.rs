@@ -10,6 +10,7 @@ use palisade_proto::{HostId, Incarnation, WorkloadId};
 
 use super::event::Event;
 use super::faults::{BmcMode, Fault};
+use super::hosts::LOOK_MAX;
 use super::machine::Phase;
 use super::world::World;
 use super::{Micros, NAMES, Setup, ms};
@@ -230,6 +231,8 @@ impl World {
                 && !self.setup.probes
                 // A workload that still stops may free a better host.
                 && self.machines.iter().all(|machine| !machine.runs.keys().any(stopped))
+                // A restarted agent may be the better host once it has read the state of its replicas.
+                && self.machines.iter().all(|machine| machine.process_gone == 0 || self.now > machine.process_gone + LOOK_MAX)
                 && prediction.workloads.iter().all(|workload| workload.fate == Fate::Starts)
                 && engine.view().len() == reports.len()
                 && answers.iter().all(|(_, other)| other.workloads == prediction.workloads);
