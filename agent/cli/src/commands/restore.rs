@@ -151,7 +151,8 @@ fn restore(
         record(format!("has begun, {}", by_operator(options.reason.as_deref())));
         match with_progress(|| restore.fetch(run)) {
             Ok(Fetched { gap: Some(gap), .. }) if may_have_more_log && other.is_none() => {
-                last = format!("{gap}. To restore this data, add --repository {}", restore.snapshot.repository);
+                last =
+                    format!("{gap}. To restore this data, add --repository {}", restore.snapshot.repository);
             }
             Ok(fetched) => {
                 let placed = put_in_place(options, &restore, &fetched, live, run);
