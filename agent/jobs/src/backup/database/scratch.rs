@@ -314,3 +314,22 @@ impl Drop for Server<'_> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_commit_is_read_from_the_newest_message_in_any_time_zone() {
+        let said = |time| format!("LOG:  last completed transaction was at log time {time}\nFATAL:  ended\n");
+        for (messages, expected) in [
+            (said("1970-01-01 00:00:07.123956+00"), Some(7_123)),
+            (said("1970-01-01 05:30:07+05:30"), Some(7_000)),
+            (said("1970-01-01 00:00:07+00") + &said("1969-12-31 16:00:09.5-08"), Some(9_500)),
+            (said("(timestamp out of range)"), None),
+            ("LOG:  redo done at 0/3000100\n".to_owned(), None),
+        ] {
+            assert_eq!(last_commit_ms(&messages), expected, "{messages}");
+        }
+    }
+}
