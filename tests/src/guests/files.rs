@@ -25,7 +25,14 @@ impl Files {
     /// # Errors
     /// It, or one of its libraries, cannot be read.
     pub fn program(&mut self, program: &Path, path: &str) -> Result<&mut Self> {
-        self.copy(program, path)?;
+        self.copy(program, path)?.libraries_of(program)
+    }
+
+    /// The libraries that a program of this machine is linked with.
+    ///
+    /// # Errors
+    /// One of them cannot be read.
+    pub fn libraries_of(&mut self, program: &Path) -> Result<&mut Self> {
         let linked = shell::call("ldd", &[&program.display().to_string()])?;
         if linked.text.contains("not a dynamic executable") || linked.text.contains("statically linked") {
             return Ok(self);

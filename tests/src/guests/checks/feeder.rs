@@ -182,6 +182,10 @@ fn start(rack: &Rack, chip: &Chip, previous: Option<&Path>) -> Result<Guest> {
         .files
         .program(&programs.palisade, "/opt/palisade")?
         .program(&programs.agent(), "/opt/palisade-agent")?;
+    // The previous release is linked dynamically, also when the programs under test are static.
+    if let Some(folder) = previous {
+        hardware.files.libraries_of(&folder.join("palisade"))?;
+    }
     let cluster = format!(
         "[cluster]\nname = \"one\"\nkeys = [ {{ id = 1, file = \"/etc/palisade/cluster.key\" }} ]\n\
          [[host]]\nid = 0\nname = \"a\"\nmachine = \"{MACHINE}\"\nlinks = [\"127.0.0.1:7703\"]\n\
