@@ -40,6 +40,8 @@ pub(super) const LIMIT: Duration = Duration::from_secs(400);
 pub(super) const TIMING: &str =
     "[timing]\nsuspect = \"9s\"\nrestart_hold = \"20s\"\ngrace = \"20s\"\njoin_timeout = \"30s\"\n";
 
+/// On an emulated processor, the start of a guest can take more than the default of 30 s.
+pub(super) const ALLOW_SLOW_STARTS: &str = "sed -i '/^..workload..$/a start_timeout = \"5min\"' /os/etc/palisade/cluster.toml && palisade push --yes";
 pub(super) const RUNS: &str = "virsh -q domstate shop | grep -q running";
 pub(super) const PROCESS: &str = "cat /os/run/libvirt/qemu/shop.pid";
 pub(super) const NOTHING_DENIED: &str =

@@ -197,12 +197,10 @@ const CHECKS: &[Check] = &[
         shows: "both hosts of a copied guest are lost, and one command restores the guest on two new ones",
         run: drbd::second_day::on_rebuilt_cluster,
     },
-    Check {
-        name: "drbd-migrations",
-        label: (Release, &[Drbd, Guests], Heavy),
-        shows: "a host, an agent or the link fails at a random moment of a migration on DRBD, 40 times: the guest runs at the end, and no acknowledged write is lost",
-        run: drbd::guest::with_faults,
-    },
+    migrations::<1>("drbd-migrations.1"),
+    migrations::<2>("drbd-migrations.2"),
+    migrations::<3>("drbd-migrations.3"),
+    migrations::<4>("drbd-migrations.4"),
     Check {
         name: "drbd-adding",
         label: (Release, &[Drbd, Guests], Heavy),
@@ -246,6 +244,15 @@ const CHECKS: &[Check] = &[
         run: drbd::speed::measure,
     },
 ];
+
+const fn migrations<const SEED: u64>(name: &'static str) -> Check {
+    Check {
+        name,
+        label: (Release, &[Drbd, Guests], Heavy),
+        shows: "a host, an agent or the link fails at a random moment of a migration on DRBD, ten times: the guest runs at the end, and no acknowledged write is lost",
+        run: drbd::guest::with_faults::<SEED>,
+    }
+}
 
 /// The name and the label of each check.
 pub fn labels() -> impl Iterator<Item = (&'static str, Label)> {

@@ -6,14 +6,15 @@ use super::KEEPER;
 use super::disks::lose_power;
 use crate::guests::Rack;
 use crate::guests::checks::expect;
-use crate::guests::checks::hypervisor::{LIMIT, NOTHING_DENIED, PROCESS, RUNS, run};
+use crate::guests::checks::hypervisor::{ALLOW_SLOW_STARTS, LIMIT, NOTHING_DENIED, PROCESS, RUNS, run};
 use crate::guests::checks::pair::{HOSTS, Load, Pair, are_all_in};
 use crate::lab::random::Random;
 use crate::lab::trouble::{Context, Result};
 use crate::lab::wait;
 
 const BACKUP: &str = r#"[[backup]]\nname = "shop"\nworkload = "shop"\nrestic = { repository = "sftp:a:/srv/backups", password = { file = "/etc/palisade/shop.pass" } }"#;
-const ROUNDS: usize = 40;
+/// Of one piece of the check, which then needs about 20 minutes.
+const ROUNDS: usize = 10;
 
 /// What happens during a live migration.
 #[derive(Clone, Copy, Debug)]
@@ -44,12 +45,13 @@ pub(in crate::guests::checks) fn with_other_disks(rack: &Rack) -> Result<()> {
 }
 
 /// Each fault comes at random moments between the order and the end of a migration.
-pub(in crate::guests::checks) fn with_faults(rack: &Rack) -> Result<()> {
+pub(in crate::guests::checks) fn with_faults<const SEED: u64>(rack: &Rack) -> Result<()> {
     use Fault::{HostsPart, ReceiverDies, ReceiversAgentIsKilled, SenderDies, SendersAgentIsKilled};
     let mut pair = Pair::start(rack, Load::Guest)?;
     protect(&mut pair).during("the guest is protected")?;
+    run(&mut pair, 0, ALLOW_SLOW_STARTS)?;
     leave_process_behind(&mut pair).during("the keeper leaves a process that cannot be killed")?;
-    let (takes, mut random) = (migrate(&mut pair, 1).during("the guest migrates")?, Random::new(1));
+    let (takes, mut random) = (migrate(&mut pair, 1).during("the guest migrates")?, Random::new(SEED));
     let faults = [SendersAgentIsKilled, ReceiversAgentIsKilled, SenderDies, ReceiverDies, HostsPart];
     for (number, fault) in (1..=ROUNDS).zip(faults.into_iter().cycle()) {
         let percent = random.below(100) as u32;

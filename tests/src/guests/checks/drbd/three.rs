@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use super::guest::settle;
 use crate::guests::Rack;
-use crate::guests::checks::hypervisor::run;
+use crate::guests::checks::hypervisor::{ALLOW_SLOW_STARTS, run};
 use crate::guests::checks::pair::{Load, Pair, are_all_in};
 use crate::lab::trouble::{Context, Result};
 
@@ -21,11 +21,7 @@ pub(in crate::guests::checks) fn check(rack: &Rack) -> Result<()> {
         println!("{name} gets its replica");
         run(&mut pair, 0, &format!("palisade guest add {name} --copy --yes"))?;
     }
-    run(
-        &mut pair,
-        0,
-        "sed -i '/^..workload..$/a start_timeout = \"5min\"' /os/etc/palisade/cluster.toml && palisade push --yes",
-    )?;
+    run(&mut pair, 0, ALLOW_SLOW_STARTS)?;
     settle(&mut pair)?;
     let before = OTHERS.map(|name| acknowledged(&mut pair, 0, name));
     pair.switch_off(0)?;
