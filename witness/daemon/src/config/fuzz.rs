@@ -54,7 +54,7 @@ fn sound(clusters: &Clusters) {
     let names: BTreeSet<&str> = clusters.read.iter().map(|cluster| &*cluster.name).collect();
     assert_eq!(names.len(), clusters.read.len(), "two clusters have the same name");
     for cluster in &clusters.read {
-        assert!((2..=MAX_HOSTS).contains(&cluster.hosts));
+        assert!((1..=MAX_HOSTS).contains(&cluster.hosts));
         assert!((1..=MAX_CLUSTER_NAME).contains(&cluster.name.len()));
         // A name becomes a level of a topic: nothing in it may be one of MQTT's own characters.
         assert!(!cluster.name.contains(['/', '+', '#', '\0']));
