@@ -134,6 +134,8 @@ fn return_in_turn(pair: &mut Pair<'_>, first: usize, second: usize) -> Result<()
     pair.switch_off(second)?;
     pair.switch_off(first)?;
     pair.bring_back(first)?;
+    // Until then it could start nothing anyway, and its cold start may still order the other host off.
+    pair.wait(first, "palisade status | grep -q '^quorate, member'")?;
     let name = HOSTS.get(second).during("a name")?;
     pair.wait(first, &format!("palisade status | grep -q 'shop waits for {name},'"))?;
     expect(pair.primaries().is_empty(), || "a host has become the primary alone".to_owned())?;
