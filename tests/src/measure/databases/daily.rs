@@ -79,9 +79,11 @@ pub fn restarts(times: usize) -> Result<()> {
 fn restarts_on(lab: &mut Lab, writers: &Writers, times: usize) -> Result<usize> {
     let pgbench = format!("pgbench --host {ADDRESS} --username client");
     lab.shell("a", &format!("{pgbench} --initialize --quiet --scale 4 postgres"))?;
-    // It ends when it loses its connections.
-    let again = format!("while :; do {pgbench} --no-vacuum --client 4 --time 3600 postgres; sleep 0.1; done");
-    lab.shell("a", &format!("export PGCONNECT_TIMEOUT=2; {again} {IN_BACKGROUND}"))?;
+    // It ends when it loses its connections. If it awaits an answer when the address moves, only a keepalive tells it so.
+    let database = "'dbname=postgres connect_timeout=2 keepalives_idle=1 keepalives_interval=1'";
+    let again =
+        format!("while :; do {pgbench} --no-vacuum --client 4 --time 3600 {database}; sleep 0.1; done");
+    lab.shell("a", &format!("{again} {IN_BACKGROUND}"))?;
     let mut missed = 0;
     for _ in 0..times {
         let (primary, _) = return_all(lab, writers)?;
