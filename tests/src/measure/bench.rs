@@ -144,7 +144,7 @@ fn with_five_parts(db: &Workload, number: usize) -> Workload {
 /// cargo cannot be run.
 pub fn devices() -> Result<bool> {
     let top = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let setup = Command::new("sh").args(["tests/setup.sh", "all"]).current_dir(&top).status();
+    let setup = Command::new("sh").args(["tests/setup.sh", "tests"]).current_dir(&top).status();
     if !setup.during("tests/setup.sh")?.success() {
         return Ok(false);
     }
