@@ -43,8 +43,8 @@ fn set_up_by_hand(pair: &mut Pair<'_>) -> Result<()> {
     }
     pair.wait(0, "[ $(grep -c ' [123]: cs:Connected' /proc/drbd) = 3 ]")?;
     run(pair, 0, "drbdadm new-current-uuid --clear-bitmap hand/0 hand/1 hand/2 && drbdadm primary hand")?;
-    let guest = "sed -e s/shop/hand/ -e 's/disk type=.file./disk type=\"block\"/; s/qcow2\" cache/raw\" cache/' \
-        -e 's,file=\"/var[^\"]*\",dev=\"/dev/drbd1\",' /os/root/shop.xml >/os/root/hand.xml";
+    let guest = "sed -e s/shop/hand/ -e 's/disk type=.file./disk type=\"block\"/; s/type=.qcow2./type=\"raw\"/' \
+        -e 's,file=./var.*qcow2.,dev=\"/dev/drbd1\",' /os/root/shop.xml >/os/root/hand.xml";
     let second_disk =
         "virsh -q attach-disk hand /dev/drbd3 vdb --config --sourcetype=block --subdriver=raw --cache=none";
     run(
