@@ -68,6 +68,15 @@ fn safe_1_no_history_runs_a_step_twice() {
     assert!(steps >= 2 * seeds.count(), "the histories do too little");
 }
 
+/// A step fails, and the only host that has noted this is lost. The others halt at the same attempt, as interrupted.
+#[test]
+fn an_answer_counts_for_an_attempt_whose_result_was_lost() {
+    let plan = crate::backup::testing::cluster(PLAN).plans.remove(0);
+    for seed in [190_119_057, 195_702_714] {
+        History { world: &World::new(seed), plan: &plan, programs: Vec::new(), turn: 0 }.play();
+    }
+}
+
 impl<'a> History<'a> {
     fn play(&mut self) {
         let fault_every = 15 + self.world.below(120);

@@ -31,6 +31,8 @@ pub(super) struct Steps {
     undos: BTreeMap<u64, BTreeSet<usize>>,
     /// The number of the run that each order has begun.
     numbers: BTreeMap<u64, u32>,
+    /// For each halt, by its words: how often its step had really begun when a host first stored it.
+    halts: BTreeMap<(Place, String), usize>,
 }
 
 impl Steps {
@@ -51,6 +53,20 @@ impl Steps {
         } else {
             Ok(())
         }
+    }
+
+    pub(super) fn note_halt(&mut self, run: &PlanRun) {
+        if matches!(run.state, RunState::Halted(_)) {
+            let attempts = self.begun.get(&place(run)).copied().unwrap_or(0);
+            self.halts.entry((place(run), run.summary())).or_insert(attempts);
+        }
+    }
+
+    /// One attempt of a step is one question, although a host that has missed its result words it differently.
+    fn is_same_question(&self, one: &PlanRun, other: &PlanRun) -> bool {
+        let attempt = |run: &PlanRun| Some((place(run), self.halts.get(&(place(run), run.summary()))?));
+        (one.number, one.at, &one.state) == (other.number, other.at, &other.state)
+            || (attempt(one).is_some() && attempt(one) == attempt(other))
     }
 
     /// An order takes effect at most once.
@@ -95,9 +111,9 @@ pub(super) async fn answer(link: Link<'_>, answer: Answer<'_>, seen: PlanRun, id
             run.as_ref().filter(|run| answer == Answer::Again || (answer == Answer::Undo && run.undoes));
         let repeated = repeated.map(place);
         let undone = run.as_ref().filter(|run| answer == Answer::Undo && !run.undoes).map(|run| run.began_ms);
-        let state = run.as_ref().map(|run| (run.number, run.at, run.state.clone()));
+        let is_seen = run.as_ref().is_some_and(|run| link.world.steps.borrow().is_same_question(run, &seen));
         let change = answer::change("test", run, answer, seen.question(), &format!("operator-{id}"), status)?;
-        if seen.waits() && state != Some((seen.number, seen.at, seen.state.clone())) {
+        if seen.waits() && !is_seen {
             link.world.fail("an answer has counted for another question than the operator has seen");
         }
         if let Some(place) = repeated {

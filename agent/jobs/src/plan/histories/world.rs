@@ -186,6 +186,7 @@ impl World {
                 "{} stores {version} of {by}: run {}, {state}, {}",
                 NAMES[to], run.began_ms, head.summary
             ));
+            self.steps.borrow_mut().note_halt(run);
             self.steps.borrow_mut().check_orders(run).unwrap_or_else(|what| self.fail(&what));
             self.hosts[to].disk.replace(Some(note.clone()));
         }
