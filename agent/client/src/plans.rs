@@ -221,7 +221,7 @@ pub struct PlanRun {
     /// Whether the answer that it waits for can choose that data: at the question for the time, and after the restore has halted.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub takes_time: bool,
-    /// How many answers it has got. A host of an earlier release drops it when it changes the run.
+    /// How many answers it has got, and an absent host may have got. A host of an earlier release drops it when it changes the run.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub answers: u32,
     /// After an operator has stopped it: the host on which the program of its step may still run.

@@ -68,11 +68,11 @@ fn safe_1_no_history_runs_a_step_twice() {
     assert!(steps >= 2 * seeds.count(), "the histories do too little");
 }
 
-/// A step fails, and the only host that has noted this is lost. The others halt at the same attempt, as interrupted.
+/// Hosts that do not meet halt at the same step: of one run, after its result was lost, and of two runs with the same number.
 #[test]
-fn an_answer_counts_for_an_attempt_whose_result_was_lost() {
+fn an_answer_counts_only_for_its_question_after_hosts_were_apart() {
     let plan = crate::backup::testing::cluster(PLAN).plans.remove(0);
-    for seed in [190_119_057, 195_702_714] {
+    for seed in [190_119_057, 195_702_714, 32_433_728] {
         History { world: &World::new(seed), plan: &plan, programs: Vec::new(), turn: 0 }.play();
     }
 }

@@ -14,6 +14,9 @@ use super::{RESULT_MAX, kept, mark};
 use crate::notes::{Change, is_gone, lives};
 use crate::one_line;
 
+/// More answers than operators give to one run.
+const ANSWERS_MAX: u32 = 1000;
+
 /// An operator's order to run a plan.
 pub(super) struct Order<'a> {
     pub(super) plan: &'a Plan,
@@ -56,7 +59,7 @@ impl Order<'_> {
             members: members(status),
             restores: point.cloned(),
             takes_time: false,
-            answers: 0,
+            answers: unseen_answers(status),
             ends_on: None,
             within_ms: None,
             has_mains: false,
@@ -125,7 +128,10 @@ pub(super) fn take_over(
     let waits_for_suspects = before != status.host || has_rebooted;
     match may_be_ahead(&run, status) {
         // The previous members stay in the run until the next change has outranked the absent host.
-        Some(absent) => doubt(&mut run, steps, absent),
+        Some(absent) => {
+            doubt(&mut run, steps, absent);
+            run.answers = run.answers.saturating_add(unseen_answers(status));
+        }
         None => run.members = members(status),
     }
     let text =
@@ -141,8 +147,18 @@ fn stayed<'a>(run: &PlanRun, status: &'a Status) -> impl Iterator<Item = &'a Str
 
 /// An absent host that may have gone on with the run alone, because every member has been away since this version.
 fn may_be_ahead<'a>(run: &PlanRun, status: &'a Status) -> Option<&'a String> {
-    let absent = status.hosts.iter().map(|host| &host.name).find(|host| !status.view.contains(host));
-    absent.filter(|_| !run.members.is_empty() && stayed(run, status).next().is_none())
+    absent(status).filter(|_| !run.members.is_empty() && stayed(run, status).next().is_none())
+}
+
+fn absent(status: &Status) -> Option<&String> {
+    status.hosts.iter().map(|host| &host.name).find(|host| !status.view.contains(host))
+}
+
+/// How many names of questions to skip, because an absent host may have used them in a run with the same number. That host may skip too, so
+/// each host has an amount of its own.
+fn unseen_answers(status: &Status) -> u32 {
+    let own = (1..).zip(&status.hosts).find(|(_, host)| host.name == status.host);
+    absent(status).and(own).map_or(0, |(place, _)| place * ANSWERS_MAX)
 }
 
 /// Lets each remaining step that must not run twice count as interrupted.
