@@ -99,10 +99,12 @@ units() {
     [ "$target" = aarch64 ] || compiler=arm-linux-gnueabihf-gcc
     linker=$compiler
     [ "$target" = armv7 ] || linker=rust-lld
+    sh tests/tool.sh cargo-nextest || return 1
+    # Under QEMU a test cannot start itself again to be alone. With nextest it has a process of its own anyway.
     env "CARGO_TARGET_${upper}_RUNNER=$(emulator "$target")" "CC_$lower=$compiler" \
         "CARGO_TARGET_${upper}_LINKER=$linker" "CARGO_TARGET_${upper}_RUSTFLAGS=-Ctarget-feature=+crt-static" \
-        PROPTEST_CASES="${PROPTEST_CASES:-32}" \
-        cargo test --quiet --locked --target "$(triple "$target")" -p palisade-proto -p palisade-ladder -p palisade-core \
+        PROPTEST_CASES="${PROPTEST_CASES:-32}" PALISADE_TEST_IS_ALONE=yes \
+        cargo nextest run --no-fail-fast --locked --target "$(triple "$target")" -p palisade-proto -p palisade-ladder -p palisade-core \
         --features palisade-proto/seal --lib --tests
 }
 
