@@ -15,6 +15,7 @@ mod orders;
 mod past_harm;
 mod plan_steps;
 mod reload;
+mod service_watchdog;
 mod setup;
 mod since;
 mod slow;
@@ -52,6 +53,7 @@ use clock::{Alarm, Clock};
 use input::{Input, Signals};
 use orders::Orders;
 use plan_steps::{Phase, PlanSteps};
+use service_watchdog::ServiceWatchdog;
 use setup::Setup;
 use since::SinceFile;
 use slow::{Commands, Control, Events};
@@ -162,6 +164,7 @@ fn begin(config: &Path, stored: Option<std::os::fd::OwnedFd>) -> Result<ExitCode
             journal_trouble: None,
             journal_refused: None,
             watchdog,
+            service_watchdog: ServiceWatchdog::new(systemd::watchdog_interval(), Clock::new().now()),
             commands,
             events,
             durable,
@@ -221,6 +224,7 @@ struct Agent {
     /// The last record that it did not take, and when.
     journal_refused: Option<(String, tokio::time::Instant)>,
     watchdog: WatchdogHandle,
+    service_watchdog: ServiceWatchdog,
     commands: Commands,
     events: Events,
     durable: tokio::sync::mpsc::Receiver<crate::journal::Durable>,

@@ -68,9 +68,9 @@ pub(crate) fn alive() {
     }
 }
 
-/// How often systemd wants to hear [`alive`]: half of what it allows. `None`: it does not.
+/// How often systemd wants to hear [`alive`]: a fifth of what it allows, so that a stall may last nearly all of it. `None`: it does not.
 pub(crate) fn watchdog_interval() -> Option<Duration> {
-    sd_notify::watchdog_enabled().map(|allowed| allowed / 2)
+    sd_notify::watchdog_enabled().map(|allowed| allowed / 5)
 }
 
 /// Whether systemd has taken it, if it runs us.
@@ -248,7 +248,7 @@ mod tests {
         systemctl(&["restart", UNIT]);
         systemctl(&["stop", UNIT]);
         let said = fs::read_to_string(SAID).unwrap();
-        let expected = "kept: none\nwatchdog: 15s\nend: restart\nkept: hello\nwatchdog: 15s\nend: stop\n";
+        let expected = "kept: none\nwatchdog: 6s\nend: restart\nkept: hello\nwatchdog: 6s\nend: stop\n";
         assert_eq!(said, expected);
     }
 

@@ -330,6 +330,9 @@ impl Agent {
             self.warm = warm;
         }
         let now_us = self.clock.now_us();
+        if self.service_watchdog.is_due(Time(now_us / 1000), &mut self.events.signs_of_life) {
+            crate::systemd::alive();
+        }
         if now_us.saturating_sub(self.alarms_seen_us) >= STATE_US {
             self.tell_own_alarms(now_us);
         }

@@ -74,6 +74,8 @@ pub(crate) struct Events {
     pub(crate) answers: mpsc::Receiver<Input>,
     pub(crate) requests: mpsc::Receiver<ApiRequest>,
     pub(crate) control: mpsc::Receiver<ControlReply>,
+    /// This thread puts a new one in as soon as it can.
+    pub(crate) signs_of_life: mpsc::Receiver<()>,
 }
 
 /// A request of the run loop to this thread.
@@ -162,6 +164,7 @@ pub(crate) fn spawn(runtime: Runtime, start: Start) -> io::Result<(Commands, Eve
     let (requests, asked_requests) = mpsc::channel(api::REQUESTS);
     let (control, controlled) = mpsc::channel(CONTROL_MAX);
     let (replies_to_control, control_replies) = mpsc::channel(CONTROL_MAX);
+    let (lives, signs_of_life) = mpsc::channel(1);
     let (end, ended) = oneshot::channel();
     let name = start.cluster.host(start.me.host).map_or("", |host| &host.name);
     let teller = telemetry::Teller { host: name.to_owned(), life: start.me.life.to_string() };
@@ -220,7 +223,7 @@ pub(crate) fn spawn(runtime: Runtime, start: Start) -> io::Result<(Commands, Eve
         tokio::spawn(api::serve(listener, Arc::clone(&shared)));
         tokio::spawn(api::keep_forecast(Arc::clone(&shared), has_news));
         tokio::spawn(api::follow_restores(Arc::clone(&shared), heads, for_restores));
-        tokio::spawn(stay_alive(counters.clone()));
+        tokio::spawn(async move { while lives.send(()).await.is_ok() {} });
         let spool = Spooling { dir: spool_dir, seat: Some(seat), keeper: None };
         let sessions = Vec::new();
         let listening = Listening { shared: Arc::new(shared.for_monitoring()), at: None, task: None };
@@ -272,21 +275,9 @@ pub(crate) fn spawn(runtime: Runtime, start: Start) -> io::Result<(Commands, Eve
         answers: heard_answers,
         requests: asked_requests,
         control: control_replies,
+        signs_of_life,
     };
     Ok((commands, events, ended))
-}
-
-/// Feeds systemd's service watchdog for as long as the run loop turns.
-async fn stay_alive(counters: Arc<Counters>) {
-    let Some(every) = systemd::watchdog_interval() else { return };
-    let mut seen = 0;
-    loop {
-        tokio::time::sleep(every).await;
-        let turns = counters.turns.value();
-        if std::mem::replace(&mut seen, turns) != turns {
-            systemd::alive();
-        }
-    }
 }
 
 struct Controller {
