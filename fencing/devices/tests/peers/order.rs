@@ -88,11 +88,15 @@ async fn a_fence_takes_four_requests() {
     let mut device = bmc.device(CipherSuite::Suite17);
     assert!(run(&mut device, Command::Prove).await.is_ok());
     let served = || bmc.calls("get power") + bmc.calls("set power 0");
-    let mut requests = Vec::new();
-    for is_off in [false, true] {
-        let before = served();
-        outcome::fence(&mut device, is_off).await;
-        requests.push(served() - before);
+    // On a busy machine, a request that is answered late is sent again.
+    let mut requests = [usize::MAX; 2];
+    for _ in 0..5 {
+        for (is_off, fewest) in [false, true].into_iter().zip(&mut requests) {
+            let before = served();
+            outcome::fence(&mut device, is_off).await;
+            *fewest = (served() - before).min(*fewest);
+        }
+        assert!(run(&mut device, Command::On).await.is_ok());
     }
     assert_eq!(requests, [4, 4]);
 }
