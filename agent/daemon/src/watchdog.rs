@@ -272,26 +272,26 @@ impl<D: Device> Watchdog<D> {
         self.device.keep_alive().map_err(self.at("cannot feed the watchdog"))
     }
 
-    /// Stops it. On an error it still runs, and comes back to be fed or tried again.
+    /// Feeds it, and stops it. On an error it still runs, and comes back to be tried again.
     pub fn disarm(mut self) -> Result<(), (Self, WatchdogError)> {
-        match self.device.write(b"V") {
-            Ok(()) => {
-                // The magic close waits for the last descriptor, which a busy systemd may keep for longer than the time-out. It remains
-                // for a driver that refuses this.
-                drop(self.device.disable());
-                Ok(())
-            }
-            Err(source) => {
-                let error = self.at("cannot stop the watchdog")(source);
-                Err((self, error))
-            }
-        }
+        // The magic close waits for the last descriptor, which a busy systemd may keep for longer than the time-out. It remains for a driver
+        // that does not know the request to stop.
+        let stopped = self.device.write(b"V").and_then(|()| match self.device.disable() {
+            Err(error) if is_unsupported(&error) => Ok(()),
+            answer => answer,
+        });
+        stopped.map_err(self.at("cannot stop the watchdog")).map_err(|error| (self, error))
     }
 
     fn at(&self, step: &'static str) -> impl FnOnce(io::Error) -> WatchdogError {
         let device = self.path.clone();
         move |source| WatchdogError::Device { device, step, source }
     }
+}
+
+/// The answers of the watchdog core and of other drivers to a request that the device does not have.
+fn is_unsupported(error: &io::Error) -> bool {
+    matches!(error.raw_os_error(), Some(libc::EOPNOTSUPP | libc::ENOTTY))
 }
 
 fn whole_seconds(timeout: Duration) -> u32 {
@@ -353,8 +353,7 @@ impl Device for Kernel {
 
     fn pretimeout_s(&self) -> io::Result<u32> {
         match self.integer(0, ioctls::get_pretimeout) {
-            // The answers of the watchdog core and of other drivers for a device without this value.
-            Err(error) if matches!(error.raw_os_error(), Some(libc::EOPNOTSUPP | libc::ENOTTY)) => Ok(0),
+            Err(error) if is_unsupported(&error) => Ok(0),
             answer => answer,
         }
     }

@@ -19,6 +19,8 @@ pub(super) const DEVICE: &str = "/run/watchdog0";
 
 /// While this file exists on a host, its watchdog answers as usual, and resets nothing.
 const BROKEN: &str = "/run/watchdog-is-broken";
+/// While this file exists on a host, its watchdog refuses to stop.
+const STUCK: &str = "/run/watchdog-cannot-stop";
 
 // From `linux/fuse.h`: the kinds of requests, and the length of their header.
 const GETATTR: u32 = 3;
@@ -146,6 +148,7 @@ impl Watchdog {
             }
             RELEASE => {
                 self.is_open = false;
+                self.stops_at_close &= !Path::new(STUCK).exists();
                 // As in the kernel, a device that is already stopped keeps its `V`.
                 self.fed =
                     self.fed.filter(|_| !std::mem::take(&mut self.stops_at_close)).map(|_| Instant::now());
@@ -158,6 +161,7 @@ impl Watchdog {
                 }
                 let data = match number {
                     0 => padded(&[OPTIONS], 10),
+                    4 if Path::new(STUCK).exists() => return Err(nix::libc::EPERM),
                     // `WDIOC_SETOPTIONS` is declared as a read, so FUSE does not pass its option on.
                     4 => {
                         self.fed = None;

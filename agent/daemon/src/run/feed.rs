@@ -333,6 +333,7 @@ impl Agent {
         if self.service_watchdog.is_due(Time(now_us / 1000), &mut self.events.signs_of_life) {
             crate::systemd::alive();
         }
+        self.watchdog.repeat_refused_stop(Time(now_us / 1000));
         if now_us.saturating_sub(self.alarms_seen_us) >= STATE_US {
             self.tell_own_alarms(now_us);
         }

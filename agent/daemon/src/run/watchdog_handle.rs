@@ -20,6 +20,8 @@ use crate::watchdog::{self, STORED_NAME, Tested, Trial, Watchdog, WatchdogError,
 
 /// A feeder that has not started is asked for again after this time.
 const FEEDER_RETRY: Duration = Duration::secs(10);
+/// A quarter of the shortest time-out of a device, because each try to stop it also feeds it.
+const STOP_RETRY: Duration = Duration::ms(250);
 
 /// SAFE-4: a suspend stops the watchdog. systemd refuses it while this file exists (`systemd/palisade.sleep`).
 const ARMED: &str = "/run/palisade/watchdog-is-armed";
@@ -47,6 +49,9 @@ pub(super) struct WatchdogHandle {
     feeder_asked: Option<Time>,
     /// Whether it had to be asked for again.
     is_feeder_overdue: bool,
+    /// Why it still runs, although the engine has had it stopped.
+    refused_stop: Option<WatchdogError>,
+    next_stop: Time,
 }
 
 impl WatchdogHandle {
@@ -77,6 +82,8 @@ impl WatchdogHandle {
             refuses_short: false,
             feeder_asked: None,
             is_feeder_overdue: false,
+            refused_stop: None,
+            next_stop: Time(0),
         };
         handle.adopted = handle.adopt(stored, saved.watchdog_armed && !saved.watchdog_outdated);
         Ok(handle)
@@ -163,6 +170,8 @@ impl WatchdogHandle {
             self.disarm();
             return Some(Input::Watchdog(Err(why)));
         }
+        // SAFE-4: from now on, only the engine has it fed.
+        self.refused_stop = None;
         if let Tested::PassedOnlyShort(short) = self.tested {
             self.short = Some(short);
         }
@@ -266,7 +275,10 @@ impl WatchdogHandle {
 
     /// The alarms about a device that runs.
     pub(super) fn alarms(&self) -> impl Iterator<Item = (AlarmCode, String)> {
-        let failed = self.feeder_alarm().map(|what| (AlarmCode::WatchdogFailed, what));
+        let refused = self.refused_stop.as_ref().map(|error| {
+            format!("{error}. The agent goes on feeding it, so a stop of the agent resets this host. Use another watchdog")
+        });
+        let failed = refused.or_else(|| self.feeder_alarm()).map(|what| (AlarmCode::WatchdogFailed, what));
         failed.into_iter().chain(self.test_alarm().map(|what| (AlarmCode::WatchdogUntested, what)))
     }
 
@@ -300,13 +312,24 @@ impl WatchdogHandle {
         drop(self.deadline.write(Deadline::NONE));
         self.kill_feeder();
         if let Err((open, error)) = open.disarm() {
-            tracing::error!(%error, "the watchdog cannot be stopped, and will reset this host");
-            self.open = Some(open);
+            if self.refused_stop.is_none() {
+                tracing::error!(%error, "the watchdog cannot be stopped, and resets this host when the agent ends");
+            }
+            (self.open, self.refused_stop) = (Some(open), Some(error));
             return;
         }
+        self.refused_stop = None;
         allow_sleep();
         if let Err(error) = systemd::forget(STORED_NAME) {
             tracing::warn!(%error, "cannot tell systemd that the watchdog was stopped");
+        }
+    }
+
+    /// Call it in each turn. No host relies on a device that the engine has had stopped, so it may be fed without a quorum.
+    pub(super) fn repeat_refused_stop(&mut self, now: Time) {
+        if self.refused_stop.is_some() && now >= self.next_stop {
+            self.next_stop = now.after(STOP_RETRY);
+            self.disarm();
         }
     }
 

@@ -50,6 +50,7 @@ struct Fake {
     pretimeout_s: Cell<u32>,
     keeps_pretimeout: bool,
     write_fails: bool,
+    disable_error: Option<i32>,
     done: Rc<RefCell<Vec<String>>>,
 }
 
@@ -62,6 +63,7 @@ impl Fake {
             pretimeout_s: Cell::new(0),
             keeps_pretimeout: false,
             write_fails: false,
+            disable_error: None,
             done: Rc::default(),
         }
     }
@@ -98,7 +100,7 @@ impl Device for Fake {
     }
     fn disable(&self) -> io::Result<()> {
         self.note("disable".into());
-        Ok(())
+        self.disable_error.map_or(Ok(()), |number| Err(io::Error::from_raw_os_error(number)))
     }
     fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.note(format!("write {bytes:?}"));
@@ -175,11 +177,14 @@ fn a_device_that_is_refused_is_stopped() {
 
 #[test]
 fn a_stop_that_fails_gives_the_device_back() {
-    let fake = Fake { write_fails: true, ..Fake::new() };
-    let watchdog = Watchdog::arm(fake.clone(), Path::new(PATH), Duration::from_secs(10)).unwrap();
-    let (watchdog, error) = watchdog.disarm().map(drop).unwrap_err();
-    assert!(error.to_string().contains("/dev/watchdog7: cannot stop"));
-    watchdog.feed().unwrap();
+    let disarm = |fake| Watchdog::arm(fake, Path::new(PATH), Duration::from_secs(10)).unwrap().disarm();
+    let answering = |number| Fake { disable_error: Some(number), ..Fake::new() };
+    for fake in [Fake { write_fails: true, ..Fake::new() }, answering(libc::EBUSY), answering(libc::EPERM)] {
+        let (watchdog, error) = disarm(fake).unwrap_err();
+        assert!(error.to_string().contains("/dev/watchdog7: cannot stop"));
+        watchdog.feed().unwrap();
+    }
+    assert!(disarm(answering(libc::ENOTTY)).is_ok(), "the magic close stops it");
 }
 
 #[test]
