@@ -222,6 +222,27 @@ fn a_partial_backup_is_incomplete_also_if_its_repository_is_lost_in_that_run() {
 
 #[test]
 #[ignore = "needs root and restic"]
+fn a_partial_backup_is_incomplete_also_if_its_job_is_killed_before_the_mark() {
+    let host = proven_host();
+    host.shell(&format!(
+        r#"touch /run/shop/broken; mount --bind /proc/{}/mem /run/shop/broken
+        restic=$(command -v restic); cp $restic DIR/restic
+        printf '#!/bin/sh\ncase " $* " in *" tag "*) kill -KILL $PPID; exit; esac; exec DIR/restic "$@"' >DIR/kills
+        chmod +x DIR/kills; mount --bind DIR/kills $restic
+        ! {} backup run shop; umount $restic /run/shop/broken"#,
+        std::process::id(),
+        env!("CARGO_BIN_EXE_palisade")
+    ));
+    let marked = || host.shell("restic -r DIR/first snapshots | grep -c incomplete || true");
+    assert_eq!(marked(), "0\n");
+    let said = host.palisade("restore shop --as /run/copy --yes");
+    assert!(said.contains("is passed over, because it is incomplete"), "{said}");
+    host.palisade("backup run shop");
+    assert_eq!(marked(), "1\n");
+}
+
+#[test]
+#[ignore = "needs root and restic"]
 fn a_mark_that_a_lock_has_kept_out_reaches_the_repository_later() {
     let host = proven_host();
     let (palisade, me) = (env!("CARGO_BIN_EXE_palisade"), std::process::id());

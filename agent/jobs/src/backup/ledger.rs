@@ -72,7 +72,7 @@ pub(super) struct Stored {
     /// The backup that has last passed a proof. It is kept even if a later proof fails, because that may be the fault of the `check`.
     pub(super) last_passed_ms: Option<u64>,
     incomplete_ms: BTreeSet<u64>,
-    /// The failed runs after which the repository did not answer. A backup with such a time is incomplete.
+    /// The failed runs whose backups could not be looked up. A backup with such a time is incomplete.
     pub(super) failed_runs_ms: Vec<RangeInclusive<u64>>,
     pub(super) holds: Holds,
     /// The backups whose last proof has failed.

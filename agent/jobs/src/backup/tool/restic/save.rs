@@ -18,6 +18,7 @@ use crate::backup::sources;
 use crate::backup::swap::SET_ASIDE;
 use crate::job::Stopped;
 use crate::run::Run;
+use crate::time;
 
 /// The inputs of the agent's decisions, a part of the journal: large, and replaced while they are read.
 const RECORDING: &str = "/var/lib/palisade/journal/recording";
@@ -101,6 +102,18 @@ impl Restic<'_> {
         format!("the backup is incomplete: {why}").into()
     }
 
+    /// Notes that the running backup is incomplete before restic stores it, because the job may be killed in between. restic dates a snapshot
+    /// by its own start.
+    fn note_unread(&self, begun_ms: u64) {
+        let run_ms = begun_ms..=time::now_ms();
+        // It is noted again after the run.
+        drop(Ledger::change(self.backup, None, |ledger| {
+            let stored = ledger.stored_mut(self.backup, &self.repository.place);
+            stored.note_failed_run(run_ms.clone());
+            stored.has_new_marks = true;
+        }));
+    }
+
     pub(super) fn back_up(&self, earlier: &[Snapshot], run: &Run<'_>) -> Result<Saved, Stopped> {
         let (paths, mut command) = (&self.backup.paths, self.backup_command(earlier)?);
         // By itself, restic would compare the files with the last backup of any cluster.
@@ -121,6 +134,7 @@ impl Restic<'_> {
         command.arg("--").args(paths);
 
         let (mut saved, mut unread, mut has_vanished) = (None, Vec::new(), false);
+        let begun_ms = time::now_ms();
         let ended =
             self.when_unlocked(run, PATIENCE, &mut command, &mut |line| match serde_json::from_str(line) {
                 Ok(Line::Status { bytes_done, total_bytes }) => run.count(SAVING, bytes_done, total_bytes),
@@ -129,7 +143,10 @@ impl Restic<'_> {
                 Ok(Line::Error { during: Phase::Scan, .. }) => {}
                 Ok(Line::Error { error, item, .. }) if is_gone(&error, &item) => has_vanished = true,
                 Ok(Line::Error { error, item, .. }) => {
-                    unread.extend((unread.len() < UNREAD_MAX).then(|| why_unread(&error, &item, line)))
+                    if unread.is_empty() {
+                        self.note_unread(begun_ms);
+                    }
+                    unread.extend((unread.len() < UNREAD_MAX).then(|| why_unread(&error, &item, line)));
                 }
                 Ok(Line::Other) | Err(_) => {}
             })?;
