@@ -59,7 +59,7 @@ impl Order<'_> {
             members: members(status),
             restores: point.cloned(),
             takes_time: false,
-            answers: unseen_answers(status),
+            answers: past_unseen_answers(0, status),
             ends_on: None,
             within_ms: None,
             has_mains: false,
@@ -130,7 +130,7 @@ pub(super) fn take_over(
         // The previous members stay in the run until the next change has outranked the absent host.
         Some(absent) => {
             doubt(&mut run, steps, absent);
-            run.answers = run.answers.saturating_add(unseen_answers(status));
+            run.answers = past_unseen_answers(run.answers, status);
         }
         None => run.members = members(status),
     }
@@ -154,11 +154,14 @@ fn absent(status: &Status) -> Option<&String> {
     status.hosts.iter().map(|host| &host.name).find(|host| !status.view.contains(host))
 }
 
-/// How many names of questions to skip, because an absent host may have used them in a run with the same number. That host may skip too, so
-/// each host has an amount of its own.
-fn unseen_answers(status: &Status) -> u32 {
+/// Skips the names of questions that an absent host may have used in a run with the same number. That host may skip too, so each host goes on
+/// at numbers of its own.
+fn past_unseen_answers(answers: u32, status: &Status) -> u32 {
     let own = (1..).zip(&status.hosts).find(|(_, host)| host.name == status.host);
-    absent(status).and(own).map_or(0, |(place, _)| place * ANSWERS_MAX)
+    let round = ANSWERS_MAX * u32::try_from(status.hosts.len()).unwrap_or(1);
+    absent(status).and(own).map_or(answers, |(place, _)| {
+        answers.div_ceil(round).saturating_mul(round).saturating_add(place * ANSWERS_MAX)
+    })
 }
 
 /// Lets each remaining step that must not run twice count as interrupted.
@@ -278,4 +281,27 @@ impl<'a> Progress<'a> {
 
 fn members(status: &Status) -> BTreeMap<String, String> {
     lives(status).map(|(host, life)| (host.clone(), life.clone())).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use palisade_client::status::HostStatus;
+
+    use super::*;
+
+    #[test]
+    fn hosts_that_do_not_meet_never_skip_to_the_same_name() {
+        let skips = |me: &str| {
+            let hosts = ["a", "b"].map(|name| HostStatus { name: name.to_owned(), ..HostStatus::default() });
+            let status = Status {
+                host: me.to_owned(),
+                view: vec![me.to_owned()],
+                hosts: hosts.into(),
+                ..Status::default()
+            };
+            let first = past_unseen_answers(0, &status);
+            [first, past_unseen_answers(first, &status), past_unseen_answers(first + 1, &status)]
+        };
+        assert_eq!([skips("a"), skips("b")], [[1000, 3000, 3000], [2000, 4000, 6000]]);
+    }
 }
