@@ -114,10 +114,11 @@ fn restore(
         .transpose()
         .map_err(|error| failed("--as", &error))?;
     let wanted = options.wanted(backup, other.as_deref())?;
-    let (mut last, mut may_have_more_log) = (String::new(), false);
+    let (mut last, mut of_first) = (String::new(), String::new());
     for (tried, restore) in Restore::of_each(backup, wanted, run).enumerate() {
         if tried > 0 {
             eprintln!("warning: {last}. Trying the second repository");
+            of_first = format!(". With the first repository: {last}");
             run.clean_up().map_err(Failure::failed)?;
         }
         let restore = match restore {
@@ -150,10 +151,6 @@ fn restore(
         };
         record(format!("has begun, {}", by_operator(options.reason.as_deref())));
         match with_progress(|| restore.fetch(run)) {
-            Ok(Fetched { gap: Some(gap), .. }) if may_have_more_log && other.is_none() => {
-                last =
-                    format!("{gap}. To restore this data, add --repository {}", restore.snapshot.repository);
-            }
             Ok(fetched) => {
                 let placed = put_in_place(options, &restore, &fetched, live, run);
                 record(match &placed {
@@ -164,11 +161,9 @@ fn restore(
             }
             Err(why) => last = why.to_string(),
         }
-        // The repository that has failed may reach further than the next one.
-        may_have_more_log = backup.settings.archives();
         record(format!("has failed: {last}"));
     }
-    Err(Failure::failed(format!("nothing was restored: {last}")))
+    Err(Failure::failed(format!("nothing was restored: {last}{of_first}")))
 }
 
 fn put_in_place(

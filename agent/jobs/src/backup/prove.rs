@@ -111,6 +111,7 @@ fn prove(
             &Fetch {
                 is_whole: true,
                 salvages: false,
+                is_either: false,
                 snapshot,
                 at: None,
                 path,

@@ -253,6 +253,7 @@ impl<'a> Restore<'a> {
             destination: &place.target,
             is_whole: self.is_whole,
             salvages: self.wanted.salvages,
+            is_either: self.wanted.which.repository.is_none() && self.backup.settings.repositories.len() > 1,
         };
         let tool = self.tool.as_ref();
         let fetched = repository::read(self.backup, tool, self.lock.as_ref(), || {

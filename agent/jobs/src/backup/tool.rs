@@ -181,6 +181,8 @@ pub(super) struct Fetch<'a> {
     pub(super) is_whole: bool,
     /// The tool goes on past damaged data, if it can.
     pub(super) salvages: bool,
+    /// There are two repositories, and the operator has named neither.
+    pub(super) is_either: bool,
 }
 
 /// What a restore has brought back.

@@ -15,7 +15,7 @@ use super::timelines::position;
 use crate::backup::database::scratch::{Replayed, Scratch};
 use crate::backup::database::{give, read_file, write_as_postgres};
 use crate::backup::prove;
-use crate::backup::tool::{Fetch, Fetched};
+use crate::backup::tool::{Fetch, Fetched, Tool as _};
 use crate::job::Stopped;
 use crate::run::Run;
 use crate::trouble::Trouble;
@@ -186,14 +186,11 @@ impl PgBackRest<'_> {
         });
         // Another moment than the wanted one is a failure, and the other repository may have the right one. A copy of the newest data
         // replaces nothing, so it has all that comes before the gap.
-        if let Some(gap) = gap.as_ref().filter(|_| (fetch.at.is_some() || is_live(fetch)) && !fetch.salvages)
-        {
+        let (salvages, place) = (fetch.salvages && !fetch.is_either, &self.repository.place);
+        if let Some(gap) = gap.as_ref().filter(|_| (fetch.at.is_some() || is_live(fetch)) && !salvages) {
             return Err(Stopped::failed(
                 gap.cause,
-                format!(
-                    "{gap}. To restore all data before the gap, add --salvage --repository {}",
-                    self.repository.place
-                ),
+                format!("{gap}. To restore all data before the gap, add --salvage --repository {place}"),
             ));
         }
         let short = || {
@@ -207,13 +204,36 @@ impl PgBackRest<'_> {
             )),
         }
         };
-        let other = self.backup.settings.repositories.iter().find(|one| one.place != self.repository.place);
-        let other =
-            other.map(|one| format!(". The repository {} may have more", one.place)).unwrap_or_default();
-        Ok((
-            reached,
-            gap.or_else(|| short().map(Trouble::from)).map(|gap| gap.reworded(|gap| format!("{gap}{other}"))),
-        ))
+        let Some(why) = gap.or_else(|| short().map(Trouble::from)) else { return Ok((reached, None)) };
+        let Some(other) = Self::all(self.backup).find(|other| other.repository.place != *place) else {
+            return Ok((reached, Some(why)));
+        };
+        let why =
+            why.reworded(|why| format!("{why}. The repository {} may have more", other.repository.place));
+        if fetch.is_either && self.gives_way_to(&other, fetch, run) {
+            return Err(why
+                .reworded(|why| format!("{why}. To restore this data, add --repository {place}"))
+                .into());
+        }
+        Ok((reached, Some(why)))
+    }
+
+    /// Whether data that ends too early is refused for the sake of the other repository. The first one gives way if the second one reaches
+    /// further. The second one replaces live data only if the first one is known to reach no further.
+    fn gives_way_to(&self, other: &Self, fetch: &Fetch<'_>, run: &Run<'_>) -> bool {
+        // The other one is asked first, because the log of a running database grows meanwhile.
+        let has_more =
+            other.end_of_log(&Run::for_quick_questions()).map(|end| Some(end) > self.end_of_log(run));
+        match self
+            .backup
+            .settings
+            .repositories
+            .first()
+            .is_some_and(|first| first.place == self.repository.place)
+        {
+            true => has_more == Some(true),
+            false => is_live(fetch) && has_more != Some(false),
+        }
     }
 }
 
