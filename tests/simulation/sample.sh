@@ -10,9 +10,13 @@ case $1 in
     all) options=$(seeds 20000) ;;
     harmless) options="$(seeds 300) --plot $1" ;;
     sites | large-sites | guests) options="$(seeds 5000) --plot $1" ;;
-    borne | delayed | single) options="$(seeds 100000) --plot $1" ;;
+    single | forecast) options="$(seeds 100000) --plot $1" ;;
     disks) options="$(seeds 20000) --plot $1" ;;
-    copied-guests | forecast) options="$(seeds 100000) --plot $1" ;;
+    # 100,000 seeds of these take over an hour of processor time, so each has four pieces.
+    borne.[1-4] | delayed.[1-4] | copied-guests.[1-4])
+        first=$((first + ${1#*.} * 25000))
+        options="$(seeds 25000) --plot ${1%.*}"
+        ;;
     # One seed in five has such watchdogs.
     short-watchdogs) options="$(seeds 25000) --plot sites --short-watchdogs" ;;
     stories) options="--stories 900" ;;
