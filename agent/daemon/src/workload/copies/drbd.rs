@@ -12,6 +12,7 @@ use tokio::net::UnixStream;
 use tokio::sync::Mutex;
 
 use super::link::{BEGIN_TIMEOUT, Keeper, NoAnswer, RETRY_DELAY, send};
+use super::silence::Progress;
 use super::{Copied, program};
 use crate::workload::command::{Command, LSB};
 use crate::workload::driver::{Connect, Drive, Driver, Host, Limits, Of, StartError};
@@ -30,6 +31,7 @@ pub(super) struct SharedKeeper {
     starting: Mutex<()>,
     /// When the thread of any resource was last known not to hang.
     answered: std::sync::Mutex<Instant>,
+    progress: std::sync::Mutex<Progress>,
 }
 
 impl SharedKeeper {
@@ -48,6 +50,7 @@ impl SharedKeeper {
             socket,
             starting: Mutex::new(()),
             answered: Instant::now().into(),
+            progress: Progress::default().into(),
         }
     }
 
@@ -67,11 +70,21 @@ impl SharedKeeper {
         *self.answered.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
     }
 
+    /// Call it while the thread of a resource is silent.
+    pub(super) fn note_progress(&self, pid: i32) {
+        let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
+        self.progress.lock().unwrap_or_else(PoisonError::into_inner).note(&stat, Instant::now());
+    }
+
     /// The resources go on meanwhile, and the agent starts the program again. If only some hang, the cause is their disk.
+    ///
+    /// After a boot, all threads may be busy for long. A `drbdsetup` that is killed while it starts a thread of the kernel then blocks
+    /// every later one until the next boot (`drbd_thread_start`).
     pub(super) async fn kill_if_all_hang(&self) {
         let _only_one = self.starting.lock().await;
         if self.answered.lock().unwrap_or_else(PoisonError::into_inner).elapsed()
             < SIGN_OF_LIFE_INTERVAL * 3 / 2
+            || self.progress.lock().unwrap_or_else(PoisonError::into_inner).goes_on(Instant::now())
         {
             return;
         }

@@ -306,7 +306,7 @@ impl Link {
             tokio::select! {
                 _ = signs.tick() => {
                     silence.grow();
-                    self.watch(id, &silence, reports).await;
+                    self.watch(id, pid, &silence, reports).await;
                 }
                 command = commands.recv() => match command {
                     Some(command) => self.pass_on(stream, &command).await?,
@@ -344,7 +344,13 @@ impl Link {
     }
 
     /// Reports a program that hangs, and its return. A program of one part is not killed, because its database would end with it.
-    async fn watch(&self, id: WorkloadId, silence: &Silence, reports: &mpsc::Sender<Report>) {
+    async fn watch(
+        &self,
+        id: WorkloadId,
+        pid: Option<i32>,
+        silence: &Silence,
+        reports: &mpsc::Sender<Report>,
+    ) {
         let (hangs, news, keeper) = {
             let mut state = self.state();
             // A command has a time limit of its own.
@@ -359,11 +365,11 @@ impl Link {
             }
             drop(reports.send(Report::Details(id, Box::new(details))).await);
         }
-        match keeper {
-            Some(Keeper::Shared(keeper, _)) if hangs => keeper.kill_if_all_hang().await,
-            Some(Keeper::Shared(keeper, _)) => keeper.note_answer(),
-            Some(Keeper::Own(_)) | None => {}
+        let Some(Keeper::Shared(keeper, _)) = keeper else { return };
+        if let Some(pid) = pid.filter(|_| silence.has_begun()) {
+            keeper.note_progress(pid);
         }
+        if hangs { keeper.kill_if_all_hang().await } else { keeper.note_answer() }
     }
 
     async fn hear(&self, id: WorkloadId, message: CopyMessage, reports: &mpsc::Sender<Report>) {

@@ -9,6 +9,9 @@ use crate::lab::trouble::{Context, Result};
 
 /// The first `drbdadm primary` stops the keeper, and takes effect only much later.
 const HANGS: &str = r#"#!/bin/sh\n[ $1 = primary ] && mkdir /tmp/hung && kill -STOP $PPID && sleep 600\nexec /sbin/real "$@"\n"#;
+/// Each step that attaches the disk takes so long that the keeper is silent for 45 s.
+const IS_SLOW: &str =
+    r#"#!/bin/sh\ncase $1 in new-resource | new-minor | attach) sleep 15; esac\nexec /sbin/real "$@"\n"#;
 const IS_REFUSED: &str = "palisade status | grep -q 'DRBD does not synchronise this disk'";
 
 pub(in crate::guests::checks) fn check(rack: &Rack) -> Result<()> {
@@ -16,6 +19,7 @@ pub(in crate::guests::checks) fn check(rack: &Rack) -> Result<()> {
     lose_receiver(&mut pair).during("a host is lost while it allows two primaries")?;
     refuse_for_a_while(&mut pair).during("DRBD refuses the standby for a while")?;
     keep_unrelated_data(&mut pair).during("the standby has unrelated data")?;
+    attach_slowly(&mut pair).during("the keeper is slow")?;
     hang_before_takeover(&mut pair).during("the keeper hangs before a takeover")?;
     hang_in_promotion(&mut pair).during("the keeper hangs in a promotion")
 }
@@ -50,6 +54,18 @@ fn keep_unrelated_data(pair: &mut Pair<'_>) -> Result<()> {
     pair.guest(standby)?.run(&while_down("drbdadm create-md --force shop && drbdadm up shop"))?;
     pair.repair()?;
     pair.has_all().map(drop)
+}
+
+/// A keeper whose tools make progress is not killed.
+fn attach_slowly(pair: &mut Pair<'_>) -> Result<()> {
+    let standby = 1 - pair.repair()?;
+    let keeper = pair.guest(standby)?.run(&format!(
+        "export PATH=/sbin:$PATH; kill -STOP {KEEPER} && drbdadm down shop && mv /sbin/drbdadm /sbin/real \
+         && printf '{IS_SLOW}' >/sbin/drbdadm && chmod 755 /sbin/drbdadm && kill -CONT {KEEPER} && echo {KEEPER}"
+    ))?;
+    let is_kept = format!("grep -qs keep-drbd /proc/{}/cmdline", keeper.trim());
+    pair.wait(standby, &format!("! {is_kept} || grep -q cs:Connected /proc/drbd"))?;
+    pair.guest(standby)?.run(&format!("mv /sbin/real /sbin/drbdadm && {is_kept}")).map(drop)
 }
 
 /// The engine waits for a report of the keeper before it starts the workload.
