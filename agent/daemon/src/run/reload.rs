@@ -24,6 +24,8 @@ pub(super) enum Cause {
     Asked,
     /// Another host has another configuration. The file is used only if that host has it, and only `[watchdog]` is new.
     OtherHost,
+    /// An operator has asked during a reading for another host, as `palisade push` does. That reading may be older than the file.
+    AskedMeanwhile,
 }
 
 impl Agent {
@@ -31,6 +33,10 @@ impl Agent {
     pub(super) fn begin_reload(&mut self, cause: Cause) -> Result<(), &'static str> {
         if self.leaving {
             return Err("the agent is stopping");
+        }
+        if (self.reloading, cause) == (Some(Cause::OtherHost), Cause::Asked) {
+            self.reloading = Some(Cause::AskedMeanwhile);
+            return Ok(());
         }
         if self.reloading.is_some() {
             return Err(
@@ -47,11 +53,16 @@ impl Agent {
 
     /// The configuration was read again: the engine judges it first, then every part follows.
     pub(super) fn reload(&mut self, setup: Result<Box<Setup>, String>, now: Time) {
-        if self.reloading.take() == Some(Cause::OtherHost)
-            && !setup.as_ref().is_ok_and(|setup| self.engine.is_watchdog_change_under_way(&setup.cluster))
-        {
-            return systemd::ready("configuration read");
-        }
+        let is_under_way =
+            setup.as_ref().is_ok_and(|setup| self.engine.is_watchdog_change_under_way(&setup.cluster));
+        let setup = match self.reloading.take() {
+            Some(Cause::OtherHost) if !is_under_way => return systemd::ready("configuration read"),
+            Some(Cause::AskedMeanwhile) => match self.begin_reload(Cause::Asked) {
+                Ok(()) => return,
+                Err(why) => Err(why.to_owned()),
+            },
+            Some(Cause::OtherHost | Cause::Asked) | None => setup,
+        };
         let taken = match setup {
             Ok(setup) => self.take_setup(*setup, now),
             Err(error) => {
