@@ -86,6 +86,11 @@ impl Support {
         *held = (*held).max(expires);
     }
 
+    /// Whether this heartbeat of this host has left less than a lease ago.
+    pub(crate) fn is_recent(&self, seq: Seq, now: Time) -> bool {
+        Self::expiry(&self.asks, seq, self.lease).is_some_and(|expires| now < expires)
+    }
+
     /// Counts a grant of the witness, by the same rule as that of a host.
     pub(crate) fn witness_granted(&mut self, seq: Seq) {
         let Some(expires) = Self::expiry(&self.witness_asks, seq, self.lease) else { return };

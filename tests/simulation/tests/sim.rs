@@ -46,7 +46,13 @@ fn seeds_of_harmless_histories_fence_nobody() {
 #[test]
 fn seeds_with_a_delay_bear_what_is_promised() {
     passes(sim::Plot::Borne, 0..40);
-    passes(sim::Plot::Delayed, 0..40);
+    let rare = [
+        // The only host that knows of an isolation reloads its configuration before it has told the victim.
+        212_355_151,
+        // The agent crashes after its order, and heartbeats of the victim arrive seconds after its power is off.
+        212_363_662,
+    ];
+    passes(sim::Plot::Delayed, (0..40).chain(rare));
 }
 
 /// I7: an order is repeated, its sender reboots, leaves or stands still, or no quorum is left.

@@ -92,7 +92,7 @@ impl Engine {
             let is_fenced =
                 |who| self.electorate.deaths().iter().any(|death| death.who == who && death.fenced);
             let has_power = spoke.is_some_and(|last| {
-                last.at >= from.after(self.timing().suspect) && !is_fenced(last.heartbeat.from)
+                last.at >= from.after(self.longest_delay(&last.heartbeat)) && !is_fenced(last.heartbeat.from)
             });
             let is_silent = spoke.is_none();
             let has_failed =
@@ -115,6 +115,13 @@ impl Engine {
                 self.begin_restore(host, Effect::Power, Incarnation::new(host, [0; 8]));
             }
         }
+    }
+
+    /// How long a heartbeat may have been on its way. One that echoes no recent heartbeat of this member can be older than the order.
+    fn longest_delay(&self, said: &Heartbeat) -> Duration {
+        let echo = said.echo_of(self.me.host).filter(|echo| echo.of == self.me && self.is_admitted());
+        let is_late = echo.is_some_and(|echo| !self.support.is_recent(echo.seq, self.now));
+        if is_late { RECENT_DEBT } else { self.timing().suspect }
     }
 
     /// SAFE-2: whether this host gives power back although it has no quorum. Only the return of that host may bring a quorum back.

@@ -60,6 +60,15 @@ impl Engine {
         }
     }
 
+    /// Whether this host keeps a life out of its view for a cut under another configuration. No heartbeat tells of such a cut, so this host
+    /// reports that it does not hear the life. Otherwise the other hosts could keep both in their view, and never vote for this host's.
+    pub(in crate::engine) fn shuns_untold(&self, who: Incarnation) -> bool {
+        self.is_admitted()
+            && self.electorate.is_cut(who)
+            && !self.electorate.is_cut_under(who, self.digest)
+            && self.quorum.candidates.iter().all(|candidate| candidate.who != who)
+    }
+
     /// This host and everybody who may stand in a view with it.
     pub(super) fn candidates(&mut self) -> Vec<Candidate> {
         let (me, suspect) = (self.me, self.timing().suspect);
