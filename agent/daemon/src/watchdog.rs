@@ -298,6 +298,9 @@ fn whole_seconds(timeout: Duration) -> u32 {
     u32::try_from(timeout.as_secs()).unwrap_or(u32::MAX)
 }
 
+/// From linux/watchdog.h.
+const WDIOS_DISABLECARD: libc::c_int = 1;
+
 /// A device of the kernel's watchdog API.
 #[derive(Debug)]
 pub struct Kernel(File);
@@ -367,8 +370,11 @@ impl Device for Kernel {
     }
 
     fn disable(&self) -> io::Result<()> {
-        const WDIOS_DISABLECARD: u32 = 1;
-        self.integer(WDIOS_DISABLECARD, ioctls::set_options).map(drop)
+        let mut option = WDIOS_DISABLECARD;
+        // SAFETY: the descriptor is open, and the ioctl reads the one integer behind the pointer.
+        let answer = unsafe { ioctls::set_options(self.0.as_raw_fd(), &raw mut option) }?;
+        // `i6300esb` refuses with a positive number, which the kernel passes on.
+        if answer == 0 { Ok(()) } else { Err(io::Error::from_raw_os_error(libc::EPERM)) }
     }
 
     fn write(&mut self, bytes: &[u8]) -> io::Result<()> {

@@ -25,6 +25,9 @@ const STOP_RETRY: Duration = Duration::ms(250);
 
 /// SAFE-4: a suspend stops the watchdog. systemd refuses it while this file exists (`systemd/palisade.sleep`).
 const ARMED: &str = "/run/palisade/watchdog-is-armed";
+/// SAFE-4: this file exists from a refused stop until one succeeds. `iTCO_wdt` switches the reset off before it refuses, and the kernel
+/// does not start a device again that it takes for running.
+const HALF_STOPPED: &str = "/run/palisade/watchdog-is-half-stopped";
 
 const HOW_TO_TEST: &str =
     "Run `systemctl stop palisade`, then `palisade check watchdog`, which resets this host";
@@ -118,6 +121,11 @@ impl WatchdogHandle {
             .map_err(|error| error.to_string())?;
         self.tested = self.trial.as_ref().map_or(Tested::Not, |trial| trial.says(watchdog));
         let device = watchdog.device.display();
+        if self.refused_stop.is_some() || Path::new(HALF_STOPPED).exists() {
+            return Err(format!(
+                "{device} has refused to stop, and may no longer reset this host. Reboot the host"
+            ));
+        }
         match self.tested {
             Tested::Not if watchdog.require_test => {
                 Err(format!("{device} has not passed its test on this machine. {HOW_TO_TEST}"))
@@ -276,7 +284,7 @@ impl WatchdogHandle {
     /// The alarms about a device that runs.
     pub(super) fn alarms(&self) -> impl Iterator<Item = (AlarmCode, String)> {
         let refused = self.refused_stop.as_ref().map(|error| {
-            format!("{error}. The agent goes on feeding it, so a stop of the agent resets this host. Use another watchdog")
+            format!("{error}. The agent goes on feeding it, but it may still reset this host. Use another watchdog")
         });
         let failed = refused.or_else(|| self.feeder_alarm()).map(|what| (AlarmCode::WatchdogFailed, what));
         failed.into_iter().chain(self.test_alarm().map(|what| (AlarmCode::WatchdogUntested, what)))
@@ -313,12 +321,17 @@ impl WatchdogHandle {
         self.kill_feeder();
         if let Err((open, error)) = open.disarm() {
             if self.refused_stop.is_none() {
-                tracing::error!(%error, "the watchdog cannot be stopped, and resets this host when the agent ends");
+                tracing::error!(%error, "the watchdog cannot be stopped, and may reset this host");
+                if let Err(error) = std::fs::File::create(HALF_STOPPED) {
+                    tracing::error!(%error, "cannot create {HALF_STOPPED}. Reboot this host before the agent restarts");
+                }
             }
             (self.open, self.refused_stop) = (Some(open), Some(error));
             return;
         }
         self.refused_stop = None;
+        // If the file stays, so does the alarm.
+        drop(Private.remove(Path::new(HALF_STOPPED)));
         allow_sleep();
         if let Err(error) = systemd::forget(STORED_NAME) {
             tracing::warn!(%error, "cannot tell systemd that the watchdog was stopped");
