@@ -15,7 +15,7 @@ use super::timelines::position;
 use crate::backup::database::scratch::{Replayed, Scratch};
 use crate::backup::database::{give, read_file, write_as_postgres};
 use crate::backup::prove;
-use crate::backup::tool::{Fetch, Fetched, Tool as _};
+use crate::backup::tool::{Fetch, Fetched};
 use crate::job::Stopped;
 use crate::run::Run;
 use crate::trouble::Trouble;
@@ -218,22 +218,28 @@ impl PgBackRest<'_> {
         Ok((reached, Some(why)))
     }
 
-    /// Whether data that ends too early is refused for the sake of the other repository. The first one gives way if the second one reaches
-    /// further. The second one replaces live data only if the first one is known to reach no further.
+    /// Whether data that ends too early is refused for the sake of the other repository. It replaces live data only if the other one is known
+    /// to reach no further. For a copy, the first one gives way to a second one that does reach further.
     fn gives_way_to(&self, other: &Self, fetch: &Fetch<'_>, run: &Run<'_>) -> bool {
         // The other one is asked first, because the log of a running database grows meanwhile.
-        let has_more =
-            other.end_of_log(&Run::for_quick_questions()).map(|end| Some(end) > self.end_of_log(run));
-        match self
-            .backup
-            .settings
-            .repositories
-            .first()
-            .is_some_and(|first| first.place == self.repository.place)
-        {
-            true => has_more == Some(true),
-            false => is_live(fetch) && has_more != Some(false),
+        let theirs = other.last_segment(fetch.at, &Run::for_quick_questions()).ok();
+        let has_more = theirs.map(|theirs| theirs > self.last_segment(fetch.at, run).ok().flatten());
+        let first = self.backup.settings.repositories.first();
+        match is_live(fetch) {
+            true => has_more != Some(false),
+            false => {
+                has_more == Some(true) && first.is_some_and(|first| first.place == self.repository.place)
+            }
         }
+    }
+
+    /// The position and the timeline at which the history of a moment ends in this repository. A later restore begins a timeline whose
+    /// segments have greater names, so those tell nothing about that moment.
+    fn last_segment(&self, at: Option<SystemTime>, run: &Run<'_>) -> Result<Option<(u64, u32)>, Stopped> {
+        let info = self.info(run)?;
+        let stored = Stored::list(self, &info, info.present(), run)?.with_timelines(run)?;
+        let history = stored.timelines.at(at.map(time::seconds), stored.size);
+        Ok(stored.last(&history).map(|position| (position, history.timeline())))
     }
 }
 
