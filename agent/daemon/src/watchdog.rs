@@ -192,21 +192,26 @@ impl Watchdog {
 impl<D: Device> Watchdog<D> {
     fn arm(device: D, path: &Path, timeout: Duration) -> Result<Self, WatchdogError> {
         let watchdog = Self { device, path: path.to_owned() };
-        // Setting a time-out that is right would only be one more feed after the check of the quorum.
-        let set = watchdog.check_settings(timeout).or_else(|_| watchdog.set_timeout(timeout));
-        match set.and_then(|()| watchdog.feed()) {
+        match watchdog.set_up(timeout) {
             Ok(()) => Ok(watchdog),
             Err(error) => {
                 // It runs since it was opened: a device that is refused is stopped, as far as it can be.
                 match watchdog.disarm() {
                     Ok(()) => Err(error),
                     Err((_, and_then)) => {
-                        tracing::error!(%and_then, "the agent can neither use nor stop the hardware watchdog, which will reset this host");
+                        tracing::error!(%and_then, "the hardware watchdog can be neither used nor stopped, and may reset this host");
                         Err(error)
                     }
                 }
             }
         }
+    }
+
+    /// Gives a device that was just opened its time-out, and feeds it. After an error it still runs.
+    pub(crate) fn set_up(&self, timeout: Duration) -> Result<(), WatchdogError> {
+        // Setting a time-out that is right would only be one more feed after the check of the quorum.
+        self.check_settings(timeout).or_else(|_| self.set_timeout(timeout))?;
+        self.feed()
     }
 
     /// Sets the time-out, which feeds once, and checks that the device can be relied on.

@@ -187,14 +187,24 @@ impl WatchdogHandle {
         let armed = match (&self.open, self.short) {
             (_, Some(short)) => self.arm_short(path, short, engine),
             (Some(open), None) => open.rearm(long).map_err(|error| error.to_string()),
-            (None, None) => {
-                Watchdog::open(path, long).map(|open| self.keep(open)).map_err(|error| error.to_string())
-            }
+            (None, None) => self.arm_long(path, long).map_err(|error| error.to_string()),
         };
         if self.open.is_none() {
             allow_sleep();
         }
         Some(Input::Watchdog(armed))
+    }
+
+    /// Opening the device starts it, so one that cannot be used is stopped again.
+    fn arm_long(&mut self, path: &Path, long: std::time::Duration) -> Result<(), WatchdogError> {
+        let open = Watchdog::start(path)?;
+        if let Err(error) = open.set_up(long) {
+            self.open = Some(open);
+            self.disarm();
+            return Err(error);
+        }
+        self.keep(open);
+        Ok(())
     }
 
     /// Opening the device feeds it, and so does setting its time-out. Only the last step takes back an earlier `V`.

@@ -11,7 +11,7 @@ use super::PgBackRest;
 use super::info::{Backup, Info};
 use super::stored::Stored;
 use super::supply::Supply;
-use super::timelines::position;
+use super::timelines::{Point, position};
 use crate::backup::database::scratch::{Replayed, Scratch};
 use crate::backup::database::{give, read_file, write_as_postgres};
 use crate::backup::prove;
@@ -233,13 +233,13 @@ impl PgBackRest<'_> {
         }
     }
 
-    /// The position and the timeline at which the history of a moment ends in this repository. A later restore begins a timeline whose
-    /// segments have greater names, so those tell nothing about that moment.
-    fn last_segment(&self, at: Option<SystemTime>, run: &Run<'_>) -> Result<Option<(u64, u32)>, Stopped> {
+    /// Where the history of a moment ends in this repository. A restore after that moment begins a timeline that tells nothing about it.
+    /// The timeline counts before the position, because a repository that has missed an earlier restore ends in abandoned data.
+    fn last_segment(&self, at: Option<SystemTime>, run: &Run<'_>) -> Result<Option<Point>, Stopped> {
         let info = self.info(run)?;
         let stored = Stored::list(self, &info, info.present(), run)?.with_timelines(run)?;
         let history = stored.timelines.at(at.map(time::seconds), stored.size);
-        Ok(stored.last(&history).map(|position| (position, history.timeline())))
+        Ok(stored.last(&history).map(|position| history.segment(position, stored.size)))
     }
 }
 
