@@ -98,6 +98,13 @@ impl Database {
         Ok(run.ask(&mut self.psql(&sockets, &port, query)?)?.trim().to_owned())
     }
 
+    /// Has the live server make a checkpoint at full speed. That may write all of `shared_buffers`, so it has no time limit.
+    pub(super) fn checkpoint(&self, run: &Run<'_>) -> Result<(), Stopped> {
+        let (sockets, port) = self.socket()?;
+        run.program(&mut self.psql(&sockets, &port, "checkpoint")?, &mut |_| ())?.succeeded()?;
+        Ok(())
+    }
+
     /// The timelines of which the live data has the history.
     pub(super) fn timelines(&self) -> Vec<u32> {
         // A restore beside the live data must work when that is damaged. One that replaces it checks again.

@@ -151,6 +151,8 @@ impl Tool for PgBackRest<'_> {
             .parse()
             .unwrap_or(0);
         run.step("waiting for a checkpoint");
+        // Until the first checkpoint after a promotion, `pg_control` has the previous timeline, and pgBackRest refuses a backup.
+        self.database.checkpoint(run)?;
         let kind = if is_full { "--type=full" } else { "--type=incr" };
         // By default, PostgreSQL spreads the checkpoint over 4.5 minutes.
         let mut command = self.command(&["backup", kind, "--start-fast", "--log-level-console=detail"])?;
