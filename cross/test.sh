@@ -95,10 +95,13 @@ units() {
     target=$1
     upper=$(triple "$target" | tr 'a-z-' 'A-Z_')
     lower=$(triple "$target" | tr - _)
-    compiler=aarch64-linux-gnu-gcc
-    [ "$target" = aarch64 ] || compiler=arm-linux-gnueabihf-gcc
-    linker=$compiler
-    [ "$target" = armv7 ] || linker=rust-lld
+    case $target in
+        aarch64) system=aarch64-linux-gnu debian=arm64 linker=rust-lld ;;
+        armv7) system=arm-linux-gnueabihf debian=armhf linker=arm-linux-gnueabihf-gcc ;;
+    esac
+    compiler=$system-gcc
+    need "$compiler" "gcc-$system" && need "/usr/$system/include/stdio.h" "libc6-dev-$debian-cross" || return 1
+    [ -d "$(rustc --print sysroot)/lib/rustlib/$(triple "$target")/lib" ] || rustup target add "$(triple "$target")" || return 1
     sh tests/tool.sh cargo-nextest || return 1
     # Under QEMU a test cannot start itself again to be alone. With nextest it has a process of its own anyway.
     env "CARGO_TARGET_${upper}_RUNNER=$(emulator "$target")" "CC_$lower=$compiler" \
