@@ -121,7 +121,7 @@ impl WatchdogHandle {
             .map_err(|error| error.to_string())?;
         self.tested = self.trial.as_ref().map_or(Tested::Not, |trial| trial.says(watchdog));
         let device = watchdog.device.display();
-        if self.refused_stop.is_some() || Path::new(HALF_STOPPED).exists() {
+        if self.refused_stop.is_some() || Path::new(HALF_STOPPED).try_exists().unwrap_or(true) {
             return Err(format!(
                 "{device} has refused to stop, and may no longer reset this host. Reboot the host"
             ));

@@ -101,7 +101,8 @@ impl Database {
     /// Has the live server make a checkpoint at full speed. That may write all of `shared_buffers`, so it has no time limit.
     pub(super) fn checkpoint(&self, run: &Run<'_>) -> Result<(), Stopped> {
         let (sockets, port) = self.socket()?;
-        run.program(&mut self.psql(&sockets, &port, "checkpoint")?, &mut |_| ())?.succeeded()?;
+        let mut psql = self.psql(&sockets, &port, "checkpoint")?;
+        run.program(psql.env("PGOPTIONS", "-c statement_timeout=0"), &mut |_| ())?.succeeded()?;
         Ok(())
     }
 
