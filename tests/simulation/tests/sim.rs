@@ -51,6 +51,8 @@ fn seeds_with_a_delay_bear_what_is_promised() {
         212_355_151,
         // The agent crashes after its order, and heartbeats of the victim arrive seconds after its power is off.
         212_363_662,
+        // An isolated host thaws after a reload, while fencing is disarmed. Its workload runs elsewhere.
+        84_817_357,
     ];
     passes(sim::Plot::Delayed, (0..40).chain(rare));
 }
@@ -155,7 +157,13 @@ fn seeds_with_guests_run_each_once_and_come_to_rest() {
         3481,
     ];
     passes(sim::Plot::Guests, (0..60).chain(rare));
-    passes(sim::Plot::CopiedGuests, 0..30);
+    let rare = [
+        // A BMC wrongly reads `off` before the order, and the host is heard again before it goes off.
+        84_794_087,
+        // A guest is migrated to a host that has just become a member, after a long wait.
+        84_799_915,
+    ];
+    passes(sim::Plot::CopiedGuests, (0..30).chain(rare));
 }
 
 /// No "yes" of the forecast turns out wrong, all members give the same answer, and the comparison is not empty.

@@ -11,6 +11,8 @@ use palisade_proto::message::Presence;
 use palisade_proto::{Founding, Incarnation, Time, WorkloadId};
 
 use crate::common::{BEGIN, Bench, life, parsed, text};
+use crate::orders_under_way::live;
+use crate::split_brain::{outcome, runs_too};
 
 const BMC: DeviceId = DeviceId(2);
 const SAN: DeviceId = DeviceId(3);
@@ -430,6 +432,61 @@ fn a_cut_life_is_told_after_a_restart_and_after_a_reload() {
         }
         assert!(after.sent[told..].iter().any(|word| word.cut.contains(c)), "reload: {reload}");
         assert!(!after.engine.view().contains(&c), "it stands with nobody before it has ended");
+    }
+}
+
+/// The host that has taken a workload over keeps it, also if it needs the isolated host for a quorum.
+#[test]
+fn a_workload_of_a_host_that_was_cut_before_a_reload_is_no_split_brain() {
+    let (b, c) = (life(1, 1), life(2, 1));
+    for members in [vec![b, c], vec![c]] {
+        let mut bench = lost("level = 2\nrace = true");
+        bench.san_reads(Command::Off, Reading::Off);
+        bench.bmc_is_gone(1_500, &[b]);
+        bench.report(WorkloadReport::Started);
+        bench.cluster = cluster("level = 3\nrace = true");
+        bench.engine.handle_cluster(Arc::clone(&bench.cluster), Time(bench.now)).unwrap();
+        live(&mut bench, 2_000, &members, Reading::On, |word| {
+            if word.from == c {
+                runs_too(word);
+            }
+        });
+        assert_eq!(outcome(&bench), (0, false), "{members:?}");
+        assert!(!bench.sent.last().unwrap().heard.contains(c), "{members:?}");
+    }
+}
+
+/// Host a runs w0, and b reports it too. A member that receives a, and yet does not hear it, has isolated it.
+#[test]
+fn a_life_that_is_shunned_by_the_host_of_its_workload_ends() {
+    let (b, c) = (life(1, 1), life(2, 1));
+    let san = "[[storage]]\nname = \"lun\"\npath = \"/lun\"\n[[device]]\nname = \"san-a\"\nkind = \"agent\"\nfences = \"a\"\n\
+               agent = \"fence_san\"\noptions = { plug = 3 }\nproof = \"storage_revoked\"\nstorage = [\"lun\"]\nlevel = 2\n\
+               [[workload]]";
+    let text = text(3, "", &[0]).replacen("[[workload]]", san, 1);
+    let cluster = parsed(&text.replacen("name = \"w0\"\n", "name = \"w0\"\nstorage = [\"lun\"]\n", 1));
+    let start = |saved| Bench::start_unseen(Arc::clone(&cluster), SavedState::Found(Box::new(saved)), BEGIN);
+    for receives in [true, false] {
+        let electorate = vec![start(Saved::new(0)).me(), b, c];
+        let (found, claims) = (Some(Founding { decider: life(9, 9), epoch: 5 }), vec![WorkloadId(0)]);
+        let mut bench = start(Saved { admitted: true, found, electorate, claims, ..Saved::new(0) });
+        bench.engine.handle_storage(0, StorageHealth::Healthy, Time(bench.now));
+        bench.report(WorkloadReport::Seen(palisade_core::action::RunState::Running));
+        live(&mut bench, 2_500, &[b, c], Reading::On, |_| ());
+        // As the lower host, it has decided to keep the workload.
+        live(&mut bench, 300, &[b, c], Reading::On, |word| {
+            if word.from == b {
+                runs_too(word);
+            }
+        });
+        live(&mut bench, 300, &[b, c], Reading::On, |word| {
+            if word.from == b {
+                runs_too(word);
+                (word.heard, word.view) = ([c].into_iter().collect(), [b, c].into_iter().collect());
+                word.echo.iter_mut().filter(|_| !receives).for_each(|echo| echo.seq = 1);
+            }
+        });
+        assert_eq!(outcome(&bench), (1, receives));
     }
 }
 

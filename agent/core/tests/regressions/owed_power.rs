@@ -7,7 +7,7 @@ use palisade_core::owed_power;
 use palisade_core::persisted::SavedState;
 use palisade_core::record::Event;
 use palisade_ladder::{Command, Failure, Reading, Response};
-use palisade_proto::message::Presence;
+use palisade_proto::message::{Grant, Presence};
 use palisade_proto::wire::HEARTBEAT_VERSION;
 use palisade_proto::{Heartbeat, HostId, Incarnation, Time};
 
@@ -55,6 +55,33 @@ pub(crate) fn ce69_a_host_that_leaves_before_it_goes_off_is_powered_on() {
     // A technician switches it off again.
     live(&mut bench, 60_000, &[b], Reading::Off, |_| ());
     assert_eq!((bench.ons(), owed_by_the_journal(&bench)), (vec![2], vec![]));
+}
+
+/// The BMC reads `off` before the order, and a heartbeat of the host arrives after it. Only a current one shows that the reading was wrong.
+#[test]
+fn a_host_that_answers_after_a_reading_of_off_is_powered_on() {
+    let (b, c) = (life(1, 1), life(2, 1));
+    for (is_current, presence, is_owed) in
+        [(true, Presence::Admitted, true), (false, Presence::Admitted, false), (false, Presence::Left, false)]
+    {
+        let mut bench = Bench::new(3, "", &[b, c]);
+        live(&mut bench, 2_500, &[b, c], Reading::On, |_| ());
+        let delayed = bench.word(c, bench.now * 1000 + 1, &[b, c]);
+        while bench.offs().is_empty() {
+            bench.live(50, &[b]);
+            if let Some(at) = bench.orders.iter().position(|order| order.command == Command::Read) {
+                let order = bench.orders.remove(at);
+                bench.answer(&order, Response::Reads(Reading::Off));
+            }
+        }
+        let mut of_b = bench.word(b, bench.now * 1000 + 1, &[b, c]);
+        of_b.grants = [Grant { to: bench.me(), seq: bench.last_seq() }].into_iter().collect();
+        bench.hear(of_b);
+        let word = if is_current { bench.word(c, bench.now * 1000 + 1, &[b, c]) } else { delayed };
+        bench.hear(Heartbeat { presence, speaks: HEARTBEAT_VERSION, ..word });
+        live(&mut bench, 120_000, &[b], Reading::Off, |_| ());
+        assert_eq!(!bench.ons().is_empty(), is_owed, "current: {is_current}, {presence:?}");
+    }
 }
 
 /// Host a of three, which has just powered c off and on again.

@@ -28,7 +28,7 @@ pub(crate) fn runs_too(word: &mut Heartbeat) {
     word.busy.insert(DB);
 }
 
-fn outcome(bench: &Bench) -> (usize, bool) {
+pub(crate) fn outcome(bench: &Bench) -> (usize, bool) {
     let alarms = bench
         .recorded(|event| matches!(event, Event::Alarm(alarm) if alarm.code == Some(AlarmCode::SplitBrain) && alarm.what.contains("w0 has run on")));
     (alarms, bench.acts.contains(&(DB, WorkloadAction::Kill)))

@@ -50,6 +50,8 @@ pub(super) struct Process {
     pub(super) tick: Micros,
     /// Since when it has not been quorate, as the world sees it.
     pub(super) unquorate_since: Micros,
+    /// When it has last become a member. Its `grace` begins no earlier.
+    pub(super) admitted_at: Option<Micros>,
     /// Intents that it has handed to its journal.
     pub(super) intents: BTreeMap<Ticket, Intent>,
     /// What it makes of its probes, where there are any.

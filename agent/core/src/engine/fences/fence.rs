@@ -208,7 +208,9 @@ impl Engine {
             self.alarms.clear(&mut self.actions, (who.host, code));
         }
         let cut_in_vain = running.power.has_cut() && !running.power.has_proven();
-        let owed = running.power.has_proven() && !running.power.is_done();
+        // A member that answers has its power, whatever its device has read before the order.
+        let was_on = self.current_word_of(who).is_some() && self.has_off_under_way(who);
+        let owed = if running.power.has_proven() { !running.power.is_done() } else { was_on };
         let Abandoned { in_flight, settled_at, .. } = running.power.abandon(self.now);
         if cut_in_vain && running.authority != Authority::OperatorOfOutsider {
             self.spend_budget(who);

@@ -85,13 +85,15 @@ impl Engine {
             }
         }
         // A life that was cut off ends when it is told so. Until then it counts with no other host. The same holds for a life that was cut off
-        // under another configuration, if the others have a quorum without it: then it is cut off again, and told so.
+        // under another configuration, if the others have a quorum without it, or if this host runs one of its workloads.
         let cut = &self.electorate;
         let whole = |heartbeat: &&Heartbeat| !cut.is_cut(heartbeat.from);
         let others_suffice =
             members.iter().filter(|heartbeat| whole(heartbeat)).count() + 1 >= self.needed().alone;
+        let is_replaced = |heartbeat: &Heartbeat| self.running_here().iter().any(|id| heartbeat.runs(id));
         members.retain(|heartbeat| {
-            !cut.is_cut_under(heartbeat.from, self.digest) && (whole(heartbeat) || !others_suffice)
+            !cut.is_cut_under(heartbeat.from, self.digest)
+                && (whole(heartbeat) || !(others_suffice || is_replaced(heartbeat)))
         });
         let health = members.iter().map(|heartbeat| (heartbeat.from, heartbeat.health));
         let links = links(me, &members);

@@ -52,15 +52,25 @@ impl Engine {
         apart.into_iter().for_each(|id| self.dispute_copy(id));
     }
 
-    /// Of two members that have both run a workload for a while, the one with the higher id kills it.
+    /// Whether a member receives this host, but reports that it does not: see `shuns_untold`.
+    fn is_shunned_by(&self, other: Incarnation) -> bool {
+        let said = self.current_word_of(other);
+        said.is_some_and(|said| !said.heard.contains(self.me) && !said.view.contains(self.me))
+    }
+
+    /// Of two members that have both run a workload for a while, the one with the higher id kills it, unless one of them is isolated.
     pub(in crate::engine) fn run_twice(&mut self) {
         let twice = |id: WorkloadId| {
-            let other = self.runner(id).filter(|who| self.hears(*who).is_some());
+            let other = self.runner(id).filter(|who| self.hears(*who).is_some() && !self.shuns_untold(*who));
             Some((id, other?))
         };
         let twice: Vec<(WorkloadId, Incarnation)> = self.running_here().iter().filter_map(twice).collect();
         self.workloads.twice.retain(|id, _| twice.iter().any(|(other, _)| other == id));
         for (id, other) in twice {
+            if self.is_shunned_by(other) && self.isolation_frees(self.me.host, id) {
+                let why = format!("{} has isolated this host", self.name(other.host));
+                return self.end_this_life(&why);
+            }
             let first = (self.now, Some(self.next_seq));
             let (since, Some(seq)) = *self.workloads.twice.entry(id).or_insert(first) else { continue };
             // A guest that a person has migrated is reported by both hosts for a moment, and the rule for arrivals comes first.
