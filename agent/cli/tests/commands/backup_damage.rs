@@ -229,7 +229,7 @@ fn a_partial_backup_is_incomplete_also_if_its_job_is_killed_before_the_mark() {
         restic=$(command -v restic); cp $restic DIR/restic
         printf '#!/bin/sh\ncase " $* " in *" tag "*) kill -KILL $PPID; exit; esac; exec DIR/restic "$@"' >DIR/kills
         chmod +x DIR/kills; mount --bind DIR/kills $restic
-        ! {} backup run shop; umount $restic /run/shop/broken"#,
+        ! {} backup run shop; umount --lazy $restic /run/shop/broken"#,
         std::process::id(),
         env!("CARGO_BIN_EXE_palisade")
     ));
