@@ -48,6 +48,9 @@ use crate::canonical::Canonical;
 use crate::error::ConfigError;
 use crate::setting::Setting;
 
+/// A power supply bridges a short loss of the mains. `fence_tasmota` waits this long, and so does an APC PDU when it reboots an outlet.
+const OUTLET_MIN_OFF_TIME: Duration = Duration::secs(5);
+
 /// One device that can fence one host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -62,6 +65,8 @@ pub struct Device {
     pub deadline: Duration,
     /// How long the device may take to power its host off. Zero for a device that isolates.
     pub power_timeout: Duration,
+    /// How long the device must report `off` before the host counts as off. Zero unless the device cuts the mains.
+    pub min_off_time: Duration,
     /// The most tries of one command within an order, the first included.
     pub retries: u32,
     /// The thing that it takes from the host, and whose loss its reading proves. All devices of a level have the same effect.
@@ -92,7 +97,7 @@ impl Device {
     /// This device in the plan of a fence. `read_on`: it has reported `on` when it was last asked.
     #[must_use]
     pub fn planned(&self, id: DeviceId, read_on: bool) -> PlannedDevice {
-        let &Self { deadline, retries, power_timeout, .. } = self;
+        let &Self { deadline, retries, power_timeout, min_off_time, .. } = self;
         let doubted = self.effect == Effect::Power && !read_on;
         PlannedDevice {
             id,
@@ -102,12 +107,18 @@ impl Device {
             power_timeout,
             verifies: self.kind.verifies(),
             has_read_off: false,
+            min_off_time,
         }
     }
 
     /// The value of `power_timeout` unless it is written.
     pub(crate) fn usual_power_timeout(kind: &DeviceKind, deadline: Duration) -> Duration {
         if kind.effect() == Effect::Power { kind.power_timeout().max(deadline) } else { Duration(0) }
+    }
+
+    /// The value of `min_off_time` unless it is written.
+    pub(crate) fn default_min_off_time(kind: &DeviceKind) -> Duration {
+        if kind.cuts_mains() { OUTLET_MIN_OFF_TIME } else { Duration(0) }
     }
 }
 

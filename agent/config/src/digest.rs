@@ -152,6 +152,7 @@ impl Canonical {
             level,
             deadline,
             power_timeout,
+            min_off_time,
             retries,
             effect: _,
             race: _,
@@ -167,6 +168,10 @@ impl Canonical {
         if *power_timeout != Device::usual_power_timeout(kind, *deadline) {
             self.text("power_timeout");
             self.number(power_timeout.0);
+        }
+        if *min_off_time != Device::default_min_off_time(kind) {
+            self.text("min_off_time");
+            self.number(min_off_time.0);
         }
     }
 }

@@ -11,10 +11,12 @@ use palisade_proto::{Duration, HostId, Time};
 use crate::config::Cluster;
 use crate::record::{DeviceAnswer, Event, WithheldStep};
 
-/// How long an order to power this host off can take effect.
+/// How long it can take from an order to power this host off until the host has really lost its power.
 pub(crate) fn power_timeout(cluster: &Cluster, host: HostId) -> Duration {
-    let takes =
-        |device: &crate::config::Device| device.power_timeout.max(device.deadline.times(SETTLE_DEADLINES));
+    let takes = |device: &crate::config::Device| {
+        let switching = device.power_timeout.max(device.deadline.times(SETTLE_DEADLINES));
+        Duration(switching.0.saturating_add(device.min_off_time.0))
+    };
     let power = cluster.devices_of(host).filter(|device| device.effect == Effect::Power);
     power.map(takes).max().unwrap_or_default()
 }

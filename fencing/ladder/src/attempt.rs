@@ -474,6 +474,10 @@ impl DeviceAttempt {
             self.device.doubted && reads != Reading::On
         });
         if reads == Some(self.goal.wanted()) {
+            if self.device.min_off_time > Duration(0) {
+                // The device has switched in time. One failed reading while it stays off must not end the try.
+                back.until = back.until.max(now.after(self.switch_takes()).after(READ_PAUSE_MAX));
+            }
             match self.confirm_at(before, back.was_on, asked, now) {
                 Some(at) => self.go(Step::ReadBack { back }, at),
                 // SAFE-4: read after the device's answer to the switch, in the same attempt.
@@ -511,11 +515,17 @@ impl DeviceAttempt {
     /// PROTOCOL, "Death and shrinking", Power: for how long the readings must stay `off`. `is_unseen`: the first `off` has not followed the order at once, so it
     /// may be the error of a moment.
     fn off_must_last(&self, is_unseen: bool) -> Duration {
-        match () {
-            () if self.device.doubted => SECOND_READING,
-            () if is_unseen && !mutant::on(Mutant::OffNeedNotLast) => FLICKER,
-            () => Duration(0),
+        let outlasts_wrong_readings = if self.device.doubted {
+            SECOND_READING
+        } else if is_unseen && !mutant::on(Mutant::OffNeedNotLast) {
+            FLICKER
+        } else {
+            Duration(0)
+        };
+        if mutant::on(Mutant::OutletOffCountsAtOnce) {
+            return outlasts_wrong_readings;
         }
+        outlasts_wrong_readings.max(self.device.min_off_time)
     }
 
     /// When the wanted state has to be read again. `None`: this reading is enough. `before` is the previous reading since the order.

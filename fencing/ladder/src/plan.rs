@@ -61,9 +61,11 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// How long one run may take. The time that slow devices need to switch does not count towards `order_deadline`.
+    /// How long one run may take. The time that devices need to switch and to stay off does not count towards `order_deadline`.
     pub(crate) fn run_takes(&self) -> Duration {
-        let beyond = |device: &PlannedDevice| device.power_timeout.0.saturating_sub(device.deadline.0);
+        let beyond = |device: &PlannedDevice| {
+            device.power_timeout.0.saturating_sub(device.deadline.0).saturating_add(device.min_off_time.0)
+        };
         let of_level = |level: &Level| level.devices.iter().map(beyond).max().unwrap_or(0);
         Duration(self.levels.iter().map(of_level).fold(self.order_deadline.0, u64::saturating_add))
     }
@@ -98,6 +100,10 @@ pub struct PlannedDevice {
     /// It has read `off` some time before the fence, and after its host fell silent. So a look that finds `off` is not a moment's error.
     #[serde(default)]
     pub has_read_off: bool,
+    /// How long the device must keep reporting `off` before that counts. A power supply bridges a short loss of the mains, so an outlet
+    /// reports `off` while its host still runs. Zero for a BMC, which reports the state of the host itself.
+    #[serde(default)]
+    pub min_off_time: Duration,
 }
 
 /// What a fence does first.

@@ -20,6 +20,12 @@ use crate::source::{Source, Text, shown};
 /// Where Debian puts them.
 const FOLDER: &str = "/usr/sbin";
 
+/// The fence agents that ask a BMC, a blade chassis or a hypervisor, by the beginning of their names after `fence_`. These report the state
+/// of the host itself. Any other agent may switch an outlet, and waiting for it in vain costs only a few seconds.
+const AGENTS_WITHOUT_OUTLET: &str = "aliyun alom amt aws azure bladecenter cisco_ucs docker drac dummy ecloud gce hds_cb hetzner hpblade ibm \
+    idrac ilo imm intelmodular ipmi ironic kdump kubevirt ldom lpar nutanix openstack ovh pve redfish rhevm rsa rsb sbd skalar vbox virsh \
+    virt vmware xenapi xvm zvm";
+
 /// A fence agent: a program that implements the FenceAgentAPI.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -38,6 +44,13 @@ pub struct FenceAgent {
 impl Facts for FenceAgent {
     fn power_timeout(&self) -> Duration {
         BMC_POWER_TIMEOUT
+    }
+
+    fn cuts_mains(&self) -> bool {
+        let program = self.program.file_name().unwrap_or_default().to_string_lossy();
+        let name = program.strip_prefix("fence_").unwrap_or_default();
+        let asks_host = AGENTS_WITHOUT_OUTLET.split_whitespace().any(|known| name.starts_with(known));
+        self.effect == Effect::Power && !asks_host
     }
 
     /// The library of ClusterLabs' fence agents waits for the new state (`fence_action` in fencing.py).

@@ -76,6 +76,11 @@ pub trait Facts {
         Duration(0)
     }
 
+    /// Whether the device switches an outlet, so that its reading describes the outlet and not the host.
+    fn cuts_mains(&self) -> bool {
+        false
+    }
+
     /// Whether it answers an order only after it has read the new state itself.
     fn verifies(&self) -> bool {
         false

@@ -45,6 +45,10 @@ impl Facts for Plug {
         Effect::Power
     }
 
+    fn cuts_mains(&self) -> bool {
+        true
+    }
+
     fn place(&self) -> String {
         format!("{} outlet {}", self.address, self.outlet)
     }

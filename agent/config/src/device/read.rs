@@ -7,7 +7,7 @@ use toml::de::{DeValue, ValueDeserializer};
 
 use super::clash::clash;
 use super::written::{At, Common, RawDevice, SETTINGS};
-use super::{Device, Entry, KINDS};
+use super::{Device, DeviceKind, Entry, KINDS, OUTLET_MIN_OFF_TIME};
 use crate::error::ConfigError;
 use crate::host::Host;
 use crate::setting::{nearest, one_of};
@@ -19,6 +19,8 @@ use crate::timing::Settings;
 pub(crate) const DEVICES_MAX: usize = 128;
 /// A host that was ordered off in vain stays out of the cluster for this time.
 const POWER_TIMEOUT_MAX: Duration = Duration::secs(300);
+/// Every failover waits for `min_off_time`, and no power supply bridges this long.
+const MIN_OFF_TIME_MAX: Duration = Duration::secs(60);
 
 impl Source<'_> {
     pub(crate) fn devices(
@@ -91,12 +93,14 @@ impl Source<'_> {
         let storage = self.taken_storage(entry, &at, effect)?;
         let power_timeout =
             self.power_timeout(common, Device::usual_power_timeout(&kind, deadline), deadline)?;
+        let min_off_time = self.min_off_time(common, &kind)?;
         Ok(Device {
             name,
             fences: host.id,
             level,
             deadline,
             power_timeout,
+            min_off_time,
             retries,
             effect,
             race,
@@ -132,6 +136,15 @@ impl Source<'_> {
             ));
         }
         Ok(timeout)
+    }
+
+    fn min_off_time(&self, raw: &Common, kind: &DeviceKind) -> Result<Duration, ConfigError> {
+        let Some(written) = &raw.min_off_time else { return Ok(Device::default_min_off_time(kind)) };
+        if kind.effect() != Effect::Power {
+            let what = "`min_off_time` cannot be used with a device that isolates a host";
+            return Err(self.error(written.span(), what, "remove `min_off_time`"));
+        }
+        self.time_within(written, Duration(0)..=MIN_OFF_TIME_MAX, OUTLET_MIN_OFF_TIME)
     }
 
     /// A setting of another kind of device would be believed to do something.

@@ -29,6 +29,8 @@ pub(crate) const SETTINGS: &[Setting] = &[
         .means(
             "how long the device may take to power the host off. Powering it on may take three times as long",
         ),
+    Setting::new("min_off_time", "time", "5s for plugs and PDUs, otherwise 0s", "\"10s\"")
+        .means("how long the device must report `off` before the host counts as off and its power returns"),
     Setting::new("retries", "1 to 10", "depends on the device's `kind`", "3")
         .means("the maximum number of attempts for one command to the device"),
     Setting::new("race", "true or false", "false", "true")
@@ -46,6 +48,7 @@ pub(crate) struct Common {
     pub(crate) level: Option<Number>,
     pub(crate) deadline: Option<Text>,
     pub(crate) power_timeout: Option<Text>,
+    pub(crate) min_off_time: Option<Text>,
     pub(crate) retries: Option<Number>,
     pub(crate) race: Option<Spanned<bool>>,
     #[serde(default)]

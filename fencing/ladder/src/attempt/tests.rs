@@ -15,6 +15,7 @@ fn device() -> PlannedDevice {
         power_timeout: Duration(0),
         verifies: false,
         has_read_off: false,
+        min_off_time: Duration(0),
     }
 }
 

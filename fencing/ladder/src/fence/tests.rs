@@ -21,6 +21,7 @@ fn plan(levels: &[&[u16]]) -> Plan {
         power_timeout: Duration(0),
         verifies: false,
         has_read_off: false,
+        min_off_time: Duration(0),
     };
     let level = |ids: &&[u16]| Level { devices: ids.iter().map(device).collect() };
     Plan {

@@ -29,7 +29,23 @@ impl Engine {
                 || mutant::on(Mutant::OldReadingCounts)
         };
         let row = |device| self.cold.reads.get(&host)?.row.get(device);
-        !devices.is_empty() && devices.iter().all(|(device, _)| row(device).is_some_and(is_off))
+        // A single reading is only a hint, on which no proof rests.
+        let has_lasted = |device| times == 1 || self.has_stayed_off(host, device);
+        !devices.is_empty()
+            && devices.iter().all(|(device, _)| row(device).is_some_and(is_off) && has_lasted(*device))
+    }
+
+    /// Whether the device has reported `off` for its `min_off_time`, so that the host's power supply has run down.
+    fn has_stayed_off(&self, host: HostId, device: DeviceId) -> bool {
+        let Some(configured) = self.cluster.devices.get(usize::from(device.0)) else { return false };
+        if configured.min_off_time == Duration(0) || mutant::on(Mutant::OutletOffCountsAtOnce) {
+            return true;
+        }
+        let Some(reads) = self.cold.reads.get(&host) else { return false };
+        match (reads.off_since.get(&device), reads.row.get(&device).and_then(|row| row.last())) {
+            (Some(first), Some(last)) => *last >= first.after(configured.min_off_time),
+            (None, _) | (_, None) => false,
+        }
     }
 
     /// Whether the host's power devices have read off so many `times`. It also asks for the next readings when they are due.
@@ -138,6 +154,7 @@ impl Engine {
         order: OrderId,
         answer: &Result<Response, Failure>,
     ) -> bool {
+        let longest_pause = self.timing().rejoin_hold.max(READ_REST.times(2));
         let Some((host, reads)) =
             self.cold.reads.iter_mut().find(|(_, reads)| reads.in_flight.contains_key(&order))
         else {
@@ -169,6 +186,9 @@ impl Engine {
             // SAFE-4: two readings that were under way together can come from one wrong moment, so only the last one counts.
             let overlaps = reads.in_flight.values().any(|(other, _)| *other == device);
             let row = reads.row.entry(device).or_default();
+            if row.last().is_none_or(|previous| sent > previous.after(longest_pause)) {
+                reads.off_since.insert(device, self.now);
+            }
             row.extend((!overlaps).then_some(sent));
             row.drain(..row.len().saturating_sub(UNORDERED));
         } else {

@@ -35,7 +35,8 @@ impl Forecast<'_> {
             let devices = cluster.devices_of(who.host).filter(|device| device.effect == Effect::Power);
             let (working, failing): (Vec<&Device>, Vec<&Device>) =
                 devices.partition(|device| fence.devices.contains(&device.name));
-            let switching = working.iter().map(|device| device.power_timeout.0).max().unwrap_or(0);
+            let time_to_proof = |device: &&Device| device.power_timeout.0 + device.min_off_time.0;
+            let switching = working.iter().map(time_to_proof).max().unwrap_or(0);
             spared + switching + timing.order_deadline.0 * failing.len() as u64
         };
         let sudden = self.lives.iter().zip(fences).filter(|_| !self.departure.is_planned());

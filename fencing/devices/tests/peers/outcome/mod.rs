@@ -64,6 +64,7 @@ pub async fn fence(device: &mut impl Device, has_read_off: bool) {
         power_timeout: long,
         verifies: false,
         has_read_off,
+        min_off_time: palisade_proto::Duration(0),
     };
     let plan = Plan {
         effect: Effect::Power,
