@@ -95,6 +95,7 @@ pub(crate) fn hint(advice: Advice, failure: &DeviceFailure) -> String {
         DeviceFailure::PrivilegeTooLow { .. } => format!(". To fix this, {}", advice.right),
         DeviceFailure::LoginRefused { .. }
         | DeviceFailure::Refused { .. }
+        | DeviceFailure::NotSent { .. }
         | DeviceFailure::NotReserved { .. }
         | DeviceFailure::Garbage { .. }
         | DeviceFailure::Cancelled => String::new(),

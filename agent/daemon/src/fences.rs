@@ -11,7 +11,8 @@ use palisade_core::action::OrderId;
 use palisade_core::config::{Cluster, Device, SecretRef};
 use palisade_devices::scsi::Me;
 use palisade_devices::{Access, DeviceHandle, Reprove, Secret, Surroundings, Warrant};
-use palisade_ladder::{Command, DeviceId, Failure, Identity, Proven, Response};
+use palisade_ladder::attempt::may_have_acted;
+use palisade_ladder::{Command, DeviceId, Effect, Failure, Identity, Proven, Response};
 use palisade_os::secret;
 use palisade_proto::HostId;
 use tokio::sync::{mpsc, oneshot};
@@ -192,8 +193,7 @@ pub(crate) async fn run(
     while let Some(work) = work.recv().await {
         match work {
             Work::Order { id, device, host, command, warrant } => {
-                let handle = fences.handle(device, host);
-                fences.order(id, handle, command, warrant);
+                fences.order(id, device, host, command, warrant);
             }
             Work::ReadThrough { id, neighbour, path, within } => {
                 let (peers, replies) = (peers.clone(), fences.replies.clone());
@@ -303,15 +303,26 @@ impl Fences {
         held.map(|held| held.handle.clone())
     }
 
-    fn order(&mut self, id: OrderId, handle: Option<DeviceHandle>, command: Command, warrant: Warrant) {
+    fn order(&mut self, id: OrderId, device: DeviceId, host: HostId, command: Command, warrant: Warrant) {
+        let handle = self.handle(device, host);
+        let is_power =
+            self.devices.get(usize::from(device.0)).is_some_and(|held| held.device.effect == Effect::Power);
+        let cuts_power = is_power && command == Command::Off;
         let replies = self.replies.clone();
         let proven_anew = if command == Command::On { self.proven_by_own_key() } else { Vec::new() };
+        let send_deadline = warrant.send_deadline.clone().filter(|_| cuts_power);
         let task = tokio::spawn(async move {
-            let result = match handle {
+            let mut result = match handle {
                 Some(handle) => handle.run(command, warrant).await,
                 // Gone from the configuration while the order was on its way.
                 None => Err(Failure::Cancelled),
             };
+            if let Err(failure) = &result
+                && may_have_acted(failure)
+                && send_deadline.is_some_and(|send_deadline| !send_deadline.was_used())
+            {
+                result = Err(Failure::NotSent { reason: failure.to_string() });
+            }
             if result.is_ok() {
                 proven_anew.into_iter().for_each(|(handle, reprove)| handle.pace(Some(reprove)));
             }

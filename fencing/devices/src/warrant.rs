@@ -1,7 +1,7 @@
 //! How long a command may be carried out: to its deadline, and a power order only while whoever gave it may give it.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use palisade_ladder::{Command, Failure};
@@ -17,13 +17,14 @@ pub(crate) const DATAGRAM_LIFE: Duration = Duration::from_secs(2);
 pub struct SendDeadline {
     until_us: Arc<AtomicU64>,
     now_us: fn() -> u64,
+    was_used: Arc<AtomicBool>,
 }
 
 impl SendDeadline {
     /// Holds until `until_us`, as `now_us` counts.
     #[must_use]
     pub fn new(until_us: u64, now_us: fn() -> u64) -> Self {
-        Self { until_us: Arc::new(AtomicU64::new(until_us)), now_us }
+        Self { until_us: Arc::new(AtomicU64::new(until_us)), now_us, was_used: Arc::default() }
     }
 
     /// Holds until `until_us` from now on: renewed, or cut short.
@@ -40,6 +41,12 @@ impl SendDeadline {
     #[must_use]
     pub fn holds(&self) -> bool {
         (self.now_us)() < self.until_us.load(Ordering::Acquire)
+    }
+
+    /// Whether a driver was ever allowed to send the order. Drivers ask before each transmission, so otherwise nothing has been sent.
+    #[must_use]
+    pub fn was_used(&self) -> bool {
+        self.was_used.load(Ordering::Acquire)
     }
 }
 
@@ -69,11 +76,24 @@ impl Warrant {
     /// an old answer before it sees that its time is over.
     #[must_use]
     pub fn holds(&self) -> bool {
+        let is_valid = self.is_valid();
+        if is_valid && let Some(send_deadline) = &self.send_deadline {
+            send_deadline.was_used.store(true, Ordering::Release);
+        }
+        is_valid
+    }
+
+    fn is_valid(&self) -> bool {
         // SAFE-2: neither past the deadline nor without a quorum.
         Instant::now() < self.deadline && self.stands()
     }
 
-    /// Right before a power order is sent, and before anything is asked for its sake.
+    /// Checks the warrant before a driver connects or logs in for an order. This does not allow it to send the order.
+    pub(crate) fn check_before_login(&self) -> Result<(), Failure> {
+        if self.is_valid() { Ok(()) } else { Err(Failure::Cancelled) }
+    }
+
+    /// Checks the warrant right before a power order is sent.
     pub(crate) fn check(&self) -> Result<(), Failure> {
         // SAFE-2
         if self.holds() { Ok(()) } else { Err(Failure::Cancelled) }
@@ -82,7 +102,7 @@ impl Warrant {
     /// Checks the warrant at the beginning of a command. A command that orders nothing needs none.
     pub(crate) fn check_for(&self, command: Command) -> Result<(), Failure> {
         match command {
-            Command::Off | Command::On => self.check(),
+            Command::Off | Command::On => self.check_before_login(),
             Command::Read | Command::Prove => Ok(()),
         }
     }

@@ -190,6 +190,9 @@ pub(crate) struct DeviceAttempt {
     /// Since when each reading has been `off`, and for how long that must last.
     #[serde(default)]
     off_since: Option<(Time, Duration)>,
+    /// The last attempt whose switch went unanswered and may have changed something. The driver may still report that it never sent it.
+    #[serde(default)]
+    unanswered_switch: Option<u32>,
 }
 
 impl DeviceAttempt {
@@ -213,6 +216,7 @@ impl DeviceAttempt {
             owes_answer: false,
             is_there: false,
             off_since: None,
+            unanswered_switch: None,
         }
     }
 
@@ -276,7 +280,9 @@ impl DeviceAttempt {
     /// The device took a switch order that may have changed something, or has one that the device has not answered yet.
     pub(crate) fn switched(&self) -> bool {
         let open = matches!(self.state, State::Going { step: Step::Switch, flight: Flight::Sent { .. } });
-        self.switched || (open && self.last_reading != Some(self.goal.wanted()))
+        self.switched
+            || self.unanswered_switch.is_some()
+            || (open && self.last_reading != Some(self.goal.wanted()))
     }
 
     /// From when on no unanswered switch of this device can be expected to execute any more.
@@ -370,6 +376,8 @@ impl DeviceAttempt {
                 if answer.as_ref().is_err_and(may_have_acted) {
                     self.note_unanswered(step, flight, now);
                 }
+                // A device that cannot be reached is read before it gets the next order.
+                self.owes_answer |= matches!(answer, Err(Failure::NotSent { .. }));
                 self.take_switch(answer, now);
                 self.is_there = false;
                 None
@@ -573,8 +581,16 @@ impl DeviceAttempt {
             self.unsettled_until = self.unsettled_until.max(settled);
             self.owes_answer = true;
             if self.last_reading != Some(self.goal.wanted()) {
-                self.switched = true;
+                self.switched |= self.unanswered_switch.is_some();
+                self.unanswered_switch = Some(self.attempt);
             }
+        }
+    }
+
+    /// The driver has never sent the switch of this attempt. It can report that only at the deadline, when the attempt may be over.
+    pub(crate) fn forget_unsent_switch(&mut self, attempt: u32) {
+        if self.unanswered_switch == Some(attempt) && !mutant::on(Mutant::UnsentOrderCounts) {
+            self.unanswered_switch = None;
         }
     }
 }
@@ -592,6 +608,7 @@ pub fn may_have_acted(failure: &Failure) -> bool {
         | Failure::WrongIdentity { .. }
         | Failure::NoCommonCipher { .. }
         | Failure::NotReserved { .. }
+        | Failure::NotSent { .. }
         | Failure::Refused { .. } => false,
     }
 }

@@ -185,6 +185,11 @@ pub enum Failure {
         /// Which disk, and which hosts are not registered.
         detail: String,
     },
+    /// The driver failed before it put the order on the wire, for example at the connection or the login. So the order has no effect.
+    NotSent {
+        /// The driver's own failure.
+        reason: String,
+    },
 }
 
 impl fmt::Display for Failure {
@@ -205,6 +210,7 @@ impl fmt::Display for Failure {
             Self::Garbage { detail } => write!(f, "answer not understood: {detail}"),
             Self::Cancelled => f.write_str("cancelled"),
             Self::NotReserved { detail } => f.write_str(detail),
+            Self::NotSent { reason } => write!(f, "{reason}, so the command was not sent"),
         }
     }
 }

@@ -185,6 +185,11 @@ impl Fence {
         answer: Result<Response, Failure>,
         now: Time,
     ) {
+        if matches!(answer, Err(Failure::NotSent { .. })) {
+            for course in self.levels.iter_mut().flatten().filter(|course| course.id() == device) {
+                course.forget_unsent_switch(attempt);
+            }
+        }
         let Some(course) = self.working().iter_mut().find(|course| course.id() == device) else { return };
         let note = course.handle_answer(command, attempt, answer, now);
         self.tell(device, note);

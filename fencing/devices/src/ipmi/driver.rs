@@ -151,7 +151,7 @@ impl Ipmi {
         warrant: &Warrant,
     ) -> Result<Response, Failure> {
         // SAFE-2: not even a login for an order that may not be given any more.
-        warrant.check()?;
+        warrant.check_before_login()?;
         // An order that ended before its first copy left nothing behind.
         self.unsettled.take_if(|unsettled| unsettled.copies.out == 0);
         if self.unsettled.as_ref().is_some_and(|unsettled| unsettled.control != control) {

@@ -97,7 +97,7 @@ impl Redfish {
         warrant: &Warrant,
     ) -> Result<Response, Failure> {
         // SAFE-2: not even a login for an order that may not be given any more.
-        warrant.check()?;
+        warrant.check_before_login()?;
         let allows = |system: &System| system.reset.as_ref().is_some_and(|reset| reset.allows(reset_type));
         let system = match self.just_read().await?.filter(allows) {
             Some(system) => system,

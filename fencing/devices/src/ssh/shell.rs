@@ -104,6 +104,7 @@ impl Shell {
             | Failure::PrivilegeTooLow { .. }
             | Failure::WrongIdentity { .. }
             | Failure::NoCommonCipher { .. }
+            | Failure::NotSent { .. }
             | Failure::NotReserved { .. }
             | Failure::Refused { .. }
             | Failure::Cancelled) => Failure::Garbage { detail: in_doubt(&other.to_string()) },

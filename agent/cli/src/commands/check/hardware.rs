@@ -126,6 +126,7 @@ fn row(device: &Device, Survey { answer, took, transcript }: &Survey) -> String 
             DeviceFailure::Refused { .. }
             | DeviceFailure::Garbage { .. }
             | DeviceFailure::Cancelled
+            | DeviceFailure::NotSent { .. }
             | DeviceFailure::NotReserved { .. },
         ) => "FAILED: an unexpected answer".to_owned(),
     };

@@ -271,6 +271,7 @@ fn is_without_ipmi(failure: &DeviceFailure, is_ours: bool) -> bool {
         DeviceFailure::NoAnswer { .. }
         | DeviceFailure::Unreachable { .. }
         | DeviceFailure::NoCommonCipher { .. }
+        | DeviceFailure::NotSent { .. }
         | DeviceFailure::NotReserved { .. }
         | DeviceFailure::Refused { .. }
         | DeviceFailure::Garbage { .. } => true,

@@ -305,6 +305,7 @@ pub(super) fn corrected(login: &Login, told: bool, failure: &DeviceFailure) -> O
         DeviceFailure::NoCommonCipher { .. } if login.suite != 3 => Some(Login { suite: 3, ..login.clone() }),
         DeviceFailure::WrongIdentity { .. }
         | DeviceFailure::NoCommonCipher { .. }
+        | DeviceFailure::NotSent { .. }
         | DeviceFailure::NotReserved { .. }
         | DeviceFailure::NoAnswer { .. }
         | DeviceFailure::Unreachable { .. }

@@ -21,9 +21,6 @@ impl Engine {
             let times = if self.may_order_cold(*host) { CONFIRMING } else { UNORDERED };
             all_read_off &= self.awaits_off(*host, from, times);
         }
-        if self.replays_older_fences {
-            return all_read_off;
-        }
         let asks = all_read_off && !hosts.is_empty();
         self.cold.asks_since = asks.then(|| self.cold.asks_since.unwrap_or(self.now));
         if !asks || self.witness_forbids() {

@@ -7,6 +7,7 @@ use palisade_proto::{Duration, HostId, Incarnation, Time, mutant};
 
 use crate::action::OrderId;
 use crate::engine::Engine;
+use crate::engine::fences::reading_of;
 
 /// The rest between two readings. It is longer than a device reports `off` wrongly.
 const READ_REST: Duration = Duration::secs(1);
@@ -22,7 +23,7 @@ impl Engine {
     /// `rejoin_hold` ago.
     pub(in crate::engine) fn has_read_off(&self, host: HostId, from: Time, times: usize) -> bool {
         let (devices, hold) = (self.first_level(host), self.timing().rejoin_hold.max(READ_REST));
-        let times = if mutant::on(Mutant::ColdReadsOnce) || self.replays_older_fences { 1 } else { times };
+        let times = if mutant::on(Mutant::ColdReadsOnce) { 1 } else { times };
         let is_off = |row: &Vec<Time>| {
             let is_fresh = row.last().is_some_and(|sent| self.now < sent.after(hold));
             (is_fresh && row.iter().filter(|sent| **sent >= from).count() >= times)
@@ -51,7 +52,7 @@ impl Engine {
     /// Whether the host's power devices have read off so many `times`. It also asks for the next readings when they are due.
     pub(in crate::engine) fn reads_off(&mut self, host: HostId, from: Time, times: usize) -> bool {
         let is_off = self.has_read_off(host, from, times);
-        if is_off && (mutant::on(Mutant::OldReadingCounts) || self.replays_older_fences) {
+        if is_off && mutant::on(Mutant::OldReadingCounts) {
             return true;
         }
         let (now, reader, devices) = (self.now, self.reader_of(host), self.first_level(host));
@@ -81,9 +82,7 @@ impl Engine {
     /// lost its power need not wait for readings that last.
     pub(in crate::engine) fn read_ahead(&mut self) {
         let (view, suspect, me) = (self.quorum.view(), self.timing().suspect, self.me);
-        let is_ours = |who: &&Incarnation| {
-            view.iter().find(|other| other != who) == Some(&me) && !self.replays_older_fences
-        };
+        let is_ours = |who: &&Incarnation| view.iter().find(|other| other != who) == Some(&me);
         let last = |who: &Incarnation| Some((who.host, self.accepted(who.host).filter(|_| *who != me)?.at));
         for (host, last) in view.iter().filter(is_ours).filter_map(last).collect::<Vec<_>>() {
             let due = last.after(Duration(suspect.0 / 2));
@@ -136,7 +135,7 @@ impl Engine {
         near.get(turn).map(|who| who.host)
     }
 
-    pub(super) fn first_level(&self, host: HostId) -> Vec<(DeviceId, Duration)> {
+    pub(in crate::engine) fn first_level(&self, host: HostId) -> Vec<(DeviceId, Duration)> {
         let all = || {
             let devices = (0u16..).map(DeviceId).zip(&self.cluster.devices);
             devices.filter(|(_, device)| device.fences == host && device.effect == Effect::Power)
@@ -155,33 +154,22 @@ impl Engine {
         answer: &Result<Response, Failure>,
     ) -> bool {
         let longest_pause = self.timing().rejoin_hold.max(READ_REST.times(2));
-        let Some((host, reads)) =
-            self.cold.reads.iter_mut().find(|(_, reads)| reads.in_flight.contains_key(&order))
+        let Some(reads) = self.cold.reads.values_mut().find(|reads| reads.in_flight.contains_key(&order))
         else {
             return false;
         };
-        let host = *host;
         let Some((device, sent)) = reads.in_flight.remove(&order) else { return false };
-        let off = match answer {
-            Ok(Response::Reads(Reading::Off)) => true,
-            Ok(
-                Response::Reads(Reading::On | Reading::Unknown)
-                | Response::Acknowledged
-                | Response::AlreadySo
-                | Response::Proven(_),
-            )
-            | Err(_) => false,
-        };
+        let reading = reading_of(answer);
         // A device that answers late has read late.
         reads.next = reads.next.max(Some(self.now.after(FLICKER)));
-        reads.is_on = matches!(answer, Ok(Response::Reads(Reading::On)));
+        reads.is_on = reading == Reading::On;
         reads.last = Some(match answer {
             Ok(Response::Reads(Reading::On)) => "is on".to_owned(),
             Ok(Response::Reads(Reading::Off)) => "is off".to_owned(),
             Ok(_) => "is unknown".to_owned(),
             Err(failure) => format!("cannot be read ({failure})"),
         });
-        if off {
+        if reading == Reading::Off {
             reads.off.insert(device, sent);
             // SAFE-4: two readings that were under way together can come from one wrong moment, so only the last one counts.
             let overlaps = reads.in_flight.values().any(|(other, _)| *other == device);
@@ -194,11 +182,9 @@ impl Engine {
         } else {
             reads.off.remove(&device);
             reads.row.remove(&device);
-            // The host was powered on just before the order, and gets its power back.
-            if reads.ordered.remove(&device).is_some() && reads.is_on {
-                self.cold.forced.entry(host).or_insert(self.now);
-            }
+            reads.ordered.remove(&device);
         }
+        self.note_reading(device, reading, sent);
         true
     }
 }

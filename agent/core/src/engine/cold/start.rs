@@ -221,7 +221,10 @@ impl Engine {
                 commit.presentations.iter().filter(|(_, presented)| **presented == Presented::Silent);
             // Whom an operator confirmed dead somebody may be working on.
             let off = silent.map(|(host, _)| *host).filter(|host| !self.cold.confirmed.contains(host));
-            off.collect::<Vec<_>>().into_iter().for_each(|host| self.note_without_power(host));
+            for host in off.collect::<Vec<_>>() {
+                self.note_off_proven(host, self.now);
+                self.note_without_power(host);
+            }
             let members: BTreeSet<Incarnation> = locked.into_iter().chain([self.me]).collect();
             let electorate = self.host_lives(&members);
             self.record(record::Founded { electorate });

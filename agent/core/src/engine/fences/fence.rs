@@ -28,17 +28,14 @@ impl Engine {
         self.note_heard_again();
         self.run_delays();
         self.give_up_unwanted();
-        self.run_offs();
-        self.watch_late_offs();
+        self.run_power_states();
         self.read_ahead();
-        self.return_owed_power();
-        self.end_power_failure();
         self.open_closed_paths();
         self.open_own_paths();
         self.tell_quarantine();
         self.start_fences();
         self.drive_fences();
-        self.tell_who_is_not_back();
+        self.watch_returning_hosts();
         self.run_walls();
     }
 
@@ -208,16 +205,11 @@ impl Engine {
             self.alarms.clear(&mut self.actions, (who.host, code));
         }
         let cut_in_vain = running.power.has_cut() && !running.power.has_proven();
-        // A member that answers has its power, whatever its device has read before the order.
-        let was_on = self.current_word_of(who).is_some() && self.has_off_under_way(who);
-        let owed = if running.power.has_proven() { !running.power.is_done() } else { was_on };
         let Abandoned { in_flight, settled_at, .. } = running.power.abandon(self.now);
         if cut_in_vain && running.authority != Authority::OperatorOfOutsider {
             self.spend_budget(who);
         }
-        if owed || (cut_in_vain && !mutant::on(Mutant::OwedOnlyByProof)) {
-            self.lost.owe_power(who.host, settled_at.max(self.now));
-        }
+        self.note_unsettled(who.host, Effect::Power, settled_at);
         self.cancel(Purpose::Fence(who), true, &in_flight);
     }
 
@@ -355,7 +347,7 @@ impl Engine {
         self.abandon(who);
         let plan =
             Plan { follows_order: self.has_ordered_off(who), ..self.plan(who.host, Effect::Power, opening) };
-        self.fences.offs.confirmed.remove(&who.host);
+        self.fences.power.end_confirmation(who.host);
         self.forget_reading_ahead(who.host);
         self.fences.recorded.clear();
         if authority != Authority::Coordinator {
@@ -371,6 +363,11 @@ impl Engine {
 
     pub(in crate::engine) fn is_fencing(&self, who: Incarnation) -> bool {
         self.fences.running.get(&who).is_some_and(|running| !running.power.has_proven())
+    }
+
+    /// Whether a fence of any incarnation of this host is running, or is still powering the host on again.
+    pub(in crate::engine) fn has_running_fence(&self, host: HostId) -> bool {
+        self.fences.running.keys().any(|who| who.host == host)
     }
 
     /// Ends a fence that may only look: whether there was one.
@@ -416,9 +413,6 @@ impl Engine {
             let read_on = self.fences.paths.get(&id).is_some_and(|path| path.read_on);
             let mut planned = device.planned(id, read_on);
             planned.has_read_off = may_hurry && self.has_read_off_ahead(host, id);
-            if self.replays_older_fences {
-                (planned.power_timeout, planned.verifies) = (palisade_proto::Duration(0), false);
-            }
             levels.entry(device.level).or_default().devices.push(planned);
         }
         let after_off = match self.cluster.fencing.after_off {

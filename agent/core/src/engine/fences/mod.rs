@@ -2,31 +2,28 @@
 
 mod budget;
 mod delay;
-mod doubt;
 mod fence;
 mod isolation;
-mod late_offs;
 mod manual;
-mod offs;
 mod orders;
 mod outcomes;
-mod owed;
 mod peer_firewall;
-mod power_failure;
+mod power;
 mod reservations;
 mod restore;
+mod returning;
 mod sites;
 mod unproven;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use palisade_ladder::{Command, DeviceId, Effect, Fence, Opening, Order, Reading};
-use palisade_proto::mutant::{self, Mutant};
+use palisade_ladder::{Command, DeviceId, Effect, Failure, Fence, Opening, Order, Reading, Response};
 use palisade_proto::{Duration, HostId, Incarnation, MAX_HOSTS, Seq, Time, Votes};
 use serde::{Deserialize, Serialize};
 
 use crate::action::{OrderId, Ticket};
-use crate::persisted::{OffsUnderWay, OwnOff, Saved};
+use crate::persisted::{OwnOff, Saved};
+use power::PowerStates;
 
 /// The rest after a try that failed to give something back; it doubles up to [`RESTORE_REST_MAX`].
 const RESTORE_REST: Duration = Duration::secs(5);
@@ -58,8 +55,6 @@ pub(crate) struct Fences {
     next_order: u64,
     /// The last proof of each path, and what is wrong with it.
     paths: BTreeMap<DeviceId, Path>,
-    #[serde(default)]
-    offs: OffsUnderWay,
     /// The last reading of each device since its last order. The journal gets no repetitions.
     #[serde(default)]
     recorded: BTreeMap<DeviceId, Reading>,
@@ -69,6 +64,8 @@ pub(crate) struct Fences {
     /// The last question for the votes of the witness that was answered, when, and for how long they had named this host.
     #[serde(default)]
     witness_voted: Option<(Seq, Time, Duration)>,
+    #[serde(default)]
+    power: PowerStates,
     /// Only for people, so recordings leave it out.
     #[serde(skip)]
     manual: BTreeMap<HostId, manual::ManualOrder>,
@@ -76,9 +73,11 @@ pub(crate) struct Fences {
 
 impl Fences {
     pub(crate) fn restore(saved: &Saved, now: Time) -> Self {
-        let offs =
-            if mutant::on(Mutant::OffUnwritten) { OffsUnderWay::default() } else { saved.offs.clone() };
-        Self { offs, votes: Votes::new(now), ..Self::default() }
+        Self { power: PowerStates::restore(saved), votes: Votes::new(now), ..Self::default() }
+    }
+
+    pub(super) fn restore_power_states(&mut self, saved: &Saved) {
+        self.power = PowerStates::restore(saved);
     }
 
     pub(crate) fn note_vote(&mut self, view: &[Incarnation], now: Time) {
@@ -89,8 +88,8 @@ impl Fences {
         self.witness_voted = Some((ask, now, voted));
     }
 
-    pub(crate) fn offs(&self) -> &OffsUnderWay {
-        &self.offs
+    pub(super) fn power(&self) -> &PowerStates {
+        &self.power
     }
 
     pub(crate) fn path(&self, device: DeviceId) -> Option<&Path> {
@@ -271,9 +270,6 @@ impl PeerFirewall {
 pub(crate) struct LostHosts {
     /// Which lives lost their power by a fence, and when (SAFE-8).
     fence_times: Vec<(Incarnation, Time)>,
-    /// Hosts whose power an order cut, or may have, and no running fence is to give back, with the earliest time for that. What a power failure
-    /// has taken comes back [`power_failure::WITH_THE_MAINS`].
-    power_owed: BTreeMap<HostId, Time>,
     /// Hosts that were fenced too often: until one of their lives is counted again, or an operator lets them return.
     quarantined: BTreeSet<HostId>,
     /// Hosts that an operator lets return, until they are counted.
@@ -295,21 +291,12 @@ pub(crate) struct LostHosts {
     /// The boot clock has no time for a fence before the boot. It has the time zero in `fence_times`, and was so much earlier.
     #[serde(default)]
     before_boot: BTreeMap<Incarnation, Duration>,
-    /// Hosts that are not members, and whose power has read on since.
-    #[serde(default)]
-    powered: BTreeSet<HostId>,
 }
 
 impl LostHosts {
     pub(crate) fn restore(saved: &Saved) -> Self {
         Self {
             fence_times: saved.fences.clone(),
-            power_owed: saved
-                .power_owed
-                .iter()
-                .copied()
-                .filter(|_| !mutant::on(Mutant::OwedUnwritten))
-                .collect(),
             quarantined: saved.quarantined.iter().copied().collect(),
             pardoned: BTreeSet::new(),
             counts_from: BTreeMap::new(),
@@ -319,7 +306,6 @@ impl LostHosts {
             expected_back: BTreeMap::new(),
             delays: delay::Delays::default(),
             before_boot: saved.fences_before_boot.iter().copied().collect(),
-            powered: BTreeSet::new(),
         }
     }
 
@@ -343,19 +329,17 @@ impl LostHosts {
         &self.quarantined
     }
 
-    /// An order cut the power of a host, or may have. It is given back no earlier than `at`.
-    fn owe_power(&mut self, host: HostId, at: Time) {
-        self.power_owed.insert(host, self.owed_from(host).map_or(at, |from| from.max(at)));
-    }
-
-    /// From when on a host is owed the power that an order has taken.
-    fn owed_from(&self, host: HostId) -> Option<Time> {
-        self.power_owed.get(&host).copied().filter(|at| *at != power_failure::WITH_THE_MAINS)
-    }
-
     /// Notes whether this host is the coordinator.
     pub(crate) fn coordinate(&mut self, coordinates: bool, now: Time) {
         let since = self.coordinates_since.unwrap_or(now);
         self.coordinates_since = coordinates.then_some(since);
+    }
+}
+
+/// What the answer to a reading says about the power. A failure says nothing.
+pub(super) fn reading_of(answer: &Result<Response, Failure>) -> Reading {
+    match answer {
+        Ok(Response::Reads(reading)) => *reading,
+        Ok(Response::Acknowledged | Response::AlreadySo | Response::Proven(_)) | Err(_) => Reading::Unknown,
     }
 }

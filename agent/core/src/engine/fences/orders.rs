@@ -6,7 +6,7 @@ use palisade_proto::mutant::Mutant;
 use palisade_proto::{HostId, Incarnation, Time, mutant};
 
 use super::outcomes::answer_in_words;
-use super::{Authority, Flight, Intended, Purpose, Running};
+use super::{Authority, Flight, Intended, Purpose, Running, reading_of};
 use crate::action::{Action, DeviceOrder, OrderId, Ticket};
 use crate::config::FencingMode;
 use crate::engine::Engine;
@@ -25,8 +25,7 @@ impl Engine {
                     attempt: order.attempt,
                     owes_power: order.command == Command::Off
                         && self.effect_of(order.device) == Effect::Power
-                        && (self.reads_before_off(purpose) != Some(Reading::Off)
-                            || self.lost.owed_from(purpose.host()).is_some()),
+                        && self.would_cut_power(purpose),
                 };
                 let ticket = self.record_intent(event);
                 self.fences.intended.retain(|_, intended| {
@@ -128,13 +127,8 @@ impl Engine {
     }
 
     fn dispatch(&mut self, purpose: Purpose, order: Order) {
-        let cuts_power = order.command == Command::Off
-            && self.effect_of(order.device) == Effect::Power
-            && !self.replays_older_fences;
+        let cuts_power = order.command == Command::Off && self.effect_of(order.device) == Effect::Power;
         let earlier_off = cuts_power.then(|| self.note_off_sent(purpose, order.device)).flatten();
-        if order.command == Command::On && self.effect_of(order.device) == Effect::Power {
-            self.note_on_sent(purpose.host());
-        }
         if cuts_power || matches!((purpose, order.command), (Purpose::Fence(_), Command::Off)) {
             // SAFE-8: the fence counts also if this process does not live to see its result.
             self.save();
@@ -251,6 +245,8 @@ impl Engine {
             let Flight { purpose, device, command, attempt, sent, .. } = flight;
             if command == Command::Off && self.effect_of(device) == Effect::Power {
                 self.note_off_answered(&flight, &answer);
+            } else if command == Command::Read {
+                self.note_reading(device, reading_of(&answer), sent);
             }
             let event = record::OrderAnswered {
                 victim: self.host_life(self.whom(purpose)),
@@ -280,10 +276,23 @@ impl Engine {
         self.settle();
     }
 
+    /// Records a reading of `off` that was taken outside a fence. Such readings are too frequent to record each one.
+    pub(in crate::engine) fn record_off_reading(&mut self, victim: Incarnation, device: DeviceId) {
+        let answer = Ok(Response::Reads(Reading::Off));
+        self.record(record::OrderAnswered {
+            victim: self.host_life(victim),
+            device: self.device_name(device),
+            command: Command::Read,
+            answer: answer_in_words(&answer),
+            took_ms: 0,
+            code: Some((&answer).into()),
+        });
+    }
+
     /// Whether an answer belongs in the journal. A slow BMC is read ten times a second.
     fn is_news(&mut self, device: DeviceId, answer: &Result<Response, Failure>) -> bool {
         if let Ok(Response::Reads(reads @ (Reading::On | Reading::Unknown))) = answer {
-            return self.fences.recorded.insert(device, *reads) != Some(*reads) || self.replays_older_fences;
+            return self.fences.recorded.insert(device, *reads) != Some(*reads);
         }
         self.fences.recorded.remove(&device);
         true
@@ -318,10 +327,14 @@ impl Engine {
             // It has shown the configured identity.
             self.alarms.clear(&mut self.actions, (device, AlarmCode::DeviceIdentity));
         }
-        match reads {
-            Some(Reading::Off) => self.note_reads_off(device),
-            Some(Reading::On) => self.note_reads_on(device),
-            Some(Reading::Unknown) | None => {}
+        if let Some(configured) = self.cluster.devices.get(usize::from(device.0))
+            && configured.effect == Effect::Power
+        {
+            let host = configured.fences;
+            let asked = Time(self.now.0.saturating_sub(configured.deadline.0));
+            let reading = reads.unwrap_or(Reading::Unknown);
+            self.note_reading(device, reading, asked);
+            self.note_tested_power(host, reading);
         }
         let what = reads.and_then(|reads| self.contradicts(device, reads));
         self.alarms.set(&mut self.actions, (device, AlarmCode::DeviceContradicts), what);

@@ -1,10 +1,10 @@
 //! The results of fences, and their consequences.
 
-use palisade_ladder::{Effect, Exhaustion, Failure, Outcome, Reading, Response};
+use palisade_ladder::{Effect, Exhaustion, Failure, Outcome, Proof, Reading, Response};
 use palisade_proto::mutant::Mutant;
-use palisade_proto::{HostId, Incarnation, mutant};
+use palisade_proto::{HostId, Incarnation, Time, mutant};
 
-use super::restore::power_alarm;
+use super::power::power_alarm;
 use crate::config::AfterOff;
 use crate::engine::Engine;
 use crate::record::{self, AlarmCode, FenceFailure, Hindrance, WithheldStep};
@@ -28,43 +28,7 @@ impl Engine {
                 if !proof.kills() {
                     return self.isolate(proof);
                 }
-                match self.electorate.is_living(who) {
-                    true => self.bury(proof),
-                    false => self.record(self.death(&proof)),
-                }
-                self.lost.powered.remove(&who.host);
-                let settled_at =
-                    self.fences.running.get(&who).map_or(now, |running| running.power.settled_at());
-                self.note_off_proven(who.host, settled_at);
-                // Closed paths are opened before the host comes back. Otherwise, nobody could hear it.
-                self.end_isolation(who);
-                let kept = match () {
-                    () if self.keeps_out(who.host) => {
-                        Some(("the host is in maintenance".to_owned(), Hindrance::Maintenance))
-                    }
-                    () if self.is_quarantined(who.host) => Some((
-                        "the host is quarantined, because it was fenced too often".to_owned(),
-                        Hindrance::Quarantined,
-                    )),
-                    () if self.cluster.fencing.after_off == AfterOff::On && !self.may_have_cut(who) => {
-                        Some((self.leave_off(who.host), Hindrance::WasOff))
-                    }
-                    () => None,
-                };
-                if let Some((why, reason)) = kept {
-                    // An operator may want it on in the next moment, and an off that was never answered lie in the device's queue.
-                    if let Some(settled_at) =
-                        self.fences.running.get(&who).map(|running| running.power.settled_at())
-                    {
-                        self.note_unsettled(who.host, Effect::Power, settled_at);
-                    }
-                    let what = format!("powering {name} on again");
-                    self.withhold(who.host, (what, WithheldStep::PowerBack), (why, reason));
-                } else if !self.is_quorate(now) || self.may_strike_again(who.host) {
-                    self.lost.owe_power(who.host, settled_at.max(now));
-                } else if let Some(running) = self.fences.running.get_mut(&who) {
-                    running.power.give_back(now);
-                }
+                self.take_power_proof(proof);
             }
             Outcome::Assumed { device } => {
                 let what = format!("confirming that {name} is {}", proven_as(effect));
@@ -181,8 +145,7 @@ impl Engine {
             }
             // Unless another device of this fence has failed.
             Outcome::Restored { .. } if !self.alarms.stands(power_alarm(who.host)) => {
-                self.lost.power_owed.remove(&who.host);
-                self.lost.powered.insert(who.host);
+                self.note_powered_on(who.host);
             }
             Outcome::Restored { .. } => {}
             Outcome::NotRestored { device, setback } => {
@@ -192,8 +155,53 @@ impl Engine {
                 );
                 self.alarms.raise_for(&mut self.actions, power_alarm(who.host), what);
                 // Tried again until it is back, or nobody wants it any more.
-                self.lost.owe_power(who.host, now);
+                self.fences.power.owe_power(who.host, now);
             }
+        }
+    }
+
+    /// Takes the proof that a host is off, and decides whether the host is powered on again.
+    pub(in crate::engine) fn take_power_proof(&mut self, proof: Proof) {
+        let who = proof.victim();
+        if self.electorate.is_living(who) {
+            self.bury(proof);
+        } else {
+            self.record(self.death(&proof));
+        }
+        let settled_at = self.fences.running.get(&who).map_or(self.now, |running| running.power.settled_at());
+        self.note_off_proven(who.host, settled_at);
+        // Closed paths are opened before the host comes back. Otherwise, no other host could hear it.
+        self.end_isolation(who);
+
+        if self.keeps_out(who.host) {
+            self.withhold_power_on(who.host, "the host is in maintenance".to_owned(), Hindrance::Maintenance);
+        } else if self.is_quarantined(who.host) {
+            let why = "the host is quarantined, because it was fenced too often".to_owned();
+            self.withhold_power_on(who.host, why, Hindrance::Quarantined);
+        } else if self.cluster.fencing.after_off == AfterOff::On {
+            self.power_on_after_fence(who, settled_at);
+        }
+    }
+
+    fn power_on_after_fence(&mut self, who: Incarnation, settled_at: Time) {
+        if !self.may_have_cut(who) {
+            let name = self.name(who.host);
+            let alarm = format!(
+                "{name} stays off, because it was already off before the fence, and a technician may be working on it. To power it on, run `palisade unfence {name}`"
+            );
+            let why = format!(
+                "the host was already off before the fence, and a technician may be working on it; to power the host on, run `palisade unfence {name}`"
+            );
+            self.alarms.raise_for(&mut self.actions, power_alarm(who.host), alarm);
+            return self.withhold_power_on(who.host, why, Hindrance::WasOff);
+        }
+        self.fences.power.owe_power(who.host, settled_at.max(self.now));
+        // Otherwise the debt is paid when the quorum is back and the repeated order has ended.
+        if self.is_quorate(self.now)
+            && !self.has_repeated_order(who.host)
+            && let Some(running) = self.fences.running.get_mut(&who)
+        {
+            running.power.give_back(self.now);
         }
     }
 

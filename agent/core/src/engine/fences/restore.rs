@@ -1,130 +1,20 @@
-//! Giving back: power that a fence cut in vain, and paths that are to be open before a host is taken in.
+//! Switches a host's power or its paths back on, and repeats that until the devices read `on`.
+//!
+//! Paths have to be open before a host is admitted. When power is due is decided in `power`.
 
 use palisade_ladder::attempt::SETTLE_DEADLINES;
 use palisade_ladder::{Abandoned, Effect, Fence, Opening, Outcome};
-use palisade_proto::message::Presence;
 use palisade_proto::mutant::Mutant;
 use palisade_proto::{Duration, HostId, Incarnation, Time, mutant};
 
-use super::power_failure::WITH_THE_MAINS;
+use super::power::power_alarm;
 use super::{Purpose, RESTORE_REST_MAX, Restore};
-use crate::admin::bit;
-use crate::config::{AfterOff, FencingMode};
+use crate::config::FencingMode;
 use crate::engine::Engine;
 use crate::engine::alarms::Key;
 use crate::record::AlarmCode;
 
-/// A host that was fenced should have booted by then. Servers with much memory need up to ten minutes.
-pub(super) const BACK_WITHIN: Duration = Duration::secs(15 * 60);
-
 impl Engine {
-    /// Says that a host stays as it was found, and the way out; as words for the record.
-    pub(super) fn leave_off(&mut self, host: HostId) -> String {
-        let name = self.name(host).to_owned();
-        let why = "the host was already off before the fence, and a technician may be working on it";
-        let way_out = format!("to power the host on, run `palisade unfence {name}`");
-        let what = format!(
-            "{name} stays off, because it was already off before the fence, and a technician may be working on it. To power it on, run `palisade unfence \
-             {name}`"
-        );
-        self.alarms.raise_for(&mut self.actions, power_alarm(host), what);
-        format!("{why}; {way_out}")
-    }
-
-    /// An operator lets a host return: it gets its power back, and is taken in when it speaks.
-    pub(in crate::engine) fn let_return(&mut self, host: HostId) {
-        self.lost.pardoned.insert(host);
-        self.lost.counts_from.insert(host, self.now);
-        self.lost.quarantined.remove(&host);
-        self.fences.offs.confirmed.remove(&host);
-        if let Some(settled_at) = self.lost.power_owed.remove(&host).filter(|at| *at != WITH_THE_MAINS) {
-            self.note_unsettled(host, Effect::Power, settled_at);
-        }
-        self.power_on(host);
-        if let Some(effect) = self.isolation_of(host) {
-            self.begin_restore(host, effect, Incarnation::new(host, [0; 8]));
-        }
-    }
-
-    /// A life of that host is counted: it is up, whatever was owed to it.
-    pub(in crate::engine) fn is_up(&mut self, host: HostId) {
-        self.lost.pardoned.remove(&host);
-        self.lost.quarantined.remove(&host);
-        self.note_has_power(host);
-        self.lost.powered.remove(&host);
-        self.lost.expected_back.remove(&host);
-        self.alarms.clear(&mut self.actions, power_alarm(host));
-        self.alarms.clear(&mut self.actions, (host, AlarmCode::HostNotBack));
-    }
-
-    /// A host that has its power back and does not return is an alarm of the coordinator. Every host counts the time, so that the next
-    /// coordinator need not begin anew.
-    pub(super) fn tell_who_is_not_back(&mut self) {
-        let there = self.electorate.living().fold(bit(self.me.host), |there, who| there | bit(who.host));
-        let cluster = std::sync::Arc::clone(&self.cluster);
-        let missing = cluster.hosts.iter().filter(|host| there & bit(host.id) == 0);
-        for (host, name) in missing.map(|host| (host.id, &host.name)) {
-            let alarm = (host, AlarmCode::HostNotBack);
-            if !self.is_expected_back(host) {
-                self.lost.expected_back.remove(&host);
-                self.alarms.clear(&mut self.actions, alarm);
-                continue;
-            }
-            let due = self.lost.expected_back.entry(host).or_insert(self.now).after(BACK_WITHIN);
-            if self.now < due {
-                self.wake_at(due);
-            } else if self.is_coordinator(self.now) {
-                let speaks =
-                    self.accepted(host).is_some_and(|last| self.hears(last.heartbeat.from).is_some());
-                let minutes = BACK_WITHIN.0 / 60_000;
-                let what = match speaks {
-                    true => format!(
-                        "{name} was fenced and runs again, but has not rejoined the cluster within {minutes} min. Run `palisade status` on {name}"
-                    ),
-                    false => format!(
-                        "{name} was fenced and has not returned within {minutes} min. Check its power and its console"
-                    ),
-                };
-                self.alarms.raise_for(&mut self.actions, alarm, what);
-            } else if self.leaves_alarms_to_another() {
-                self.alarms.clear(&mut self.actions, alarm);
-            }
-        }
-    }
-
-    /// Whether a host that is not a member has its power, by a reading or by the last fence.
-    pub(in crate::engine) fn is_rebooting(&self, host: HostId) -> bool {
-        self.lost.powered.contains(&host)
-            || self.lost.expected_back.get(&host).is_some_and(|since| self.now < since.after(BACK_WITHIN))
-    }
-
-    /// Whether a fence ended the last life of that host, and nothing that is known keeps the next one from beginning. What does is an
-    /// alarm of its own, or what an operator wants.
-    fn is_expected_back(&self, host: HostId) -> bool {
-        let last = self.electorate.deaths().iter().rfind(|death| death.who.host == host);
-        let is_wanted = self.cluster.fencing.after_off == AfterOff::On || self.lost.pardoned.contains(&host);
-        last.is_some_and(|death| death.fenced)
-            && is_wanted
-            && !self.has_left(host)
-            && !self.keeps_out(host)
-            && !self.is_quarantined(host)
-            && !self.lost.power_owed.contains_key(&host)
-            && !self.fences.restores.contains_key(&(host, Effect::Power))
-            && !self.fences.running.keys().any(|who| who.host == host)
-            && !self.alarms.stands(power_alarm(host))
-    }
-
-    fn is_to_be_fenced(&self, host: HostId) -> bool {
-        let outside = self.electorate.living().filter(|who| !self.quorum.view().contains(who));
-        outside.chain(self.fences.running.keys().copied()).any(|who| who.host == host)
-    }
-
-    /// Whether the host has left by its own will, and not for an order to power it off.
-    pub(in crate::engine) fn has_left(&self, host: HostId) -> bool {
-        let said = self.accepted(host).map(|last| &last.heartbeat);
-        said.is_some_and(|said| said.presence == Presence::Left && !said.offs.expects(host))
-    }
-
     pub(super) fn begin_restore(&mut self, host: HostId, effect: Effect, whom: Incarnation) {
         let key = (host, effect);
         if effect == Effect::Power && !self.cluster.reaches_power(self.me.host, host) {
@@ -159,9 +49,7 @@ impl Engine {
         self.note_unsettled(host, effect, settled_at);
         self.alarms.clear(&mut self.actions, restore_alarm(host, effect));
         match effect {
-            Effect::Power => {
-                self.lost.owe_power(host, settled_at);
-            }
+            Effect::Power => {}
             Effect::Storage | Effect::Network
                 if self.electorate.is_dead(whom) || self.heartbeat_of(whom).is_none() =>
             {
@@ -193,15 +81,7 @@ impl Engine {
     /// counted as cut.
     pub(super) fn may_restore(&self, host: HostId, effect: Effect) -> bool {
         match effect {
-            Effect::Power => {
-                let is_fenced = self.fences.running.keys().any(|who| who.host == host);
-                ((self.is_quorate(self.now) && !self.is_to_be_fenced(host))
-                    || (self.pays_without_quorum(host) && !is_fenced))
-                    && self.cluster.fencing.mode == FencingMode::Enforce
-                    && !self.stays_away(host)
-                    && !self.keeps_out(host)
-                    && !self.quorum.view().iter().any(|who| who.host == host)
-            }
+            Effect::Power => self.may_power_on(host),
             Effect::Storage | Effect::Network if self.opens_itself(host) => {
                 host == self.me.host && self.may_open_own_paths()
             }
@@ -218,11 +98,7 @@ impl Engine {
         let under_way: Vec<(HostId, Effect)> = self.fences.restores.keys().copied().collect();
         for (host, effect) in under_way {
             if !self.may_restore(host, effect) {
-                let stays_away = self.stays_away(host);
                 self.drop_restore(host, effect);
-                if stays_away && effect == Effect::Power {
-                    self.lost.power_owed.remove(&host);
-                }
                 continue;
             }
             self.begin_again(host, effect);
@@ -320,11 +196,9 @@ impl Engine {
             self.fences.closed.remove(&host);
         }
         self.fences.restores.remove(&key);
-        self.note_restore_ends(host, effect, true);
         self.alarms.clear(&mut self.actions, alarm);
         if effect == Effect::Power {
-            self.lost.power_owed.remove(&host);
-            self.lost.powered.extend(Some(host).filter(|host| self.is_out(*host)));
+            self.note_powered_on(host);
             self.alarms.clear(&mut self.actions, power_alarm(host));
         }
     }
@@ -352,11 +226,6 @@ impl Engine {
         let settles = longest.times(SETTLE_DEADLINES + 1);
         began.after(self.timing().rejoin_hold.max(settles))
     }
-}
-
-/// The key of the alarm about a host that stays off.
-pub(super) fn power_alarm(host: HostId) -> Key {
-    (host, AlarmCode::HostStaysOff).into()
 }
 
 fn restore_alarm(host: HostId, effect: Effect) -> Key {

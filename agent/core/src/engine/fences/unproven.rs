@@ -106,7 +106,7 @@ impl Engine {
         match self.only_looks(who) {
             true if let Some(end) = self.delay_ends(who) => Some(end),
             true if self.one_stays_on() => self.budget_free_at(),
-            true => self.fences.offs.gap_end.map(|(at, _)| at.after(self.power_timeout(self.me.host))),
+            true => self.gap_expires_at(),
             false => running.power.tries_again_at(),
         }
     }

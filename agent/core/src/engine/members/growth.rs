@@ -211,7 +211,7 @@ impl Engine {
     pub(in crate::engine) fn admit(&mut self) {
         self.membership.presence = Presence::Admitted;
         self.membership.found_from = self.next_seq;
-        self.owe_power_as_member();
+        self.drop_debts_taken_over_by_cluster();
         self.note_off_at_this_site();
         self.cold.clear();
         // Each member has its join_timeout from here: when this process began says nothing about it.

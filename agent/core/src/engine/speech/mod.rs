@@ -29,6 +29,10 @@ impl Speech {
         Self { saved, last_sent: None, next_send: first_send, in_step: true }
     }
 
+    pub(crate) fn saved(&self) -> &Saved {
+        &self.saved
+    }
+
     pub(crate) fn last_sent(&self) -> Option<Time> {
         self.last_sent
     }

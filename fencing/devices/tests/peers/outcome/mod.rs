@@ -46,6 +46,7 @@ pub fn name(failure: &Failure) -> &'static str {
         Failure::Garbage { .. } => "garbage",
         Failure::Cancelled => "cancelled",
         Failure::NotReserved { .. } => "not reserved",
+        Failure::NotSent { .. } => "not sent",
     }
 }
 

@@ -1,0 +1,345 @@
+//! Powers a host on again after an order has switched it off, even if the fence that sent the order never finishes.
+//!
+//! This obligation is a *power debt*. Debts are saved across restarts and advertised in heartbeats, so that other members can take them
+//! over. A host that was off before any order, or that an operator has confirmed off, is owed nothing, because a technician may be working
+//! on it.
+
+use std::collections::BTreeSet;
+
+use palisade_ladder::{Effect, Reading};
+use palisade_proto::message::Presence;
+use palisade_proto::wire::OWED_VERSION;
+use palisade_proto::{Duration, Heartbeat, HostId, Incarnation, Time};
+
+use super::state::PowerState;
+use crate::admin::bit;
+use crate::config::{AfterOff, FencingMode};
+use crate::engine::Engine;
+use crate::engine::alarms::Key;
+use crate::engine::cold::CONFIRMING;
+use crate::engine::fences::Authority;
+use crate::engine::fences::returning::BACK_WITHIN;
+use crate::record::{AlarmCode, Hindrance, WithheldStep};
+
+/// A debt younger than this is safe to keep even if another member may have paid it: no server is powered on, boots and is switched off
+/// by a person in so short a time.
+const RECENT_DEBT_MAX_AGE: Duration = Duration::secs(60);
+/// The transit time that is assumed for a heartbeat with an old echo.
+const STALE_HEARTBEAT_MAX_DELAY: Duration = Duration::secs(60);
+
+impl Engine {
+    pub(super) fn run_power_on(&mut self) {
+        self.inherit_power_debts();
+        let states: Vec<(HostId, PowerState)> = self
+            .fences
+            .power
+            .hosts
+            .iter()
+            .filter(|(_, power)| power.state != PowerState::Untouched || power.may_strike_until.is_some())
+            .map(|(host, power)| (*host, power.state))
+            .collect();
+        for (host, state) in states {
+            match state {
+                PowerState::PowerOnDue(from) => self.pay_power_debt(host, from),
+                PowerState::PoweredOn(since) => self.watch_powered_host(host, since),
+                PowerState::AwaitsMains => self.power_on_with_mains(host),
+                PowerState::Untouched | PowerState::ConfirmedOff => {
+                    self.fences.power.host_mut(host).may_strike_until.take_if(|until| self.now >= *until);
+                }
+            }
+        }
+    }
+
+    fn pay_power_debt(&mut self, host: HostId, from: Time) {
+        if self.offs_under_way().names(host) {
+            return self.fences.power.owe_power(host, self.now);
+        }
+        let is_wanted = self.lost.pardoned.contains(&host) || self.cluster.fencing.after_off == AfterOff::On;
+        let can_switch = self.cluster.host(host).is_some() && self.cluster.reaches_power(self.me.host, host);
+        let has_failed =
+            self.fences.restores.get(&(host, Effect::Power)).is_some_and(|it| it.failed.is_some());
+        if self.keeps_out(host) {
+            self.leave_unpaid(host, "the host is in maintenance", Hindrance::Maintenance);
+        } else if has_failed && self.is_debt_in_doubt(host) && self.now >= from.after(BACK_WITHIN) {
+            self.leave_unpaid(host, "its fence device has failed for too long", Hindrance::NotConfirmed);
+            let message = format!(
+                "{0} stays off, because its fence device could not power it on: once the device works, run `palisade unfence {0}`",
+                self.name(host)
+            );
+            self.alarms.raise_for(&mut self.actions, power_alarm(host), message);
+        } else if !is_wanted || !can_switch {
+            self.drop_restore(host, Effect::Power);
+            self.fences.power.host_mut(host).cancel_debt();
+        } else if self.has_shown_power(host, from) {
+            self.note_powered_on(host);
+        } else if self.now < from {
+            // An order that was never answered may lie in the device's queue.
+            self.wake_at(from);
+        } else if self.current_heartbeat(host).is_none()
+            && !self.is_quarantined(host)
+            && self.may_power_on(host)
+        {
+            self.begin_restore(host, Effect::Power, Incarnation::new(host, [0; 8]));
+        }
+    }
+
+    /// Whether the host has sent a heartbeat after `from`. A heartbeat of a fenced incarnation has only been delayed.
+    fn has_shown_power(&self, host: HostId, from: Time) -> bool {
+        let (Some(last), Some(heartbeat)) = (self.accepted(host), self.current_heartbeat(host)) else {
+            return false;
+        };
+        let was_fenced =
+            self.electorate.deaths().iter().any(|death| death.who == heartbeat.from && death.fenced);
+        let echo = heartbeat.echo_of(self.me.host).filter(|echo| echo.of == self.me);
+        let is_stale =
+            self.is_admitted() && echo.is_some_and(|echo| !self.support.is_recent(echo.seq, self.now));
+        let longest_delay = if is_stale { STALE_HEARTBEAT_MAX_DELAY } else { self.timing().suspect };
+        !was_fenced && last.at >= from.after(longest_delay)
+    }
+
+    /// SAFE-2: whether this host may send the order to power another one on.
+    pub(in crate::engine::fences) fn may_power_on(&self, host: HostId) -> bool {
+        let is_lost_member = self.electorate.living().any(|who| who.host == host);
+        let has_authority = (self.is_quorate(self.now) && !is_lost_member) || self.pays_without_quorum(host);
+        has_authority
+            && self.fences.power.is_owed(host)
+            && self.cluster.fencing.mode == FencingMode::Enforce
+            && !self.has_running_fence(host)
+            && !self.keeps_out(host)
+            && !self.quorum.view().iter().any(|who| who.host == host)
+    }
+
+    /// SAFE-2: whether this host gives power back without a quorum, because only the return of that host can bring a quorum back.
+    pub(in crate::engine::fences) fn pays_without_quorum(&self, host: HostId) -> bool {
+        // SAFE-4: other hosts may be fencing a member, and do not read one feed again while they switch the next one.
+        let mut levels = BTreeSet::new();
+        let has_one_feed =
+            self.devices_of(host, Effect::Power).all(|(_, device)| levels.insert(device.level));
+        let absent = self.electorate.living().filter(|who| !self.quorum.view().contains(who));
+        let may_be_running = absent.filter(|who| !self.fences.power.is_owed(who.host)).count();
+        let others_may_have_quorum = may_be_running >= self.needed().least(self.cluster.witness.is_some());
+        self.is_in_gap()
+            && !others_may_have_quorum
+            && !self.departure.has_begun()
+            && self.fences.power.is_owed(host)
+            && (has_one_feed || self.is_out(host))
+    }
+
+    /// Whether the order may never have arrived, because the host fell silent together with its device, as when its cord is pulled.
+    pub(in crate::engine::fences) fn is_debt_in_doubt(&self, host: HostId) -> bool {
+        let last_death = self.electorate.deaths().iter().rfind(|death| death.who.host == host);
+        let has_left = self.accepted(host).is_some_and(|last| last.heartbeat.presence == Presence::Left);
+        let was_fenced = self.is_out(host) && (has_left || last_death.is_some_and(|death| death.fenced));
+        self.fences.power.is_owed(host) && !self.lost.pardoned.contains(&host) && !was_fenced
+    }
+
+    /// Ends a debt without paying it. The record also ends the debt for the next boot.
+    fn leave_unpaid(&mut self, host: HostId, why: &str, reason: Hindrance) {
+        if self.fences.power.is_owed(host) {
+            self.withhold_power_on(host, why.to_owned(), reason);
+        }
+    }
+
+    pub(in crate::engine::fences) fn withhold_power_on(
+        &mut self,
+        host: HostId,
+        why: String,
+        reason: Hindrance,
+    ) {
+        let what = format!("powering {} on again", self.name(host));
+        self.withhold(host, (what, WithheldStep::PowerBack), (why, reason));
+        self.drop_restore(host, Effect::Power);
+        self.fences.power.host_mut(host).cancel_debt();
+    }
+
+    /// The host has its power again: its devices read `on` after the order to power on, or it has sent a heartbeat.
+    pub(in crate::engine::fences) fn note_powered_on(&mut self, host: HostId) {
+        self.drop_restore(host, Effect::Power);
+        self.note_restore_ends(host, Effect::Power, true);
+        self.fences.power.host_mut(host).state = PowerState::PoweredOn(self.now);
+        self.cold.forget_readings(host);
+    }
+
+    /// An incarnation of this host has become a voter, so the host has power, unless an order can still take it.
+    pub(in crate::engine::fences) fn note_host_counted(&mut self, host: HostId) {
+        match self.fences.power.state(host) {
+            PowerState::PowerOnDue(from) if self.now < from || self.offs_under_way().names(host) => {
+                self.drop_restore(host, Effect::Power);
+            }
+            PowerState::PowerOnDue(_) => self.note_powered_on(host),
+            PowerState::AwaitsMains | PowerState::ConfirmedOff => {
+                self.fences.power.host_mut(host).state = PowerState::Untouched;
+            }
+            PowerState::Untouched | PowerState::PoweredOn(_) => {}
+        }
+    }
+
+    /// Reads a host that was powered on once more when the last order can no longer strike, and owes the power anew if the host is off.
+    fn watch_powered_host(&mut self, host: HostId, powered_on: Time) {
+        let Some(until) = self.fences.power.host_mut(host).may_strike_until else {
+            if !self.is_out(host) {
+                self.fences.power.host_mut(host).state = PowerState::Untouched;
+            }
+            return;
+        };
+        if self.now < until {
+            return self.wake_at(until);
+        }
+        let has_spoken_since = |time| self.accepted(host).is_some_and(|last| last.at >= time);
+        let was_shut_down = self.has_left(host) && has_spoken_since(powered_on);
+        let has_power = has_spoken_since(until.after(self.timing().suspect));
+        // A fence reads the power by itself. Without one, a host that is found off this late was switched off by a person.
+        let is_being_fenced = self.has_running_fence(host);
+        let is_too_late = !is_being_fenced && self.now >= until.after(self.power_timeout(host));
+        if was_shut_down || has_power || is_too_late {
+            self.fences.power.host_mut(host).may_strike_until = None;
+            self.dirty = true;
+        } else if !is_being_fenced
+            && self.current_heartbeat(host).is_none()
+            && self.reads_off(host, until, CONFIRMING)
+        {
+            self.fences.power.host_mut(host).may_strike_until = None;
+            self.fences.power.owe_power(host, self.now);
+            self.dirty = true;
+        }
+    }
+
+    /// Whether a host that is not a member has power, by a reading here or because another member has completed its fence.
+    pub(in crate::engine) fn is_rebooting(&self, host: HostId) -> bool {
+        let Some(power) = self.fences.power.hosts.get(&host) else { return self.may_still_be_booting(host) };
+        match power.state {
+            PowerState::PoweredOn(_) => power.last_reading != Some(Reading::Off),
+            PowerState::Untouched => {
+                let is_contradicted = matches!(power.last_reading, Some(Reading::Off | Reading::Unknown));
+                self.may_still_be_booting(host) && !is_contradicted && !self.is_owed_by_any(host)
+            }
+            PowerState::PowerOnDue(_) | PowerState::AwaitsMains | PowerState::ConfirmedOff => false,
+        }
+    }
+
+    /// Whether the cluster leaves this host off, at least for now.
+    pub(in crate::engine::fences) fn is_kept_off(&self, host: HostId) -> bool {
+        match self.fences.power.state(host) {
+            PowerState::PowerOnDue(_) | PowerState::AwaitsMains | PowerState::ConfirmedOff => true,
+            PowerState::Untouched | PowerState::PoweredOn(_) => self.fences.power.is_owed(host),
+        }
+    }
+}
+
+// Debts of other hosts, and operators' confirmations.
+impl Engine {
+    /// Takes over the debts of dead members. Without a quorum this host cannot fence a member, so the member's silence is enough.
+    fn inherit_power_debts(&mut self) {
+        if !self.is_admitted() {
+            return;
+        }
+        let mut inherited = 0;
+        let mut reports = std::mem::take(&mut self.fences.power.reports);
+        for report in reports.iter_mut().filter(|report| report.offs.owed != 0) {
+            if !self.electorate.is_living(report.from)
+                || (self.is_in_gap() && self.hears(report.from).is_none())
+            {
+                inherited |= std::mem::take(&mut report.offs.owed);
+            }
+        }
+        self.fences.power.reports = reports;
+        inherited &= !bit(self.me.host);
+        for host in self.cluster.hosts.iter().filter(|host| inherited & bit(host.id) != 0) {
+            self.fences.power.owe_power(host.id, self.now);
+        }
+    }
+
+    /// This incarnation is admitted. A cluster that has kept running has taken over the debts of earlier incarnations, except for recent
+    /// ones, of which it may never have heard.
+    pub(in crate::engine) fn drop_debts_taken_over_by_cluster(&mut self) {
+        let took_part_in_cold_start = self.cold.lock() == self.membership.found();
+        if took_part_in_cold_start {
+            return;
+        }
+        for power in self.fences.power.hosts.values_mut() {
+            let PowerState::PowerOnDue(from) = power.state else { continue };
+            // The first incarnation after a boot reads debts from the journal, which does not give their age.
+            let is_age_known = self.life > 0 || power.may_strike_until.is_some();
+            let is_recent = is_age_known && self.now < from.after(RECENT_DEBT_MAX_AGE);
+            if !is_recent && power.orders_under_way(self.now).next().is_none() {
+                power.cancel_debt();
+            }
+        }
+        for report in &mut self.fences.power.reports {
+            report.offs.owed = 0;
+        }
+    }
+
+    /// Whether this host or another member is going to power a host on.
+    pub(in crate::engine) fn is_owed_by_any(&self, host: HostId) -> bool {
+        self.may_be_powered_on(host)
+            || self.fences.power.state(host) == PowerState::AwaitsMains
+            || self.fences.power.reports.iter().any(|report| report.offs.owed & bit(host) != 0)
+    }
+
+    /// An operator may be at the open machine, so no earlier order powers this host on.
+    pub(in crate::engine) fn forget_power_of(&mut self, host: HostId) {
+        let victims: Vec<Incarnation> =
+            self.fences.running.keys().copied().filter(|who| who.host == host).collect();
+        for victim in victims {
+            self.abandon(victim);
+        }
+        self.leave_unpaid(host, "an operator may be working on the host", Hindrance::Dead);
+        self.fences.power.host_mut(host).leave_alone();
+        for report in &mut self.fences.power.reports {
+            report.offs.owed &= !bit(host);
+        }
+    }
+
+    /// An operator's confirmation counts. Heartbeats pass it on to the other members.
+    pub(in crate::engine) fn note_confirmed(&mut self, host: HostId) {
+        self.forget_power_of(host);
+        self.fences.power.host_mut(host).state = PowerState::ConfirmedOff;
+        self.dirty = true;
+    }
+
+    /// Beside an older agent, heartbeats carry no confirmations, so any unexplained death that a member reports may rest on one.
+    pub(in crate::engine) fn may_be_confirmed_by(&self, heartbeat: &Heartbeat, dead: Incarnation) -> bool {
+        let has_left = self.heartbeat_of(dead).is_some_and(|last| last.presence == Presence::Left);
+        self.knows_older_agent(OWED_VERSION)
+            && !heartbeat.fenced.contains(dead)
+            && !has_left
+            && !self.hears_another_life(dead)
+    }
+
+    /// Whether an order of this cluster, and not a person, may have switched this incarnation off.
+    pub(in crate::engine::fences) fn may_have_cut(&self, who: Incarnation) -> bool {
+        let fence = self.fences.running.get(&who);
+        if self.may_be_powered_on(who.host) || fence.is_some_and(|fence| fence.power.has_cut()) {
+            return true;
+        }
+        let was_member = fence.is_none_or(|fence| fence.authority != Authority::OperatorOfOutsider);
+        was_member
+            && (self.has_spent_budget(who) || self.is_exempt(who) || self.may_be_fenced_by_another(who))
+    }
+
+    /// A coordinator can fail between an order and the heartbeat that reports it. Its successor then knows only that the coordinator had
+    /// enough hosts for a quorum without the victim. A restarted agent that has not heard the victim assumes the same of its predecessor.
+    fn may_be_fenced_by_another(&self, who: Incarnation) -> bool {
+        let lost = self.quorum.outside_since(who);
+        if lost.is_none() && self.peers.counted_since(who).is_none() {
+            return true;
+        }
+        let suspect = self.timing().suspect;
+        let peers = self.peers.all().filter_map(|peer| peer.accepted.as_ref());
+        peers.filter(|last| lost.is_none_or(|lost| last.at.after(suspect) >= lost)).any(|last| {
+            let peer = &last.heartbeat;
+            let needed = self.cluster.needed(peer.electorate.iter().map(|voter| voter.host));
+            peer.from != who
+                && self.switcher_among(peer.view.iter(), who.host) == Some(peer.from)
+                && peer.electorate.contains(who)
+                && !peer.view.contains(who)
+                && peer.view.len() >= needed.least(true)
+        })
+    }
+}
+
+/// The key of the alarm about a host that stays off.
+pub(in crate::engine::fences) fn power_alarm(host: HostId) -> Key {
+    (host, AlarmCode::HostStaysOff).into()
+}

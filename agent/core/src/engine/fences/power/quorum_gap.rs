@@ -1,0 +1,186 @@
+//! Decides whether another host may have ordered this one off.
+//!
+//! A host that has lacked a quorum for a while, or whose agent has restarted, has a *gap*: other hosts may have had a quorum without it,
+//! and their order may still be under way. If it powered them off now, all hosts could end up off (I5). So it only reads their devices
+//! until such an order is ruled out.
+
+use std::collections::BTreeSet;
+
+use palisade_proto::message::Presence;
+use palisade_proto::mutant::{self, Mutant};
+use palisade_proto::{Duration, Heartbeat, Incarnation, Seq, Time};
+use serde::{Deserialize, Serialize};
+
+use crate::engine::Engine;
+use crate::engine::workloads::echoes;
+use crate::persisted::OffsUnderWay;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct QuorumGap {
+    /// The earliest time at which another host may have sent an order.
+    start: Time,
+    /// The voters when the gap began.
+    voters: BTreeSet<Incarnation>,
+    /// The members that may have sent an order, and have not been heard since the gap ended. Never empty.
+    unheard: BTreeSet<Incarnation>,
+    /// When the quorum returned, and the number of this host's next message at that time.
+    end: Option<(Time, Seq)>,
+}
+
+impl QuorumGap {
+    pub(super) fn restore(saved: &OffsUnderWay) -> Option<Self> {
+        if saved.unheard.is_empty() {
+            return None;
+        }
+        let (start, voters) = saved.gap_start.clone().unwrap_or((Time(0), BTreeSet::new()));
+        Some(Self { start, voters, unheard: saved.unheard.clone(), end: saved.gap_end })
+    }
+
+    pub(super) fn to_saved(&self) -> OffsUnderWay {
+        OffsUnderWay {
+            unheard: self.unheard.clone(),
+            gap_start: Some((self.start, self.voters.clone())),
+            gap_end: self.end,
+            ..OffsUnderWay::default()
+        }
+    }
+}
+
+impl Engine {
+    /// Whether this host has been without a quorum for so long that other hosts may have had one.
+    pub(in crate::engine) fn is_in_gap(&self) -> bool {
+        // A majority waits for a lease when it drops a host that is still heard. No order for all of its hosts fits into that time.
+        let view = self.quorum.view().len();
+        let voters = self.electorate.counted().len();
+        let is_partial_majority = view < voters && view * 2 > voters;
+        let tolerated = self.timing().suspect.times(if is_partial_majority { 2 } else { 1 });
+        self.is_admitted() && self.quorum.lost_since().is_some_and(|since| self.now >= since.after(tolerated))
+    }
+
+    /// Call this before a member leaves the electorate, because it may have sent an order before it died.
+    pub(in crate::engine) fn note_gap(&mut self) {
+        if self.is_in_gap() {
+            self.begin_gap(self.quorum.lost_since().unwrap_or(self.now));
+        }
+    }
+
+    /// From `start` on, other hosts may have had a quorum without this one.
+    pub(in crate::engine) fn begin_gap(&mut self, start: Time) {
+        let voters = self.electorate.counted();
+        let has_left =
+            |who: Incarnation| self.heartbeat_of(who).is_some_and(|last| last.presence == Presence::Left);
+        let unheard: BTreeSet<Incarnation> =
+            voters.iter().copied().filter(|who| *who != self.me && !has_left(*who)).collect();
+        if let Some(gap) = &mut self.fences.power.gap {
+            gap.unheard.extend(unheard);
+            gap.end = None;
+        } else if !unheard.is_empty() {
+            self.fences.power.gap = Some(QuorumGap { start, voters: voters.clone(), unheard, end: None });
+        }
+    }
+
+    /// The quorum is back.
+    pub(in crate::engine) fn note_gap_end(&mut self) {
+        self.note_gap();
+        if let Some(gap) = &mut self.fences.power.gap
+            && gap.end.is_none()
+        {
+            gap.end = Some((self.now, self.next_seq));
+            self.dirty = true;
+        }
+    }
+
+    /// A member that has left, or has heard this host after the gap, has reported all of its orders.
+    pub(super) fn hear_in_quorum_gap(&mut self, heartbeat: &Heartbeat) {
+        let Some(gap) = &mut self.fences.power.gap else { return };
+        let is_after_gap = gap.end.is_some_and(|(_, seq)| echoes(heartbeat, self.me, seq));
+        if is_after_gap || heartbeat.presence == Presence::Left {
+            gap.unheard.remove(&heartbeat.from);
+        }
+        if gap.unheard.is_empty() {
+            self.fences.power.gap = None;
+            self.dirty = true;
+        }
+    }
+
+    pub(super) fn run_quorum_gap(&mut self) {
+        self.note_gap();
+        let Some(end) = self.gap_expires_at() else { return };
+        if self.now >= end || self.voters_rule_out_an_order() {
+            self.fences.power.gap = None;
+            self.dirty = true;
+        }
+    }
+
+    /// When an order from the last gap would have taken effect. `None` until the quorum is back.
+    pub(in crate::engine::fences) fn gap_expires_at(&self) -> Option<Time> {
+        let (ended, _) = self.fences.power.gap.as_ref()?.end?;
+        Some(ended.after(self.power_timeout(self.me.host)))
+    }
+
+    /// Whether an order to power this member off may be under way.
+    pub(super) fn may_lose_power(&self, who: Incarnation) -> bool {
+        let doubts_itself = if who == self.me {
+            self.fences.power.gap.is_some() && !mutant::on(Mutant::OffAfterGap)
+        } else {
+            self.heartbeat_of(who).is_some_and(|heartbeat| heartbeat.offs.names(who.host))
+        };
+        doubts_itself || self.offs_under_way().names(who.host)
+    }
+
+    /// I5: whether a host of the view is sure to keep its power, so that this host may power another one off.
+    pub(in crate::engine) fn one_stays_on(&self) -> bool {
+        self.quorum.view().iter().any(|who| !self.may_lose_power(*who))
+    }
+
+    /// Whether enough voters for a quorum report that none of their votes has left this host out. Any other quorum needs one of them.
+    fn voters_rule_out_an_order(&self) -> bool {
+        let Some(gap) = &self.fences.power.gap else { return false };
+        let Some((_, first_seq_after)) = gap.end else { return false };
+        // Two quorums share a voter only if they are counted in the same way.
+        let is_counted_alike =
+            gap.voters == *self.electorate.counted() && self.quorum.site_change().former().is_empty();
+        if (!is_counted_alike && !mutant::on(Mutant::VotersOfAnotherElectorate))
+            || mutant::on(Mutant::VotersUnasked)
+        {
+            return false;
+        }
+        let timing = self.timing();
+        // A device may take `power_timeout` to answer, and as long to act. A vote from before the gap counts for a lease.
+        let oldest_order = self.power_timeout(self.me.host).times(2);
+        let covers_gap = |heard: Time, voted: Duration| {
+            let length = heard.since(gap.start).min(oldest_order);
+            voted > timing.drift.stretch(Duration(length.0.saturating_add(timing.voter_lease().0)))
+                || mutant::on(Mutant::VotesUndated)
+        };
+        let peers = self.heard().filter(|last| {
+            let peer = &last.heartbeat;
+            self.electorate.is_living(peer.from)
+                && peer.view.contains(self.me)
+                && echoes(peer, self.me, first_seq_after)
+                && covers_gap(last.at, Duration(peer.offs.voted_ms.into()))
+        });
+        let has_witness = self
+            .fences
+            .witness_voted
+            .is_some_and(|(ask, heard, voted)| ask >= first_seq_after && covers_gap(heard, voted));
+        // This host itself votes only for views that contain it.
+        peers.count() + 1 >= self.needed().least(has_witness)
+    }
+
+    /// Whether to ask the witness for its earlier votes, because only they can end the wait before a fence.
+    pub(in crate::engine) fn wants_witness_votes(&self) -> bool {
+        self.gap_expires_at().is_some() && self.quorum.has_witness() && !self.one_stays_on()
+    }
+
+    /// For how long none of this host's votes has left out a host of its view. Zero while no host needs to know.
+    pub(super) fn advertised_votes_ms(&self) -> u32 {
+        let peers = self.quorum.view().iter().filter(|who| **who != self.me);
+        match peers.map(|who| self.fences.votes.left_out_at(who.host)).max() {
+            Some(left_out) if !self.one_stays_on() => {
+                u32::try_from(self.now.since(left_out).0).unwrap_or(u32::MAX)
+            }
+            Some(_) | None => 0,
+        }
+    }
+}

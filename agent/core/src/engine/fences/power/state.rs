@@ -1,0 +1,229 @@
+//! The power state of one host: a state machine that is driven by the orders sent to its fence devices and by their readings.
+//!
+//! ```text
+//! Untouched ── an order cuts the power ──► PowerOnDue ── the host has power ──► PoweredOn ── it joins ──► Untouched
+//!     │                                     ▲      ▲                                │
+//!     └─ the mains fail ─► AwaitsMains ─────┘      └──── the order strikes again ───┘
+//!
+//! any state ── `palisade confirm` ──► ConfirmedOff
+//! ```
+//!
+//! An order to power off cannot be recalled, and a BMC needs up to 20 s for it. So the order is *under way* until the host has read `off`
+//! or the device's `power_timeout` has passed. The order changes the state when it ends, and not at all if the device never received it.
+
+use palisade_ladder::attempt::may_have_acted;
+use palisade_ladder::{DeviceId, Failure, Reading, Response};
+use palisade_proto::mutant::{self, Mutant};
+use palisade_proto::{Incarnation, Time};
+use serde::{Deserialize, Serialize};
+
+use crate::persisted::OwnOff;
+
+/// What the cluster has done about a host's power, and what it still has to do.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum PowerState {
+    /// No order has changed the host's power. If the host is off, a technician may be working on it, so it stays off.
+    #[default]
+    Untouched,
+    /// An order may have switched the host off, or an operator wants it back. It is powered on from this time on.
+    PowerOnDue(Time),
+    /// The host went off in a power failure. It is powered on when the mains have returned.
+    AwaitsMains,
+    /// The host has had power again since this time, and may still be booting.
+    PoweredOn(Time),
+    /// An operator has confirmed that the host is off, and may be at the open machine. No earlier order powers it on.
+    ConfirmedOff,
+}
+
+/// This host's knowledge of the power of one other host.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct HostPower {
+    pub(super) state: PowerState,
+    /// This host's orders to power off that are under way, at most one for each device.
+    pub(super) orders: Vec<OwnOff>,
+    /// Until when an order may strike even though the host has read `off`, because a BMC can run an order twice.
+    pub(super) may_strike_until: Option<Time>,
+    /// The last answer of the devices of the host's first level. A device that has failed counts as `Unknown`.
+    pub(super) last_reading: Option<Reading>,
+}
+
+impl HostPower {
+    /// Whether the host is to be powered on again, now or when the orders under way have ended.
+    pub(super) fn is_owed(&self) -> bool {
+        match self.state {
+            PowerState::PowerOnDue(_) => true,
+            PowerState::ConfirmedOff => false,
+            PowerState::Untouched | PowerState::AwaitsMains | PowerState::PoweredOn(_) => {
+                self.orders.iter().any(|order| order.cuts_power)
+            }
+        }
+    }
+
+    /// Whether the host has been powered on while the last order to power off could still strike.
+    pub(super) fn may_be_struck_again(&self) -> bool {
+        matches!(self.state, PowerState::PoweredOn(_)) && self.may_strike_until.is_some()
+    }
+
+    pub(super) fn orders_under_way(&self, now: Time) -> impl Iterator<Item = &OwnOff> {
+        self.orders.iter().filter(move |order| now < order.until)
+    }
+
+    /// Records an order that is about to be sent. Returns the earlier order at the same device, which it replaces.
+    pub(super) fn order_sent(&mut self, mut order: OwnOff) -> Option<OwnOff> {
+        let earlier = self.take_order(order.device);
+        if let Some(earlier) = earlier {
+            order.is_expected |= earlier.is_expected;
+            order.is_repeated |= earlier.is_repeated || order.may_find_power;
+            order.cuts_power |= earlier.cuts_power;
+        }
+        if self.state == PowerState::ConfirmedOff && order.cuts_power {
+            self.state = PowerState::Untouched;
+        }
+        self.orders.push(order);
+        earlier
+    }
+
+    /// Records a device's answer to an order. If the device may have acted, the order is under way `until` then. Otherwise only the
+    /// `earlier` order remains.
+    pub(super) fn order_answered(
+        &mut self,
+        device: DeviceId,
+        answer: &Result<Response, Failure>,
+        earlier: Option<OwnOff>,
+        until: Time,
+    ) {
+        let Some(mut order) = self.take_order(device) else { return };
+        let may_take_effect = match answer {
+            Ok(response) => *response != Response::AlreadySo,
+            Err(failure) => may_have_acted(failure),
+        };
+        if !may_take_effect {
+            self.orders.extend(earlier);
+            return;
+        }
+        order.until = until;
+        order.is_expected |= answer.is_ok() && order.may_expect;
+        self.orders.push(order);
+    }
+
+    /// Ends the order at this device, because the host has read `off` or the order's time is over.
+    pub(super) fn order_ended(&mut self, device: DeviceId, now: Time) {
+        let Some(order) = self.take_order(device) else { return };
+        self.note_strike_window(&order);
+        if (order.cuts_power && !mutant::on(Mutant::OwedOnlyByProof)) || self.is_owed() {
+            self.owe_power(now);
+        }
+    }
+
+    /// The host is proven off. Only a repeated order stays under way, or one that was never answered, which has settled at `settled_at`.
+    pub(super) fn proven_off(&mut self, settled_at: Time, now: Time) {
+        if self.is_owed() {
+            self.owe_power(settled_at.max(now));
+        }
+        for mut order in std::mem::take(&mut self.orders) {
+            self.note_strike_window(&order);
+            order.is_expected = false;
+            order.cuts_power = false;
+            if !order.is_repeated {
+                order.until = order.until.min(settled_at);
+            }
+            self.orders.push(order);
+        }
+    }
+
+    /// A device that has an order under way reads `on`, so the order has something to cut, whatever the device read before.
+    pub(super) fn device_reads_on(&mut self, device: DeviceId, asked: Time, now: Time) {
+        for order in &mut self.orders {
+            order.cuts_power |= order.device == device && order.sent <= asked && now < order.until;
+        }
+    }
+
+    /// The incarnation has answered at `heard`, so it had power when the earlier orders were sent.
+    pub(super) fn victim_answers(&mut self, victim: Incarnation, heard: Time) {
+        for order in &mut self.orders {
+            order.cuts_power |= order.victim == victim && order.sent <= heard && heard < order.until;
+        }
+    }
+
+    /// Takes a reading of a device of the first level. `is_expected_to_join`: the host is no member, and has not left by its own will.
+    pub(super) fn reading(&mut self, reading: Reading, asked: Time, is_expected_to_join: bool) {
+        let previous = self.last_reading.replace(reading);
+        match (self.state, reading) {
+            // An outlet reads `on` although the cords are pulled, so only a change outweighs the operator's statement.
+            (PowerState::ConfirmedOff, Reading::On) if previous == Some(Reading::On) => {}
+            (PowerState::Untouched | PowerState::AwaitsMains | PowerState::ConfirmedOff, Reading::On) => {
+                if is_expected_to_join {
+                    self.state = PowerState::PoweredOn(asked);
+                }
+            }
+            (PowerState::PoweredOn(_), Reading::On) => {
+                self.may_strike_until.take_if(|until| asked >= *until);
+            }
+            (PowerState::PoweredOn(_), Reading::Off) if self.may_strike_until.is_none() => {
+                self.state = PowerState::Untouched;
+            }
+            (PowerState::PowerOnDue(_), Reading::On) | (_, Reading::Off | Reading::Unknown) => {}
+        }
+    }
+
+    /// The host is to be powered on, but not before `from`. An operator's confirmation prevents that.
+    pub(super) fn owe_power(&mut self, from: Time) {
+        self.state = match self.state {
+            PowerState::ConfirmedOff => PowerState::ConfirmedOff,
+            PowerState::PowerOnDue(earlier) => PowerState::PowerOnDue(earlier.max(from)),
+            PowerState::Untouched | PowerState::AwaitsMains | PowerState::PoweredOn(_) => {
+                PowerState::PowerOnDue(from)
+            }
+        };
+    }
+
+    /// The host has gone off in a power failure.
+    pub(super) fn await_mains(&mut self) {
+        if matches!(self.state, PowerState::Untouched | PowerState::PoweredOn(_)) {
+            self.state = PowerState::AwaitsMains;
+        }
+    }
+
+    /// The orders so far no longer oblige the cluster to power the host on.
+    pub(super) fn cancel_debt(&mut self) {
+        if matches!(self.state, PowerState::PowerOnDue(_)) {
+            self.state = PowerState::Untouched;
+        }
+        for order in &mut self.orders {
+            order.cuts_power = false;
+        }
+    }
+
+    /// A person may be working on the host, so nothing that has happened so far powers it on.
+    pub(super) fn leave_alone(&mut self) {
+        if self.state != PowerState::ConfirmedOff {
+            self.state = PowerState::Untouched;
+        }
+        self.may_strike_until = None;
+        for order in &mut self.orders {
+            order.cuts_power = false;
+            order.is_expected = false;
+        }
+    }
+
+    /// A confirmation no longer describes the host, because the host is being switched or has returned.
+    pub(super) fn end_confirmation(&mut self) {
+        if self.state == PowerState::ConfirmedOff {
+            self.state = PowerState::Untouched;
+        }
+    }
+
+    fn take_order(&mut self, device: DeviceId) -> Option<OwnOff> {
+        let index = self.orders.iter().position(|order| order.device == device)?;
+        Some(self.orders.remove(index))
+    }
+
+    fn note_strike_window(&mut self, order: &OwnOff) {
+        if order.cuts_power {
+            self.may_strike_until = self.may_strike_until.max(Some(order.until));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;
