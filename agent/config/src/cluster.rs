@@ -81,6 +81,8 @@ pub struct Cluster {
     pub profile: Profile,
     /// The treatment of workloads on a host that loses its quorum (SAFE-3).
     pub on_quorum_loss: OnQuorumLoss,
+    /// Whether `on_quorum_loss` is `stop` by default, and would be `keep` without the watchdog.
+    pub stops_only_for_watchdog: bool,
     /// Whether the hosts are joined by a cable without a switch: its link goes down with the other host.
     pub direct_cable: bool,
     /// Whether a host accepts a configuration from the agents of the other hosts.
@@ -150,6 +152,7 @@ impl Cluster {
             name: String::new(),
             profile: Profile::default(),
             on_quorum_loss: OnQuorumLoss::default(),
+            stops_only_for_watchdog: false,
             direct_cable: false,
             agents_push: false,
             power_down_within: POWER_DOWN_WITHIN,

@@ -192,6 +192,9 @@ impl Cluster {
         let operators = source.operators(&raw.operator)?;
         let orders = raw.orders.as_ref().map(|raw| source.orders(raw, telemetry.is_some(), &operators));
 
+        let stops_only_for_watchdog = on_quorum_loss.is_none()
+            && watchdog.is_some()
+            && OnQuorumLoss::usual(&timing, false, &devices) == OnQuorumLoss::Keep;
         let on_quorum_loss =
             on_quorum_loss.unwrap_or_else(|| OnQuorumLoss::usual(&timing, watchdog.is_some(), &devices));
         let kills = on_quorum_loss == OnQuorumLoss::Stop;
@@ -222,6 +225,7 @@ impl Cluster {
             name: cluster_name,
             profile,
             on_quorum_loss,
+            stops_only_for_watchdog,
             direct_cable: raw.cluster.direct_cable,
             agents_push: raw.cluster.push_by.as_ref().map_or(Ok(false), |text| {
                 source.choice(text, "`push_by`", &[("ssh", false), ("agents", true)])

@@ -95,6 +95,11 @@ pub enum Evidence {
         /// This fence cut power that was not known to be off already (SAFE-8).
         cut: bool,
     },
+    /// Every power device of the first level has kept reading off, as a cold start requires. No order has cut the power.
+    FoundOff {
+        /// The devices.
+        devices: Vec<DeviceId>,
+    },
     /// Every device of one level read off: no path of that kind is open to the host any more.
     Isolated {
         /// One entry per device.
@@ -185,6 +190,14 @@ impl Proof {
         Self { victim, kind: ProofKind::Gossiped, at, evidence: Evidence::Gossiped { from, fenced } }
     }
 
+    /// The victim was confirmed off by the readings of a cold start (PROTOCOL, "Cold start", rule 4). `None` without a device.
+    pub fn found_off(victim: Incarnation, devices: Vec<DeviceId>, at: Time) -> Option<Self> {
+        if devices.is_empty() {
+            return None;
+        }
+        Some(Self { victim, kind: ProofKind::PowerOff, at, evidence: Evidence::FoundOff { devices } })
+    }
+
     /// SAFE-4: only the fence machine of this crate has such readings.
     pub(crate) fn read_off(
         victim: Incarnation,
@@ -236,7 +249,8 @@ impl Proof {
         match &self.evidence {
             Evidence::PowerOff { cut, .. } | Evidence::Isolated { cut, .. } => *cut,
             Evidence::Gossiped { fenced, .. } => *fenced,
-            Evidence::Left
+            Evidence::FoundOff { .. }
+            | Evidence::Left
             | Evidence::Reborn { .. }
             | Evidence::WatchdogExpired { .. }
             | Evidence::Operator { .. } => false,
@@ -270,6 +284,9 @@ impl fmt::Display for Proof {
                     write!(f, "{comma}device {} {answer}, then reported `off`", reading.device)?;
                 }
                 Ok(())
+            }
+            Evidence::FoundOff { .. } => {
+                write!(f, "{victim} is off: its power devices have kept reporting `off`")
             }
             Evidence::Left => write!(f, "{victim} has left the cluster"),
             Evidence::Reborn { by } => {

@@ -17,6 +17,10 @@ impl Engine {
                 devices: readings.iter().map(|reading| self.device_name(reading.device)).collect(),
                 was_off: !cut,
             },
+            Evidence::FoundOff { devices } => Basis::Devices {
+                devices: devices.iter().map(|device| self.device_name(*device)).collect(),
+                was_off: true,
+            },
             Evidence::Left => Basis::Left { failed_probes: self.ails_of(proof.victim()) },
             Evidence::Reborn { .. } => Basis::Reborn,
             Evidence::WatchdogExpired { silent, bound } => {

@@ -175,6 +175,13 @@ impl Engine {
                 };
                 format!("{}{cut}", read.join(", "))
             }
+            Evidence::FoundOff { devices } => {
+                let names: Vec<String> = devices.iter().map(|device| self.device_name(*device)).collect();
+                format!(
+                    "{} kept reporting `off` (the host was already off before the fence)",
+                    names.join(" and ")
+                )
+            }
             Evidence::Left => match self.ails_of(proof.victim()).as_slice() {
                 [] => "the host itself reported that it left the cluster".to_owned(),
                 failed_probes => format!(

@@ -6,7 +6,7 @@ use palisade_proto::mutant::{Mutant, break_rule};
 
 use crate::{
     budget, copies, disturbances, drills, migration, neighbours, orders_under_way as offs, outside,
-    owed_power, power, power_down, quorum, restarts, sites, split_brain, voters,
+    owed_power, power, power_down, quorum, readings, restarts, sites, split_brain, voters, without_quorum,
 };
 
 #[test]
@@ -147,6 +147,24 @@ fn a_broken_rule_fails_its_test() {
             Mutant::IdleHostReset => quorum::a_host_that_runs_nothing_leaves_before_its_watchdog_resets_it,
             Mutant::WatchdogBoundUnshortened => {
                 quorum::the_short_bound_is_announced_only_for_a_shortened_watchdog
+            }
+            Mutant::OutletOffCountsAtOnce => {
+                readings::ce75_an_outlet_stays_off_before_that_counts_and_before_the_power_returns
+            }
+            Mutant::UnsentOrderCounts => readings::an_order_that_was_never_sent_uses_no_budget,
+            Mutant::ReturnedDeviceFencesAtOnce => {
+                readings::ce78_a_bmc_that_answers_again_gives_its_host_the_delay_once_more
+            }
+            Mutant::OneOffIsEnough => without_quorum::ce76_nothing_is_ordered_while_one_silent_host_has_power,
+            Mutant::IsolatedSurvivorGoesOn => {
+                without_quorum::ce76_a_host_that_may_have_been_isolated_joins_anew
+            }
+            Mutant::SurvivorLeavesVote => {
+                without_quorum::ce77_the_only_member_asks_for_the_vote_of_the_witness_and_does_not_need_it
+            }
+            Mutant::DisarmEndKills => without_quorum::ce66_grace_does_not_run_while_fencing_is_disarmed,
+            Mutant::RestartAlwaysDoubts | Mutant::RestartUnheardHolds | Mutant::RestartHoldOutlastsReturn => {
+                voters::ce79_a_member_that_has_heard_a_restart_sends_no_order_during_restart_hold
             }
             Mutant::UnknownsFenced => crate::fences::a_member_that_may_be_restarting_is_not_fenced,
             other => panic!("no test here is about {}", other.name()),

@@ -1,5 +1,7 @@
 //! After a time without a quorum, the voters say whether another host can have had one (PROTOCOL, counterexample 70).
 
+use palisade_core::action::ExitKind;
+use palisade_core::persisted::SavedState;
 use palisade_ladder::Reading;
 use palisade_proto::{AskKind, Heartbeat, Time, Verdict, WitnessAnswer};
 
@@ -88,4 +90,42 @@ pub(crate) fn ce70_the_voters_of_a_smaller_electorate_rule_nothing_out() {
     live(&mut bench, 50, &[c], Reading::On, left);
     with_witness(&mut bench, 10_000, Some(FOR_LONG));
     assert!(bench.engine.is_quorate(Time(bench.now)) && bench.offs().is_empty());
+}
+
+/// Restarts the agent of a pair, after which the other host is silent. Returns whether that host is fenced within 8 s. The witness has
+/// voted for the other host alone until `voted_until_ms` after the restart.
+fn is_fenced_after_restart(echoes_restart: bool, is_heard_afterwards: bool, voted_until_ms: u64) -> bool {
+    let b = life(1, 1);
+    let mut bench = Bench::new(2, WITNESS, &[b]);
+    live(&mut bench, 2_500, &[b], Reading::On, |_| ());
+    let restart = bench.now;
+    bench.engine.handle_restart(Time(restart));
+    bench.drain();
+    let speakers = if echoes_restart { vec![b] } else { Vec::new() };
+    live(&mut bench, 250, &speakers, Reading::On, |_| ());
+    assert_eq!(bench.exits(), [ExitKind::Restart]);
+
+    let mut bench =
+        Bench::start(bench.cluster.clone(), SavedState::Found(Box::new(bench.saved.clone())), bench.now);
+    if is_heard_afterwards {
+        live(&mut bench, 50, &[b], Reading::On, |_| ());
+    }
+    while bench.now < restart + 8_000 {
+        let voted_ms = bench.now.saturating_sub(restart + voted_until_ms);
+        with_witness(&mut bench, 50, Some(u32::try_from(voted_ms).unwrap()));
+    }
+    bench.offs() == [1]
+}
+
+#[test]
+pub(crate) fn ce79_a_member_that_has_heard_a_restart_sends_no_order_during_restart_hold() {
+    assert!(is_fenced_after_restart(true, false, 100));
+    assert!(is_fenced_after_restart(true, true, 100));
+    assert!(is_fenced_after_restart(true, false, 3_000));
+    assert!(!is_fenced_after_restart(true, false, 4_500), "this vote has outlasted `restart_hold`");
+    assert!(!is_fenced_after_restart(false, false, 100), "the member may have missed the restart");
+    assert!(
+        !is_fenced_after_restart(true, true, 3_000),
+        "the member may have found and lost the new process"
+    );
 }

@@ -1,8 +1,11 @@
 //! Reads what an earlier layout wrote. A struct of the core that has grown since lacks its last fields there: they get their defaults
-//! (`#[serde(default)]`). A field that is added elsewhere, or removed, cannot be read this way.
+//! (`#[serde(default)]`). A field that has been removed since is read and dropped. A field that is added elsewhere cannot be read.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use palisade_core::persisted::OffsUnderWay;
+use palisade_proto::{HostId, Time};
 use serde::Deserialize;
 use serde::de::{
     DeserializeSeed, Deserializer, EnumAccess, Error, MapAccess, SeqAccess, VariantAccess, Visitor,
@@ -13,6 +16,17 @@ pub(super) const OLDEST: u32 = 15;
 
 /// Which struct had more fields from which layout on, and how many it had before. The newest growth of a struct comes first.
 const GROWN: &[(u32, &str, usize)] = &[
+    (30, "Absence", 6),
+    (30, "Cold", 13),
+    (30, "Departure", 3),
+    (30, "DeviceAttempt", 12),
+    (30, "Fences", 15),
+    (30, "LostHosts", 12),
+    (30, "OwnOff", 7),
+    (30, "PlannedDevice", 7),
+    (30, "Quorum", 12),
+    (30, "Reads", 10),
+    (30, "Saved", 36),
     (29, "Absence", 5),
     (29, "Fences", 13),
     (29, "Flight", 6),
@@ -38,7 +52,6 @@ const GROWN: &[(u32, &str, usize)] = &[
     (26, "Cold", 11),
     (26, "Departure", 2),
     (26, "DeviceAttempt", 10),
-    (26, "Engine", 29),
     (26, "Fences", 11),
     (26, "Flight", 5),
     (26, "Guest", 5),
@@ -85,6 +98,26 @@ const GROWN: &[(u32, &str, usize)] = &[
     (16, "PlannedDevice", 3),
 ];
 
+/// The first layout in which the engine has one power state for each host.
+pub(super) const WITH_POWER_STATES: u32 = 30;
+
+/// From which layout on a struct lacks a field, the position that the field had, and its type. `GROWN` counts these fields too. The last
+/// field of `Engine` in layouts 26 to 29 needs no entry, because nothing follows it.
+const REMOVED: &[(u32, &str, usize, RemovedType)] = &[
+    (WITH_POWER_STATES, "Cold", 5, RemovedType::TimeOfEachHost),
+    (WITH_POWER_STATES, "Fences", 11, RemovedType::OffsUnderWay),
+    (WITH_POWER_STATES, "LostHosts", 1, RemovedType::TimeOfEachHost),
+    (WITH_POWER_STATES, "LostHosts", 11, RemovedType::Hosts),
+];
+
+/// postcard does not describe its values, so even skipping one needs its type.
+#[derive(Clone, Copy)]
+enum RemovedType {
+    Hosts,
+    TimeOfEachHost,
+    OffsUnderWay,
+}
+
 /// Takes a value out of postcard's bytes as `layout` wrote them.
 pub(super) fn from_bytes<'de, T: Deserialize<'de>>(bytes: &'de [u8], layout: u32) -> postcard::Result<T> {
     let mut inner = postcard::Deserializer::from_bytes(bytes);
@@ -101,6 +134,58 @@ fn fields_in(layout: u32, name: &str, today: usize) -> usize {
 struct Old<T> {
     inner: T,
     layout: u32,
+}
+
+/// The visitor of a struct in an earlier layout, or the sequence of its fields.
+struct OldStruct<T> {
+    inner: T,
+    layout: u32,
+    name: &'static str,
+    /// The position of the next stored field.
+    position: usize,
+}
+
+impl<'de, V: Visitor<'de>> Visitor<'de> for OldStruct<V> {
+    type Value = V::Value;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.inner.expecting(f)
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, inner: A) -> Result<V::Value, A::Error> {
+        let Self { layout, name, position, .. } = self;
+        let mut fields = OldStruct { inner: Old { inner, layout }, layout, name, position };
+        let value = self.inner.visit_seq(&mut fields)?;
+        fields.skip_removed_fields()?;
+        Ok(value)
+    }
+}
+
+impl<'de, A: SeqAccess<'de>> OldStruct<A> {
+    fn skip_removed_fields(&mut self) -> Result<(), A::Error> {
+        for (since, name, position, removed) in REMOVED {
+            if self.layout >= *since || self.position != *position || self.name != *name {
+                continue;
+            }
+            match removed {
+                RemovedType::Hosts => drop(self.inner.next_element::<BTreeSet<HostId>>()?),
+                RemovedType::TimeOfEachHost => drop(self.inner.next_element::<BTreeMap<HostId, Time>>()?),
+                RemovedType::OffsUnderWay => drop(self.inner.next_element::<OffsUnderWay>()?),
+            }
+            self.position += 1;
+        }
+        Ok(())
+    }
+}
+
+impl<'de, A: SeqAccess<'de>> SeqAccess<'de> for OldStruct<A> {
+    type Error = A::Error;
+
+    fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, A::Error> {
+        self.skip_removed_fields()?;
+        self.position += 1;
+        self.inner.next_element_seed(seed)
+    }
 }
 
 /// Methods for values that cannot contain a struct.
@@ -149,7 +234,8 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Old<D> {
         visitor: V,
     ) -> Result<V::Value, D::Error> {
         let fields = fields_in(self.layout, name, fields.len());
-        self.inner.deserialize_tuple(fields, Old { inner: visitor, layout: self.layout })
+        self.inner
+            .deserialize_tuple(fields, OldStruct { inner: visitor, layout: self.layout, name, position: 0 })
     }
 
     fn is_human_readable(&self) -> bool {

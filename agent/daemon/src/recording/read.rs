@@ -182,8 +182,11 @@ impl Segment {
     /// # Errors
     /// It does not read.
     pub fn engine(&self, written: &Written) -> Result<Engine, ReadError> {
-        let engine: Engine =
+        let mut engine: Engine =
             grown::from_bytes(&self.head.engine, self.head.layout).map_err(|_| ReadError::Engine)?;
+        if self.head.layout < grown::WITH_POWER_STATES {
+            engine = engine.with_saved_power_states();
+        }
         Ok(engine.configured(self.as_recorded(written.clone()).cluster().clone()))
     }
 

@@ -100,6 +100,8 @@ pub(super) struct Machine {
     pub(super) was_back_at: BTreeSet<usize>,
     /// An operator has ever confirmed it off, or asked for its maintenance. Or its BMC has shown another identity.
     pub(super) is_kept_off: bool,
+    /// When its agent last knew that fencing is disarmed.
+    pub(super) disarmed_at: Micros,
     /// The hosts whose power this one owes by its journal.
     pub(super) journal_owes: BTreeSet<HostId>,
     pub(super) readers: Readers,
@@ -169,6 +171,7 @@ impl Machine {
             switched_off_by: None,
             was_back_at: BTreeSet::new(),
             is_kept_off: false,
+            disarmed_at: 0,
             journal_owes: BTreeSet::new(),
             readers: Readers::default(),
             broken: false,

@@ -32,6 +32,7 @@ mod maintenance;
 pub mod measure;
 mod parts;
 mod plots;
+mod power_dip;
 mod rng;
 mod setup;
 pub mod shrink;

@@ -42,8 +42,8 @@ pub(super) fn fail_one(rng: &mut Rng, setup: &Setup) -> (Vec<Micros>, Timeline) 
             line.push((at, Fault::Freeze { host, length: for_good }));
             line.push((from, Fault::Bmc { host, mode: BmcMode::Dead }));
             line.push((from + stalls, Fault::Bmc { host, mode: BmcMode::Fine(ms(10)) }));
-            // A request that gets no answer is waited for, and so is the rest after the last try.
-            takes += stalls + ms(setup.deadline + 1000);
+            // A request that gets no answer is waited for, and so is the rest after the last try. Then the host gets its delay anew.
+            takes += stalls + ms(setup.deadline + 1000 + setup.fence_delay);
         }
         _ => line.push((at, Fault::Freeze { host, length: for_good })),
     }

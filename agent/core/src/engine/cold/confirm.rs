@@ -6,7 +6,7 @@ use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Duration, HostId, Time};
 
 use super::readings::UNORDERED;
-use super::{CONFIRMING, Presented};
+use super::{CONFIRMING, Commit, Presented};
 use crate::engine::Engine;
 use crate::record::AlarmCode;
 
@@ -26,6 +26,7 @@ impl Engine {
         if !asks || self.witness_forbids() {
             return hosts.is_empty();
         }
+        self.record_lost_members();
         let mut are_off = true;
         for host in hosts.iter().copied() {
             if self.may_order_cold(host) && !mutant::on(Mutant::ColdUnordered) {
@@ -35,8 +36,10 @@ impl Engine {
         are_off
     }
 
+    /// A host with a quorum knows by itself that no other cluster runs.
     fn witness_forbids(&self) -> bool {
         self.cold.asks_since.is_none_or(|since| self.witness_may_object(since))
+            && !self.is_quorate(self.now)
             && !mutant::on(Mutant::ColdIgnoresWitness)
     }
 
@@ -58,17 +61,23 @@ impl Engine {
 
     /// SAFE-2: the right to send that order, checked again right before it is sent. It takes the power of no host.
     pub(in crate::engine) fn may_confirm_off(&self, host: HostId) -> bool {
-        let commit = self
-            .cold
-            .commit
-            .as_ref()
-            .filter(|commit| commit.presentations.get(&host) == Some(&Presented::Silent));
-        commit.is_some_and(|commit| self.has_read_off(host, commit.at, CONFIRMING)) && !self.witness_forbids()
+        let since = if self.is_admitted() {
+            self.cold.lost_members.as_ref().and_then(|lost| lost.reading_since(host))
+        } else {
+            let is_silent = |commit: &&Commit| commit.presentations.get(&host) == Some(&Presented::Silent);
+            self.cold.commit.as_ref().filter(is_silent).map(|commit| commit.at)
+        };
+        since.is_some_and(|since| self.has_read_off(host, since, CONFIRMING))
+            && !self.witness_forbids()
+            && !self.departure.has_begun()
     }
 
     /// As [`Self::reads_off`], with an alarm about what keeps the cold start waiting.
     pub(super) fn awaits_off(&mut self, host: HostId, from: Time, times: usize) -> bool {
         let is_off = self.reads_off(host, from, times);
+        if self.is_admitted() {
+            return is_off;
+        }
         let what = self
             .why_waiting_for(host)
             .map(|why| format!("the start of the cluster waits for {}: {why}", self.name(host)));

@@ -128,6 +128,9 @@ impl Engine {
             return Some(self.me.host);
         }
         let mut near = self.linked_unadmitted();
+        let has_our_digest =
+            |who: &&Incarnation| self.hears(**who).is_some_and(|peer| peer.digest == self.digest);
+        near.extend(self.quorum.view().iter().filter(has_our_digest));
         near.retain(|who| {
             self.cluster.reaches_power(who.host, host) && !mutant::on(Mutant::SiteNeighbourUnasked)
         });

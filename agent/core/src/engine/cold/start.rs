@@ -18,11 +18,10 @@ impl Engine {
         self.end_cold_alarms();
         self.run_statements();
         self.tell_doubts();
-        if self.is_admitted()
-            || self.membership.presence() != Presence::Joining
-            || self.departure.has_begun()
-            || self.is_unfit()
-        {
+        if self.is_admitted() {
+            return self.confirm_lost_members_off();
+        }
+        if self.membership.presence() != Presence::Joining || self.departure.has_begun() || self.is_unfit() {
             return;
         }
         self.release_lock();

@@ -40,7 +40,8 @@ impl Engine {
         let Some(statement) = self.cold.stated.get(&host) else { return false };
         // While this host has a quorum, no other one has. What lost it has killed its workloads by then.
         let end = Duration(self.timing().grace.0.saturating_add(KILL.0));
-        let holds = self.quorum.since().is_some_and(|since| self.now >= since.after(end))
+        let grace_began = |since: Time| since.max(self.quorum.disarm_end().unwrap_or(since));
+        let holds = self.quorum.since().is_some_and(|since| self.now >= grace_began(since).after(end))
             && !self.others_may_run_on();
         !(holds && self.is_quorate(self.now))
             && self.witness_may_object(statement.at)
@@ -51,6 +52,7 @@ impl Engine {
     fn others_may_run_on(&self) -> bool {
         let runs_on = self.cluster.on_quorum_loss == OnQuorumLoss::Keep
             || self.timing().patience().0 > 0
+            || self.cluster.stops_only_for_watchdog
             || self.is_disarmed();
         runs_on && !mutant::on(Mutant::StatementOutlives)
     }

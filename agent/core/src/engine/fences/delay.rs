@@ -3,12 +3,14 @@
 //! Decides: when a fence may begin, and when a failed check may be the doing of the network. Never: that a host is dead. Every member keeps
 //! this account, because each may become the coordinator.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use palisade_ladder::{DeviceId, Reading};
 use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Duration, HostId, Incarnation, Time};
 use serde::{Deserialize, Serialize};
 
+use super::Authority;
 use crate::engine::Engine;
 use crate::record::{AlarmCode, Hindrance, WithheldStep};
 
@@ -37,7 +39,7 @@ pub(super) struct Delays {
     disturbed_until: Option<Time>,
 }
 
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 struct Absence {
     /// When the delay began. It stands still while this host is in a gap.
     from: Time,
@@ -51,6 +53,12 @@ struct Absence {
     /// The gap was over too soon for the restart of a switch.
     #[serde(default)]
     was_gap_brief: bool,
+    /// The host's power devices that have failed to give a reading during this absence, and have not given one since.
+    #[serde(default)]
+    silent_devices: BTreeSet<DeviceId>,
+    /// The end of the second delay, which the host gets once if such a device answers `on`.
+    #[serde(default)]
+    renewed_until: Option<Time>,
 }
 
 impl Engine {
@@ -69,7 +77,58 @@ impl Engine {
             () if mutant::on(Mutant::DelayForEver) => timing.fence_delay,
             () => timing.fence_delay.min(left),
         };
-        Some(absence.from.after(delay)).filter(|end| self.now < *end)
+        Some(absence.from.after(delay)).max(absence.renewed_until).filter(|end| self.now < *end)
+    }
+
+    pub(super) fn has_silent_device(&self, who: Incarnation) -> bool {
+        self.lost.delays.absent.get(&who).is_some_and(|absence| !absence.silent_devices.is_empty())
+    }
+
+    /// A device that answers `on` after a silence has probably shared a switch with its host, whose port may be the next one to return.
+    pub(super) fn note_reading_in_delay(
+        &mut self,
+        host: HostId,
+        device: DeviceId,
+        reading: Reading,
+        asked: Time,
+    ) {
+        let Some((who, absence)) = self.lost.delays.absent.iter_mut().find(|(who, _)| who.host == host)
+        else {
+            return;
+        };
+        if reading == Reading::Unknown {
+            if asked >= absence.from {
+                absence.silent_devices.insert(device);
+            }
+            return;
+        }
+        let has_returned = absence.silent_devices.remove(&device) && reading == Reading::On;
+        if has_returned && absence.renewed_until.is_none() && !mutant::on(Mutant::ReturnedDeviceFencesAtOnce)
+        {
+            let who = *who;
+            self.renew_delay(who);
+        }
+    }
+
+    fn renew_delay(&mut self, who: Incarnation) {
+        let fence = self.fences.running.get(&who);
+        let is_by_operator = fence.is_some_and(|fence| fence.authority != Authority::Coordinator);
+        let is_being_isolated =
+            fence.and_then(|fence| fence.isolation.as_ref()).is_some_and(|it| it.has_cut());
+        // In the last three cases, the host cannot return unharmed any more.
+        if is_by_operator || is_being_isolated || self.electorate.is_cut(who) || self.has_off_under_way(who) {
+            return;
+        }
+        let until = self.now.after(self.timing().fence_delay);
+        if let Some(absence) = self.lost.delays.absent.get_mut(&who) {
+            absence.renewed_until = Some(until);
+        }
+        if self.is_fencing(who) {
+            self.abandon(who);
+            let what = format!("powering {} off", self.name(who.host));
+            let why = "its fence device answers again, so the host may be about to return too".to_owned();
+            self.withhold(who.host, (what, WithheldStep::Off), (why, Hindrance::Delayed));
+        }
     }
 
     /// Until when a lost host is waited for, because nothing suggests that it is off.
@@ -154,6 +213,8 @@ impl Engine {
             is_loss: lost.is_some() && !is_away && !self.is_disarmed(),
             was_outvoted: false,
             was_gap_brief: true,
+            silent_devices: BTreeSet::new(),
+            renewed_until: None,
         };
         self.lost.delays.absent.insert(who, absence);
     }

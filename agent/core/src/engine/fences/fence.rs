@@ -345,8 +345,15 @@ impl Engine {
     ) {
         // An earlier fence of this life may still be giving its power back.
         self.abandon(who);
-        let plan =
-            Plan { follows_order: self.has_ordered_off(who), ..self.plan(who.host, Effect::Power, opening) };
+        // An order to a silent device could arrive just when the device and its host return.
+        let is_blind = authority == Authority::Coordinator
+            && opening == Opening::LookFirst
+            && self.has_silent_device(who);
+        let power_opening = if is_blind { Opening::OnlyIfRead } else { opening };
+        let plan = Plan {
+            follows_order: self.has_ordered_off(who),
+            ..self.plan(who.host, Effect::Power, power_opening)
+        };
         self.fences.power.end_confirmation(who.host);
         self.forget_reading_ahead(who.host);
         self.fences.recorded.clear();
@@ -363,6 +370,11 @@ impl Engine {
 
     pub(in crate::engine) fn is_fencing(&self, who: Incarnation) -> bool {
         self.fences.running.get(&who).is_some_and(|running| !running.power.has_proven())
+    }
+
+    /// Whether a fence of this incarnation has sent an order to power off, and waits for its effect.
+    pub(in crate::engine) fn is_switching_off(&self, who: Incarnation) -> bool {
+        self.is_fencing(who) && self.has_off_under_way(who)
     }
 
     /// Whether a fence of any incarnation of this host is running, or is still powering the host on again.

@@ -48,7 +48,10 @@ impl Engine {
                 let restore = self.fences.restores.get(&(host, effect));
                 restore.map_or(Incarnation::new(host, [0; 8]), |restore| restore.whom)
             }
-            Purpose::Cold(host) => Incarnation::new(host, [0; 8]),
+            Purpose::Cold(host) => {
+                let member = self.electorate.living().find(|who| who.host == host && self.is_admitted());
+                member.unwrap_or(Incarnation::new(host, [0; 8]))
+            }
         }
     }
 

@@ -8,6 +8,7 @@ use super::Leaving;
 use super::yielding::RELAYED_WORDS;
 use crate::action::{Action, ExitKind, Ticket};
 use crate::engine::Engine;
+use crate::engine::workloads::echoes;
 use crate::record::{self, WorkloadReason};
 
 /// `left` is said "at once and a few times more": so often, so far apart.
@@ -116,6 +117,9 @@ impl Engine {
                 self.support.void();
             }
             if self.is_admitted() {
+                if self.is_undisputed() && !mutant::on(Mutant::RestartAlwaysDoubts) {
+                    self.departure.awaited_echo = Some((self.now, self.next_seq));
+                }
                 self.begin_gap(self.quorum.lost_since().unwrap_or(self.now));
                 self.save();
                 self.membership.presence = Presence::Away;
@@ -209,6 +213,9 @@ impl Engine {
                 }
                 // Maintenance is over: the next life is to come back.
                 let how = if leaving.stays { ExitKind::Reborn } else { leaving.how };
+                if self.awaits_echo_of_restart() {
+                    return;
+                }
                 // Also what nothing was said after: the next process must not take up a maintenance that is over.
                 self.save();
                 self.exited = true;
@@ -226,6 +233,22 @@ impl Engine {
                 self.relay_left();
             }
         }
+    }
+
+    /// Waits up to one heartbeat interval for every member to echo the restart. That spares the next process the wait before a fence.
+    fn awaits_echo_of_restart(&mut self) -> bool {
+        let Some((announced, seq)) = self.departure.awaited_echo else { return false };
+        let has_echoed =
+            |who| self.heartbeat_of(who).is_some_and(|heartbeat| echoes(heartbeat, self.me, seq));
+        if self.electorate.living().filter(|who| *who != self.me).all(has_echoed)
+            || mutant::on(Mutant::RestartUnheardHolds)
+        {
+            self.start_gap_after_restart_hold(announced);
+            return false;
+        }
+        let end = announced.after(self.timing().heartbeat);
+        self.wake_at(end);
+        self.now < end
     }
 
     fn say_that_it_is_out(&mut self) {

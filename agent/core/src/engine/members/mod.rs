@@ -176,6 +176,9 @@ pub(crate) struct Departure {
     /// It leaves because another host has ordered it off.
     #[serde(default)]
     is_for_power_off: bool,
+    /// When a restart was announced, and the number of its first heartbeat, while this process waits for the members to echo that.
+    #[serde(default)]
+    awaited_echo: Option<(Time, Seq)>,
 }
 
 impl Departure {

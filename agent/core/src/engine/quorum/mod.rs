@@ -49,10 +49,13 @@ pub(crate) struct Quorum {
     /// When the shell was asked to write those out.
     #[serde(default)]
     flush_asked: Option<Time>,
+    /// When the last `disarm` that this host has acknowledged ends, or has ended.
+    #[serde(default)]
+    disarm_end: Option<Time>,
 }
 
 impl Quorum {
-    pub(crate) fn new(now: Time, lost_since: Option<Time>, site_change: SiteChange) -> Self {
+    pub(crate) fn new(now: Time, saved: &Saved, site_change: SiteChange) -> Self {
         Self {
             view: BTreeSet::new(),
             candidates: Vec::new(),
@@ -60,14 +63,19 @@ impl Quorum {
             outside_since: BTreeMap::new(),
             until: None,
             since: None,
-            lost_since,
+            lost_since: saved.lost_since,
             told_quorate: false,
             told_votes: (BTreeSet::new(), false),
             self_fenced: false,
             site_change,
             may_write: false,
             flush_asked: None,
+            disarm_end: saved.disarm_end,
         }
+    }
+
+    pub(crate) fn disarm_end(&self) -> Option<Time> {
+        self.disarm_end
     }
 
     pub(crate) fn site_change(&self) -> &SiteChange {

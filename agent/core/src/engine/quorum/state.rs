@@ -70,14 +70,13 @@ impl Engine {
 
     /// SAFE-3: a host that is not quorate kills its workloads within `grace`.
     pub(in crate::engine) fn guard_quorum(&mut self) {
+        self.track_disarm();
         let Some(lost) = self.quorum.lost_since else { return };
-        let keeps = (self.cluster.on_quorum_loss == OnQuorumLoss::Keep
-            && !mutant::on(Mutant::DelayedStillKills))
-            || (self.has_acknowledged_disarm() && !mutant::on(Mutant::DisarmedKills));
-        if keeps || self.quorum.self_fenced || !self.is_admitted() || mutant::on(Mutant::LoserRunsOn) {
+        if self.quorum.self_fenced || !self.is_admitted() {
             return;
         }
-        let end = self.patience_ends(lost).after(self.timing().short_grace());
+        let Some(grace_start) = self.grace_start(lost) else { return };
+        let end = self.patience_ends(grace_start).after(self.timing().short_grace());
         if self.now < end {
             return self.wake_at(end);
         }
@@ -89,6 +88,34 @@ impl Engine {
         self.quorum.flush_asked = None;
         if had_workloads {
             self.record(record::SelfFenced { why });
+        }
+    }
+
+    fn track_disarm(&mut self) {
+        self.quorum.disarm_end = if self.has_acknowledged_disarm() {
+            self.admin.admin_state().disarmed_until
+        } else {
+            // `palisade arm` ends it early.
+            self.quorum.disarm_end.map(|end| end.min(self.now))
+        };
+    }
+
+    /// When `grace` begins for a host that has `lost` its quorum at that time. `None`: the host keeps its workloads.
+    fn grace_start(&self, lost: Time) -> Option<Time> {
+        let is_set_to_keep =
+            self.cluster.on_quorum_loss == OnQuorumLoss::Keep && !mutant::on(Mutant::DelayedStillKills);
+        if is_set_to_keep || mutant::on(Mutant::LoserRunsOn) {
+            return None;
+        }
+        let disarm_end = self.quorum.disarm_end.filter(|end| *end > lost && !self.watchdog.armed);
+        match disarm_end {
+            None => Some(lost),
+            Some(_) if mutant::on(Mutant::DisarmedKills) => Some(lost),
+            Some(end) if self.now < end => None,
+            Some(_) if mutant::on(Mutant::DisarmEndKills) => Some(lost),
+            // The watchdog is armed again only with a quorum. Until then, no other host can count on it.
+            Some(_) if self.cluster.stops_only_for_watchdog => None,
+            Some(end) => Some(end),
         }
     }
 

@@ -112,8 +112,12 @@ impl Engine {
 
     /// PROTOCOL, "Witness": the group that ranks lower waits before it first asks for a view, unless all others have announced a restart.
     fn may_ask_witness(&mut self) -> bool {
+        // The only member needs no vote. It holds the witness's vote so that a host which was wrongly confirmed off cannot get it.
+        if self.electorate.living().all(|who| who == self.me) && !mutant::on(Mutant::SurvivorLeavesVote) {
+            return true;
+        }
         let can_vote = self.quorum.view.iter().filter(|who| self.can_vote(**who)).count();
-        if self.cluster.witness.is_none() || !self.needed().witness_decides(can_vote) {
+        if !self.needed().witness_decides(can_vote) {
             return false;
         }
         let others: Vec<Incarnation> =

@@ -313,7 +313,8 @@ impl<'a> Direct<'a> {
                 let told = format!("{}{before}", read.collect::<Vec<_>>().join(", "));
                 (told, Some(Basis::Devices { devices: readings.iter().map(name).collect(), was_off: !cut }))
             }
-            Evidence::Left
+            Evidence::FoundOff { .. }
+            | Evidence::Left
             | Evidence::Reborn { .. }
             | Evidence::WatchdogExpired { .. }
             | Evidence::Operator { .. }

@@ -88,6 +88,7 @@ impl Engine {
         if reading == Reading::On {
             self.fences.power.host_mut(host).device_reads_on(device, asked, self.now);
         }
+        self.note_reading_in_delay(host, device, reading, asked);
         // A PDU behind a BMC reads `on` while the host is off.
         if !self.first_level(host).iter().any(|(first, _)| *first == device) {
             return;

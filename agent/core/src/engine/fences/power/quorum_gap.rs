@@ -79,6 +79,48 @@ impl Engine {
         }
     }
 
+    /// Whether every member stands in this host's view and has it in its own, and no order for this host can be under way.
+    pub(in crate::engine) fn is_undisputed(&self) -> bool {
+        let is_linked = |who: Incarnation| {
+            self.quorum.view().contains(&who)
+                && self.heartbeat_of(who).is_some_and(|peer| peer.view.contains(self.me))
+        };
+        self.is_quorate(self.now)
+            && !self.may_lose_power(self.me)
+            && self.electorate.living().filter(|who| *who != self.me).all(is_linked)
+    }
+
+    /// Every member has received the restart that this host has `announced`, and sends no order for `restart_hold`.
+    pub(in crate::engine) fn start_gap_after_restart_hold(&mut self, announced: Time) {
+        let hold = self.timing().restart_hold;
+        let drift = self.timing().drift.stretch(hold).0 - hold.0;
+        if let Some(gap) = &mut self.fences.power.gap {
+            gap.start = announced.after(Duration(hold.0.saturating_sub(drift)));
+        }
+    }
+
+    /// A heartbeat that names another host can bring this host back into that host's view, which ends the hold there. An order then
+    /// needs new votes, so only the votes from before this moment are known to be harmless.
+    pub(in crate::engine) fn end_restart_hold(&mut self) {
+        // The voters' reports must reach back a lease before the start of the gap.
+        let latest_start = self.now.after(self.timing().voter_lease());
+        if let Some(gap) = &mut self.fences.power.gap
+            && !mutant::on(Mutant::RestartHoldOutlastsReturn)
+        {
+            gap.start = gap.start.min(latest_start);
+        }
+    }
+
+    /// Whether the voters outside this host's view were enough for a quorum when the gap began.
+    pub(in crate::engine) fn others_may_have_had_quorum(&self) -> bool {
+        let Some(gap) = &self.fences.power.gap else { return false };
+        let could_have_quorum = |voters: &BTreeSet<Incarnation>| {
+            let needed = self.cluster.needed(voters.iter().map(|who| who.host));
+            voters.difference(self.quorum.view()).count() >= needed.least(self.cluster.witness.is_some())
+        };
+        could_have_quorum(&gap.voters) || could_have_quorum(self.electorate.counted())
+    }
+
     /// The quorum is back.
     pub(in crate::engine) fn note_gap_end(&mut self) {
         self.note_gap();

@@ -1,0 +1,124 @@
+//! Proves that lost members are off where no fence can do that (PROTOCOL, "Cold start", rule 6).
+//!
+//! After a power dip, the hosts that still run may have no quorum, so they fence nothing and admit no host that has rebooted. If every
+//! silent member reads `off`, they use the procedure of the cold start, which takes the power of no host. The same helps a quorum that has
+//! no member at the site which can reach a lost host's devices.
+
+use palisade_ladder::Proof;
+use palisade_proto::mutant::{self, Mutant};
+use palisade_proto::{HostId, Incarnation, Time};
+use serde::{Deserialize, Serialize};
+
+use crate::config::FencingMode;
+use crate::engine::Engine;
+use crate::record;
+
+/// The members that this host is confirming off.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct LostMembers {
+    members: Vec<Incarnation>,
+    /// Only readings from this time on count, because an earlier one may be older than the incarnation.
+    since: Time,
+    is_recorded: bool,
+}
+
+impl LostMembers {
+    /// From when on readings count for this host, if it is one of the lost members.
+    pub(super) fn reading_since(&self, host: HostId) -> Option<Time> {
+        self.members.iter().any(|who| who.host == host).then_some(self.since)
+    }
+}
+
+impl Engine {
+    pub(super) fn confirm_lost_members_off(&mut self) {
+        let members = self.members_to_confirm_off();
+        if members.is_empty() {
+            self.cold.lost_members = None;
+            self.cold.asks_since = None;
+            return;
+        }
+        self.cold.lost_members.take_if(|lost| lost.members != members);
+        let new = LostMembers { members: members.clone(), since: self.now, is_recorded: false };
+        let since = self.cold.lost_members.get_or_insert(new).since;
+        let hosts: Vec<HostId> = members.iter().map(|who| who.host).collect();
+
+        // The search stops at the first host that is not off. Otherwise, each host behind a failed switch would occupy every BMC.
+        if !hosts.iter().all(|host| self.reads_off(*host, since, 1)) {
+            self.cold.asks_since = None;
+            return;
+        }
+        let are_off = self.confirm_off(&hosts, since);
+        if self.cold.asks_since.is_some() && !self.is_quorate(self.now) {
+            self.ask_consent(self.quorum.view().clone(), true);
+        }
+        if are_off {
+            self.go_on_without(&members);
+        }
+    }
+
+    fn members_to_confirm_off(&mut self) -> Vec<Incarnation> {
+        let is_enabled = self.cluster.fencing.mode == FencingMode::Enforce
+            && !self.is_disarmed()
+            && self.health.journal_failing().is_none()
+            && !mutant::on(Mutant::OffNeedsQuorum);
+        if !is_enabled || self.departure.has_begun() || self.quorum.view().first() != Some(&self.me) {
+            return Vec::new();
+        }
+        let mut members: Vec<Incarnation> = self
+            .electorate
+            .living()
+            .filter(|who| *who != self.me && self.current_heartbeat(who.host).is_none())
+            .collect();
+        if self.is_quorate(self.now) {
+            members.retain(|who| self.switcher_of(who.host).is_none());
+        } else if !self.is_in_gap() {
+            return Vec::new();
+        }
+        if mutant::on(Mutant::OneOffIsEnough) {
+            members.truncate(1);
+        }
+        // A fence that has sent its order reads the device by itself.
+        if members.iter().any(|who| self.is_switching_off(*who) || self.silent_since(who.host).is_none()) {
+            return Vec::new();
+        }
+        members
+    }
+
+    /// Records the decision once, before the first order or the proof.
+    pub(super) fn record_lost_members(&mut self) {
+        let Some(lost) = self.cold.lost_members.as_mut().filter(|lost| !lost.is_recorded) else { return };
+        lost.is_recorded = true;
+        for who in lost.members.clone() {
+            let (because, reason) = self.why_fence(who);
+            self.record(record::FenceDecided { victim: self.host_life(who), because, reason: Some(reason) });
+        }
+    }
+
+    fn go_on_without(&mut self, members: &[Incarnation]) {
+        if !self.is_quorate(self.now)
+            && self.may_have_been_isolated()
+            && !mutant::on(Mutant::IsolatedSurvivorGoesOn)
+        {
+            // Only a new incarnation gets its paths back. It finds the same hosts off in its cold start.
+            return self
+                .end_this_life("the other members are off, and may have isolated this host before that");
+        }
+        for who in members {
+            let devices: Vec<_> = self.first_level(who.host).into_iter().map(|(device, _)| device).collect();
+            for device in &devices {
+                self.record_off_reading(*who, *device);
+            }
+            if let Some(proof) = Proof::found_off(*who, devices, self.now) {
+                self.take_power_proof(proof);
+            }
+        }
+        self.cold.lost_members = None;
+        self.cold.asks_since = None;
+    }
+
+    /// Whether the lost members could have closed the paths of a host in this view, and run its workloads, before they went off.
+    fn may_have_been_isolated(&self) -> bool {
+        self.quorum.view().iter().any(|who| self.isolation_of(who.host).is_some())
+            && self.others_may_have_had_quorum()
+    }
+}

@@ -1,0 +1,66 @@
+//! I9: if every silent host reads `off` and the running hosts can reach each other, the workloads run again without an operator.
+//!
+//! The simulated operator never confirms a host whose BMC a running host can read. So every history that ends with hosts that stay off
+//! checks this, and a power dip makes that common.
+
+use super::faults::{Fault, Timeline};
+use super::timeline::mix;
+use super::world::World;
+use super::{Micros, NAMES, Rng, Setup, ms};
+
+/// The plot `power-dip`: the dip alone, or among other faults.
+pub(super) fn power_dip(rng: &mut Rng, setup: &Setup, begin: Micros, length: Micros, line: &mut Timeline) {
+    add_dip(rng, setup, begin, length, line);
+    if rng.chance(500) {
+        mix(rng, setup, begin, length, line);
+    }
+}
+
+/// Any hosts but one lose their power at about the same time. Some boot again by themselves, and the others stay off.
+pub(super) fn add_dip(rng: &mut Rng, setup: &Setup, begin: Micros, length: Micros, line: &mut Timeline) {
+    let dip = begin + rng.below(length / 2);
+    let survivor = rng.index(setup.hosts);
+    for host in (0..setup.hosts).filter(|host| *host != survivor) {
+        let at = dip + rng.below(ms(setup.lease * 2).min(length / 2));
+        match rng.below(5) {
+            0 => {}
+            1 => line.push((at, Fault::PowerLoss { host, back: Some(ms(rng.scale(100, 20_000))) })),
+            _ => line.push((at, Fault::StaysOff { host })),
+        }
+    }
+}
+
+impl World {
+    /// A host loses its power for good, unless it is the last one that could run.
+    pub(super) fn stay_off(&mut self, host: usize) {
+        let is_last =
+            self.machines.iter().enumerate().all(|(other, machine)| other == host || machine.broken);
+        if !is_last {
+            self.machines[host].broken = true;
+            self.lose_power(host, None);
+        }
+    }
+
+    /// Whether a host that can still run reaches the BMC of this one, so that no operator is needed to confirm it off.
+    pub(super) fn can_be_read_off(&self, victim: usize) -> bool {
+        let id = self.cluster.hosts[victim].id;
+        let mut readers =
+            self.cluster.hosts.iter().zip(&self.machines).filter(|(_, machine)| !machine.broken);
+        readers.any(|(reader, machine)| {
+            self.cluster.reaches_power(reader.id, id) && !machine.unreached_bmcs.contains(&victim)
+        })
+    }
+
+    /// The hosts that stay off and are still voters on some host, in words.
+    pub(super) fn voters_that_read_off(&self) -> Option<String> {
+        let is_voter = |host: usize| {
+            let mut engines =
+                self.machines.iter().filter_map(|machine| Some(&machine.process.as_ref()?.engine));
+            engines.any(|engine| engine.counted().iter().any(|who| who.host.index() == host))
+        };
+        let hosts = (0..self.machines.len())
+            .filter(|host| self.machines[*host].broken && self.can_be_read_off(*host));
+        let names: Vec<&str> = hosts.filter(|host| is_voter(*host)).map(|host| NAMES[host]).collect();
+        if names.is_empty() { None } else { Some(names.join(", ")) }
+    }
+}
