@@ -282,6 +282,13 @@ impl HostStatus {
         if self.is_rebooting { "rebooting" } else { self.state.name() }
     }
 
+    /// Whether the reporting host receives its heartbeats now, or is this host itself. Such a host is running, even if it is not a member.
+    #[must_use]
+    pub fn is_heard(&self) -> bool {
+        // Every release reports this field for exactly those hosts, and `heard_ms` alone does not tell how long a silence may last.
+        self.same_configuration.is_some()
+    }
+
     /// Whether the host is known to run no workloads, and does not vote.
     #[must_use]
     pub fn is_out(&self) -> bool {
@@ -315,6 +322,9 @@ pub struct WorkloadStatus {
     /// Lost hosts on which it may still run: no host starts it before each of them is confirmed off.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub waits_for: Vec<String>,
+    /// Only while this host has no quorum: the silent hosts on which the workload may be running, although `on` does not name them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub may_run_on: Vec<String>,
     /// The other members that could run it now, the preferred one first; absent while this host has no quorum.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub can_run_on: Option<Vec<String>>,

@@ -4,7 +4,7 @@
 
 use palisade_client::status::{
     CheckState, Concern, CopyRole, CopyStatus, Fate, FencePathStatus, HostState, HostStatus, Status,
-    Takeover, WorkloadStatus,
+    Takeover, WorkloadStatus, one_of,
 };
 use palisade_client::{all_of, span};
 use palisade_core::record::AlarmCode;
@@ -36,6 +36,7 @@ pub(crate) fn of_host(host: &HostStatus) -> Rated {
         HostState::Dead => rated(State::Alarm, "confirmed off"),
         HostState::Away => rated(State::Alarm, "away"),
         HostState::Isolated => rated(State::Down, "isolated"),
+        HostState::Suspect if host.is_heard() => rated(State::Down, "running, but not connected"),
         HostState::Suspect | HostState::Fencing if host.spared_ms.is_some() => {
             rated(State::Alarm, "unreachable")
         }
@@ -146,6 +147,9 @@ impl View<'_> {
         Some(match workload.runs_on() {
             Some(_) if !is_down => return None,
             Some(host) => rated(State::Down, if hangs(host) { "does not answer" } else { "paused" }),
+            None if !workload.may_run_on.is_empty() => {
+                rated(State::Unknown, format!("may still be running on {}", one_of(&workload.may_run_on)))
+            }
             None if !workload.is_wanted() => rated(State::Planned, "stopped"),
             None if workload.unmanaged_ms.is_some() => rated(State::Planned, "unmanaged"),
             None if is_down => rated(State::Down, "down"),

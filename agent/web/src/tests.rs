@@ -2,6 +2,7 @@
 
 mod fleet;
 mod guards;
+mod no_quorum;
 mod sites;
 
 use std::net::SocketAddr;

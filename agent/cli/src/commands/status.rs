@@ -10,7 +10,7 @@ use std::time::{Duration, Instant, SystemTime};
 use clap::Args;
 use palisade_client::forecast::{Going, predict};
 use palisade_client::status::{
-    CheckState, Departure, FencePathStatus, HostState, HostStatus, Status, WorkloadStatus,
+    CheckState, Departure, FencePathStatus, HostState, HostStatus, Status, WorkloadStatus, one_of,
 };
 use palisade_client::verdict::{
     Condition, Judged, Problem, Reboot, Verdict, could_start_on, outlook, unhealthy_probe_in_words,
@@ -306,7 +306,11 @@ pub(crate) fn on(status: &Status, workload: &WorkloadStatus) -> String {
         host if workload.not_yet_on.contains(host) => format!("{host} (not running)"),
         host => host.clone(),
     };
-    list(&workload.on.iter().map(marked).collect::<Vec<_>>())
+    let mut places: Vec<String> = workload.on.iter().map(marked).collect();
+    if !workload.may_run_on.is_empty() {
+        places.push(format!("may still be running on {}", one_of(&workload.may_run_on)));
+    }
+    list(&places)
 }
 
 fn paths(status: &Status) -> String {
@@ -468,6 +472,13 @@ Note: No hardware watchdog is armed on a, c and d. If such a host and its fence 
             let nobody = run_on(&dir.path().join("none"), &options).map_err(|failure| failure.status);
             assert_eq!(nobody, Err(if options.check { DOWN } else { 1 }), "{line}");
         }
+    }
+
+    #[test]
+    fn a_host_without_a_quorum_does_not_say_that_a_workload_runs_nowhere() {
+        let may_run_on = vec!["a".to_owned(), "c".to_owned()];
+        let workload = WorkloadStatus { may_run_on, ..WorkloadStatus::default() };
+        assert_eq!(on(&Status::default(), &workload), "may still be running on a or c");
     }
 
     /// The first line is what an administrator reads every day, on every host, whichever is asked.

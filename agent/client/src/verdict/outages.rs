@@ -98,24 +98,43 @@ fn no_quorum(status: &Status) -> Option<Outage<'_>> {
     // A host that hears a running cluster only waits for its admission.
     let members = status.hosts.iter().filter(|other| !status.admitted && other.state == HostState::Member);
     let members: Vec<&str> = members.map(|other| other.name.as_str()).collect();
-    let missing = missing.filter(|other| !other.is_out() && members.is_empty());
-    let missing: Vec<String> = missing.map(|other| other.name.clone()).collect();
+    let outside = missing.filter(|other| !other.is_out() && members.is_empty());
+    // A host that is heard is running, so the operator must not be told to start it or to confirm it off.
+    let (heard, silent): (Vec<&HostStatus>, Vec<&HostStatus>) = outside.partition(|other| other.is_heard());
+    let (joining, unconnected): (Vec<&HostStatus>, Vec<&HostStatus>) =
+        heard.iter().partition(|other| matches!(other.state, HostState::Joining | HostState::Away));
+    let missing = names_of(&silent);
+    let unconnected = names_of(&unconnected);
+    let mut reasons = Vec::new();
+    if !missing.is_empty() {
+        reasons.push(format!("{host} does not reach {}", all_of(&missing)));
+    }
+    if !joining.is_empty() {
+        let waits = if joining.len() == 1 { "is running and waits" } else { "are running and wait" };
+        reasons.push(format!("{} {waits} to join the cluster", all_of(&names_of(&joining))));
+    }
+    if !unconnected.is_empty() {
+        reasons.push(format!(
+            "{host} hears {}, but has no working connection in both directions",
+            all_of(&unconnected)
+        ));
+    }
     let mut problem =
         Problem::down(format!("{host} has no quorum, so it starts no workloads and fences no host"));
     problem.for_ms = status.no_quorum_for_ms;
-    problem.why = joins
-        .map(|alarm| alarm.what.to_owned())
-        .or_else(|| (!missing.is_empty()).then(|| format!("{host} does not reach {}", all_of(&missing))));
-    problem.now = (joins.is_none() && !members.is_empty())
-        .then(|| format!("{host} hears {}, and joins the cluster in a few seconds", all_of(&members)));
-    let kept = status.workloads.iter().filter(|workload| workload.here == LocalState::Running);
-    let kept: Vec<&str> = kept.map(|workload| workload.name.as_str()).collect();
-    if problem.now.is_none() && !kept.is_empty() {
-        let is = if kept.len() == 1 { "is" } else { "are" };
-        problem.now = Some(format!("{} {is} still running on {host}", all_of(&kept)));
+    problem.why = joins.map(|alarm| alarm.what.to_owned()).or_else(|| sentences(&reasons));
+    let mut now = Vec::new();
+    if joins.is_none() && !members.is_empty() {
+        now.push(format!("{host} hears {}, and joins the cluster in a few seconds", all_of(&members)));
     }
+    now.extend(running_without_quorum(status));
+    problem.now = sentences(&now);
     problem.remedy = match missing.as_slice() {
-        [] => None,
+        [] if unconnected.is_empty() => None,
+        [] => Some(format!(
+            "Run `palisade status` on {}, and check the firewalls and the network between the hosts",
+            all_of(&unconnected)
+        )),
         [one] => Some(format!(
             "Start {one}, or repair the network to it. If it has failed, make sure that it has no power, then run `palisade confirm {one} --checked TEXT`"
         )),
@@ -132,8 +151,38 @@ fn no_quorum(status: &Status) -> Option<Outage<'_>> {
         names: vec!["quorum".to_owned()],
         problem,
         alarms: joins.into_iter().chain(site).collect(),
-        hosts: missing,
+        hosts: [missing, names_of(&heard)].concat(),
     })
+}
+
+fn names_of(hosts: &[&HostStatus]) -> Vec<String> {
+    hosts.iter().map(|host| host.name.clone()).collect()
+}
+
+fn sentences(all: &[String]) -> Option<String> {
+    if all.is_empty() { None } else { Some(all.join(". ")) }
+}
+
+/// Says which workloads a host without a quorum still runs, and which may be running on the hosts that it does not hear.
+fn running_without_quorum(status: &Status) -> Vec<String> {
+    let mut here = Vec::new();
+    let mut elsewhere = BTreeMap::<&[String], Vec<&str>>::new();
+    for workload in &status.workloads {
+        if workload.here == LocalState::Running {
+            here.push(workload.name.as_str());
+        } else if !workload.may_run_on.is_empty() {
+            elsewhere.entry(&workload.may_run_on).or_default().push(&workload.name);
+        }
+    }
+    let mut told = Vec::new();
+    if !here.is_empty() {
+        let is = if here.len() == 1 { "is" } else { "are" };
+        told.push(format!("{} {is} still running on {}", all_of(&here), status.host));
+    }
+    for (hosts, workloads) in elsewhere {
+        told.push(format!("{} may still be running on {}", all_of(&workloads), one_of(hosts)));
+    }
+    told
 }
 
 /// Workloads that may still run on lost hosts.

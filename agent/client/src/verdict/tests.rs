@@ -322,6 +322,28 @@ fn a_host_without_a_quorum_says_whom_it_misses() {
 }
 
 #[test]
+fn a_host_without_a_quorum_does_not_blame_a_host_that_it_hears() {
+    let mut status = well();
+    status.quorate = false;
+    status.view = names(&["a"]);
+    status.hosts[1].state = "joining".into();
+    status.hosts[1].same_configuration = Some(true);
+    status.hosts[2].state = "suspect".into();
+    status.workloads[1].on.clear();
+    status.workloads[1].may_run_on = names(&["c"]);
+    let problem = Verdict::of(&status).problems.remove(0);
+    assert_eq!(problem.why.unwrap(), "a does not reach c. b is running and waits to join the cluster");
+    assert_eq!(problem.now.unwrap(), "log may still be running on c");
+    assert!(problem.remedy.unwrap().starts_with("Start c, or"));
+
+    // Packets pass only from c to a.
+    status.hosts[2].same_configuration = Some(true);
+    let problem = Verdict::of(&status).problems.remove(0);
+    assert!(problem.why.unwrap().contains("a hears c, but"));
+    assert!(problem.remedy.unwrap().starts_with("Run `palisade status` on c"));
+}
+
+#[test]
 fn a_failing_look_is_never_called_healthy() {
     let words = |verdict, last, why: &str| {
         let (probe, why) = ("gate".to_owned(), why.to_owned());

@@ -99,7 +99,6 @@ impl Engine {
                  [witness] from the configuration"
             );
         }
-        let lock = self.cold.lock();
         // A cluster that runs waits only for the hosts of its view.
         let member =
             self.heard().map(|accepted| &accepted.heartbeat).find(|said| said.presence == Presence::Admitted);
@@ -111,11 +110,7 @@ impl Engine {
                 host.id != self.me.host
                     && member.is_none_or(|said| said.view.iter().any(|who| who.host == host.id))
             })
-            .filter(|host| {
-                let heartbeat =
-                    self.accepted(host.id).and_then(|accepted| self.hears(accepted.heartbeat.from));
-                heartbeat.is_none_or(|heartbeat| lock.is_some() && heartbeat.lock != lock)
-            })
+            .filter(|host| self.heard().all(|last| last.heartbeat.from.host != host.id))
             .map(|host| host.name.as_str())
             .collect();
         if missing.is_empty() {
@@ -450,12 +445,21 @@ impl Engine {
             let those = busy.iter().filter(|(_, busy)| which(*busy));
             those.map(|(who, _)| self.name(who.host).to_owned()).collect()
         };
-        let runs = busy.iter().any(|(_, busy)| *busy == Busy::Runs) || !self.is_quorate(now);
-        let mut waits_for = if runs { Vec::new() } else { self.awaits_proof_of(id) };
+        let mut waits_for = Vec::new();
+        let mut may_run_on = Vec::new();
+        if busy.iter().all(|(_, busy)| *busy != Busy::Runs) {
+            if self.is_quorate(now) {
+                waits_for = self.awaits_proof_of(id);
+            } else {
+                may_run_on = self.silent_hosts_of(workload, now);
+            }
+        }
         // A lost host has not heard that the workload is to stop.
-        waits_for.retain(|host| {
+        let may_have_it = |host: &HostId| {
             !is_stopped || self.accepted(*host).is_some_and(|last| last.heartbeat.busy.contains(id))
-        });
+        };
+        waits_for.retain(may_have_it);
+        may_run_on.retain(may_have_it);
         let names = |hosts: Vec<HostId>| hosts.into_iter().map(|host| self.name(host).to_owned()).collect();
         let refusals: Vec<_> = self.refusals_with(workload, memory_left).collect();
         WorkloadStatus {
@@ -468,6 +472,7 @@ impl Engine {
             not_yet_on: those(&|busy| busy != Busy::Runs),
             claimed_on: those(&|busy| busy == Busy::Starts),
             waits_for: names(waits_for),
+            may_run_on: names(may_run_on),
             can_run_on: self
                 .is_quorate(now)
                 .then(|| names(self.could_move_to(workload, !refusals.is_empty()))),
@@ -521,6 +526,21 @@ impl Engine {
             guest,
             copies: self.copies_status(workload),
         }
+    }
+
+    /// The hosts of a workload that are neither heard nor known to be off. They may have a quorum of their own, so any of them may have
+    /// started the workload since its last heartbeat.
+    fn silent_hosts_of(&self, workload: &crate::config::Workload, now: Time) -> Vec<HostId> {
+        let mut silent = Vec::new();
+        for host in workload.hosts.iter().filter_map(|host| self.cluster.host(*host)) {
+            if host.id == self.me.host || self.heard().any(|last| last.heartbeat.from.host == host.id) {
+                continue;
+            }
+            if !self.host_status(host, now).is_out() {
+                silent.push(host.id);
+            }
+        }
+        silent
     }
 
     fn check_status(&self, workload: &crate::config::Workload) -> Option<CheckStatus> {

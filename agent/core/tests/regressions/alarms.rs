@@ -9,7 +9,7 @@ use palisade_proto::message::Grant;
 use palisade_proto::{Duration, Founding, Incarnation, Time, WorkloadId};
 
 use crate::budget::join;
-use crate::common::{BEGIN, Bench, WITNESS, answer_readings, life, parsed, text};
+use crate::common::{BEGIN, Bench, WITNESS, answer_readings, life, parsed, text, unadmitted_host};
 
 const W: WorkloadId = WorkloadId(0);
 
@@ -269,6 +269,32 @@ fn a_host_that_hears_all_others_is_told_what_keeps_it_out() {
         let alarm = format!("a has not joined the cluster, because {why}");
         assert!(bench.has_alarm(&alarm), "{:?}", bench.status().alarms);
     }
+}
+
+/// Host b runs, and has not chosen the same host to form the cluster. Only c is silent.
+#[test]
+fn a_cold_start_does_not_ask_the_operator_to_start_a_host_that_is_heard() {
+    let mut bench = Bench::new(3, "", &[]);
+    for _ in 0..620 {
+        bench.wait(100);
+        bench.hear(unadmitted_host(&bench, life(1, 1), None));
+    }
+    let status = bench.status();
+    assert!(bench.has_alarm("It waits for c: "), "{:?}", status.alarms);
+    assert_eq!(status.hosts.iter().map(|host| host.is_heard()).collect::<Vec<_>>(), [true, true, false]);
+}
+
+#[test]
+fn a_host_without_a_quorum_names_the_silent_hosts_that_may_run_a_workload() {
+    let members = [life(1, 1), life(2, 1)];
+    let mut bench = Bench::new(3, "", &members);
+    bench.live(2_500, &members);
+    assert!(bench.status().workloads[0].may_run_on.is_empty());
+    bench.live(5_000, &[]);
+    let status = bench.status();
+    assert!(!status.quorate);
+    assert_eq!(status.workloads[0].may_run_on, ["b"], "c is not among its hosts");
+    assert!(status.workloads[0].waits_for.is_empty());
 }
 
 /// A process that hung in the kernel may end after all.

@@ -74,9 +74,13 @@ impl Cards<'_> {
 
     fn quorum(&self) -> Markup {
         let status = self.status;
+        // Without a quorum no host is admitted, so a host that has started again is running but not in the view.
+        let is_online = |host: &&HostStatus| {
+            status.view.contains(&host.name) || (!status.quorate && host.is_heard() && !host.is_out())
+        };
         html! {
             @if !status.quorate { (label(State::Down, "no quorum")) " " }
-            (status.view.len()) " of " (status.hosts.len()) " online"
+            (status.hosts.iter().filter(is_online).count()) " of " (status.hosts.len()) " online"
             @match status.quorum_margin() {
                 ..0 => {}
                 0 => { ". No further host may fail" }
@@ -118,7 +122,7 @@ impl Cards<'_> {
 
     fn host(&self, host: &HostStatus) -> Markup {
         let (state, mut words) = protection::of_host(host);
-        if let Some(ms) = host.heard_ms.filter(|_| is_unreachable(host)) {
+        if let Some(ms) = host.heard_ms.filter(|_| is_unreachable(host) && !host.is_heard()) {
             words += &format!(" for {}", length(ms));
         } else if let Some(left) = host.maintenance_ms {
             words += &if left == 0 { ", overdue".to_owned() } else { format!(", {} left", length(left)) };
@@ -210,6 +214,9 @@ impl Cards<'_> {
             return Some(
                 self.view.outage(workload).map_or(("runs", (State::Well, words)), |state| ("down", state)),
             );
+        }
+        if workload.may_run_on.contains(name) {
+            return Some((class(State::Unknown), protection::rated(State::Unknown, "may still be running")));
         }
         if is_unreachable(host) && workload.runs_on().is_none() && host.last_ran.contains(&workload.name) {
             let (state, words) = self.view.outage(workload)?;

@@ -29,6 +29,9 @@ pub(super) async fn one(visit: Visit, Path(name): Path<String>) -> Result<Respon
         visit.page(Tab::Part, |view, _| {
             let ((report, workload), part) = (view.workload(&name)?, Part::Workload(&name));
             let state = match workload.runs_on() {
+                None if !workload.may_run_on.is_empty() => {
+                    (State::Unknown, format!("{name} may still be running on {}", palisade_client::status::one_of(&workload.may_run_on)))
+                }
                 _ if !report.status().quorate => (State::Unknown, format!("The state of {name} is unknown")),
                 _ if view.down.contains(&name.as_str()) => (State::Down, format!("{name} is down")),
                 _ if workload.unmanaged_ms.is_some() => (State::Planned, format!("{name} is unmanaged")),

@@ -115,6 +115,12 @@ fn in_words(guests: &[Listed<'_>], status: &Status) -> String {
                 .map(|(host, why)| format!("{} cannot start on {host}: {why}\n", guest.workload)),
         );
     }
+    for guest in guests.iter().filter_map(|guest| status.workload_named(guest.workload)) {
+        if !guest.may_run_on.is_empty() {
+            let hosts = palisade_client::status::one_of(&guest.may_run_on);
+            notes += &format!("{} may still be running on {hosts}: this host has no quorum\n", guest.name);
+        }
+    }
     for on in status.unprotected() {
         for (is_ignored, target) in [(false, "NOT PROTECTED"), (true, "none, ignored")] {
             let row = |name| [name, "running", &on.host, target, "-"].map(str::to_owned).to_vec();
