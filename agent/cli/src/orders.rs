@@ -99,7 +99,7 @@ pub(crate) fn send(socket: &Path, verb: Verb, body: &OrderBody) -> Ended {
     Ok(ExitCode::SUCCESS)
 }
 
-fn print_how_to_follow(name: &str) {
+pub(crate) fn print_how_to_follow(name: &str) {
     print(&format!("To follow what happens, run `palisade why {name}`\n"));
 }
 

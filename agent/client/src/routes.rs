@@ -81,6 +81,35 @@ pub fn order(verb: Verb, body: &OrderBody) -> Request<Outcome> {
     Request::post(verb.path.to_owned(), body)
 }
 
+/// The options of a confirmation. They are sent in the query, which an agent of version 0.5.0 ignores. It would reject them in the body.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ConfirmOptions {
+    /// The confirmation counts even if a power device of the host reports `on`.
+    pub even_if_on: bool,
+    /// The hosts that the operator confirms next. If one of them has power, this confirmation is refused too.
+    pub along_with: Vec<String>,
+}
+
+impl ConfirmOptions {
+    /// The path of a confirmation with these options.
+    #[must_use]
+    pub fn path(&self) -> String {
+        let path = Verb::Confirm.path;
+        if self.even_if_on {
+            format!("{path}?even_if_on=true")
+        } else if self.along_with.is_empty() {
+            path.to_owned()
+        } else {
+            format!("{path}?names={}", self.along_with.join(","))
+        }
+    }
+}
+
+/// Confirms that a host is off.
+pub fn confirm(body: &OrderBody, options: &ConfirmOptions) -> Request<Outcome> {
+    Request::post(options.path(), body)
+}
+
 /// The protection that an order would take away. The order is not given.
 pub fn losses(verb: Verb, body: &OrderBody) -> Request<Losses> {
     Request::post(format!("{}{LOSSES}", verb.path), body)

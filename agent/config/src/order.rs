@@ -163,7 +163,7 @@ orders! {
         reach: Reach::Root,
         warning: Some(
             "You state that host `{}` is off: you have seen that it has no power, and it cannot get any.\n\
-             Its workloads then start elsewhere, without any other check. If the host still runs, this destroys data.",
+             Its workloads then start elsewhere, unless a power device reports `on`. If the host still runs, this destroys data.",
         ),
         ..plain(About::Host(|host, Given { reason, by, .. }| {
             Request::Confirm { host, reason, by, statement: Ok(None) }

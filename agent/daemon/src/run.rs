@@ -6,6 +6,7 @@
 mod accepted;
 mod act;
 pub(crate) mod clock;
+mod confirmation;
 mod copies;
 mod coverage;
 mod feed;

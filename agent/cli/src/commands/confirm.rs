@@ -5,12 +5,13 @@ use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
 use clap::Args;
+use palisade_client::routes::{self, ConfirmOptions};
 use palisade_client::statement::{NAMESPACE, NO_LIFE, SILENCE_IS_NO_PROOF, Statement};
 use palisade_client::{OrderBody, SOCKET, Status};
 use palisade_core::config::Verb;
 
 use crate::command::{Ended, Failure, NO_REASON, print};
-use crate::orders::{known_site, send, typed, warn};
+use crate::orders::{known_site, print_how_to_follow, typed, warn};
 use crate::signature::sign;
 use crate::socket;
 
@@ -18,6 +19,9 @@ use crate::socket;
 const HEARD: Duration = Duration::from_secs(5);
 
 /// Confirm that a host or site is off, after you have checked it. Its workloads then fail over.
+///
+/// The agent first reads the host's power devices, and rejects the command if one of them reports `on`. A device that does not answer
+/// within 4 s is ignored. This command never switches power: `palisade fence` does that.
 #[derive(Debug, Args)]
 #[command(after_help = examples!("confirm b --checked 'both power cords are out'"))]
 pub(crate) struct Options {
@@ -36,6 +40,9 @@ pub(crate) struct Options {
     /// What you checked yourself, such as "both power cords are out". It becomes part of your statement that the host is off.
     #[arg(long, value_name = "TEXT")]
     checked: String,
+    /// Confirm even if a power device reports `on`, as a PDU does after the power cords are pulled. The audit log records this.
+    #[arg(long)]
+    even_if_on: bool,
     /// Your private Ed25519 key, or the public key if ssh-agent or a token holds the private one. Required if the configuration has an
     /// `[[operator]]`.
     #[arg(long, value_name = "FILE")]
@@ -60,7 +67,7 @@ fn with_quorum(socket: &Path, status: Status) -> Status {
 }
 
 fn confirm(socket: &Path, options: &Options) -> Ended {
-    let Options { host, site, reason, checked, key, yes } = options;
+    let Options { host, site, reason, checked, even_if_on, key, yes } = options;
     let words = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
     let (checked, reason) = (words(checked), words(reason));
     if checked.is_empty() || reason.is_empty() {
@@ -86,10 +93,14 @@ fn confirm(socket: &Path, options: &Options) -> Ended {
         print(&format!("{SILENCE_IS_NO_PROOF}\n\n{}\n", statements.join("\n")));
         typed(what, &name)?;
     }
-    for (host, text) in hosts.iter().zip(statements) {
+    for (index, (host, text)) in hosts.iter().zip(statements).enumerate() {
         let signature = key.as_deref().map(|key| sign(key, NAMESPACE, &text)).transpose()?;
         let body = OrderBody { statement: Some(text), signature, ..OrderBody::new(host, &reason) };
-        send(socket, Verb::Confirm, &body)?;
+        // If one host of a site has power, the operator is mistaken about the site, so none of its hosts is confirmed.
+        let along_with = hosts.iter().skip(index + 1).cloned().collect();
+        let request = routes::confirm(&body, &ConfirmOptions { even_if_on: *even_if_on, along_with });
+        print(&format!("{}\n", socket::carry_out(socket, &request)?));
+        print_how_to_follow(host);
     }
     Ok(ExitCode::SUCCESS)
 }

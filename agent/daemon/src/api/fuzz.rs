@@ -149,10 +149,10 @@ pub(super) async fn run_loop(mut asked: mpsc::Receiver<ApiRequest>, uid: u32, or
                 assert_eq!(uid, 0, "the API accepted a reload from a user other than root");
                 drop(reply);
             }
-            ApiRequest::Order(Order { wanted, stated, by, given, reply }) => {
+            ApiRequest::Order(Order { wanted, stated, power, by, given, reply }) => {
                 let (unheard, _) = tokio::sync::oneshot::channel();
                 drop(reply.send(Outcome::refused("no")));
-                orders.lock().unwrap().push(Order { wanted, stated, by, given, reply: unheard });
+                orders.lock().unwrap().push(Order { wanted, stated, power, by, given, reply: unheard });
             }
         }
     }

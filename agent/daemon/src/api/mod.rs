@@ -15,6 +15,7 @@ pub(crate) mod notes;
 mod operators;
 mod orders;
 pub(crate) mod peers;
+mod power;
 mod restored;
 mod routes;
 mod server;
@@ -47,6 +48,7 @@ use tokio::sync::oneshot;
 
 pub(crate) use members::{Members, forecast_lasts, keep_forecast};
 pub(crate) use palisade_client::{Outcome, SOCKET};
+pub(crate) use power::{PowerCheck, PowerReading};
 pub(crate) use restored::follow_restores;
 pub(crate) use routes::Shared;
 pub(crate) use server::{bind, serve, serve_monitoring};
@@ -127,6 +129,8 @@ pub(crate) struct Order {
     pub(crate) wanted: Wanted,
     /// The exact statement with its signature. Only a confirmation has one.
     pub(crate) stated: Option<Stated>,
+    /// What the power devices have just reported. Only a confirmation has readings.
+    pub(crate) power: PowerCheck,
     /// Who orders; always root.
     pub(crate) by: Caller,
     /// When it came (CLOCK_BOOTTIME).

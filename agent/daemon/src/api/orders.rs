@@ -4,14 +4,18 @@ use std::time::Duration;
 
 use hyper::{Request, StatusCode};
 use palisade_client::order::{Wanted, one_line};
+use palisade_client::routes::ConfirmOptions;
 use palisade_client::{LOSSES, Losses, OrderBody};
 use palisade_core::config::Verb;
+use palisade_core::record::{Operator, Subject};
 use palisade_proto::Time;
 use serde::Deserialize;
 use tokio::sync::oneshot;
 
 use super::routes::{AnyBody, Refusal, Reply, Shared, ask, ask_within, body_of, is_root, json};
-use super::{ApiRequest, Caller, Order, Outcome, Stated, forecast, forward, jobs, operators};
+use super::{
+    ApiRequest, Caller, Order, Outcome, PowerCheck, Stated, forecast, forward, jobs, operators, power,
+};
 use crate::identity::boottime_ms;
 
 /// The longest body of an order (SAFE-12).
@@ -38,6 +42,7 @@ pub(super) async fn order(
     asks_losses: bool,
     by: Caller,
     at: Option<String>,
+    confirm: ConfirmOptions,
     shared: &Shared,
 ) -> Result<Reply, Refusal> {
     let mut body = body_of(request, BODY_MAX).await.and_then(|bytes| {
@@ -53,7 +58,7 @@ pub(super) async fn order(
         operators::by_tokens(tokens, verb, at, !asks_losses, by, shared).await?
     };
     is_root(&by)?;
-    carry_out(verb, body?, asks_losses, by, at, shared).await
+    carry_out(verb, body?, asks_losses, by, at, confirm, shared).await
 }
 
 /// Carries out the order of a caller that may give it.
@@ -63,9 +68,10 @@ pub(super) async fn carry_out(
     asks_losses: bool,
     by: Caller,
     at: Option<String>,
+    confirm: ConfirmOptions,
     shared: &Shared,
 ) -> Result<Reply, Refusal> {
-    let path = format!("{}{}", verb.path, if asks_losses { LOSSES } else { "" });
+    let mut path = format!("{}{}", verb.path, if asks_losses { LOSSES } else { "" });
     // Without the tokens, which count only on this host.
     let bytes = serde_json::to_vec(&body).map_err(|error| bad(error.to_string()))?;
     let OrderBody { host: name, reason, to, length_ms, at: point, question, statement, signature, tokens: _ } =
@@ -87,16 +93,30 @@ pub(super) async fn carry_out(
     if let Some(host) = at {
         return forward::order(&host, path, by, &bytes, shared).await;
     }
+    // One hop: an order of another host is carried out here or refused.
+    let mut executor = None;
     if by.from.is_none() {
-        // One hop: an order of another host is carried out here or refused.
         let (reply, answer) = oneshot::channel();
-        let request = ApiRequest::ExecutingHost { wanted: wanted.clone(), reply };
-        if let Some(host) = ask(shared, request, answer).await? {
-            return match asks_losses {
-                true => forward::pass(&host, path, by, bytes.to_vec(), shared).await,
-                false => forward::order(&host, path, by, &bytes, shared).await,
-            };
+        executor = ask(shared, ApiRequest::ExecutingHost { wanted: wanted.clone(), reply }, answer).await?;
+    }
+    // Both the host that passes a confirmation on and the host that carries it out read the power. Either may run version 0.5.0, which
+    // does not read it, or may be unable to reach a device.
+    let mut power = PowerCheck::default();
+    if verb == Verb::Confirm && !asks_losses {
+        let limit =
+            if executor.is_some() { power::READ_TIMEOUT_BEFORE_FORWARDING } else { power::READ_TIMEOUT };
+        power = check_power(&wanted.name, &confirm, limit, shared).await?;
+        path = confirm.path();
+    }
+    // A confirmation that must be refused stays on this host, whose run loop refuses and records it.
+    if let Some(host) = executor
+        && power.objection().is_none()
+    {
+        if asks_losses {
+            return forward::pass(&host, path, by, bytes, shared).await;
         }
+        record_override(&power, &wanted.name, &host, &by, shared)?;
+        return forward::order(&host, path, by, &bytes, shared).await;
     }
     if asks_losses {
         let takes_hosts = [Verb::Drain, Verb::SiteAway, Verb::MaintenanceOn, Verb::Fence].contains(&verb);
@@ -110,9 +130,43 @@ pub(super) async fn carry_out(
     let (reply, answer) = oneshot::channel();
     let stated = statement.map(|text| Stated { text, signature });
     let given = by.from.as_ref().map_or_else(|| Time(boottime_ms()), |from| from.since);
-    let order = ApiRequest::Order(Order { wanted, stated, by, given, reply });
+    let order = ApiRequest::Order(Order { wanted, stated, power, by, given, reply });
     let outcome = ask(shared, order, answer).await?;
     Ok(json(code(&outcome), &outcome))
+}
+
+/// Reads the power of the host that is to be confirmed off, and of the hosts that the operator confirms along with it.
+async fn check_power(
+    host: &str,
+    options: &ConfirmOptions,
+    limit: Duration,
+    shared: &Shared,
+) -> Result<PowerCheck, Refusal> {
+    let mut hosts = vec![host.to_owned()];
+    if !options.even_if_on {
+        hosts.extend_from_slice(&options.along_with);
+    }
+    Ok(PowerCheck { readings: power::read(&hosts, limit, shared).await?, even_if_on: options.even_if_on })
+}
+
+/// Records an override on the host that passes a confirmation on. The other host may not see the `on`, or may be too old to look.
+fn record_override(
+    power: &PowerCheck,
+    host: &str,
+    executor: &str,
+    by: &Caller,
+    shared: &Shared,
+) -> Result<(), Refusal> {
+    let Some(outcome) = power.describe_override() else { return Ok(()) };
+    let record = Operator {
+        by: by.to_string(),
+        asked: format!("pass the confirmation of {host} on to {executor}"),
+        outcome,
+        about: Subject { host: Some(host.to_owned()), ..Subject::default() },
+        ..Operator::default()
+    };
+    let queued = shared.requests.try_send(ApiRequest::Record(Box::new(record.into())));
+    queued.map_err(|_| Refusal(StatusCode::SERVICE_UNAVAILABLE, "the agent is busy. Try again".to_owned()))
 }
 
 pub(super) async fn reload(request: Request<AnyBody>, by: Caller, shared: &Shared) -> Result<Reply, Refusal> {

@@ -17,7 +17,9 @@ use palisade_client::order::is_name;
 use palisade_client::order::waiting::{WAITING, WaitingOrders};
 use palisade_client::plans::{PLANS, PlanText};
 use palisade_client::push::{self, PUSH};
-use palisade_client::routes::{HISTORY, LAST_RUN, MARKS, RECORDS, RELOAD, SAVING, STATUS, VERDICT, WHY};
+use palisade_client::routes::{
+    ConfirmOptions, HISTORY, LAST_RUN, MARKS, RECORDS, RELOAD, SAVING, STATUS, VERDICT, WHY,
+};
 use palisade_client::{LACKS, LOSSES, OUTLOOK, PREDICTION, unprotected};
 use palisade_core::config::Verb;
 use palisade_core::status::{CheckState, Departure, LocalState, Status};
@@ -78,7 +80,7 @@ pub(crate) struct Shared {
     /// Absent for monitoring.
     pub(super) notes: Option<Arc<Mutex<Notes>>>,
     /// Absent for monitoring.
-    devices: Option<mpsc::WeakSender<crate::fences::Work>>,
+    pub(super) devices: Option<mpsc::WeakSender<crate::fences::Work>>,
 }
 
 /// A folder that may be on a disk of its own. If one hangs, the other one can still be used.
@@ -216,7 +218,10 @@ async fn answer(request: Request<AnyBody>, caller: Caller, shared: &Shared) -> R
     let at = at.filter(|host| caller.from.is_none() && !shared.peers.is_me(host));
     if let Some(verb) = verb {
         let at = at.filter(|_| [Verb::Exempt, Verb::EndExempt].contains(&verb));
-        return orders::order(request, verb, asks_losses, caller, at, shared).await;
+        let confirm = query
+            .map(|query| ConfirmOptions { even_if_on: query.even_if_on, along_with: query.names })
+            .unwrap_or_default();
+        return orders::order(request, verb, asks_losses, caller, at, confirm, shared).await;
     }
     if path == WAITING && allowed == Method::POST {
         return waiting::change(request, caller, at, shared).await;
@@ -389,6 +394,8 @@ struct Query {
     from: u64,
     /// The plan that the question is about.
     plan: String,
+    /// Whether a confirmation counts even if a power device reports `on`.
+    even_if_on: bool,
 }
 
 impl Query {
@@ -411,10 +418,11 @@ impl Query {
                 {
                     parsed.names = names.split(',').map(str::to_owned).collect();
                 }
+                Some(("even_if_on", "true")) => parsed.even_if_on = true,
                 Some(("before", number)) if let Ok(number) = number.parse() => parsed.before = Some(number),
                 Some(("from", number)) if let Ok(number) = number.parse() => parsed.from = number,
                 Some(_) | None => {
-                    let what = "a query may have only the parts host=NAME, site=NAME, how=drain|leave|crash|drill|outage, at=HOST, plan=NAME, names=NAME,NAME, before=NUMBER and from=NUMBER";
+                    let what = "a query may have only the parts host=NAME, site=NAME, how=drain|leave|crash|drill|outage, at=HOST, plan=NAME, names=NAME,NAME, even_if_on=true, before=NUMBER and from=NUMBER";
                     return Err(Refusal(StatusCode::BAD_REQUEST, what.to_owned()));
                 }
             }

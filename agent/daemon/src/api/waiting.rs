@@ -89,7 +89,9 @@ pub(super) async fn change(
             let Held { wanted, by, .. } =
                 tell(at, &id, Change::Approved(token.name.clone(), role), shared).await?;
             let by = Caller { uid: 0, operators: Some(all_of(&by).into()), ..caller };
-            let answer = orders::carry_out(wanted.verb, wanted.body(), false, by, None, shared).await?;
+            let answer =
+                orders::carry_out(wanted.verb, wanted.body(), false, by, None, Default::default(), shared)
+                    .await?;
             let outcome: Outcome = read(answer).await?;
             let change = Change::Answered(matches!(outcome, Outcome::Accepted { .. }), outcome.message());
             // The order is carried out, whatever the host that keeps it says.

@@ -18,7 +18,7 @@ pub(crate) const POWER: &str = "/v1/power";
 const WAY: Duration = Duration::from_secs(2);
 
 /// Asks the agent of `neighbour`. `path` is that of [`path`].
-pub(super) async fn ask(
+pub(crate) async fn ask(
     peers: &Peers,
     neighbour: &str,
     path: String,

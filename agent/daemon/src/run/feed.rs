@@ -181,26 +181,23 @@ impl Agent {
                 Err(why) => return Outcome::refused(why),
             }
         }
-        if let Request::Confirm { statement, .. } = &mut request {
-            *statement = match self.without_network() {
-                // A host that hears nobody would take every other host for dead.
-                Some(lost) => Err(format!(
-                    "{lost}. The other hosts may still be running, so you cannot confirm here that a host is off. Repair the network first. For two hosts connected by a cable without a switch, set `direct_cable = true` under [cluster]"
-                )),
-                None => self.stated(order, now).map_err(|refusal| refusal.to_string()),
-            };
+        if let Request::Confirm { host, reason, statement, .. } = &mut request {
+            *statement = self.check_confirmation(*host, order, now);
+            if let Some(overridden) = order.power.describe_override() {
+                *reason = format!("{reason}; {overridden}");
+            }
         }
         self.request(request, now)
     }
 
     /// Whether the other hosts cannot be heard because of this one.
-    fn without_network(&self) -> Option<String> {
+    pub(super) fn without_network(&self) -> Option<String> {
         let elsewhere = self.cluster.direct_cable || self.way.is_connected();
         if elsewhere { None } else { self.links.without_network() }
     }
 
     /// The statement of a confirmation, and which of the configured operators has signed it.
-    fn stated(&self, order: &Order, now: Time) -> Result<Option<Word>, Refusal> {
+    pub(super) fn stated(&self, order: &Order, now: Time) -> Result<Option<Word>, Refusal> {
         let Some(Stated { text, signature }) = &order.stated else { return Ok(None) };
         let status = self.engine.status(now);
         let Wanted { name, reason, .. } = &order.wanted;

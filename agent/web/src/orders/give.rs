@@ -8,7 +8,7 @@ use palisade_client::order::signed::{Written, split};
 use palisade_client::order::waiting::{Act, Held, WaitingRequest};
 use palisade_client::order::{Wanted, one_line};
 use palisade_client::plans::Question;
-use palisade_client::routes::{self, AgentError, Request};
+use palisade_client::routes::{self, AgentError, ConfirmOptions, Request};
 use palisade_client::statement::{NO_LIFE, Statement};
 use palisade_client::time::point;
 use palisade_client::{OrderBody, Outcome};
@@ -38,6 +38,8 @@ pub(crate) struct NewOrder {
     pub(crate) signed: String,
     /// What the operator has checked before confirming that a host is off.
     pub(crate) checked: String,
+    /// Whether a confirmation counts even if a power device of the host reports `on`.
+    pub(crate) even_if_on: bool,
 }
 
 fn not_valid(why: impl Into<String>) -> Refusal {
@@ -90,6 +92,7 @@ pub(crate) async fn give(
             "this server has no connection to a broker. Send a signed command with `palisade order send FILE`",
         )),
         Source::Agent(socket) => {
+            let options = ConfirmOptions { even_if_on: new.even_if_on, ..ConfirmOptions::default() };
             let (checked, wanted) = (new.checked.clone(), wanted(app, visitor, new)?);
             let statement =
                 (wanted.verb == Verb::Confirm).then(|| statement(app, &wanted, &checked)).transpose()?;
@@ -97,7 +100,15 @@ pub(crate) async fn give(
             let id = order.id.clone();
             // A task of its own notes the answer also if the visitor has gone.
             drop(
-                tokio::spawn(send(Arc::clone(app), socket.clone(), order, statement, visitor.clone())).await,
+                tokio::spawn(send(
+                    Arc::clone(app),
+                    socket.clone(),
+                    order,
+                    statement,
+                    options,
+                    visitor.clone(),
+                ))
+                .await,
             );
             Ok(id)
         }
@@ -211,7 +222,7 @@ fn begin(
 }
 
 pub(super) fn request<T>(
-    route: fn(Verb, &OrderBody) -> Request<T>,
+    route: impl FnOnce(Verb, &OrderBody) -> Request<T>,
     wanted: &Wanted,
     statement: Option<String>,
     visitor: &Visitor,
@@ -228,11 +239,13 @@ async fn send(
     socket: PathBuf,
     Order { id, wanted, .. }: Order,
     statement: Option<String>,
+    options: ConfirmOptions,
     visitor: Visitor,
 ) {
-    let (stage, message) = match agent::send(&socket, request(routes::order, &wanted, statement, &visitor))
-        .await
-    {
+    let route = |verb, body: &OrderBody| {
+        if verb == Verb::Confirm { routes::confirm(body, &options) } else { routes::order(verb, body) }
+    };
+    let (stage, message) = match agent::send(&socket, request(route, &wanted, statement, &visitor)).await {
         Ok(Outcome::Accepted { message }) => (Stage::Accepted, message),
         Ok(refused) => (Stage::Rejected, refused.message()),
         Err(error) if error.needs_operator() => {

@@ -173,7 +173,7 @@ impl Preview {
         self.warnings = vec![
             format!("Go on only if {name} has no power and cannot get any, as when its power cords are out."),
             format!(
-                "Its workloads then start on other hosts without any further check. If {name} is still running, both write to the same data, and destroy it."
+                "Its workloads then start on other hosts, unless a power device reports `on`. If {name} is still running, both write to the same data, and destroy it."
             ),
             SILENCE_IS_NO_PROOF.to_owned(),
         ];

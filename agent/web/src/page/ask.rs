@@ -49,6 +49,7 @@ pub(super) struct Filled {
     /// For a host that is confirmed off: what the operator has checked, and its name once more.
     checked: String,
     typed: String,
+    even_if_on: bool,
 }
 
 impl Filled {
@@ -66,6 +67,7 @@ impl Filled {
             reason: reason.to_owned(),
             signed,
             checked: self.checked.clone(),
+            even_if_on: self.even_if_on,
         }
     }
 }
@@ -215,6 +217,12 @@ fn own_fields(wanted: &Wanted, filled: &Filled, preview: &Preview, is_first: boo
             label for="checked" { "What have you checked?" }
             p.hint #checks { "Such as: both power cords are out." }
             input #checked name="checked" value=(filled.checked) required maxlength=(REASON_MAX) autocomplete="off" aria-describedby="checks";
+            label for="even_if_on" { "If a power device reports on" }
+            p.hint #power { "A PDU also reports on after the power cords are pulled. The audit log records an override." }
+            select #even_if_on name="even_if_on" aria-describedby="power" {
+                option value="false" { "Reject this action" }
+                option value="true" selected[filled.even_if_on] { "Confirm anyway (--even-if-on)" }
+            }
             label for="typed" { "Type the name of the host" }
             input #typed name="typed" required autocomplete="off" autocapitalize="none" spellcheck="false";
         }

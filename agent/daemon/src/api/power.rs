@@ -1,0 +1,144 @@
+//! Reads the power devices of a host that an operator is about to confirm off.
+//!
+//! This module only sends readings, and never switches power. `run/confirmation.rs` decides what the readings mean.
+
+use std::fmt;
+use std::time::Duration;
+
+use palisade_core::config::{Cluster, Host};
+use palisade_core::status::Status;
+use palisade_ladder::{DeviceId, Effect, Reading, Response};
+use palisade_proto::HostId;
+use tokio::time::{Instant, timeout_at};
+
+use super::routes::{self, Refusal, Shared};
+use crate::fences::neighbour;
+use crate::order_deadline::ANSWER_TIMEOUT;
+
+/// How long the host that carries out a confirmation waits for the devices. This is the default `deadline` of a BMC.
+pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long a host waits for the devices before it passes a confirmation on. The wait is shorter, because the other host reads them again
+/// while the operator's connection is still open.
+pub(super) const READ_TIMEOUT_BEFORE_FORWARDING: Duration = Duration::from_secs(2);
+// A silent device must not make a forwarded confirmation too old to be carried out.
+const _: () = assert!(READ_TIMEOUT.as_millis() < ANSWER_TIMEOUT.as_millis());
+
+/// The answer of one power device.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct PowerReading {
+    /// The name of the host that the device switches.
+    pub(crate) host: String,
+    /// The name of the device.
+    pub(crate) device: String,
+    /// The host at the other site that was asked to read the device, if this host cannot reach it.
+    pub(crate) read_by: Option<String>,
+    /// `Unknown` if the device has failed, or has not answered in time.
+    pub(crate) power: Reading,
+}
+
+impl fmt::Display for PowerReading {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.power {
+            Reading::On => write!(f, "{} reports `on`", self.device),
+            Reading::Off => write!(f, "{} reports `off`", self.device),
+            Reading::Unknown => write!(f, "{} could not be read", self.device),
+        }
+    }
+}
+
+/// The power readings that were taken for one confirmation. Other orders have none.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct PowerCheck {
+    pub(crate) readings: Vec<PowerReading>,
+    /// The operator wants the confirmation to count even if a device reports `on`.
+    pub(crate) even_if_on: bool,
+}
+
+impl PowerCheck {
+    /// The first device that reports `on`. One is enough, because a host keeps running on one of its two feeds.
+    pub(crate) fn first_on(&self) -> Option<&PowerReading> {
+        self.readings.iter().find(|reading| reading.power == Reading::On)
+    }
+
+    /// The reading because of which the confirmation must be refused.
+    pub(crate) fn objection(&self) -> Option<&PowerReading> {
+        if self.even_if_on { None } else { self.first_on() }
+    }
+
+    /// Lists what each power device of `host` has reported.
+    pub(crate) fn describe(&self, host: &str) -> String {
+        let of_host = self.readings.iter().filter(|reading| reading.host == host);
+        of_host.map(ToString::to_string).collect::<Vec<_>>().join(", ")
+    }
+
+    /// The words for the audit log, if the operator has overridden a reading of `on`.
+    pub(crate) fn describe_override(&self) -> Option<String> {
+        if !self.even_if_on {
+            return None;
+        }
+        let on = self.first_on()?;
+        Some(format!("the operator overrode the power check ({})", self.describe(&on.host)))
+    }
+}
+
+/// Reads all power devices of the named hosts at the same time, and waits for at most `limit`.
+pub(super) async fn read(
+    names: &[String],
+    limit: Duration,
+    shared: &Shared,
+) -> Result<Vec<PowerReading>, Refusal> {
+    let deadline = Instant::now() + limit;
+    let (Some(here), Some(work)) = (shared.peers.membership(), &shared.devices) else {
+        return Ok(Vec::new());
+    };
+    let status = routes::status(shared).await?;
+    let mut pending = Vec::new();
+    for (id, device) in (0u16..).map(DeviceId).zip(&here.cluster.devices) {
+        let Some(host) = here.cluster.host(device.fences) else { continue };
+        if device.effect != Effect::Power || host.id == here.me || !names.contains(&host.name) {
+            continue;
+        }
+        let mut reading = PowerReading {
+            host: host.name.clone(),
+            device: device.name.clone(),
+            read_by: None,
+            power: Reading::Unknown,
+        };
+        if !here.cluster.reaches(here.me, device) {
+            let Some(reader) = reader_at_site(&here.cluster, &status, host.id) else { continue };
+            reading.read_by = Some(reader.name.clone());
+        }
+        let cluster = here.cluster.clone();
+        let work = work.clone();
+        let peers = shared.peers.clone();
+        pending.push(tokio::spawn(async move {
+            let answer = async {
+                match &reading.read_by {
+                    Some(reader) => {
+                        neighbour::ask(&peers, reader, neighbour::path(&cluster, id)?, limit).await.ok()
+                    }
+                    None => neighbour::answer(&cluster, &work, &reading.host, &reading.device).await?.ok(),
+                }
+            };
+            if let Ok(Some(Response::Reads(power))) = timeout_at(deadline, answer).await {
+                reading.power = power;
+            }
+            reading
+        }));
+    }
+    let mut readings = Vec::new();
+    for task in pending {
+        // A task fails only while the agent is stopping.
+        readings.extend(task.await.ok());
+    }
+    Ok(readings)
+}
+
+/// A running host that reaches the power devices of `silent`, which only their own site can reach.
+fn reader_at_site<'a>(cluster: &'a Cluster, status: &Status, silent: HostId) -> Option<&'a Host> {
+    cluster.hosts.iter().find(|host| {
+        host.id != silent
+            && cluster.reaches_power(host.id, silent)
+            && status.host_named(&host.name).is_some_and(|known| known.is_heard())
+    })
+}
