@@ -5,9 +5,18 @@ use palisade_os::config_file::is_example;
 /// The first words of a file of `palisade init`. The digest of the rest follows, which shows whether the file was changed since.
 const MARK: &str = "# Written by `palisade init`. Checksum of the lines below: ";
 
-/// The table of each new file. The other settings that bear a disturbance follow from this one, so none of them is written.
-pub(crate) const TIMING: &str = "\n# A lost host that is not off has this time to return before it is fenced, so that a loose cable or a switch's restart stops nothing.\n\
-    [timing]\nfence_delay = \"10s\"\n";
+/// The `[timing]` of each new file. The defaults of `grace` and `on_quorum_loss` follow from it, so neither is written.
+///
+/// `independent_links` is written even for hosts with one link or without a watchdog, so that adding either later does not shorten `grace`.
+pub(crate) fn timing_table(independent_links: bool) -> String {
+    format!(
+        "\n# A lost host that is not off has this time to return before it is fenced, so that a loose cable or a switch's restart stops nothing.\n\
+         [timing]\nfence_delay = \"10s\"\n\
+         # Write true only if each host has two links, and the hosts stay connected when any one switch fails. A failover by the watchdog\n\
+         # is then a minute faster, but an outage of all links kills the workloads after 3 s.\n\
+         independent_links = {independent_links}\n"
+    )
+}
 
 /// The text of a new file, with its digest in the first line.
 pub(crate) fn marked(text: &str) -> String {

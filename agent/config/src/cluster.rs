@@ -95,6 +95,8 @@ pub struct Cluster {
     pub keys: Vec<KeyRef>,
     /// All time-outs of the protocol, checked against one another (SAFE-10).
     pub timing: Timing,
+    /// Whether `grace` is short only because each host has two links, although the file does not say that they are independent.
+    pub assumes_independent_links: bool,
     /// The hardware watchdog of each host, where there is one; never together with [`OnQuorumLoss::Keep`].
     pub watchdog: Option<Watchdog>,
     /// The witness, where there is one.
@@ -157,6 +159,7 @@ impl Cluster {
             revision: 0,
             keys: Vec::new(),
             timing: Timing::of(Profile::default()),
+            assumes_independent_links: false,
             watchdog: None,
             witness: None,
             telemetry: None,
@@ -213,6 +216,7 @@ impl Cluster {
         rest.watchdog.clone_from(&self.watchdog);
         rest.on_quorum_loss = self.on_quorum_loss;
         rest.timing.grace = self.timing.grace;
+        rest.assumes_independent_links = self.assumes_independent_links;
         self.watchdog != other.watchdog && *self == rest
     }
 

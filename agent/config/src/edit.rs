@@ -5,6 +5,7 @@ mod backup;
 mod database;
 mod guest;
 mod site;
+mod timing;
 
 use core::ops::Range;
 

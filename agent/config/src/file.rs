@@ -140,8 +140,10 @@ impl Cluster {
         let keys = source.keys(raw.cluster.keys.span(), raw.cluster.keys.get_ref())?;
         let hosts = source.hosts(&raw.host)?;
         let sites = source.sites(&raw, &hosts)?;
-        let is_hurried = raw.watchdog.is_some() && has_second_links(&hosts);
+        let is_hurried =
+            raw.watchdog.is_some() && has_second_links(&hosts) && raw.timing.has_independent_links();
         let mut timing = source.timing(&raw.timing, profile, is_hurried, &mut settings)?;
+        let assumes_independent_links = is_hurried && timing.fence_delay.0 > 0 && !raw.timing.chooses_grace();
         for other in overrides {
             other.apply(&mut timing);
             // The setting in the file is no longer the cause.
@@ -232,6 +234,7 @@ impl Cluster {
             revision: revision.transpose()?.unwrap_or(0),
             keys,
             timing,
+            assumes_independent_links,
             watchdog,
             witness,
             telemetry,

@@ -2,7 +2,7 @@
 
 use palisade_proto::HostId;
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, OnQuorumLoss};
 use crate::fencing::FencingMode;
 use crate::host::Host;
 use crate::workload::Workload;
@@ -37,6 +37,14 @@ impl Cluster {
         });
         if needs_test && proves(self) && proves(new) {
             losses.push("a watchdog that has not passed `palisade check watchdog` with these settings no longer proves that its host is off".to_owned());
+        }
+        let tolerated_longer_outage =
+            self.on_quorum_loss == OnQuorumLoss::Keep || self.timing.grace > new.timing.grace;
+        if new.assumes_independent_links && tolerated_longer_outage {
+            losses.push(format!(
+                "with a watchdog and two links on each host, an outage of all links kills the workloads after {}. If one switch carries all links, write `independent_links = false` into [timing]",
+                new.timing.grace
+            ));
         }
         losses.extend(new.hosts.iter().filter_map(|host| self.no_longer_fenced(new, host)));
         losses.extend(new.workloads.iter().filter_map(|workload| self.no_longer_moved(new, workload)));

@@ -6,6 +6,7 @@ mod devices;
 mod edit;
 mod grades;
 mod hints;
+mod links;
 mod losses;
 mod manual;
 mod misread;

@@ -33,7 +33,10 @@ pub(crate) const TABLE: Table = Table::new(
                 "how much faster one host's clock may run than another's. Change this setting only while all agents are stopped",
             ),
             Setting::new("grace", "time", "3s, plus 6 times `fence_delay`", "\"5s\"")
-                .means("how long a host keeps its workloads without quorum. With [watchdog] and two links on each host, the default is always 3s"),
+                .means("how long a host keeps its workloads without quorum. With [watchdog] and two links on each host, the default is 3s, unless `independent_links` is false"),
+            Setting::new("independent_links", "true or false", "true (`palisade init` writes false, unless you choose true)", "false").means(
+                "whether the hosts stay connected when any one switch fails. Write false if their links are VLANs or ports of one switch. It matters only with `fence_delay`, [watchdog] and two links on each host, and without `grace`: true makes a failover by the watchdog faster by 6 times `fence_delay`, but an outage of all links then kills the workloads after 3s",
+            ),
             Setting::new("rejoin_hold", "time", "10s", "\"10s\"")
                 .means("how long a host that returns must be reachable without a gap before it may join"),
             Setting::new("join_timeout", "time", "10s", "\"10s\"")
@@ -226,6 +229,7 @@ pub(crate) struct RawTiming {
     fence_delay: Option<Text>,
     drift: Option<Text>,
     grace: Option<Text>,
+    independent_links: Option<bool>,
     rejoin_hold: Option<Text>,
     join_timeout: Option<Text>,
     boot_wait: Option<Text>,
@@ -235,8 +239,20 @@ pub(crate) struct RawTiming {
     broker_round_trip: Option<Text>,
 }
 
+impl RawTiming {
+    /// Whether the links count as independent. They do by default, because files of 0.5.0 must keep their timing and their digest.
+    pub(crate) fn has_independent_links(&self) -> bool {
+        self.independent_links.unwrap_or(true)
+    }
+
+    /// Whether the owner has chosen between the short and the long `grace`.
+    pub(crate) fn chooses_grace(&self) -> bool {
+        self.independent_links.is_some() || self.grace.is_some()
+    }
+}
+
 impl Source<'_> {
-    /// `is_hurried`: a long `grace` would delay the proof by a watchdog, and second links make it needless.
+    /// `is_hurried`: a long `grace` would delay the proof by a watchdog, and independent links make it needless.
     pub(crate) fn timing(
         &self,
         raw: &RawTiming,

@@ -21,6 +21,8 @@ pub struct Tolerance {
     pub network: Option<Duration>,
     /// Whether each host has a second link.
     has_second_links: bool,
+    /// See [`Cluster::assumes_independent_links`].
+    assumes_independent_links: bool,
     /// By how much the proof of a watchdog comes later for it.
     costs: Duration,
 }
@@ -37,7 +39,12 @@ impl fmt::Display for Tolerance {
             let costs = self.costs;
             write!(
                 f,
-                ". A second link on each host would bear the loss of one for any time, and make a failover by the watchdog {costs} faster"
+                ". A second link on each host would bear the loss of one for any time, and with `independent_links = true` make a failover by the watchdog {costs} faster"
+            )?;
+        }
+        if self.assumes_independent_links {
+            f.write_str(
+                ". If one switch carries all links, write `independent_links = false` into [timing]",
             )?;
         }
         Ok(())
@@ -108,6 +115,7 @@ impl Cluster {
             cable: Duration(network.map_or(cable, |network| cable.min(network.0))),
             network,
             has_second_links: has_second_links(&self.hosts),
+            assumes_independent_links: self.assumes_independent_links,
             costs: self.watchdog_patience(),
         }
     }
@@ -115,7 +123,16 @@ impl Cluster {
     /// The lines with which this cluster would bear more.
     #[must_use]
     pub fn tolerance_advice(&self) -> Option<String> {
-        let advice = "To bear a loose cable and the restart of a switch, write fence_delay = \"10s\" into [timing], remove `grace` and `on_quorum_loss` if the file has them, and run `palisade push`";
+        if self.assumes_independent_links {
+            return Some(format!(
+                "The timing assumes that no switch carries all links of a host. If one does, as with two VLANs, its restart kills the workloads after {}. \
+                 With `independent_links = false` in [timing], they keep running for {} longer, and a failover by the watchdog takes that much longer. \
+                 With `independent_links = true`, the timing stays as it is. Write one of the two when all hosts run 0.6.0 or later, and run `palisade push`",
+                self.timing.grace,
+                self.timing.outage_delay()
+            ));
+        }
+        let advice = "To bear a loose cable and the restart of a switch, write fence_delay = \"10s\" and independent_links = false into [timing], remove `grace` and `on_quorum_loss` if the file has them, and run `palisade push`";
         (self.timing.fence_delay.0 == 0 && self.hosts.len() > 1).then(|| advice.to_owned())
     }
 

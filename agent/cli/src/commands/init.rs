@@ -85,6 +85,12 @@ pub(crate) struct Options {
     /// The BMCs can be reached only from their own site. `palisade start` then checks those of the other site.
     #[arg(long, requires = "site")]
     power_from_site: bool,
+    /// The hosts share two networks, and stay connected when any one switch fails. Two VLANs of one switch are not independent.
+    ///
+    /// A failover by the watchdog is then a minute faster, but an outage of all links kills the workloads after 3 s. Without this option,
+    /// you are asked. With --yes or without a terminal, the links do not count as independent.
+    #[arg(long)]
+    independent_links: bool,
     /// Install the packages and the broker, and use every shared network, without asking. Firewalls and root's ssh keys stay as they are.
     #[arg(long)]
     yes: bool,
@@ -139,11 +145,15 @@ pub(crate) fn run(options: &Options) -> Ended {
                 .to_owned(),
         );
     }
+    if options.independent_links && !has_second_links(&links) && obstacles.is_empty() {
+        obstacles.push("--independent-links needs two networks that all hosts share, but they have only one. Leave the option out".to_owned());
+    }
     if !obstacles.is_empty() {
         return Err(together(&obstacles));
     }
     root_keys::offer(&hosts, &seen, options.yes)?;
     offer_links(&names, &mut links, options.yes)?;
+    let independent_links = has_second_links(&links) && confirm_independent_links(options)?;
     let user = options.broker_user.as_deref();
     let board = options
         .witness
@@ -167,6 +177,7 @@ pub(crate) fn run(options: &Options) -> Ended {
         more_devices: import.as_ref().map(Import::devices).unwrap_or_default(),
         preferred_site: options.site.first().map(|site| site.name.clone()),
         power_from_site: options.power_from_site,
+        independent_links,
     };
     for (((name, seen), links), site) in known.iter().zip(links).zip(sites) {
         let links = links.into_iter().map(|link| (link, this_host::PORT).into()).collect();
@@ -230,7 +241,7 @@ fn offer_links(names: &[String], links: &mut [Vec<Ipv4Addr>], yes: bool) -> Resu
             .zip(&*links)
             .filter_map(|(name, links)| Some(format!("{name} {}", links.get(network)?)));
         print(&format!(
-            "The hosts share another network: {}. As a further link, it lets them bear the loss of a switch.\n",
+            "The hosts share another network: {}. It can be a further link between them.\n",
             addresses.collect::<Vec<_>>().join(", ")
         ));
         if !yes && terminal::is_interactive() && !terminal::agrees("Type yes to use it: ")? {
@@ -240,6 +251,25 @@ fn offer_links(names: &[String], links: &mut [Vec<Ipv4Addr>], yes: bool) -> Resu
         }
     }
     Ok(())
+}
+
+fn has_second_links(links: &[Vec<Ipv4Addr>]) -> bool {
+    links.iter().all(|addresses| addresses.len() > 1)
+}
+
+/// Whether the operator says that no switch carries all links. The hosts cannot find that out, because two VLANs look like two networks.
+fn confirm_independent_links(options: &Options) -> Result<bool, Failure> {
+    if options.independent_links {
+        return Ok(true);
+    }
+    if options.yes || !terminal::is_interactive() {
+        return Ok(false);
+    }
+    print(
+        "Do the hosts stay connected when any one switch fails? With two VLANs of one switch, they do not.\n\
+         If they do, a failover by the watchdog can be a minute faster, but an outage of all links then kills the workloads after 3 s.\n",
+    );
+    terminal::agrees("Type yes if they do, or press Enter: ")
 }
 
 fn next_steps(cluster: &Cluster, seen: &[HostFacts]) -> String {

@@ -37,6 +37,7 @@ fn the_command_line_is_sound() {
         "palisade site remove north --yes",
         "palisade drill site north --cut --wait --reason audit",
         "palisade init shop a b c d --site north=a,b --site south=c,d --witness w --power-from-site",
+        "palisade init shop a b c --no-bmc --independent-links",
         "palisade host add d --site north",
         "palisade host add d",
         "palisade host update",

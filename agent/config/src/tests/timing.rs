@@ -114,6 +114,10 @@ fn fence_delay_changes_the_defaults_and_what_is_borne() {
         let found = (bears.cable.0, bears.network.map(|time| time.0), cluster.watchdog_patience().0);
         assert_eq!(found, (cable, network, patience), "{text}");
         assert_eq!(bears.to_string().contains("A second link"), patience > 0 && links == 1, "{bears}");
-        assert_eq!(cluster.tolerance_advice().is_some(), !timing.starts_with(delay));
+        let assumes_independent_links = timing == delay && links == 2;
+        assert_eq!(
+            cluster.tolerance_advice().is_some(),
+            !timing.starts_with(delay) || assumes_independent_links
+        );
     }
 }

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use super::devices::{Device, Secrets};
 use super::workloads::Workload;
 use super::written::{label, list, plain, quoted};
-use crate::generated_config::TIMING;
+use crate::generated_config::timing_table;
 use crate::this_host::PORT;
 
 /// The longest name of a cluster.
@@ -55,7 +55,7 @@ impl Draft<'_> {
              [fencing]\nmode = \"shadow\"\n",
             quoted(if name.is_empty() { "imported" } else { &name })
         );
-        text.push_str(TIMING);
+        text.push_str(&timing_table(false));
         if self.uses_watchdog {
             text.push_str("\n# `palisade watchdog setup` tests the watchdogs, and adds their table.\n");
         }

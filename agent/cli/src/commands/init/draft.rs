@@ -7,7 +7,7 @@ use palisade_ladder::{Failure as DeviceFailure, Identity};
 
 use super::bmc::Found;
 use crate::facts::HostFacts;
-use crate::generated_config::{TIMING, is_free, marked};
+use crate::generated_config::{is_free, marked, timing_table};
 use crate::parcel::{self, Made};
 
 /// An example, which the BMC corrects.
@@ -28,6 +28,8 @@ pub(super) struct Draft {
     pub(super) preferred_site: Option<String>,
     /// Whether the BMCs can be reached only from their own site.
     pub(super) power_from_site: bool,
+    /// Whether the owner has said that the hosts stay connected when any one switch fails.
+    pub(super) independent_links: bool,
 }
 
 /// The fence devices of a host beside its BMC.
@@ -113,7 +115,7 @@ impl Draft {
         if self.power_from_site {
             text += "# The BMC of a host is reached only from its own site.\npower_from = \"site\"\n";
         }
-        text += TIMING;
+        text += &timing_table(self.independent_links);
         text += "\n# Workloads move away from a host that is about to fail, such as by its memory. No virtual machine is restarted for it.\n\
                  [health]\non_failing_hardware = \"drain\"\n";
         if let Some(broker) = &self.broker {
@@ -390,6 +392,17 @@ mod tests {
         for (above, line) in lines.iter().zip(lines.iter().skip(1)) {
             assert!(!line.starts_with('[') || above.starts_with("# "), "{line} is not explained");
             assert!(line.chars().count() <= 140, "{line}");
+        }
+    }
+
+    #[test]
+    fn a_later_watchdog_gets_the_short_timing_only_if_the_owner_has_chosen_it() {
+        for (independent_links, grace_ms) in [(false, 63_000), (true, 3_000)] {
+            let text = Draft { independent_links, ..draft() }.text()
+                + "[watchdog]\ndevice = \"/dev/watchdog0\"\nruns_while_frozen = true\n";
+            let cluster = Cluster::parse(&text, "x").unwrap_or_else(|error| panic!("{error}\n{text}"));
+            assert_eq!(cluster.timing.grace.0, grace_ms);
+            assert_eq!(cluster.tolerance_advice(), None);
         }
     }
 

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use palisade_client::all_of;
-use palisade_core::config::{FencingMode, Written};
+use palisade_core::config::{Cluster, Edit, FencingMode, Written};
 
 use super::here::{PARAMETER, Test, UNIT, WatchdogFacts};
 use super::reset::Reset;
@@ -114,7 +114,18 @@ fn with_watchdog(hosts: &Hosts, before: &Written, never_paused: bool) -> Result<
             all_of(&each)
         )));
     };
-    Ok(appended(before.text(), &watchdog_table(device, never_paused)))
+    Ok(with_long_grace(appended(before.text(), &watchdog_table(device, never_paused))))
+}
+
+/// Keeps a new watchdog from shortening `grace` in a file that has two links on each host, and does not say whether they are independent.
+fn with_long_grace(text: String) -> String {
+    // A text that is not valid is reported when the hosts read it.
+    if !Cluster::parse(&text, CONFIG).is_ok_and(|cluster| cluster.assumes_independent_links) {
+        return text;
+    }
+    let Some(mut edit) = Edit::of(text.trim_start_matches('\u{feff}')) else { return text };
+    edit.add_dependent_links();
+    edit.text()
 }
 
 fn watchdog_table(device: &Path, never_paused: bool) -> String {
@@ -230,4 +241,27 @@ fn results(hosts: &[Host], facts: &[WatchdogFacts]) -> String {
         rows.push(vec![host.name.clone(), result]);
     }
     table(&rows)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_new_watchdog_shortens_grace_only_if_the_file_asks_for_it() {
+        for (choice, grace_ms) in [("", 63_000), ("independent_links = true\n", 3_000)] {
+            let mut text = format!(
+                "[cluster]\nname = \"x\"\nkeys = [ {{ id = 1, file = \"/k\" }} ]\n[timing]\nfence_delay = \"10s\"\n{choice}"
+            );
+            for id in 1..=3 {
+                text += &format!(
+                    "[[host]]\nid = {id}\nname = \"h{id}\"\nmachine = \"0000000{id}-0000-0000-0000-000000000001\"\n\
+                     links = [\"10.0.0.{id}:7411\", \"10.0.1.{id}:7411\"]\n"
+                );
+            }
+            let text = with_long_grace(text + &watchdog_table(Path::new("/dev/watchdog0"), false));
+            let cluster = Cluster::parse(&text, "x").unwrap_or_else(|error| panic!("{error}"));
+            assert_eq!(cluster.timing.grace.0, grace_ms, "{text}");
+        }
+    }
 }

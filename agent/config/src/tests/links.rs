@@ -1,0 +1,84 @@
+//! `independent_links`: whether two links on each host shorten `grace`.
+
+use super::*;
+use crate::Edit;
+
+const DELAY: &str = "[timing]\nfence_delay = \"10s\"\n";
+const WATCHDOG: &str = "[watchdog]\ndevice = \"/dev/watchdog0\"\nruns_while_frozen = true\n";
+
+/// Three hosts with this number of links each.
+fn host_tables(links: usize) -> String {
+    let mut text = "[cluster]\nname = \"t\"\nkeys = [ { id = 1, file = \"/k\" } ]\n".to_owned();
+    for id in 1..=3 {
+        let links: Vec<String> = (0..links).map(|network| format!("10.{network}.0.{id}:7411")).collect();
+        text += &format!(
+            "[[host]]\nid = {id}\nname = \"h{id}\"\nmachine = \"4c4c4544-0051-3510-8052-b4c04f4d310{id}\"\nlinks = {links:?}\n"
+        );
+    }
+    text
+}
+
+fn parse(text: &str) -> Cluster {
+    Cluster::parse(text, "").unwrap_or_else(|error| panic!("{error}\n{text}"))
+}
+
+fn cluster(links: usize, watchdog: &str, timing: &str) -> Cluster {
+    parse(&format!("{}{watchdog}{DELAY}{timing}\n", host_tables(links)))
+}
+
+#[test]
+fn only_independent_links_shorten_grace() {
+    for (links, watchdog, timing, grace_ms, has_note) in [
+        (2, WATCHDOG, "", 3_000, true),
+        (2, WATCHDOG, "independent_links = true", 3_000, false),
+        (2, WATCHDOG, "independent_links = false", 63_000, false),
+        (2, WATCHDOG, "grace = \"3s\"", 3_000, false),
+        (2, WATCHDOG, "independent_links = false\ngrace = \"20s\"", 20_000, false),
+        (1, WATCHDOG, "", 63_000, false),
+        (1, WATCHDOG, "independent_links = true", 63_000, false),
+        (2, "", "", 63_000, false),
+        (2, "", "independent_links = true", 63_000, false),
+    ] {
+        let cluster = cluster(links, watchdog, timing);
+        let case = format!("{links} links\n{watchdog}{timing}");
+        assert_eq!(cluster.timing.grace.0, grace_ms, "{case}");
+        assert_eq!(cluster.tolerance_advice().is_some(), has_note, "{case}");
+        assert_eq!(cluster.tolerance().to_string().contains("independent_links = false"), has_note, "{case}");
+    }
+}
+
+#[test]
+fn the_digest_changes_only_with_the_timing() {
+    let digest = |timing| cluster(2, WATCHDOG, timing).digest();
+    assert_eq!(digest("independent_links = true"), digest(""));
+    assert_eq!(digest("independent_links = false"), digest("grace = \"63s\""));
+    assert_ne!(digest("independent_links = false"), digest(""));
+}
+
+#[test]
+fn a_change_that_shortens_grace_without_a_choice_is_a_loss() {
+    let assumed = cluster(2, WATCHDOG, "");
+    for before in [cluster(2, "", ""), cluster(1, WATCHDOG, "")] {
+        let losses = before.losses(&assumed);
+        assert!(losses.len() == 1 && losses[0].contains("independent_links = false"), "{losses:?}");
+        assert_eq!(before.losses(&cluster(2, WATCHDOG, "independent_links = true")), [""; 0]);
+    }
+    assert_eq!(assumed.losses(&assumed), [""; 0]);
+    assert!(cluster(2, "", "").differs_only_in_watchdog(&assumed));
+}
+
+#[test]
+fn the_setting_is_added_to_each_spelling_of_the_table() {
+    let rest = host_tables(2) + WATCHDOG;
+    for text in [
+        format!("{DELAY}{rest}"),
+        format!("{DELAY}{rest}").replace('\n', "\r\n"),
+        format!("{rest}{}", DELAY.trim_end()),
+        format!("timing.fence_delay = \"10s\" # why\n{rest}"),
+        format!("timing = {{ fence_delay = \"10s\" }}\n{rest}"),
+    ] {
+        let mut edit = Edit::of(&text).unwrap();
+        edit.add_dependent_links();
+        assert_eq!(parse(&edit.text()).timing.grace.0, 63_000, "{text}");
+    }
+}
