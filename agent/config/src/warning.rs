@@ -114,6 +114,7 @@ impl Cluster {
                     "workload `{name}` has only one host in `hosts`, so no other host can run the workload if that host fails: add another host to `hosts`"
                 ));
             }
+            warnings.extend(self.isolation_warning(workload));
             warnings.extend(copied_too_seldom(workload));
             if workload.guests().any(|guest| guest.migrate) && !workload.migrates() {
                 warnings.push(format!(

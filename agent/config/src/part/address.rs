@@ -258,10 +258,6 @@ mod tests {
                 "address = { ip = \"10.0.0.50/24\", interface = \"a b\" }",
                 "is not a valid name of an interface",
             ),
-            (
-                "address = \"10.0.0.50/24\"\nstorage = [\"images\"]\nproofs = [\"storage_revoked\"]",
-                "storage_revoked cannot",
-            ),
         ] {
             let error = parsed(parts).unwrap_err().to_string();
             assert!(error.contains(what) && error.contains("  fix: "), "{parts}: {error}");

@@ -7,6 +7,7 @@ mod isolation;
 mod redfish;
 mod scsi;
 mod ssh;
+mod storage_fencing;
 mod switch;
 
 use super::*;

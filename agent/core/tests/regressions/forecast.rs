@@ -241,3 +241,22 @@ fn a_reboot_needs_a_margin_only_while_a_host_is_missing() {
     assert_says(&asked_on_c(2), "");
     assert_says(&asked_on_c(1), "c has no quorum");
 }
+
+#[test]
+fn storage_fencing_covers_an_address_only_if_the_owner_accepts_it() {
+    for (proofs, suffices) in [("", false), ("proofs = [\"storage_revoked\"]", true)] {
+        let tables = format!(
+            "[[storage]]\nname = \"lun\"\npath = \"/lun\"\n\
+             [[device]]\nname = \"san-a\"\nkind = \"agent\"\nfences = \"a\"\nagent = \"fence_san\"\nlevel = 2\n\
+             proof = \"storage_revoked\"\nstorage = [\"lun\"]\n\
+             [[workload]]\nid = 0\nname = \"w0\"\nhosts = [\"a\", \"b\"]\nstorage = [\"lun\"]\n{proofs}\n\
+             parts = [ {{ systemd = \"db.service\" }}, {{ address = \"10.0.0.50/24\" }} ]\n"
+        );
+        let mut world = settled(&(config(3, 0) + &tables), 3);
+        world.report_healthy_storage();
+        world.run(2_000);
+        let prediction = predict(&world, &[0], Departure::Crash, |_| {});
+        assert_eq!(prediction.workloads.len(), 1);
+        assert_eq!(prediction.fences[0].isolation_suffices, suffices, "{proofs}");
+    }
+}

@@ -99,7 +99,7 @@ impl World {
         if self.addresses_taken || is_left {
             return false;
         }
-        if self.clients_reach(host) {
+        if self.clients_reach(host) && !self.may_share_address(host, id) {
             self.check_alone(host, id);
         }
         if let Some(run) = self.machines[host].runs.get_mut(&id) {
@@ -113,6 +113,13 @@ impl World {
         let address = |id: &WorkloadId| self.setup.address(usize::from(id.0));
         let mut runs = self.machines[host].runs.iter().filter(|(_, run)| run.address && !run.stray);
         self.clients_reach(host) && runs.any(|(held, _)| address(held) == address(&id))
+    }
+
+    /// The exception in I2: a host without its storage may still have the address of a workload whose owner has accepted that.
+    pub(super) fn may_share_address(&self, host: usize, id: WorkloadId) -> bool {
+        let setup = &self.setup;
+        let is_accepted = setup.accepts_storage_proof && setup.has_disk() && setup.by_path(usize::from(id.0));
+        is_accepted && !self.machines[host].path_open
     }
 
     /// Whether clients reach a machine at all. Clients are not members: they also reach a host that only members block, and a host without its

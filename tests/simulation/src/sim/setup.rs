@@ -109,6 +109,8 @@ pub struct Setup {
     pub addresses: bool,
     /// They all have the same one: no host may start any of them.
     pub shared_address: bool,
+    /// The owner lets storage fencing free workloads with an address, by writing `proofs`.
+    pub accepts_storage_proof: bool,
     /// All workloads are virtual machines that migrate.
     pub guests: bool,
     /// Each host looks at two things, of which one drains it and one has it fence itself.
@@ -165,6 +167,7 @@ impl Setup {
             isolated_from: IsolatedFrom::Network,
             addresses: false,
             shared_address: false,
+            accepts_storage_proof: false,
             guests: false,
             probes: false,
             clock_ppm: vec![0; hosts + 1],
@@ -243,6 +246,7 @@ impl Setup {
             },
             addresses: rng.aside(11).chance(500),
             shared_address: rng.aside(12).chance(50),
+            accepts_storage_proof: rng.aside(40).chance(400),
             guests: false,
             probes: rng.aside(5).chance(200),
             clock_ppm,
@@ -409,6 +413,9 @@ impl Setup {
             let proofs = match (self.by_path(id), self.has_disk()) {
                 (false, _) => "proofs = []",
                 (true, false) => "proofs = [\"network_cut\"]",
+                (true, true) if self.accepts_storage_proof => {
+                    "storage = [\"disk\"]\nproofs = [\"storage_revoked\"]"
+                }
                 // What suffices then is the configuration's own to say.
                 (true, true) => "storage = [\"disk\"]",
             };

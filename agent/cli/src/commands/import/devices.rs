@@ -36,7 +36,7 @@ const SCSI: [&str; 2] = ["fence_scsi", "fence_mpath"];
 /// Options of fence agents that Palisade sets itself, or that only Pacemaker reads.
 const OWN: [&str; 5] = ["action", "option", "delay", "method", "stonith-timeout"];
 
-const SCSI_RESERVATION: &str = "fence device<|s> {} <was|were> left out, because <it fences|they fence> by SCSI reservations. Write a [[storage]] with its `luns`, and a [[device]] of kind \"scsi\" for every host";
+const SCSI_RESERVATION: &str = "fence device<|s> {} <was|were> left out, because <it fences|they fence> by SCSI reservations. Write a [[storage]] with its `luns`, and a [[device]] of kind \"scsi\" for every host. A workload with a virtual IP also needs proofs = [\"storage_revoked\"]";
 const KDUMP: &str = "fence device<|s> {} <was|were> left out, because <it only waits|they only wait> for a crash dump, and <does|do> not power off a host";
 const DISABLED: &str = "fence device<|s> {} <was|were> left out, because <it is|they are> disabled in Pacemaker (target-role=Stopped)";
 const RULE: &str = "fence device<|s> {} <was|were> left out, because <its|their> options depend on a rule, and Palisade does not have rules. Write <its|their> [[device]] by hand";

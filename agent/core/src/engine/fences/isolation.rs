@@ -140,30 +140,11 @@ impl Engine {
 
     /// Whether cutting this host off, in the way that its devices can, frees a workload: whichever level proved it.
     pub(in crate::engine) fn isolation_frees(&self, host: HostId, id: WorkloadId) -> bool {
-        let Some(effect) = self.isolation_of(host) else { return false };
         let Some(workload) = self.cluster.workload(id) else { return false };
         if mutant::on(Mutant::CutFreesAll) {
-            return true;
+            return self.isolation_of(host).is_some();
         }
-        // An isolated host still has its copy of the data, and may go on with it.
-        !workload.copies_data()
-            && workload.proofs.contains(&effect)
-            && match effect {
-                Effect::Power => false,
-                // SAFE-1: what only hosts or routers keep out still answers clients.
-                Effect::Network => {
-                    !workload.has_address()
-                        || self.cluster.keeps_clients_out(host)
-                        || mutant::on(Mutant::WallFreesAddress)
-                }
-                Effect::Storage => self.devices_of(host, effect).all(|(_, level)| {
-                    let of_level =
-                        || self.devices_of(host, effect).filter(|(_, device)| device.level == level.level);
-                    let taken =
-                        |storage: &String| of_level().any(|(_, device)| device.storage.contains(storage));
-                    workload.storage.iter().all(taken)
-                }),
-            }
+        self.cluster.isolation_frees(host, workload)
     }
 
     fn freed_by(&self, who: Incarnation) -> Vec<crate::record::NamedWorkload> {

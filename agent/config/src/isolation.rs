@@ -1,0 +1,144 @@
+//! Decides whether the isolation of a host frees a workload, so that another host may start it (PROTOCOL, "Isolation").
+//!
+//! The engine and the warnings of `palisade check config` both use this rule, so they cannot disagree.
+
+use palisade_ladder::Effect;
+use palisade_proto::HostId;
+use palisade_proto::mutant::{self, Mutant};
+
+use crate::cluster::Cluster;
+use crate::device::Device;
+use crate::workload::Workload;
+
+/// Why a workload may not start elsewhere after its host was isolated.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum IsolationObstacle<'a> {
+    /// No device isolates the host.
+    NoDevice,
+    /// The isolated host still has its replica, and may go on writing to it.
+    ReplicatedData,
+    /// The workload's `proofs` lack this kind of isolation.
+    ProofNotAccepted(Effect),
+    /// Only hosts or routers block the host, so it still answers clients at the workload's address.
+    ClientsReachHost,
+    /// The devices of one level leave this storage open.
+    StorageNotBlocked(&'a str),
+}
+
+impl Cluster {
+    /// Whether another host may start the workload once `host` is isolated, whichever level of its devices has proven that.
+    #[must_use]
+    pub fn isolation_frees(&self, host: HostId, workload: &Workload) -> bool {
+        self.isolation_obstacle(host, workload).is_none()
+    }
+
+    fn isolation_obstacle<'a>(&self, host: HostId, workload: &'a Workload) -> Option<IsolationObstacle<'a>> {
+        let Some(device) = self.isolating_devices(host).next() else {
+            return Some(IsolationObstacle::NoDevice);
+        };
+        if workload.copies_data() {
+            return Some(IsolationObstacle::ReplicatedData);
+        }
+        if device.effect == Effect::Storage
+            && let Some(storage) =
+                workload.storage.iter().find(|storage| !self.every_level_blocks(host, storage))
+        {
+            return Some(IsolationObstacle::StorageNotBlocked(storage));
+        }
+        // SAFE-1: a host that only other hosts or routers block still answers clients.
+        if device.effect == Effect::Network
+            && workload.has_address()
+            && !self.keeps_clients_out(host)
+            && !mutant::on(Mutant::WallFreesAddress)
+        {
+            return Some(IsolationObstacle::ClientsReachHost);
+        }
+        if !workload.proofs.contains(&device.effect) {
+            return Some(IsolationObstacle::ProofNotAccepted(device.effect));
+        }
+        None
+    }
+
+    /// All of these devices have the same effect, because a host is isolated in only one way.
+    fn isolating_devices(&self, host: HostId) -> impl Iterator<Item = &Device> {
+        self.devices_of(host).filter(|device| device.effect != Effect::Power)
+    }
+
+    fn every_level_blocks(&self, host: HostId, storage: &String) -> bool {
+        let level_blocks = |level| {
+            self.isolating_devices(host)
+                .any(|device| device.level == level && device.storage.contains(storage))
+        };
+        self.isolating_devices(host).all(|device| level_blocks(device.level))
+    }
+
+    /// Warns if the workload stays stopped although its host can be isolated.
+    ///
+    /// A host with only a BMC gets no warning, and neither does a cluster whose watchdogs free every workload.
+    pub(crate) fn isolation_warning(&self, workload: &Workload) -> Option<String> {
+        let has_watchdog_proof = self.watchdog.as_ref().is_some_and(|watchdog| watchdog.runs_while_frozen);
+        if has_watchdog_proof || workload.hosts.len() < 2 {
+            return None;
+        }
+        let name = &workload.name;
+        for host in workload.hosts.iter().filter_map(|id| self.host(*id)) {
+            let Some(obstacle) = self.isolation_obstacle(host.id, workload) else { continue };
+            let Some(advice) = obstacle.advice(workload) else { continue };
+            let has_power_device = self.devices_of(host.id).any(|device| device.effect == Effect::Power);
+            if !has_power_device {
+                return Some(format!(
+                    "no fence device frees workload `{name}` if host `{}` fails, so it stays stopped until an operator runs `palisade confirm`. {advice}",
+                    host.name
+                ));
+            }
+            if self.expects_storage_fencing(host.id, workload) {
+                return Some(format!(
+                    "workload `{name}` stays stopped if host `{}` is isolated from its storage but cannot be confirmed off. {advice}",
+                    host.name
+                ));
+            }
+        }
+        None
+    }
+
+    /// Whether a device blocks some of the workload's storage, and the owner has not ruled that proof out.
+    fn expects_storage_fencing(&self, host: HostId, workload: &Workload) -> bool {
+        let is_declined = workload.has_written_proofs && !workload.proofs.contains(&Effect::Storage);
+        let mut blocked = self.isolating_devices(host).flat_map(|device| &device.storage);
+        !is_declined && !workload.copies_data() && blocked.any(|storage| workload.storage.contains(storage))
+    }
+}
+
+impl IsolationObstacle<'_> {
+    /// The cause and its remedy. `None` for a host without an isolating device, which has a warning of its own if it needs one.
+    fn advice(self, workload: &Workload) -> Option<String> {
+        let advice = match self {
+            Self::NoDevice | Self::ProofNotAccepted(Effect::Power) => return None,
+            Self::ReplicatedData => {
+                "An isolated host can still write to its replica. Add a device that switches the host's power, or a [watchdog]"
+            }
+            Self::ClientsReachHost => {
+                "The isolated host could still answer at the workload's address. Add a device of kind \"switch\", or a [watchdog]"
+            }
+            Self::ProofNotAccepted(Effect::Network) => {
+                "If the workload reaches all shared data over the network, write proofs = [\"network_cut\"]. Otherwise add a [watchdog]"
+            }
+            Self::ProofNotAccepted(Effect::Storage) if workload.storage.is_empty() => {
+                "The workload has no `storage`. Name the storage that holds its data, or add a [watchdog]"
+            }
+            Self::ProofNotAccepted(Effect::Storage) if workload.has_address() => {
+                "The isolated host could still answer at the workload's address. To fail over at that risk, write proofs = [\"storage_revoked\"] \
+                 when all hosts run 0.6.0 or later. Otherwise add a [watchdog]"
+            }
+            Self::ProofNotAccepted(Effect::Storage) => {
+                "Add storage_revoked to the workload's `proofs`, or add a [watchdog]"
+            }
+            Self::StorageNotBlocked(storage) => {
+                return Some(format!(
+                    "The isolated host could still write to storage `{storage}`. Block that storage on each `level` that isolates the host, or add a [watchdog]"
+                ));
+            }
+        };
+        Some(advice.to_owned())
+    }
+}
