@@ -60,6 +60,8 @@ scenes! {
     copies_two "copies-two" 2 5_000
     migration "migration" 1 1_000
     copies_three "copies-three" 1 200
+    power_dip_two "power-dip-two" 2 1_000
+    power_dip_three "power-dip-three" 2 1_000
 }
 
 /// Nothing but the adversary's choice decides: the number of states is the same however the work is shared out.

@@ -47,6 +47,8 @@ pub enum Deviation {
     Reboot(usize, u64),
     /// Power is lost until somebody gives it back.
     PowerLoss(usize),
+    /// Power is lost for good. The last host that could run is spared.
+    StaysOff(usize),
     /// Power is given back.
     PowerOn(usize),
     /// The agent's process dies and is started again after so many steps.
@@ -99,6 +101,10 @@ impl World {
             Deviation::WitnessRestart(_) => body.witness.is_some(),
             Deviation::Reboot(host, _) => body.machines[host].power && !awaited(host),
             Deviation::PowerLoss(host) => body.machines[host].power,
+            Deviation::StaysOff(host) => {
+                body.machines[host].power
+                    && body.machines.iter().filter(|machine| !machine.stays_off).count() > 1
+            }
             Deviation::PowerOn(host) => !body.machines[host].power && !awaited(host),
             Deviation::Crash(host, _) | Deviation::Restart(host, _) | Deviation::Leave(host, _) => runs(host),
             Deviation::Freeze(host, _) => body.machines[host].up && !body.machines[host].frozen,
@@ -155,6 +161,10 @@ impl World {
                 self.after_steps(steps, Later::Boot(host));
             }
             Deviation::PowerLoss(host) => self.lose_power(host),
+            Deviation::StaysOff(host) => {
+                self.body.machines[host].stays_off = true;
+                self.lose_power(host);
+            }
             Deviation::PowerOn(host) => self.give_power(host),
             Deviation::WrongReading(host) => {
                 (self.body.machines[host].reads_off, self.body.has_wrong_reading) = (true, true)
@@ -221,9 +231,13 @@ impl World {
             && (body.witness.is_some() || self.cluster.witness.is_none())
             && body.machines.iter().all(|machine| {
                 let bmc = machine.late_off.is_none() && machine.late_answer.is_none() && !machine.no_bmc;
-                machine.up && bmc
+                (machine.up || machine.stays_off) && bmc
             })
-            && self.engines.iter().all(Option::is_some)
+            && self
+                .engines
+                .iter()
+                .zip(&body.machines)
+                .all(|(engine, machine)| engine.is_some() || machine.stays_off)
     }
 }
 
@@ -254,6 +268,7 @@ impl fmt::Display for Deviation {
             Self::Reboot(host, steps) => write!(f, "reboot {}, off {steps}", n(host)),
             Self::WrongReading(host) => write!(f, "BMC of {} reads off once", n(host)),
             Self::Move(host) => write!(f, "move from {}", n(host)),
+            Self::StaysOff(host) => write!(f, "{} stays off", n(host)),
             Self::PowerLoss(host) => write!(f, "power loss {}", n(host)),
             Self::PowerOn(host) => write!(f, "power on {}", n(host)),
             Self::Crash(host, steps) => write!(f, "crash {}, down {steps}", n(host)),

@@ -127,8 +127,34 @@ fn slow_bmcs(hosts: usize) -> Prelude {
 /// Every scene.
 #[must_use]
 pub fn scenes() -> Vec<Scene> {
-    [quorum(), real_bmcs(), growing(), cold(), old_packets(), old_answers(), harmless(), delayed(), copies()]
-        .concat()
+    [
+        quorum(),
+        real_bmcs(),
+        growing(),
+        cold(),
+        old_packets(),
+        old_answers(),
+        harmless(),
+        delayed(),
+        copies(),
+        power_dips(),
+    ]
+    .concat()
+}
+
+/// I9: hosts stay off, and the other ones go on without an operator.
+fn power_dips() -> Vec<Scene> {
+    let dip = |name, hosts| {
+        let kinds = vec![
+            each(hosts, D::StaysOff),
+            each(hosts, |host| D::Reboot(host, 1)),
+            each(hosts, |host| D::Crash(host, 1)),
+            vec![D::Part(ALONE), D::Part(ALL)],
+        ];
+        let words = "hosts without a witness lose their power, and some stay off";
+        Scene { witness: false, ..scene(name, words, hosts, 2, formed(), kinds) }
+    };
+    vec![dip("power-dip-two", 2), dip("power-dip-three", 3)]
 }
 
 /// Clusters that stand well when trouble begins.

@@ -163,7 +163,8 @@ impl World {
     /// member (no scene waits long enough for a cold start's off to a host that reads `on`).
     pub(super) fn check_order(&mut self, by: usize, order: &DeviceOrder) {
         let now = self.body.now;
-        let confirms = self.joins(by) && !self.is_admitted(order.host.index());
+        // The order that confirms a host off needs no quorum, and must not meet a member.
+        let confirms = !self.is_admitted(order.host.index());
         let allowed = confirms || self.engines[by].as_ref().is_some_and(|engine| engine.is_coordinator(now));
         if order.command == Command::Off && !allowed {
             let victim = NAMES[order.host.index()];
@@ -171,10 +172,13 @@ impl World {
         }
     }
 
-    /// I4: what is not as it should be once everything is mended; `None`: all is well.
+    /// I4 and I9: what is not as it should be once everything is mended; `None`: all is well.
     pub(super) fn what_lacks(&self) -> Option<String> {
         let mut all = Vec::new();
         for (host, engine) in self.engines.iter().enumerate() {
+            if self.body.machines[host].stays_off {
+                continue;
+            }
             let Some(engine) = engine else { return Some(format!("no agent runs on {}", NAMES[host])) };
             if !engine.admitted() {
                 return Some(format!("{} is not admitted", name(engine.me())));
