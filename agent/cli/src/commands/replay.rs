@@ -1,10 +1,12 @@
 //! `palisade replay`: what was recorded, fed to the engine of this program again.
 //!
-//! Prints the time line of decisions as `why` does, and whether they are those recorded, or the first at which they part.
+//! Prints the time line of decisions as `why` does, and whether they are those recorded, or the first at which they part. A difference
+//! in a recording of an earlier release is not a failure, because the rules may have changed since.
 
 mod find;
 mod tell;
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -19,7 +21,8 @@ use find::Record;
 
 /// Repeat an agent's decisions from its recorded inputs, and check that the decisions are the same.
 ///
-/// Exit status 0: all decisions are as recorded, or --set was given. 1: a decision differs, or something cannot be replayed.
+/// Exit status 0: all decisions are as recorded, only a recording of an earlier release differs, or --set was given. 1: a decision differs
+/// in a recording of this version, or something cannot be replayed.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// What to replay: a segment of a recording, a directory of segments, an audit log's directory, or one audit log file with its recording
@@ -43,6 +46,7 @@ pub(crate) fn run(options: &Options) -> Ended {
     let set = set.map_err(Failure::usage)?;
     let found = find::find(&options.from)?;
     let (mut inputs, mut decisions, mut well) = (0, 0, true);
+    let mut earlier_versions = BTreeSet::new();
     for path in &found.segments {
         let told = match one(path, &set, &found.records) {
             Ok(told) => told,
@@ -57,10 +61,13 @@ pub(crate) fn run(options: &Options) -> Ended {
         print(&if options.json { tell::as_json(&told) } else { tell::in_words(&told, &set) });
         inputs += told.inputs;
         decisions += told.decisions();
-        well &= told.is_as_recorded();
+        well &= told.is_acceptable();
+        if told.differs_from_earlier_release() {
+            earlier_versions.insert(told.head.program);
+        }
     }
     if !options.json && set.is_empty() && well {
-        print(&format!("replayed {inputs} inputs. All {decisions} decisions are the same as recorded\n"));
+        print(&tell::summary(inputs, decisions, &earlier_versions));
     }
     Ok(if well || !set.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
@@ -93,11 +100,21 @@ impl SegmentResult {
     }
 
     fn is_as_recorded(&self) -> bool {
+        self.parting.is_none() && self.is_acceptable()
+    }
+
+    fn differs_from_earlier_release(&self) -> bool {
+        self.parting.is_some() && self.head.is_from_earlier_release()
+    }
+
+    /// Whether this segment allows the exit status 0.
+    fn is_acceptable(&self) -> bool {
         let readable = match self.ending {
             Ending::Whole | Ending::Open | Ending::Gap { .. } | Ending::Torn { .. } => true,
             Ending::Damaged { .. } => false,
         };
-        self.parting.is_none() && self.not_in_journal.is_none() && readable
+        let may_differ = self.head.is_from_earlier_release();
+        (self.parting.is_none() || may_differ) && self.not_in_journal.is_none() && readable
     }
 }
 
@@ -106,8 +123,11 @@ fn one(path: &Path, set: &[Override], records: &[Record]) -> Result<SegmentResul
     let mut segment = Segment::open(path).map_err(|error| failed(&error))?;
     let head = segment.head().clone();
     let was = segment.engine(segment.written()).map_err(|error| failed(&error))?;
+    // The audit log of an earlier release is compared with the recorded decisions, because that release had other alarms and other words.
+    let mut recorded = Vec::new();
     let (inputs, came, parting) = if set.is_empty() {
-        let replayed = replay::replay(was, &mut segment);
+        let steps = segment.by_ref().inspect(|step| recorded.extend(step.recorded_decisions()));
+        let replayed = replay::replay(was, steps);
         (replayed.inputs, Timeline::Decided(replayed.decisions), replayed.parting)
     } else {
         let written = segment.written().with(set).map_err(|error| Failure::usage(error.to_string()))?;
@@ -117,6 +137,7 @@ fn one(path: &Path, set: &[Override], records: &[Record]) -> Result<SegmentResul
         (told.inputs, Timeline::Otherwise(told.lines), told.parting)
     };
     let not_in_journal = match &came {
+        Timeline::Decided(_) if head.is_from_earlier_release() => missing(&recorded, &head.life, records),
         Timeline::Decided(decisions) => missing(decisions, &head.life, records),
         Timeline::Otherwise(_) => None,
     };

@@ -31,6 +31,13 @@ pub struct Step {
     pub records_alone: bool,
 }
 
+impl Step {
+    /// The decisions that the recording has for this input.
+    pub fn recorded_decisions(&self) -> impl Iterator<Item = Decision> {
+        self.outcome.events.iter().map(|event| Decision { at: self.at, event: event.clone() })
+    }
+}
+
 /// The result of one input.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Outcome {
@@ -94,6 +101,8 @@ pub struct Parting {
     pub decided: Vec<Event>,
     /// Everything that this engine does, records included, one line each.
     pub actions: Vec<String>,
+    /// The recorded decisions from this input to the end of the recording. The engine has not repeated them.
+    pub remaining: Vec<Decision>,
 }
 
 /// One decision and its time.
@@ -120,13 +129,14 @@ pub struct Replayed {
 #[must_use]
 pub fn replay(mut engine: Engine, steps: impl IntoIterator<Item = Step>) -> Replayed {
     let mut replayed = Replayed::default();
-    for step in steps {
+    let mut steps = steps.into_iter();
+    while let Some(step) = steps.next() {
         replayed.inputs += 1;
         // The answer to an operator is in the record, too.
         drop(engine.take(step.input.clone(), step.at));
         let outcome = Outcome::of(&engine);
         if !outcome.repeats(&step) {
-            replayed.parting = Some(parting(&engine, replayed.inputs, step, outcome));
+            replayed.parting = Some(parting(&engine, replayed.inputs, step, outcome, steps));
             break;
         }
         while engine.poll_action().is_some() {}
@@ -136,7 +146,17 @@ pub fn replay(mut engine: Engine, steps: impl IntoIterator<Item = Step>) -> Repl
     replayed
 }
 
-fn parting(engine: &Engine, number: u64, step: Step, outcome: Outcome) -> Parting {
+fn parting(
+    engine: &Engine,
+    number: u64,
+    step: Step,
+    outcome: Outcome,
+    later_steps: impl Iterator<Item = Step>,
+) -> Parting {
+    let mut remaining: Vec<Decision> = step.recorded_decisions().collect();
+    for later in later_steps {
+        remaining.extend(later.recorded_decisions());
+    }
     Parting {
         at: step.at,
         number,
@@ -144,5 +164,6 @@ fn parting(engine: &Engine, number: u64, step: Step, outcome: Outcome) -> Partin
         recorded: step.outcome.events,
         decided: outcome.events,
         actions: engine.actions().map(|action| format!("{action:?}")).collect(),
+        remaining,
     }
 }

@@ -33,6 +33,21 @@ pub struct Head {
     pub engine: Vec<u8>,
 }
 
+impl Head {
+    /// Whether an earlier release made the recording. Its rules may differ from those of this program.
+    #[must_use]
+    pub fn is_from_earlier_release(&self) -> bool {
+        let versions = version_numbers(&self.program).zip(version_numbers(env!("CARGO_PKG_VERSION")));
+        self.layout < LAYOUT || versions.is_some_and(|(recorded, own)| recorded < own)
+    }
+}
+
+/// The numbers of a version such as `0.5.0` or `0.6.0-rc1`.
+fn version_numbers(version: &str) -> Option<Vec<u32>> {
+    let release = version.split(['-', '+']).next()?;
+    release.split('.').map(|number| number.parse().ok()).collect()
+}
+
 /// Everything after the head.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Mark {

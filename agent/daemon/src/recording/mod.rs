@@ -32,7 +32,7 @@ pub use read::{Ending, Segment};
 pub(crate) use recorded::Recorded;
 pub use segments::list;
 #[cfg(any(test, feature = "testing"))]
-pub use tampered::tampered;
+pub use tampered::{recorded_by, tampered};
 
 /// The recording's directory, in the journal's.
 pub const DIR: &str = "recording";

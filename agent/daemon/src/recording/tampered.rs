@@ -1,7 +1,7 @@
 //! A changed recording, for tests.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic, reason = "only tests call it")]
 
-use super::format::{MAGIC, Mark};
+use super::format::{Head, MAGIC, Mark};
 use super::frame::{self, Found};
 
 /// `bytes` with another digest for the first step that decided something, as if it had been recorded so.
@@ -26,5 +26,16 @@ pub fn tampered(bytes: &[u8]) -> Vec<u8> {
         rest = &rest[length..];
     }
     assert!(done && rest.is_empty());
+    out
+}
+
+/// `bytes` as if this version of the program had recorded them.
+pub fn recorded_by(bytes: &[u8], program: &str) -> Vec<u8> {
+    let frames = &bytes[MAGIC.len()..];
+    let Found::Frame(body, length) = frame::take(frames) else { panic!("the segment has no head") };
+    let head = Head { program: program.to_owned(), ..postcard::from_bytes(body).unwrap() };
+    let mut out = MAGIC.to_vec();
+    assert!(frame::put(&mut out, &postcard::to_allocvec(&head).unwrap()));
+    out.extend_from_slice(&frames[length..]);
     out
 }

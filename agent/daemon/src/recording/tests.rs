@@ -8,7 +8,7 @@ use std::sync::{Condvar, Mutex};
 
 use palisade_core::action::CopyReport;
 use palisade_core::record::Event;
-use palisade_core::replay::{Replayed, replay};
+use palisade_core::replay::{Replayed, Step, replay};
 use palisade_journal::incident;
 use palisade_journal::testing::Journal;
 use palisade_proto::WorkloadId;
@@ -97,10 +97,24 @@ fn golden_segments_replay_or_are_refused_by_their_layout() {
         }
         let mut segment = Segment::open(&path).unwrap();
         let replayed = fed(&mut segment);
-        assert!(replayed.parting.is_none(), "{:?}", replayed.parting);
-        assert!(replayed.decisions.iter().any(|one| matches!(one.event, Event::FenceDecided { .. })));
+        assert_eq!(segment.head().is_from_earlier_release(), layout < LAYOUT);
+        assert!(layout < LAYOUT || replayed.parting.is_none(), "{:?}", replayed.parting);
+
+        // The rules have changed since an earlier layout. Its decisions are repeated up to the first difference, and listed from there on.
+        let steps: Vec<_> = Segment::open(&path).unwrap().collect();
+        let repeated = replayed.parting.as_ref().map_or(replayed.inputs, |parting| parting.number - 1);
+        let not_repeated = &steps[usize::try_from(repeated).unwrap()..];
+        let recorded: Vec<_> = not_repeated.iter().flat_map(Step::recorded_decisions).collect();
+        let remaining = replayed.parting.map(|parting| parting.remaining).unwrap_or_default();
+        assert_eq!(remaining, recorded, "layout {layout}");
+        assert!(
+            replayed.decisions.iter().any(|one| matches!(one.event, Event::Quorum { .. })),
+            "layout {layout}"
+        );
+        let mut listed = replayed.decisions.iter().chain(&remaining);
+        assert!(listed.any(|one| matches!(one.event, Event::FenceDecided { .. })), "layout {layout}");
         assert_eq!((segment.ending(), segment.head().host.as_str()), (Ending::Whole, "a"));
-        assert!(replayed.inputs >= 50);
+        assert!(steps.len() >= 50);
     }
 }
 
@@ -348,7 +362,8 @@ fn what_recording_a_step_costs() {
     );
 }
 
-/// The sentences in a recording of the first release say what today's engine decides by codes on the same inputs.
+/// The sentences in a recording of the first release say what today's engine decides by codes on the same inputs, up to the first rule that
+/// has changed. The later sentences still have their codes.
 #[test]
 fn the_first_releases_sentences_say_what_the_engine_decides() {
     let flight = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/recording/golden/layout-15.seg");
@@ -366,6 +381,10 @@ fn the_first_releases_sentences_say_what_the_engine_decides() {
     let segment = open();
     let replayed = replay(segment.engine(segment.written()).unwrap(), segment);
     let decided = replayed.decisions.iter().map(|decision| &decision.event).filter(|event| !is_alarm(event));
-    assert_eq!(said, decided.map(codes).collect::<Vec<_>>());
+    let mut listed: Vec<_> = decided.map(codes).collect();
+    assert!(listed.iter().any(|fields| fields.as_object().unwrap().len() > 1), "{listed:?}");
+    let remaining = replayed.parting.into_iter().flat_map(|parting| parting.remaining);
+    listed.extend(remaining.filter(|one| !is_alarm(&one.event)).map(|one| codes(&typed(one.event))));
+    assert_eq!(said, listed);
     assert!(said.iter().filter(|fields| fields.as_object().unwrap().len() > 1).count() > 5);
 }

@@ -1,8 +1,9 @@
 //! A replay for people, and for programs.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, UNIX_EPOCH};
 
-use palisade_agent::recording::{Ending, Head, LAYOUT};
+use palisade_agent::recording::{Ending, Head};
 use palisade_client::plain;
 use palisade_core::Input;
 use palisade_core::config::Override;
@@ -25,14 +26,17 @@ pub(super) fn in_words(told: &SegmentResult, set: &[Override]) -> String {
     let begun = time(&told.head, Time(told.head.at_ms));
     let mut text = format!("{}: host {host}, run {life}, from {begun}, recorded by {program}\n", told.path);
     match &told.came {
-        Timeline::Decided(decisions) => {
-            let entries = decisions.iter().map(|decision| entry(&told.head, decision)).collect();
-            text.push_str(&render(&Story { entries, left_out: 0 }));
-        }
+        Timeline::Decided(decisions) => text.push_str(&list_decisions(&told.head, decisions)),
         Timeline::Otherwise(lines) => text.push_str(&both(&told.head, lines, set)),
     }
     if let Some(parting) = &told.parting {
         text.push_str(&parted(&told.head, parting));
+        if told.differs_from_earlier_release() {
+            text.push_str(&format!(
+                "version {program} made this recording, and the rules have changed since. The remaining decisions are listed as recorded:\n"
+            ));
+            text.push_str(&list_decisions(&told.head, &parting.remaining));
+        }
     }
     if let Some((n, decision)) = &told.not_in_journal {
         text.push_str(&format!(
@@ -60,6 +64,7 @@ pub(super) fn as_json(told: &SegmentResult) -> String {
         "inputs": told.inputs,
         "ending": told.ending.to_string(),
         "as_recorded": told.is_as_recorded(),
+        "earlier_release": told.head.is_from_earlier_release(),
     });
     let mut put = |key: &str, part: Value| {
         if let Some(object) = value.as_object_mut() {
@@ -83,17 +88,37 @@ pub(super) fn as_json(told: &SegmentResult) -> String {
         }
     }
     if let Some(parting) = &told.parting {
-        let Parting { at, number, input, recorded, decided, actions } = parting;
+        let Parting { at, number, input, recorded, decided, actions, remaining } = parting;
         let parting = json!({
             "time": time(&told.head, *at), "at_ms": at.0, "number": number, "input": describe(input),
             "recorded": recorded, "decided": decided, "actions": actions,
         });
         put("parting", parting);
+        if told.differs_from_earlier_release() {
+            put("remaining_as_recorded", remaining.iter().map(decision).collect());
+        }
     }
     if let Some((n, lacking)) = &told.not_in_journal {
         put("not_in_journal", json!({ "after_record": n, "decision": decision(lacking) }));
     }
     format!("{value}\n")
+}
+
+/// The last line of a successful replay. `earlier_versions` has the releases whose recordings differ from the present rules.
+pub(super) fn summary(inputs: u64, decisions: usize, earlier_versions: &BTreeSet<String>) -> String {
+    if earlier_versions.is_empty() {
+        return format!("replayed {inputs} inputs. All {decisions} decisions are the same as recorded\n");
+    }
+    let versions: Vec<&str> = earlier_versions.iter().map(String::as_str).collect();
+    format!(
+        "replayed {inputs} inputs. {decisions} decisions are the same as recorded. This version decides differently from {}, so the others are listed as recorded\n",
+        versions.join(" and ")
+    )
+}
+
+fn list_decisions(head: &Head, decisions: &[Decision]) -> String {
+    let entries = decisions.iter().map(|decision| entry(head, decision)).collect();
+    render(&Story { entries, left_out: 0 })
 }
 
 fn entry(head: &Head, decision: &Decision) -> Line {
@@ -140,7 +165,7 @@ fn both(head: &Head, lines: &[replay::ComparedDecision], set: &[Override]) -> St
 }
 
 fn parted(head: &Head, parting: &Parting) -> String {
-    let Parting { at, number, input, recorded, decided, actions } = parting;
+    let Parting { at, number, input, recorded, decided, actions, .. } = parting;
     let mut text = format!(
         "FIRST DIFFERENCE from the recording at {} ({}), input {number}: {}\n",
         time(head, *at),
@@ -152,12 +177,6 @@ fn parted(head: &Head, parting: &Parting) -> String {
         if events.is_empty() { "no decision".to_owned() } else { events.join("; ") }
     };
     text.push_str(&format!("  recorded: {}\n  now:      {}\n", list(recorded), list(decided)));
-    if head.layout < LAYOUT {
-        text.push_str(&format!(
-            "  the rules may have changed since {}. Replay it with the version that recorded it\n",
-            head.program
-        ));
-    }
     if recorded == decided {
         text.push_str("  the decisions are the same, but the actions differ. Actions in this replay:\n");
         for action in actions.iter().take(ACTIONS_SHOWN) {

@@ -1,7 +1,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use palisade_agent::recording::{self, DIR, tampered};
+use palisade_agent::recording::{self, DIR, recorded_by, tampered};
 use palisade_agent::testing::TempDir;
 use palisade_agent::testing::flight::Flight;
 
@@ -79,6 +79,29 @@ fn a_parting_is_an_exit_code_and_a_place() {
         assert!(value.get(field).is_some(), "{field} is missing in {value}");
     }
     assert!(value["parting"]["number"].as_u64().is_some());
+}
+
+#[test]
+fn only_a_recording_of_an_earlier_release_may_differ() {
+    let dir = journal(None);
+    let path = segment(&dir);
+    let differing = tampered(&fs::read(&path).unwrap());
+    for (program, is_earlier) in [("0.5.0", true), (env!("CARGO_PKG_VERSION"), false), ("10.0.0", false)] {
+        fs::write(&path, recorded_by(&differing, program)).unwrap();
+        for from in [path.clone(), dir.path().join("journal-000000000001.jsonl")] {
+            assert_eq!(code(run(&options(from, &[]))) == good(), is_earlier, "{program}");
+        }
+        let result = one(&path, &[], &[]).unwrap();
+        let text = tell::in_words(&result, &[]);
+        assert!(text.contains("FIRST DIFFERENCE"), "{text}");
+        let remaining = text.split_once(&format!("version {program} made this recording"));
+        assert_eq!(remaining.is_some_and(|(_, rest)| rest.contains("must be fenced")), is_earlier, "{text}");
+
+        let json: serde_json::Value = serde_json::from_str(&tell::as_json(&result)).unwrap();
+        assert_eq!(json["as_recorded"], false);
+        assert_eq!(json["earlier_release"], is_earlier);
+        assert_eq!(json["remaining_as_recorded"][0].is_object(), is_earlier);
+    }
 }
 
 #[test]
