@@ -88,7 +88,7 @@ impl Engine {
                 "{name} has not joined the cluster, because it has no access to its shared storage yet: check the storage"
             );
         }
-        if !self.workloads.unseen().is_empty() || !self.workloads.here().is_empty() {
+        if !self.workloads.unseen().is_empty() || !self.nothing_runs_here() {
             return format!(
                 "{name} has not joined the cluster, because a workload may still run on it: see `palisade workload list`"
             );

@@ -135,6 +135,8 @@ fn the_alarm_about_a_spent_budget_stands_still() {
 fn an_operator_fences_whom_the_budget_spares() {
     let members = [life(1, 1), life(2, 1), life(3, 1), life(4, 1)];
     let mut bench = Bench::new(5, "[fencing]\nbudget = 1\n", &members);
+    // The workload would not wait if it ran on this host.
+    bench.report(WorkloadReport::Lacks(Some("the program is missing".to_owned())));
     bench.live(2_500, &members);
     bench.live(1_500, &members[..2]);
     let looks: Vec<_> = bench.orders.iter().rev().take(2).copied().collect();

@@ -10,6 +10,7 @@
 #![allow(clippy::wildcard_enum_match_arm, reason = "a test looks at the variants it is about")]
 
 mod admin_orders;
+mod adoption;
 mod alarms;
 mod answering;
 mod budget;
@@ -27,6 +28,7 @@ mod forecast;
 mod growth;
 mod health;
 mod isolation;
+mod last_run;
 mod leaving;
 mod lost_storage;
 mod manual_fence;

@@ -5,8 +5,9 @@
 use palisade_proto::mutant::{Mutant, break_rule};
 
 use crate::{
-    budget, copies, disturbances, drills, migration, neighbours, orders_under_way as offs, outside,
-    owed_power, power, power_down, quorum, restarts, sites, split_brain, voters,
+    adoption, budget, copies, disturbances, drills, last_run, migration, neighbours,
+    orders_under_way as offs, outside, owed_power, power, power_down, quorum, restarts, sites, split_brain,
+    voters,
 };
 
 #[test]
@@ -43,6 +44,32 @@ fn a_broken_rule_fails_its_test() {
             }
             Mutant::UnmanagedRestarts => {
                 disturbances::an_unmanaged_workload_is_left_alone_until_it_is_managed_again
+            }
+            Mutant::LastRunOutlivesQuorum => {
+                last_run::safe_1_a_workload_that_stopped_before_the_loss_waits_for_the_lost_host
+            }
+            Mutant::LastRunOutlivesMigration => {
+                last_run::safe_1_a_guest_that_was_migrated_away_waits_for_the_lost_host
+            }
+            Mutant::LastRunIgnoresClaim => {
+                last_run::safe_1_a_workload_waits_for_a_lost_host_that_has_claimed_it
+            }
+            Mutant::LastRunCountsStray => last_run::safe_1_a_stray_that_was_killed_waits_for_the_lost_host,
+            Mutant::LastRunNotPreferred => {
+                last_run::the_coordinator_places_a_workload_where_it_last_ran_while_a_host_is_lost
+            }
+            Mutant::UnmanagedNotAdopted => {
+                adoption::a_workload_that_is_started_by_hand_after_a_reboot_is_left_alone
+            }
+            Mutant::AdoptedBesideClaim => adoption::safe_1_a_workload_that_another_host_holds_is_not_adopted,
+            Mutant::HandedBackUnseen => {
+                adoption::safe_1_a_workload_that_is_handed_back_before_the_next_look_runs_once
+            }
+            Mutant::JoiningHostIgnored => {
+                adoption::safe_1_a_start_waits_for_a_joining_host_that_may_run_the_workload
+            }
+            Mutant::JoiningKeepsAdopted => {
+                adoption::safe_1_a_joining_host_kills_a_workload_that_the_members_may_start
             }
             Mutant::ShutDownPoweredOn => {
                 power::hosts_that_a_power_failure_has_taken_come_back_if_the_configuration_says_so

@@ -8,7 +8,7 @@ pub(super) const MAGIC: &[u8] = b"palisade recording 1\n";
 
 /// The layout of what the core serialises into a recording: the engine, its inputs, its actions. Raise it once in a release that
 /// changes those, name what has grown in `grown.rs`, and add a segment of the new one to `golden/`: the test beside this tells.
-pub const LAYOUT: u32 = 29;
+pub const LAYOUT: u32 = 30;
 
 /// Where a segment begins: everything to build the engine as it stood then.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -13,6 +13,7 @@ pub(super) const OLDEST: u32 = 15;
 
 /// Which struct had more fields from which layout on, and how many it had before. The newest growth of a struct comes first.
 const GROWN: &[(u32, &str, usize)] = &[
+    (30, "Workloads", 17),
     (29, "Absence", 5),
     (29, "Fences", 13),
     (29, "Flight", 6),

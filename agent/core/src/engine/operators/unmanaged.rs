@@ -101,6 +101,7 @@ impl Engine {
     }
 
     pub(super) fn run_unmanaged(&mut self) {
+        self.run_adoptions();
         if self.admin.admin_state.unmanaged.is_empty() && !self.alarms.any() {
             return;
         }

@@ -11,7 +11,7 @@ use crate::engine::Engine;
 use crate::record::{self, WorkloadReason};
 
 /// Every heartbeat echoes this one or a later one.
-const ANY: Seq = 0;
+pub(super) const ANY: Seq = 0;
 
 impl Engine {
     /// Where the part may not start again, the rest of the workload stops, and the coordinator places the workload anew.

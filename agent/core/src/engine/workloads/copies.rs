@@ -326,6 +326,12 @@ impl Engine {
         )
     }
 
+    /// Whether a takeover of the workload's data needs an answer from this member.
+    pub(super) fn may_have_copy(&self, member: Incarnation, id: WorkloadId) -> bool {
+        self.cluster.workload(id).is_some_and(|workload| workload.copies_data())
+            && self.other_copies(id).any(|(who, _)| who == member)
+    }
+
     /// Whether every other living member with a copy knows exactly this sync set. Then none of them can go on from an older one.
     fn is_in_force(&self, id: WorkloadId) -> bool {
         let Some(copy) = self.workloads.copies.get(&id) else { return false };

@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 
 use palisade_proto::message::HealthClass;
+use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Heartbeat, HostId, Incarnation, WorkloadId};
 
 use super::LocalWorkload;
@@ -13,6 +14,7 @@ use crate::record::{self, AlarmCode};
 impl Engine {
     /// PROTOCOL, "Acting": "The coordinator names in `place` who should run an orphan (nobody in V busy with it)."
     pub(in crate::engine) fn run_placement(&mut self) {
+        self.track_last_runs();
         if !self.is_coordinator(self.now) {
             self.workloads.place.clear();
             if self.alarms.any() && self.leaves_alarms_to_another() {
@@ -32,6 +34,12 @@ impl Engine {
         unproven.retain(|(who, _)| !self.alarms.is_site_lost(who.host));
         for workload in workloads {
             let (id, alarm) = (workload.id, (workload.id, AlarmCode::RunsNowhere));
+            // No host starts an unmanaged workload, and its own alarm says so.
+            if self.is_unmanaged(id) {
+                self.workloads.place.remove(&id);
+                self.alarms.clear(&mut self.actions, alarm);
+                continue;
+            }
             let waits = self.waits_for_proof(workload, &unproven);
             if self.workloads.desired.stopped.contains(id) || self.someone_busy(id) {
                 self.workloads.place.remove(&id);
@@ -39,8 +47,12 @@ impl Engine {
                 continue;
             }
             let placed = self.workloads.place.get(&id).copied();
-            let able = placed
-                .filter(|on| self.may_place(workload, *on))
+            let restart_host =
+                if mutant::on(Mutant::LastRunNotPreferred) { None } else { self.restart_host(workload) };
+            let able = [restart_host, placed]
+                .into_iter()
+                .flatten()
+                .find(|on| self.may_place(workload, *on))
                 .or_else(|| self.choose(workload))
                 .map(|on| (on, "no member runs the workload"));
             let keeper = || {
@@ -142,6 +154,9 @@ impl Engine {
     fn waits_for_proof(&self, workload: &Workload, unproven: &[(Incarnation, String)]) -> Option<String> {
         let id = workload.id;
         let (lost, why) = unproven.iter().find(|(who, _)| !self.is_harmless_to(*who, id))?;
+        if self.can_restart_without_proof(id) {
+            return None;
+        }
         let runs = self.workloads.here.get(&id) == Some(&LocalWorkload::Running)
             || self.another_says(id, Heartbeat::runs);
         (!runs && !self.workloads.desired.stopped.contains(id)).then(|| {
@@ -156,6 +171,7 @@ impl Engine {
             !self.workloads.desired().stopped.contains(workload.id)
                 && !self.runs_somewhere(workload.id)
                 && !self.is_harmless_to(lost, workload.id)
+                && !self.can_restart_without_proof(workload.id)
         };
         self.cluster.workloads.iter().filter(waits).map(|workload| workload.name.as_str()).collect()
     }
@@ -173,6 +189,9 @@ impl Engine {
 
     /// The lost hosts on which it may still run.
     pub(in crate::engine) fn awaits_proof_of(&self, id: WorkloadId) -> Vec<HostId> {
+        if self.can_restart_without_proof(id) {
+            return Vec::new();
+        }
         let lost = self.electorate.living().filter(|who| self.is_victim(*who));
         lost.filter(|who| !self.is_harmless_to(*who, id)).map(|who| who.host).collect()
     }

@@ -185,6 +185,9 @@ impl Engine {
         // Also what made it unknown before may be over: then it may be placed here again.
         self.dirty |= unknown.is_some() != self.is_unknown(id);
         self.alarms.set(&mut self.actions, (id, AlarmCode::StateUnknown), unknown);
+        if self.adopt_started_by_hand(id, &seen) {
+            return;
+        }
         match (state, seen) {
             // SAFE-9: "an un-admitted life that finds one running kills it before its first heartbeat"; what cannot be told is
             // taken for running.

@@ -38,7 +38,12 @@ impl Engine {
     /// Whether a guest has just left this host, or has just arrived. The host then leaves no copy out.
     pub(super) fn is_between_hosts(&self, id: WorkloadId) -> bool {
         let has_arrived = || self.workloads.copies.get(&id).is_some_and(|copy| !self.has_taken_over(copy));
-        self.may_arrive(id) && (self.has_sent_guest(id) || has_arrived())
+        self.may_run_without_claim(id) && (self.has_sent_guest(id) || has_arrived())
+    }
+
+    /// Whether the workload can come to run here before its takeover: by a live migration, or because an operator has started it.
+    fn may_run_without_claim(&self, id: WorkloadId) -> bool {
+        self.may_arrive(id) || self.workloads.adoptions.contains(id)
     }
 
     /// Rule 1: a primary invites the other copy for as long as both are complete, and after the guest has left.
@@ -96,8 +101,9 @@ impl Engine {
     }
 
     pub(super) fn run_copied_guests(&mut self) {
-        let takes_part =
-            |(id, copy): &(&WorkloadId, &LocalCopy)| copy.opening != Opening::Closed || self.may_arrive(**id);
+        let takes_part = |(id, copy): &(&WorkloadId, &LocalCopy)| {
+            copy.opening != Opening::Closed || self.may_run_without_claim(**id)
+        };
         let ids: Vec<WorkloadId> =
             self.workloads.copies.iter().filter(takes_part).map(|(id, _)| *id).collect();
         for id in ids {

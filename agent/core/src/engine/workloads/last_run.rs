@@ -1,0 +1,113 @@
+//! Lets a workload start again on the host where it last ran, although a lost member cannot be fenced.
+//!
+//! A start normally waits until every living member has answered the claim. A member outside the view cannot answer, but it cannot have a
+//! quorum either while this host has one. So if this host's quorum has been unbroken since the workload last ran here, that member cannot
+//! have started the workload since (SAFE-1). Every loss of a member from the view breaks the quorum, if only for an instant.
+//!
+//! This module never excuses a member in the view from answering, and never excuses a member that has a replica of the workload's data.
+
+use std::collections::BTreeMap;
+
+use palisade_proto::mutant::{self, Mutant};
+use palisade_proto::{Incarnation, Time, WorkloadId};
+use serde::{Deserialize, Serialize};
+
+use super::LocalWorkload;
+use crate::config::Workload;
+use crate::engine::Engine;
+
+/// The member on which each workload last ran during one unbroken quorum of this host.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct LastRuns {
+    /// When that quorum began.
+    quorum_since: Option<Time>,
+    hosts: BTreeMap<WorkloadId, Incarnation>,
+}
+
+impl LastRuns {
+    pub(super) fn forget(&mut self, id: WorkloadId) {
+        self.hosts.remove(&id);
+    }
+}
+
+impl Engine {
+    /// Notes where each workload runs now, and forgets what was noted before the present quorum began.
+    pub(super) fn track_last_runs(&mut self) {
+        let quorum_since = self.quorum.since();
+        let mut hosts = std::mem::take(&mut self.workloads.last_runs.hosts);
+        if quorum_since != self.workloads.last_runs.quorum_since && !mutant::on(Mutant::LastRunOutlivesQuorum)
+        {
+            hosts.clear();
+        }
+        if quorum_since.is_some() {
+            for (id, state) in &self.workloads.here {
+                if runs_under_claim(*state) {
+                    hosts.insert(*id, self.me);
+                }
+            }
+            for said in self.quorum.view().iter().filter_map(|member| self.heartbeat_of(*member)) {
+                for id in said.busy.iter().filter(|id| said.runs(*id)) {
+                    hosts.insert(id, said.from);
+                }
+            }
+            hosts.retain(|id, _| !self.may_have_migrated_away(*id));
+        }
+        self.workloads.last_runs = LastRuns { quorum_since, hosts };
+    }
+
+    /// A live migration starts a guest on another host without a claim, and so without a quorum there.
+    fn may_have_migrated_away(&self, id: WorkloadId) -> bool {
+        let is_migrating = self.guest(id).is_some_and(|guest| guest.migration.is_some());
+        (is_migrating || self.holds(id)) && !mutant::on(Mutant::LastRunOutlivesMigration)
+    }
+
+    fn last_ran_on(&self, id: WorkloadId) -> Option<Incarnation> {
+        let last_runs = &self.workloads.last_runs;
+        if last_runs.quorum_since != self.quorum.since() {
+            return None;
+        }
+        last_runs.hosts.get(&id).copied()
+    }
+
+    /// SAFE-1: whether this host may start the workload without an answer from this member.
+    pub(super) fn may_restart_without(&self, member: Incarnation, id: WorkloadId) -> bool {
+        self.last_ran_on(id) == Some(self.me) && self.is_absent_and_idle(member, id)
+    }
+
+    /// Whether a member is outside the view, and has neither a claim to the workload nor a replica of its data.
+    fn is_absent_and_idle(&self, member: Incarnation, id: WorkloadId) -> bool {
+        // This host may have answered that claim already, and the member would use the answer as soon as it has a quorum again.
+        let has_claim = self.is_busy(member, id) && !mutant::on(Mutant::LastRunIgnoresClaim);
+        !self.quorum.view().contains(&member) && !has_claim && !self.may_have_copy(member, id)
+    }
+
+    /// The only member that can start the workload while other members are absent. `None` if no member is absent, or if the workload has to
+    /// wait for them.
+    pub(super) fn restart_host(&self, workload: &Workload) -> Option<Incarnation> {
+        let id = workload.id;
+        let host = self.last_ran_on(id)?;
+        let is_awaited =
+            |member: &Incarnation| !self.quorum.view().contains(member) && !self.is_harmless_to(*member, id);
+        let mut absent = self.electorate.living().filter(is_awaited).peekable();
+        absent.peek()?;
+        if absent.all(|member| self.is_absent_and_idle(member, id)) && self.could_run(workload, host) {
+            Some(host)
+        } else {
+            None
+        }
+    }
+
+    /// Whether the workload needs no proof that the absent members are off.
+    pub(super) fn can_restart_without_proof(&self, id: WorkloadId) -> bool {
+        self.cluster.workload(id).is_some_and(|workload| self.restart_host(workload).is_some())
+    }
+}
+
+/// A kill does not count, because the agent also kills workloads that it has never claimed.
+fn runs_under_claim(state: LocalWorkload) -> bool {
+    match state {
+        LocalWorkload::Starting | LocalWorkload::Running | LocalWorkload::Broken(_) => true,
+        LocalWorkload::Stopping { kill, .. } => !kill || mutant::on(Mutant::LastRunCountsStray),
+        LocalWorkload::Unseen | LocalWorkload::Claimed(_) | LocalWorkload::Intended(..) => false,
+    }
+}
