@@ -8,7 +8,7 @@ pub(super) const MAGIC: &[u8] = b"palisade recording 1\n";
 
 /// The layout of what the core serialises into a recording: the engine, its inputs, its actions. Raise it once in a release that
 /// changes those, name what has grown in `grown.rs`, and add a segment of the new one to `golden/`: the test beside this tells.
-pub const LAYOUT: u32 = 29;
+pub const LAYOUT: u32 = 30;
 
 /// Where a segment begins: everything to build the engine as it stood then.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,6 +31,21 @@ pub struct Head {
     pub configuration: String,
     /// The engine between two inputs, in postcard.
     pub engine: Vec<u8>,
+}
+
+impl Head {
+    /// Whether an earlier release made the recording. Its rules may differ from those of this program.
+    #[must_use]
+    pub fn is_from_earlier_release(&self) -> bool {
+        let versions = version_numbers(&self.program).zip(version_numbers(env!("CARGO_PKG_VERSION")));
+        self.layout < LAYOUT || versions.is_some_and(|(recorded, own)| recorded < own)
+    }
+}
+
+/// The numbers of a version such as `0.5.0` or `0.6.0-rc1`.
+fn version_numbers(version: &str) -> Option<Vec<u32>> {
+    let release = version.split(['-', '+']).next()?;
+    release.split('.').map(|number| number.parse().ok()).collect()
 }
 
 /// Everything after the head.
