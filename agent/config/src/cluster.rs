@@ -212,12 +212,13 @@ impl Cluster {
         Ok(())
     }
 
-    /// Whether `[watchdog]` is all that differs, with the two settings whose defaults follow from it.
+    /// Whether `[watchdog]` is all that differs, with the settings whose defaults follow from it.
     #[must_use]
     pub fn differs_only_in_watchdog(&self, other: &Self) -> bool {
         let mut rest = other.clone();
         rest.watchdog.clone_from(&self.watchdog);
         rest.on_quorum_loss = self.on_quorum_loss;
+        rest.stops_only_for_watchdog = self.stops_only_for_watchdog;
         rest.timing.grace = self.timing.grace;
         rest.assumes_independent_links = self.assumes_independent_links;
         self.watchdog != other.watchdog && *self == rest

@@ -1,4 +1,4 @@
-//! The power that a host owed when it last ran, as its journal tells after a boot (PROTOCOL, "Owed power").
+//! The power that a host owed when it last ran, as its journal tells after a boot (PROTOCOL, "Power").
 //!
 //! Decides: which orders to power off have no end on the record. Never: that a host is off. In doubt, nothing is owed.
 

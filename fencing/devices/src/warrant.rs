@@ -153,4 +153,15 @@ mod tests {
         assert!(!warrant.holds(), "the deadline ends it, standing or not");
         assert!(!Warrant::from(deadline).holds());
     }
+
+    #[test]
+    fn only_the_check_before_a_transmission_counts_as_a_use() {
+        let send_deadline = SendDeadline::new(u64::MAX, || 0);
+        let mut warrant = Warrant::from(Instant::now() + std::time::Duration::from_secs(60));
+        warrant.send_deadline = Some(send_deadline.clone());
+        warrant.check_before_login().unwrap();
+        assert!(!send_deadline.was_used());
+        warrant.check().unwrap();
+        assert!(send_deadline.was_used());
+    }
 }

@@ -1,4 +1,4 @@
-//! For whom a voter has voted (PROTOCOL, "Orders under way").
+//! For whom a voter has voted (PROTOCOL, "Power").
 //!
 //! Decides: since when no vote has left a host out. Never: knows a vote from before its process.
 

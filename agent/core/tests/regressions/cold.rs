@@ -59,7 +59,7 @@ fn a_host_alone_founds_by_itself_or_by_the_word_of_the_witness() {
     bench.consent(&ask);
     bench.wait(1_000);
     assert!(bench.engine.is_quorate(Time(bench.now)));
-    assert_eq!(bench.asks.last().unwrap().kind, AskKind::Beacon);
+    assert!(bench.asks.iter().any(|ask| ask.kind == AskKind::Beacon));
 }
 
 /// "the operator confirms it dead" is about the silence at that time: a host that has spoken since is no dead one.

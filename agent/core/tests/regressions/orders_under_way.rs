@@ -1,4 +1,4 @@
-//! BMCs that need seconds to switch, or read `off` for a moment (PROTOCOL, "Orders under way" and counterexamples 55 to 58).
+//! BMCs that need seconds to switch, or read `off` for a moment (PROTOCOL, "Power" and counterexamples 55 to 58).
 
 use palisade_core::action::{ExitKind, WorkloadAction, WorkloadReport};
 use palisade_core::persisted::SavedState;

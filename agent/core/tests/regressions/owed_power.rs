@@ -1,4 +1,4 @@
-//! A host that an order has switched off gets its power back (PROTOCOL, "Owed power" and counterexample 69).
+//! A host that an order has switched off gets its power back (PROTOCOL, "Power" and counterexample 69).
 
 use std::collections::BTreeSet;
 
@@ -9,10 +9,11 @@ use palisade_core::record::Event;
 use palisade_ladder::{Command, Failure, Reading, Response};
 use palisade_proto::message::{Grant, Presence};
 use palisade_proto::wire::HEARTBEAT_VERSION;
-use palisade_proto::{Heartbeat, HostId, Incarnation, Time};
+use palisade_proto::{Heartbeat, HostId, Incarnation, Time, Verdict};
 
 use crate::common::{Bench, WITNESS, life};
 use crate::orders_under_way::{live, ordered_off};
+use crate::without_quorum::live_with_witness;
 
 pub(crate) fn fence(bench: &mut Bench, host: HostId) -> Result<String, RequestRefused> {
     let request = Request::Fence { host, reason: "hangs".to_owned(), by: "root".to_owned() };
@@ -213,7 +214,7 @@ fn power_is_given_back_without_a_quorum() {
     live(&mut bench, 500, &[b], Reading::On, |_| ());
     let saved = SavedState::Found(Box::new(bench.saved.clone()));
     let mut bench = Bench::start(bench.cluster.clone(), saved, bench.now + 50);
-    live(&mut bench, 35_000, &[], Reading::Off, |_| ());
+    live_with_witness(&mut bench, 35_000, Verdict::Conflict);
     assert_eq!((bench.offs(), bench.ons()), (vec![], vec![1]));
 }
 

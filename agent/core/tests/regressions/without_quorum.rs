@@ -29,7 +29,7 @@ fn has_killed(bench: &Bench) -> bool {
 }
 
 /// No host is heard, every BMC reads `off`, and the witness gives this answer.
-fn live_with_witness(bench: &mut Bench, ms: u64, verdict: Verdict) {
+pub(crate) fn live_with_witness(bench: &mut Bench, ms: u64, verdict: Verdict) {
     for _ in 0..ms / 50 {
         live(bench, 50, &[], Reading::Off, |_| ());
         for ask in std::mem::take(&mut bench.asks) {

@@ -81,6 +81,35 @@ fn each_order_is_answered_exactly_once_unless_cancelled() {
 }
 
 #[test]
+fn an_order_is_not_sent_if_the_login_gets_no_answer() {
+    run(async {
+        let (dir, bmc) = (TempDir::new(), UdpSocket::bind("127.0.0.1:0").unwrap());
+        let known = known(&cluster(&dir, &bmc), host(0)).unwrap();
+        let (work, inbox) = mpsc::channel(WORK_MAX);
+        let (outbox, mut replies) = mpsc::channel(REPLIES_MAX);
+        let served = tokio::spawn(super::run(me(), known, inbox, outbox, Peers::default()));
+        let mut warrant = Warrant::from(Instant::now() + Duration::from_secs(1));
+        warrant.send_deadline = Some(palisade_devices::SendDeadline::new(u64::MAX, || 0));
+        let order = Work::Order {
+            id: OrderId(1),
+            device: DeviceId(0),
+            host: host(1),
+            command: Command::Off,
+            warrant,
+        };
+        work.send(order).await.unwrap();
+        let result = loop {
+            if let Reply::Answer(_, result) = replies.recv().await.unwrap() {
+                break result;
+            }
+        };
+        assert!(matches!(result, Err(Failure::NotSent { .. })), "{result:?}");
+        drop(work);
+        served.await.unwrap();
+    });
+}
+
+#[test]
 fn a_fence_path_that_does_not_answer_is_told_and_only_others_are_kept_warm() {
     run(async {
         let (dir, bmc) = (TempDir::new(), UdpSocket::bind("127.0.0.1:0").unwrap());

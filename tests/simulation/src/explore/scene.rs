@@ -243,7 +243,8 @@ fn quorum() -> Vec<Scene> {
             2,
             [formed(), no_bmcs].concat(),
             vec![
-                vec![D::WitnessRestart(3)],
+                // Two longer restarts in a row would outlast a's incumbency, after which either host may get the vote.
+                vec![D::WitnessRestart(2)],
                 each(2, |host| D::LateAsk(host, 2)),
                 each(2, |host| D::LateAnswer(host, 2)),
             ],

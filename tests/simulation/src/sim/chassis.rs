@@ -125,7 +125,7 @@ impl World {
     /// powers it on. A cluster that has also lost a host for good may lack the quorum for that.
     pub(super) fn is_owed_power(&self, host: usize) -> bool {
         let machine = &self.machines[host];
-        // PROTOCOL, "Owed power", rule 4.
+        // PROTOCOL, "Power", rule 6.
         let is_forgotten = |by: CutBy| {
             self.machines[by.host].boot != by.given.by_boot && machine.was_back_at.contains(&by.host)
         };
@@ -158,6 +158,7 @@ impl World {
             && !is_out_of_reach
             && !machine.power
             && !machine.is_kept_off
+            && !machine.had_wrong_identity
             && self.setup.after_off_on
             && self.setup.quarantine_after == 0
             && self.machines.iter().all(|machine| !machine.broken)

@@ -98,8 +98,10 @@ pub(super) struct Machine {
     pub(super) switched_off_by: Option<CutBy>,
     /// The hosts in whose view it has been again after their order to power it off.
     pub(super) was_back_at: BTreeSet<usize>,
-    /// An operator has ever confirmed it off, or asked for its maintenance. Or its BMC has shown another identity.
+    /// An operator has ever confirmed it off, or asked for its maintenance.
     pub(super) is_kept_off: bool,
+    /// Its BMC has reported another host's identity, so agents no longer use that BMC.
+    pub(super) had_wrong_identity: bool,
     /// When its agent last knew that fencing is disarmed.
     pub(super) disarmed_at: Micros,
     /// The hosts whose power this one owes by its journal.
@@ -171,6 +173,7 @@ impl Machine {
             switched_off_by: None,
             was_back_at: BTreeSet::new(),
             is_kept_off: false,
+            had_wrong_identity: false,
             disarmed_at: 0,
             journal_owes: BTreeSet::new(),
             readers: Readers::default(),

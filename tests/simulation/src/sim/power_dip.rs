@@ -43,6 +43,9 @@ impl World {
 
     /// Whether a host that can still run reaches the BMC of this one, so that no operator is needed to confirm it off.
     pub(super) fn can_be_read_off(&self, victim: usize) -> bool {
+        if self.machines[victim].had_wrong_identity {
+            return false;
+        }
         let id = self.cluster.hosts[victim].id;
         let mut readers =
             self.cluster.hosts.iter().zip(&self.machines).filter(|(_, machine)| !machine.broken);

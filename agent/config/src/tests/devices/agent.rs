@@ -104,3 +104,42 @@ fn one_plug_fences_one_host() {
     let error = with(1, 1).unwrap_err().to_string();
     assert!(error.contains("device `pdu-b` has the same agent and options as `pdu-a`"), "{error}");
 }
+
+#[test]
+fn a_fence_agent_that_may_switch_an_outlet_has_a_min_off_time() {
+    let table = [
+        ("agent = \"fence_apc\"", 5),
+        ("agent = \"/opt/fence_own_pdu\"", 5),
+        ("agent = \"fence_ipmilan\"", 0),
+        ("agent = \"fence_ilo5\"", 0),
+        ("agent = \"fence_apc\"\nmin_off_time = \"0s\"", 0),
+        ("agent = \"fence_ipmilan\"\nmin_off_time = \"60s\"", 60),
+    ];
+    for (settings, seconds) in table {
+        let cluster = with_agent(settings).unwrap_or_else(|error| panic!("{error}"));
+        let device = cluster.devices_of(cluster.host_named("b").unwrap().id).next().unwrap();
+        assert_eq!(device.min_off_time, Duration::secs(seconds), "{settings}");
+    }
+}
+
+#[test]
+fn min_off_time_changes_the_digest_only_if_it_differs_from_the_default() {
+    let digest = |setting: &str| with_agent(&format!("agent = \"fence_apc\"\n{setting}")).unwrap().digest();
+    assert_eq!(digest(""), digest("min_off_time = \"5s\""));
+    assert_ne!(digest(""), digest("min_off_time = \"6s\""));
+}
+
+#[test]
+fn a_min_off_time_that_is_too_long_or_has_no_effect_is_refused() {
+    let table = [
+        ("min_off_time = \"61s\"", "61s"),
+        (
+            "proof = \"network_cut\"\nlevel = 2\nmin_off_time = \"5s\"",
+            "cannot be used with a device that isolates",
+        ),
+    ];
+    for (setting, expected) in table {
+        let error = with_agent(&format!("agent = \"fence_x\"\n{setting}")).unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
+    }
+}

@@ -57,7 +57,7 @@ impl Engine {
         self.record(record::Left { why: why.to_owned() });
     }
 
-    /// PROTOCOL, "Orders under way": ends this life, and keeps the next one from beginning while the order can take effect.
+    /// PROTOCOL, "Power": ends this life, and keeps the next one from beginning while the order can take effect.
     pub(in crate::engine) fn leave_for_power_off(&mut self) {
         if self.departure.has_begun() {
             return;
