@@ -65,6 +65,20 @@ fn seeds_with_owed_power_end_with_all_hosts_on() {
     }
 }
 
+/// I5: a voter that has helped another quorum leaves the electorate just before this host's gap begins.
+#[test]
+fn a_gap_counts_the_voters_from_the_loss_of_the_quorum() {
+    assert_eq!(sim::run(14_622, false).failure, None);
+}
+
+/// I9: hosts that stay off need no operator.
+#[test]
+fn seeds_with_a_power_dip_recover() {
+    passes(sim::Plot::PowerDip, 0..100);
+    // Two of six hosts form the cluster after an operator has confirmed the hosts that they cannot read.
+    passes(sim::Plot::Sites, [803].into_iter());
+}
+
 /// I8: a single failure is recovered within the stated time.
 #[test]
 fn seeds_with_a_single_failure_recover_in_time() {

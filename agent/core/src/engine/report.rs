@@ -294,7 +294,8 @@ impl Engine {
         WitnessStatus {
             configured: self.cluster.witness.is_some(),
             proven_ms: self.witness.answered().map(|at| now.since(at).0),
-            granting: self.quorum.has_witness(),
+            // The only voter holds the vote without needing it.
+            granting: self.quorum.has_witness() && self.electorate.counted().len() > 1,
             awaited_ms: self.witness.awaited().map(|since| now.since(since).0),
             rejects: self.witness.rejects(),
         }

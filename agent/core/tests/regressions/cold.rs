@@ -62,6 +62,19 @@ fn a_host_alone_founds_by_itself_or_by_the_word_of_the_witness() {
     assert!(bench.asks.iter().any(|ask| ask.kind == AskKind::Beacon));
 }
 
+/// The consent used to end as soon as it arrived, before the locked host had confirmed its lock.
+#[test]
+fn two_of_five_hosts_form_the_cluster_when_the_others_are_confirmed_off() {
+    let b = life(1, 1);
+    let mut bench = Bench::new(5, WITNESS, &[]);
+    pass(&mut bench, 4_000, &[b], Some(Reading::On));
+    for host in 2..5 {
+        bench.confirm(host).unwrap();
+    }
+    pass_with_consent(&mut bench, 2_000, &[b]);
+    assert!(bench.engine.admitted());
+}
+
 /// "the operator confirms it dead" is about the silence at that time: a host that has spoken since is no dead one.
 #[test]
 fn a_host_that_speaks_takes_back_an_operators_word() {

@@ -110,7 +110,12 @@ impl World {
     /// At the end, an operator lets the workloads leave a site whose host is lost for good, or whose data was removed from it.
     pub(super) fn order_lost_site_away(&mut self) {
         let Some(sites) = self.setup.sites else { return };
-        let lost = self.machines.iter().position(|machine| machine.broken);
+        let is_broken = |host: &usize| self.machines[*host].broken;
+        let is_site_lost = |host: &usize| {
+            sites.hosts_at(sites.of(*host), self.machines.len()).all(|other| is_broken(&other))
+        };
+        let hosts = 0..self.machines.len();
+        let lost = hosts.clone().find(is_site_lost).or_else(|| hosts.clone().find(is_broken));
         let is_late = self.is_mended_since(super::ms(60_000));
         let stays = self.cluster.workloads.iter().find(|workload| workload.stays_at_home && is_late);
         // The newest copy may be at the other site, where the workload starts only by this order.

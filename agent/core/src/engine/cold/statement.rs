@@ -90,10 +90,6 @@ impl Engine {
         silent.is_none_or(|since| self.now < since.max(at).after(UNANSWERED))
     }
 
-    pub(super) fn is_any_doubted(&self) -> bool {
-        self.cold.stated.keys().any(|host| self.is_doubted(*host))
-    }
-
     /// Applies the statements that a member has received: a host is dead as soon as the statement about it counts.
     pub(in crate::engine) fn run_statements(&mut self) {
         if !self.is_admitted() || self.cold.stated.is_empty() {

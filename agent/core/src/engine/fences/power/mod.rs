@@ -9,10 +9,10 @@ mod power_on;
 mod quorum_gap;
 mod state;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_proto::mutant::{self, Mutant};
-use palisade_proto::{HostId, Time};
+use palisade_proto::{HostId, Incarnation, Time};
 use serde::{Deserialize, Serialize};
 
 use crate::persisted::{HeardOffs, LateOff, OffsUnderWay, Saved};
@@ -30,6 +30,8 @@ pub(in crate::engine) struct PowerStates {
     reports: Vec<HeardOffs>,
     /// The time in which other hosts may have ordered this one off, until that is ruled out.
     gap: Option<QuorumGap>,
+    /// While this host has no quorum: when it lost it, and the voters then. A voter may leave before the loss is long enough for a gap.
+    voters_at_quorum_loss: Option<(Time, BTreeSet<Incarnation>)>,
 }
 
 impl PowerStates {

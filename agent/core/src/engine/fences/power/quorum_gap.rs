@@ -59,8 +59,16 @@ impl Engine {
 
     /// Call this before a member leaves the electorate, because it may have sent an order before it died.
     pub(in crate::engine) fn note_gap(&mut self) {
+        let noted = &mut self.fences.power.voters_at_quorum_loss;
+        let Some(lost) = self.quorum.lost_since() else {
+            *noted = None;
+            return;
+        };
+        if noted.as_ref().is_none_or(|(at, _)| *at != lost) {
+            *noted = Some((lost, self.electorate.counted().clone()));
+        }
         if self.is_in_gap() {
-            self.begin_gap(self.quorum.lost_since().unwrap_or(self.now));
+            self.begin_gap(lost);
         }
     }
 
@@ -75,7 +83,11 @@ impl Engine {
             gap.unheard.extend(unheard);
             gap.end = None;
         } else if !unheard.is_empty() {
-            self.fences.power.gap = Some(QuorumGap { start, voters: voters.clone(), unheard, end: None });
+            let voters = match &self.fences.power.voters_at_quorum_loss {
+                Some((lost, earlier)) if *lost == start => earlier.clone(),
+                Some(_) | None => voters.clone(),
+            };
+            self.fences.power.gap = Some(QuorumGap { start, voters, unheard, end: None });
         }
     }
 
