@@ -105,7 +105,7 @@ pub(super) async fn carry_out(
     if verb == Verb::Confirm && !asks_losses {
         let limit =
             if executor.is_some() { power::READ_TIMEOUT_BEFORE_FORWARDING } else { power::READ_TIMEOUT };
-        power = check_power(&wanted.name, &confirm, limit, shared).await?;
+        power = check_power(&wanted.name, &confirm, limit, &by, shared).await?;
         path = confirm.path();
     }
     // A confirmation that must be refused stays on this host, whose run loop refuses and records it.
@@ -140,13 +140,17 @@ async fn check_power(
     host: &str,
     options: &ConfirmOptions,
     limit: Duration,
+    by: &Caller,
     shared: &Shared,
 ) -> Result<PowerCheck, Refusal> {
     let mut hosts = vec![host.to_owned()];
     if !options.even_if_on {
         hosts.extend_from_slice(&options.along_with);
     }
-    Ok(PowerCheck { readings: power::read(&hosts, limit, shared).await?, even_if_on: options.even_if_on })
+    // A host that has passed the order on has waited already.
+    let waits_for_outlets = by.from.is_none();
+    let readings = power::read(&hosts, limit, waits_for_outlets, shared).await?;
+    Ok(PowerCheck { readings, even_if_on: options.even_if_on })
 }
 
 /// Records an override on the host that passes a confirmation on. The other host may not see the `on`, or may be too old to look.

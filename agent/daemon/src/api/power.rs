@@ -9,7 +9,7 @@ use palisade_core::config::{Cluster, Host};
 use palisade_core::status::Status;
 use palisade_ladder::{DeviceId, Effect, Reading, Response};
 use palisade_proto::HostId;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::routes::{self, Refusal, Shared};
 use crate::fences::neighbour;
@@ -22,6 +22,10 @@ pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(4);
 pub(super) const READ_TIMEOUT_BEFORE_FORWARDING: Duration = Duration::from_secs(2);
 // A silent device must not make a forwarded confirmation too old to be carried out.
 const _: () = assert!(READ_TIMEOUT.as_millis() < ANSWER_TIMEOUT.as_millis());
+
+/// The longest wait for the `min_off_time` of an outlet, and for the reading after it. The operator's connection allows no more.
+const OUTLET_WAIT_MAX: Duration = Duration::from_secs(5);
+const REREAD_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The answer of one power device.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -82,9 +86,13 @@ impl PowerCheck {
 }
 
 /// Reads all power devices of the named hosts at the same time, and waits for at most `limit`.
+///
+/// With `waits_for_outlets`, an outlet that reports `off` is read again after its `min_off_time`, because the operator may have switched it
+/// only a moment ago.
 pub(super) async fn read(
     names: &[String],
     limit: Duration,
+    waits_for_outlets: bool,
     shared: &Shared,
 ) -> Result<Vec<PowerReading>, Refusal> {
     let deadline = Instant::now() + limit;
@@ -108,21 +116,27 @@ pub(super) async fn read(
             let Some(reader) = reader_at_site(&here.cluster, &status, host.id) else { continue };
             reading.read_by = Some(reader.name.clone());
         }
+        let min_off_time = Duration::from_millis(device.min_off_time.0).min(OUTLET_WAIT_MAX);
         let cluster = here.cluster.clone();
         let work = work.clone();
         let peers = shared.peers.clone();
         pending.push(tokio::spawn(async move {
-            let answer = async {
-                match &reading.read_by {
-                    Some(reader) => {
-                        neighbour::ask(&peers, reader, neighbour::path(&cluster, id)?, limit).await.ok()
-                    }
-                    None => neighbour::answer(&cluster, &work, &reading.host, &reading.device).await?.ok(),
+            let ask = async || match &reading.read_by {
+                Some(reader) => {
+                    neighbour::ask(&peers, reader, neighbour::path(&cluster, id)?, limit).await.ok()
                 }
+                None => neighbour::answer(&cluster, &work, &reading.host, &reading.device).await?.ok(),
             };
-            if let Ok(Some(Response::Reads(power))) = timeout_at(deadline, answer).await {
-                reading.power = power;
+            let read_until = async |deadline| match timeout_at(deadline, ask()).await {
+                Ok(Some(Response::Reads(power))) => Some(power),
+                Ok(_) | Err(_) => None,
+            };
+            let mut power = read_until(deadline).await;
+            if power == Some(Reading::Off) && waits_for_outlets && !min_off_time.is_zero() {
+                sleep(min_off_time).await;
+                power = read_until(Instant::now() + REREAD_TIMEOUT).await.or(power);
             }
+            reading.power = power.unwrap_or(Reading::Unknown);
             reading
         }));
     }

@@ -279,7 +279,7 @@ impl<'a> Direct<'a> {
             self.record(record::Dead { victim, proof: kind.clone(), evidence: evidence.clone(), basis });
             print(&format!(
                 "\nPROVEN {kind}: {evidence}\nHost `{name}` is off, and stays off until you power it on. The cluster does not know this yet.\n\
-                 To tell the cluster, run `palisade confirm {name} --checked TEXT` on a host with a quorum.\n"
+                 To tell the cluster, run `palisade confirm {name} --checked TEXT` on a running host.\n"
             ));
         } else {
             self.record(record::Isolated {
