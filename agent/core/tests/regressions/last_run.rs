@@ -154,3 +154,32 @@ pub(crate) fn the_coordinator_places_a_workload_where_it_last_ran_while_a_host_i
     assert_eq!(bench.told().place.as_slice(), [Placement { workload: W0, on: host_b() }]);
     assert!(waits_for(&bench).is_empty() && !has_started(&bench, W0));
 }
+
+#[test]
+fn a_move_is_refused_while_a_lost_host_would_keep_the_workload_down() {
+    let mut bench = running_on_a();
+    pass(&mut bench, LOSS_MS, &[host_b()]);
+    let request = Request::Move {
+        workload: W0,
+        to: Some(host_b().host),
+        by: "root".to_owned(),
+        reason: "test".to_owned(),
+    };
+    let refusal = bench.engine.handle_request(request, Time(bench.now)).unwrap_err();
+    assert!(refusal.to_string().contains("until c is back or confirmed off"), "{refusal}");
+}
+
+#[test]
+fn a_workload_that_another_host_has_claimed_waits_for_the_lost_host() {
+    let mut bench = running_on_a();
+    pass(&mut bench, LOSS_MS, &[host_c()]);
+    stop(&mut bench);
+    let claims = |heartbeat: &mut Heartbeat| {
+        heartbeat.busy.insert(W0);
+        heartbeat.place.push(Placement { workload: W0, on: heartbeat.from }).unwrap();
+    };
+    live(&mut bench, 500, &[host_c()], Reading::Unknown, claims);
+    desire(&mut bench, W0, true);
+    live(&mut bench, 2_000, &[host_c()], Reading::Unknown, claims);
+    assert_eq!(waits_for(&bench), ["b"]);
+}

@@ -90,7 +90,13 @@ impl Engine {
             |member: &Incarnation| !self.quorum.view().contains(member) && !self.is_harmless_to(*member, id);
         let mut absent = self.electorate.living().filter(is_awaited).peekable();
         absent.peek()?;
-        if absent.all(|member| self.is_absent_and_idle(member, id)) && self.could_run(workload, host) {
+        // A host that has claimed the workload waits for the absent members, and keeps it from starting elsewhere.
+        let is_claimed_elsewhere =
+            self.quorum.view().iter().any(|who| *who != host && self.is_busy(*who, id));
+        if !is_claimed_elsewhere
+            && absent.all(|member| self.is_absent_and_idle(member, id))
+            && self.could_run(workload, host)
+        {
             Some(host)
         } else {
             None

@@ -63,6 +63,7 @@ impl Engine {
             let together = (stays.id != id).then(|| format!("it moves together with {}, and ", stays.name));
             return Err(RequestRefused::NoDestination { why: together.unwrap_or_default() + &why });
         };
+        self.check_start_elsewhere(&group)?;
         let to = to.or((group.len() > 1).then_some(destination.host));
         let named = to.map(|to| self.name(to).to_owned());
         for one in &group {
@@ -83,6 +84,20 @@ impl Engine {
             group.iter().skip(1).map(|one| format!(". {} moves with it", one.name)).collect::<String>();
         let (here, there) = (self.name(self.me.host), named.as_deref().unwrap_or("another host"));
         Ok(format!("workload {} {how} {here}, and {there} takes it over{with}", workload.name))
+    }
+
+    /// Refuses to stop workloads that a lost host would keep from starting again.
+    fn check_start_elsewhere(&self, workloads: &[&Workload]) -> Result<(), RequestRefused> {
+        for workload in workloads.iter().filter(|workload| !workload.migrates()) {
+            if let Some(lost) = self.lost_hosts_that_could_run(workload.id).first() {
+                let (name, lost) = (&workload.name, self.name(*lost));
+                let why = format!(
+                    "{lost} is lost, and no other host can start {name} until {lost} is back or confirmed off"
+                );
+                return Err(RequestRefused::NoDestination { why });
+            }
+        }
+        Ok(())
     }
 
     /// A guest that migrates does not start, so it waits for no other workload.

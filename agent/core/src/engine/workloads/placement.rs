@@ -192,6 +192,11 @@ impl Engine {
         if self.can_restart_without_proof(id) {
             return Vec::new();
         }
+        self.lost_hosts_that_could_run(id)
+    }
+
+    /// The lost hosts that have to be proven off or isolated before the workload starts on another host.
+    pub(super) fn lost_hosts_that_could_run(&self, id: WorkloadId) -> Vec<HostId> {
         let lost = self.electorate.living().filter(|who| self.is_victim(*who));
         lost.filter(|who| !self.is_harmless_to(*who, id)).map(|who| who.host).collect()
     }
