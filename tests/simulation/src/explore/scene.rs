@@ -451,8 +451,9 @@ fn old_packets() -> Vec<Scene> {
         (Some(D::Leave(2, 8)), 2),
         (Some(D::Part(A_BC)), 2),
     ];
+    // With a witness, the vote that the only member holds would keep a from forming a cluster anyway.
     let leaving = Scene {
-        witness: true,
+        witness: false,
         ..scene(
             "leaving",
             "a host has left, and comes back unheard by one that heard it leave",
