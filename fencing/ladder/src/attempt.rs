@@ -458,6 +458,10 @@ impl DeviceAttempt {
         if !already && self.last_reading != Some(self.goal.wanted()) {
             self.switched = true;
         }
+        if !already && self.device.min_off_time > Duration(0) {
+            // SAFE-4: the outlet may have been on since its last reading, so its time begins anew.
+            self.off_since = None;
+        }
         if mutant::on(Mutant::ProofWithoutReading) {
             return self.reach(already, now, now);
         }

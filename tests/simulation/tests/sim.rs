@@ -71,6 +71,12 @@ fn a_gap_counts_the_voters_from_the_loss_of_the_quorum() {
     assert_eq!(sim::run(14_622, false).failure, None);
 }
 
+/// P: an operator fences a member whose heartbeats are late, and whose BMC reads `off` wrongly again and again.
+#[test]
+fn no_other_reading_takes_an_on_away_from_a_fence() {
+    assert_eq!(sim::run(36_150, false).failure, None);
+}
+
 /// I9: hosts that stay off need no operator.
 #[test]
 fn seeds_with_a_power_dip_recover() {

@@ -80,7 +80,8 @@ fn a_cold_start_waits_for_an_outlet_too() {
         bench.now - BEGIN
     };
     assert!(founded_after("0s") < 6_000);
-    assert!((12_000..20_000).contains(&founded_after("10s")));
+    // The devices do not answer that they were off already, so their time counts again from the order.
+    assert!((22_000..30_000).contains(&founded_after("10s")));
 }
 
 #[test]
@@ -147,4 +148,21 @@ fn a_confirmed_host_is_shown_as_off_until_it_is_powered_on() {
     bench.answer(&order, Response::Acknowledged);
     live(&mut bench, 200, &[b], Reading::On, |_| ());
     assert!(bench.engine.status(Time(bench.now)).host_named("c").unwrap().is_rebooting);
+}
+
+/// SAFE-4: the outlet was on again between two readings, and it is the order that cuts it.
+#[test]
+fn the_time_of_an_outlet_begins_anew_unless_the_order_finds_it_off() {
+    let (b, c) = (life(1, 1), life(2, 1));
+    for members in [vec![b], vec![]] {
+        let mut bench = with_outlets("5s", true);
+        live(&mut bench, 2_500, &[b, c], Reading::On, |_| ());
+        while bench.offs().is_empty() {
+            live(&mut bench, 50, &members, Reading::Off, |_| ());
+        }
+        live(&mut bench, 4_900, &members, Reading::Off, |_| ());
+        assert!(!bench.is_dead(c), "{members:?}");
+        live(&mut bench, 2_000, &members, Reading::Off, |_| ());
+        assert!(bench.is_dead(c), "{members:?}");
+    }
 }

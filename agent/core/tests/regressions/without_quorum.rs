@@ -5,7 +5,7 @@ use palisade_core::persisted::SavedState;
 use palisade_ladder::{Command, Reading, Response};
 use palisade_proto::{AskKind, Duration, Incarnation, Time, Verdict, WitnessAnswer, WorkloadId};
 
-use crate::common::{Bench, WATCHDOG, WITNESS, life};
+use crate::common::{Bench, WATCHDOG, WITNESS, life, unadmitted_host};
 use crate::orders_under_way::live;
 
 const DELAY: &str = "[timing]\nfence_delay = \"10s\"\n";
@@ -131,4 +131,43 @@ pub(crate) fn ce66_grace_does_not_run_while_fencing_is_disarmed() {
         live(&mut bench, 1_000, &[], Reading::On, |_| ());
         assert_eq!(has_killed(&bench), grace_secs.is_some(), "{tables}");
     }
+}
+
+#[test]
+fn hosts_that_were_off_stay_off_if_the_agent_restarts_before_the_proof() {
+    let members = [life(1, 1), life(2, 1)];
+    let mut bench = running(DELAY, &members);
+    while bench.offs().is_empty() {
+        live(&mut bench, 50, &[], Reading::Off, |_| ());
+    }
+    let saved = SavedState::Found(Box::new(bench.saved.clone()));
+    let mut bench = Bench::start(bench.cluster.clone(), saved, bench.now + 50);
+    live(&mut bench, 70_000, &[], Reading::Off, |_| ());
+    assert!(members.iter().all(|member| bench.is_dead(*member)));
+    assert_eq!(bench.ons(), [0; 0]);
+}
+
+#[test]
+fn an_alarm_says_that_only_the_witness_is_awaited() {
+    let mut bench = running(&format!("{DELAY}{WITNESS}"), &[life(1, 1), life(2, 1)]);
+    live(&mut bench, 10_000, &[], Reading::Off, |_| ());
+    assert!(bench.has_alarm("the fence device of b reports `off`"));
+    live(&mut bench, 20_000, &[], Reading::Off, |_| ());
+    assert!(bench.is_dead(life(1, 1)) && !bench.has_alarm("the fence device of b reports `off`"));
+}
+
+/// I7: the BMC carries out the order only after the host has booted by itself.
+#[test]
+fn a_host_that_the_confirming_order_hits_late_is_powered_on() {
+    let mut bench = running(DELAY, &[life(1, 1)]);
+    while !bench.is_dead(life(1, 1)) {
+        live(&mut bench, 50, &[], Reading::Off, |_| ());
+    }
+    for _ in 0..10 {
+        live(&mut bench, 100, &[], Reading::On, |_| ());
+        let heartbeat = unadmitted_host(&bench, life(1, 2), None);
+        bench.hear(heartbeat);
+    }
+    live(&mut bench, 40_000, &[], Reading::Off, |_| ());
+    assert_eq!(bench.ons().first(), Some(&1));
 }

@@ -37,7 +37,7 @@ impl Engine {
     }
 
     /// A host with a quorum knows by itself that no other cluster runs.
-    fn witness_forbids(&self) -> bool {
+    pub(super) fn witness_forbids(&self) -> bool {
         self.cold.asks_since.is_none_or(|since| self.witness_may_object(since))
             && !self.is_quorate(self.now)
             && !mutant::on(Mutant::ColdIgnoresWitness)

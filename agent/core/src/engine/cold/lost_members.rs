@@ -84,6 +84,19 @@ impl Engine {
         members
     }
 
+    /// The alarm about a lost member that reads `off`, while only the consent of the witness is missing.
+    pub(super) fn describe_wait_for_witness(&self, host: HostId) -> Option<String> {
+        self.cold.lost_members.as_ref()?.reading_since(host)?;
+        // A witness that can consent at once does so within a lease.
+        let is_late = self.now >= self.cold.asks_since?.after(self.timing().lease);
+        (is_late && self.witness_forbids()).then(|| {
+            format!(
+                "the fence device of {} reports `off`. This host goes on without it as soon as the witness agrees, or has not answered for 20 s",
+                self.name(host)
+            )
+        })
+    }
+
     /// Records the decision once, before the first order or the proof.
     pub(super) fn record_lost_members(&mut self) {
         let Some(lost) = self.cold.lost_members.as_mut().filter(|lost| !lost.is_recorded) else { return };

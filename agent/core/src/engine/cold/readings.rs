@@ -89,6 +89,8 @@ impl Engine {
             if self.now < due {
                 self.wake_at(due);
             } else if self.cluster.reaches_power(me.host, host)
+                // SAFE-4: a fence must see each reading, or it could miss the `on` between two wrong ones.
+                && !self.has_running_fence(host)
                 && self.cold.reads.entry(host).or_default().read_ahead.replace(last) != Some(last)
             {
                 // A fence agent takes longer than that, and the order must not wait behind a reading.

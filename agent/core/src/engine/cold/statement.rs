@@ -117,7 +117,7 @@ impl Engine {
 
     /// Tells which hosts are not taken for dead yet, though an operator has said so.
     pub(super) fn tell_doubts(&mut self) {
-        if self.cold.stated.is_empty() && !self.alarms.any() {
+        if self.cold.stated.is_empty() && self.cold.lost_members.is_none() && !self.alarms.any() {
             return;
         }
         self.drop_refuted_statements();
@@ -139,6 +139,7 @@ impl Engine {
                     host.name
                 )
             });
+            let what = what.or_else(|| self.describe_wait_for_witness(host.id));
             self.alarms.set(&mut self.actions, (host.id, AlarmCode::ConfirmationWaits), what);
         }
     }

@@ -119,8 +119,9 @@ impl Engine {
     /// Follows an order until the host is off or the order's time is over, even if its fence has been given up.
     fn follow_order(&mut self, order: OwnOff) {
         let host = order.victim.host;
-        if self.electorate.is_living(order.victim)
-            && self.current_word_of(order.victim).is_some()
+        let is_victim_heard =
+            self.electorate.is_living(order.victim) && self.current_word_of(order.victim).is_some();
+        if (is_victim_heard || self.hears_another_life(order.victim))
             && let Some(heard) = self.accepted(host).map(|last| last.at)
         {
             self.fences.power.host_mut(host).victim_answers(order.victim, heard);

@@ -32,12 +32,15 @@ pub(in crate::engine) struct PowerStates {
     gap: Option<QuorumGap>,
     /// While this host has no quorum: when it lost it, and the voters then. A voter may leave before the loss is long enough for a gap.
     voters_at_quorum_loss: Option<(Time, BTreeSet<Incarnation>)>,
+    /// The members that the previous agent process had lost, and that no other host can have ordered off.
+    lost_before_restart: BTreeSet<Incarnation>,
 }
 
 impl PowerStates {
     /// Reads the state that the previous agent process has saved.
     pub(super) fn restore(saved: &Saved) -> Self {
-        let mut power = Self::default();
+        let mut power =
+            Self { lost_before_restart: saved.lost_without_foreign_order.clone(), ..Self::default() };
         if !mutant::on(Mutant::OffUnwritten) {
             power.restore_orders(&saved.offs);
         }

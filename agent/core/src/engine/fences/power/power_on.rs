@@ -43,11 +43,21 @@ impl Engine {
                 PowerState::PowerOnDue(from) => self.pay_power_debt(host, from),
                 PowerState::PoweredOn(since) => self.watch_powered_host(host, since),
                 PowerState::AwaitsMains => self.power_on_with_mains(host),
+                // The host has returned by itself, and the order that found it off may still strike.
+                PowerState::Untouched if self.is_heard_alive(host) => {
+                    self.fences.power.host_mut(host).state = PowerState::PoweredOn(self.now);
+                }
                 PowerState::Untouched | PowerState::ConfirmedOff => {
                     self.fences.power.host_mut(host).may_strike_until.take_if(|until| self.now >= *until);
                 }
             }
         }
+    }
+
+    fn is_heard_alive(&self, host: HostId) -> bool {
+        self.current_heartbeat(host).is_some_and(|heartbeat| {
+            heartbeat.presence != Presence::Left && !self.electorate.is_dead(heartbeat.from)
+        })
     }
 
     fn pay_power_debt(&mut self, host: HostId, from: Time) {
@@ -318,12 +328,18 @@ impl Engine {
             && (self.has_spent_budget(who) || self.is_exempt(who) || self.may_be_fenced_by_another(who))
     }
 
+    /// The lost members that no other host can have ordered off.
+    pub(in crate::engine) fn lost_without_foreign_order(&self) -> BTreeSet<Incarnation> {
+        let lost = self.electorate.living().filter(|who| *who != self.me && self.hears(*who).is_none());
+        lost.filter(|who| !self.quorum.view().contains(who) && !self.may_be_fenced_by_another(*who)).collect()
+    }
+
     /// A coordinator can fail between an order and the heartbeat that reports it. Its successor then knows only that the coordinator had
-    /// enough hosts for a quorum without the victim. A restarted agent that has not heard the victim assumes the same of its predecessor.
+    /// enough hosts for a quorum without the victim. A restarted agent that has not heard the victim relies on what its predecessor has saved.
     fn may_be_fenced_by_another(&self, who: Incarnation) -> bool {
         let lost = self.quorum.outside_since(who);
         if lost.is_none() && self.peers.counted_since(who).is_none() {
-            return true;
+            return !self.fences.power.lost_before_restart.contains(&who);
         }
         let suspect = self.timing().suspect;
         let peers = self.peers.all().filter_map(|peer| peer.accepted.as_ref());

@@ -41,7 +41,7 @@ pub(super) struct HostPower {
     pub(super) state: PowerState,
     /// This host's orders to power off that are under way, at most one for each device.
     pub(super) orders: Vec<OwnOff>,
-    /// Until when an order may strike even though the host has read `off`, because a BMC can run an order twice.
+    /// Until when an order may strike even though the host has read `off`, because a BMC can run an order late or twice.
     pub(super) may_strike_until: Option<Time>,
     /// The last answer of the devices of the host's first level. A device that has failed counts as `Unknown`.
     pub(super) last_reading: Option<Reading>,
@@ -138,7 +138,7 @@ impl HostPower {
         }
     }
 
-    /// The incarnation has answered at `heard`, so it had power when the earlier orders were sent.
+    /// The host has answered at `heard`, so the earlier orders for this incarnation have something to cut.
     pub(super) fn victim_answers(&mut self, victim: Incarnation, heard: Time) {
         for order in &mut self.orders {
             order.cuts_power |= order.victim == victim && order.sent <= heard && heard < order.until;
@@ -219,9 +219,7 @@ impl HostPower {
     }
 
     fn note_strike_window(&mut self, order: &OwnOff) {
-        if order.cuts_power {
-            self.may_strike_until = self.may_strike_until.max(Some(order.until));
-        }
+        self.may_strike_until = self.may_strike_until.max(Some(order.until));
     }
 }
 
