@@ -117,7 +117,7 @@ pub(super) struct Machine {
     pub(super) reads_off: bool,
     /// An order has taken its power.
     pub(super) is_cut: bool,
-    /// It has lost its power, and never gets it back.
+    /// The host has lost its power, and never gets it back.
     pub(super) stays_off: bool,
     #[serde(skip)]
     pub(super) boots: u64,

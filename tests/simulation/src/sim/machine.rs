@@ -100,7 +100,7 @@ pub(super) struct Machine {
     pub(super) was_back_at: BTreeSet<usize>,
     /// An operator has ever confirmed it off, or asked for its maintenance.
     pub(super) is_kept_off: bool,
-    /// Its BMC has reported another host's identity, so agents no longer use that BMC.
+    /// The host's BMC has reported another host's identity, so agents no longer use that BMC.
     pub(super) had_wrong_identity: bool,
     /// When its agent last knew that fencing is disarmed.
     pub(super) disarmed_at: Micros,
