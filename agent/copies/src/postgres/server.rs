@@ -145,14 +145,6 @@ impl Server {
         HungDisk::find(vec![self.data.clone(), self.data.join("pg_wal")], sync_set, patience)
     }
 
-    /// Ends one session of this server.
-    pub(super) fn end_process(&self, pid: i32) {
-        if let Some(pid) = Running::processes(&self.data).find(|own| own.as_raw() == pid) {
-            // It may have ended by itself.
-            let _ = kill(pid, Signal::SIGTERM);
-        }
-    }
-
     /// Has a running server read its files.
     pub(crate) fn reload(&self) -> Result<(), String> {
         let reload =

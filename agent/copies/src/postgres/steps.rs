@@ -4,6 +4,7 @@ use std::fs;
 use std::sync::mpsc::channel;
 use std::time::Instant;
 
+use nix::unistd::Pid;
 use palisade_client::copies::{CopyDetails, CopyMessage};
 use palisade_os::program::{self, TimeLimit};
 use palisade_postgres::files::{GIVES_WAY_FILE, LOST_WRITES_FILE};
@@ -103,10 +104,10 @@ impl Keeper {
                 let primary = self.primary.as_mut().ok_or("PostgreSQL is not the primary")?;
                 primary.begin_gate(&self.server, &self.replica.settings, hosts)?;
             }
-            Step::EndSender(pid) => self.server.end_process(*pid),
+            Step::EndSender(pid) => self.server.end_sender(Pid::from_raw(*pid)),
             Step::EndNamesake(sender) => {
                 self.primary.iter_mut().for_each(|primary| primary.note_namesake(sender));
-                self.server.end_process(sender.pid);
+                self.server.end_sender(Pid::from_raw(sender.pid));
             }
         }
         Ok(())

@@ -1,11 +1,15 @@
 //! How a server stops. Unlike Debian's program, this needs no valid configuration.
 
+mod stalled_senders;
+
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use palisade_os::wait;
 use palisade_postgres::{Running, State};
 
+use self::stalled_senders::{SenderProgress, StallDetector};
 use super::archive;
 use super::server::{ROLE, Server};
 
@@ -16,6 +20,8 @@ const OTHERS_INTERVAL: Duration = Duration::from_millis(100);
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 /// A server that stops waits until each client of its replication has confirmed all WAL. Only the replicas get longer than this.
 const SUBSCRIBERS_TIMEOUT: Duration = Duration::from_secs(1);
+/// A sender normally exits within milliseconds of a signal. The keeper waits no longer than this for it.
+const SENDER_EXIT_TIMEOUT: Duration = Duration::from_millis(100);
 /// A session that has not ended after so long hangs, for example in a file on a lost share.
 const SESSIONS_TIMEOUT: Duration = Duration::from_secs(5);
 /// At last it waits for its archive. After this time, the next primary sends what a backup of Palisade lacks.
@@ -29,7 +35,7 @@ impl Server {
         self.pid().filter(|pid| kill(*pid, Signal::SIGINT) != Err(nix::errno::Errno::ESRCH))
     }
 
-    /// Sessions are ended, and standbys receive all writes first.
+    /// Ends all sessions and stops the server. Every standby that makes progress receives all writes first.
     pub(super) fn stop(&self) -> Result<(), String> {
         self.shut_down(false)
     }
@@ -58,6 +64,7 @@ impl Server {
         let patience = if self.has_own_archive() { OWN_ARCHIVER_TIMEOUT } else { ARCHIVER_TIMEOUT };
         let mut next_look = begun + OTHERS_INTERVAL;
         let mut only_archives_since = None;
+        let mut stalls = StallDetector::default();
         while self.pid().is_some() {
             let now = Instant::now();
             if now > begun + STOP_TIMEOUT {
@@ -66,7 +73,7 @@ impl Server {
             if now > next_look {
                 next_look = now + OTHERS_INTERVAL;
                 if now > begun + SUBSCRIBERS_TIMEOUT {
-                    self.end_other_senders();
+                    self.end_blocking_senders(&mut stalls);
                 }
                 if self.only_archives() {
                     if leaves_archiver && !self.has_own_archive() {
@@ -111,16 +118,46 @@ impl Server {
             && self.state() == Some(State::StoppedPrimary)
     }
 
-    /// Ends the replication to all clients but the replicas.
-    fn end_other_senders(&self) {
-        let is_own = |title: &str| {
-            title.contains(&format!(": walsender {ROLE} ")) && !title.contains("sending backup")
-        };
-        for (pid, _) in Running::titles(&self.data).filter(|(_, title)| is_sender(title) && !is_own(title)) {
-            // It may have ended by itself.
-            let _ = kill(pid, Signal::SIGTERM);
+    /// Terminates the senders of all clients that are not replicas, and those of replicas that make no progress.
+    ///
+    /// SAFE-13: a replica that is in sync already has every commit that waited for it, so it loses none of them with its connection.
+    fn end_blocking_senders(&self, stalls: &mut StallDetector) {
+        let mut replica_senders = Vec::new();
+        for (pid, title) in Running::titles(&self.data) {
+            if is_replica_sender(&title) {
+                replica_senders.push((pid, title));
+            } else if is_sender(&title) {
+                // The sender may have exited by itself. If it survives, the next call signals it again.
+                let _ = kill(pid, Signal::SIGTERM);
+            }
+        }
+        if replica_senders.is_empty() {
+            return;
+        }
+        let is_wal_complete = matches!(self.state(), Some(State::StoppedPrimary | State::Standby));
+        for (pid, title) in replica_senders {
+            let queued_bytes = stalled_senders::queued_bytes(pid);
+            let progress = SenderProgress { title: title.clone(), queued_bytes, is_wal_complete };
+            if stalls.observe(pid, progress, Instant::now()) {
+                eprintln!("PostgreSQL stops without waiting for a standby that makes no progress ({title})");
+                self.end_sender(pid);
+            }
         }
     }
+
+    /// Terminates one WAL sender of this server.
+    ///
+    /// After SIGTERM, a sender tries to send an error message to its client, and blocks if its socket is full. Another SIGTERM interrupts
+    /// that write, so the signal is repeated until the process has exited.
+    pub(super) fn end_sender(&self, sender: Pid) {
+        if Running::processes(&self.data).any(|pid| pid == sender) {
+            wait::within(SENDER_EXIT_TIMEOUT, POLL_INTERVAL, || kill(sender, Signal::SIGTERM).is_err());
+        }
+    }
+}
+
+fn is_replica_sender(title: &str) -> bool {
+    title.contains(&format!(": walsender {ROLE} ")) && !title.contains("sending backup")
 }
 
 fn is_sender(title: &str) -> bool {
