@@ -228,8 +228,8 @@ impl Store for Drbd {
         None
     }
 
-    fn is_primary(&self) -> bool {
-        self.resource.may_be_primary()
+    fn accepts_writes(&self) -> Result<bool, String> {
+        self.resource.is_primary()
     }
 
     fn declare_origin(&self, host: HostId) -> Result<(), String> {
@@ -300,7 +300,7 @@ impl Store for Drbd {
                 agent.report(CopyReport::Stored(sync_set));
             }
             CopyOrder::WaitFor { hosts, order } => {
-                let is_primary = self.is_primary();
+                let is_primary = self.resource.is_primary()?;
                 let waits = !hosts.is_empty();
                 let was_open = self.take_over_open()?;
                 let waited = self.waits_for.replace(hosts).map_or(was_open, |hosts| !hosts.is_empty());
@@ -375,7 +375,8 @@ impl Store for Drbd {
     }
 
     fn demote(&mut self) -> Result<(), String> {
-        (self.waits_for, self.has_tried) = (None, self.has_tried && !self.is_primary());
+        self.waits_for = None;
+        self.has_tried = self.has_tried && self.resource.is_primary() == Ok(false);
         self.next_full_look = Instant::now();
         // A start that has failed ends here. The administrator may correct the settings before the next one.
         self.checked.take_if(|(_, result)| result.is_err());
@@ -390,7 +391,7 @@ impl Store for Drbd {
             drop(self.resource.demote());
         }
         let end = Instant::now() + CLOSING;
-        while self.is_primary() {
+        while self.resource.is_primary()? {
             if self.resource.state()?.is_some_and(|state| state.is_frozen) {
                 self.fail_frozen_writes()?;
             }

@@ -30,15 +30,12 @@ pub(crate) trait Store {
     fn user(&self) -> Option<&'static str>;
 
     /// Ends the work that an earlier keeper at this socket has left behind, and that would do harm.
-    fn replace_keeper(&mut self, _socket: &Path) {}
-
-    /// Whether the data accepts writes on this host, or is about to.
-    fn is_primary(&self) -> bool;
-
-    /// Whether the data accepts writes on this host, or why that cannot be told.
-    fn accepts_writes(&self) -> Result<bool, String> {
-        Ok(self.is_primary())
+    fn replace_keeper(&mut self, _socket: &Path) -> Result<(), String> {
+        Ok(())
     }
+
+    /// Whether the data accepts writes on this host, or is about to. SAFE-1: a failed reading is an error, and never `false`.
+    fn accepts_writes(&self) -> Result<bool, String>;
 
     /// Declares the data on this host as the origin of all copies.
     fn declare_origin(&self, host: HostId) -> Result<(), String>;

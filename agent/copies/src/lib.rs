@@ -86,7 +86,7 @@ pub fn run(verb: Verb, kind: &str, name: &str, socket: &Path) -> Result<ExitCode
         Verb::Keep => {
             let (events, received) = channel();
             let agent = link::listen(socket, events)?;
-            store.replace_keeper(socket);
+            store.replace_keeper(socket)?;
             if let Some(user) = store.user() {
                 become_user(user)?;
             }
@@ -112,10 +112,13 @@ pub fn keep_drbd(socket: &Path, in_background: bool) -> Result<(), String> {
     command.spawn().map(drop).map_err(|error| error.to_string())
 }
 
-/// Whether a program keeps this database. Its socket stays if it is killed, and its lock does not.
+/// Whether a keeper may be running for this database. A killed keeper leaves its socket behind, but releases its lock.
 fn has_keeper(cluster: &palisade_postgres::Cluster) -> bool {
-    std::fs::File::open(keeper_socket(cluster).with_added_extension("lock"))
-        .is_ok_and(|lock| lock.try_lock().is_err())
+    match std::fs::File::open(keeper_socket(cluster).with_added_extension("lock")) {
+        Ok(lock) => lock.try_lock().is_err(),
+        // Callers wait until the keeper is gone, and a lock that cannot be opened does not prove that.
+        Err(error) => error.kind() != std::io::ErrorKind::NotFound,
+    }
 }
 
 fn keeper_socket(cluster: &palisade_postgres::Cluster) -> PathBuf {

@@ -6,6 +6,7 @@ mod orphan;
 mod program;
 
 use std::fs;
+use std::io::ErrorKind;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -19,6 +20,7 @@ use palisade_proto::copies::{CopyState, SyncSet};
 use program::Environment;
 
 use crate::copy_file::CopyFile;
+use crate::files::at;
 use crate::keeper::Store;
 use crate::link::Agent;
 
@@ -91,8 +93,17 @@ impl ScriptedCopy {
         PathBuf::from(&self.programs.folder)
     }
 
+    /// SAFE-14: a folder that cannot be read must not count as absent, or `follow` would be allowed to replace it.
+    fn has_folder(&self) -> Result<bool, String> {
+        match fs::metadata(self.folder()) {
+            Ok(found) => Ok(found.is_dir()),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
+            Err(error) => Err(at(&self.folder())(error)),
+        }
+    }
+
     fn file(&self) -> Result<CopyFile, String> {
-        CopyFile::read(&self.folder(), self.settings()?.me, self.folder().is_dir())
+        CopyFile::read(&self.folder(), self.settings()?.me, self.has_folder()?)
     }
 
     fn write(&mut self, file: &CopyFile, agent: &Agent) -> Result<(), String> {
@@ -282,12 +293,8 @@ impl Store for ScriptedCopy {
         None
     }
 
-    fn replace_keeper(&mut self, socket: &Path) {
-        orphan::end(self.follow_file.insert(socket.with_added_extension("follow")));
-    }
-
-    fn is_primary(&self) -> bool {
-        self.accepts_writes().unwrap_or(true)
+    fn replace_keeper(&mut self, socket: &Path) -> Result<(), String> {
+        orphan::end(self.follow_file.insert(socket.with_added_extension("follow")))
     }
 
     fn accepts_writes(&self) -> Result<bool, String> {
@@ -347,7 +354,7 @@ impl Store for ScriptedCopy {
                 self.found = None;
                 // The sync set stays until the copy is complete: it tells that this host has writes of its own, also after a restart.
                 let file = self.file()?;
-                if self.folder().is_dir() {
+                if self.has_folder()? {
                     self.write(&CopyFile { state: CopyState::Partial, is_made: false, ..file }, agent)?;
                 }
                 (self.may_replace, self.keeps_old) = (true, keeps_old);
@@ -455,7 +462,6 @@ mod tests {
         let mut missing = own("");
         missing.programs.state = vec!["/missing/state".to_owned()];
         assert!(missing.accepts_writes().unwrap_err().contains("/missing/state: No such file"));
-        assert!(missing.is_primary());
         let hangs = ["/bin/sh", "-c", "sleep 100 & wait"].map(str::to_owned);
         let why = program::run(&hangs, &Environment::new(), Duration::from_millis(50)).unwrap_err();
         assert!(why.contains("no result after 0.05 s"), "{why}");

@@ -132,9 +132,9 @@ impl Keeper {
     /// The reading that goes with an order.
     fn found(&mut self) -> Result<Found, String> {
         let settings = &self.replica.settings;
-        let server = match self.server.pid() {
+        let server = match self.server.postmaster()?.pid() {
             None => Process::Stopped,
-            Some(pid) if !self.server.is_primary() => {
+            Some(pid) if !self.server.accepts_writes()? => {
                 Process::Standby { pid, primary: self.server.configured_primary(settings) }
             }
             Some(_) if self.primary.is_some() => Process::Primary,
@@ -168,8 +168,8 @@ impl Store for Postgres {
         Some("postgres")
     }
 
-    fn is_primary(&self) -> bool {
-        self.server.is_primary()
+    fn accepts_writes(&self) -> Result<bool, String> {
+        self.server.accepts_writes()
     }
 
     fn declare_origin(&self, host: HostId) -> Result<(), String> {

@@ -3,9 +3,10 @@
 #![forbid(unsafe_code)]
 
 use std::collections::BTreeMap;
-use std::fmt;
+use std::path::Path;
+use std::{fmt, fs, io};
 
-const PROC: &str = "/proc/drbd";
+const PROC: &str = "/proc";
 /// DRBD 9 is another module, which is not part of Linux and shows its state elsewhere.
 const VERSION: &str = "8.4.";
 
@@ -95,8 +96,10 @@ impl State {
 /// Why the state of DRBD is unknown.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Error {
-    /// The kernel has no such file, or it cannot be read.
+    /// The module is not loaded. Unlike the other errors, this proves that no volume is primary.
     NotLoaded,
+    /// `/proc/drbd` cannot be read or understood, for this reason.
+    Unreadable(String),
     /// The module has this version.
     Unsupported(String),
 }
@@ -107,6 +110,7 @@ impl fmt::Display for Error {
             Self::NotLoaded => f.write_str(
                 "the kernel module of DRBD is not loaded. Run `modprobe drbd`. If this kernel has no such module, install it or boot the previous kernel",
             ),
+            Self::Unreadable(why) => write!(f, "cannot read the state of DRBD from {PROC}/drbd: {why}"),
             Self::Unsupported(version) => write!(
                 f,
                 "Palisade supports DRBD 8.4, which is part of Linux, and this host has another module (version: {version}). Remove the package of that module, such as drbd-dkms, or use shared storage"
@@ -137,21 +141,42 @@ impl Volumes {
     /// The present state.
     ///
     /// # Errors
-    /// The supported module is not loaded.
+    /// The supported module is not loaded, or its state cannot be read.
     pub fn read() -> Result<Self, Error> {
-        Self::parse(&std::fs::read_to_string(PROC).map_err(|_| Error::NotLoaded)?)
+        Self::read_in(Path::new(PROC))
+    }
+
+    fn read_in(proc: &Path) -> Result<Self, Error> {
+        match fs::read_to_string(proc.join("drbd")) {
+            Ok(text) => Self::parse(&text),
+            // The file is also missing if /proc is not mounted, or shows only processes. Every kernel has /proc/version.
+            Err(error) if error.kind() == io::ErrorKind::NotFound && proc.join("version").exists() => {
+                Err(Error::NotLoaded)
+            }
+            Err(error) => Err(Error::Unreadable(error.to_string())),
+        }
     }
 
     /// The state in a text that the kernel has given.
     ///
     /// # Errors
-    /// The text is of another module.
+    /// The text comes from another module, or has a device whose state cannot be parsed.
     pub fn parse(text: &str) -> Result<Self, Error> {
         check_version(text.lines().next().unwrap_or_default().trim_start_matches("version: "))?;
-        let numbered = |(first, second): (&str, &str)| {
-            Some((first.split_once(": cs:")?.0.trim().parse().ok()?, volume(first, second)))
-        };
-        Ok(Self(text.lines().zip(text.lines().skip(1).chain([""])).filter_map(numbered).collect()))
+        let mut volumes = BTreeMap::new();
+        for (line, counters) in text.lines().zip(text.lines().skip(1).chain([""])) {
+            let Some((minor, connection)) = line.split_once(": cs:") else { continue };
+            let state = volume(line, counters);
+            match minor.trim().parse() {
+                Ok(minor) if state.is_some() || connection.starts_with("Unconfigured") => {
+                    volumes.insert(minor, state);
+                }
+                Ok(_) | Err(_) => {
+                    return Err(Error::Unreadable(format!("unexpected line `{}`", line.trim())));
+                }
+            }
+        }
+        Ok(Self(volumes))
     }
 
     /// The numbers of the devices that exist.
@@ -163,6 +188,12 @@ impl Volumes {
     #[must_use]
     pub fn has_primary(&self) -> bool {
         self.0.values().flatten().any(|volume| volume.is_primary)
+    }
+
+    /// Whether one of these volumes is primary, even if others are not configured.
+    #[must_use]
+    pub fn has_primary_among(&self, minors: &[u32]) -> bool {
+        minors.iter().any(|minor| matches!(self.0.get(minor), Some(Some(volume)) if volume.is_primary))
     }
 
     /// The state of these volumes together. `None`: one of them is not configured.
@@ -241,6 +272,23 @@ mod tests {
     use super::*;
 
     const HEAD: &str = "version: 8.4.11 (api:1/proto:86-101)\nsrcversion: 38031647EEF756E2E7AF5CF \n";
+
+    #[test]
+    fn safe_1_only_a_missing_file_means_that_the_module_is_not_loaded() {
+        let proc = tempfile::tempdir().unwrap();
+        let error = || Volumes::read_in(proc.path()).unwrap_err();
+        assert!(matches!(error(), Error::Unreadable(_)), "/proc is not mounted");
+        fs::write(proc.path().join("version"), "Linux").unwrap();
+        assert_eq!(error(), Error::NotLoaded);
+        fs::create_dir(proc.path().join("drbd")).unwrap();
+        assert!(matches!(error(), Error::Unreadable(_)));
+    }
+
+    #[test]
+    fn safe_1_a_device_in_an_unknown_format_is_not_taken_for_unconfigured() {
+        let text = format!("{HEAD} 0: cs:Connected st:Primary/Secondary ds:UpToDate/UpToDate C r-----\n");
+        assert!(matches!(Volumes::parse(&text), Err(Error::Unreadable(_))));
+    }
 
     #[test]
     fn the_worst_volume_counts() {

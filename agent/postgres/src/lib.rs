@@ -8,6 +8,7 @@ pub mod files;
 mod log;
 mod lsn;
 mod places;
+mod postmaster;
 mod running;
 
 use std::ffi::OsStr;
@@ -23,6 +24,7 @@ use nix::unistd::{User, geteuid};
 use palisade_os::file::{self, ReadError};
 use palisade_os::program::{self, TimeLimit};
 pub use places::{LOST_AND_FOUND, Places, bytes_in, is_mount_point, is_used};
+pub use postmaster::Postmaster;
 pub use running::Running;
 use serde::{Deserialize, Serialize};
 

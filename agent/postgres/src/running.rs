@@ -31,7 +31,8 @@ pub struct Running {
 }
 
 impl Running {
-    /// The server that runs in this data directory.
+    /// The server that `postmaster.pid` in this data directory describes. `None` does not prove that no server runs: use
+    /// [`Postmaster::find`](crate::Postmaster::find) before a start, a stop or a deletion.
     #[must_use]
     pub fn in_folder(data: &Path) -> Option<Self> {
         let file = fs::read_to_string(data.join("postmaster.pid")).ok()?;

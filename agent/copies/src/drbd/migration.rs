@@ -9,6 +9,7 @@ use palisade_client::copies::open_mark;
 use palisade_core::action::CopyReport;
 use palisade_drbd::{Connection, State};
 use palisade_os::destroy::{Owner as _, Private};
+use palisade_os::file;
 
 use super::{Drbd, REPORT_AGAIN};
 use crate::files::at;
@@ -44,7 +45,7 @@ impl Drbd {
 
     /// An open copy becomes the primary. False: it was not open.
     pub(super) fn take_over_open(&mut self) -> Result<bool, String> {
-        if !self.is_open() {
+        if !file::exists(&self.mark())? {
             return Ok(false);
         }
         (self.following, self.other.reported, self.other.followed) = (None, None, Instant::now());
@@ -53,7 +54,7 @@ impl Drbd {
 
     /// Removes the mark, after the resource has become secondary.
     pub(super) fn close(&mut self) -> Result<(), String> {
-        if !self.is_open() {
+        if !file::exists(&self.mark())? {
             return Ok(());
         }
         Private.remove(&self.mark()).map_err(at(&self.mark()))

@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpListener};
 use std::process::Command;
 use std::time::SystemTime;
 
-use palisade_drbd::State;
+use palisade_drbd::{State, Volumes};
 use palisade_os::program::{self, ErrorKind, TimeLimit};
 
 use super::settings;
@@ -67,9 +67,9 @@ impl Resource {
         state::read(self.minors()?)
     }
 
-    /// Without a readable configuration of DRBD, any primary may be this one. The agent asks often, and most hosts have no primary.
-    pub(super) fn may_be_primary(&self) -> bool {
-        state::has_primary() && self.state().map_or(true, |state| state.is_some_and(|state| state.is_primary))
+    /// Whether any volume of this resource is primary. An error means that this is unknown.
+    pub(super) fn is_primary(&self) -> Result<bool, String> {
+        state::is_primary(Volumes::read(), || self.minors())
     }
 
     /// Whether at least one volume is up, and none is primary.

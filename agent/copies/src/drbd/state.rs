@@ -24,9 +24,18 @@ pub(super) fn read_since(minors: &[u32], since: Instant) -> Result<(Instant, Opt
     Ok((*at, volumes.together(minors)))
 }
 
-/// Whether any resource of this host is primary.
-pub(super) fn has_primary() -> bool {
-    Volumes::read().is_ok_and(|volumes| volumes.has_primary())
+/// Whether a reading shows a resource as primary. SAFE-1: an error means that this is unknown.
+///
+/// Finding the resource's `minors` runs a program, so it is skipped on a host that has no primary at all.
+pub(super) fn is_primary<'a>(
+    reading: Result<Volumes, Error>,
+    minors: impl FnOnce() -> Result<&'a [u32], String>,
+) -> Result<bool, String> {
+    match reading {
+        Ok(volumes) => Ok(volumes.has_primary() && volumes.has_primary_among(minors()?)),
+        Err(Error::NotLoaded) => Ok(false),
+        Err(error @ (Error::Unreadable(_) | Error::Unsupported(_))) => Err(error.into()),
+    }
 }
 
 /// Whether a program waits for a write to this device. The file has the numbers of reads and of writes.
@@ -46,4 +55,27 @@ pub(super) fn check_module() -> Result<(), String> {
         .ok()
         .filter(|version| !version.stdout.is_empty())
         .map_or(Ok(()), |version| check_version(&version.stdout))?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PRIMARY: &str = "version: 8.4.11 (api:1/proto:86-101)\n \
+        0: cs:Connected ro:Primary/Secondary ds:UpToDate/UpToDate C r-----\n    ns:0 nr:0\n \
+        1: cs:Unconfigured\n";
+
+    #[test]
+    fn safe_1_a_resource_is_secondary_only_if_the_kernel_proves_it() {
+        let no_configuration = || Err("drbdadm has failed".to_owned());
+        assert_eq!(is_primary(Err(Error::NotLoaded), no_configuration), Ok(false));
+        let secondary = PRIMARY.replace("ro:Primary", "ro:Secondary");
+        assert_eq!(is_primary(Volumes::parse(&secondary), no_configuration), Ok(false));
+        assert_eq!(is_primary(Volumes::parse(PRIMARY), || Ok(&[1, 2])), Ok(false));
+        assert_eq!(is_primary(Volumes::parse(PRIMARY), || Ok(&[0, 1])), Ok(true), "one volume is down");
+
+        assert!(is_primary(Volumes::parse(PRIMARY), no_configuration).is_err());
+        assert!(is_primary(Volumes::parse("version: 9.1.7 (api:2/proto:110-121)\n"), || Ok(&[0])).is_err());
+        assert!(is_primary(Err(Error::Unreadable("Permission denied".to_owned())), || Ok(&[0])).is_err());
+    }
 }

@@ -37,6 +37,11 @@ impl Owner for KeeperFiles {
 pub fn remove_settings(cluster: &Cluster, is_primary: bool) -> Result<(), String> {
     crate::upgrade::await_end(cluster)?;
     let server = Server::find(cluster.clone())?;
+    if let Some(pid) = server.postmaster()?.pid() {
+        return Err(format!(
+            "PostgreSQL {cluster} is still running as process {pid}. Stop it, and try again"
+        ));
+    }
     slots::forget_own(&Instance::of(&server));
     for path in [file::list(&server.config)?, file::list(&server.config.join("conf.d"))?].concat() {
         let name = path.strip_prefix(&server.config).unwrap_or(&path);

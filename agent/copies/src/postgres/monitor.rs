@@ -66,7 +66,7 @@ impl Keeper {
         match task {
             // Only the agent stops a primary. The next look starts the standby.
             CopyTask::Restart
-                if matches!(self.replica.role, Role::Standby(_)) && !self.server.is_primary() =>
+                if matches!(self.replica.role, Role::Standby(_)) && !self.server.accepts_writes()? =>
             {
                 self.replica.start_afresh(Instant::now());
                 self.standby.forget_server();

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use palisade_client::copies::CopySettings;
 use palisade_core::status::{CopyStatus, WalPosition};
-use palisade_postgres::{Lsn, State};
+use palisade_postgres::{Lsn, Postmaster, State};
 use palisade_proto::HostId;
 
 use super::followers::{self, Sender};
@@ -213,7 +213,8 @@ impl Keeper {
         let Some((reading, is_idle)) = self.read_primary(agent) else { return Ok(()) };
         // A smart shutdown by hand would reject new clients, and wait for the keeper's sessions without end.
         if reading.life == Life::Stops {
-            self.server.begin_stop();
+            // After a failure, the next reading tries again.
+            drop(self.server.begin_stop());
         }
         let steps = self.replica.next_as_primary(&reading, Instant::now());
         let stepped = self.run(steps, agent);
@@ -297,11 +298,12 @@ impl Keeper {
 }
 
 fn life(server: &Server) -> Life {
-    match server.running() {
-        Some(running) if running.is_stopping => Life::Stops,
-        Some(_) => Life::Runs,
-        None if server.state() == Some(State::StoppedPrimary) => Life::HasStopped,
-        None => Life::HasCrashed,
+    match server.postmaster() {
+        Ok(Postmaster::Running(running)) if running.is_stopping => Life::Stops,
+        // SAFE-1: a failed reading does not prove that the server has exited.
+        Ok(Postmaster::Running(_) | Postmaster::WithoutPidFile(_)) | Err(_) => Life::Runs,
+        Ok(Postmaster::Absent) if server.state() == Some(State::StoppedPrimary) => Life::HasStopped,
+        Ok(Postmaster::Absent) => Life::HasCrashed,
     }
 }
 

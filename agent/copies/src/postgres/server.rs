@@ -12,8 +12,9 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use palisade_client::copies::COPY_FILE;
 use palisade_os::destroy::Owner as _;
+use palisade_os::file;
 use palisade_postgres::files::{Generated, ServerMarks};
-use palisade_postgres::{Cluster, Running, State};
+use palisade_postgres::{Cluster, Error, Postmaster, Running, State};
 use palisade_proto::HostId;
 use palisade_proto::copies::SyncSet;
 
@@ -23,6 +24,8 @@ use crate::hung_disk::{self, HungDisk};
 
 /// The role by which the copies follow each other.
 pub(crate) const ROLE: &str = palisade_postgres::COPY_ROLE;
+/// The port that is assumed while the configuration cannot be read.
+const DEFAULT_PORT: u16 = 5432;
 
 /// The cluster, as `pg_lsclusters` describes it.
 #[derive(Clone, Debug)]
@@ -48,17 +51,8 @@ pub(crate) fn standby_name(host: HostId) -> String {
 
 impl Server {
     /// Looks for a cluster such as `15/main`.
-    pub(crate) fn find(cluster: Cluster) -> Result<Self, palisade_postgres::Error> {
-        let usual = cluster.usual_data();
-        let (data, port) = match cluster.running() {
-            Some(running) => (running.data, running.port),
-            None => match cluster.setting("data_directory") {
-                Ok(data) => (data.into(), configured_port(&cluster).unwrap_or_default()),
-                // The keeper runs in spite of a fault in the files, so that it can report this fault.
-                Err(_) if cluster.exists() && usual.join(COPY_FILE).exists() => (usual, 5432),
-                Err(why) => return Err(why),
-            },
-        };
+    pub(crate) fn find(cluster: Cluster) -> Result<Self, Error> {
+        let (data, port) = find_data_and_port(&cluster)?;
         Ok(Self {
             version: cluster.version.to_string(),
             name: cluster.name.clone(),
@@ -84,7 +78,7 @@ impl Server {
         program
     }
 
-    /// Whether there is any data.
+    /// Whether there is any data. A failed reading counts as "no", so no start, stop or deletion may depend on this.
     pub(crate) fn has_data(&self) -> bool {
         self.data.join("PG_VERSION").exists()
     }
@@ -93,7 +87,13 @@ impl Server {
         Running::in_folder(&self.data)
     }
 
-    /// The process of the running server.
+    /// Finds out whether a server runs. An error means that this is unknown.
+    pub(crate) fn postmaster(&self) -> Result<Postmaster, String> {
+        Postmaster::find(&self.data)
+            .map_err(|why| format!("cannot tell whether PostgreSQL {} is running: {why}", self.cluster))
+    }
+
+    /// The process that `postmaster.pid` names. Only [`Server::postmaster`] can prove that no server runs.
     pub(crate) fn pid(&self) -> Option<Pid> {
         self.running().map(|running| running.pid)
     }
@@ -111,16 +111,19 @@ impl Server {
         Generated(&self.config).remove(&path).map_err(at(&path))
     }
 
-    /// Kills what a server has left that was killed itself. PostgreSQL does not start beside these processes.
-    pub(crate) fn end_orphans(&self) {
-        if self.pid().is_none() {
-            self.kill();
+    /// Ends the processes that would prevent a start: the children of a killed server, or a server that has lost its `postmaster.pid`.
+    pub(crate) fn end_orphans(&self) -> Result<(), String> {
+        match self.postmaster()? {
+            Postmaster::Running(_) => return Ok(()),
+            Postmaster::WithoutPidFile(_) => self.stop()?,
+            Postmaster::Absent => self.kill(),
         }
         if self.pid().is_none() && self.data.join("postmaster.pid").exists() {
             // Another process can have the number in these files by now. PostgreSQL or `pg_ctlcluster` would take it for a server.
             drop(self.cluster.setting("external_pid_file").map(|file| ServerMarks.remove(file.as_ref())));
             drop(ServerMarks.remove(&self.data.join("postmaster.pid")));
         }
+        Ok(())
     }
 
     /// Kills the server with all its processes.
@@ -149,12 +152,24 @@ impl Server {
     pub(crate) fn reload(&self) -> Result<(), String> {
         let reload =
             |pid| kill(pid, Signal::SIGHUP).map_err(|error| format!("cannot reload PostgreSQL: {error}"));
-        self.pid().map_or(Ok(()), reload)
+        self.postmaster()?.pid().map_or(Ok(()), reload)
     }
 
-    /// Whether the running server accepts writes, or is about to. PostgreSQL removes the file when a promotion begins.
-    pub(crate) fn is_primary(&self) -> bool {
-        self.pid().is_some() && !self.standby_signal().exists()
+    /// Whether a server runs that accepts writes, or is about to. SAFE-1: an error means that this is unknown.
+    pub(crate) fn accepts_writes(&self) -> Result<bool, String> {
+        let Some(pid) = self.postmaster()?.pid() else { return Ok(false) };
+        // PostgreSQL removes this file when a promotion begins.
+        if file::exists(&self.standby_signal())? {
+            return Ok(false);
+        }
+        if !file::exists(&self.data.join("PG_VERSION"))? {
+            return Err(format!(
+                "PostgreSQL {} is running as process {pid}, but its data is no longer in {}. Put the data back, or stop that process",
+                self.cluster,
+                self.data.display()
+            ));
+        }
+        Ok(true)
     }
 
     /// What the last server has done with the data, if PostgreSQL can tell.
@@ -179,6 +194,24 @@ impl Server {
             create().map_err(at(&path))?;
         }
         sync_folder(&self.data)
+    }
+}
+
+fn find_data_and_port(cluster: &Cluster) -> Result<(PathBuf, u16), Error> {
+    if let Some(running) = cluster.running() {
+        return Ok((running.data, running.port));
+    }
+    // SAFE-1: a server may be running without its `postmaster.pid`, and its configuration may have been changed or deleted since its start.
+    let in_use = cluster.data_in_use();
+    if let Some(data) = in_use.map_err(|why| Error::Settings { cluster: cluster.clone(), why: why.into() })? {
+        return Ok((data, configured_port(cluster).unwrap_or(DEFAULT_PORT)));
+    }
+    let usual = cluster.usual_data();
+    match cluster.setting("data_directory") {
+        Ok(data) => Ok((data.into(), configured_port(cluster).unwrap_or_default())),
+        // The keeper runs even if the configuration is broken, so that it can report the error.
+        Err(_) if cluster.exists() && usual.join(COPY_FILE).exists() => Ok((usual, DEFAULT_PORT)),
+        Err(why) => Err(why),
     }
 }
 

@@ -16,7 +16,7 @@ pub(super) use own::OwnSlots;
 use palisade_os::destroy::{Owner as _, rename};
 use palisade_os::file;
 use palisade_postgres::files::{Generated, SLOTS_FILE};
-use palisade_postgres::{Lsn, Running};
+use palisade_postgres::{Lsn, Postmaster, Running};
 use serde::Deserialize;
 
 use super::server::ROLE;
@@ -136,7 +136,7 @@ pub(super) fn end_copying(site: &Instance) {
 
 /// Removes Palisade's slots and their settings from a stopped server, which an operator may start without Palisade next.
 pub(super) fn forget_own(site: &Instance) {
-    if site.running().is_some() {
+    if !matches!(Postmaster::find(&site.data), Ok(Postmaster::Absent)) {
         return;
     }
     drop(remove_settings(site));

@@ -151,7 +151,11 @@ impl Keeper {
     /// With the reason why a server has given no answer.
     fn read_standby(&mut self, file: &CopyFile) -> (StandbyReading, Option<String>) {
         let session = self.standby.session.take();
-        if self.server.is_primary() {
+        let accepts_writes = match self.server.accepts_writes() {
+            Ok(accepts_writes) => accepts_writes,
+            Err(why) => return (StandbyReading::Silent, Some(why)),
+        };
+        if accepts_writes {
             return (StandbyReading::Unexpected(self.server.configured(&self.replica.settings)), None);
         }
         if self.has_lost_source() {

@@ -129,7 +129,7 @@ impl Keeper {
     }
 
     fn start(&mut self, how: Start, primary: Option<HostId>) -> Result<(), String> {
-        self.server.end_orphans();
+        self.server.end_orphans()?;
         if how == Start::HandedOver {
             // Its archiver may have outlasted the stop.
             slots::forget_own(&Instance::of(&self.server));
@@ -177,7 +177,7 @@ impl Keeper {
         if self.server.cluster.setting("synchronous_standby_names")? != wanted {
             return Err("Palisade cannot log in to PostgreSQL, and a file overrides its `synchronous_standby_names`. Remove that line".to_owned());
         }
-        if !self.server.is_primary() {
+        if !self.server.accepts_writes()? {
             let mut promote = self.server.program("pg_ctl");
             promote.args(["promote", "--no-wait", "--pgdata"]).arg(&self.server.data);
             program::stdout(&mut promote, TimeLimit::QUESTION)?;

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use palisade_os::wait;
-use palisade_postgres::{Running, State};
+use palisade_postgres::{Postmaster, Running, State};
 
 use self::stalled_senders::{SenderProgress, StallDetector};
 use super::archive;
@@ -31,8 +31,9 @@ const ARCHIVER_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Server {
     /// Begins a fast shutdown (PostgreSQL's manual, "Shutting Down the Server").
-    pub(super) fn begin_stop(&self) -> Option<Pid> {
-        self.pid().filter(|pid| kill(*pid, Signal::SIGINT) != Err(nix::errno::Errno::ESRCH))
+    pub(super) fn begin_stop(&self) -> Result<Option<Pid>, String> {
+        let pid = self.postmaster()?.pid();
+        Ok(pid.filter(|pid| kill(*pid, Signal::SIGINT) != Err(nix::errno::Errno::ESRCH)))
     }
 
     /// Ends all sessions and stops the server. Every standby that makes progress receives all writes first.
@@ -43,7 +44,8 @@ impl Server {
     /// As [`Server::stop`]. If an administrator starts the server by hand afterwards, it is a standby. With `leaves_archiver`, this returns as
     /// soon as only an administrator's archiver is left, because the server can write no more then.
     pub(super) fn stop_primary(&self, leaves_archiver: bool) -> Result<(), String> {
-        let was_primary = self.is_primary();
+        // A server whose role is unknown must also come back as a standby.
+        let was_primary = self.accepts_writes().unwrap_or(true);
         self.shut_down(leaves_archiver)?;
         // On a full disk, the next start tries again. A server that still runs would count as the primary until then.
         if was_primary && self.make_standby().is_err() {
@@ -59,13 +61,13 @@ impl Server {
     }
 
     fn shut_down(&self, leaves_archiver: bool) -> Result<(), String> {
-        let Some(pid) = self.begin_stop() else { return self.kill_without_pid_file() };
+        let Some(pid) = self.begin_stop()? else { return self.kill_orphans() };
         let begun = Instant::now();
         let patience = if self.has_own_archive() { OWN_ARCHIVER_TIMEOUT } else { ARCHIVER_TIMEOUT };
         let mut next_look = begun + OTHERS_INTERVAL;
         let mut only_archives_since = None;
         let mut stalls = StallDetector::default();
-        while self.pid().is_some() {
+        while self.postmaster()? != Postmaster::Absent {
             let now = Instant::now();
             if now > begun + STOP_TIMEOUT {
                 return Err(self.with_last_error("PostgreSQL does not stop"));
@@ -92,11 +94,11 @@ impl Server {
             }
             crate::pause(POLL_INTERVAL);
         }
-        self.kill_without_pid_file()
+        self.kill_orphans()
     }
 
-    /// SAFE-1: a server goes on for up to a minute without its `postmaster.pid`. `postgres --single` has no checkpointer, and is left alone.
-    fn kill_without_pid_file(&self) -> Result<(), String> {
+    /// SAFE-1: the children of a killed server can outlive it. `postgres --single` has no checkpointer, and is left alone.
+    fn kill_orphans(&self) -> Result<(), String> {
         if !Running::titles(&self.data).any(|(_, title)| title.contains(": checkpointer")) {
             return Ok(());
         }

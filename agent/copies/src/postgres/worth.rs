@@ -1,6 +1,7 @@
 //! Reads and writes the file that says what this copy is worth.
 
 use palisade_client::copies::COPY_FILE;
+use palisade_os::file;
 use palisade_proto::copies::{CopyState, SyncSet};
 
 use super::Keeper;
@@ -12,7 +13,9 @@ impl Keeper {
     /// While one server runs, its data stays the same. So a file that was edited or deleted meanwhile is written again.
     pub(super) fn file(&mut self) -> Result<CopyFile, String> {
         let me = self.replica.settings.me;
-        let read = CopyFile::read(&self.server.data, me, self.server.has_data());
+        // SAFE-14: data that cannot be read must not be reported as absent, or the agent would have it replaced.
+        let has_data = file::exists(&self.server.data.join("PG_VERSION")).map_err(String::from);
+        let read = has_data.and_then(|has_data| CopyFile::read(&self.server.data, me, has_data));
         self.problems.set(Problem::Format, read.as_ref().err().cloned());
         let mut read = read?;
         let is_rebuilding = matches!(self.replica.role, Role::Rebuilding(_));

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use palisade_client::copies::{CopyCommand, KeepResource, SIGN_OF_LIFE_INTERVAL, minors_file, open_mark};
 use palisade_core::config::part;
-use palisade_drbd::{Error, Volumes};
+use palisade_drbd::Volumes;
 use tokio::net::UnixStream;
 use tokio::sync::Mutex;
 
@@ -132,12 +132,8 @@ impl Connect for part::Drbd {
 impl Resource {
     fn is_primary(&self) -> Option<bool> {
         let minors = std::fs::read_to_string(minors_file(&self.copied.socket)).unwrap_or_default();
-        match Volumes::read() {
-            Ok(volumes) => is_primary(&volumes, &minors),
-            // No resource was ever brought up with another module.
-            Err(Error::Unsupported(_)) => Some(false),
-            Err(Error::NotLoaded) => None,
-        }
+        // SAFE-1: after a failed reading, `palisade keep-copy status` decides, and reports the reason if it cannot tell either.
+        is_primary(&Volumes::read().ok()?, &minors)
     }
 }
 
