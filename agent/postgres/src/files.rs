@@ -65,6 +65,8 @@ generated! {
     LOST_WRITES_FILE = "palisade-lost-writes";
     /// Lists the files of the WAL that an administrator's archive lacks. It raises an alarm, until the administrator deletes it.
     UNARCHIVED_FILE = "palisade-unarchived";
+    /// Lists the logical replication slots that a failover or a move has lost, one name per line. Each name raises an alarm on the primary.
+    LOST_SLOTS_FILE = "palisade-lost-slots";
     /// If this file exists, the next copy that is made anew keeps the old one aside, which is corrupt.
     CORRUPT_FILE = "palisade-corrupt";
 }

@@ -38,6 +38,9 @@ struct Offer {
     access: Option<Group>,
     /// The names of the replication slots, so that a standby also confirms a new slot.
     slots: BTreeSet<String>,
+    /// The logical slots that the primary reports as lost, so that the next primary reports them too.
+    #[serde(default)]
+    lost_slots: BTreeSet<String>,
 }
 
 impl Offer {

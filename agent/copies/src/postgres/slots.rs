@@ -3,6 +3,7 @@
 //! Each standby keeps a copy of the primary's physical slots. From version 17 on, PostgreSQL copies logical failover slots itself, if the
 //! standby streams through a slot. Only then does Palisade have slots of its own, and only for a standby that is there.
 
+mod lost;
 mod mirror;
 mod own;
 mod unwanted;
@@ -10,6 +11,7 @@ mod unwanted;
 use std::collections::BTreeSet;
 use std::fs;
 
+pub(super) use lost::{ExpectedSlots, LostSlots};
 pub(super) use mirror::{Mirror, Primary};
 use nix::sys::signal::{Signal, kill};
 pub(super) use own::OwnSlots;

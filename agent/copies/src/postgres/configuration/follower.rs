@@ -75,6 +75,12 @@ impl Follower {
         matches!(self.fetched, Some((_, _, Some(_))))
     }
 
+    /// The logical slots that the primary reports as lost, or `None` if it has published no offer since its start.
+    pub(in crate::postgres) fn lost_slots(&self) -> Option<&BTreeSet<String>> {
+        let (_, _, offer) = self.fetched.as_ref()?;
+        Some(&offer.as_ref()?.lost_slots)
+    }
+
     /// Brings the files of this host in line with the offer. Returns whether any has changed.
     pub(in crate::postgres) fn follow(
         &mut self,

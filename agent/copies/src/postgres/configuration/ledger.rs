@@ -19,6 +19,9 @@ pub(in crate::postgres) struct Ledger {
     pub(super) files: BTreeMap<PathBuf, String>,
     /// The replication slots that a primary has had.
     pub(in crate::postgres) slots: BTreeSet<String>,
+    /// On a standby: the logical slots that count as lost if this host lacks them after a promotion.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(in crate::postgres) expected_logical_slots: BTreeSet<String>,
 }
 
 impl Ledger {

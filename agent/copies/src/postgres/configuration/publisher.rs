@@ -105,6 +105,11 @@ impl Publisher {
         }
     }
 
+    /// Adds the names of the lost logical slots to the next offer.
+    pub(in crate::postgres) fn set_lost_slots(&mut self, names: &BTreeSet<String>) {
+        self.offer.lost_slots.clone_from(names);
+    }
+
     pub(in crate::postgres) fn forget_reading(&mut self) {
         self.read = None;
     }

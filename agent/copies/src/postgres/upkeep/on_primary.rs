@@ -4,7 +4,7 @@ use palisade_client::copies::CopySettings;
 
 use super::{Connection, Findings, Instance, Lasting, Shared, Work, lock};
 use crate::postgres::configuration::Publisher;
-use crate::postgres::slots::{self, OwnSlots};
+use crate::postgres::slots::{self, LostSlots, OwnSlots};
 
 pub(super) struct OnPrimary {
     site: Instance,
@@ -12,7 +12,9 @@ pub(super) struct OnPrimary {
     here: Connection,
     publisher: Publisher,
     own_slots: OwnSlots,
-    lost_slots: Vec<String>,
+    /// The notes about slots that the next move would lose.
+    slots_at_risk: Vec<String>,
+    lost_slots: LostSlots,
     failure: Lasting,
     /// The last round has found no slot, and nothing to wait for.
     is_at_rest: bool,
@@ -24,7 +26,8 @@ impl OnPrimary {
             here: Connection::here(&site, "postgres"),
             publisher: Publisher::default(),
             own_slots: OwnSlots::default(),
-            lost_slots: Vec::new(),
+            slots_at_risk: Vec::new(),
+            lost_slots: LostSlots::default(),
             failure: Lasting::default(),
             is_at_rest: false,
             site,
@@ -39,12 +42,14 @@ impl OnPrimary {
             return Ok(true);
         }
         let slots = slots::list(&mut self.here)?;
-        self.lost_slots = slots::lost_by_a_move(&self.site, &slots);
+        self.slots_at_risk = slots::lost_by_a_move(&self.site, &slots);
+        let updated = self.lost_slots.update(&self.site, &slots, shared);
+        self.publisher.set_lost_slots(self.lost_slots.names());
         let counted = lock(&shared.counted).clone();
         let kept = self.own_slots.keep(&self.site, &mut self.here, &slots, &counted, shared);
         let names = slots::names_of_users(&slots);
         let published = self.publisher.publish(&self.site, &mut self.here, &self.settings, names, shared);
-        kept.and(published).inspect(|is_done| self.is_at_rest = *is_done && slots.is_empty())
+        updated.and(kept).and(published).inspect(|is_done| self.is_at_rest = *is_done && slots.is_empty())
     }
 }
 
@@ -62,7 +67,8 @@ impl Work for OnPrimary {
 
     fn findings(&self) -> Findings {
         let mut findings = self.publisher.findings();
-        findings.notes.extend_from_slice(&self.lost_slots);
+        findings.notes.extend_from_slice(&self.slots_at_risk);
+        findings.problems.extend(self.lost_slots.problem(&self.site));
         findings.problems.extend(self.failure.why().map(|why| {
             format!(
                 "the configuration and the replication slots of PostgreSQL do not reach the standbys: {why}"

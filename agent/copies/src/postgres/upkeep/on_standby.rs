@@ -8,7 +8,7 @@ use palisade_proto::HostId;
 use super::{Connection, Findings, Instance, Lasting, Shared, Work};
 use crate::postgres::configuration::{Follower, replaced_files};
 use crate::postgres::libraries::Inventory;
-use crate::postgres::slots::{self, Mirror, Slot};
+use crate::postgres::slots::{self, ExpectedSlots, Mirror, Slot};
 
 pub(super) struct OnStandby {
     site: Instance,
@@ -18,6 +18,7 @@ pub(super) struct OnStandby {
     here: Connection,
     follower: Follower,
     mirror: Mirror,
+    expected_slots: ExpectedSlots,
     inventory: Inventory,
     /// The slots of the primary, as they were last seen.
     slots_there: Vec<Slot>,
@@ -35,6 +36,7 @@ impl OnStandby {
             here: Connection::here(&site, "postgres"),
             follower: Follower::default(),
             mirror: Mirror::default(),
+            expected_slots: ExpectedSlots::default(),
             inventory: Inventory::default(),
             slots_there: Vec::new(),
             failure: Lasting::default(),
@@ -49,6 +51,11 @@ impl OnStandby {
         let (site, here) = (&self.site, &mut self.here);
         let asked = self.follower.fetch(there, &self.settings).and_then(|()| slots::list(there));
         self.slots_there = asked.inspect_err(|_| slots::stream_without_slot(site, here, shared))?;
+        // This comes before the confirmation, for which a switchover waits. A slot that was dropped just before it is then not reported.
+        let recorded = match self.follower.lost_slots() {
+            Some(lost) => self.expected_slots.record(site, &self.slots_there, lost, shared),
+            None => Ok(()),
+        };
         let is_published = self.follower.is_published();
         self.unpublished.set((!is_published).then(|| name.clone()));
         if self.follower.follow(site, here, name, shared)? {
@@ -56,7 +63,7 @@ impl OnStandby {
         }
         let primary = slots::Primary { name, slots: &self.slots_there, drops_own_slots: is_published };
         let mirrored = self.mirror.keep(site, (here, there), &primary, self.settings.me, shared);
-        self.follower.confirm(there).and(mirrored)
+        self.follower.confirm(there).and(mirrored).and(recorded)
     }
 }
 

@@ -1,0 +1,124 @@
+//! Reports the logical replication slots that a failover or a move has lost.
+//!
+//! A standby records the names of its primary's logical slots in its ledger, because that primary may be dead when they are needed. After a
+//! promotion, the recorded names that the server lacks go into [`LOST_SLOTS_FILE`], and raise an alarm. A name leaves this file when its slot
+//! exists again, or when an administrator removes it. The standbys also record the names in the file, so the alarm follows the primary.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use palisade_os::destroy::Owner as _;
+use palisade_os::file;
+use palisade_postgres::files::{Generated, LOST_SLOTS_FILE};
+
+use super::Slot;
+use crate::files::{at, write_if_changed};
+use crate::postgres::configuration::Ledger;
+use crate::postgres::upkeep::{Instance, Shared};
+
+/// On a standby: the slots that subscribers would look for on this host after a promotion.
+#[derive(Default)]
+pub(in crate::postgres) struct ExpectedSlots {
+    /// The names in the ledger, or `None` until the first call of [`Self::record`] has succeeded.
+    recorded: Option<BTreeSet<String>>,
+}
+
+impl ExpectedSlots {
+    /// Records the logical slots of the primary, and those that the primary itself reports as lost.
+    pub(in crate::postgres) fn record(
+        &mut self,
+        site: &Instance,
+        primary_slots: &[Slot],
+        lost_on_primary: &BTreeSet<String>,
+        shared: &Shared,
+    ) -> Result<(), String> {
+        let names = lost_on_primary | &usable_logical_slots(primary_slots);
+        if self.recorded.as_ref() == Some(&names) {
+            return Ok(());
+        }
+        let _permit = shared.permit()?;
+        let mut ledger = Ledger::read(site)?;
+        ledger.expected_logical_slots.clone_from(&names);
+        ledger.write(site)?;
+        // A list from this host's time as the primary is out of date.
+        write_list(&site.cluster.config_folder(), &BTreeSet::new())?;
+        self.recorded = Some(names);
+        Ok(())
+    }
+}
+
+/// On the primary: the slots that an earlier primary had, and that this server lacks.
+#[derive(Default)]
+pub(in crate::postgres) struct LostSlots {
+    names: BTreeSet<String>,
+    /// Whether the names that this host recorded as a standby have been moved from the ledger to the list.
+    has_emptied_ledger: bool,
+}
+
+impl LostSlots {
+    /// Compares the list with the slots that the server has now.
+    pub(in crate::postgres) fn update(
+        &mut self,
+        site: &Instance,
+        slots: &[Slot],
+        shared: &Shared,
+    ) -> Result<(), String> {
+        let config = site.cluster.config_folder();
+        let mut ledger = if self.has_emptied_ledger { Ledger::default() } else { Ledger::read(site)? };
+        let listed = read_list(&config)?;
+        let expected = &listed | &ledger.expected_logical_slots;
+        // This comes before the writes, so that the alarm is also raised on a full disk.
+        self.names = &expected - &usable_logical_slots(slots);
+        if self.names != listed {
+            let _permit = shared.permit()?;
+            write_list(&config, &self.names)?;
+        }
+        // Otherwise a slot that an administrator drops later would count as lost after the next restart.
+        if !ledger.expected_logical_slots.is_empty() {
+            let _permit = shared.permit()?;
+            ledger.expected_logical_slots.clear();
+            ledger.write(site)?;
+        }
+        self.has_emptied_ledger = true;
+        Ok(())
+    }
+
+    pub(in crate::postgres) fn names(&self) -> &BTreeSet<String> {
+        &self.names
+    }
+
+    /// The text of the alarm, if any slot is lost.
+    pub(in crate::postgres) fn problem(&self, site: &Instance) -> Option<String> {
+        let names = self.names.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
+        let (subject, advice) = match self.names.len() {
+            0 => return None,
+            1 => (format!("slot {names} was"), "Its subscriber receives no changes. Create the slot again"),
+            _ => (
+                format!("slots {names} were"),
+                "Their subscribers receive no changes. Create each slot again",
+            ),
+        };
+        Some(format!(
+            "the logical replication {subject} lost in a failover or a move. {advice} and resynchronize the subscriber's tables, because it may have missed changes. If a slot is no longer needed, remove its name from {} on this host",
+            site.cluster.config_folder().join(LOST_SLOTS_FILE).display()
+        ))
+    }
+}
+
+fn usable_logical_slots(slots: &[Slot]) -> BTreeSet<String> {
+    let usable = slots.iter().filter(|slot| slot.plugin.is_some() && slot.is_of_user() && slot.is_valid());
+    usable.map(|slot| slot.slot_name.clone()).collect()
+}
+
+fn read_list(config: &Path) -> Result<BTreeSet<String>, String> {
+    Ok(file::text_or_empty(&config.join(LOST_SLOTS_FILE))?.split_whitespace().map(str::to_owned).collect())
+}
+
+fn write_list(config: &Path, names: &BTreeSet<String>) -> Result<(), String> {
+    let path = config.join(LOST_SLOTS_FILE);
+    if names.is_empty() {
+        return Generated(config).remove(&path).map_err(at(&path));
+    }
+    let lines: String = names.iter().flat_map(|name| [name, "\n"]).collect();
+    write_if_changed(&path, &lines, 0o644)
+}
