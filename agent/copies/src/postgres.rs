@@ -33,6 +33,7 @@ mod server;
 mod session;
 mod settings;
 mod slots;
+mod stall;
 mod standby;
 mod start;
 mod steps;

@@ -1,5 +1,5 @@
-//! Whether a standby can still follow a primary. Only the primary's own files say that it cannot: the WAL that the standby needs is gone, or
-//! differs from what the standby has. A standby that receives nothing for any other reason keeps its data.
+//! Decides whether a standby can still follow a primary. It cannot if the WAL that it needs is gone, if its WAL differs from the primary's,
+//! or if `stall` has found it stuck. A standby that receives nothing for any other reason keeps its data.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
@@ -26,6 +26,7 @@ const COMPARED_ZEROS: u64 = 16 << 10;
 const STEP_BYTES: u64 = 64 << 10;
 
 const HAS_OWN_WRITES: &str = "it has writes that the primary lacks";
+const IS_STUCK: &str = "it cannot get or apply the primary's next WAL record, even after a restart";
 
 /// Whether a standby can follow a primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,11 +40,14 @@ pub(super) enum Lineage {
 }
 
 /// Compares a standby that has applied the WAL up to `end` with its primary. An error if the primary has not answered.
+///
+/// SAFE-13: a standby that `is_stuck` goes through the same test for lost writes as one whose WAL differs.
 pub(super) fn examine(
     server: &Server,
     primary: &mut Remote<'_>,
     end: Lsn,
     own: &Positions,
+    is_stuck: bool,
 ) -> Result<Lineage, String> {
     let listed = primary.ask(
         "select coalesce(string_agg(name, ' ' order by name), '') from pg_ls_dir('pg_wal', false, false) name where not pg_is_in_recovery()",
@@ -55,7 +59,8 @@ pub(super) fn examine(
     }
     let (folder, segment_bytes) =
         (server.data.join("pg_wal"), server.cluster.control(&server.data)?.segment_bytes);
-    let Some(why) = compare(&folder, segment_bytes, end, &theirs, has_the_same(primary))? else {
+    let difference = compare(&folder, segment_bytes, end, &theirs, has_the_same(primary))?;
+    let Some(why) = difference.or(is_stuck.then_some(IS_STUCK)) else {
         let timeline =
             primary.ask("select ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::bigint")?;
         return Ok(Lineage::Follows(

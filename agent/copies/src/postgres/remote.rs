@@ -73,6 +73,11 @@ impl<'a> Remote<'a> {
         self.ask_within(LONG_TIMEOUT, "checkpoint").map(drop)
     }
 
+    /// Runs a command of the replication protocol, with the login that a WAL receiver uses. Columns are separated by `|`.
+    pub(super) fn run_replication_command(&self, command: &str) -> Result<String, String> {
+        self.run_psql("true", ANSWER_TIMEOUT, command)
+    }
+
     fn ask_within(&mut self, limit: Duration, query: &str) -> Result<String, String> {
         let kept =
             self.client.take().filter(|(client, used)| client.is_open() && used.elapsed() < IDLE_TIMEOUT);
@@ -92,6 +97,11 @@ impl<'a> Remote<'a> {
     /// While clients use all ordinary connections, one for logical replication still takes queries. It counts towards `max_wal_senders`
     /// (PostgreSQL's manual, "Streaming Replication Protocol"). Our library cannot open one.
     fn ask_as_standby(&self, limit: Duration, query: &str) -> Result<String, String> {
+        self.run_psql("database", limit, query)
+    }
+
+    /// `replication` is the value of the connection parameter with that name.
+    fn run_psql(&self, replication: &str, limit: Duration, query: &str) -> Result<String, String> {
         let mut psql = self.own.program("psql");
         psql.args([
             "--no-psqlrc",
@@ -102,7 +112,7 @@ impl<'a> Remote<'a> {
             "--command",
             query,
         ]);
-        psql.arg(format!("{} replication=database", self.login())).env("PGOPTIONS", client::OPTIONS);
+        psql.arg(format!("{} replication={replication}", self.login())).env("PGOPTIONS", client::OPTIONS);
         let printed = program::stdout(&mut psql, TimeLimit::Of(limit))?;
         Ok(printed.strip_suffix('\n').unwrap_or(&printed).to_owned())
     }

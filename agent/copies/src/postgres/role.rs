@@ -20,7 +20,7 @@ use palisade_proto::HostId;
 
 pub(super) use self::primary::{Life, Primary, PrimaryReading, Replication, Test};
 pub(super) use self::promotion::{Phase, Promotion, PromotionReading, Refusal};
-pub(super) use self::standby::{Link, Rebuilding, Standby, StandbyReading, Stream};
+pub(super) use self::standby::{Link, Rebuilding, Standby, StandbyReading, Stream, may_be_ahead};
 use super::followers::Sender;
 use super::positions::{Positions, Saving};
 use super::reinitialise::Old;

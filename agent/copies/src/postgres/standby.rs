@@ -1,10 +1,11 @@
 //! Takes the readings of a server that accepts no writes.
 
-use std::sync::mpsc::{Receiver, TryRecvError};
+use std::sync::mpsc::{Receiver, TryRecvError, channel};
 use std::time::{Duration, Instant};
 
 use nix::unistd::Pid;
 use palisade_core::action::CopyReport;
+use palisade_postgres::Lsn;
 use palisade_postgres::files::{CORRUPT_FILE, LOST_WRITES_FILE};
 use palisade_proto::copies::CopyState;
 
@@ -14,10 +15,12 @@ use super::lineage::{self, Lineage};
 use super::positions::Saving;
 use super::problems::{Problem, Problems};
 use super::reinitialise::{Done, Source};
+use super::remote::Remote;
 use super::replay::{Hold, Reading, Replay};
-use super::role::{Link, Role, StandbyReading, Stream};
+use super::role::{Link, Role, StandbyReading, Stream, may_be_ahead};
 use super::server::standby_name;
 use super::session::Session;
+use super::stall::{self, Activity, ReplayPosition, StallDetector, StallRemedy, StallSample};
 use super::{Keeper, archive, probe};
 use crate::copy_file::CopyFile;
 use crate::files::write_if_changed;
@@ -31,6 +34,8 @@ const SOURCE_POLL_INTERVAL: Duration = Duration::from_secs(8);
 pub(super) const LASTS: Duration = Duration::from_secs(3);
 /// A standby that answers nobody for so long hangs.
 const HANG_TIMEOUT: Duration = Duration::from_secs(10);
+/// A primary writes every second, so a standby that has applied nothing for this long may be stuck.
+const STALL_DELAY: Duration = Duration::from_secs(2);
 
 /// The connections to a standby, the threads that work on it, and its readings over time.
 pub(super) struct StandbyWatch {
@@ -51,6 +56,11 @@ pub(super) struct StandbyWatch {
     pub(super) lineage: Option<Receiver<Result<Lineage, String>>>,
     /// The result of the last one.
     pub(super) compared: Option<Result<Lineage, String>>,
+    pub(super) stall: StallDetector,
+    /// The check that is in progress for `stall`.
+    pub(super) stall_check: Option<Receiver<Result<(), String>>>,
+    /// Why the last of these checks failed. It is kept so that each reason is logged only once.
+    pub(super) stall_cause: Option<String>,
     pub(super) rebuild: Option<Receiver<Result<(Done, Source), String>>>,
     /// The source of a new replica that has not answered yet, and when to ask next whether that primary is still there.
     pub(super) source: Option<(Source, Instant)>,
@@ -70,6 +80,9 @@ impl StandbyWatch {
             start_error: None,
             lineage: None,
             compared: None,
+            stall: StallDetector::default(),
+            stall_check: None,
+            stall_cause: None,
             rebuild: None,
             source: None,
         }
@@ -83,6 +96,12 @@ impl StandbyWatch {
     pub(super) fn forget_server(&mut self) {
         let (rebuild, source) = (self.rebuild.take(), self.source.take());
         *self = Self { rebuild, source, ..Self::new() };
+    }
+
+    fn forget_stall(&mut self) {
+        self.stall.reset();
+        self.stall_check = None;
+        self.stall_cause = None;
     }
 
     fn take_lineage(&mut self) -> Option<Result<Lineage, String>> {
@@ -215,6 +234,9 @@ impl Keeper {
                 {
                     return StandbyReading::LacksWal;
                 }
+                if self.is_new_replica_stuck(file) {
+                    return StandbyReading::LacksWal;
+                }
             }
         }
         StandbyReading::Silent
@@ -235,7 +257,8 @@ impl Keeper {
             own_timeline: streamed.map_or_else(|| lineage::newest_timeline(&self.server.data), Ok)?,
             newest_write_ms: self.details.newest_write_ms,
             idle: self.standby.replay.idle_for(now),
-            must_restart: self.must_restart(session, pid, replay)?,
+            must_restart: self.must_restart(session, pid, replay)?
+                || self.must_restart_for_stall(pid, replay, now),
             // Last, because it is given only once.
             lineage: self.standby.take_lineage(),
         })
@@ -268,6 +291,76 @@ impl Keeper {
             && !replay.is_receiving
             && self.standby.replay.idle_for(Instant::now()) > LASTS;
         Ok(is_cut_off && self.server.read_port())
+    }
+
+    /// Watches a standby that answers. If a restart does not help, the next comparison with the primary finds it outdated.
+    fn must_restart_for_stall(&mut self, pid: Pid, replay: Reading, now: Instant) -> bool {
+        if replay.hold.is_some() || self.standby.replay.idle_for(now) < STALL_DELAY {
+            self.standby.forget_stall();
+            return false;
+        }
+        let activity = stall::read_activity(&self.server.data, replay.is_at_end);
+        let remedy = self.watch_stall(pid, ReplayPosition::Exact(replay.replayed), activity);
+        if remedy != StallRemedy::Restart || self.link().connected().is_none() {
+            return false;
+        }
+        eprintln!(
+            "the standby is restarted, because it cannot get or apply the WAL after {}",
+            replay.replayed
+        );
+        self.standby.stall.handle_restart();
+        true
+    }
+
+    /// Watches a standby that does not answer yet.
+    fn is_new_replica_stuck(&mut self, file: &CopyFile) -> bool {
+        // SAFE-13: any other replica may have writes that the primary has lost, and it can only be compared once it answers.
+        if may_be_ahead(file) {
+            return false;
+        }
+        let Some(pid) = self.server.pid() else { return false };
+        let Some((position, activity)) = stall::read_starting_standby(&self.server.data) else {
+            return false;
+        };
+        self.watch_stall(pid, position, activity) == StallRemedy::Rebuild
+    }
+
+    fn watch_stall(&mut self, pid: Pid, position: ReplayPosition, activity: Activity) -> StallRemedy {
+        let (Link::Connected(primary) | Link::Outdated(primary)) = self.link() else {
+            self.standby.forget_stall();
+            return StallRemedy::Wait;
+        };
+        let now = Instant::now();
+        let watch = &mut self.standby;
+        if let Some(result) = finished(&mut watch.stall_check) {
+            watch.stall.handle_check(result.is_ok());
+            if let Err(cause) = &result
+                && watch.stall_cause.as_ref() != Some(cause)
+            {
+                eprintln!("the standby receives no WAL, and a rebuild would not help: {cause}");
+            }
+            watch.stall_cause = result.err();
+        }
+        watch.stall.handle_sample(StallSample { server: pid, primary, position, activity }, now);
+        if watch.stall_check.is_none() && watch.stall.poll_check(now) {
+            let replayed = match position {
+                ReplayPosition::Exact(replayed) => replayed,
+                // A replica that is not consistent yet always lacks some of the primary's WAL.
+                ReplayPosition::Segment(_) => Lsn::default(),
+            };
+            let server = self.server.clone();
+            let settings = self.replica.settings.clone();
+            let (sender, result) = channel();
+            // The primary may be dead, and a takeover must not wait for it.
+            std::thread::spawn(move || {
+                let remote = Remote::new(&server, &settings, primary);
+                sender.send(remote.and_then(|mut remote| {
+                    stall::check_preconditions(&server, &mut remote, settings.me, replayed)
+                }))
+            });
+            watch.stall_check = Some(result);
+        }
+        watch.stall.remedy()
     }
 
     /// Whether a new replica may never answer, because its primary has ended before the replica had read enough of its WAL, or because its

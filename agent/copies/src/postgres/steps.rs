@@ -17,6 +17,7 @@ use super::remote::Remote;
 use super::role::{Refusal, Role, Start, Step};
 use super::session::Session;
 use super::settings::WaitsFor;
+use super::stall::StallRemedy;
 use super::standby::StandbyWatch;
 use super::upkeep::Instance;
 use super::{Keeper, archive, lineage, replay, slots};
@@ -143,10 +144,14 @@ impl Keeper {
     fn begin_to_compare(&mut self, primary: HostId, end: palisade_postgres::Lsn) {
         let (server, settings) = (self.server.clone(), self.replica.settings.clone());
         let positions = self.replica.positions.clone();
+        let is_stuck = self.standby.stall.remedy() == StallRemedy::Rebuild;
         let (sender, answer) = channel();
         std::thread::spawn(move || {
             let remote = Remote::new(&server, &settings, primary);
-            sender.send(remote.and_then(|mut remote| lineage::examine(&server, &mut remote, end, &positions)))
+            sender.send(
+                remote
+                    .and_then(|mut remote| lineage::examine(&server, &mut remote, end, &positions, is_stuck)),
+            )
         });
         self.standby.lineage = Some(answer);
     }

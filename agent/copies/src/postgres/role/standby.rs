@@ -100,7 +100,7 @@ pub(in crate::postgres) enum StandbyReading {
     /// It starts, or refuses the keeper's login.
     Silent,
     Hangs,
-    /// A new replica will never get the WAL that it needs for its first start.
+    /// A new replica will never get or apply the WAL that it needs for its first start.
     LacksWal,
     Answers(Stream),
 }
@@ -115,7 +115,7 @@ pub(in crate::postgres) struct Stream {
     pub(in crate::postgres) newest_write_ms: Option<u64>,
     /// For how long it has applied nothing.
     pub(in crate::postgres) idle: Duration,
-    /// One of its settings needs a restart.
+    /// One of its settings needs a restart, or its replay is stuck.
     pub(in crate::postgres) must_restart: bool,
     /// The result of [`Step::Compare`]. An error if the primary has not answered.
     pub(in crate::postgres) lineage: Option<Result<Lineage, String>>,
@@ -475,7 +475,7 @@ impl Replica {
 }
 
 /// A new replica has no WAL of its own, and answers only after it has connected.
-pub(super) fn may_be_ahead(file: &CopyFile) -> bool {
+pub(in crate::postgres) fn may_be_ahead(file: &CopyFile) -> bool {
     file.state == CopyState::Usable || file.sync_set.by.is_some()
 }
 

@@ -1,0 +1,361 @@
+//! Detects a standby that makes no progress and cannot make any, whatever is wrong with the WAL: a file may be missing or renamed, a
+//! history file may be gone, or a record may be damaged.
+//!
+//! Standing still proves nothing, because a standby also waits for an idle primary, a query or a slow network. The evidence is a series of
+//! failed attempts: PostgreSQL keeps starting a new WAL receiver without applying anything, although [`check_preconditions`] finds no
+//! cause outside the WAL before each of these attempts. This module only gives a verdict. `lineage` still decides whether the data may be
+//! discarded (SAFE-13).
+
+use std::fs::{self, File};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use nix::fcntl::{OFlag, posix_fallocate};
+use nix::libc::EOPNOTSUPP;
+use nix::unistd::Pid;
+use palisade_postgres::{Lsn, Running};
+use palisade_proto::HostId;
+
+use super::lineage::is_segment;
+use super::probe;
+use super::remote::Remote;
+use super::server::{Server, standby_name};
+use crate::files::at;
+
+/// The number of failed attempts that make a verdict. A restart of the primary or a broken connection causes only one.
+const FAILED_ATTEMPTS: u32 = 4;
+/// The shortest time between two checks of the preconditions, which also spreads the counted attempts over time.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// A WAL receiver that lives this long was not refused. It is on a slow network, or it waits for a primary that hangs.
+const SLOW_ATTEMPT: Duration = Duration::from_secs(10);
+/// A connection that has held the standby's slot for this long is not one of the failing attempts. It may be left from before a reboot.
+const SLOT_HOLDER_AGE_S: u32 = 5;
+
+/// How far a standby has replayed the WAL.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum ReplayPosition {
+    /// A new replica answers no queries yet, so only the number of the segment that it reads is known.
+    Segment(u64),
+    Exact(Lsn),
+}
+
+/// What a standby does to get more WAL.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Activity {
+    /// It has applied all the WAL that it can read, and pauses before its next attempt.
+    WaitingToRetry,
+    /// This WAL receiver is running.
+    Receiving(Pid),
+    /// It needs no WAL at the moment, for example because a record takes long to apply.
+    Replaying,
+}
+
+/// One reading of a standby that is told to stream, and whose replay is neither paused nor held by a query.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct StallSample {
+    pub(super) server: Pid,
+    pub(super) primary: HostId,
+    pub(super) position: ReplayPosition,
+    pub(super) activity: Activity,
+}
+
+/// The remedy for a standby that stands still.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum StallRemedy {
+    Wait,
+    /// A restart fetches a damaged local file again, and loads programs and settings that have changed.
+    Restart,
+    Rebuild,
+}
+
+/// Collects the evidence that a standby is stuck.
+#[derive(Default)]
+pub(super) struct StallDetector {
+    stall: Option<Stall>,
+    /// The server that was last told to restart, and its position at that time.
+    restarted: Option<(Pid, ReplayPosition)>,
+}
+
+/// A period in which one server has made no progress.
+struct Stall {
+    first: StallSample,
+    /// The last WAL receiver, and when it was first seen.
+    receiver: Option<(Pid, Instant)>,
+    /// An attempt has failed since the last check began. A standby that is merely slow causes no checks.
+    needs_check: bool,
+    next_check: Instant,
+    /// The preconditions were met after the last attempt that was counted.
+    is_checked: bool,
+    failed_attempts: u32,
+}
+
+impl StallDetector {
+    pub(super) fn handle_sample(&mut self, sample: StallSample, now: Instant) {
+        // The position may also fall, because PostgreSQL reads a record that spans two segments from its start at each attempt.
+        self.stall.take_if(|Stall { first, .. }| {
+            first.server != sample.server
+                || first.primary != sample.primary
+                || sample.position > first.position
+        });
+        self.restarted.take_if(|(_, position)| sample.position > *position);
+        let stall = self.stall.get_or_insert(Stall {
+            first: sample,
+            receiver: None,
+            needs_check: false,
+            next_check: now,
+            is_checked: false,
+            failed_attempts: 0,
+        });
+        stall.handle_activity(sample.activity, now);
+    }
+
+    /// The standby makes progress, or has a known reason not to.
+    pub(super) fn reset(&mut self) {
+        self.stall = None;
+    }
+
+    /// Whether to run [`check_preconditions`] now.
+    pub(super) fn poll_check(&mut self, now: Instant) -> bool {
+        let Some(stall) = &mut self.stall else { return false };
+        if !stall.needs_check || now < stall.next_check {
+            return false;
+        }
+        stall.needs_check = false;
+        stall.next_check = now + CHECK_INTERVAL;
+        true
+    }
+
+    pub(super) fn handle_check(&mut self, has_passed: bool) {
+        let Some(stall) = &mut self.stall else { return };
+        stall.is_checked = has_passed;
+        if !has_passed {
+            stall.failed_attempts = 0;
+        }
+    }
+
+    /// The server is about to be restarted because of [`StallRemedy::Restart`].
+    pub(super) fn handle_restart(&mut self) {
+        self.restarted = self.stall.take().map(|stall| (stall.first.server, stall.first.position));
+    }
+
+    pub(super) fn remedy(&self) -> StallRemedy {
+        let Some(stall) = self.stall.as_ref().filter(|stall| stall.failed_attempts >= FAILED_ATTEMPTS) else {
+            return StallRemedy::Wait;
+        };
+        let was_restarted = self.restarted.is_some_and(|(server, _)| server != stall.first.server);
+        // A new replica has only just started.
+        let is_new = matches!(stall.first.position, ReplayPosition::Segment(_));
+        if was_restarted || is_new { StallRemedy::Rebuild } else { StallRemedy::Restart }
+    }
+}
+
+impl Stall {
+    fn handle_activity(&mut self, activity: Activity, now: Instant) {
+        let has_failed = match (activity, self.receiver) {
+            (Activity::WaitingToRetry, _) => true,
+            (Activity::Replaying, _) => false,
+            (Activity::Receiving(pid), Some((previous, since))) if pid == previous => {
+                if now >= since + SLOW_ATTEMPT {
+                    self.failed_attempts = 0;
+                }
+                false
+            }
+            // If connecting takes longer than `wal_retrieve_retry_interval`, one receiver follows the other without a pause.
+            (Activity::Receiving(pid), previous) => {
+                self.receiver = Some((pid, now));
+                previous.is_some()
+            }
+        };
+        if !has_failed {
+            return;
+        }
+        self.needs_check = true;
+        if self.is_checked {
+            self.is_checked = false;
+            self.failed_attempts = self.failed_attempts.saturating_add(1);
+        }
+    }
+}
+
+/// Fails if something other than the WAL explains why a standby that has applied everything up to `replayed` gets no further. A rebuild
+/// would not repair any of these causes.
+pub(super) fn check_preconditions(
+    server: &Server,
+    primary: &mut Remote<'_>,
+    me: HostId,
+    replayed: Lsn,
+) -> Result<(), String> {
+    if !primary.is(&format!("select pg_current_wal_flush_lsn() > '{replayed}'"))? {
+        return Err("the primary has no newer WAL".to_owned());
+    }
+    // The keepers replace a slot that is missing, invalidated or held by a dead connection.
+    let slot = standby_name(me);
+    let is_slot_usable = format!(
+        "select exists (select from pg_replication_slots left join pg_stat_activity on pid = active_pid \
+         where slot_name = '{slot}' and wal_status is distinct from 'lost' \
+         and (pid is null or backend_start > now() - interval '{SLOT_HOLDER_AGE_S} s'))"
+    );
+    if !server.cluster.setting("primary_slot_name")?.is_empty() && !primary.is(&is_slot_usable)? {
+        return Err(format!("the replication slot {slot} on the primary is missing, invalidated or in use"));
+    }
+    // Replication has its own rules in pg_hba.conf, and its own limit on connections.
+    let identity = primary.run_replication_command("IDENTIFY_SYSTEM")?;
+    let timeline = identity.split('|').nth(1).and_then(|timeline| timeline.parse::<u32>().ok());
+    let timeline =
+        timeline.ok_or_else(|| format!("the primary has returned {identity:?} instead of its timeline"))?;
+    if timeline > 1 {
+        // `pg_basebackup` needs this file too.
+        primary.run_replication_command(&format!("TIMELINE_HISTORY {timeline}"))?;
+    }
+    probe::has_room(server)?;
+    check_segment_fits(&server.data.join("pg_wal"), server.cluster.control(&server.data)?.segment_bytes)
+}
+
+/// The free space does not reveal a quota, a lack of inodes or a read-only folder. The test file has no name, so it is never left behind.
+fn check_segment_fits(folder: &Path, segment_bytes: u64) -> Result<(), String> {
+    let opened = File::options().write(true).custom_flags(OFlag::O_TMPFILE.bits()).open(folder);
+    let file = match opened {
+        Ok(file) => file,
+        // Some file systems, such as NFS, have no unnamed files.
+        Err(error) if error.raw_os_error() == Some(EOPNOTSUPP) => return Ok(()),
+        Err(error) => return Err(at(folder)(error)),
+    };
+    let length =
+        segment_bytes.try_into().map_err(|_| format!("{segment_bytes} is not a valid segment size"))?;
+    posix_fallocate(&file, 0, length).map_err(|error| format!("{}: {error}", folder.display()))
+}
+
+/// The activity of a standby that answers queries. `is_at_end` is its own report that it waits to retry.
+pub(super) fn read_activity(data: &Path, is_at_end: bool) -> Activity {
+    if is_at_end {
+        return Activity::WaitingToRetry;
+    }
+    find_process(data, "walreceiver").map_or(Activity::Replaying, |(pid, _)| Activity::Receiving(pid))
+}
+
+/// Reads the processes of a standby that answers no queries yet. Returns `None` if they do not show a position.
+pub(super) fn read_starting_standby(data: &Path) -> Option<(ReplayPosition, Activity)> {
+    let (startup, title) = find_process(data, "startup")?;
+    let position = segment_in_title(&title)?;
+    let activity = match find_process(data, "walreceiver") {
+        Some((receiver, _)) => Activity::Receiving(receiver),
+        // Before the data is consistent, no query or pause can hold the replay. A process that waits for a disk has another state.
+        None if is_sleeping(startup) => Activity::WaitingToRetry,
+        None => Activity::Replaying,
+    };
+    Some((position, activity))
+}
+
+/// Finds a process by the kind in its title, such as `postgres: palisade_1: startup recovering 000000010000000000000003`.
+fn find_process(data: &Path, kind: &str) -> Option<(Pid, String)> {
+    Running::titles(data)
+        .find(|(_, title)| title.splitn(3, ": ").nth(2).and_then(|rest| rest.split(' ').next()) == Some(kind))
+}
+
+fn segment_in_title(title: &str) -> Option<ReplayPosition> {
+    let name = title.split(' ').find(|word| is_segment(word))?;
+    // The first eight digits are the timeline.
+    u64::from_str_radix(name.get(8..)?, 16).ok().map(ReplayPosition::Segment)
+}
+
+/// A process whose state cannot be read gives no evidence.
+fn is_sleeping(pid: Pid) -> bool {
+    fs::read_to_string(format!("/proc/{pid}/status")).is_ok_and(|status| status.contains("\nState:\tS"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const POSITION: ReplayPosition = ReplayPosition::Exact(Lsn(100));
+
+    /// Takes one sample a second for ten minutes, and restarts the server when told to. Returns the remedies in their order.
+    fn remedies(
+        position: impl Fn(i32) -> ReplayPosition,
+        activity: impl Fn(i32) -> Activity,
+        passes_check: impl Fn(i32) -> bool,
+    ) -> Vec<StallRemedy> {
+        let mut detector = StallDetector::default();
+        let mut now = Instant::now();
+        let mut server = 1;
+        let mut remedies = Vec::new();
+        for second in 0..600 {
+            now += Duration::from_secs(1);
+            let sample = StallSample {
+                server: Pid::from_raw(server),
+                primary: HostId::new(0).unwrap(),
+                position: position(second),
+                activity: activity(second),
+            };
+            detector.handle_sample(sample, now);
+            if detector.poll_check(now) {
+                detector.handle_check(passes_check(second));
+            }
+            match detector.remedy() {
+                StallRemedy::Wait => {}
+                StallRemedy::Restart => {
+                    remedies.push(StallRemedy::Restart);
+                    detector.handle_restart();
+                    server += 1;
+                }
+                StallRemedy::Rebuild => {
+                    remedies.push(StallRemedy::Rebuild);
+                    break;
+                }
+            }
+        }
+        remedies
+    }
+
+    fn receiver(pid: i32) -> Activity {
+        Activity::Receiving(Pid::from_raw(pid))
+    }
+
+    #[test]
+    fn a_standby_whose_attempts_keep_failing_is_restarted_and_then_rebuilt() {
+        let expected = [StallRemedy::Restart, StallRemedy::Rebuild];
+        assert_eq!(remedies(|_| POSITION, |_| Activity::WaitingToRetry, |_| true), expected);
+        assert_eq!(remedies(|_| POSITION, |second| receiver(second / 3), |_| true), expected);
+    }
+
+    #[test]
+    fn a_new_replica_that_is_stuck_between_two_segments_is_rebuilt_without_a_restart() {
+        let position = |second| ReplayPosition::Segment(3 + u64::from(second % 2 == 1));
+        assert_eq!(remedies(position, |_| Activity::WaitingToRetry, |_| true), [StallRemedy::Rebuild]);
+    }
+
+    #[test]
+    fn safe_14_a_standby_that_only_waits_is_left_alone() {
+        let retries = |_| Activity::WaitingToRetry;
+        assert_eq!(remedies(|_| POSITION, retries, |_| false), [], "the primary refuses the login");
+        assert_eq!(
+            remedies(|_| POSITION, retries, |second| second % 8 < 6),
+            [],
+            "the primary comes and goes"
+        );
+        assert_eq!(remedies(|_| POSITION, |_| Activity::Replaying, |_| true), [], "a record takes long");
+        assert_eq!(remedies(|_| POSITION, |_| receiver(7), |_| true), [], "the network is slow");
+        assert_eq!(
+            remedies(|_| POSITION, |second| receiver(second / 60), |_| true),
+            [],
+            "the stream times out"
+        );
+        let crawls = |second: i32| ReplayPosition::Exact(Lsn((second / 5).try_into().unwrap()));
+        assert_eq!(remedies(crawls, retries, |_| true), [], "connections break, but it makes progress");
+    }
+
+    #[test]
+    fn safe_14_a_restart_that_has_helped_is_no_reason_for_a_later_rebuild() {
+        let position = |second: i32| ReplayPosition::Exact(Lsn((second / 14).try_into().unwrap()));
+        let remedies = remedies(position, |_| Activity::WaitingToRetry, |_| true);
+        assert!(remedies.len() > 1 && !remedies.contains(&StallRemedy::Rebuild), "{remedies:?}");
+    }
+
+    #[test]
+    fn the_title_of_the_startup_process_names_its_segment() {
+        let title = "postgres: palisade_1: startup waiting for 0000000200000001000000A3";
+        assert_eq!(segment_in_title(title), Some(ReplayPosition::Segment(0x1_0000_00A3)));
+        assert_eq!(segment_in_title("postgres: palisade_1: startup"), None);
+    }
+}
