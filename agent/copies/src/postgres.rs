@@ -6,6 +6,7 @@ mod archive;
 mod client;
 mod configuration;
 mod crowd;
+mod data_format;
 mod fitness;
 mod followers;
 mod full_copy;

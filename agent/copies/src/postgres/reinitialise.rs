@@ -12,6 +12,7 @@ use palisade_postgres::Lsn;
 use palisade_proto::HostId;
 use palisade_proto::copies::{CopyState, SyncSet};
 
+use super::data_format::DataFormat;
 use super::full_copy::{self, copy_all, make_aside};
 use super::old_copy::{OldCopy, Rewindable};
 use super::other_files;
@@ -47,6 +48,21 @@ pub(super) struct Done {
     pub(super) what: String,
     /// A folder with data that only this host had.
     pub(super) kept_aside: Option<String>,
+}
+
+/// A replica was not rewound, so all data has to be copied.
+#[derive(Default)]
+struct NotRewound {
+    /// Empty if no rewind was attempted.
+    why: String,
+    /// The folder in which the attempt has saved the writes that only this host had.
+    kept_aside: Option<String>,
+}
+
+impl From<String> for NotRewound {
+    fn from(why: String) -> Self {
+        Self { why, kept_aside: None }
+    }
 }
 
 /// The primary from which a copy was made. The copy is whole only when it has read this primary's log.
@@ -96,12 +112,12 @@ pub(super) fn reinitialise(
         Old::Rewind if file::exists(&control)? && !full_copy::is_needed(server) => {
             try_to_rewind(server, primary)?
         }
-        Old::Rewind | Old::Keep | Old::Remove => Err(String::new()),
+        Old::Rewind | Old::Keep | Old::Remove => Err(NotRewound::default()),
     };
     let source = Source { start, is_rewound: rewound.is_ok() };
     let done = match rewound {
         Ok(done) => done,
-        Err(why) => {
+        Err(NotRewound { why, kept_aside }) => {
             if !why.is_empty() {
                 eprintln!("PostgreSQL copies all data from the primary, because {why}");
             }
@@ -112,7 +128,8 @@ pub(super) fn reinitialise(
                     format!("{error}. All data has to be copied, because {why}")
                 }
             };
-            copy_all(server, primary, old).map_err(failed)?
+            let copied = copy_all(server, primary, old).map_err(failed)?;
+            Done { what: copied.what, kept_aside: copied.kept_aside.or(kept_aside) }
         }
     };
     // A primary that release 0.4 has restored has this file.
@@ -123,15 +140,19 @@ pub(super) fn reinitialise(
 }
 
 /// The inner error says why all data has to be copied instead.
-fn try_to_rewind(server: &Server, primary: &mut Remote<'_>) -> Result<Result<Done, String>, String> {
+fn try_to_rewind(server: &Server, primary: &mut Remote<'_>) -> Result<Result<Done, NotRewound>, String> {
     let old_copy = OldCopy::find(&server.cluster, &server.data)?;
     // `pg_rewind` would notice that only after it has changed the data.
     full_copy::tablespaces(server, &old_copy, &full_copy::sizes_there(primary)?)?;
     await_checkpoint(primary)?;
-    let rewound = other_files::set_aside(server, &old_copy).and_then(|()| match old_copy.rewindable()? {
-        Ok(checked) => rewind(server, &primary.login(), checked),
-        Err(file) => Err(format!("pg_rewind would delete or change {}", file.display())),
+    let primary_format = DataFormat::read(primary)?;
+    let checked = other_files::set_aside(server, &old_copy).and_then(|()| {
+        old_copy.rewindable()?.map_err(|file| format!("pg_rewind would delete or change {}", file.display()))
     });
+    let rewound = match checked {
+        Ok(checked) => rewind(server, &primary.login(), primary_format, checked),
+        Err(why) => Err(why.into()),
+    };
     other_files::put_back(server)?;
     Ok(rewound)
 }
@@ -155,7 +176,12 @@ fn await_checkpoint(primary: &mut Remote<'_>) -> Result<(), String> {
 }
 
 /// Takes back the writes that the primary lacks, which is quick.
-fn rewind(server: &Server, login: &str, _: Rewindable) -> Result<Done, String> {
+fn rewind(
+    server: &Server,
+    login: &str,
+    primary_format: DataFormat,
+    _: Rewindable,
+) -> Result<Done, NotRewound> {
     let rewind = |options: &[&str]| {
         let mut command = server.program("pg_rewind");
         command.arg("--target-pgdata").arg(&server.data).arg("--source-server").arg(login);
@@ -173,21 +199,29 @@ fn rewind(server: &Server, login: &str, _: Rewindable) -> Result<Done, String> {
     };
     let tried = rewind(&["--dry-run"])?;
     if tried.stderr.contains(NO_LOGIN) {
-        return Err(format!("pg_rewind cannot log in: {}", tried.stderr.trim().replace('\n', "; ")));
+        return Err(format!("pg_rewind cannot log in: {}", tried.stderr.trim().replace('\n', "; ")).into());
     }
     // The program writes its progress as errors.
     let words = tried.stderr + &tried.stdout;
     if words.contains("no rewind required") {
-        return Err("the replica cannot follow the primary, although it has no writes of its own".to_owned());
+        return Err("the replica cannot follow the primary, although it has no writes of its own"
+            .to_owned()
+            .into());
     }
     let kept_aside = match fork(&words) {
         Some((position, timeline)) => keep_own_writes(server, &position, &timeline)?,
         None => None,
     };
+    let own_format = DataFormat::from_control(&server.cluster.control(&server.data)?);
     full_copy::begin_to_mix(server)?;
+    // This check comes after the dry run, so that the replica's own writes are saved before a full copy too.
+    if let Some(why) = own_format.difference_from(primary_format) {
+        return Err(NotRewound { why, kept_aside });
+    }
     let rewound = rewind(&[])?;
     if !rewound.status.success() {
-        return Err(format!("pg_rewind has failed: {}", rewound.stderr.trim().replace('\n', "; ")));
+        let why = format!("pg_rewind has failed: {}", rewound.stderr.trim().replace('\n', "; "));
+        return Err(NotRewound { why, kept_aside });
     }
     Ok(Done {
         what: "the replica was changed back to where it had left the primary's data".to_owned(),

@@ -7,6 +7,7 @@ use palisade_proto::HostId;
 
 use super::{Connection, Findings, Instance, Lasting, Shared, Work};
 use crate::postgres::configuration::{Follower, replaced_files};
+use crate::postgres::data_format::DataFormat;
 use crate::postgres::libraries::Inventory;
 use crate::postgres::slots::{self, ExpectedSlots, Mirror, Slot};
 
@@ -22,6 +23,8 @@ pub(super) struct OnStandby {
     inventory: Inventory,
     /// The slots of the primary, as they were last seen.
     slots_there: Vec<Slot>,
+    /// How this replica's data format differed from the primary's when both servers last answered.
+    format_difference: Option<String>,
     failure: Lasting,
     unpublished: Lasting,
 }
@@ -39,6 +42,7 @@ impl OnStandby {
             expected_slots: ExpectedSlots::default(),
             inventory: Inventory::default(),
             slots_there: Vec::new(),
+            format_difference: None,
             failure: Lasting::default(),
             unpublished: Lasting::default(),
             site,
@@ -63,8 +67,20 @@ impl OnStandby {
         }
         let primary = slots::Primary { name, slots: &self.slots_there, drops_own_slots: is_published };
         let mirrored = self.mirror.keep(site, (here, there), &primary, self.settings.me, shared);
-        self.follower.confirm(there).and(mirrored).and(recorded)
+        let confirmed = self.follower.confirm(there);
+        // Other alarms report a server that does not answer.
+        if let Ok(difference) = compare_formats(here, there) {
+            self.format_difference = difference;
+        }
+        confirmed.and(mirrored).and(recorded)
     }
+}
+
+fn compare_formats(here: &mut Connection, there: &mut Connection) -> Result<Option<String>, String> {
+    let read = |server: &mut Connection| -> Result<DataFormat, String> {
+        server.rows(DataFormat::QUERY, &[])?.pop().ok_or_else(|| "PostgreSQL has returned no row".to_owned())
+    };
+    Ok(read(here)?.difference_from(read(there)?))
 }
 
 impl Work for OnStandby {
@@ -86,6 +102,12 @@ impl Work for OnStandby {
                 "the configuration and the replication slots of PostgreSQL do not follow the primary: {why}"
             )
         }));
+        if let Some(difference) = &self.format_difference {
+            findings.problems.push(format!(
+                "{difference}, so the old primary cannot be rewound after a failover. To give this replica the primary's setting, run \
+                 `palisade replica rebuild` for it. To keep this replica's setting, switch over to it first, and then rebuild the other replicas"
+            ));
+        }
         findings.notes.extend(replaced_files(&self.site));
         findings.notes.extend(self.unpublished.why().map(|host| {
             format!("{host} does not offer its configuration of PostgreSQL. Until Palisade is upgraded there, make each change on all hosts")
