@@ -54,6 +54,14 @@ impl Postmaster {
 }
 
 impl Cluster {
+    /// Whether a server of this cluster runs, with or without its `postmaster.pid`.
+    ///
+    /// # Errors
+    /// The process table cannot be read.
+    pub fn is_running(&self) -> Result<bool, ReadError> {
+        Ok(self.running().is_some() || self.data_in_use()?.is_some())
+    }
+
     /// The data directory of a running server that was started with this cluster's configuration. No file of the cluster is read.
     ///
     /// # Errors

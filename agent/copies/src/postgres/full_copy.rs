@@ -61,7 +61,8 @@ pub(super) fn keep_old(server: &Server) -> Result<(), String> {
 
 /// Whether an earlier attempt has left the old copy in a state that only a copy of all data can follow.
 pub(super) fn is_needed(server: &Server) -> bool {
-    [KEEP_FILE, MIXED_FILE].into_iter().any(|name| server.config.join(name).exists())
+    // A mark that cannot be read must not permit a rewind.
+    [KEEP_FILE, MIXED_FILE].into_iter().any(|name| exists(&server.config.join(name)).unwrap_or(true))
 }
 
 /// Fails if a later release has written one of the marks.

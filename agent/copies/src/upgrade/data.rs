@@ -6,7 +6,7 @@ use std::path::Path;
 use palisade_os::destroy::{Owner as _, rename};
 use palisade_os::program::{self, TimeLimit};
 use palisade_postgres::files::ServerMarks;
-use palisade_postgres::{Cluster, Running, State};
+use palisade_postgres::{Cluster, Postmaster, Running, State};
 use palisade_proto::HostId;
 
 use super::marks::mark_upgraded;
@@ -66,7 +66,8 @@ pub(super) fn convert(record: &Record, me: HostId) -> Result<Option<String>, Str
     let (before, stage) = (old.data()?, places.stage());
     // An earlier run that is still at work would write into the folder that this one deletes.
     let lock = File::open(old.config_folder()).map_err(at(&old.config_folder()))?;
-    if lock.try_lock().is_err() || Running::processes(&stage).next().is_some() {
+    let has_server = Postmaster::find(&stage)?.pid().is_some() || Running::processes(&stage).next().is_some();
+    if lock.try_lock().is_err() || has_server {
         return Err(format!("another pg_upgrade is at work in {}. Wait until it has ended", stage.display()));
     }
     record.new_cluster()?.remove_data()?;
