@@ -12,6 +12,7 @@ mod facts;
 mod fence_paths;
 mod files;
 mod generated_config;
+mod generation;
 mod guests;
 mod hand_back;
 mod help;

@@ -73,9 +73,10 @@ impl Wanted {
             }
             Names::Nothing | Names::Host | Names::Workload | Names::Plan | Names::Site | Names::Backup => {}
         }
-        let takes_host = matches!(self.verb, Verb::Move | Verb::MoveOrRestart | Verb::RebuildCopy)
-            || self.verb.is_copy_task()
-            || self.verb.task().is_some();
+        let takes_host =
+            matches!(self.verb, Verb::Move | Verb::MoveOrRestart | Verb::RebuildCopy | Verb::NewGeneration)
+                || self.verb.is_copy_task()
+                || self.verb.task().is_some();
         if !self.to.is_empty() && (!takes_host || !is_name(&self.to)) {
             return Err(
                 "`to` must be the name of a host, and is allowed only when a workload is moved, or in a command about a replica or a backup".to_owned()

@@ -498,6 +498,16 @@ orders! {
             Request::Unmanage { workload, length: None, reason, by }
         }))
     }
+    /// Declare that the data on one host supersedes all other copies. Not through the broker: the command that replaces the data gives it.
+    NewGeneration {
+        name: "copy-new-generation",
+        path: "/v1/copy/new-generation",
+        words: "begin a new generation of the data of {}",
+        reach: Reach::Root,
+        ..plain(About::Workload(|workload, Given { to, reason, by, .. }| {
+            Request::NewGeneration { workload, on: to, reason, by }
+        }))
+    }
 }
 
 impl Verb {

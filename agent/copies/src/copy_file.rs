@@ -8,8 +8,8 @@ use palisade_client::copies::COPY_FILE as FILE;
 use palisade_client::format::COPY_FILE;
 use palisade_core::action::CopyReport;
 use palisade_os::destroy::Owner;
+use palisade_proto::HostId;
 use palisade_proto::copies::{CopyState, SyncSet};
-use palisade_proto::{HostId, Incarnation, LifeName};
 use serde::{Deserialize, Serialize};
 
 use crate::files::{at, sync_folder, write_if_changed};
@@ -24,7 +24,7 @@ pub(crate) struct CopyFile {
     pub(crate) is_made: bool,
     #[serde(rename = "register")]
     pub(crate) sync_set: SyncSet,
-    /// Under this name, the programs of a `copy` have to put the data aside before they replace it.
+    /// The data has to be set aside before it is replaced. The programs of a `copy` use this name for that.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) keep_as: Option<String>,
 }
@@ -45,16 +45,26 @@ impl CopyFile {
 
     /// The data on this host is the origin of all copies.
     pub(crate) fn origin(host: HostId) -> Self {
-        // No life has this name: the sync set counts until the host becomes the primary.
-        let origin = Incarnation { host, life: LifeName([0; 8]) };
-        let complete = [origin].into_iter().collect();
-        Self::new(host, CopyState::Usable, SyncSet { term: 1, complete, ..SyncSet::default() })
+        Self::new(host, CopyState::Usable, SyncSet::origin(host))
+    }
+
+    /// An operator has given this data up. It never starts again, and is set aside when the copy is made anew.
+    pub(crate) fn discarded(host: HostId) -> Self {
+        Self {
+            keep_as: Some("discarded".to_owned()),
+            ..Self::new(host, CopyState::Partial, SyncSet::default())
+        }
+    }
+
+    /// The file in this folder, whichever host has written it. `None` if it is missing or damaged.
+    pub(crate) fn find(folder: &Path) -> Result<Option<Self>, String> {
+        COPY_FILE.read_if_intact(&folder.join(FILE)).map_err(|error| error.to_string())
     }
 
     /// Data without a file of this host counts as partial: it may have nothing to do with the data of the other hosts.
     /// A file of a later release is an error, because a copy that counted as partial would be made anew.
     pub(crate) fn read(folder: &Path, me: HostId, has_data: bool) -> Result<Self, String> {
-        let read = COPY_FILE.read_if_intact::<Self>(&folder.join(FILE)).map_err(|error| error.to_string())?;
+        let read = Self::find(folder)?;
         let unknown = |state| Self::new(me, state, SyncSet::default());
         if !has_data {
             return Ok(unknown(CopyState::Absent));

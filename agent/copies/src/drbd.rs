@@ -292,8 +292,9 @@ impl Store for Drbd {
             CopyOrder::Store(sync_set) => {
                 let file = self.file()?;
                 let is_new = |loss| !file.sync_set.losses.contains(loss);
-                self.accepts_loss = sync_set.losses.iter().any(is_new);
                 if sync_set.by.is_some_and(|by| by.host == file.host) {
+                    // A generation may be stored before the takeover that starts it.
+                    self.accepts_loss |= sync_set.losses.iter().any(is_new);
                     self.forget_following()?;
                 }
                 self.write(&CopyFile { sync_set: sync_set.clone(), ..file })?;
@@ -354,7 +355,8 @@ impl Store for Drbd {
         if state.disk <= Disk::Inconsistent {
             return Err(format!("the disk of DRBD resource {name} is not complete on this host"));
         }
-        let accepts_loss = self.accepts_loss && self.waits_for.as_ref().is_some_and(Vec::is_empty);
+        let accepts_loss =
+            std::mem::take(&mut self.accepts_loss) && self.waits_for.as_ref().is_some_and(Vec::is_empty);
         if state.disk == Disk::Outdated && !accepts_loss {
             return Err(format!(
                 "DRBD knows that the disk of resource {name} lacks writes on this host. Start the other host, or accept the loss by `palisade workload start` with --accept-loss"

@@ -23,6 +23,7 @@ use std::process::{Command, ExitCode, Stdio};
 use std::sync::mpsc::channel;
 use std::time::Duration;
 
+use copy_file::CopyFile;
 use keeper::Store;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::{User, getpgrp, initgroups, setgid, setuid};
@@ -173,6 +174,35 @@ fn supervise(keeper: &mut Command, socket: &Path) -> Result<ExitCode, String> {
 /// A text for people.
 pub fn declare_origin(kind: &str, name: &str, host: HostId) -> Result<(), String> {
     find(kind, name)?.declare_origin(host)
+}
+
+/// Palisade's file in the folder of a `copy`, as it was before a restore. The file describes this host's part in the replication, so the
+/// one in a backup must never take its place.
+#[derive(Debug)]
+pub struct SavedCopyFile {
+    folder: PathBuf,
+    file: Option<CopyFile>,
+}
+
+impl SavedCopyFile {
+    /// Reads the file of the stopped workload.
+    ///
+    /// # Errors
+    /// A text for people.
+    pub fn read(folder: &Path) -> Result<Self, String> {
+        Ok(Self { folder: folder.to_owned(), file: CopyFile::find(folder)? })
+    }
+
+    /// Writes it into the restored folder, or removes the restored file if there was none before.
+    ///
+    /// # Errors
+    /// A text for people.
+    pub fn put_back(&self) -> Result<(), String> {
+        match &self.file {
+            Some(file) => file.write(&self.folder),
+            None => CopyFile::remove(&self.folder),
+        }
+    }
 }
 
 /// The handler `fence-peer` of DRBD: waits until this DRBD resource may go on without the other host.

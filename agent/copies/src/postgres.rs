@@ -143,7 +143,8 @@ impl Keeper {
             Some(_) => Process::Unexpected(self.server.configured(settings)),
         };
         let is_corrupt = palisade_os::file::exists(&self.server.config.join(CORRUPT_FILE))?;
-        Ok(Found { file: self.file()?, server, is_corrupt })
+        let awaits_recovery = matches!(server, Process::Stopped) && self.server.awaits_recovery();
+        Ok(Found { file: self.file()?, server, is_corrupt, awaits_recovery })
     }
 
     fn demote(&mut self) -> Result<(), String> {

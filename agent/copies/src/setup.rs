@@ -18,9 +18,11 @@ use palisade_os::file::at;
 use palisade_os::program::{self, TimeLimit};
 use palisade_postgres::Cluster;
 use palisade_postgres::files::START_FILE;
+use palisade_proto::HostId;
 pub use port::Route;
 pub use saved::{put_back, save};
 
+use crate::copy_file::CopyFile;
 pub use crate::postgres::hand_back::{prove_writes, remove_settings};
 
 /// Whether Debian starts the cluster at boot.
@@ -31,6 +33,12 @@ pub fn set_autostart(cluster: &Cluster, is_on: bool) -> Result<(), String> {
     Ok(())
 }
 
+/// Stops an earlier replica on the host `me`, and marks it so that it never starts. Its keeper sets it aside before it copies the new data.
+pub fn discard_replica(cluster: &Cluster, me: HostId) -> Result<(), String> {
+    stop(cluster)?;
+    CopyFile::discarded(me).write(&cluster.data()?)
+}
+
 /// systemd's generator reads [`START_FILE`], and makes the link of the unit anew.
 fn reload_units() {
     drop(program::stdout(Command::new("systemctl").arg("daemon-reload"), TimeLimit::QUESTION));
@@ -38,11 +46,11 @@ fn reload_units() {
 
 /// Stops the cluster without Palisade.
 pub fn stop(cluster: &Cluster) -> Result<(), String> {
-    if cluster.running().is_none() {
+    if !cluster.is_running()? {
         return Ok(());
     }
     let stopped = program::stdout(control(cluster).args(["stop", "--mode", "fast"]), TimeLimit::Unlimited);
-    if cluster.running().is_none() {
+    if !cluster.is_running()? {
         return Ok(());
     }
     let why = stopped.map_or_else(String::from, |_| "its process is still there".to_owned());
@@ -51,11 +59,11 @@ pub fn stop(cluster: &Cluster) -> Result<(), String> {
 
 /// Starts the cluster without Palisade.
 pub fn start(cluster: &Cluster) -> Result<(), String> {
-    if cluster.running().is_some() {
+    if cluster.is_running()? {
         return Ok(());
     }
     let started = program::stdout(control(cluster).arg("start"), TimeLimit::Unlimited);
-    if cluster.running().is_some() {
+    if cluster.is_running()? {
         return Ok(());
     }
     let why =

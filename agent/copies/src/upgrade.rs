@@ -125,11 +125,6 @@ impl Upgrade {
         Ok(record.is_reserved && marks::may_have_writes(&old, &record.places.data, me)?)
     }
 
-    /// Has the previous data of this host made anew.
-    pub fn outdate(&self, me: HostId) -> Result<(), String> {
-        become_owner().and_then(|()| marks::mark_outdated(&self.old.data()?, me))
-    }
-
     /// Notes that the new cluster has no writes, and that the configuration no longer names it.
     pub fn release(&self) -> Result<(), String> {
         Record { upgrade: self.clone(), is_reserved: false, ..self.record()? }.write()
@@ -204,7 +199,7 @@ impl Record {
 /// Afterwards, this process has the rights of the data's owner.
 pub fn await_end(cluster: &Cluster) -> Result<(), String> {
     if !wait::within(END_TIMEOUT, POLL_INTERVAL, || {
-        !crate::has_keeper(cluster) && cluster.running().is_none()
+        !crate::has_keeper(cluster) && cluster.is_running().is_ok_and(|is_running| !is_running)
     }) {
         return Err(format!("PostgreSQL {cluster} has not stopped. Its log in /var/log/postgresql says why"));
     }

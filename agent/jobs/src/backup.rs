@@ -168,6 +168,12 @@ impl BackupHere {
         keep.map(|keep| tool::restic::command_for_server(self, &keep))
     }
 
+    /// The files that it saves. Empty if its tool finds them by itself.
+    #[must_use]
+    pub fn paths(&self) -> &[PathBuf] {
+        &self.paths
+    }
+
     /// The PostgreSQL cluster that it saves, as `pg_lsclusters` names it.
     #[must_use]
     pub fn database_name(&self) -> Option<String> {

@@ -46,6 +46,8 @@ pub fn status() -> Status {
             }],
             check: Some(CheckStatus { state: "answers".into(), why: None }),
             copies: Some(CopiesStatus {
+                generation: None,
+                unaware_of_generation: Vec::new(),
                 hosts: vec![
                     CopyStatus {
                         host: "a".into(),

@@ -9,7 +9,7 @@ use crate::{Duration, HostId, Incarnation, WorkloadId};
 
 /// The most hosts that keep a copy of one workload's data.
 pub const MAX_COPIES: usize = 8;
-/// The most accepted losses that a sync set names: the last ones.
+/// The most generations that a sync set names: the last ones.
 pub const MAX_LOSSES: usize = 8;
 /// The most workloads of a cluster whose data is copied.
 pub const MAX_COPIED: usize = 128;
@@ -20,8 +20,8 @@ pub const MAX_NOTICES: usize = 8;
 /// writes it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SyncSet {
-    /// Each loss of writes that an operator or the configuration has accepted, in rising order. The upper half of such a number counts
-    /// them, and the lower half is random.
+    /// The numbers of the last generations of the data, in rising order. A generation begins whenever the data is replaced, or a loss of
+    /// writes is accepted. The upper half of a number counts the generations, and the lower half is random.
     pub losses: Vec<u64, MAX_LOSSES>,
     /// Rises whenever a host takes over the workload.
     pub term: u64,
@@ -60,7 +60,7 @@ impl FromIterator<HostId> for Successors {
 }
 
 impl SyncSet {
-    /// Whether this sync set was written after `other`. An accepted loss counts more than a term.
+    /// Whether this sync set was written after `other`. A generation counts more than a term.
     #[must_use]
     pub fn is_newer(&self, other: &Self) -> bool {
         if self.losses == other.losses {
@@ -70,8 +70,8 @@ impl SyncSet {
         }
     }
 
-    /// Whether this sync set knows every accepted loss that `other` names. If neither sync set knows all losses of the other, two hosts
-    /// have written apart from each other, each after a loss was accepted there. Then only an operator can choose.
+    /// Whether this sync set belongs to the generation of `other`, or to one that descends from it. If neither descends from the other, two
+    /// hosts have begun a generation independently. Then only an operator can choose.
     #[must_use]
     pub fn knows_losses_of(&self, other: &Self) -> bool {
         let oldest = self.losses.first().filter(|_| self.losses.is_full());
@@ -79,7 +79,28 @@ impl SyncSet {
         other.losses.iter().all(is_known)
     }
 
-    /// The number of a loss that is accepted after all `known` ones.
+    /// Whether this sync set belongs to a later generation that descends from that of `other`.
+    #[must_use]
+    pub fn supersedes(&self, other: &Self) -> bool {
+        self.knows_losses_of(other) && !other.knows_losses_of(self)
+    }
+
+    /// The number of this sync set's generation. `None` for data that has not been replaced since release 0.5 or earlier set it up.
+    #[must_use]
+    pub fn generation(&self) -> Option<u64> {
+        self.losses.last().copied()
+    }
+
+    /// The sync set that a command stores beside the data on `host`, to declare this data the origin of all copies. The agent replaces it
+    /// with the first sync set of a new generation.
+    #[must_use]
+    pub fn origin(host: HostId) -> Self {
+        // No real life has this name.
+        let complete = [Incarnation::new(host, [0; 8])].into_iter().collect();
+        Self { term: 1, complete, ..Self::default() }
+    }
+
+    /// The number of a generation that begins after all `known` ones.
     #[must_use]
     pub fn next_loss(known: impl IntoIterator<Item = u64>, random: u64) -> u64 {
         let last = known.into_iter().max().unwrap_or(0) >> 32;
@@ -136,6 +157,12 @@ pub struct CopyNotice {
     /// The part of this copy in a live migration.
     #[serde(default)]
     pub migration: CopyMigration,
+    /// The program that keeps the copy has not reported yet, so the sender's disk may have a sync set that this notice does not show.
+    #[serde(default)]
+    pub is_unread: bool,
+    /// The sender promises not to count its copy as complete after this time without a quorum (PROTOCOL, "A standby that stays silent").
+    #[serde(default)]
+    pub standby_timeout: Option<Duration>,
 }
 
 /// During a live migration, a guest's disk is open on both hosts (PROTOCOL, "Live migration with copies").

@@ -103,6 +103,8 @@ fn heartbeats() {
         behind: Some(Duration(90_000)),
         in_force: true,
         migration: CopyMigration::None,
+        is_unread: false,
+        standby_timeout: None,
     };
     let copies = Heartbeat { copies: [copy].into_iter().collect(), ..neighbour.clone() };
     let mut successors = copies.clone();
@@ -120,6 +122,9 @@ fn heartbeats() {
         offs: Offs { owed: 0b100, confirmed: 0b1000, voted_ms: 61_000, ..offs.offs },
         ..offs.clone()
     };
+    let mut standby = owed.clone();
+    standby.copies[0].is_unread = true;
+    standby.copies[0].standby_timeout = Some(Duration::secs(30));
     for (heartbeat, text) in [
         (heartbeat(), include_str!("golden/heartbeat.hex")),
         (left, include_str!("golden/heartbeat-left.hex")),
@@ -136,6 +141,7 @@ fn heartbeats() {
         (offs, include_str!("golden/heartbeat-offs.hex")),
         (unmanaged, include_str!("golden/heartbeat-unmanaged.hex")),
         (owed, include_str!("golden/heartbeat-owed.hex")),
+        (standby, include_str!("golden/heartbeat-standby.hex")),
     ] {
         let mut out = [0; MAX_DATAGRAM];
         let len = encode_heartbeat(&heartbeat, &mut out).unwrap();

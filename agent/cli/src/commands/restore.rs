@@ -2,6 +2,7 @@
 
 mod devices;
 mod live;
+mod replicated;
 mod unmounts;
 mod volumes;
 

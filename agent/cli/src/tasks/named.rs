@@ -81,6 +81,7 @@ tasks! {
     fn connect(route: &Route) -> () { route.connect() }
     fn save_database_configuration(cluster: &Cluster) -> () { setup::save(cluster) }
     fn prepare_database(cluster: &Cluster, needs: &Needs) -> () { setup::prepare(cluster, needs) }
+    fn discard_replica(cluster: &Cluster, host: &HostId) -> () { setup::discard_replica(cluster, *host) }
     fn restore_database_configuration(cluster: &Cluster) -> () { setup::put_back(cluster) }
     fn start_database(cluster: &Cluster) -> () { setup::start(cluster) }
     fn remove_database_settings(cluster: &Cluster, is_primary: &bool) -> () { setup::remove_settings(cluster, *is_primary) }
@@ -101,7 +102,6 @@ tasks! {
     fn convert_data(upgrade: &Upgrade) -> Option<String> { upgrade.convert(me(upgrade)?) }
     fn analyze_data(cluster: &Cluster) -> () { upgrade::analyze(cluster) }
     fn may_have_writes(upgrade: &Upgrade) -> bool { upgrade.may_have_writes(me(upgrade)?) }
-    fn outdate_old_data(upgrade: &Upgrade) -> () { upgrade.outdate(me(upgrade)?) }
     fn release_upgrade(upgrade: &Upgrade) -> () { upgrade.release() }
     fn remove_upgrade(upgrade: &Upgrade) -> () { upgrade.remove() }
     fn forget_upgrade(upgrade: &Upgrade) -> () { upgrade.forget() }

@@ -46,6 +46,8 @@ pub enum Request {
     PowerDown { within: Duration, reason: String, by: String },
     /// Leave a workload alone for about `length`. `None` ends that.
     Unmanage { workload: WorkloadId, length: Option<Duration>, reason: String, by: String },
+    /// The data on a host supersedes all other copies. Without `on`, it is the host that takes the order.
+    NewGeneration { workload: WorkloadId, on: Option<HostId>, reason: String, by: String },
 }
 
 /// An operator's statement. The shell has read it: it is about that host and its life, made just now, and the signature is good.
@@ -134,6 +136,9 @@ impl Request {
             Self::Kill { workload: id, reason, by } => workload(Verb::Kill, id, given(reason, by)),
             Self::CopyTask { workload: id, on, task, reason, by } => {
                 workload(task.verb(), id, Given { to: *on, ..given(reason, by) })
+            }
+            Self::NewGeneration { workload: id, on, reason, by } => {
+                workload(Verb::NewGeneration, id, Given { to: *on, ..given(reason, by) })
             }
             Self::RebuildCopy { workload: id, on, reason, by } => {
                 workload(Verb::RebuildCopy, id, Given { to: *on, ..given(reason, by) })

@@ -18,6 +18,8 @@ pub struct Postgres {
     pub synchronous_strict: bool,
     /// How long the primary may write nothing before it is killed.
     pub hang_timeout: Duration,
+    /// After this time, a primary with a quorum goes on without a silent standby that is not confirmed off. `None`: it waits.
+    pub standby_timeout: Option<Duration>,
 }
 
 #[derive(Deserialize)]
@@ -27,6 +29,7 @@ pub(crate) struct Raw {
     #[serde(default)]
     synchronous_strict: bool,
     hang_timeout: Option<Text>,
+    standby_timeout: Option<Text>,
 }
 
 /// The oldest version of a supported Debian.
@@ -37,13 +40,15 @@ impl Postgres {
     pub const HANG_TIMEOUT: Duration = Duration::secs(10);
     /// The test write comes once a second, and its login may take 3 s.
     const HANG_TIMEOUT_MIN: Duration = Duration::secs(5);
+    /// When its primary dies, a standby can be without a quorum for some seconds. It must still take over then.
+    const STANDBY_TIMEOUT_MIN: Duration = Duration::secs(10);
 }
 
 impl Kind for Postgres {
     const NAME: &'static str = "postgres";
     const SHORT: Option<&'static str> = Some("cluster");
     const EXAMPLE: &'static str = "{ cluster = \"15/main\", synchronous_strict = true }";
-    const MEANING: &'static str = "a PostgreSQL cluster, as `pg_lsclusters` lists it. Each host in `hosts` keeps a replica of the data. The database accepts writes on the host that runs the workload. With `synchronous_strict = true`, writes wait whenever no standby is in sync. A primary that can write nothing for `hang_timeout` (by default 10s, at least 5s) is killed, and starts again";
+    const MEANING: &'static str = "a PostgreSQL cluster, as `pg_lsclusters` lists it. Each host in `hosts` keeps a replica of the data. The database accepts writes on the host that runs the workload. With `synchronous_strict = true`, writes wait whenever no standby is in sync. A primary that can write nothing for `hang_timeout` (by default 10s, at least 5s) is killed, and starts again. With `standby_timeout` (at least 10s), a primary with a quorum goes on after this time without a silent standby that cannot be confirmed off";
     /// A database that recovers after a crash needs minutes.
     const TIME_OUTS: [Option<Duration>; 2] = [Some(Duration::secs(300)), Some(Duration::secs(60))];
 
@@ -55,6 +60,7 @@ impl Kind for Postgres {
             let what = format!("a `hang_timeout` of {hang_timeout} would kill a database that is only busy");
             return Err(source.error(text.span(), what, "write at least \"5s\""));
         }
+        let standby_timeout = read_standby_timeout(raw.standby_timeout.as_ref(), source)?;
         let written = raw.cluster.get_ref();
         let parts = written.split_once('/').and_then(|(version, name)| Some((version.parse().ok()?, name)));
         let is_name = |name: &str| {
@@ -68,6 +74,7 @@ impl Kind for Postgres {
                 name: name.to_owned(),
                 synchronous_strict: raw.synchronous_strict,
                 hang_timeout,
+                standby_timeout,
             }),
             Some((version, name)) if is_name(name) => {
                 let what =
@@ -108,4 +115,15 @@ impl Kind for Postgres {
             end: format!("systemctl disable --now '{unit}'"),
         })
     }
+}
+
+fn read_standby_timeout(text: Option<&Text>, source: &Source<'_>) -> Result<Option<Duration>, ConfigError> {
+    let Some(text) = text else { return Ok(None) };
+    let timeout = source.duration(text)?;
+    if timeout < Postgres::STANDBY_TIMEOUT_MIN {
+        let what =
+            format!("a `standby_timeout` of {timeout} could keep the standby from an ordinary failover");
+        return Err(source.error(text.span(), what, "write at least \"10s\", or remove the setting"));
+    }
+    Ok(Some(timeout))
 }

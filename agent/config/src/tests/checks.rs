@@ -120,6 +120,21 @@ fn a_check_that_says_too_little_or_too_much_is_refused() {
 }
 
 #[test]
+fn a_standby_timeout_is_optional_and_at_least_ten_seconds() {
+    let timeout = |setting: &str| {
+        let workload = "[[workload]]\nid = 99\nname = \"shop\"\nhosts = [\"a\", \"b\"]";
+        let text = format!("{SOUND}\n{workload}\npostgres = {{ cluster = \"15/main\"{setting} }}\n");
+        let cluster = Cluster::parse(&text, "f").map_err(|error| error.to_string())?;
+        let kind = &cluster.workload(WorkloadId(99)).unwrap().parts[0].kind;
+        let crate::PartKind::Postgres(postgres) = kind else { panic!("{kind:?}") };
+        Ok::<_, String>(postgres.standby_timeout)
+    };
+    assert_eq!(timeout(""), Ok(None));
+    assert_eq!(timeout(", standby_timeout = \"10s\""), Ok(Some(Duration::secs(10))));
+    assert!(timeout(", standby_timeout = \"9s\"").unwrap_err().contains("write at least \"10s\""));
+}
+
+#[test]
 fn a_database_has_at_least_five_seconds_before_it_counts_as_hung() {
     let timeout = |setting: &str| {
         let workload = "[[workload]]\nid = 99\nname = \"shop\"\nhosts = [\"a\", \"b\"]";

@@ -80,7 +80,7 @@ impl Drbd {
         let connect = format!("`drbdadm connect --discard-my-data {name}`");
         if keeps_old {
             self.details.problem = Some(format!(
-                "this disk has writes that no other host has, because their loss was accepted. Save them if you need them, and then run {connect}"
+                "this disk has writes that no other host has, because their loss was accepted or a backup was restored. Save them if you need them, and then run {connect}"
             ));
             return Ok(());
         }

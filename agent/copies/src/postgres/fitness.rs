@@ -21,8 +21,8 @@ const IS_PROMOTED_BY_HAND: &str =
     "somebody has promoted PostgreSQL by hand on this host. Its writes wait, and the agent stops it";
 const IS_AHEAD: &str = "it has acknowledged writes that the primary has lost, as after a restore from a snapshot. Save them if you need them, \
     for example with `pg_dump` on this host, and then run `palisade replica rebuild`";
-const AWAITS_RECOVERY: &str = "it has a `recovery.signal`, so it does not follow the primary. To carry out this recovery, stop the workload, \
-    and start it on this host. To drop it, run `palisade replica rebuild`";
+const AWAITS_RECOVERY: &str = "it has a `recovery.signal`, so it does not follow the primary. A recovery runs only on the host of the last \
+    primary. Stop the workload, prepare the recovery there, and start the workload. To drop this one, run `palisade replica rebuild`";
 
 impl Keeper {
     pub(super) fn judge_standby(
@@ -146,7 +146,8 @@ impl Keeper {
     }
 
     fn lost_writes(&self) -> Option<String> {
-        if self.replica.positions.is_ahead {
+        // A superseded replica is about to be set aside, and needs no operator.
+        if self.replica.positions.is_ahead && !matches!(self.link(), Link::Outdated(_)) {
             return Some(IS_AHEAD.to_owned());
         }
         let folder = std::fs::read_to_string(self.server.config.join(LOST_WRITES_FILE)).ok()?;
@@ -171,6 +172,9 @@ impl Keeper {
                     eprintln!("the replica {does}");
                 }
                 does
+            }
+            (Link::Outdated(_), Some(Ok(Lineage::Superseded)), _) => {
+                format!("has to be set aside and rebuilt, because the data on {name} was replaced")
             }
             (_, _, Some(Hold::Paused)) => "its replay is paused".to_owned(),
             (_, _, Some(Hold::Queries)) => "its replay waits for a query".to_owned(),

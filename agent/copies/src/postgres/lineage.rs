@@ -3,10 +3,11 @@
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use palisade_client::copies::COPY_FILE;
 use palisade_core::status::WalPosition;
 use palisade_os::file;
 use palisade_postgres::Lsn;
@@ -16,6 +17,7 @@ use ring::digest::{SHA256, digest};
 use super::positions::Positions;
 use super::remote::Remote;
 use super::server::Server;
+use crate::copy_file::CopyFile;
 use crate::files::at;
 
 /// So much of the last WAL is compared. Each record has a checksum, and names the record before it.
@@ -37,6 +39,8 @@ pub(super) enum Lineage {
     Outdated(&'static str),
     /// SAFE-13: it has writes that the primary has had and lost. Only an operator may discard them.
     Ahead,
+    /// It has such writes, but the primary's data is of a newer generation. So an operator has given them up, and they are set aside.
+    Superseded,
 }
 
 /// Compares a standby that has applied the WAL up to `end` with its primary. An error if the primary has not answered.
@@ -95,7 +99,19 @@ pub(super) fn examine(
             }
         }
     };
-    Ok(if is_lost { Lineage::Ahead } else { Lineage::Outdated(why) })
+    if !is_lost {
+        return Ok(Lineage::Outdated(why));
+    }
+    Ok(if has_newer_generation(server, primary)? { Lineage::Superseded } else { Lineage::Ahead })
+}
+
+fn has_newer_generation(server: &Server, primary: &mut Remote<'_>) -> Result<bool, String> {
+    let text = primary.ask(&format!(
+        "select coalesce(encode(pg_read_binary_file('{COPY_FILE}', 0, 1048576, true), 'escape'), '')"
+    ))?;
+    // A file that cannot be read shows no generation, so the standby keeps its data.
+    let files = serde_json::from_str::<CopyFile>(&text).ok().zip(CopyFile::find(&server.data)?);
+    Ok(files.is_some_and(|(theirs, own)| theirs.sync_set.supersedes(&own.sync_set)))
 }
 
 /// What a primary's history says about a position that it once had.
@@ -151,6 +167,16 @@ pub(super) fn newest_timeline(data: &Path) -> Result<u32, String> {
     let newest = names.iter().filter(|name| is_segment(name)).max();
     let timeline = newest.and_then(|name| u32::from_str_radix(name.get(..8)?, 16).ok());
     timeline.ok_or_else(|| format!("{} has no WAL", data.display()))
+}
+
+/// The history files of timelines of which this data directory has no WAL. A standby has fetched them from another server.
+pub(super) fn foreign_histories(data: &Path) -> Result<Vec<PathBuf>, String> {
+    let folder = data.join("pg_wal");
+    let names = names_in(&folder)?;
+    let Some(newest) = names.iter().filter(|name| is_segment(name)).max() else { return Ok(Vec::new()) };
+    // Both kinds of names begin with the timeline, in eight hexadecimal digits.
+    let is_foreign = |name: &&String| is_history(name) && name.get(..8) > newest.get(..8);
+    Ok(names.iter().filter(is_foreign).map(|name| folder.join(name)).collect())
 }
 
 /// Whether `palisade restore` has made this data, and no promotion has begun a timeline since.
@@ -280,6 +306,19 @@ mod tests {
             let seen = WalPosition { system: String::new(), timeline: 2, lsn: 0x80 };
             assert_eq!(fate(&history, &seen), expected, "{history}");
         }
+    }
+
+    #[test]
+    fn only_a_history_beyond_the_newest_wal_is_foreign() {
+        let data = tempfile::tempdir().unwrap();
+        let wal = data.path().join("pg_wal");
+        fs::create_dir(&wal).unwrap();
+        for name in ["00000002.history", "0000000A.history"] {
+            fs::write(wal.join(name), "").unwrap();
+        }
+        assert_eq!(foreign_histories(data.path()), Ok(Vec::new()), "without WAL, the timeline is unknown");
+        fs::write(wal.join("000000020000000000000007"), "").unwrap();
+        assert_eq!(foreign_histories(data.path()), Ok(vec![wal.join("0000000A.history")]));
     }
 
     #[test]

@@ -17,9 +17,7 @@ impl Keeper {
     pub(super) fn promote(&mut self, agent: &Agent) -> Result<(), String> {
         self.upkeep = None;
         let found = self.found()?;
-        let is_restored = lineage::is_restored(&self.server.data) || self.server.awaits_recovery();
-        let steps =
-            self.replica.promote(found, is_restored, probe::has_room(&self.server).err(), Instant::now());
+        let steps = self.replica.promote(found, probe::has_room(&self.server).err(), Instant::now());
         self.run(steps, agent)?;
         while let Some(phase) = self.phase() {
             let stepped = self.read_phase(&phase, agent).and_then(|reading| {
@@ -47,7 +45,8 @@ impl Keeper {
 
     fn read_phase(&mut self, phase: &Phase, agent: &Agent) -> Result<PromotionReading, String> {
         if let Phase::Asking { .. } = phase {
-            return Ok(PromotionReading::Others(rollback::ask_others(agent)));
+            let generation = self.file()?.sync_set.generation();
+            return Ok(PromotionReading::Others(rollback::ask_others(agent, generation)));
         }
         // The keeper's session may be the only connection that the server allows.
         let session = match &mut self.standby.session {

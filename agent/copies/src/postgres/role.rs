@@ -56,8 +56,6 @@ struct Orders {
     /// The number of that order.
     waits_order: Option<u64>,
     catch_up: Option<(HostId, u64)>,
-    /// The last sync set accepts a loss of writes that the one before it did not accept.
-    accepts_loss: bool,
 }
 
 /// The state of this host when an order arrives.
@@ -66,6 +64,8 @@ pub(super) struct Found {
     pub(super) server: Process,
     /// A scrub has found the data corrupt.
     pub(super) is_corrupt: bool,
+    /// An administrator has prepared a recovery from an archive.
+    pub(super) awaits_recovery: bool,
 }
 
 pub(super) enum Process {
@@ -210,10 +210,14 @@ impl Replica {
     pub(super) fn obey(&mut self, order: CopyOrder, found: Found, now: Instant) -> Vec<Step> {
         match order {
             CopyOrder::Store(sync_set) => {
-                self.orders.accepts_loss =
-                    sync_set.complete.len() == 1 && !found.file.sync_set.knows_losses_of(&sync_set);
+                let mut steps = Vec::new();
+                // SAFE-13: the agent must not start a recovery in the generation of the data that it replaces.
+                if found.awaits_recovery {
+                    steps.push(Step::Report(CopyReport::Replaced));
+                }
                 let file = CopyFile { sync_set: sync_set.clone(), ..found.file };
-                vec![Step::Write(file), Step::Report(CopyReport::Stored(sync_set))]
+                steps.extend([Step::Write(file), Step::Report(CopyReport::Stored(sync_set))]);
+                steps
             }
             CopyOrder::WaitFor { hosts, order } => {
                 self.orders.waits_for = Some(hosts.clone());

@@ -22,15 +22,22 @@ pub(super) const IS_ROLLED_BACK: &str = "it lacks writes that it once had, as af
 /// The name of each other host, with the position that this copy must have.
 pub(super) type Expected = Vec<(String, WalPosition)>;
 
-/// Waits until the reachable hosts have read their WAL.
-pub(super) fn ask_others(agent: &Agent) -> Vec<CopyStatus> {
+/// Whether a copy has older data than this `generation`. An operator has given up its WAL, so it cannot show a rollback.
+pub(super) fn is_superseded(copy: &CopyStatus, generation: Option<u64>) -> bool {
+    // Release 0.5 reports no generation, but a complete copy always has the newest one.
+    !copy.complete && copy.generation < generation
+}
+
+/// Waits until the reachable hosts with data of this generation have read their WAL.
+pub(super) fn ask_others(agent: &Agent, generation: Option<u64>) -> Vec<CopyStatus> {
+    let is_awaited = |copy: &CopyStatus| may_know_more(copy) && !is_superseded(copy, generation);
     let mut others = None;
     wait::within(OTHERS_TIMEOUT, POLL_INTERVAL, || {
         agent.ask_others();
         wait::within(ANSWER_TIMEOUT, LOOK_SOON, || {
             agent.take_others().map(|now| others = Some(now)).is_some()
         });
-        others.as_ref().is_some_and(|others| !others.iter().any(may_know_more))
+        others.as_ref().is_some_and(|others| !others.iter().any(is_awaited))
     });
     others.unwrap_or_default()
 }
@@ -51,7 +58,7 @@ pub(super) fn host_ahead<'a>(expected: &'a Expected, own: &WalPosition) -> Optio
 fn may_know_more(copy: &CopyStatus) -> bool {
     match &copy.server {
         Some(server) => server.is_reading_wal,
-        // A host that has just booted reports an absent copy until its keeper has looked.
+        // With release 0.5, a host that has just booted reports an absent copy until its keeper has looked.
         None => copy.state != CopyRole::Partial,
     }
 }

@@ -4,13 +4,13 @@
 //! and its copy would differ from the new primary's without a trace.
 
 use std::fs::File;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::Duration;
 
 use palisade_core::status::WalPosition;
-use palisade_os::destroy::{NoData, Owner as _};
+use palisade_os::destroy::{NoData, Owner};
 use palisade_os::file;
 use palisade_os::program::{self, TimeLimit};
 use palisade_postgres::State;
@@ -27,6 +27,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// A standby obeys them too.
 const TARGETS: [&str; 4] =
     ["recovery_target_time", "recovery_target_name", "recovery_target_lsn", "recovery_target_xid"];
+
+/// Owns these history files, which describe timelines that the data has never been on.
+struct ForeignHistories(Vec<PathBuf>);
+
+impl Owner for ForeignHistories {
+    fn owns(&self, path: &Path) -> bool {
+        self.0.iter().any(|history| history == path)
+    }
+}
 
 impl Server {
     /// Data that cannot be read counts as that of a standby, whose start shows the fault.
@@ -76,6 +85,22 @@ impl Server {
         NoData.remove(&path).map_err(at(&path))
     }
 
+    /// SAFE-13: a standby fetches the history of restored data as soon as that data runs. At its next start, PostgreSQL would head for that
+    /// timeline, and either fail or leave out its own later WAL. A standby fetches a history again if it needs it.
+    fn remove_foreign_histories(&self) -> Result<(), String> {
+        // Data whose WAL cannot be read does not start, and the start says why.
+        let foreign = ForeignHistories(lineage::foreign_histories(&self.data).unwrap_or_default());
+        // A base backup gets its WAL only during its recovery.
+        if foreign.0.is_empty() || file::exists(&self.data.join("backup_label"))? || self.awaits_recovery() {
+            return Ok(());
+        }
+        for path in &foreign.0 {
+            eprintln!("{} is removed, because this replica has never been on that timeline", path.display());
+            foreign.remove(path).map_err(at(path))?;
+        }
+        Ok(())
+    }
+
     pub(super) fn recovery_signal(&self) -> PathBuf {
         self.data.join("recovery.signal")
     }
@@ -83,6 +108,7 @@ impl Server {
     /// Returns when the process of the server exists. Its settings must not let commits end.
     pub(super) fn start(&self, how: Start, me: HostId) -> Result<(), String> {
         let _unchanged = self.lock()?;
+        self.remove_foreign_histories()?;
         self.remove_idle_signal()?;
         guard::forget_copied_settings(self)?;
         // The command line wins in any case.

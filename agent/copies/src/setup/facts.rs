@@ -2,9 +2,12 @@
 
 use std::path::PathBuf;
 
+use palisade_os::file::exists;
 use palisade_os::program::{self, TimeLimit};
 use palisade_postgres::{Cluster, Error, is_used};
 use serde::{Deserialize, Serialize};
+
+use crate::copy_file::CopyFile;
 
 /// One host's cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,6 +30,10 @@ pub struct DatabaseFacts {
     pub is_used: bool,
     /// Whether its server runs.
     pub runs: bool,
+    /// Whether its data is that of a standby.
+    pub is_standby: bool,
+    /// Whether Palisade has finished making this replica. `None`: the data has no file of Palisade.
+    pub is_finished_replica: Option<bool>,
 }
 
 impl DatabaseFacts {
@@ -42,7 +49,10 @@ impl DatabaseFacts {
         let fault =
             data.clone().err().filter(|error| !matches!(error, Error::NoSuchCluster(_))).map(String::from);
         let data = data.ok();
+        let copy_file = data.as_deref().map(CopyFile::find).transpose()?.flatten();
         Ok(Self {
+            is_standby: data.as_ref().map_or(Ok(false), |data| exists(&data.join("standby.signal")))?,
+            is_finished_replica: copy_file.map(|file| file.is_made),
             version: version.and_then(|version| Some(version.split_whitespace().nth(2)?.to_owned())),
             libc: ask("getconf", "GNU_LIBC_VERSION")?.trim().to_owned(),
             locales: ask("locale", "-a")?.lines().map(str::to_owned).collect(),
@@ -50,9 +60,16 @@ impl DatabaseFacts {
             fault,
             system: data.as_ref().and_then(|data| cluster.control(data).ok()).map(|control| control.system),
             is_used: data.as_deref().map_or(Ok(false), is_used)?,
-            runs: cluster.running().is_some(),
+            runs: cluster.is_running()?,
             data,
         })
+    }
+
+    /// SAFE-13: whether this is an earlier replica of the database on `origin`, which may have writes that `origin` lacks.
+    pub fn is_earlier_replica_of(&self, origin: &Self) -> bool {
+        // A running standby that an administrator has set up has no writes of its own.
+        let is_streaming = self.runs && self.is_standby && origin.runs && !origin.is_standby;
+        self.is_finished_replica.unwrap_or(self.is_used && self.system == origin.system && !is_streaming)
     }
 }
 

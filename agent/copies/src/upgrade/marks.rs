@@ -27,19 +27,14 @@ pub(super) fn mark_upgraded(old: &Path, new: &Path, host: HostId) -> Result<(), 
     file.write(new)
 }
 
-/// Lets a copy count as partial, so that it is made anew.
-pub(super) fn mark_outdated(data: &Path, host: HostId) -> Result<(), String> {
-    mark_empty(data, data, host)
-}
-
 /// Whether a host could start this data.
 pub(super) fn is_usable(data: &Path, host: HostId) -> Result<bool, String> {
     Ok(read(data, host)?.state == CopyState::Usable)
 }
 
-/// Whether the data in `new` may have writes that `old` lacks. A new sync set is on the disk before each start.
+/// Whether the data in `new` may have writes that `old` lacks. A sync set with a new term is on the disk before each start.
 pub(super) fn may_have_writes(old: &Path, new: &Path, host: HostId) -> Result<bool, String> {
-    Ok(is_usable(new, host)? && read(new, host)?.sync_set != read(old, host)?.sync_set)
+    Ok(is_usable(new, host)? && read(new, host)?.sync_set.term != read(old, host)?.sync_set.term)
 }
 
 #[cfg(test)]

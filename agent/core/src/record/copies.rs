@@ -31,6 +31,8 @@ pub enum CopyChange {
     Complete,
     /// The copy is made anew.
     MadeAnew,
+    /// The data on the host supersedes all other copies.
+    NewGeneration,
     /// One of a later version.
     #[serde(other)]
     Other,
@@ -51,6 +53,11 @@ impl Record for Copies {
                 format!("the replica of {workload} on {host} is in sync again. Replicas in sync: {complete}")
             }
             CopyChange::MadeAnew => format!("{host} rebuilds its replica of {workload} from {primary}"),
+            CopyChange::NewGeneration => {
+                format!(
+                    "the data of {workload} on {host} begins a new generation, and supersedes all other replicas"
+                )
+            }
             CopyChange::Other => format!("the replicas of {workload} have changed"),
         }
     }

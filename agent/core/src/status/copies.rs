@@ -28,6 +28,12 @@ pub struct CopiesStatus {
     /// Whether writes wait whenever there is no second copy.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub synchronous_strict: bool,
+    /// The number of the newest generation of the data. Absent if the data has not been replaced since release 0.5 or earlier set it up.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub generation: Option<u64>,
+    /// The members with a copy that do not know this generation yet.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unaware_of_generation: Vec<String>,
 }
 
 /// The copy on one host.
@@ -81,6 +87,9 @@ pub struct CopyStatus {
     /// The process that keeps this copy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keeper: Option<KeeperStatus>,
+    /// The generation of the data on its disk. Only its own host knows.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub generation: Option<u64>,
 }
 
 /// The process that keeps a copy. It goes on when the agent restarts, so it may be of another version.

@@ -86,6 +86,8 @@ fn notice(sync_set: &SyncSet, in_force: bool) -> CopyNotice {
         behind: None,
         in_force,
         migration: CopyMigration::None,
+        is_unread: false,
+        standby_timeout: None,
     }
 }
 

@@ -1,160 +1,13 @@
 //! What people are told about the copies of a workload's data, and the orders that they can give.
 
-use palisade_core::action::{
-    Action, CopyOrder, CopyReport, Request, RequestRefused, RunState, WorkloadAction, WorkloadReport,
-};
-use palisade_core::persisted::{Saved, SavedState};
-use palisade_core::record::{AlarmCode, CopyChange, Event};
+use palisade_core::action::{CopyReport, Request};
+use palisade_core::record::{AlarmCode, CopyChange};
 use palisade_core::status::CopiesStatus;
-use palisade_proto::copies::{CopyNotice, CopyState, SyncSet};
-use palisade_proto::message::Grant;
-use palisade_proto::wire::HEARTBEAT_VERSION;
-use palisade_proto::{Duration, Founding, HostId, Incarnation, Time, WorkloadId};
+use palisade_proto::copies::{CopyState, SyncSet};
+use palisade_proto::{Duration, Incarnation, Time};
 
-use crate::common::{BEGIN, Bench, life, parsed, text};
-
-const SHOP: WorkloadId = WorkloadId(0);
-const WORKLOAD: &str =
-    "[[workload]]\nid = 0\nname = \"shop\"\nhosts = [\"a\", \"b\"]\npostgres = \"15/main\"\n";
-
-fn b() -> Incarnation {
-    life(1, 1)
-}
-
-fn c() -> Incarnation {
-    life(2, 1)
-}
-
-fn sync_set(losses: &[u64], version: u64, by: Incarnation, complete: &[Incarnation]) -> SyncSet {
-    let (losses, complete) = (losses.iter().copied().collect(), complete.iter().copied().collect());
-    SyncSet { losses, term: 2, version, by: Some(by), complete, ..SyncSet::default() }
-}
-
-/// Host a with a copy, in a cluster with b, which has the other copy, and c.
-struct Shop(Bench);
-
-impl Shop {
-    fn new(sync_set: SyncSet) -> Self {
-        Self::of(WORKLOAD, sync_set)
-    }
-
-    fn of(workload: &str, sync_set: SyncSet) -> Self {
-        let cluster = parsed(&(text(3, "", &[]) + workload));
-        let mut saved = Saved::new(0);
-        (saved.admitted, saved.found) = (true, Some(Founding { decider: life(9, 9), epoch: 1 }));
-        let me = Bench::start_unseen(cluster.clone(), SavedState::Found(Box::new(saved.clone())), BEGIN).me();
-        saved.electorate = [b(), c(), me].into_iter().collect();
-        let mut bench = Bench::start_unseen(cluster, SavedState::Found(Box::new(saved)), BEGIN);
-        bench.report(WorkloadReport::Seen(RunState::Stopped));
-        bench.engine.handle_unhealthy_probes(Vec::new(), Time(BEGIN));
-        let mut shop = Self(bench);
-        shop.report(CopyReport::Found { state: CopyState::Usable, sync_set });
-        shop
-    }
-
-    fn report(&mut self, report: CopyReport) {
-        self.0.engine.handle_copy(SHOP, report, Time(self.0.now));
-        self.0.drain();
-    }
-
-    /// Time passes while c speaks, and b too if it has a notice to give. b runs the workload if the notice is in force. All orders about the
-    /// copy on a are carried out.
-    fn live(&mut self, ms: u64, of_b: Option<&CopyNotice>) {
-        let members: &[Incarnation] = if of_b.is_some() { &[b(), c()] } else { &[c()] };
-        for _ in 0..ms / 50 {
-            self.0.wait(50);
-            for member in members {
-                let mut word = self.0.word(*member, self.0.now * 1000, members);
-                word.speaks = HEARTBEAT_VERSION;
-                word.grants = [Grant { to: self.0.me(), seq: self.0.last_seq() }].into_iter().collect();
-                if let Some(notice) = of_b.filter(|_| *member == b()) {
-                    word.copies = [notice.clone()].into_iter().collect();
-                    if notice.in_force {
-                        word.busy.insert(SHOP);
-                    } else {
-                        word.refused.insert(SHOP);
-                    }
-                }
-                self.0.hear(word);
-            }
-            self.carry_out();
-        }
-    }
-
-    fn carry_out(&mut self) {
-        let is_order = |action: &Action| matches!(action, Action::Copy { .. } | Action::Workload { .. });
-        while let Some(at) = self.0.done.iter().position(|(_, action)| is_order(action)) {
-            match self.0.done.remove(at).1 {
-                Action::Copy { order: CopyOrder::Store(sync_set), .. } => {
-                    self.report(CopyReport::Stored(sync_set));
-                }
-                Action::Copy { order: CopyOrder::WaitFor { order, .. }, .. } => {
-                    self.report(CopyReport::Waits(order));
-                }
-                Action::Workload { act: WorkloadAction::Start, .. } => self.0.report(WorkloadReport::Started),
-                Action::Copy { order: CopyOrder::CatchUp { host, order }, .. } => {
-                    self.report(CopyReport::CaughtUp { host, order });
-                }
-                Action::Copy { order: CopyOrder::Rebuild, .. } => self.report(CopyReport::CannotFollow),
-                _ => {}
-            }
-        }
-    }
-
-    /// Time passes while b follows the copy on a.
-    fn follow(&mut self, ms: u64) {
-        self.follow_behind(ms, None);
-    }
-
-    fn follow_behind(&mut self, ms: u64, behind: Option<Duration>) {
-        for _ in 0..ms / 50 {
-            let told = self.0.sent.last().and_then(|told| told.copies.first());
-            let known = told.map(|notice| notice.sync_set.clone());
-            let notice = notice(known.unwrap_or_default(), CopyState::Usable, false);
-            self.live(50, Some(&CopyNotice { behind, ..notice }));
-        }
-    }
-
-    fn copies(&self) -> CopiesStatus {
-        self.0.engine.status(Time(self.0.now)).workloads[0].copies.clone().unwrap()
-    }
-
-    fn alarm(&self, code: AlarmCode) -> Option<String> {
-        let status = self.0.engine.status(Time(self.0.now));
-        status.alarm(code).map(|alarm| alarm.what.to_owned())
-    }
-
-    fn changes(&self) -> Vec<(CopyChange, String)> {
-        let events = self.0.done.iter().filter_map(|(_, action)| match action {
-            Action::Record { event, .. } => match &**event {
-                Event::Copies(copies) => Some((copies.change, copies.host.clone())),
-                _ => None,
-            },
-            _ => None,
-        });
-        events.collect()
-    }
-
-    fn order(&mut self, order: impl FnOnce(String, String) -> Request) -> Result<String, RequestRefused> {
-        let request = order("the disk of b burnt".to_owned(), "root".to_owned());
-        let told = self.0.engine.handle_request(request, Time(self.0.now));
-        self.0.drain();
-        told
-    }
-
-    fn accept_loss(&mut self) -> Result<String, RequestRefused> {
-        self.order(|reason, by| Request::AcceptLoss { workload: SHOP, loss: 7, reason, by })
-    }
-
-    fn rebuild(&mut self, on: Option<u8>) -> Result<String, RequestRefused> {
-        let on = on.and_then(HostId::new);
-        self.order(|reason, by| Request::RebuildCopy { workload: SHOP, on, reason, by })
-    }
-}
-
-fn notice(sync_set: SyncSet, state: CopyState, in_force: bool) -> CopyNotice {
-    CopyNotice { workload: SHOP, sync_set, state, behind: None, in_force, migration: Default::default() }
-}
+use crate::common::life;
+use crate::shop::{SHOP, Shop, WORKLOAD, b, notice, origin, sync_set};
 
 #[test]
 fn safe_13_a_host_says_which_copy_it_waits_for_until_an_operator_accepts_the_loss() {
@@ -200,11 +53,6 @@ fn safe_13_a_host_says_which_copy_it_waits_for_until_an_operator_accepts_the_los
     );
     let refused = shop.rebuild(None).unwrap_err().to_string();
     assert!(refused.starts_with("a runs shop, and the other replicas follow this one"), "{refused}");
-}
-
-/// The data on a was there before it was copied.
-fn origin() -> SyncSet {
-    SyncSet { by: None, ..sync_set(&[], 0, life(0, 0), &[life(0, 0)]) }
 }
 
 #[test]

@@ -5,9 +5,9 @@
 use palisade_proto::mutant::{Mutant, break_rule};
 
 use crate::{
-    adoption, budget, copies, disturbances, drills, last_run, migration, neighbours,
+    adoption, budget, copies, disturbances, drills, generations, last_run, migration, neighbours,
     orders_under_way as offs, outside, owed_power, power, power_down, quorum, readings, restarts, sites,
-    split_brain, voters, without_quorum,
+    split_brain, standby_timeout, voters, without_quorum,
 };
 
 #[test]
@@ -93,6 +93,12 @@ fn a_broken_rule_fails_its_test() {
             }
             Mutant::CopyRestartForgets | Mutant::CopyMembersStore => {
                 copies::safe_13_a_restarted_agent_knows_that_its_copy_was_left_out
+            }
+            Mutant::OldGenerationTakesOver => {
+                generations::safe_13_a_life_of_an_older_generation_does_not_take_over
+            }
+            Mutant::StandbyUnpromised => {
+                standby_timeout::safe_13_a_primary_goes_on_only_without_a_standby_that_has_promised
             }
             Mutant::CopySuccessorUnheard => copies::safe_13_a_successor_is_removed_only_when_it_is_heard,
             Mutant::CopyOldNoticeCounts => copies::safe_13_a_notice_that_has_changed_since_decides_nothing,

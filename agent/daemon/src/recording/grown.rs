@@ -18,9 +18,11 @@ pub(super) const OLDEST: u32 = 15;
 const GROWN: &[(u32, &str, usize)] = &[
     (30, "Absence", 6),
     (30, "Cold", 13),
+    (30, "CopyNotice", 6),
     (30, "Departure", 3),
     (30, "DeviceAttempt", 12),
     (30, "Fences", 15),
+    (30, "LocalCopy", 25),
     (30, "LostHosts", 12),
     (30, "OwnOff", 7),
     (30, "PlannedDevice", 7),

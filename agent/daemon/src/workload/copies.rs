@@ -69,7 +69,8 @@ impl Copied {
     }
 
     fn with_own_keeper(self) -> Driver {
-        self.link.is_kept_by(Keeper::Own(self.keeper.clone()));
+        let configuration = self.start_conf.as_ref().map(|path| path.with_file_name("postgresql.conf"));
+        self.link.is_kept_by(Keeper::Own(self.keeper.clone(), configuration));
         Driver::from(self)
     }
 }

@@ -168,8 +168,7 @@ impl Database {
             let now = crate::time::shown(SystemTime::now());
             write_as_postgres(&history, &format!("{}{RESTORED_AT}{now}\n", text.trim_end()))?;
         }
-        // SAFE-13: the file says which hosts have taken over when, and that has not changed. The other copies cannot follow the restored data,
-        // so they are left out before a write is acknowledged.
+        // SAFE-13: the file describes this host's part in the replication, so the one in the backup is outdated.
         let (from, to) = (live.join(COPY_FILE), staged.join(COPY_FILE));
         if file::exists(&from)? {
             write_as_postgres(&to, &fs::read_to_string(&from).map_err(at(&from))?)?;

@@ -109,7 +109,10 @@ fn many(from: u64, to: u64, plot: Option<Plot>, wanted: &(impl Fn(&Setup) -> boo
         began.elapsed().as_secs_f64()
     );
     println!("{:?}", tally.forecasts);
-    if matches!(plot, Some(Plot::Copies | Plot::Disks | Plot::CopiedGuests)) {
+    if matches!(
+        plot,
+        Some(Plot::Copies | Plot::Disks | Plot::CopiedGuests | Plot::Generations | Plot::SilentStandby)
+    ) {
         println!("{:?}", tally.copies);
     }
     tally.failed.keys().take(MAX_TOLD).for_each(|seed| tell_shrunk(History { seed: *seed, plot }));

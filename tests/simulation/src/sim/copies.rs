@@ -1,13 +1,17 @@
 //! A database whose data several hosts copy, its clients, and two rules: D1, a primary never lacks an acknowledged write (SAFE-13), and D2,
-//! there are never two primaries.
+//! there are never two primaries. `generations` has the operator's commands that replace the data.
 
+mod acknowledged;
 mod disks;
+mod generations;
 mod migration;
 mod replication;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+pub use generations::Replacement;
 use palisade_core::action::{CopyOrder, CopyReport, Request};
+use palisade_core::record::AlarmCode;
 use palisade_proto::copies::{CopyState, SyncSet};
 use palisade_proto::{HostId, Incarnation, WorkloadId};
 
@@ -41,6 +45,8 @@ struct Copy {
     remade_by: Option<u64>,
     /// The standby's program has reported that it cannot follow the primary.
     asks_to_reinitialise: bool,
+    /// An operator wants the copy made anew, so it follows no primary until then.
+    is_given_up: bool,
     /// The primary that the standby's program was told to follow.
     follows: Option<usize>,
     /// The boot in which a guest that arrives can open the standby.
@@ -94,6 +100,7 @@ pub(super) struct Database {
     lost_for_good: Option<usize>,
     /// When the primary was lost for good.
     lost_at: Option<Micros>,
+    generations: generations::Generations,
     events: CopyEvents,
 }
 
@@ -116,6 +123,12 @@ pub struct CopyEvents {
     pub losses: u64,
     /// Losses that the configuration accepted.
     pub allowed_losses: u64,
+    /// Restores, rollbacks and setups that were completed.
+    pub replacements: u64,
+    /// A host that had missed a generation started alone with older data.
+    pub lone_starts: u64,
+    /// A primary went on without a living standby that did not know of it.
+    pub timeouts: u64,
     /// Hosts that were lost for good at the end, and how many of them were the primary.
     pub lost_hosts: u64,
     /// See above.
@@ -136,6 +149,9 @@ impl CopyEvents {
         self.writes += other.writes;
         self.losses += other.losses;
         self.allowed_losses += other.allowed_losses;
+        self.replacements += other.replacements;
+        self.lone_starts += other.lone_starts;
+        self.timeouts += other.timeouts;
         self.lost_hosts += other.lost_hosts;
         self.lost_primaries += other.lost_primaries;
         self.pause += other.pause;
@@ -162,6 +178,7 @@ impl Database {
             catching_up: None,
             remade_by: None,
             asks_to_reinitialise: false,
+            is_given_up: false,
             follows: None,
             open_in: None,
             orders: VecDeque::new(),
@@ -184,6 +201,7 @@ impl Database {
             last_acknowledged: 0,
             lost_for_good: rng.chance(600).then(|| rng.index(setup.hosts)),
             lost_at: None,
+            generations: generations::Generations::default(),
             events: CopyEvents::default(),
         })
     }
@@ -208,6 +226,9 @@ impl World {
             return;
         };
         let found = CopyReport::Found { state: copy.state, sync_set: copy.sync_set.clone() };
+        if self.setup.has_late_keepers && self.rng.chance(400) {
+            return self.report_copy(host, found, ms(8000));
+        }
         for report in self.is_copy_open(host).then_some(CopyReport::Opened).into_iter().chain([found]) {
             self.with_engine(host, |engine, now| engine.handle_copy(DATA, report, now));
         }
@@ -215,6 +236,8 @@ impl World {
 
     pub(super) fn copy_order(&mut self, host: usize, order: CopyOrder) {
         self.trace(|| format!("{}: copy: {}", NAMES[host], in_words(&order)));
+        self.note_generation_out_of_reach();
+        self.count_timeouts(host, &order);
         self.lose_power_amid_orders(host);
         let longest = if self.rng.chance(50) { ms(1500) } else { ms(3) };
         let at = self.now + self.rng.range(200, longest);
@@ -282,7 +305,7 @@ impl World {
                 Some(CopyReport::Stored(sync_set))
             }
             CopyOrder::WaitFor { hosts, order } => {
-                copy.open_in = None;
+                (copy.open_in, copy.is_given_up) = (None, false);
                 copy.waits_for = hosts.iter().map(|host| host.index()).collect();
                 Some(CopyReport::Waits(order))
             }
@@ -294,15 +317,19 @@ impl World {
                 copy.follows = None;
                 None
             }
+            CopyOrder::Rebuild => {
+                copy.is_given_up = true;
+                None
+            }
             // No operator wants that here.
-            CopyOrder::Rebuild | CopyOrder::Task(_) | CopyOrder::Open => None,
+            CopyOrder::Task(_) | CopyOrder::Open => None,
             CopyOrder::Reinitialise { .. } if !is_alive => None,
             CopyOrder::Reinitialise { from: primary, .. } => {
                 copy.follows = Some(primary.index());
                 if !std::mem::take(&mut copy.asks_to_reinitialise) {
                     return None;
                 }
-                (copy.state, copy.failure) = (CopyState::Partial, None);
+                (copy.state, copy.failure, copy.is_given_up) = (CopyState::Partial, None, false);
                 // The file beside the data is replaced with the data.
                 copy.sync_set = SyncSet::default();
                 copy.remade_by = Some(process);
@@ -357,9 +384,9 @@ impl World {
         let Some(database) = &self.database else { return };
         if let Some(primary) = (0..database.copies.len()).find(|host| self.is_primary(*host)) {
             let own = &database.copies[primary].sync_set;
-            let is_apart =
-                |copy: &Copy| !copy.sync_set.knows_losses_of(own) && !own.knows_losses_of(&copy.sync_set);
-            if self.copies_that_may_run().any(|(_, copy)| is_apart(copy)) {
+            let is_apart = |copy: &Copy| !own.knows_losses_of(&copy.sync_set);
+            if self.has_diverged_alarm(primary) || self.copies_that_may_run().any(|(_, copy)| is_apart(copy))
+            {
                 self.operator_desires(primary, usize::from(DATA.0), false);
             } else if database.copies[primary].runs_without_disk() {
                 // The other host may be drained, or the workload may have failed there too often.
@@ -371,7 +398,13 @@ impl World {
         }
         let longest = self.copies_that_may_run().max_by_key(|(_, copy)| copy.writes.len());
         match longest.map(|(host, _)| host) {
-            Some(host) => self.operator_accepts_loss(host),
+            Some(host) => {
+                let is_accepted = self.operator_accepts_loss(host);
+                if !is_accepted && self.has_diverged_alarm(host) {
+                    // The agent has named another host whose copy is in sync.
+                    let _ = (0..self.setup.copies).any(|other| self.operator_accepts_loss(other));
+                }
+            }
             // The host with the only usable copy is named again.
             None if self.setup.removed.take().is_some() => self.change_configuration(),
             None => {}
@@ -385,7 +418,18 @@ impl World {
         copies.filter(move |(host, copy)| copy.state == CopyState::Usable && may_run(*host))
     }
 
-    fn operator_accepts_loss(&mut self, host: usize) {
+    fn has_diverged_alarm(&self, host: usize) -> bool {
+        let machine = &self.machines[host];
+        let status =
+            machine.process.as_ref().map(|process| process.engine.status(machine.clock.time(self.now)));
+        status.is_some_and(|status| status.alarm(AlarmCode::CopiesDiverged).is_some())
+    }
+
+    /// Returns whether the agent has accepted the order.
+    pub(super) fn operator_accepts_loss(&mut self, host: usize) -> bool {
+        if self.machines[host].frozen {
+            return false;
+        }
         let loss = self.rng.next_u64();
         let mut answer = None;
         if let Some(database) = &mut self.database {
@@ -397,6 +441,7 @@ impl World {
             answer = Some(engine.handle_request(order, now));
         });
         self.trace(|| format!("{}: an operator accepts a loss: {answer:?}", NAMES[host]));
+        answer.is_some_and(|answer| answer.is_ok())
     }
 
     pub(super) fn has_no_primary(&self) -> bool {
@@ -413,61 +458,6 @@ impl World {
             database.copies.iter_mut().for_each(|copy| copy.reported = None);
         }
         self.check_copies();
-    }
-
-    /// Checks D1 and D2.
-    pub(super) fn check_copies(&mut self) {
-        let Some(database) = &self.database else { return };
-        let primaries: Vec<usize> =
-            (0..database.copies.len()).filter(|host| self.is_primary(*host)).collect();
-        if let [one, other, ..] = primaries[..] {
-            return self.fail(format!("D2: {} and {} are primary", NAMES[one], NAMES[other]));
-        }
-        let Some(primary) = primaries.first().copied() else { return };
-        self.take_accepted_losses(primary);
-        let Some(database) = &self.database else { return };
-        let (copy, name) = (&database.copies[primary], NAMES[primary]);
-        if copy.state != CopyState::Usable && !copy.runs_without_disk() {
-            return self.fail(format!("D1: {name} is primary with a copy that is not usable"));
-        }
-        if !copy.writes.starts_with(&database.acknowledged) {
-            let lacks = database.acknowledged.iter().filter(|write| !copy.writes.contains(write)).count();
-            let all = database.acknowledged.len();
-            self.fail(format!("D1: {name} is primary and lacks {lacks} of {all} acknowledged writes"));
-        }
-    }
-
-    /// Clients know that these writes are lost.
-    fn take_accepted_losses(&mut self, primary: usize) {
-        let max_loss = ms(self.setup.max_loss);
-        let is_wild = self.setup.wild;
-        let Some(database) = &mut self.database else { return };
-        let copy = &database.copies[primary];
-        let new: Vec<u64> =
-            copy.sync_set.losses.iter().copied().filter(|loss| !database.losses.contains(loss)).collect();
-        if new.is_empty() {
-            return;
-        }
-        let pairs = copy.writes.iter().zip(&database.acknowledged);
-        let common = pairs.take_while(|(one, other)| one == other).count();
-        let oldest = database.acknowledged.get(common).and_then(|write| database.written.get(write)).copied();
-        let by_operator = new.iter().any(|loss| database.accepted.contains(&(*loss as u32)));
-        database.losses.extend(new);
-        database.events.losses += 1;
-        database.acknowledged.truncate(common);
-        if by_operator {
-            return;
-        }
-        database.events.allowed_losses += 1;
-        // Clocks differ a little.
-        let bound = max_loss + max_loss / 50 + ms(5);
-        if let Some(oldest) = oldest.filter(|oldest| !is_wild && oldest + bound < database.primary_at) {
-            let lost = (database.primary_at - oldest) / 1000;
-            self.fail(format!(
-                "D1: writes of {lost} ms are lost, and the configuration accepts {}",
-                max_loss / 1000
-            ));
-        }
     }
 
     /// The configuration no longer names this host for the workload.
@@ -558,7 +548,7 @@ impl World {
                 false => counts(*host),
             }
         };
-        let lacking = living.into_iter().find(|host| !is_sound(host));
+        let lacking = living.into_iter().find(|host| !is_sound(host) || database.copies[*host].is_given_up);
         lacking.map(|host| format!("the copy of {} does not count", NAMES[host]))
     }
 }

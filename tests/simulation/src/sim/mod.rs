@@ -46,7 +46,7 @@ mod world;
 
 pub use chassis::Chassis;
 pub use clock::{Clock, Micros, ms};
-pub use copies::CopyEvents;
+pub use copies::{CopyEvents, Replacement};
 pub use faults::{BmcMode, Fault, Timeline, Weather};
 pub use forecast::Forecasts;
 pub use plots::Plot;
@@ -117,6 +117,13 @@ fn world(history: History, happens: impl Fn(usize) -> bool, tracing: bool) -> Wo
     let (setup, mut rng) = draw_cluster(history);
     let setup = match history.plot {
         Some(Plot::Copies) => setup.with_copies(&rng),
+        Some(Plot::Generations) => {
+            let standby_timeout = if history.seed.is_multiple_of(2) && !setup.wild { 10_000 } else { 0 };
+            Setup { has_late_keepers: true, standby_timeout, ..setup.with_copies(&rng) }
+        }
+        Some(Plot::SilentStandby) => {
+            Setup { standby_timeout: 10_000, copied_every: None, ..setup.with_copies(&rng) }
+        }
         Some(Plot::Disks) => Setup { copies: 2, max_loss: 0, copied_every: None, ..setup.with_copies(&rng) },
         Some(Plot::CopiedGuests) => Setup {
             guests: true,

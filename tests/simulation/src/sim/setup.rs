@@ -126,6 +126,10 @@ pub struct Setup {
     pub max_loss: u64,
     /// In ms: the data is copied now and then, and no write waits for that.
     pub copied_every: Option<u64>,
+    /// In ms: the primary goes on without a silent standby after this time. 0: it waits for a proof.
+    pub standby_timeout: u64,
+    /// The first report of the program that keeps a copy may take seconds.
+    pub has_late_keepers: bool,
     /// The configuration no longer names this host for the workload whose data is copied.
     pub removed: Option<usize>,
     /// The hosts stand at two sites.
@@ -175,6 +179,8 @@ impl Setup {
             copies: 0,
             max_loss: 0,
             copied_every: None,
+            standby_timeout: 0,
+            has_late_keepers: false,
             removed: None,
             sites: None,
             constraints: Vec::new(),
@@ -254,6 +260,8 @@ impl Setup {
             copies: 0,
             max_loss: 0,
             copied_every: None,
+            standby_timeout: 0,
+            has_late_keepers: false,
             removed: None,
             sites: None,
             constraints: Vec::new(),
@@ -423,6 +431,12 @@ impl Setup {
                 true if self.guests => {
                     format!(
                         "parts = [ {{ drbd = \"w{id}\" }}, {{ libvirt = {{ domain = \"w{id}\", migrate = true }} }} ]"
+                    )
+                }
+                true if self.standby_timeout > 0 => {
+                    format!(
+                        "postgres = {{ cluster = \"15/main\", standby_timeout = {} }}",
+                        ms(self.standby_timeout)
                     )
                 }
                 true => "postgres = \"15/main\"".to_owned(),

@@ -21,6 +21,9 @@ pub(super) type AllSuccessors = Vec<Successors, MAX_NOTICES>;
 /// flags of a migration, and its successors may all be empty.
 pub(super) type Ages<'a> = (&'a [u8], Vec<u8, MAX_COPIED>);
 
+/// What version 14 adds to each notice: whether the copy is unread, and the standby's timeout in milliseconds.
+pub(super) type Standbys = Vec<(bool, Option<u64>), MAX_NOTICES>;
+
 const IN_FORCE: u8 = 1;
 const INVITES: u8 = 2;
 const OPEN: u8 = 4;
@@ -75,6 +78,17 @@ pub(super) fn has_successors(all: &AllSuccessors) -> bool {
     all.iter().any(|successors| *successors != Successors::default())
 }
 
+/// The fields of version 14 for the first `count` notices. Empty if no notice needs them.
+pub(super) fn standbys(heartbeat: &Heartbeat, count: usize) -> Standbys {
+    let fields = |notice: &CopyNotice| (notice.is_unread, notice.standby_timeout.map(|timeout| timeout.0));
+    let all: Standbys = heartbeat.copies.iter().take(count).map(fields).collect();
+    if needs_version_14(&all) { all } else { Standbys::new() }
+}
+
+fn needs_version_14(standbys: &Standbys) -> bool {
+    standbys.iter().any(|(is_unread, timeout)| *is_unread || timeout.is_some())
+}
+
 pub(super) fn has_migration(notices: &Copies) -> bool {
     notices.iter().any(|notice| notice.flags & (INVITES | OPEN) != 0)
 }
@@ -100,8 +114,12 @@ pub(super) fn read_ages(
 pub(super) fn read_copies(
     notices: &Copies,
     successors: Option<&AllSuccessors>,
+    standbys: Option<&Standbys>,
     may_migrate: bool,
 ) -> Result<Vec<CopyNotice, MAX_NOTICES>, DecodeError> {
+    if standbys.is_some_and(|all| all.len() != notices.len() || !needs_version_14(all)) {
+        return Err(DecodeError::StandbysCount);
+    }
     if successors.is_some_and(|all| all.len() != notices.len()) {
         return Err(DecodeError::SuccessorsCount);
     }
@@ -135,6 +153,7 @@ pub(super) fn read_copies(
             successors: successors.and_then(|all| all.get(at)).copied().unwrap_or_default(),
         };
         let in_force = notice.flags & IN_FORCE != 0;
+        let (is_unread, timeout_ms) = standbys.and_then(|all| all.get(at)).copied().unwrap_or_default();
         // No longer than what it is taken from.
         let _ = copies.push(CopyNotice {
             workload,
@@ -143,6 +162,8 @@ pub(super) fn read_copies(
             behind: notice.behind_ms.map(Duration),
             in_force,
             migration,
+            is_unread,
+            standby_timeout: timeout_ms.map(Duration),
         });
     }
     Ok(copies)

@@ -177,6 +177,8 @@ pub enum DecodeError {
     NoOffs,
     /// Version 12 with nothing new, or with unmanaged workloads that are not in strictly rising order.
     UnmanagedNotRising,
+    /// Version 14 with nothing new, or without one entry for each notice.
+    StandbysCount,
 }
 
 impl fmt::Display for DecodeError {
@@ -247,6 +249,7 @@ impl fmt::Display for DecodeError {
             }
             Self::AgesCount => f.write_str("the ages of the notices in the message do not match its list of copied workloads"),
             Self::UnmanagedNotRising => f.write_str("the unmanaged workloads in a heartbeat of version 12 are missing or not sorted"),
+            Self::StandbysCount => f.write_str("the standby entries in a heartbeat of version 14 are missing, or do not match its notices"),
             Self::NoOffs => f.write_str("a heartbeat of version 11 or 13 must report on orders to power off, but this one does not"),
             Self::FailedProbesNotRising => {
                 f.write_str("the failing probes in the heartbeat are not sorted, or contain a probe twice")

@@ -13,7 +13,7 @@ use palisade_os::wait;
 
 use crate::command::{Ended, Failure, print};
 use crate::files::{CONFIG, configuration};
-use crate::socket;
+use crate::{generation, socket};
 
 /// After the push of a new workload, its keepers have so long to look at their data.
 const KEEPERS_START: Duration = Duration::from_secs(30);
@@ -59,6 +59,7 @@ pub(crate) fn run(options: &Options) -> Ended {
         return Err(Failure::failed(why));
     }
     palisade_copies::declare_origin(part.kind.name(), &data(&part.kind), me.id).map_err(Failure::failed)?;
+    generation::await_origin(name, &me.name, copies.generation)?;
     print(&format!(
         "{} has the first copy of the data of {name}. The other hosts replicate it when the workload runs\n",
         me.name

@@ -40,6 +40,9 @@ pub(crate) struct Options {
     /// A virtual IP for the clients, which moves with the database, such as 10.0.0.50/24.
     #[arg(long, value_name = "ADDRESS/PREFIX")]
     address: Option<String>,
+    /// Go on although another host still has an earlier replica of this database. That replica is set aside, and its writes are given up.
+    #[arg(long)]
+    discard_replicas: bool,
     /// Do not ask for confirmation.
     #[arg(long)]
     yes: bool,
@@ -56,6 +59,13 @@ struct Copies<'a> {
 struct InitialState<'a> {
     own: DatabaseFacts,
     others: Vec<(&'a Host, DatabaseFacts)>,
+}
+
+impl<'a> InitialState<'a> {
+    /// The other hosts that still have an earlier replica of this database.
+    fn earlier_replicas(&self) -> impl Iterator<Item = &'a Host> {
+        self.others.iter().filter(|(_, facts)| facts.is_earlier_replica_of(&self.own)).map(|(host, _)| *host)
+    }
 }
 
 impl<'a> Copies<'a> {
@@ -93,6 +103,12 @@ pub(crate) fn run(options: &Options) -> Ended {
     let origin = checks::check(&copies, &plan, &seen)?;
     let speed = copies.others.first().map(|host| bytes_per_second(&hosts, host)).transpose()?.unwrap_or(1);
     print(&in_words(&plan, &copies, &origin, speed));
+    for host in seen.earlier_replicas() {
+        print(&format!(
+            "warning: the earlier replica on {} is stopped, and set aside beside its data directory. Writes that only it has are given up\n",
+            host.name
+        ));
+    }
     if !options.yes && !terminal::agrees("Type yes to continue: ")? {
         return Err(Failure::failed("nothing was done, because you did not answer yes"));
     }

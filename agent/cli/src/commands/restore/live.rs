@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use palisade_client::jobs::JobFiles;
 use palisade_client::restore::awaits_start;
-use palisade_client::status::{CheckState, CopyRole, HostHealth, RestoredData, WorkloadStatus};
+use palisade_client::status::{CheckState, HostHealth, RestoredData, WorkloadStatus};
 use palisade_client::verdict::unmanaged;
 use palisade_client::{OrderBody, SOCKET};
 use palisade_core::config::{BackupTask, Verb, Workload};
@@ -17,18 +17,20 @@ use palisade_os::host::is_shared;
 use palisade_os::wait;
 
 use super::devices::Devices;
+use super::replicated::ReplicatedData;
 use super::unmounts;
 use super::volumes::LostVolumes;
 use crate::backups::{Backups, for_journal};
 use crate::command::{Failure, print};
 use crate::effect::{Effect, Waiting};
+use crate::generation::NewGeneration;
 use crate::guests::copied::resource_of;
 use crate::{orders, socket};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A service has answered by then, or the agent has given up on it.
 const ANSWERS: Duration = Duration::from_secs(600);
-/// The program that keeps a copy looks at its data every second, and the one that keeps guests every 5 s.
+/// The program that keeps guests looks at them every 5 s.
 const NOTICED: Duration = Duration::from_secs(30);
 /// Without a `check`, a service that cannot read its data has to end within this time to be noticed.
 const SUCCESS_DELAY: Duration = Duration::from_secs(3);
@@ -135,11 +137,19 @@ impl<'a> LiveWorkload<'a> {
         run.step("stopping the workload, and exchanging its data");
         let make_volumes =
             |()| lost.map_or(Ok(()), |lost| lost.make(&self.backups.host, &self.workload.name));
-        let replaced = match self
-            .stop()
-            .and_then(make_volumes)
-            .map(|()| restore.put_in_place(run, || self.declare_origin()))
-        {
+        let data = ReplicatedData::of(self.backups, self.backup, self.workload)
+            .filter(|data| data.is_replaced_by(restore));
+        let mut generation = None;
+        let mut put_in_place = |()| {
+            let saved_file = data.as_ref().map(ReplicatedData::save_copy_file).transpose()?.flatten();
+            Ok(restore.put_in_place(run, || {
+                let Some(data) = &data else { return Ok(()) };
+                data.mark_restored(saved_file.as_ref(), self.is_origin)?;
+                generation = Some(self.begin_generation().map_err(|failure| failure.message)?);
+                Ok(())
+            }))
+        };
+        let replaced = match self.stop().and_then(make_volumes).and_then(&mut put_in_place) {
             Ok(Ok(in_place)) => Ok(in_place),
             Ok(Err(NotInPlace::AsBefore(why))) => Err(Failure::failed(why)),
             Ok(Err(NotInPlace::HalfDone(why))) => return Err(self.stays_stopped(&why)),
@@ -147,6 +157,7 @@ impl<'a> LiveWorkload<'a> {
         };
         let mut devices = None;
         let answered = replaced.as_ref().map_or(Ok(()), |_| {
+            generation.map_or(Ok(()), NewGeneration::await_stored)?;
             let devices = devices.insert(Devices::use_next(restore, self.workload).map_err(Failure::failed)?);
             if self.keep_start_here()? || (devices.has_disks() && resource_of(self.workload).is_none()) {
                 self.await_only_here();
@@ -171,12 +182,19 @@ impl<'a> LiveWorkload<'a> {
                 eprintln!("{}. Bringing the previous data back", failure.message);
                 self.stop()?;
                 self.free_start();
+                // The other replicas may have the restored data by now.
+                let generation = data.as_ref().map(|_| self.begin_generation()).transpose();
+                let generation = generation.map_err(|failure| self.stays_stopped(&failure.message))?;
                 devices.map_or(Ok(()), Devices::take_back).map_err(|why| self.stays_stopped(&why))?;
                 for written in in_place.take_back(run).map_err(|why| self.stays_stopped(&why))? {
                     eprintln!(
                         "The restored files that the workload has changed are kept as {}",
                         written.display()
                     );
+                }
+                // Before the restore of an origin, this host may have had no usable data.
+                if let Some(generation) = generation.filter(|_| !self.is_origin) {
+                    generation.await_stored().map_err(|failure| self.stays_stopped(&failure.message))?;
                 }
                 failure
             }
@@ -229,14 +247,8 @@ impl<'a> LiveWorkload<'a> {
         Waiting::default().until(Effect::Stopped(&self.workload.name)).map(drop)
     }
 
-    fn declare_origin(&self) -> Result<(), String> {
-        let me = self.backups.cluster.host_named(&self.backups.host);
-        let database = self.backup.database_name().map(|database| ("postgres", database));
-        let data = database.or_else(|| Some(("drbd", resource_of(self.workload)?.to_owned())));
-        match (data.filter(|_| self.is_origin), me) {
-            (Some((kind, name)), Some(me)) => palisade_copies::declare_origin(kind, &name, me.id),
-            (None, _) | (_, None) => Ok(()),
-        }
+    fn begin_generation(&self) -> Result<NewGeneration<'a>, Failure> {
+        NewGeneration::begin(&self.workload.name, &self.backups.host, &self.reason)
     }
 
     /// Keeps the other hosts from starting a service, if the cluster might prefer one of them. They have the restored files only if these
@@ -310,16 +322,6 @@ impl<'a> LiveWorkload<'a> {
     /// Starts the workload, and waits until its `check` has passed.
     fn start_and_ask(&self, restore: &Restore<'_>) -> Result<(), Failure> {
         let (name, here) = (&self.workload.name, &self.backups.host);
-        if self.is_origin {
-            let is_noticed = |state: WorkloadStatus| {
-                state
-                    .copies
-                    .is_some_and(|copies| copies.of(here).is_some_and(|own| own.state == CopyRole::Standby))
-            };
-            wait::within(NOTICED, POLL_INTERVAL, || self.state().is_ok_and(is_noticed));
-            // The agents may remember copies that are gone. If they do not, they reject this order.
-            drop(self.order(Verb::AcceptLoss));
-        }
         let failed_before = self.state()?.last_failure;
         self.order(Verb::Start)?;
         Waiting::FOR_START.until(Effect::Runs(name))?;
@@ -400,8 +402,7 @@ fn lost_volumes(
 /// Whether the data may be replaced on this host. Returns whether it becomes the origin of all copies.
 fn check_host(backups: &Backups, backup: &BackupHere, state: &WorkloadStatus) -> Result<bool, Failure> {
     let workload = backup.settings.workload.and_then(|id| backups.cluster.workload(id));
-    let is_copied_guest = workload.and_then(resource_of).is_some();
-    let is_copied = backup.database_name().is_some() || is_copied_guest;
+    let is_copied = workload.is_some_and(|workload| ReplicatedData::of(backups, backup, workload).is_some());
     match unmanaged(state).map_or_else(|| state.restored_on(&backups.host, is_copied), Err) {
         Ok(data) => Ok(data == RestoredData::Origin),
         Err(why) => Err(Failure::failed(format!(

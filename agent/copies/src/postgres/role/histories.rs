@@ -1,8 +1,9 @@
-//! Seeded histories of two hosts, in which the keeper is killed between any two steps, hosts lose their power, and a primary is restored from
-//! a snapshot. The roles are the real ones. PostgreSQL, the disks and the agents are fakes.
+//! Seeded histories of two hosts, in which the keeper is killed between any two steps, hosts lose their power, a primary is restored from
+//! a snapshot, and an operator replaces the data. The roles are the real ones. PostgreSQL, the disks and the agents are fakes.
 
 mod agent;
 mod keeper;
+mod operator;
 mod server;
 
 use std::collections::BTreeSet;
@@ -16,7 +17,7 @@ use self::keeper::FakeKeeper;
 use self::server::{Disk, FakeServer, Record};
 use crate::copy_file::CopyFile;
 
-/// `PALISADE_HISTORIES=0..10000` chooses others, as the system test `keeper-histories` does.
+/// `PALISADE_HISTORIES=0..100000` chooses others, as the system test `keeper-histories` does.
 const SEEDS: Range<u64> = 0..1000;
 const FAULTS: usize = 8;
 /// The turns in which a cluster gets well again.
@@ -43,8 +44,14 @@ struct World {
     number: u32,
     acknowledged: BTreeSet<u32>,
     was_rolled_back: bool,
+    /// An operator has ordered a rebuild.
+    was_rebuilt: bool,
     /// The positions that a step waits for are written only some time later.
     has_lazy_disks: bool,
+    /// A host has rebooted at the end of a rebuild, and has not learned of which generation its data is. It keeps that data with an alarm.
+    has_undated_replica: bool,
+    /// New data begins no generation, as in release 0.5.
+    ignores_generations: bool,
     /// What has happened, for the message of a failure.
     story: Option<Vec<String>>,
 }
@@ -64,7 +71,10 @@ impl World {
             number: 0,
             acknowledged: BTreeSet::new(),
             was_rolled_back: false,
+            was_rebuilt: false,
             has_lazy_disks: false,
+            has_undated_replica: false,
+            ignores_generations: false,
             story: None,
         };
         world.hosts[0].disk = Disk::origin(CopyFile::origin(host_id(0)));
@@ -90,6 +100,9 @@ impl World {
     }
 
     fn boot(&mut self, at: usize) {
+        if self.has_missed_generation(at) {
+            self.boot(1 - at);
+        }
         if self.hosts[at].agent.is_none() {
             self.hosts[at].agent = Some(FakeAgent::new(host_id(at), self.next_number()));
         }
@@ -98,12 +111,16 @@ impl World {
     fn cut_power(&mut self, at: usize) {
         let host = &mut self.hosts[at];
         (host.server, host.keeper, host.agent) = (None, None, None);
+        if self.has_missed_generation(1 - at) {
+            self.cut_power(1 - at);
+        }
     }
 
     /// Each part of one host may do one thing.
     fn turn(&mut self) -> Outcome {
         let at = self.below(2);
         self.now += Duration::from_millis(60);
+        self.note_undated_replica(at);
         self.run_agent(at);
         self.run_keeper(at)?;
         self.run_server(0)?;
@@ -111,7 +128,7 @@ impl World {
     }
 
     fn fault(&mut self) {
-        let (at, kind) = (self.below(2), self.below(12));
+        let (at, kind) = (self.below(2), self.below(17));
         let was_primary = self.hosts[at].disk.is_of_primary();
         self.tell(at, || format!("FAULT {kind}"));
         match kind {
@@ -121,6 +138,10 @@ impl World {
             6 => (0..2).for_each(|at| self.cut_power(at)),
             7 => self.hosts[at].agent.iter_mut().for_each(FakeAgent::stop_workload),
             8 | 9 => self.hosts[at].snapshot = Some((self.hosts[at].disk.clone(), self.acknowledged.clone())),
+            12 | 13 => self.restore(at),
+            14 => self.set_up(at),
+            15 => self.accept_loss(at),
+            16 => self.order_rebuild(at),
             // A standby that is rolled back loses nothing that its primary lacks.
             _ if !was_primary => {}
             _ => {
@@ -151,8 +172,12 @@ impl World {
         }
         (0..2).for_each(|at| self.boot(at));
         // Only an operator ends the wait of a replica that is ahead.
-        for _ in 0..if self.was_rolled_back { CALM_TURNS / 20 } else { CALM_TURNS } {
+        for turn in 0..if self.was_rolled_back { CALM_TURNS / 20 } else { CALM_TURNS } {
             self.turn()?;
+            if turn == CALM_TURNS / 2 {
+                self.start_only_replica();
+            }
+            self.rebuild_undated_replica();
             if self.is_well() {
                 return Ok(());
             }
@@ -206,4 +231,10 @@ fn safe_13_no_history_loses_an_acknowledged_write() {
 fn safe_13_the_histories_notice_a_source_that_is_stored_after_the_first_commit() {
     let fails = |seed| World { has_lazy_disks: true, ..World::new(seed) }.play().err();
     assert!((0..10_000).filter_map(fails).any(|why| why.contains("discards")));
+}
+
+#[test]
+fn safe_13_the_histories_notice_new_data_without_a_generation() {
+    let fails = |seed| World { ignores_generations: true, ..World::new(seed) }.play().err();
+    assert!((0..1000).filter_map(fails).any(|why| why.contains("acknowledged write")));
 }

@@ -13,7 +13,7 @@ use crate::copy_file::CopyFile;
 use crate::postgres::guard;
 use crate::postgres::positions::Saving;
 use crate::postgres::replay::{self, Hold};
-use crate::postgres::rollback::{Expected, expected_by, host_ahead};
+use crate::postgres::rollback::{Expected, expected_by, host_ahead, is_superseded};
 use crate::postgres::settings::WaitsFor;
 
 /// How long a promotion may take. The agent has a limit of its own.
@@ -108,11 +108,10 @@ pub(in crate::postgres) enum Refusal {
 }
 
 impl Replica {
-    /// `is_restored`: an operator has put this data here. `full_disk` names a disk without room.
+    /// `full_disk` names a disk without room.
     pub(in crate::postgres) fn promote(
         &mut self,
         found: Found,
-        is_restored: bool,
         full_disk: Option<String>,
         now: Instant,
     ) -> Vec<Step> {
@@ -131,7 +130,7 @@ impl Replica {
         };
         let has_streamed =
             matches!(found.server, Process::Standby { pid, .. } if before.streamed_as == Some(pid));
-        let needs_positions = !(has_streamed || self.orders.accepts_loss || is_restored);
+        let needs_positions = !has_streamed;
         let phase = match self.settings.asks_others && (needs_positions || full_disk.is_some()) {
             true => Phase::Asking { needs_positions, full_disk },
             false => Phase::Starting,
@@ -167,8 +166,9 @@ impl Replica {
             (phase, PromotionReading::Others(others)) => {
                 if let Phase::Asking { needs_positions: true, .. } = phase {
                     let me = self.settings.me;
-                    promotion.expected =
-                        others.into_iter().filter_map(|copy| expected_by(copy, me)).collect();
+                    let generation = promotion.file.sync_set.generation();
+                    let peers = others.into_iter().filter(|copy| !is_superseded(copy, generation));
+                    promotion.expected = peers.filter_map(|copy| expected_by(copy, me)).collect();
                 }
                 promotion.phase = Phase::Starting;
                 Vec::new()
@@ -313,7 +313,6 @@ impl Replica {
         }
         let confirmed = self.orders.waits_order.map(|order| Step::Report(CopyReport::Waits(order)));
         self.role = Role::Primary(primary);
-        self.orders.accepts_loss = false;
         self.recovery_deadline = None;
         [Step::MarkGivingWay(false)].into_iter().chain(confirmed).collect()
     }

@@ -275,8 +275,8 @@ impl Standby {
         match (self.inquiry, &stream.lineage) {
             (Inquiry::UnderWay(_), None) => Vec::new(),
             (Inquiry::UnderWay(position), Some(lineage)) => {
-                let is_urgent =
-                    !is_connected && !matches!(lineage, Ok(Lineage::Outdated(_) | Lineage::Ahead));
+                let is_urgent = !is_connected
+                    && !matches!(lineage, Ok(Lineage::Outdated(_) | Lineage::Ahead | Lineage::Superseded));
                 let delay = if is_urgent { TRIAL_RETRY_DELAY } else { NO_WAL_TIMEOUT };
                 self.inquiry = Inquiry::NotBefore(now + delay);
                 if position.is_some_and(|position| position != replay.replayed) {
@@ -312,6 +312,15 @@ impl Standby {
                 self.link = Link::OnTrial(primary);
                 // The primary's WAL would overwrite this replica's own.
                 if link == self.link { Vec::new() } else { vec![self.link.configuration()] }
+            }
+            (Ok(Lineage::Superseded), _) => {
+                positions.is_ahead = true;
+                // The mark must be on the disk before the rebuild, which sets the data aside because of it.
+                let mut steps = vec![Step::SavePositions(Saving::AndWait)];
+                let reports = self.cannot_follow();
+                steps.push(self.link.configuration());
+                steps.extend(reports);
+                steps
             }
             (Ok(Lineage::Outdated(_)), _) => self.cannot_follow(),
             // SAFE-13: the primary may return with other data.
@@ -429,19 +438,22 @@ impl Replica {
         vec![Step::Stop, Step::Report(CopyReport::CannotFollow)]
     }
 
-    /// `keeps_old`: an operator has accepted the loss of this host's writes.
+    /// `keeps_old`: this host was the primary of an older generation.
     pub(super) fn rebuild(&mut self, from: HostId, keeps_old: bool, found: &Found) -> Vec<Step> {
         // The engine takes the data for partial from this order on.
         self.reported = None;
         let Role::Standby(standby) = &self.role else { return Vec::new() };
         // SAFE-13: clients were told of the writes of a primary that has waited for no standby.
         let was_alone = self.positions.was_alone;
+        // If it has followed another primary since, that host has all of its writes.
+        let has_own_writes = keeps_old && found.file.is_made && self.positions.source.is_none();
+        let is_discarded = found.file.keep_as.is_some();
         let old = match standby.link {
             // An order that comes late must not spoil the replica that was just made.
             Link::Unnamed | Link::OnTrial(_) | Link::Connected(_) => return Vec::new(),
-            _ if keeps_old || found.is_corrupt => Old::Keep,
+            _ if has_own_writes || is_discarded || found.is_corrupt => Old::Keep,
             Link::GivenUp(_) => Old::Remove,
-            Link::Outdated(_) if was_alone => Old::Keep,
+            Link::Outdated(_) if was_alone || self.positions.is_ahead => Old::Keep,
             Link::Outdated(_) => Old::Rewind,
         };
         let was_primary = found.file.state == CopyState::Usable && self.positions.source.is_none();
@@ -493,7 +505,8 @@ mod tests {
         for (server, link) in
             [(running, Link::Connected(primary)), (Process::Stopped, Link::OnTrial(primary))]
         {
-            let found = Found { file: CopyFile::origin(me), server, is_corrupt: false };
+            let found =
+                Found { file: CopyFile::origin(me), server, is_corrupt: false, awaits_recovery: false };
             assert_eq!(replica.follow(primary, &found, now).last(), Some(&link.configuration()));
         }
     }

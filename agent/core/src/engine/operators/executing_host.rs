@@ -26,7 +26,10 @@ impl Engine {
         if let Request::CopyTask { workload, task: CopyTask::Release, .. } = request {
             return self.runs_on_another(*workload);
         }
-        if let Request::RebuildCopy { on, .. } | Request::CopyTask { on, .. } = request {
+        if let Request::RebuildCopy { on, .. }
+        | Request::CopyTask { on, .. }
+        | Request::NewGeneration { on, .. } = request
+        {
             return on.filter(|on| *on != self.me.host);
         }
         // Each host gets an order of its own.
@@ -62,6 +65,7 @@ impl Engine {
             Request::Fence { .. }
             | Request::AcceptLoss { .. }
             | Request::RebuildCopy { .. }
+            | Request::NewGeneration { .. }
             | Request::CopyTask { .. }
             | Request::Unfence { .. }
             | Request::Move { .. }

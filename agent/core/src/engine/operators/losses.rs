@@ -88,6 +88,7 @@ impl Engine {
             | Request::Kill { .. }
             | Request::Unmanage { .. }
             | Request::CopyTask { .. }
+            | Request::NewGeneration { .. }
             | Request::Site { away: false, .. }
             | Request::Unfence { .. } => Vec::new(),
         }

@@ -4,11 +4,13 @@
 //! complete. If a life is named in the newest sync set that it knows, then its copy lacks nothing: a primary goes on without a copy only
 //! after the life with this copy has reported that it knows the newer sync set, or after that life is proven dead.
 //!
-//! `takeover` decides whether this host may become the primary, and `standbys` which copies a primary waits for. The data program itself is
+//! `takeover` decides whether this host may become the primary, and `standbys` which copies a primary waits for. `generation` keeps older
+//! data from undoing a restore, and `standby_timeout` lets a primary go on without a silent standby. The data program itself is
 //! the task of the workload's driver. `notices` exchanges the sync sets, and `migration` lets a guest move live.
 //! `shown`, `alarms`, `loss` and `records` tell people.
 
 mod alarms;
+mod generation;
 mod loss;
 mod migration;
 mod notices;
@@ -16,6 +18,7 @@ mod orders;
 mod readers;
 mod records;
 mod shown;
+mod standby_timeout;
 mod standbys;
 mod takeover;
 mod tasks;
@@ -29,6 +32,7 @@ use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::wire::SUCCESSORS_VERSION;
 use palisade_proto::{Duration, Heartbeat, HostId, Incarnation, Seq, Time, WorkloadId};
 use serde::{Deserialize, Serialize};
+use standby_timeout::{Promise, Silence};
 
 use super::LocalWorkload;
 use crate::action::{Action, CopyOrder, CopyReport};
@@ -90,6 +94,27 @@ pub(crate) struct LocalCopy {
     /// Since when this primary waits for the other host to open its copy.
     #[serde(default)]
     invited_at: Option<Time>,
+    /// A command has declared this copy the origin of all copies, and its generation has not begun yet.
+    #[serde(default)]
+    is_new_origin: bool,
+    /// The claim during which the driver has reported that the data was replaced.
+    #[serde(default)]
+    replaced_for: Option<Seq>,
+    /// Since when this process has run the workload as the primary.
+    #[serde(default)]
+    primary_since: Option<Time>,
+    /// Since when the keeper of a member has not reported.
+    #[serde(default)]
+    unread_since: Option<Time>,
+    /// What this life has promised for the time in which it is a standby.
+    #[serde(default)]
+    promise: Option<Promise>,
+    /// The silent standbys that this primary is about to go on without.
+    #[serde(default)]
+    silent: BTreeMap<Incarnation, Silence>,
+    /// The sync set that was in force when this copy was ordered to be made anew.
+    #[serde(default)]
+    rebuilt_under: Option<SyncSet>,
 }
 
 /// The copies as the previous process of this life knew them. A host goes on answering for a copy that the configuration no longer names.
@@ -99,6 +124,9 @@ pub(super) fn restore(cluster: &Cluster, saved: &Saved, me: HostId) -> BTreeMap<
         copied.map(|one| (one.id, LocalCopy::default())).collect();
     for (id, known) in saved.sync_sets.iter().filter(|_| !mutant::on(Mutant::CopyRestartForgets)) {
         copies.insert(*id, LocalCopy { known: known.clone(), ..LocalCopy::default() });
+    }
+    for (id, saved) in saved.standby_promises.iter().filter(|_| !mutant::on(Mutant::StandbyRestartRenews)) {
+        copies.entry(*id).or_default().promise = Some(Promise::new(saved.clone()));
     }
     copies
 }
@@ -111,7 +139,8 @@ impl LocalCopy {
     /// The configuration names other data, as in a major upgrade of PostgreSQL. Its driver has reported nothing yet, and has got no order.
     /// The sync sets still hold (SAFE-13).
     pub(super) fn turn_to_other_data(&mut self) {
-        *self = Self { known: self.known.clone(), last_order: self.last_order, ..Self::default() };
+        let promise = self.promise.take();
+        *self = Self { known: self.known.clone(), last_order: self.last_order, promise, ..Self::default() };
     }
 
     /// Without a sync set beside it, a copy does not say which sync sets its host has written before: its disk is another one, or it was
@@ -147,15 +176,21 @@ impl Engine {
             match report {
                 CopyReport::Found { state, sync_set } => {
                     self.dirty |= !copy.looked || copy.state != state;
+                    if copy.stored != sync_set {
+                        copy.is_new_origin = sync_set == SyncSet::origin(me.host);
+                    }
+                    // SAFE-13: a generation that this life has learned before the first report must not hide an independent one.
+                    let is_hidden = !copy.looked && !copy.known.knows_losses_of(&sync_set);
                     copy.looked = true;
                     copy.state = state;
                     copy.stored = sync_set;
-                    if copy.stored.is_newer(&copy.known) {
+                    if copy.stored.is_newer(&copy.known) || is_hidden {
                         copy.known = copy.stored.clone();
                     }
                 }
                 CopyReport::Stored(sync_set) => {
                     copy.storing.take_if(|storing| *storing == sync_set);
+                    copy.is_new_origin = false;
                     let before = std::mem::replace(&mut copy.stored, sync_set);
                     // The other hosts learn only now which copy counts again.
                     if copy.stored.is_newer(&copy.known) && copy.stored.by == Some(me) {
@@ -166,6 +201,7 @@ impl Engine {
                 }
                 CopyReport::CannotFollow => copy.cannot_follow = true,
                 CopyReport::Problem(_) => {}
+                CopyReport::Replaced => self.begin_generation_for_start(id),
                 CopyReport::Opened => {
                     copy.opening = Opening::Open;
                     self.dirty = true;
@@ -251,13 +287,11 @@ impl Engine {
         }
     }
 
-    /// Whether it is known what this host's copy is worth, if it is to have one.
-    pub(super) fn has_looked_at_copy(&self, id: WorkloadId) -> bool {
-        self.workloads.copies.get(&id).is_none_or(|copy| copy.looked)
-    }
-
     /// Whether a life could take over without a loss, by its own last word. Both sides of a split have that word.
     pub(in crate::engine) fn reports_complete_copy(&self, who: Incarnation, id: WorkloadId) -> bool {
+        if who == self.me && self.has_expired_as_standby(id) {
+            return false;
+        }
         let told = if who == self.me {
             self.workloads.copies.get(&id).map(|copy| (copy.told_state(), &copy.known))
         } else {
@@ -274,7 +308,7 @@ impl Engine {
         (copy.known == copy.stored && copy.known.by == Some(self.me)).then_some(&copy.known)
     }
 
-    /// Takes over the newer sync sets of a member that claims or runs a workload. A delayed heartbeat of a dead host does not count. A host
+    /// Takes over the newer sync sets of a member that has written them, or that knows a newer generation. A delayed heartbeat of a dead host does not count. A host
     /// that is not a member yet takes over none, because the members do not wait for its word.
     pub(in crate::engine) fn merge_sync_sets(&mut self, heartbeat: &Heartbeat) {
         let is_member = self.is_admitted() || mutant::on(Mutant::CopyNewcomerTakes);
@@ -292,6 +326,10 @@ impl Engine {
             };
             if copy.opening == Opening::Closed || mutant::on(Mutant::CopyOpenLearns) {
                 let before = std::mem::replace(&mut copy.known, notice.sync_set.clone());
+                if !before.knows_losses_of(&copy.known) {
+                    // The age of the old data says nothing about the new data, which has to be copied even from the same primary.
+                    (copy.behind, copy.following) = (None, None);
+                }
                 self.dirty = true;
                 if mutant::on(Mutant::CopyMembersStore) {
                     let sync_set = copy.known.clone();
@@ -334,17 +372,23 @@ impl Engine {
 
     /// Whether every other living member with a copy knows exactly this sync set. Then none of them can go on from an older one.
     fn is_in_force(&self, id: WorkloadId) -> bool {
-        let Some(copy) = self.workloads.copies.get(&id) else { return false };
-        mutant::on(Mutant::CopyUnconfirmed)
-            || self
-                .other_copies(id)
-                .all(|(_, notice)| notice.is_some_and(|notice| notice.sync_set == copy.known))
+        mutant::on(Mutant::CopyUnconfirmed) || self.unaware_members(id).next().is_none()
+    }
+
+    /// The other living members with a copy that do not report exactly the sync set that this life knows.
+    fn unaware_members(&self, id: WorkloadId) -> impl Iterator<Item = Incarnation> {
+        let known = self.workloads.copies.get(&id).map(|copy| &copy.known);
+        let unaware = self
+            .other_copies(id)
+            .filter(move |(_, notice)| notice.is_none_or(|one| Some(&one.sync_set) != known));
+        unaware.map(|(who, _)| who)
     }
 
     /// Writes a new sync set, which the next heartbeat tells. It is saved in `/run` before.
     fn write_sync_set(&mut self, id: WorkloadId, sync_set: SyncSet) {
         if let Some(copy) = self.workloads.copies.get_mut(&id) {
             copy.known = sync_set;
+            copy.rebuilt_under = None;
             self.dirty = true;
             self.save();
         }

@@ -79,7 +79,7 @@ impl Engine {
                         .quorum
                         .since()
                         .is_some_and(|since| self.now >= since.after(self.timing().rejoin_hold))
-                        && self.has_looked_at_copy(id)
+                        && !self.awaits_keepers(id)
                         && !self.is_powering_down();
                     let waits_for = self.waits_for(workload);
                     // The workload before it may take its time to start.

@@ -8,8 +8,9 @@ use std::time::Duration;
 use palisade_client::copies::{
     CopyCommand, CopyDetails, CopyMessage, CopySettings, SIGN_OF_LIFE, SIGN_OF_LIFE_INTERVAL, supervisor_lock,
 };
-use palisade_core::action::{CopyOrder, CopyTask};
+use palisade_core::action::{CopyOrder, CopyReport, CopyTask};
 use palisade_proto::WorkloadId;
+use palisade_proto::copies::{CopyState, SyncSet};
 use serde::Serialize;
 use tokio::net::UnixStream;
 use tokio::sync::{Notify, mpsc, oneshot};
@@ -61,7 +62,8 @@ impl From<NoAnswer> for String {
 /// How the program is started.
 #[derive(Clone)]
 pub(super) enum Keeper {
-    Own(Arc<Command>),
+    /// With a file without which the data does not exist on this host.
+    Own(Arc<Command>, Option<PathBuf>),
     /// With the name of the DRBD resource.
     Shared(Arc<SharedKeeper>, String),
 }
@@ -259,13 +261,21 @@ impl Link {
                 Err(_) if tokio::time::Instant::now() < next_start => {}
                 Err(_) => {
                     let keeper = self.state().keeper.clone();
-                    let started = match keeper {
-                        Some(Keeper::Own(keeper)) => keeper.start().await,
-                        Some(Keeper::Shared(keeper, name)) => keeper.keep(name, &self.socket).await,
+                    let started = match &keeper {
+                        Some(Keeper::Own(keeper, _)) => keeper.start().await,
+                        Some(Keeper::Shared(keeper, name)) => keeper.keep(name.clone(), &self.socket).await,
                         None => Ok(()),
                     };
                     if let Err(StartError::NotBegun(why) | StartError::Failed(why)) = started {
                         tracing::error!("cannot start the keeper of a replica: {why}");
+                        // No keeper will report, and the other hosts must not wait for one.
+                        if let Some(Keeper::Own(_, Some(file))) = &keeper
+                            && file.try_exists().is_ok_and(|exists| !exists)
+                        {
+                            let absent =
+                                CopyReport::Found { state: CopyState::Absent, sync_set: SyncSet::default() };
+                            self.hear(id, CopyMessage::Report(absent), &reports).await;
+                        }
                         tokio::time::sleep(LATER).await;
                     }
                     patience = BEGIN_TIMEOUT.min(patience * 2);

@@ -30,7 +30,7 @@ pub(super) fn left_out<'a>(records: &[(usize, Fact<'a, Copies>)]) -> Vec<Fact<'a
             CopyChange::TakenOver | CopyChange::Complete => {
                 left_out.retain(|host, _| !copies.record.complete.iter().any(|complete| complete == host));
             }
-            CopyChange::MadeAnew | CopyChange::Other => {}
+            CopyChange::MadeAnew | CopyChange::NewGeneration | CopyChange::Other => {}
         }
     }
     left_out.into_values().collect()

@@ -28,6 +28,8 @@ impl World {
         let after = self.rng.range(ms(5), ms(60));
         self.queue.push(self.now + after, Event::Replication);
         self.end_runs_without_disk();
+        self.note_generation_out_of_reach();
+        self.continue_replacement();
         self.check_copies();
         let Some(mut database) = self.database.take() else { return };
         let is_active = |host: &usize| self.is_primary(*host) && !self.machines[*host].frozen;
@@ -67,7 +69,9 @@ impl World {
         let mut follows = false;
         // Data that is copied now and then is copied whole.
         let is_due = self.setup.copied_every.is_none_or(|every| self.rng.chance(ms(50) * 1000 / ms(every)));
-        if is_reached && database.copies[standby].state == CopyState::Usable && from.starts_with(&writes) {
+        let is_usable =
+            database.copies[standby].state == CopyState::Usable && !database.copies[standby].is_given_up;
+        if is_reached && is_usable && from.starts_with(&writes) {
             follows = is_due;
             let lacks = if is_due { from.len() - writes.len() } else { 0 } as u64;
             let sent =

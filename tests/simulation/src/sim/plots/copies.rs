@@ -1,8 +1,9 @@
 //! Hosts that copy the data of a workload are lost together or one after the other, and standbys hang.
 
+use crate::sim::copies::Replacement;
 use crate::sim::faults::{Fault, Timeline};
 use crate::sim::timeline::{draw_fault, partition};
-use crate::sim::{Micros, Rng, Setup, ms};
+use crate::sim::{BmcMode, Micros, Rng, Setup, ms};
 
 /// The guest is moved again and again, and most migrations meet a fault.
 pub(super) fn copied_guests(
@@ -103,6 +104,125 @@ pub(super) fn copies(rng: &mut Rng, setup: &Setup, begin: Micros, length: Micros
                 let kind = rng.pick(&[0, 1, 2, 3, 4, 5, 6, 7, 8, 10, 11, 12]);
                 draw_fault(rng, setup, at, kind, line);
             }
+        }
+    }
+}
+
+/// Operators replace the data, and hosts fail at about the same time.
+pub(super) fn generations(rng: &mut Rng, setup: &Setup, begin: Micros, length: Micros, line: &mut Timeline) {
+    for _ in 0..rng.range(1, 5) {
+        let at = begin + rng.below(length);
+        let host = rng.index(setup.copies);
+        match rng.below(8) {
+            0..=2 => line.push((at, Fault::DataReplaced { how: Replacement::Restore, host })),
+            3 => line.push((at, Fault::DataReplaced { how: Replacement::FailedRestore, host })),
+            4 => line.push((at, Fault::DataReplaced { how: Replacement::Setup, host })),
+            5 => line.push((at, Fault::OperatorRebuilds { host })),
+            _ => give_up_primary(rng, setup, at, host, line),
+        }
+        let soon = at + ms(rng.scale(100, 8000));
+        match rng.below(4) {
+            0 => line.push((soon, Fault::PrimaryLosesPower { back: ms(rng.scale(500, 30_000)) })),
+            1 => copies(rng, setup, soon, ms(setup.lease * 3), line),
+            2 => power_cut(rng, setup, soon, line),
+            _ => {}
+        }
+    }
+    if rng.chance(400) {
+        copies(rng, setup, begin, length, line);
+    }
+}
+
+/// The primary goes on without `host` and is lost. An operator accepts the loss on `host`, and then all hosts may lose their power.
+fn give_up_primary(rng: &mut Rng, setup: &Setup, at: Micros, host: usize, line: &mut Timeline) {
+    let lost = at + ms(2000 + setup.lease);
+    line.push((at, Fault::StandbyHangs { host, length: lost - at }));
+    line.push((lost, Fault::PrimaryLosesPower { back: ms(rng.scale(5000, 30_000)) }));
+    let accepted = lost + ms(rng.scale(setup.lease, setup.lease * 4));
+    line.push((accepted, Fault::OperatorAcceptsLoss { host }));
+    if rng.chance(600) {
+        let later = accepted + ms(rng.scale(200, 3000));
+        power_cut(rng, setup, later, line);
+    }
+}
+
+fn power_cut(rng: &mut Rng, setup: &Setup, at: Micros, line: &mut Timeline) {
+    let back = ms(rng.scale(50, 5000));
+    line.extend((0..setup.hosts).map(|host| (at, Fault::PowerLoss { host, back: Some(back) })));
+}
+
+/// A host falls silent together with its BMC, for about `standby_timeout`. Often the primary is lost just before the host returns.
+pub(super) fn silent_standby(
+    rng: &mut Rng,
+    setup: &Setup,
+    begin: Micros,
+    length: Micros,
+    line: &mut Timeline,
+) {
+    for _ in 0..rng.range(1, 3) {
+        let at = begin + rng.below(length / 2);
+        let host = rng.index(setup.copies);
+        let silence = ms(rng.range(6000, 22_000));
+        let end = at + silence;
+        line.push((at, Fault::Bmc { host, mode: BmcMode::Dead }));
+        line.push((at, Fault::Path { host, mode: BmcMode::Dead }));
+        if rng.chance(300) {
+            line.push((at, Fault::Freeze { host, length: silence }));
+        } else {
+            cut_off_host(rng, setup, host, (at, end), line);
+        }
+        if rng.chance(400) {
+            let down = ms(rng.scale(20, 3000));
+            line.push((at + rng.below(silence), Fault::AgentCrash { host, down, after_actions: 0 }));
+        }
+        if rng.chance(400) {
+            // Heartbeats from before the silence arrive after it.
+            for sender in (0..setup.hosts).filter(|other| *other != host) {
+                let late = silence + ms(rng.below(2000));
+                line.push((at.saturating_sub(ms(500)), Fault::Echo { host: sender, length: ms(1000), late }));
+            }
+        }
+        if rng.chance(700) {
+            let back = ms(rng.scale(2000, 30_000));
+            line.push((end - ms(rng.scale(1, 5000)), Fault::PrimaryLosesPower { back }));
+        }
+        if rng.chance(200) {
+            line.push((
+                at + rng.below(silence),
+                Fault::StandbyTimeoutChanges { ms: rng.pick(&[0, 10_000, 15_000]) },
+            ));
+        }
+        if rng.chance(400) {
+            let kind = rng.pick(&[0, 1, 2, 3, 4, 5, 6, 7, 8, 10, 11, 12]);
+            let during = at + rng.below(silence);
+            draw_fault(rng, setup, during, kind, line);
+        }
+    }
+    if rng.chance(300) {
+        copies(rng, setup, begin, length, line);
+    }
+}
+
+/// Cuts one host off from the others, and often from the witness. Now and then all other hosts lose the witness instead.
+fn cut_off_host(
+    rng: &mut Rng,
+    setup: &Setup,
+    host: usize,
+    (from, until): (Micros, Micros),
+    line: &mut Timeline,
+) {
+    let loses_witness = rng.chance(700);
+    let others_lose_witness = rng.chance(200);
+    for (at, cut) in [(from, true), (until, false)] {
+        for other in (0..setup.hosts).filter(|other| *other != host) {
+            line.push((at, Fault::Way { from: host, to: other, cut }));
+            line.push((at, Fault::Way { from: other, to: host, cut }));
+            if setup.witness && others_lose_witness {
+                line.push((at, Fault::WitnessWay { host: other, cut }));
+            }
+        }
+        if setup.witness && loses_witness {
+            line.push((at, Fault::WitnessWay { host, cut }));
         }
     }
 }

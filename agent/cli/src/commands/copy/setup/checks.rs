@@ -19,6 +19,14 @@ pub(super) fn check(copies: &Copies<'_>, plan: &Plan, seen: &InitialState<'_>) -
     let (here, database) = (&copies.here.name, &plan.database);
     let others: Vec<_> = seen.others.iter().map(|(host, facts)| (host.name.as_str(), facts)).collect();
     let mut objections = objections(database, (here, &seen.own), &others);
+    if objections.is_empty() && !plan.discards_replicas {
+        objections.extend(seen.earlier_replicas().map(|host| {
+            format!(
+                "{0} still has an earlier replica of {database}, which may be newer than the data on {here}. If {0} has the right data, run this command there. To keep the data of {here} and set that replica aside, add --discard-replicas",
+                host.name
+            )
+        }));
+    }
     // The other checks need PostgreSQL's programs and its user.
     if !objections.is_empty() {
         return Err(together(&objections));
@@ -101,7 +109,7 @@ fn objections(
                 there.libc, own.libc
             ));
         }
-        if there.is_used && there.system != own.system {
+        if there.is_used && there.system != own.system && !there.is_earlier_replica_of(own) {
             found.push(format!(
                 "{name} has a PostgreSQL cluster {database} with other data. Give it another name on {name}: `pg_renamecluster {version} {} other`",
                 database.name
@@ -151,6 +159,22 @@ mod tests {
             system: Some("1".to_owned()),
             is_used: true,
             ..DatabaseFacts::default()
+        }
+    }
+
+    #[test]
+    fn safe_13_only_a_finished_replica_or_stopped_data_of_the_same_database_is_an_earlier_replica() {
+        let origin = DatabaseFacts { runs: true, ..facts() };
+        let standby = DatabaseFacts { is_standby: true, ..facts() };
+        for (there, is_earlier) in [
+            (DatabaseFacts { is_finished_replica: Some(true), runs: true, ..standby.clone() }, true),
+            (DatabaseFacts { is_finished_replica: Some(false), ..standby.clone() }, false),
+            (standby.clone(), true),
+            (DatabaseFacts { runs: true, ..standby }, false),
+            (DatabaseFacts { runs: true, ..facts() }, true),
+            (DatabaseFacts { is_used: false, system: Some("2".to_owned()), ..facts() }, false),
+        ] {
+            assert_eq!(there.is_earlier_replica_of(&origin), is_earlier, "{there:?}");
         }
     }
 

@@ -11,6 +11,9 @@ use crate::command::Failure;
 use crate::commands::host::edited;
 use crate::orders;
 
+/// For new databases. It is also the default `ttl` of Patroni.
+const STANDBY_TIMEOUT: &str = "30s";
+
 /// Everything that is known before anything changes.
 pub(super) struct Plan {
     pub(super) workload: String,
@@ -26,6 +29,8 @@ pub(super) struct Plan {
     pub(super) was_wanted: bool,
     /// Whether the previous configuration has the part `postgres`.
     pub(super) was_copied: bool,
+    /// Whether the operator gives up the earlier replicas on the other hosts.
+    pub(super) discards_replicas: bool,
 }
 
 /// Which data, on which hosts, and the new configuration.
@@ -75,7 +80,8 @@ pub(super) fn plan(
     }
     let second = second(options, cluster, workload, here)?;
     let address = options.address.as_deref().map(|text| address(text, workload)).transpose()?.flatten();
-    let postgres = format!("postgres = \"{database}\"");
+    let postgres =
+        format!("postgres = {{ cluster = \"{database}\", standby_timeout = \"{STANDBY_TIMEOUT}\" }}");
     let mut is_written = true;
     let changed = edited(&before, |edit| {
         let Some(part) = &part else {
@@ -111,6 +117,7 @@ pub(super) fn plan(
         is_guarded: state.is_some(),
         was_wanted: state.is_some_and(|state| state.is_wanted()),
         was_copied: matches!(part, Some(Part::Copied(_))),
+        discards_replicas: options.discard_replicas,
     })
 }
 

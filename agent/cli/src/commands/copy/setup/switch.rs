@@ -5,6 +5,7 @@ use std::path::Path;
 use palisade_client::SOCKET;
 use palisade_copies::setup::{self, Needs};
 use palisade_core::config::{Verb, Written};
+use palisade_proto::HostId;
 
 use super::plan::Plan;
 use super::{Copies, InitialState};
@@ -39,7 +40,8 @@ pub(super) fn switch(
         .all()
         .try_for_each(|host| copies.hosts.ask(host, &tasks::save_database_configuration(&plan.database)))?;
     let stage = std::cell::Cell::new(Stage::Preparing);
-    let switched = prepare(copies, plan, needs).and_then(|()| {
+    let prepared = discard_replicas(copies, plan, seen).and_then(|()| prepare(copies, plan, needs));
+    let switched = prepared.and_then(|()| {
         setup::set_autostart(&plan.database, false).map_err(Failure::failed)?;
         push(copies, &plan.new, &|reports| {
             reports.losses.iter().for_each(|loss| print(&format!("warning: {loss}\n")));
@@ -64,6 +66,19 @@ pub(super) fn switch(
         Err(left) => format!("the previous state was NOT restored: {}", left.message),
     };
     Err(Failure::failed(format!("{}\npalisade: {outcome}", failure.message)))
+}
+
+/// SAFE-13: the agents would start an earlier replica in the place of this host's data. The operator has given these replicas up.
+fn discard_replicas(copies: &Copies<'_>, plan: &Plan, seen: &InitialState<'_>) -> Result<(), Failure> {
+    for host in seen.earlier_replicas() {
+        copies.hosts.ask(host, &tasks::discard_replica(&plan.database, &id_of(plan, host)?))?;
+    }
+    Ok(())
+}
+
+fn id_of(plan: &Plan, host: &Host) -> Result<HostId, Failure> {
+    let id = plan.new.cluster().host_named(&host.name).map(|host| host.id);
+    id.ok_or_else(|| Failure::failed(format!("{} is not in the configuration", host.name)))
 }
 
 /// Gives the other hosts the configuration of PostgreSQL. Their data follows when the agents run.
@@ -94,8 +109,7 @@ fn push(copies: &Copies<'_>, written: &Written, agree: Agree<'_>) -> Result<(), 
 
 /// Stops the database, and declares its data the origin of all copies.
 fn release(plan: &Plan, here: &Host) -> Result<(), Failure> {
-    let id = plan.new.cluster().host_named(&here.name).map(|host| host.id);
-    let id = id.ok_or_else(|| Failure::failed("this host is not in the configuration"))?;
+    let id = id_of(plan, here)?;
     if plan.is_guarded {
         stop(plan)?;
     }

@@ -94,17 +94,9 @@ impl Database {
         )))
     }
 
-    /// Has these hosts carry a task out, each of which must succeed.
-    pub(super) fn on<'a, A: Send>(
-        &self,
-        hosts: impl IntoIterator<Item = &'a Host>,
-        task: &Task<A>,
-    ) -> Result<Vec<A>, Failure> {
-        all_succeed(self.hosts.ask_each(hosts, task))
-    }
-
+    /// Has each host with a copy carry a task out, which must succeed on all of them.
     pub(super) fn everywhere<A: Send>(&self, task: &Task<A>) -> Result<Vec<A>, Failure> {
-        self.on(self.copy_hosts(), task)
+        all_succeed(self.hosts.ask_each(self.copy_hosts(), task))
     }
 
     pub(super) fn ask_here<A>(&self, task: &Task<A>) -> Result<A, Failure> {

@@ -8,9 +8,12 @@ use palisade_postgres::Cluster;
 
 use super::database::{Database, is_usable};
 use crate::command::Failure;
+use crate::generation::NewGeneration;
 use crate::hosts::together;
 use crate::tasks;
 
+/// For the audit log.
+const REASON: &str = "palisade replica upgrade";
 /// The agents have read the copies of a new configuration by then.
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(120);
 /// A copy of all data takes less.
@@ -88,6 +91,7 @@ impl Database {
             Failure::failed(format!("{way_back}. {}", failure.message))
         })?;
         self.await_copies(NOTICE_TIMEOUT, |copy| copy.host != self.here.name || is_usable(copy))?;
+        NewGeneration::begin(name, &self.here.name, REASON)?.await_stored()?;
         Ok(format!(
             "PostgreSQL {} has all data of {}{}",
             upgrade.new,
@@ -130,19 +134,15 @@ impl Database {
                 "PostgreSQL {new} has been started, and may have writes that {old} lacks. To keep them, start {name} again. To lose them, run `palisade replica upgrade back {name} --accept-loss`"
             )));
         }
-        if has_writes && is_switched {
-            // SAFE-13: the newer sync sets say nothing about the previous data of these hosts.
-            self.on(
-                self.copy_hosts().filter(|host| host.name != *origin),
-                &tasks::outdate_old_data(&upgrade),
-            )?;
-        }
+        // SAFE-13: the sync sets since the upgrade say nothing about the previous data of the other hosts.
+        let generation =
+            if has_writes && is_switched { Some(NewGeneration::begin(name, origin, REASON)?) } else { None };
         self.configure(old, &upgrade)?;
         if is_switched {
-            self.await_copies(NOTICE_TIMEOUT, |copy| match copy.host == *origin {
-                true => is_usable(copy),
-                false => !has_writes || !is_usable(copy),
-            })?;
+            self.await_copies(NOTICE_TIMEOUT, |copy| copy.host != *origin || is_usable(copy))?;
+        }
+        if let Some(generation) = generation {
+            generation.await_stored()?;
         }
         self.everywhere(&if has_writes {
             tasks::forget_upgrade(&upgrade)

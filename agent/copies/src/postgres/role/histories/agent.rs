@@ -1,4 +1,4 @@
-//! A fake agent. It follows rules 1 to 6 of "Copies" in PROTOCOL.md, and knows at once what the other host knows, and whether it is off.
+//! A fake agent. It follows rules 1 to 6 of "Copies" and "Generations" in PROTOCOL.md, and knows at once what the other host knows, and whether it is off.
 
 use std::collections::VecDeque;
 
@@ -37,6 +37,8 @@ pub(super) struct FakeAgent {
     /// The life that is about to count, with the number of the question whether it has caught up.
     joining: Option<(Incarnation, Option<u64>)>,
     cannot_follow: bool,
+    /// The sync set that was in force when the last rebuild was ordered.
+    rebuilt_under: Option<SyncSet>,
 }
 
 impl FakeAgent {
@@ -55,6 +57,7 @@ impl FakeAgent {
             follows: None,
             joining: None,
             cannot_follow: false,
+            rebuilt_under: None,
         }
     }
 
@@ -63,6 +66,38 @@ impl FakeAgent {
             self.workload = Workload::Stopping;
             self.commands.push_back(CopyCommand::Demote(0));
         }
+    }
+
+    /// Whether this host is the primary, and no order is on its way to the keeper.
+    pub(super) fn is_idle_primary(&self) -> bool {
+        self.workload == Workload::Running && self.commands.is_empty() && self.storing.is_none()
+    }
+
+    pub(super) fn is_idle_standby(&self) -> bool {
+        self.workload == Workload::Stopped && self.state == Some(CopyState::Usable) && self.storing.is_none()
+    }
+
+    pub(super) fn learn(&mut self, sync_set: SyncSet) {
+        self.known = sync_set;
+        self.role = None;
+    }
+
+    pub(super) fn order_rebuild(&mut self) {
+        self.order(CopyOrder::Rebuild);
+    }
+
+    /// The first sync set of a generation that begins on this host. `other` is the sync set on the other host's disk.
+    pub(super) fn next_generation(&self, other: &SyncSet, random: u64) -> SyncSet {
+        let mut losses = if other.is_newer(&self.known) { &other.losses } else { &self.known.losses }.clone();
+        let next = SyncSet::next_loss(losses.iter().copied(), random);
+        losses.push(next).expect("a history has no more faults than a sync set has generations");
+        SyncSet { losses, by: Some(self.me), complete: [self.me].into_iter().collect(), ..SyncSet::default() }
+    }
+
+    /// The workload is stopped, the keeper starts anew, and this life knows `sync_set` if there is one.
+    pub(super) fn stop_for_new_data(&mut self, sync_set: Option<&SyncSet>) {
+        let known = sync_set.unwrap_or(&self.known).clone();
+        *self = Self { me: self.me, known, last_order: self.last_order, ..Self::new(self.me.host, 0) };
     }
 
     fn order(&mut self, order: CopyOrder) {
@@ -98,15 +133,17 @@ impl FakeAgent {
         let all_are_here = self.told_state() != CopyState::Absent
             && newest.names(self.me.host)
             && newest.complete.iter().all(is_here);
-        if self.state != Some(CopyState::Usable) || !(self.counts() || all_are_here) {
+        let counts = |agent: &Self| agent.counts() && agent.known.knows_losses_of(newest);
+        if self.state != Some(CopyState::Usable) || !(counts(self) || all_are_here) {
             return;
         }
         let is_complete = |other: &&Self| {
-            other.counts()
+            counts(other)
                 || (all_are_here && newest.names(other.me.host) && other.told_state() == CopyState::Usable)
         };
         let complete = other.filter(is_complete).map(|other| other.me).into_iter().chain([self.me]).collect();
-        self.known = SyncSet { term: newest.term + 1, by: Some(self.me), complete, ..SyncSet::default() };
+        self.known =
+            SyncSet { term: newest.term + 1, version: 0, by: Some(self.me), complete, ..newest.clone() };
         (self.workload, self.role, self.follows, self.joining, self.cannot_follow) =
             (Workload::Claimed, None, None, None, false);
     }
@@ -176,17 +213,32 @@ impl FakeAgent {
             self.order(CopyOrder::Follow(from));
         }
         if self.known.names(self.me.host) {
+            if self.counts()
+                && !self.cannot_follow
+                && self.known.supersedes(&self.stored)
+                && self.storing.is_none()
+            {
+                self.store(self.known.clone());
+            }
             return;
         }
         if std::mem::take(&mut self.cannot_follow) {
             self.state = Some(CopyState::Partial);
-            self.order(CopyOrder::Reinitialise { from, keeps_old: false });
+            self.rebuilt_under = Some(self.known.clone());
+            let was_primary = self.stored.by.is_some_and(|by| by.host == self.me.host);
+            let keeps_old = was_primary && self.known.supersedes(&self.stored);
+            self.order(CopyOrder::Reinitialise { from, keeps_old });
         } else if self.state == Some(CopyState::Usable)
             && self.stored == SyncSet::default()
             && self.storing.is_none()
         {
-            self.store(self.known.clone());
+            let older = self.rebuilt_under.take().filter(|earlier| self.known.supersedes(earlier));
+            self.store(older.unwrap_or_else(|| self.known.clone()));
         }
+    }
+
+    pub(super) fn remembers_rebuild(&self) -> bool {
+        self.rebuilt_under.is_some()
     }
 }
 
@@ -288,6 +340,7 @@ impl World {
             }
             CopyReport::Problem(_)
             | CopyReport::Opened
+            | CopyReport::Replaced
             | CopyReport::Behind { .. }
             | CopyReport::Readable(_) => {}
         }

@@ -18,9 +18,10 @@ use crate::postgres::probe::Health;
 use crate::postgres::reinitialise::Old;
 use crate::postgres::role::standby::may_be_ahead;
 use crate::postgres::role::{
-    Data, Found, Life, Phase, PrimaryReading, Process, PromotionReading, Replica, Replication, Role,
+    Data, Found, Life, Link, Phase, PrimaryReading, Process, PromotionReading, Replica, Replication, Role,
     StandbyReading, Start, Step, Stream,
 };
+use crate::postgres::rollback::is_superseded;
 use crate::postgres::settings::WaitsFor;
 use crate::postgres::{gate, guard, replay};
 
@@ -119,7 +120,7 @@ impl World {
             Some(_) if matches!(replica.role, Role::Primary(_)) => Process::Primary,
             Some(_) => Process::Unexpected(host.disk.waits_for.clone()),
         };
-        Found { file: host.disk.file(host_id(at)), server, is_corrupt: false }
+        Found { file: host.disk.file(host_id(at)), server, is_corrupt: false, awaits_recovery: false }
     }
 
     fn next_steps(&mut self, keeper: &mut FakeKeeper, at: usize) -> Vec<Step> {
@@ -140,7 +141,7 @@ impl World {
             keeper.is_commanded = !matches!(command, CopyCommand::Order(_));
             return match command {
                 CopyCommand::Order(order) => keeper.replica.obey(order, found, now),
-                CopyCommand::Promote(_) => keeper.replica.promote(found, false, None, now),
+                CopyCommand::Promote(_) => keeper.replica.promote(found, None, now),
                 CopyCommand::Demote(_) | CopyCommand::Configure(_) | CopyCommand::Others(_) => {
                     keeper.replica.demote(now)
                 }
@@ -215,15 +216,22 @@ impl World {
             (Phase::Asking { .. }, _) => {
                 let keeper = other.keeper.as_ref()?;
                 let positions = &keeper.replica.positions;
-                if positions.source.is_some() && keeper.replayed.0 != other.disk.end().lsn {
-                    return None;
-                }
                 let server = ServerStatus { seen_on: positions.seen_on.clone(), ..ServerStatus::default() };
                 let copy = CopyStatus {
                     complete: self.counts(1 - at),
+                    generation: other.disk.file(host_id(1 - at)).sync_set.generation(),
                     server: Some(server),
                     ..CopyStatus::default()
                 };
+                // The server of such a replica does not start, and the real keeper stops waiting for it after a timeout.
+                let is_given_up = matches!(&keeper.replica.role, Role::Standby(one) if matches!(one.link, Link::GivenUp(_)));
+                let starts = !is_given_up && other.disk.file(host_id(1 - at)).is_made;
+                let is_reading_wal =
+                    starts && positions.source.is_some() && keeper.replayed.0 != other.disk.end().lsn;
+                if is_reading_wal && !is_superseded(&copy, host.disk.file(host_id(at)).sync_set.generation())
+                {
+                    return None;
+                }
                 PromotionReading::Others(vec![copy])
             }
             (_, None) => PromotionReading::Stopped { data: host.disk.data(), now_ms: 0 },

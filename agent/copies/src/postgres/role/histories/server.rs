@@ -105,7 +105,14 @@ impl Disk {
             Fate::Lost => true,
             Fate::Passed => is_ahead || !self.has_same_until(primary, Lsn(seen.lsn)),
         });
-        if is_lost { Lineage::Ahead } else { Lineage::Outdated("it has writes that the primary lacks") }
+        let files = primary.file.as_ref().zip(self.file.as_ref());
+        if !is_lost {
+            Lineage::Outdated("it has writes that the primary lacks")
+        } else if files.is_some_and(|(theirs, own)| theirs.sync_set.supersedes(&own.sync_set)) {
+            Lineage::Superseded
+        } else {
+            Lineage::Ahead
+        }
     }
 }
 

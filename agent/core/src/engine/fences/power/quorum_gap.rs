@@ -187,44 +187,60 @@ impl Engine {
         self.quorum.view().iter().any(|who| !self.may_lose_power(*who))
     }
 
-    /// Whether enough voters for a quorum report that none of their votes has left this host out. Any other quorum needs one of them.
+    /// Whether the voters report that no other hosts have had a quorum for as long as an order of theirs could be under way.
     fn voters_rule_out_an_order(&self) -> bool {
         let Some(gap) = &self.fences.power.gap else { return false };
         let Some((_, first_seq_after)) = gap.end else { return false };
+        // A device may take `power_timeout` to answer, and as long to act.
+        let oldest_order = self.power_timeout(self.me.host).times(2);
+        let length = |heard: Time| heard.since(gap.start).min(oldest_order);
+        self.voters_rule_out_other_quorum(&gap.voters, first_seq_after, length)
+    }
+
+    /// Whether enough voters for a quorum report that none of their votes has left this host out. Any other quorum needs one of them.
+    ///
+    /// Each report must answer the message `first_seq` or a later one, and reach back by `length` from the time at which it was heard.
+    /// `voters` is the electorate at the beginning of that time.
+    pub(in crate::engine) fn voters_rule_out_other_quorum(
+        &self,
+        voters: &BTreeSet<Incarnation>,
+        first_seq: Seq,
+        length: impl Fn(Time) -> Duration,
+    ) -> bool {
         // Two quorums share a voter only if they are counted in the same way.
         let is_counted_alike =
-            gap.voters == *self.electorate.counted() && self.quorum.site_change().former().is_empty();
+            voters == self.electorate.counted() && self.quorum.site_change().former().is_empty();
         if (!is_counted_alike && !mutant::on(Mutant::VotersOfAnotherElectorate))
             || mutant::on(Mutant::VotersUnasked)
         {
             return false;
         }
         let timing = self.timing();
-        // A device may take `power_timeout` to answer, and as long to act. A vote from before the gap counts for a lease.
-        let oldest_order = self.power_timeout(self.me.host).times(2);
-        let covers_gap = |heard: Time, voted: Duration| {
-            let length = heard.since(gap.start).min(oldest_order);
-            voted > timing.drift.stretch(Duration(length.0.saturating_add(timing.voter_lease().0)))
+        // A vote from before that time counts for a lease.
+        let reaches_back = |heard: Time, voted: Duration| {
+            voted > timing.drift.stretch(Duration(length(heard).0.saturating_add(timing.voter_lease().0)))
                 || mutant::on(Mutant::VotesUndated)
         };
         let peers = self.heard().filter(|last| {
             let peer = &last.heartbeat;
             self.electorate.is_living(peer.from)
                 && peer.view.contains(self.me)
-                && echoes(peer, self.me, first_seq_after)
-                && covers_gap(last.at, Duration(peer.offs.voted_ms.into()))
+                && echoes(peer, self.me, first_seq)
+                && reaches_back(last.at, Duration(peer.offs.voted_ms.into()))
         });
         let has_witness = self
             .fences
             .witness_voted
-            .is_some_and(|(ask, heard, voted)| ask >= first_seq_after && covers_gap(heard, voted));
+            .is_some_and(|(ask, heard, voted)| ask >= first_seq && reaches_back(heard, voted));
         // This host itself votes only for views that contain it.
         peers.count() + 1 >= self.needed().least(has_witness)
     }
 
-    /// Whether to ask the witness for its earlier votes, because only they can end the wait before a fence.
+    /// Whether to ask the witness for its earlier votes, because only they can end the wait before a fence or a takeover.
     pub(in crate::engine) fn wants_witness_votes(&self) -> bool {
-        self.gap_expires_at().is_some() && self.quorum.has_witness() && !self.one_stays_on()
+        let delays_fence =
+            self.gap_expires_at().is_some() && self.quorum.has_witness() && !self.one_stays_on();
+        delays_fence || self.has_expired_standby()
     }
 
     /// For how long none of this host's votes has left out a host of its view. Zero while no host needs to know.

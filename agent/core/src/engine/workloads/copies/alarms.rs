@@ -28,6 +28,7 @@ impl Engine {
                 }
                 continue;
             }
+            self.watch_unread_copies(id);
             let single = self.why_single(workload);
             let single = self.lasting(id, single, SINGLE, |copy| &mut copy.single_since);
             self.alarms.set(&mut self.actions, (id, AlarmCode::CopyMissing), single);
@@ -80,7 +81,9 @@ impl Engine {
             notice.state == CopyState::Usable
                 && notice.behind.is_some_and(|behind| behind <= workload.max_loss)
         };
-        let mut notices = self.other_copies(workload.id).filter_map(|(_, notice)| notice);
+        let successors =
+            self.other_copies(workload.id).filter(|(who, _)| copy.known.successors.contains(who.host));
+        let mut notices = successors.filter_map(|(_, notice)| notice);
         // So does `replication = "async"`, if an operator decides about each loss.
         let is_by_hand = workload.is_async && workload.max_loss == Duration(0) && !copy.follows.is_empty();
         if has_second || is_by_hand || others.is_empty() || notices.any(is_recent) {
@@ -134,10 +137,7 @@ impl Engine {
         let late: Vec<HostId> = waits_for.iter().copied().filter(|host| copy.lags.contains(host)).collect();
         let first = late.iter().find(|host| !self.awaits_power_off(**host))?;
         // The primary goes on without it as soon as all of these know about it, or are proven dead.
-        let unaware = |(_, notice): &(Incarnation, Option<&CopyNotice>)| {
-            notice.is_none_or(|notice| notice.sync_set != copy.known)
-        };
-        let unaware: Vec<Incarnation> = self.other_copies(id).filter(unaware).map(|(who, _)| who).collect();
+        let unaware: Vec<Incarnation> = self.unaware_members(id).collect();
         let why = unaware.first().map_or_else(
             || {
                 format!(
@@ -147,6 +147,11 @@ impl Engine {
             },
             |who| {
                 let name = self.name(who.host);
+                if let Some(wait) = self.wait_for_silent_standby(id, *who) {
+                    return format!(
+                        "{name} must be confirmed off or stay silent for {wait} (`standby_timeout`). No action is needed"
+                    );
+                }
                 match self.hears(*who) {
                     Some(_) => format!("{name} has not confirmed it: see `palisade status` on {name}"),
                     None => {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use palisade_proto::copies::{CopyMigration, CopyNotice, MAX_COPIED, MAX_NOTICES, NoticeAge, Successors};
 use palisade_proto::mutant::{self, Mutant};
-use palisade_proto::wire::{COPIES_VERSION, GUESTS_VERSION, SUCCESSORS_VERSION};
+use palisade_proto::wire::{COPIES_VERSION, GUESTS_VERSION, STANDBY_VERSION, SUCCESSORS_VERSION};
 use palisade_proto::{Duration, Heartbeat, HostId, Seq, Time, WorkloadId};
 use serde::{Deserialize, Serialize};
 
@@ -53,16 +53,24 @@ impl Engine {
         };
         let is_read = !copies.is_empty() && !self.speaks_to_older(version);
         let tells_migrations = is_read && !self.speaks_to_older(GUESTS_VERSION);
+        let has_version_14 = is_read && !self.knows_older_agent(STANDBY_VERSION);
         copies.iter().take(if is_read { MAX_COPIED } else { 0 }).map(move |(id, copy)| CopyNotice {
             workload: *id,
-            sync_set: copy.known.clone(),
+            sync_set: self.reported_sync_set(*id, copy),
             state: copy.told_state(),
             behind: copy.behind_at(self.now),
             in_force: copy.known == copy.stored
                 && copy.known.by == Some(self.me)
                 && self.workloads.here.get(id) == Some(&LocalWorkload::Running),
             migration: if tells_migrations { self.part_in_migration(*id) } else { CopyMigration::None },
+            is_unread: has_version_14 && !copy.looked && self.keeps_copy(*id),
+            standby_timeout: self.promised_timeout(*id).filter(|_| has_version_14),
         })
+    }
+
+    /// Whether the configuration gives this host a copy, so that a keeper will report on it.
+    fn keeps_copy(&self, id: WorkloadId) -> bool {
+        self.cluster.workload(id).is_some_and(|one| one.copies_data() && one.hosts.contains(&self.me.host))
     }
 
     /// Adds the notices whose turn it is to this host's heartbeat. True: a changed one had no room.
@@ -137,12 +145,18 @@ impl Engine {
             || self.electorate.living().filter_map(|who| self.heartbeat_of(who)).all(is_current)
     }
 
-    /// The notices with a sync set that the host of this heartbeat has written, and that is newer than the one which this host knows.
+    /// The notices with a sync set that is newer than the one which this host knows, and that this host may learn from the sender.
     pub(super) fn newer_notices(&self, said: &Heartbeat) -> Vec<CopyNotice> {
         let newer = self.workloads.copies.iter().filter_map(|(id, copy)| {
             self.notice_in(said, *id).filter(|notice| {
                 let sync_set = &notice.sync_set;
-                sync_set.by == Some(said.from) && sync_set.is_newer(&copy.known) && !sync_set.is_disputed()
+                // The writer of a generation may have rebooted since. Beside a running primary, a newer generation is a split brain.
+                let is_new_generation = !copy.known.knows_losses_of(sync_set)
+                    && !sync_set.names(self.me.host)
+                    && !self.someone_busy(*id);
+                (sync_set.by == Some(said.from) || is_new_generation)
+                    && sync_set.is_newer(&copy.known)
+                    && !sync_set.is_disputed()
             })
         });
         newer.cloned().collect()

@@ -31,7 +31,11 @@ impl Engine {
         let is_named =
             self.workloads.copies.get(&id).is_some_and(|copy| copy.known.complete.contains(&self.me));
         let is_a_choice = is_named && self.were_written_apart(id);
-        if let Some((who, _)) = self.other_copies(id).find(|one| !is_a_choice && self.is_complete(id, *one)) {
+        let complete = self.other_copies(id).find(|one| !is_a_choice && self.is_complete(id, *one));
+        if let Some((who, _)) = complete {
+            if self.has_superseded_data(id) {
+                return self.return_to_superseded_data(id, loss, by);
+            }
             return refused(format!(
                 "the replica of {name} on {other} is in sync, so nothing has to be lost. `palisade status` on {other} shows why {name} does not start there",
                 other = self.name(who.host)

@@ -13,6 +13,10 @@ impl Engine {
             return;
         };
         let stored = copy.stored.clone();
+        // A generation of a stopped workload has its own record.
+        if !self.workloads.here.contains_key(&id) {
+            return;
+        }
         if stored.term != before.term || stored.by != before.by {
             return self.record_copy(id, CopyChange::TakenOver, self.me.host, &stored);
         }

@@ -29,6 +29,12 @@ impl Engine {
                 |part| matches!(&part.kind, PartKind::Postgres(postgres) if postgres.synchronous_strict),
             ),
             waits: self.why_no_copy_starts(workload),
+            generation: newest.generation(),
+            unaware_of_generation: self
+                .other_copies(workload.id)
+                .filter(|(_, notice)| notice.is_none_or(|notice| !notice.sync_set.knows_losses_of(&newest)))
+                .map(|(who, _)| self.name(who.host).to_owned())
+                .collect(),
         })
     }
 
@@ -36,7 +42,8 @@ impl Engine {
         let is_me = host == self.me.host;
         let heard = self.accepted(host).and_then(|accepted| self.hears(accepted.heartbeat.from));
         let own = self.workloads.copies.get(&id).filter(|copy| is_me && copy.looked).map(|copy| copy.state);
-        let state = own.or_else(|| Some(self.notice_in(heard?, id)?.state));
+        let notice = heard.and_then(|said| self.notice_in(said, id)).filter(|notice| !notice.is_unread);
+        let state = own.or(notice.map(|notice| notice.state));
         let runs = match is_me {
             true => self.workloads.here.get(&id) == Some(&LocalWorkload::Running),
             false => heard.is_some_and(|said| said.runs(id)),
@@ -52,8 +59,10 @@ impl Engine {
         };
         // A lost host had every write that was acknowledged while it was named.
         let life = if is_me { Some(self.me) } else { heard.map(|said| said.from) };
-        let complete =
-            !is_partial && life.map_or_else(|| newest.names(host), |life| newest.complete.contains(&life));
+        let has_expired = is_me && self.has_expired_as_standby(id);
+        let complete = !is_partial
+            && !has_expired
+            && life.map_or_else(|| newest.names(host), |life| newest.complete.contains(&life));
         let age = match is_me {
             true => self.workloads.copies.get(&id).and_then(|copy| copy.behind_at(self.now)),
             false => heard.and_then(|said| self.notice_in(said, id)?.behind),
@@ -79,12 +88,18 @@ impl Engine {
             age_ms: age.filter(|_| !complete).map(|age| age.0),
             state,
             complete,
+            generation: self
+                .workloads
+                .copies
+                .get(&id)
+                .filter(|_| is_me)
+                .and_then(|copy| copy.stored.generation()),
             ..CopyStatus::default()
         }
     }
 
     /// The newest sync set that this host has heard of.
-    fn newest_sync_set(&self, id: WorkloadId) -> SyncSet {
+    pub(super) fn newest_sync_set(&self, id: WorkloadId) -> SyncSet {
         let own = self.workloads.copies.get(&id).map(|copy| &copy.known);
         let told = self.other_copies(id).filter_map(|(_, notice)| Some(&notice?.sync_set));
         let newest = own.into_iter().chain(told);
@@ -160,6 +175,10 @@ impl Engine {
             Lack::Newer(hosts) => format!(
                 "{0} has newer writes than the replica on {here}, and cannot start {name} now: see `palisade status` on {0}. To give up these writes, run {accept}",
                 names(&hosts)
+            ),
+            Lack::Unread(hosts) => format!(
+                "{name} waits until {0} has read its replica, which may be newer than the one on {here}. If that takes long, see the agent's log on {0}. If its data is lost for good, run {accept}",
+                if hosts.is_empty() { "each host".to_owned() } else { names(&hosts) }
             ),
             Lack::WrittenApart => self.apart_in_words(workload),
         })

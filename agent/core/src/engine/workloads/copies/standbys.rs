@@ -18,6 +18,8 @@ impl Engine {
     /// A primary goes on without copies that are lost or fall behind, and lets them count again when they have caught up.
     pub(in crate::engine) fn run_copies(&mut self) {
         self.store_disputes();
+        self.run_generations();
+        self.run_standby_promises();
         self.note_lost_copies();
         self.run_copied_guests();
         let here = &self.workloads.here;
@@ -88,7 +90,15 @@ impl Engine {
         // The sync set that leaves this copy out is on the disk of the primary, so no older one can come into force any more.
         let needs_sync_set =
             copy.state == CopyState::Usable && copy.told_state() == CopyState::Absent && is_left_out;
+        // The primary names this copy only after it has received the data of the present generation.
+        let has_joined_generation = notice.sync_set == copy.known
+            && !copy.stored.knows_losses_of(&copy.known)
+            && copy.state == CopyState::Usable
+            && !copy.cannot_follow
+            && (copy.known.complete.contains(&self.me) || copy.known.successors.contains(me));
         let Some(copy) = self.workloads.copies.get_mut(&id) else { return };
+        // An accepted loss was meant for a start that has become unnecessary, and must not excuse a later one.
+        copy.accepted_loss = None;
         if copy.following != Some(host) {
             copy.following = Some(host);
             self.actions.push_back(Action::Copy { id, order: CopyOrder::Follow(host) });
@@ -100,22 +110,36 @@ impl Engine {
             copy.behind = None;
             self.dirty = true;
             let was_primary = copy.stored.by.is_some_and(|by| by.host == me);
-            let keeps_old = was_primary && !copy.stored.knows_losses_of(&copy.known);
+            let keeps_old = (was_primary && !copy.stored.knows_losses_of(&copy.known))
+                || copy.stored == SyncSet::origin(me);
             let order = CopyOrder::Reinitialise { from: host, keeps_old };
             let known = copy.known.clone();
+            copy.rebuilt_under = Some(known.clone());
             self.actions.push_back(Action::Copy { id, order });
             self.record_copy(id, CopyChange::MadeAnew, me, &known);
         }
-        if needs_sync_set {
+        if has_joined_generation {
             self.store_known(id);
+        } else if needs_sync_set {
+            self.store_after_rebuild(id);
         }
     }
 
+    /// If a generation has begun during the rebuild, the copy may have the data from before it, and must not claim the new one.
+    fn store_after_rebuild(&mut self, id: WorkloadId) {
+        let Some(copy) = self.workloads.copies.get(&id).filter(|copy| copy.storing.is_none()) else { return };
+        let older = copy.rebuilt_under.as_ref().filter(|earlier| copy.known.supersedes(earlier));
+        let sync_set = older.unwrap_or(&copy.known).clone();
+        self.store_sync_set(id, sync_set);
+    }
+
     fn guard_copies(&mut self, id: WorkloadId) {
-        let Some(copy) = self.workloads.copies.get(&id) else { return };
+        let Some(copy) = self.workloads.copies.get_mut(&id) else { return };
         if !copy.looked || copy.storing.is_some() || copy.known.by != Some(self.me) {
             return;
         }
+        copy.primary_since.get_or_insert(self.now);
+        let Some(copy) = self.workloads.copies.get(&id) else { return };
         if copy.known == copy.stored {
             // Rule 9: without its own disk, a primary has nothing to go on with. Of a host that has rebooted, only the old life goes.
             let needs_all = copy.has_failed_disk() && !mutant::on(Mutant::CopyDisklessLeavesOut);
@@ -133,6 +157,8 @@ impl Engine {
             let next = SyncSet { version: copy.known.version + 1, ..copy.known.clone() };
             let (wanted, named) = (self.wanted_successors(id), next.successors);
             let successors = named.iter().filter(|host| wanted.contains(*host)).collect();
+            let is_eligible = |host: &HostId| named.contains(*host) || self.has_present_generation(id, *host);
+            let wanted: Successors = wanted.iter().filter(is_eligible).collect();
             if complete != next.complete || successors != named {
                 self.write_sync_set(id, SyncSet { complete, successors, ..next });
             } else if wanted != named && !self.speaks_to_older(SUCCESSORS_VERSION) {
@@ -143,7 +169,11 @@ impl Engine {
             }
         }
         // Until the new sync set is in force and on the disk, writes go on waiting for the copy that is left out.
-        if self.is_in_force(id) || mutant::on(Mutant::CopyRemovalStoredFirst) {
+        self.watch_silent_standbys(id);
+        if self.is_in_force(id)
+            || self.have_unaware_members_expired(id)
+            || mutant::on(Mutant::CopyRemovalStoredFirst)
+        {
             self.store_known(id);
         }
         self.waits_for_copies(id);

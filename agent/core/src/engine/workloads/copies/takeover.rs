@@ -7,6 +7,7 @@ use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Duration, HostId, Incarnation, Seq, WorkloadId};
 
 use super::LocalCopy;
+use super::generation::first_successors;
 use crate::config::{PartKind, Workload};
 use crate::engine::Engine;
 
@@ -21,6 +22,8 @@ pub(super) enum Lack {
     Missing(Vec<HostId>),
     /// These members have newer writes.
     Newer(Vec<HostId>),
+    /// The keepers on these members have not reported yet, so their disks may have a newer generation.
+    Unread(Vec<HostId>),
 }
 
 /// The facts from which a host may go on as the primary.
@@ -60,28 +63,35 @@ impl Engine {
                 newest = &notice.sync_set;
             }
         }
-        let after_loss = |random: u64| {
-            let known = notices.iter().flat_map(|(_, notice)| &notice.sync_set.losses);
-            let known = known.chain(&copy.known.losses).copied();
-            let next = SyncSet::next_loss(known.clone(), random);
-            let losses: BTreeSet<u64> = known.chain([next]).collect();
-            let losses = losses.iter().skip(losses.len().saturating_sub(MAX_LOSSES)).copied().collect();
-            Basis { losses, newest: newest.clone(), complete: vec![self.me] }
+        let after_loss = |random: u64| Basis {
+            losses: self.next_generations(id, random),
+            newest: newest.clone(),
+            complete: vec![self.me],
         };
         if let Some(random) = copy.accepted_loss {
             return Ok(after_loss(random));
         }
-        // Two hosts have written apart from each other, each after a loss was accepted there.
+        if copy.is_new_origin {
+            return Err(Lack::Unread(self.hosts_without_report(id)));
+        }
+        // Two hosts have begun a generation independently.
         let is_disputed = newest.is_disputed() || self.workloads.disputed.contains(id);
         if is_disputed || !notices.iter().all(|(_, notice)| newest.knows_losses_of(&notice.sync_set)) {
             return Err(Lack::WrittenApart);
         }
         let names = |sync_set: &SyncSet, who: Incarnation| {
-            sync_set.complete.contains(&who)
-                || (mutant::on(Mutant::CopyLivesAreOne) && sync_set.names(who.host))
+            let is_current = sync_set.knows_losses_of(newest) || mutant::on(Mutant::OldGenerationTakesOver);
+            let is_listed = sync_set.complete.contains(&who)
+                || (mutant::on(Mutant::CopyLivesAreOne) && sync_set.names(who.host));
+            is_current && is_listed
         };
         // Either no primary has gone on without this life.
-        let is_named = names(&copy.known, self.me);
+        let is_named = names(&copy.known, self.me) && !self.has_expired_as_standby(id);
+        let unread: Vec<HostId> =
+            notices.iter().filter(|(_, notice)| notice.is_unread).map(|(who, _)| who.host).collect();
+        if !is_named && !unread.is_empty() && !mutant::on(Mutant::UnreadCopyIsAbsent) {
+            return Err(Lack::Unread(unread));
+        }
         // Or no host can know a newer sync set, because all hosts that could have written one are here, and have not.
         let is_here = |host: HostId| {
             let has_disk = |notice: &CopyNotice| {
@@ -109,11 +119,7 @@ impl Engine {
             let other_is_complete =
                 complete().all(is_here) || notices.iter().any(|(who, notice)| names(&notice.sync_set, *who));
             if !other_is_complete && *newest == copy.known && self.allows_loss(copy, &notices, max_loss) {
-                // Another number for each life and claim, and the same one in a replay.
-                let life = self.me.life.0.iter().map(|byte| u64::from(*byte));
-                return Ok(after_loss(
-                    life.fold(claim, |random, byte| random.wrapping_mul(257).wrapping_add(byte)),
-                ));
+                return Ok(after_loss(self.unique_number(claim)));
             }
             return Err(match missing.is_empty() {
                 true => Lack::Newer(complete().filter(|host| *host != self.me.host).collect()),
@@ -223,7 +229,8 @@ impl Engine {
             complete.sort_unstable();
             let complete = complete.into_iter().take(MAX_COPIES).collect();
             // The other hosts learn this sync set before it is on the disk, so it must not name a new successor.
-            let successors = newest.successors;
+            let successors =
+                if losses == newest.losses { newest.successors } else { first_successors(&newest) };
             let sync_set = SyncSet { losses, term, version, by: Some(self.me), complete, successors };
             if let Some(copy) = self.workloads.copies.get_mut(&id) {
                 copy.proposed_for = Some(claim);
@@ -236,6 +243,7 @@ impl Engine {
                 copy.lags.clear();
                 copy.follows.clear();
                 copy.behind = None;
+                copy.primary_since = None;
             }
             self.write_sync_set(id, sync_set);
         }

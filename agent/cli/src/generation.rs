@@ -1,0 +1,114 @@
+//! Tells the cluster that a command has replaced the replicated data of a workload, so that no older replica undoes that (PROTOCOL,
+//! "Generations").
+
+use std::path::Path;
+use std::time::Duration;
+
+use palisade_client::status::{CopiesStatus, CopyRole, Status};
+use palisade_client::{OrderBody, SOCKET};
+use palisade_core::config::Verb;
+use palisade_os::wait;
+
+use crate::command::{Failure, print};
+use crate::{orders, socket};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// A member answers within a second, or is fenced within a minute. A keeper may first have to start its server.
+const TIMEOUT: Duration = Duration::from_secs(120);
+/// The agent refuses the order while a member is silent. Within this time, such a member has usually returned or been fenced.
+const ORDER_TIMEOUT: Duration = Duration::from_secs(30);
+/// Each attempt is recorded in the audit log.
+const ORDER_INTERVAL: Duration = Duration::from_secs(2);
+
+/// A generation that every living member knows.
+#[must_use]
+pub(crate) struct NewGeneration<'a> {
+    workload: &'a str,
+    /// The host with the new data.
+    host: &'a str,
+}
+
+impl<'a> NewGeneration<'a> {
+    /// Declares that the data on `host` supersedes all other replicas, and waits until every living member knows that. The workload must
+    /// be stopped.
+    pub(crate) fn begin(workload: &'a str, host: &'a str, reason: &str) -> Result<Self, Failure> {
+        let body = OrderBody { to: host.to_owned(), ..OrderBody::new(workload, reason) };
+        let mut accepted = Ok(String::new());
+        wait::within(ORDER_TIMEOUT, ORDER_INTERVAL, || {
+            accepted = socket::give(Path::new(SOCKET), Verb::NewGeneration, &body, |name, known| {
+                orders::unknown_name("workload", name, known)
+            });
+            accepted.is_ok()
+        });
+        accepted?;
+        let generation = Self { workload, host };
+        generation.wait(|copies| generation.unaware_members(copies))?;
+        Ok(generation)
+    }
+
+    /// Waits until the generation is on the disk beside the new data, and names the hosts that have not heard of it.
+    pub(crate) fn await_stored(self) -> Result<(), Failure> {
+        let copies = self.wait(|copies| self.unaware_members(copies).or_else(|| self.not_stored(copies)))?;
+        for absent in copies.hosts.iter().filter(|copy| copy.state == CopyRole::Unknown) {
+            print(&format!(
+                "warning: {0} is absent, and does not know that its replica of {1} is outdated. Start {0} only while {2} is running\n",
+                absent.host, self.workload, self.host
+            ));
+        }
+        Ok(())
+    }
+
+    fn unaware_members(&self, copies: &CopiesStatus) -> Option<String> {
+        let unaware = copies.unaware_of_generation.join(" and ");
+        (!unaware.is_empty()).then(|| {
+            format!(
+                "{unaware} has not confirmed that the data of {} on {} is the newest. See `palisade status` on {unaware}",
+                self.workload, self.host
+            )
+        })
+    }
+
+    fn not_stored(&self, copies: &CopiesStatus) -> Option<String> {
+        let stored = copies.of(self.host).and_then(|own| own.generation);
+        (stored.is_none() || stored != copies.generation).then(|| {
+            format!(
+                "{0} has not recorded on its disk that its data of {1} is the newest. See `palisade replica list {1}` on {0}",
+                self.host, self.workload
+            )
+        })
+    }
+
+    /// Reads the status of the host with the new data until `obstacle` finds none.
+    fn wait(&self, obstacle: impl Fn(&CopiesStatus) -> Option<String>) -> Result<CopiesStatus, Failure> {
+        let mut outcome = Err(Failure::failed("the agent has not answered"));
+        wait::within(TIMEOUT, POLL_INTERVAL, || {
+            outcome = self.copies().and_then(|copies| match obstacle(&copies) {
+                Some(why) => Err(Failure::failed(why)),
+                None => Ok(copies),
+            });
+            outcome.is_ok()
+        });
+        outcome
+    }
+
+    fn copies(&self) -> Result<CopiesStatus, Failure> {
+        let own: Status = socket::status(Path::new(SOCKET))?;
+        let status =
+            if own.host == self.host { own } else { socket::status_at(Path::new(SOCKET), self.host)? };
+        let copies = status.workload_named(self.workload).and_then(|workload| workload.copies.clone());
+        copies.ok_or_else(|| {
+            Failure::failed(format!("the agent on {} no longer replicates {}", self.host, self.workload))
+        })
+    }
+}
+
+/// Waits until the agent has begun the generation of a new origin on `host`. `previous` is the generation before it.
+pub(crate) fn await_origin(workload: &str, host: &str, previous: Option<u64>) -> Result<(), Failure> {
+    let generation = NewGeneration { workload, host };
+    generation.wait(|copies| {
+        (copies.generation == previous).then(|| {
+            format!("the agent has not accepted the data of {workload} on {host} as the origin. See `palisade replica list {workload}`")
+        })
+    })?;
+    generation.await_stored()
+}

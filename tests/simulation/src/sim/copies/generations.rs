@@ -1,0 +1,374 @@
+//! An operator replaces the copied data with the steps of `palisade restore` and `palisade replica setup`. A fault may end the command
+//! after any step.
+//!
+//! D5: no completed replacement is undone, except by a host that has missed it and later starts alone. New data ends with a write of its
+//! own, which counts as acknowledged once the command has returned. So D1 notices a primary with older data.
+
+use palisade_core::action::{CopyOrder, CopyReport, Request};
+use palisade_core::status::{CopiesStatus, RestoredData, WorkloadStatus};
+use palisade_proto::HostId;
+use palisade_proto::copies::{CopyState, SyncSet};
+
+use super::DATA;
+use crate::sim::world::World;
+use crate::sim::{Micros, NAMES, ms};
+
+/// The command gives up on a step after this time.
+const STEP_TIMEOUT: Micros = ms(15_000);
+
+/// A command that replaces the data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Replacement {
+    /// A backup is restored on the primary.
+    Restore,
+    /// The restored data runs for a moment, and is then replaced by the previous data.
+    FailedRestore,
+    /// The workload is removed and its data changed by hand. A new setup then discards the other copies. The agents still remember their
+    /// sync sets.
+    Setup,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Generations {
+    command: Option<Command>,
+    /// A command has begun to replace the data, so the operator has given up the present writes.
+    pub(super) is_replacing: bool,
+    /// The last write of the data that the last completed command has put in place.
+    marker: Option<u32>,
+    /// The last generation that an operator has completed.
+    current: Option<Generation>,
+    /// Two generations have had writes, and an operator has not chosen one yet.
+    is_forked: bool,
+}
+
+#[derive(Debug)]
+struct Generation {
+    sync_set: SyncSet,
+    /// For each copy: its host was absent, or its disk has a sync set by which it needs no other host.
+    may_start_alone: Vec<bool>,
+    /// Some host has had a quorum in which no member had this generation on its disk.
+    was_out_of_reach: bool,
+}
+
+#[derive(Debug)]
+struct Command {
+    how: Replacement,
+    host: usize,
+    boot: u64,
+    step: Step,
+    deadline: Micros,
+    /// The data that a rollback brings back, with its sync set.
+    previous: Option<(Vec<u32>, SyncSet)>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Step {
+    Stopping,
+    /// Until every member knows the generation. A rollback exchanges the data after that.
+    Announcing {
+        is_rollback: bool,
+    },
+    Storing,
+    /// The restored data runs until then, and turns out to be useless.
+    Trying(Micros),
+    StoppingForRollback,
+}
+
+impl Generations {
+    pub(super) fn has_lost_replacement(&self, acknowledged: &[u32]) -> bool {
+        !self.is_forked && self.marker.is_some_and(|marker| !acknowledged.contains(&marker))
+    }
+}
+
+impl World {
+    pub(in crate::sim) fn begin_replacement(&mut self, how: Replacement, host: usize) {
+        let primary = (0..self.setup.copies).find(|host| self.is_primary(*host));
+        let host = if how == Replacement::Setup { host } else { primary.unwrap_or(host) };
+        let is_busy = self.database.as_ref().is_none_or(|database| database.generations.command.is_some());
+        if is_busy || self.setup.removed.is_some() || self.workload_status(host).is_none() {
+            return;
+        }
+        self.operator_desires(host, usize::from(DATA.0), false);
+        let (boot, deadline) = (self.machines[host].boot, self.now + STEP_TIMEOUT);
+        self.keep_command(Command { how, host, boot, step: Step::Stopping, deadline, previous: None });
+    }
+
+    fn keep_command(&mut self, command: Command) {
+        if let Some(database) = &mut self.database {
+            database.generations.command = Some(command);
+        }
+    }
+
+    /// Takes the next step of the running command, if its condition holds.
+    pub(super) fn continue_replacement(&mut self) {
+        let command = self.database.as_mut().and_then(|database| database.generations.command.take());
+        let Some(mut command) = command else { return };
+        let machine = &self.machines[command.host];
+        if !machine.up || machine.boot != command.boot || self.now > command.deadline {
+            return self.start_on_any_host();
+        }
+        let Some(status) = self.workload_status(command.host) else { return self.keep_command(command) };
+        let Some(next) = self.take_step(&mut command, &status) else { return };
+        if next != command.step {
+            self.trace(|| format!("{}: {:?}: {next:?}", NAMES[command.host], command.how));
+            (command.step, command.deadline) = (next, self.now + STEP_TIMEOUT);
+        }
+        self.keep_command(command);
+    }
+
+    /// `None`: the command has ended.
+    fn take_step(&mut self, command: &mut Command, status: &WorkloadStatus) -> Option<Step> {
+        let host = command.host;
+        let copies = status.copies.as_ref()?;
+        let is_stopped = !status.is_wanted() && self.machines.iter().all(|one| !one.runs.contains_key(&DATA));
+        match command.step {
+            Step::Stopping if is_stopped && command.how == Replacement::Setup && self.may_set_up(host) => {
+                self.set_up(host);
+                Some(Step::Storing)
+            }
+            Step::Stopping if is_stopped && command.how != Replacement::Setup => {
+                let is_live = status.restored_on(NAMES[host], true) == Ok(RestoredData::Live);
+                if !is_live || !self.order_generation(host) {
+                    return Some(Step::Stopping);
+                }
+                let copy = &self.database.as_ref()?.copies[host];
+                let (mut writes, sync_set) = (copy.writes.clone(), copy.sync_set.clone());
+                command.previous = Some((writes.clone(), sync_set.clone()));
+                writes.truncate(self.rng.index(writes.len() + 1));
+                self.put_in_place(host, writes, sync_set);
+                Some(Step::Announcing { is_rollback: false })
+            }
+            Step::StoppingForRollback if is_stopped && self.order_generation(host) => {
+                Some(Step::Announcing { is_rollback: true })
+            }
+            Step::Announcing { is_rollback } if copies.unaware_of_generation.is_empty() => {
+                if is_rollback {
+                    let (writes, sync_set) = command.previous.take()?;
+                    self.put_in_place(host, writes, sync_set);
+                }
+                Some(Step::Storing)
+            }
+            Step::Storing if self.is_generation_stored(host, copies) && is_stopped => {
+                let database = self.database.as_mut()?;
+                database.events.replacements += 1;
+                database.acknowledged = database.copies[host].writes.clone();
+                let marker = database.acknowledged.last().copied();
+                self.complete_generation(host, marker);
+                self.trace(|| format!("{}: {:?} is complete", NAMES[host], command.how));
+                // The operator may wait before the start, as after `--no-start`.
+                let wait = if self.rng.chance(300) { ms(self.rng.scale(100, 10_000)) } else { 0 };
+                Some(Step::Trying(self.now + wait))
+            }
+            Step::Trying(start) if self.now >= start => {
+                if is_stopped {
+                    self.operator_desires(host, usize::from(DATA.0), true);
+                }
+                if command.how != Replacement::FailedRestore || command.previous.is_none() {
+                    return None;
+                }
+                if self.has_no_primary() || !self.rng.chance(20) {
+                    return Some(command.step);
+                }
+                self.operator_desires(host, usize::from(DATA.0), false);
+                Some(Step::StoppingForRollback)
+            }
+            step => Some(step),
+        }
+    }
+
+    /// The command has failed, and the operator wants the workload back.
+    fn start_on_any_host(&mut self) {
+        for host in 0..self.machines.len() {
+            if !self.machines[host].frozen {
+                self.operator_desires(host, usize::from(DATA.0), true);
+            }
+        }
+    }
+
+    fn workload_status(&self, host: usize) -> Option<WorkloadStatus> {
+        let machine = Some(&self.machines[host]).filter(|machine| !machine.frozen)?;
+        let status = machine.process.as_ref()?.engine.status(machine.clock.time(self.now));
+        status.workloads.into_iter().next()
+    }
+
+    fn order_generation(&mut self, host: usize) -> bool {
+        let mut is_accepted = false;
+        self.with_engine(host, |engine, now| {
+            let (reason, by) = ("a restore".to_owned(), "root".to_owned());
+            let order = Request::NewGeneration { workload: DATA, on: None, reason, by };
+            is_accepted = engine.handle_request(order, now).is_ok();
+        });
+        if is_accepted && let Some(database) = &mut self.database {
+            database.generations.is_replacing = true;
+        }
+        is_accepted
+    }
+
+    fn is_generation_stored(&self, host: usize, copies: &CopiesStatus) -> bool {
+        let Some(copy) = self.database.as_ref().map(|database| &database.copies[host]) else { return false };
+        let stored = copies.of(NAMES[host]).and_then(|own| own.generation);
+        // The agent has heard of the exchange, and has not taken the origin of a setup for the end of it.
+        let is_reported = copy.reports.is_empty() && copy.orders.is_empty() && copy.sync_set.by.is_some();
+        is_reported && stored == copies.generation && copies.unaware_of_generation.is_empty()
+    }
+
+    /// A setup needs all hosts, and no keeper works while the workload is removed.
+    fn may_set_up(&self, host: usize) -> bool {
+        let Some(database) = &self.database else { return false };
+        let is_idle = |(other, copy): (usize, &super::Copy)| {
+            let status = self.workload_status(other);
+            copy.orders.is_empty()
+                && copy.reports.is_empty()
+                && status.is_some_and(|status| !status.is_wanted() && status.on.is_empty())
+        };
+        database.copies[host].state == CopyState::Usable && database.copies.iter().enumerate().all(is_idle)
+    }
+
+    fn set_up(&mut self, host: usize) {
+        for other in (0..self.setup.copies).filter(|other| *other != host) {
+            let Some(database) = &mut self.database else { return };
+            let copy = &mut database.copies[other];
+            (copy.state, copy.sync_set, copy.remade_by) = (CopyState::Partial, SyncSet::default(), None);
+            let found = CopyReport::Found { state: copy.state, sync_set: copy.sync_set.clone() };
+            self.with_engine(other, |engine, now| engine.handle_copy(DATA, found, now));
+        }
+        let writes = self.database.as_ref().map(|database| database.copies[host].writes.clone());
+        let origin = SyncSet::origin(HostId::new(host as u8).expect("few hosts"));
+        self.put_in_place(host, writes.unwrap_or_default(), origin.clone());
+        // The keeper of a new workload reports before the engine decides anything about it.
+        let found = CopyReport::Found { state: CopyState::Usable, sync_set: origin };
+        if let Some(database) = &mut self.database {
+            database.copies[host].reports.clear();
+        }
+        self.with_engine(host, |engine, now| engine.handle_copy(DATA, found, now));
+    }
+
+    /// Exchanges the data on a host. The operator has given up the writes that the new data lacks.
+    fn put_in_place(&mut self, host: usize, mut writes: Vec<u32>, sync_set: SyncSet) {
+        let Some(database) = &mut self.database else { return };
+        let common =
+            writes.iter().zip(&database.acknowledged).take_while(|(one, other)| one == other).count();
+        database.acknowledged.truncate(common);
+        database.last_write += 1;
+        database.written.insert(database.last_write, self.now);
+        writes.push(database.last_write);
+        (database.generations.is_replacing, database.generations.marker) = (true, None);
+        let copy = &mut database.copies[host];
+        (copy.writes, copy.state, copy.sync_set, copy.remade_by) =
+            (writes, CopyState::Usable, sync_set, None);
+        let found = CopyReport::Found { state: copy.state, sync_set: copy.sync_set.clone() };
+        self.report_copy(host, found, ms(1000));
+    }
+
+    /// From now on, no host may start with data from before the generation that `host` has on its disk.
+    pub(super) fn complete_generation(&mut self, host: usize, marker: Option<u32>) {
+        let members = self.living_members(host);
+        let Some(database) = &mut self.database else { return };
+        let sync_set = database.copies[host].sync_set.clone();
+        let id = HostId::new(host as u8).expect("few hosts");
+        let may_start_alone =
+            |(other, copy): (usize, &super::Copy)| !members.contains(&other) || !copy.sync_set.names(id);
+        let may_start_alone = database.copies.iter().enumerate().map(may_start_alone).collect();
+        database.losses.extend(&sync_set.losses);
+        let is_forked = database.generations.is_forked
+            && database.copies.iter().any(|copy| !sync_set.knows_losses_of(&copy.sync_set));
+        let current = Some(Generation { sync_set, may_start_alone, was_out_of_reach: false });
+        let command = database.generations.command.take();
+        database.generations = Generations { command, is_replacing: false, marker, current, is_forked };
+    }
+
+    /// The hosts whose present lives this host counts as members.
+    fn living_members(&self, host: usize) -> Vec<usize> {
+        let Some(engine) = self.machines[host].process.as_ref().map(|process| &process.engine) else {
+            return Vec::new();
+        };
+        let living = engine.counted().iter().filter(|who| engine.dead().all(|dead| dead != **who));
+        living
+            .filter(|who| self.machines[who.host.index()].me == Some(**who))
+            .map(|who| who.host.index())
+            .collect()
+    }
+
+    pub(super) fn note_generation_out_of_reach(&mut self) {
+        let Some(database) = &self.database else { return };
+        let Some(current) = database.generations.current.as_ref().filter(|one| !one.was_out_of_reach) else {
+            return;
+        };
+        let has_generation = |host: &usize| {
+            // No keeper reads the disk of a host that the configuration no longer names.
+            let copy = database.copies.get(*host).filter(|_| self.setup.removed != Some(*host));
+            copy.is_some_and(|copy| copy.sync_set.knows_losses_of(&current.sync_set))
+        };
+        let is_alone = |host: usize| {
+            let machine = &self.machines[host];
+            let now = machine.clock.time(self.now);
+            machine.process.as_ref().is_some_and(|process| process.engine.is_quorate(now))
+                && !self.living_members(host).iter().any(has_generation)
+        };
+        let was_out_of_reach = (0..database.copies.len()).any(is_alone);
+        if let Some(current) = self.database.as_mut().and_then(|one| one.generations.current.as_mut()) {
+            current.was_out_of_reach = was_out_of_reach;
+        }
+    }
+
+    /// A host that has missed a generation cannot know of it. Its data and the newer data then both count, until an operator chooses.
+    pub(super) fn excuse_lone_start(&mut self, primary: usize) {
+        let Some(database) = &mut self.database else { return };
+        let (copy, generations) = (&database.copies[primary], &mut database.generations);
+        let has_started_alone = generations.current.as_ref().is_some_and(|current| {
+            !copy.sync_set.knows_losses_of(&current.sync_set)
+                && current.was_out_of_reach
+                && current.may_start_alone[primary]
+        });
+        if has_started_alone && !std::mem::replace(&mut generations.is_forked, true) {
+            database.events.lone_starts += 1;
+        }
+        if generations.is_forked && !copy.writes.starts_with(&database.acknowledged) {
+            database.acknowledged.clear();
+        }
+    }
+
+    /// Whether an operator has begun a generation on this host that another copy lacks. That copy may have started alone.
+    pub(in crate::sim) fn has_generation_that_others_missed(&self, host: usize) -> bool {
+        let Some(database) = self.database.as_ref().filter(|_| self.setup.has_late_keepers) else {
+            return false;
+        };
+        let Some(own) = database.copies.get(host) else { return false };
+        database.copies.iter().any(|other| own.sync_set.supersedes(&other.sync_set))
+    }
+
+    pub(in crate::sim) fn operator_rebuilds(&mut self, host: usize) {
+        if self.machines[host].frozen {
+            return;
+        }
+        self.with_engine(host, |engine, now| {
+            let (reason, by) = ("a damaged page".to_owned(), "root".to_owned());
+            drop(engine.handle_request(Request::RebuildCopy { workload: DATA, on: None, reason, by }, now));
+        });
+    }
+
+    pub(in crate::sim) fn cut_power_of_primary(&mut self, back: Micros) {
+        if let Some(primary) = (0..self.setup.copies).find(|host| self.is_primary(*host)) {
+            self.note_unplanned_loss();
+            self.lose_power(primary, Some(back));
+        }
+    }
+
+    /// Counts the orders by which a primary goes on without a member that is outside of its view.
+    pub(super) fn count_timeouts(&mut self, host: usize, order: &CopyOrder) {
+        let CopyOrder::Store(sync_set) = order else { return };
+        let (Some(process), Some(database)) = (&self.machines[host].process, &mut self.database) else {
+            return;
+        };
+        let engine = &process.engine;
+        let is_silent = |who| {
+            engine.counted().contains(who)
+                && !engine.view().contains(who)
+                && engine.dead().all(|dead| dead != *who)
+        };
+        let mut before = database.copies[host].sync_set.complete.iter();
+        if before.any(|who| !sync_set.complete.contains(who) && is_silent(who)) {
+            database.events.timeouts += 1;
+        }
+    }
+}
