@@ -11,9 +11,9 @@ case $1 in
     harmless) options="$(seeds 300) --plot $1" ;;
     sites | large-sites | guests) options="$(seeds 5000) --plot $1" ;;
     single | forecast) options="$(seeds 100000) --plot $1" ;;
-    disks | power-dip) options="$(seeds 20000) --plot $1" ;;
+    disks | power-dip | silent-standby) options="$(seeds 20000) --plot $1" ;;
     # 100,000 seeds of these take over an hour of processor time, so each has four pieces.
-    borne.[1-4] | delayed.[1-4] | copied-guests.[1-4])
+    borne.[1-4] | delayed.[1-4] | copied-guests.[1-4] | generations.[1-4])
         first=$((first + ${1#*.} * 25000))
         options="$(seeds 25000) --plot ${1%.*}"
         ;;

@@ -32,6 +32,8 @@ enum System {
 enum Incident {
     PrimaryDies,
     StandbyDies,
+    /// No fence can prove that it is off.
+    StandbyAndBmcDie,
     Switchover,
     DirtySwitchover,
 }
@@ -45,6 +47,7 @@ const ROUNDS: [Round; 2] = [
             ("switchover", Incident::Switchover),
             ("primary dies", Incident::PrimaryDies),
             ("standby dies", Incident::StandbyDies),
+            ("standby, BMC die", Incident::StandbyAndBmcDie),
         ],
     ),
     ("1280MB", &[("1 GiB dirty", Incident::DirtySwitchover)]),
@@ -63,16 +66,16 @@ pub fn run(times: usize) -> Result<()> {
     for (system, round) in
         [System::Palisade, System::Patroni].into_iter().flat_map(|system| ROUNDS.map(|round| (system, round)))
     {
-        let lab = Lab::build(&Hardware::read(&folder().join("three-hosts.toml"))?.with_fence_delay())?;
+        let mut lab = Lab::build(&Hardware::read(&folder().join("three-hosts.toml"))?.with_fence_delay())?;
         system
-            .measure(&lab, round, times)
+            .measure(&mut lab, round, times)
             .map_err(|trouble| Trouble::new(format!("{trouble}\n{}", story(&lab))))?;
     }
     Ok(())
 }
 
 impl System {
-    fn measure(self, lab: &Lab, (buffers, incidents): Round, times: usize) -> Result<()> {
+    fn measure(self, lab: &mut Lab, (buffers, incidents): Round, times: usize) -> Result<()> {
         lab.shell("a", &format!("echo {buffers} >/srv/buffers"))?;
         ["c", "b", "a"].into_iter().try_for_each(|host| self.install(lab, host))?;
         lab.shell(self.await_roles(lab)?.0, TABLE)?;
@@ -97,7 +100,7 @@ impl System {
                 lab.shell(host, &shell::read(&folder().join(SET_UP))?)?;
                 lab.shell(host, "pg_conftool set shared_buffers $(cat /srv/buffers)")?;
                 let table = format!(
-                    "\n[[workload]]\nid = 1\nname = '{WORKLOAD}'\nhosts = ['a', 'b']\npostgres = '${{PG}}/main'"
+                    "\n[[workload]]\nid = 1\nname = '{WORKLOAD}'\nhosts = ['a', 'b']\npostgres = {{ cluster = '${{PG}}/main', standby_timeout = '30s' }}"
                 );
                 lab.wait_until(WELL, "a quorum", |lab| {
                     lab.shell(host, "palisade status --json | grep -q '\"quorate\": *true'")
@@ -109,7 +112,7 @@ impl System {
     }
 
     /// The longest time without a write, until the database has its standby again.
-    fn gap_ms(self, lab: &Lab, writers: &Writers, incident: Incident) -> Result<u64> {
+    fn gap_ms(self, lab: &mut Lab, writers: &Writers, incident: Incident) -> Result<u64> {
         let (primary, standby) = self.await_roles(lab)?;
         if let Incident::DirtySwitchover = incident {
             lab.shell(primary, DIRTY_GIB)?;
@@ -119,6 +122,10 @@ impl System {
         let lost = match incident {
             Incident::PrimaryDies => Some(primary),
             Incident::StandbyDies => Some(standby),
+            Incident::StandbyAndBmcDie => {
+                lab.bmc(standby)?.stop();
+                Some(standby)
+            }
             Incident::Switchover | Incident::DirtySwitchover => None,
         };
         match (lost, self) {
@@ -143,6 +150,9 @@ impl System {
         lab.wait_until(WELL, "a write", |_| {
             writers.first_after(struck).map(drop).during("an acknowledged row")
         })?;
+        if let Incident::StandbyAndBmcDie = incident {
+            lab.bmc(standby)?.start()?;
+        }
         if let Some(host) = lost {
             if !lab.machine(host)?.is_on() {
                 lab.machine(host)?.switch_on()?;
