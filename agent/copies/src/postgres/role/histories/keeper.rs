@@ -8,7 +8,7 @@ use palisade_core::status::{CopyStatus, ServerStatus, WalPosition};
 use palisade_postgres::{Lsn, State};
 use palisade_proto::copies::{CopyState, SyncSet};
 
-use super::server::Disk;
+use super::server::{Disk, RECORD_BYTES};
 use super::{Outcome, World, host_id};
 use crate::copy_file::CopyFile;
 use crate::postgres::followers::Sender;
@@ -25,6 +25,8 @@ use crate::postgres::rollback::is_superseded;
 use crate::postgres::settings::WaitsFor;
 use crate::postgres::{gate, guard, replay};
 
+/// About as many records as a primary writes until the fake disk has taken the positions.
+const UNSAVED_RECORDS_MAX: usize = 16;
 const ADDRESS: [u8; 4] = [10, 0, 0, 1];
 
 pub(super) struct FakeKeeper {
@@ -304,6 +306,15 @@ impl World {
         keeper.replica.end_rebuild(!has_source, self.hosts[at].disk.file.as_ref(), self.now);
     }
 
+    /// The stored positions lag a little behind the WAL, so the loss of the very last writes by a snapshot cannot be noticed. A rewind keeps
+    /// their WAL like that of unacknowledged writes.
+    fn keep_unnoticed_writes(&mut self, at: usize) {
+        let host = &mut self.hosts[at];
+        let Some(seen) = stored(&host.disk, at).expected_of(host_id(1 - at)).cloned() else { return };
+        let unnoticed = host.disk.wal.iter().skip(usize::try_from(seen.lsn / RECORD_BYTES).unwrap());
+        host.kept.extend(unnoticed.take(UNSAVED_RECORDS_MAX));
+    }
+
     fn take_step(&mut self, keeper: &mut FakeKeeper, at: usize, step: Step) -> Outcome {
         let disk = &mut self.hosts[at].disk;
         match step {
@@ -327,6 +338,9 @@ impl World {
                 if old == Old::Keep {
                     let wal = disk.wal.clone();
                     self.hosts[at].kept.extend(wal);
+                }
+                if old == Old::Rewind && self.was_rolled_back {
+                    self.keep_unnoticed_writes(at);
                 }
                 // A new replica has confirmed no write yet.
                 if may_be_ahead(&self.hosts[at].disk.file(host_id(at))) {
