@@ -144,15 +144,12 @@ fn seeds_with_copies_lose_nothing() {
 /// SAFE-13, D5: older data never undoes a restore, and a standby that was left out by its timeout never takes over.
 #[test]
 fn seeds_with_generations_and_silent_standbys_lose_nothing() {
-    let rare = [
-        // A host learns one generation before its keeper reports an independent one.
-        534,
-        // A host that is not a member during a setup remembers another generation, so the operator chooses.
-        2980, // Three copies have diverged, and the longest one is not the one that is in sync.
-        16_261, // The only host with the newest generation is taken out of the configuration.
-        20_460, // A rebuild has been ordered, and has not begun when all seems well.
-        21_301,
-    ];
+    // 534: a host learns one generation before its keeper reports an independent one.
+    // 2980: a host that is not a member during a setup remembers another generation, so the operator chooses.
+    // 16261: three copies have diverged, and the longest one is not the one that is in sync.
+    // 20460: the only host with the newest generation is taken out of the configuration.
+    // 21301: a rebuild has been ordered, and has not begun when all seems well.
+    let rare = [534, 2980, 16_261, 20_460, 21_301];
     passes(sim::Plot::Generations, (0..25).chain(rare));
     passes(sim::Plot::SilentStandby, 0..15);
 }
