@@ -26,6 +26,8 @@ pub(crate) struct NewGeneration<'a> {
     workload: &'a str,
     /// The host with the new data.
     host: &'a str,
+    /// The number of the generation before this one.
+    previous: Option<u64>,
 }
 
 impl<'a> NewGeneration<'a> {
@@ -33,6 +35,7 @@ impl<'a> NewGeneration<'a> {
     /// be stopped.
     pub(crate) fn begin(workload: &'a str, host: &'a str, reason: &str) -> Result<Self, Failure> {
         let body = OrderBody { to: host.to_owned(), ..OrderBody::new(workload, reason) };
+        let generation = Self { workload, host, previous: read_copies(workload, host)?.generation };
         let mut accepted = Ok(String::new());
         wait::within(ORDER_TIMEOUT, ORDER_INTERVAL, || {
             accepted = socket::give(Path::new(SOCKET), Verb::NewGeneration, &body, |name, known| {
@@ -41,14 +44,18 @@ impl<'a> NewGeneration<'a> {
             accepted.is_ok()
         });
         accepted?;
-        let generation = Self { workload, host };
-        generation.wait(|copies| generation.unaware_members(copies))?;
+        generation
+            .wait(|copies| generation.forgotten(copies).or_else(|| generation.unaware_members(copies)))?;
         Ok(generation)
     }
 
     /// Waits until the generation is on the disk beside the new data, and names the hosts that have not heard of it.
     pub(crate) fn await_stored(self) -> Result<(), Failure> {
-        let copies = self.wait(|copies| self.unaware_members(copies).or_else(|| self.not_stored(copies)))?;
+        let copies = self.wait(|copies| {
+            self.forgotten(copies)
+                .or_else(|| self.unaware_members(copies))
+                .or_else(|| self.not_stored(copies))
+        })?;
         for absent in copies.hosts.iter().filter(|copy| copy.state == CopyRole::Unknown) {
             print(&format!(
                 "warning: {0} is absent, and does not know that its replica of {1} is outdated. Start {0} only while {2} is running\n",
@@ -56,6 +63,15 @@ impl<'a> NewGeneration<'a> {
             ));
         }
         Ok(())
+    }
+
+    fn forgotten(&self, copies: &CopiesStatus) -> Option<String> {
+        (!copies.has_generation_after(self.previous)).then(|| {
+            format!(
+                "the agent on {} has restarted, and has forgotten that its data of {} is the newest. Run the command again",
+                self.host, self.workload
+            )
+        })
     }
 
     fn unaware_members(&self, copies: &CopiesStatus) -> Option<String> {
@@ -82,7 +98,7 @@ impl<'a> NewGeneration<'a> {
     fn wait(&self, obstacle: impl Fn(&CopiesStatus) -> Option<String>) -> Result<CopiesStatus, Failure> {
         let mut outcome = Err(Failure::failed("the agent has not answered"));
         wait::within(TIMEOUT, POLL_INTERVAL, || {
-            outcome = self.copies().and_then(|copies| match obstacle(&copies) {
+            outcome = read_copies(self.workload, self.host).and_then(|copies| match obstacle(&copies) {
                 Some(why) => Err(Failure::failed(why)),
                 None => Ok(copies),
             });
@@ -90,23 +106,21 @@ impl<'a> NewGeneration<'a> {
         });
         outcome
     }
+}
 
-    fn copies(&self) -> Result<CopiesStatus, Failure> {
-        let own: Status = socket::status(Path::new(SOCKET))?;
-        let status =
-            if own.host == self.host { own } else { socket::status_at(Path::new(SOCKET), self.host)? };
-        let copies = status.workload_named(self.workload).and_then(|workload| workload.copies.clone());
-        copies.ok_or_else(|| {
-            Failure::failed(format!("the agent on {} no longer replicates {}", self.host, self.workload))
-        })
-    }
+/// The replicas of a workload, as `host` sees them.
+fn read_copies(workload: &str, host: &str) -> Result<CopiesStatus, Failure> {
+    let own: Status = socket::status(Path::new(SOCKET))?;
+    let status = if own.host == host { own } else { socket::status_at(Path::new(SOCKET), host)? };
+    let copies = status.workload_named(workload).and_then(|workload| workload.copies.clone());
+    copies.ok_or_else(|| Failure::failed(format!("the agent on {host} no longer replicates {workload}")))
 }
 
 /// Waits until the agent has begun the generation of a new origin on `host`. `previous` is the generation before it.
 pub(crate) fn await_origin(workload: &str, host: &str, previous: Option<u64>) -> Result<(), Failure> {
-    let generation = NewGeneration { workload, host };
+    let generation = NewGeneration { workload, host, previous };
     generation.wait(|copies| {
-        (copies.generation == previous).then(|| {
+        (!copies.has_generation_after(previous)).then(|| {
             format!("the agent has not accepted the data of {workload} on {host} as the origin. See `palisade replica list {workload}`")
         })
     })?;

@@ -247,6 +247,12 @@ impl CopiesStatus {
         }
     }
 
+    /// Whether a generation has begun since `previous` was the newest. An agent that leaves the cluster forgets one that it has not stored.
+    #[must_use]
+    pub fn has_generation_after(&self, previous: Option<u64>) -> bool {
+        self.generation > previous
+    }
+
     /// Whether two copies have every acknowledged write.
     #[must_use]
     pub fn has_second(&self) -> bool {

@@ -59,6 +59,8 @@ struct Command {
     deadline: Micros,
     /// The data that a rollback brings back, with its sync set.
     previous: Option<(Vec<u32>, SyncSet)>,
+    /// The newest generation before the last order of this command.
+    generation_before: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -90,7 +92,15 @@ impl World {
         }
         self.operator_desires(host, usize::from(DATA.0), false);
         let (boot, deadline) = (self.machines[host].boot, self.now + STEP_TIMEOUT);
-        self.keep_command(Command { how, host, boot, step: Step::Stopping, deadline, previous: None });
+        self.keep_command(Command {
+            how,
+            host,
+            boot,
+            step: Step::Stopping,
+            deadline,
+            previous: None,
+            generation_before: None,
+        });
     }
 
     fn keep_command(&mut self, command: Command) {
@@ -131,6 +141,7 @@ impl World {
                 if !is_live || !self.order_generation(host) {
                     return Some(Step::Stopping);
                 }
+                command.generation_before = copies.generation;
                 let copy = &self.database.as_ref()?.copies[host];
                 let (mut writes, sync_set) = (copy.writes.clone(), copy.sync_set.clone());
                 command.previous = Some((writes.clone(), sync_set.clone()));
@@ -139,7 +150,13 @@ impl World {
                 Some(Step::Announcing { is_rollback: false })
             }
             Step::StoppingForRollback if is_stopped && self.order_generation(host) => {
+                command.generation_before = copies.generation;
                 Some(Step::Announcing { is_rollback: true })
+            }
+            Step::Announcing { .. } | Step::Storing
+                if !copies.has_generation_after(command.generation_before) =>
+            {
+                Some(command.step)
             }
             Step::Announcing { is_rollback } if copies.unaware_of_generation.is_empty() => {
                 if is_rollback {
