@@ -29,6 +29,7 @@ mod plans;
 mod port_probe;
 mod records;
 mod report;
+mod services;
 mod signature;
 mod socket;
 mod staged;

@@ -2,6 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use palisade_core::config::part::Systemd;
+use palisade_core::config::{PartKind, Workload};
 use palisade_os::file::{self, ReadError};
 use palisade_os::host;
 
@@ -45,6 +47,26 @@ const FOLDERS: [(&str, &str); 35] = [
     ("vault", "/var/lib/vault"),
     ("vsftpd", "/srv/ftp"),
 ];
+
+/// The places on this host with data of a workload that would not move with it.
+///
+/// A workload that replicates its data, or mounts a file system, brings its data along. On a spare host, its directories only look local.
+pub(crate) fn of_workload(workload: &Workload) -> Result<Vec<String>, String> {
+    let mounts = workload
+        .parts
+        .iter()
+        .any(|part| matches!(&part.kind, PartKind::Ocf(ocf) if ocf.agent == "Filesystem"));
+    if workload.copies_data() || mounts {
+        return Ok(Vec::new());
+    }
+    let mut places = Vec::new();
+    for part in &workload.parts {
+        if let PartKind::Systemd(Systemd { unit }) = &part.kind {
+            places.extend(folder(unit)?.map(|folder| folder.display().to_string()));
+        }
+    }
+    Ok(places)
+}
 
 /// The first folder with data of this unit that lies on a file system of this host alone.
 pub(crate) fn folder(unit: &str) -> Result<Option<PathBuf>, String> {

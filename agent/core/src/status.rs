@@ -14,7 +14,9 @@ mod since;
 mod sites;
 mod state;
 mod unprotected;
+mod untested;
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use palisade_proto::{Duration, Needed};
@@ -37,7 +39,9 @@ pub use prediction::{
 pub use restore::RestoredData;
 pub use since::Since;
 pub use sites::{SiteState, SiteStatus};
-pub use state::{CheckState, CopyRole, DesiredState, HostHealth, HostState, LocalState, NoteState};
+pub use state::{
+    CheckState, CopyRole, DesiredState, HostHealth, HostState, LocalState, NoteState, PeerCheckState,
+};
 pub use unprotected::{UnprotectedGuest, UnprotectedGuests, UnprotectedOn};
 
 /// A witness that has answered within this is there. It is asked more often than once a second.
@@ -369,6 +373,12 @@ pub struct WorkloadStatus {
     /// Whether it answers; absent unless it runs on this host and has a `check`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub check: Option<CheckStatus>,
+    /// Whether other hosts can connect to it; absent unless it runs on this host and its `check` names a port of its virtual IP.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub peer_check: Option<PeerCheckStatus>,
+    /// When it last ran and answered on each host that has reported this, in ms since 1970. `None`: it has never run there.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub last_runs: BTreeMap<String, Option<u64>>,
     /// The copies of its data; absent unless its hosts keep any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copies: Option<CopiesStatus>,
@@ -393,6 +403,16 @@ pub struct CheckStatus {
     /// Whether the workload answers.
     pub state: CheckState,
     /// The last failure.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub why: Option<String>,
+}
+
+/// Whether other hosts can connect to a workload.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PeerCheckStatus {
+    /// The result.
+    pub state: PeerCheckState,
+    /// The hosts that have failed, and an error.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub why: Option<String>,
 }

@@ -267,6 +267,7 @@ impl<'a> View<'a> {
         let mut all = status.clone();
         for report in self.cluster.reports.values().filter(|report| report.is_fresh(self.now)) {
             all.add_unprotected_of(report.status());
+            all.add_test_results_of(report.status());
         }
         all
     }

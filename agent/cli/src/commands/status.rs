@@ -157,6 +157,7 @@ fn render(status: &Status, verdict: &Verdict, now: SystemTime) -> String {
     text.extend(status.bears.as_ref().map(|bears| format!("this cluster bears {}\n", bears.words)));
     text.extend(without_watchdog(status).map(|note| format!("Note: {note}\n")));
     text.extend(status.unprotected().filter_map(|on| on.warning(None)).map(|note| format!("Note: {note}\n")));
+    text.extend(status.untested_notes().iter().map(|note| format!("Note: {note}\n")));
     text.push_str(&crate::backups::running(status));
     // The verdict tells of the others.
     let unconfirmed = status.unhealthy_probes.iter().filter(|unhealthy| unhealthy.verdict == Grade::Healthy);

@@ -2,7 +2,9 @@
 
 mod add;
 pub(super) mod home;
+mod remove;
 mod restart;
+mod trial;
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -10,7 +12,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use palisade_client::{OrderBody, SOCKET};
-use palisade_core::config::Verb;
+use palisade_core::config::{Cluster, Verb, Workload};
 use palisade_core::status::{CopyRole, Status};
 use palisade_os::wait;
 
@@ -39,6 +41,8 @@ enum Command {
         json: bool,
     },
     Add(add::Options),
+    Trial(trial::Options),
+    Remove(remove::Options),
     /// Stop a workload on whichever host runs it. The workload stays stopped, also after reboots, until you run `palisade workload start`.
     #[command(after_help = examples!("workload stop web --reason 'new release'"))]
     Stop {
@@ -107,6 +111,8 @@ pub(crate) fn run(options: &Options) -> Ended {
     match &options.command {
         Command::List { json } => list(*json),
         Command::Add(options) => add::run(options),
+        Command::Trial(options) => trial::run(options),
+        Command::Remove(options) => remove::run(options),
         Command::Home(options) => home::run(options),
         Command::Stop { on, yes, waiting } => {
             orders::give(Verb::Stop, &on.workload, &on.reason, *yes)?;
@@ -137,6 +143,11 @@ pub(crate) fn run(options: &Options) -> Ended {
         Command::Restart(options) => restart::run(options),
         Command::Move(options) => failover::run(options),
     }
+}
+
+fn named<'a>(cluster: &'a Cluster, name: &str) -> Result<&'a Workload, Failure> {
+    let known: Vec<String> = cluster.workloads.iter().map(|workload| workload.name.clone()).collect();
+    cluster.workload_named(name).ok_or_else(|| orders::unknown_name("workload", name, &known))
 }
 
 /// A script may have just put a base backup in place. Until the keeper has seen it, another host would start with its own data.

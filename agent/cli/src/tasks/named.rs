@@ -22,6 +22,7 @@ use crate::commands::watchdog::here::{self as watchdog, WatchdogFacts};
 use crate::commands::{init, remote, rotate_keys};
 use crate::files::{CONFIG, configuration};
 use crate::port_probe::{self, Port};
+use crate::services::ServiceStates;
 use crate::this_host;
 
 /// Each function here makes a [`Task`]. Its body runs on the host that is asked.
@@ -74,6 +75,8 @@ tasks! {
     fn remove_key(path: &Path, digest: &[u8]) -> bool { rotate_keys::remove_key(path, digest) }
 
     fn release_workload(configuration: &str, name: &str) -> () { remote::release_workload(configuration, name) }
+    fn read_services(configuration: &str, name: &str) -> ServiceStates { ServiceStates::read(configuration, name) }
+    fn return_services(configuration: &str, name: &str, states: &ServiceStates) -> () { states.apply(configuration, name) }
 
     fn database_facts(cluster: &Cluster) -> DatabaseFacts { DatabaseFacts::of(cluster) }
     fn check_database_needs(cluster: &Cluster, needs: &Needs) -> Findings { needs.check(cluster) }

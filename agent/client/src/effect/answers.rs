@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use palisade_core::record::AlarmCode;
 
 use super::{Effect, Progress};
-use crate::status::{CheckState, LocalState, Pinned, Status, WorkloadStatus};
+use crate::status::{CheckState, LocalState, PeerCheckState, Pinned, Status, WorkloadStatus};
 
 /// A result names so many workloads. More are counted by their hosts.
 const NAMED_MAX: usize = 10;
@@ -45,6 +45,7 @@ impl Effect<'_> {
                 Ok(has_check) => lines.extend(has_check.then(|| format!("workload {name} answers"))),
                 Err(progress) => return progress,
             }
+            lines.extend(there.never_reached_note().map(|note| format!("note: {note}")));
         }
         if counts.values().sum::<usize>() > NAMED_MAX {
             lines.truncate(1);
@@ -105,7 +106,7 @@ fn answer(workload: &WorkloadStatus, host: &str) -> Result<bool, Progress> {
     let Some(check) = &workload.check else { return Ok(false) };
     let why = check.why.as_deref().unwrap_or("no answer");
     match check.state {
-        CheckState::Answers => Ok(true),
+        CheckState::Answers => answer_to_peers(workload, host).map(|()| true),
         CheckState::Waiting | CheckState::Failing => {
             Err(Progress::Pending(format!("workload {name} does not answer on {host} yet")))
         }
@@ -115,5 +116,21 @@ fn answer(workload: &WorkloadStatus, host: &str) -> Result<bool, Progress> {
         CheckState::Unknown | CheckState::Other(_) => {
             Err(Progress::Stuck(format!("workload {name} runs on {host}, but cannot be checked: {why}")))
         }
+    }
+}
+
+/// A workload that answers on its own host is not done before the other hosts have tried to connect to it.
+fn answer_to_peers(workload: &WorkloadStatus, host: &str) -> Result<(), Progress> {
+    let Some(check) = &workload.peer_check else { return Ok(()) };
+    let name = &workload.name;
+    match check.state {
+        PeerCheckState::Reached | PeerCheckState::NeverReached | PeerCheckState::Other(_) => Ok(()),
+        PeerCheckState::Waiting | PeerCheckState::Failing => {
+            Err(Progress::Pending(format!("other hosts do not reach workload {name} on {host} yet")))
+        }
+        PeerCheckState::Lost => Err(Progress::Stuck(format!(
+            "workload {name} runs on {host}, but {}. Check the firewall and the network of {host}",
+            check.why.as_deref().unwrap_or("other hosts cannot connect to it")
+        ))),
     }
 }

@@ -1,10 +1,12 @@
 //! The checks of a workload, and which of its parts restart when one fails.
 
+use std::net::{IpAddr, SocketAddr};
+
 use palisade_proto::Duration;
 
 use super::Workload;
 use crate::part::{Part, PartKind};
-use crate::probe::Probe;
+use crate::probe::{HttpServer, Probe, ProbeKind};
 
 /// The time for a first answer where only the unit limits the start: systemd's own default.
 const BY_ITS_UNIT: Duration = Duration::secs(90);
@@ -39,6 +41,20 @@ impl Workload {
         of_all.chain(of_parts)
     }
 
+    /// The ports on the virtual IPs that the checks name. Other hosts connect to these, as clients do.
+    #[must_use]
+    pub fn client_ports(&self) -> Vec<SocketAddr> {
+        let mut ports = Vec::new();
+        for ip in self.addresses() {
+            for port in self.checks().filter_map(|check| client_port(check.probe, ip)) {
+                if !ports.contains(&port) {
+                    ports.push(port);
+                }
+            }
+        }
+        ports
+    }
+
     /// How long the part at this position may take to stop when a check has failed. `None`: as long as usual, because another part may be
     /// the one that hangs. The driver of the part may know a further reason to wait.
     #[must_use]
@@ -55,6 +71,24 @@ impl Workload {
     }
 }
 
+/// The port of a check on this virtual IP, if the check has one.
+///
+/// A TCP check at the loopback address stays on its host, because some servers, such as MariaDB, block a remote client that connects without
+/// logging in. Web servers do not.
+fn client_port(probe: &Probe, ip: IpAddr) -> Option<SocketAddr> {
+    if let ProbeKind::Tcp(tcp) = &probe.kind {
+        return Some(tcp.address).filter(|address| address.ip() == ip);
+    }
+    let ProbeKind::Http(http) = &probe.kind else { return None };
+    match &http.server {
+        HttpServer::Address(address) if address.ip() == ip || address.ip().is_loopback() => {
+            Some(SocketAddr::new(ip, address.port()))
+        }
+        HttpServer::Address(_) => None,
+        HttpServer::Name(_, port) => Some(SocketAddr::new(ip, *port)),
+    }
+}
+
 /// Whether a part can be the one that does not answer a check of its workload.
 fn may_hang(part: &Part) -> bool {
     match &part.kind {
@@ -66,5 +100,33 @@ fn may_hang(part: &Part) -> bool {
         | PartKind::Libvirt(_)
         | PartKind::Postgres(_)
         | PartKind::OwnCopy(_) => true,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::Cluster;
+
+    #[test]
+    fn other_hosts_connect_to_the_checked_port_of_the_virtual_ip() {
+        for (check, expected) in [
+            ("tcp = '10.0.0.50:25'", Some("10.0.0.50:25")),
+            ("tcp = '127.0.0.1:3306'", None),
+            ("http = 'https://10.0.0.50/'", Some("10.0.0.50:443")),
+            ("http = 'http://127.0.0.1:8080/'", Some("10.0.0.50:8080")),
+            ("http = 'http://shop.example.org/'", Some("10.0.0.50:80")),
+            ("http = 'http://10.0.0.60/'", None),
+            ("exec = ['/bin/true']", None),
+        ] {
+            let text = format!(
+                "[cluster]\nname = 'x'\nkeys = [ {{ id = 1, file = '/k' }} ]\n[[host]]\nid = 0\nname = 'a'\n\
+                 machine = '00000001-0000-0000-0000-000000000001'\nlinks = ['10.0.0.1:7411']\n[[workload]]\nid = 1\nname = 'web'\n\
+                 hosts = ['a']\ncheck = {{ {check} }}\nparts = [ {{ address = '10.0.0.50/24' }}, {{ systemd = 'web.service' }} ]\n"
+            );
+            let cluster = Cluster::parse(&text, "x").unwrap_or_else(|error| panic!("{error}"));
+            let ports: Vec<String> =
+                cluster.workloads[0].client_ports().iter().map(ToString::to_string).collect();
+            assert_eq!(ports, expected.as_slice(), "{check}");
+        }
     }
 }

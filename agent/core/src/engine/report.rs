@@ -530,6 +530,8 @@ impl Engine {
                     announced_ms: None,
                 })
                 .collect(),
+            peer_check: self.peer_check_status(workload),
+            last_runs: std::collections::BTreeMap::new(),
             check: self.check_status(workload).filter(|_| !is_paused && !self.is_unmanaged(id)),
             guest,
             copies: self.copies_status(workload),

@@ -174,13 +174,15 @@ pub enum AlarmCode {
     HostFailing,
     /// This host cannot read a storage with the disks or the states of guests.
     GuestStorageLost,
+    /// A workload answers on its own host, but another host that used to reach it no longer does.
+    UnreachableFromPeer,
     /// One of a later version.
     #[serde(other)]
     Other,
 }
 
 /// The names of the codes in snapshots of the engine (recordings since layout 15), in the order of both.
-const IN_SNAPSHOTS: [(AlarmCode, &str); 83] = [
+const IN_SNAPSHOTS: [(AlarmCode, &str); 84] = [
     (AlarmCode::AddressContested, "address"),
     (AlarmCode::AddressUnreachable, "address link"),
     (AlarmCode::NotAdmitted, "admission"),
@@ -265,6 +267,7 @@ const IN_SNAPSHOTS: [(AlarmCode, &str); 83] = [
     (AlarmCode::PartFaulty, "~18 part faulty"),
     (AlarmCode::HostFailing, "~19 host failing"),
     (AlarmCode::GuestStorageLost, "~20 guest storage"),
+    (AlarmCode::UnreachableFromPeer, "~21 unreachable from peer"),
 ];
 
 impl AlarmCode {
@@ -364,7 +367,7 @@ mod tests {
         let last = IN_SNAPSHOTS.last().map(|(code, _)| *code);
         assert_eq!(
             (last, IN_SNAPSHOTS.len()),
-            (Some(AlarmCode::GuestStorageLost), AlarmCode::Other as usize)
+            (Some(AlarmCode::UnreachableFromPeer), AlarmCode::Other as usize)
         );
     }
 }

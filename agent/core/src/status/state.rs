@@ -150,6 +150,22 @@ states! {
 }
 
 states! {
+    /// Whether other hosts can connect to a running workload.
+    pub PeerCheckState {
+        /// No other host has been asked since the start.
+        Waiting = "waiting",
+        /// Another host connects, and so does each one that used to.
+        Reached = "reached",
+        /// No other host connects, and none ever has.
+        NeverReached = "never_reached",
+        /// A host that used to connect has just failed, which may pass.
+        Failing = "failing",
+        /// A host that used to connect no longer does.
+        Lost = "lost",
+    }
+}
+
+states! {
     /// The result of the checks of a running workload.
     pub CheckState {
         /// It has not answered since its start.

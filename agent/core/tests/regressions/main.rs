@@ -43,6 +43,7 @@ mod outside;
 mod owed_power;
 mod packets;
 mod parts;
+mod peer_checks;
 mod power;
 mod power_down;
 mod quorum;

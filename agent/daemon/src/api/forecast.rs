@@ -94,7 +94,10 @@ pub(super) async fn verdict(shared: &Shared) -> Result<Reply, Refusal> {
     let reports = reports(shared).await?;
     renew(reports.clone(), shared).await?;
     let mut status = described_status(shared).await?;
-    reports.iter().for_each(|there| status.add_unprotected_of(there));
+    for there in &reports {
+        status.add_unprotected_of(there);
+        status.add_test_results_of(there);
+    }
     Ok(json(StatusCode::OK, &Judged { verdict: Verdict::of_members(&status, &reports), status }))
 }
 

@@ -14,6 +14,7 @@ mod metrics;
 pub(crate) mod notes;
 mod operators;
 mod orders;
+mod peer_checks;
 pub(crate) mod peers;
 mod power;
 mod restored;
@@ -21,6 +22,7 @@ mod routes;
 mod server;
 mod waiting;
 pub(crate) mod why;
+mod workload_history;
 
 #[cfg(test)]
 pub(crate) mod tests;
@@ -48,6 +50,7 @@ use tokio::sync::oneshot;
 
 pub(crate) use members::{Members, forecast_lasts, keep_forecast};
 pub(crate) use palisade_client::{Outcome, SOCKET};
+pub(crate) use peer_checks::keep_peer_checks;
 pub(crate) use power::{PowerCheck, PowerReading};
 pub(crate) use restored::follow_restores;
 pub(crate) use routes::Shared;

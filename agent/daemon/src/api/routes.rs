@@ -28,7 +28,9 @@ use palisade_journal::incident::story::Story;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
+use super::peer_checks::{self, CONNECT};
 use super::peers::Peers;
+use super::workload_history::SharedHistory;
 use super::{
     ApiRequest, Caller, Members, findings, forecast, forward, jobs, metrics, notes, orders, waiting, why,
 };
@@ -52,9 +54,9 @@ const MONITORING: [&str; 5] = ["/healthz", "/ready", "/metrics", "/metrics/capac
 /// Followed by a name, it tells a load balancer whether this host runs the workload. Monitoring may read it too.
 const WORKLOAD: &str = "/workload/";
 /// The routes that another host may use. Beside these, it may pass on orders, change those that wait, and read and store notes.
-const BETWEEN_HOSTS: [&str; 15] = [
+const BETWEEN_HOSTS: [&str; 16] = [
     PUSH, STATUS, WHY, MARKS, RECORDS, HISTORY, NOTES, PREDICTION, LACKS, SAVING, LAST_RUN, WAITING, POWER,
-    USAGE, ACCEPT,
+    USAGE, ACCEPT, CONNECT,
 ];
 /// No user's number.
 pub(super) const NOBODY: u32 = u32::MAX;
@@ -70,6 +72,7 @@ pub(crate) struct Shared {
     /// The other hosts, which answer what this host cannot.
     pub(super) peers: Peers,
     pub(crate) members: Members,
+    pub(super) workload_history: SharedHistory,
     /// The orders that wait for a second operator.
     pub(super) waiting: Mutex<WaitingOrders>,
     stories: Arc<Semaphore>,
@@ -108,6 +111,7 @@ impl Shared {
             journal,
             peers: Peers::default(),
             members: Members::default(),
+            workload_history: SharedHistory::default(),
             waiting: Mutex::default(),
             stories,
             histories,
@@ -193,7 +197,7 @@ async fn answer(request: Request<AnyBody>, caller: Caller, shared: &Shared) -> R
     let is_between_hosts = BETWEEN_HOSTS.contains(&path.as_str()) || note.is_some();
     let allowed = match path.as_str() {
         _ if (note.is_some() || path == WAITING) && request.method() == Method::POST => Method::POST,
-        PUSH | ACCEPT => Method::POST,
+        PUSH | ACCEPT | CONNECT => Method::POST,
         path if is_between_hosts
             || [PLANS, OUTLOOK, VERDICT, INVENTORY].contains(&path)
             || is_for_monitoring(path) =>
@@ -225,6 +229,10 @@ async fn answer(request: Request<AnyBody>, caller: Caller, shared: &Shared) -> R
     }
     if path == WAITING && allowed == Method::POST {
         return waiting::change(request, caller, at, shared).await;
+    }
+    if path == CONNECT {
+        return peer_checks::connect(&body_of(request, peer_checks::REQUEST_MAX).await?, &caller, shared)
+            .await;
     }
     if path == ACCEPT {
         is_root(&caller)?;
@@ -343,6 +351,9 @@ pub(super) async fn status(shared: &Shared) -> Result<Status, Refusal> {
 pub(super) async fn described_status(shared: &Shared) -> Result<Status, Refusal> {
     let mut status = status(shared).await?;
     address::describe(&mut status, Path::new(RUN_DIR));
+    if let Some(here) = shared.peers.membership() {
+        shared.workload_history.observe(&mut status, &here.cluster);
+    }
     if let Some(itself) = status.hosts.iter_mut().find(|host| host.name == status.host) {
         itself.unprotected_guests =
             shared.peers.membership().map(|here| unprotected::read(&here.cluster, here.me));

@@ -29,6 +29,7 @@ const GROWN: &[(u32, &str, usize)] = &[
     (30, "Quorum", 12),
     (30, "Reads", 10),
     (30, "Saved", 36),
+    (30, "Service", 3),
     (30, "Workloads", 17),
     (29, "Absence", 5),
     (29, "Fences", 13),

@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use palisade_client::order::Wanted;
 use palisade_client::statement::{NAMESPACE, NO_LIFE, Refusal, Statement, signer};
-use palisade_core::action::WorkloadReport;
+use palisade_core::action::{Answering, WorkloadReport};
 use palisade_core::action::{Request, Statement as Word};
 use palisade_core::config::Host;
 use palisade_core::guest::GuestReport;
@@ -43,6 +43,9 @@ impl Agent {
                     tracing::debug!(workload = id.0, ?report, "workload");
                     if let WorkloadReport::Killed(_) = report {
                         self.killed.insert(*id, now);
+                    }
+                    if matches!(report, WorkloadReport::Started | WorkloadReport::Answering(Answering::Yes)) {
+                        self.commands.started.notify_one();
                     }
                 }
                 let is_about_neighbours = matches!(&input, palisade_core::Input::Heartbeat(said) if !said.neighbour.macs.is_empty());

@@ -58,6 +58,8 @@ pub(crate) struct Commands {
     pub(crate) control: mpsc::Sender<Control>,
     /// The status has news, so the forecast may have changed.
     pub(crate) news: Arc<Notify>,
+    /// A workload has started to run or to answer on this host.
+    pub(crate) started: Arc<Notify>,
 }
 
 /// The channels from the other parts of the agent to the run loop.
@@ -173,6 +175,8 @@ pub(crate) fn spawn(runtime: Runtime, start: Start) -> io::Result<(Commands, Eve
     let session = monitored.clone();
     let news = Arc::new(Notify::new());
     let has_news = news.clone();
+    let started = Arc::new(Notify::new());
+    let has_started = started.clone();
     let health = Health::default();
     let part_alarms = health.parts.alarms();
 
@@ -213,7 +217,7 @@ pub(crate) fn spawn(runtime: Runtime, start: Start) -> io::Result<(Commands, Eve
             seen_jobs,
         );
         tokio::task::spawn_local(probing);
-        tokio::task::spawn_local(workload::run(cluster, me.host, options, workload_work, reports));
+        tokio::task::spawn_local(workload::run(cluster, me.host, options, workload_work, reports.clone()));
         let shared =
             api::Shared::new(counters.clone(), health.clone(), requests.clone(), journal_dir.to_owned());
         let shared = shared.with_devices(for_peers, peers).with_stored_orders();
@@ -222,6 +226,7 @@ pub(crate) fn spawn(runtime: Runtime, start: Start) -> io::Result<(Commands, Eve
         tokio::spawn(api::notes::load(Arc::clone(&shared)));
         tokio::spawn(api::serve(listener, Arc::clone(&shared)));
         tokio::spawn(api::keep_forecast(Arc::clone(&shared), has_news));
+        tokio::spawn(api::keep_peer_checks(Arc::clone(&shared), has_started, reports));
         tokio::spawn(api::follow_restores(Arc::clone(&shared), heads, for_restores));
         tokio::spawn(async move { while lives.send(()).await.is_ok() {} });
         let spool = Spooling { dir: spool_dir, seat: Some(seat), keeper: None };
@@ -264,6 +269,7 @@ pub(crate) fn spawn(runtime: Runtime, start: Start) -> io::Result<(Commands, Eve
         spool,
         control,
         news,
+        started,
     };
     let events = Events {
         devices: device_replies,

@@ -100,6 +100,7 @@ fn content(visit: &Visit, view: &View<'_>, trouble: Option<&str>, orders: &Marku
             (notices)
             (incident::section(visit, view, Part::All, LISTED))
             @if let Some(note) = status.as_ref().and_then(without_watchdog) { p.quiet #watchdog { (prose(&note)) } }
+            @for note in status.iter().flat_map(|status| status.untested_notes()) { p.quiet { (prose(&note)) } }
         }
     }
 }

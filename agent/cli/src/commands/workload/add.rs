@@ -1,6 +1,7 @@
 //! `palisade workload add`: brings a service under protection, with its virtual IP and its health check.
 
 mod plan;
+mod trial;
 
 use std::cell::Cell;
 use std::path::Path;
@@ -9,6 +10,7 @@ use std::process::ExitCode;
 use clap::{ArgGroup, Args};
 use palisade_client::SOCKET;
 use plan::{Check, Plan};
+use trial::Trial;
 
 use crate::command::{Ended, Failure, print};
 use crate::commands::guest::{ask, file_to_push};
@@ -23,6 +25,8 @@ use crate::{socket, tasks};
 ///
 /// Install the service on its hosts first. The command shows the new lines of cluster.toml, and asks. It then stops and disables the
 /// service on these hosts, pushes the file, and waits until the cluster has started the service on one of them. Its data is not replicated.
+///
+/// If you agree, the service then runs on each host in turn, and ends on the preferred one. If a host fails this trial, everything is put back.
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("parts").required(true).multiple(true))]
 #[command(after_help = examples!(
@@ -47,9 +51,12 @@ pub(crate) struct Options {
     /// The hosts that may run the workload, the preferred one first. By default all, beginning with one that runs the unit now.
     #[arg(long, value_name = "HOST,...", value_delimiter = ',')]
     hosts: Vec<String>,
-    /// Do not ask for confirmation.
+    /// Do not ask for confirmation. The trial then needs --trial.
     #[arg(long)]
     yes: bool,
+    /// Run the workload on each of its hosts in turn, without a question.
+    #[arg(long, conflicts_with = "no_wait")]
+    trial: bool,
     #[command(flatten)]
     waiting: Waiting,
 }
@@ -82,12 +89,21 @@ pub(super) fn run(options: &Options) -> Ended {
     check_hosts(&hosts, &chosen, &plan, name)?;
     print(&plan.in_words(is_started));
     ask(options.yes)?;
+    let trial = if is_started { Trial::prepare(options, &plan, &hosts, &chosen)? } else { None };
     // `palisade start` takes the service over by itself.
     push(&hosts, if is_started { &chosen } else { &[] }, &plan, name)?;
     outdated::tell(&hosts);
     if !is_started {
         print(&format!("To start the cluster with {name}, run `palisade start`\n"));
+        if options.trial {
+            print(&format!(
+                "The trial needs a running cluster. Afterwards, run `palisade workload trial {name}`\n"
+            ));
+        }
         return Ok(ExitCode::SUCCESS);
+    }
+    if let Some(trial) = trial {
+        return trial.run(&hosts, &plan, &before).map(|()| ExitCode::SUCCESS);
     }
     let way_out = format!(
         "The workload stays in {CONFIG}. To correct it, run `palisade workload stop {name}`, edit that file, and run `palisade push` and \

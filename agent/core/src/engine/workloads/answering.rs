@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::LocalWorkload;
 use super::failures::MAX_FAILURES;
+use super::peer_checks::Reachability;
 use crate::action::{Answering, Ticket, WorkloadAction};
 use crate::config::Workload;
 use crate::engine::Engine;
@@ -31,6 +32,8 @@ pub(super) struct Service {
     /// It starts again in place from this part on, since it hung or an operator wants it.
     restarts: Option<u8>,
     stays: Option<Stays>,
+    #[serde(default)]
+    pub(super) reachability: Reachability,
 }
 
 /// No host has made it answer.
@@ -85,6 +88,9 @@ impl Engine {
         }
         let service = self.workloads.services.entry(id).or_default();
         let before = service.says.replace(answering.clone());
+        if answering != Answering::Yes {
+            service.reachability.interrupt();
+        }
         let alarm = (id, AlarmCode::CheckFailed);
         match answering {
             Answering::Yes => {
@@ -153,7 +159,7 @@ impl Engine {
     }
 
     /// Whether this is a drained member that may have given the workload away. It takes back what no other host can run.
-    fn may_take_back(&self, workload: &Workload, who: Incarnation) -> bool {
+    pub(super) fn may_take_back(&self, workload: &Workload, who: Incarnation) -> bool {
         who != self.me
             && self.is_drained(who.host)
             && !self.is_in_maintenance(who.host)
@@ -261,6 +267,7 @@ impl Engine {
     pub(in crate::engine) fn forget_service(&mut self, id: WorkloadId) {
         if self.workloads.services.remove(&id).is_some() {
             self.alarms.clear(&mut self.actions, (id, AlarmCode::CheckFailed));
+            self.alarms.clear(&mut self.actions, (id, AlarmCode::UnreachableFromPeer));
         }
     }
 

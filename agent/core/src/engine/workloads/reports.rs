@@ -16,7 +16,10 @@ impl Engine {
         let state = self.workloads.here.get(&id).copied();
         if !matches!(
             report,
-            WorkloadReport::Answering(_) | WorkloadReport::Guest(_) | WorkloadReport::Lacks(_)
+            WorkloadReport::Answering(_)
+                | WorkloadReport::Guest(_)
+                | WorkloadReport::Lacks(_)
+                | WorkloadReport::PeerChecks(_)
         ) {
             self.workloads.starting_parts.remove(&id);
         }
@@ -54,6 +57,7 @@ impl Engine {
             WorkloadReport::NotMigrated(why) => self.take_not_migrated(id, state, &why),
             WorkloadReport::MayHaveMigrated(why) => self.take_doubtful_migration(id, state, &why),
             WorkloadReport::Answering(answering) => self.take_answering(id, state, answering),
+            WorkloadReport::PeerChecks(results) => self.take_peer_checks(id, &results),
             WorkloadReport::Lacks(part) => {
                 self.workloads.not_installed.remove(&id);
                 self.workloads.not_installed.extend(part.map(|part| (id, part)));

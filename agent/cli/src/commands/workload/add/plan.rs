@@ -36,6 +36,7 @@ pub(super) struct Plan {
     pub(super) new: Written,
     /// The preferred one first.
     pub(super) hosts: Vec<String>,
+    pub(super) data_left_behind: Vec<String>,
     lines: String,
     /// The units and containers.
     services: Vec<String>,
@@ -68,7 +69,12 @@ impl Plan {
         }
         let services = [options.unit.as_slice(), options.container.as_slice()].concat();
         let warnings = warnings(options, &hosts, facts);
-        Ok(Self { new, hosts, lines: edit.lines(), services, warnings })
+        let data_left_behind = facts
+            .iter()
+            .flat_map(|(_, its)| &its.own_data)
+            .map(|(_, folder)| folder.display().to_string())
+            .collect();
+        Ok(Self { new, hosts, data_left_behind, lines: edit.lines(), services, warnings })
     }
 
     pub(super) fn in_words(&self, is_started: bool) -> String {

@@ -1,0 +1,166 @@
+//! `palisade workload remove`: takes a service out of the cluster, and hands it back to the host that has run it.
+
+use std::path::Path;
+use std::process::ExitCode;
+
+use clap::Args;
+use palisade_client::{OrderBody, SOCKET, all_of};
+use palisade_core::config::{Cluster, PartKind, Verb, Workload, Written};
+
+use crate::command::{Ended, Failure, print};
+use crate::commands::guest::{ask, changed, file_to_push};
+use crate::commands::push::{outdated, push_with};
+use crate::effect::{Effect, Waiting};
+use crate::facts::look_at;
+use crate::hosts::{Hosts, of_cluster};
+use crate::services::{ServiceStates, is_container};
+use crate::{hand_back, orders, socket, tasks};
+
+const REASON: &str = "palisade workload remove";
+
+/// Take a service or a container out of the cluster, and hand it back to the host that runs it.
+///
+/// The cluster stops the workload, and every host gets the configuration without it. Its units and containers then start again on that host,
+/// and the units are enabled there. Its virtual IP is removed. A stopped workload stays stopped. No data is deleted.
+#[derive(Debug, Args)]
+#[command(after_help = examples!("workload remove web"))]
+pub(crate) struct Options {
+    /// The workload's name in the configuration.
+    workload: String,
+    /// Do not ask for confirmation.
+    #[arg(long)]
+    yes: bool,
+}
+
+pub(super) fn run(options: &Options) -> Ended {
+    let before = file_to_push(options.yes)?;
+    let workload = super::named(before.cluster(), &options.workload)?;
+    let name = &workload.name;
+    check_removable(before.cluster(), workload)?;
+    let (after, lines) = changed(&before, |edit| edit.remove_workload(name)).map_err(|why| {
+        Failure::failed(format!("cluster.toml would not be valid without workload {name}:\n{why}"))
+    })?;
+    let hosts = Hosts::reach_living(of_cluster(before.cluster())?)?;
+    let is_started = look_at(&hosts, [])?.iter().any(|host| host.agent);
+    let runs_on = if is_started { current_host(name)? } else { None };
+    let new_owner =
+        hosts.all().iter().find(|host| Some(&host.name) == runs_on.as_ref() && can_run_alone(workload));
+
+    print(&format!("cluster.toml changes on every host:\n{lines}"));
+    print(&consequences(workload, new_owner.map(|host| host.name.as_str())));
+    ask(options.yes)?;
+    if is_started {
+        stop(name, REASON)?;
+    }
+    push_without(&hosts, &after, REASON).map_err(|failure| {
+        failure.with(
+            runs_on.is_some(),
+            &format!("{name} is stopped. Run this command again, or `palisade workload start {name}`"),
+        )
+    })?;
+    outdated::tell(&hosts);
+    let Some(host) = new_owner else {
+        let host = runs_on.as_deref().unwrap_or("the host that has run it last");
+        print(&format!(
+            "workload {name} is removed. To start it without the cluster, run only on {host}:\n{}",
+            start_commands(workload)
+        ));
+        return Ok(ExitCode::SUCCESS);
+    };
+    let services = ServiceStates::all_running(workload);
+    hosts.ask(host, &tasks::return_services(before.text(), name, &services)).map_err(|failure| {
+        let remedy = format!(
+            "Workload {name} is removed. Correct the cause, and run on {}:\n{}",
+            host.name,
+            start_commands(workload)
+        );
+        failure.with(true, remedy.trim_end())
+    })?;
+    print(&format!(
+        "workload {name} is removed, and its service runs on {} without the cluster\n",
+        host.name
+    ));
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Stops a workload, and waits until no host can be running it. An agent rejects the removal of a workload that it runs.
+pub(super) fn stop(name: &str, reason: &str) -> Result<(), Failure> {
+    let order = OrderBody::new(name, reason);
+    socket::give(Path::new(SOCKET), Verb::Stop, &order, |name, known| {
+        orders::unknown_name("workload", name, known)
+    })?;
+    Waiting::default().until(Effect::Stopped(name)).map(drop)
+}
+
+/// Pushes a configuration that lacks a stopped workload.
+pub(super) fn push_without(hosts: &Hosts, configuration: &Written, reason: &str) -> Result<(), Failure> {
+    push_with(hosts, configuration.cluster(), configuration.text().as_bytes(), &[], Some(reason), &|_| Ok(()))
+}
+
+/// Guests and databases have commands of their own, which keep their state.
+fn check_removable(cluster: &Cluster, workload: &Workload) -> Result<(), Failure> {
+    let name = &workload.name;
+    if workload.has_guest() {
+        return Err(Failure::failed(format!(
+            "{name} is a virtual machine. Run `palisade guest remove {name}`"
+        )));
+    }
+    if workload.parts.iter().any(|part| matches!(part.kind, PartKind::Postgres(_))) {
+        return Err(Failure::failed(format!(
+            "{name} is a replicated database. Run `palisade replica remove {name}`"
+        )));
+    }
+    if let Some(backup) = cluster.backup_tables().find(|backup| backup.workload == Some(workload.id)) {
+        return Err(Failure::failed(format!(
+            "backup {} saves {name}. Remove that [[backup]] from cluster.toml first. Its repository stays",
+            backup.name
+        )));
+    }
+    Ok(())
+}
+
+/// The host that runs the workload, or is starting it.
+fn current_host(name: &str) -> Result<Option<String>, Failure> {
+    let status = socket::status(Path::new(SOCKET))?;
+    if !status.quorate {
+        return Err(Failure::failed("this host has no quorum. To see the cause, run `palisade status`"));
+    }
+    let known: Vec<String> = status.workloads.iter().map(|workload| workload.name.clone()).collect();
+    let workload =
+        status.workload_named(name).ok_or_else(|| orders::unknown_name("workload", name, &known))?;
+    if let Some(why) = palisade_client::verdict::unmanaged(workload) {
+        return Err(Failure::failed(why));
+    }
+    Ok(workload.runs_on().filter(|_| workload.is_wanted()).map(str::to_owned))
+}
+
+/// Another kind of part, or an earlier workload, may mount the data. The service would then start on an empty directory.
+fn can_run_alone(workload: &Workload) -> bool {
+    let is_service = |part: &PartKind| matches!(part, PartKind::Systemd(_)) || is_container(part);
+    let parts = || workload.parts.iter().map(|part| &part.kind);
+    workload.start_after.is_empty()
+        && parts().any(is_service)
+        && parts().all(|part| is_service(part) || matches!(part, PartKind::Address(_)))
+}
+
+fn consequences(workload: &Workload, new_owner: Option<&str>) -> String {
+    let name = &workload.name;
+    let mut text = match new_owner {
+        Some(host) => {
+            format!("{name} will restart on {host} without the cluster, and no longer fails over.\n")
+        }
+        None => format!("{name} will stay stopped on every host until you start it by hand.\n"),
+    };
+    let addresses: Vec<String> = workload.addresses().map(|ip| ip.to_string()).collect();
+    if !addresses.is_empty() {
+        text += &format!(
+            "warning: no host will have {} any more. If clients or the service need a virtual IP, add it to the host's network configuration\n",
+            all_of(&addresses)
+        );
+    }
+    text
+}
+
+fn start_commands(workload: &Workload) -> String {
+    workload.parts.iter().map(|part| format!("  {}\n", hand_back::command(&part.kind))).collect()
+}

@@ -1,0 +1,183 @@
+//! `palisade workload trial`: tests a failover by running a workload on each of its hosts in turn.
+
+use std::path::Path;
+use std::process::ExitCode;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use palisade_client::effect::EFFECT_TIMEOUT;
+use palisade_client::status::{Status, WorkloadStatus};
+use palisade_client::{OrderBody, SOCKET, all_of, jobs, span};
+use palisade_core::config::{Cluster, Verb, Workload};
+use palisade_os::wait;
+
+use crate::command::{Ended, Failure, print};
+use crate::commands::guest::ask;
+use crate::effect::{self, Waiting};
+use crate::files::{CONFIG, configuration};
+use crate::{backups, orders, own_data, socket};
+
+const REASON: &str = "palisade workload trial";
+/// After a move, the next host may need a moment until it can take the workload.
+const READY_TIMEOUT: Duration = Duration::from_secs(5);
+/// A replica has to catch up with the new primary first.
+const REPLICA_READY_TIMEOUT: Duration = Duration::from_secs(60);
+/// This is also the precision of a measured stop.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Test the failover of a workload: run it on each of its hosts in turn, and bring it back.
+///
+/// Each move interrupts the clients, as a switchover does. The command checks that the workload answers on each host, also from the other
+/// hosts, and measures its stop. It refuses a service whose data would stay behind, because clients would get stale data.
+#[derive(Debug, Args)]
+#[command(after_help = examples!("workload trial web"))]
+pub(crate) struct Options {
+    /// The workload's name in the configuration.
+    workload: String,
+    /// Do not ask for confirmation.
+    #[arg(long)]
+    yes: bool,
+}
+
+pub(super) fn run(options: &Options) -> Ended {
+    let cluster = configuration(Path::new(CONFIG))?;
+    let workload = super::named(&cluster, &options.workload)?;
+    let name = &workload.name;
+    let status = socket::status(Path::new(SOCKET))?;
+    let hosts = host_names(&cluster, workload);
+    if let [only] = hosts.as_slice() {
+        return Err(Failure::failed(format!("{name} cannot fail over, because {only} is its only host")));
+    }
+    let origin = current_host(&status, name)?;
+    if !hosts.contains(&status.host) {
+        return Err(Failure::failed(format!(
+            "only a host of {name} can tell whether its data would stay behind. Run this command on {origin}"
+        )));
+    }
+    let local_data = own_data::of_workload(workload).map_err(Failure::failed)?;
+    if !local_data.is_empty() {
+        return Err(Failure::failed(format!("{name} cannot be tested: {}", stale_data(&local_data))));
+    }
+    if let Some((host, why)) = hosts.iter().find_map(|host| Some((host, why_unavailable(&status, host)?))) {
+        return Err(Failure::failed(format!("{name} cannot be tested now, because {host} {why}")));
+    }
+    print(&format!(
+        "{name} will run on {} in turn, and end on {origin}. Each move interrupts its clients.\n",
+        all_of(&hosts)
+    ));
+    ask(options.yes)?;
+    backups::wait_for_backups(name);
+    if let Err(failure) = visit_hosts(name, &hosts, &origin) {
+        // Of several hosts, the cluster may have chosen another one.
+        let returned = go_to(name, &origin);
+        return Err(failure.with(returned.is_ok(), &format!("{name} runs on {origin} again")));
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// The hosts of a workload, the preferred one first.
+fn host_names(cluster: &Cluster, workload: &Workload) -> Vec<String> {
+    workload.hosts.iter().filter_map(|id| cluster.host(*id)).map(|host| host.name.clone()).collect()
+}
+
+/// Why a service with data in these places is not moved for a test.
+pub(super) fn stale_data(places: &[String]) -> String {
+    format!(
+        "its data in {} would stay behind, so clients would get stale data from another host",
+        all_of(places)
+    )
+}
+
+/// Why a host takes no workloads now, as the end of a sentence about it.
+pub(super) fn why_unavailable(status: &Status, host: &str) -> Option<&'static str> {
+    let state = status.host_named(host)?;
+    if state.maintenance_ms.is_some() {
+        Some("is in maintenance")
+    } else if !status.view.contains(&state.name) {
+        Some("is not connected")
+    } else if state.drained {
+        Some("is drained")
+    } else {
+        None
+    }
+}
+
+/// Moves a running workload to each of these hosts, and last to `end`. The error names the host that has failed, and the cause.
+pub(super) fn visit_hosts(name: &str, hosts: &[String], end: &str) -> Result<(), Failure> {
+    let start = current_host(&socket::status(Path::new(SOCKET))?, name)?;
+    let others = hosts.iter().map(String::as_str).filter(|host| *host != start && *host != end);
+    for host in others.chain([end]) {
+        go_to(name, host).map_err(|failure| failed_on(name, host, failure))?;
+    }
+    print(&format!("{name} has passed the trial on {}\n", all_of(hosts)));
+    Ok(())
+}
+
+/// Moves the workload unless it runs there already, and waits until it answers.
+fn go_to(name: &str, host: &str) -> Result<(), Failure> {
+    let socket = Path::new(SOCKET);
+    let status = socket::status(socket)?;
+    let from = current_host(&status, name)?;
+    if from == host {
+        return Ok(());
+    }
+    let has_replicas = status.workload_named(name).is_some_and(|workload| workload.copies.is_some());
+    // If the host does not become ready, the rejected move says why.
+    wait::within(if has_replicas { REPLICA_READY_TIMEOUT } else { READY_TIMEOUT }, POLL_INTERVAL, || {
+        read_workload(name, &from)
+            .is_some_and(|workload| workload.can_run_on.iter().flatten().any(|able| able == host))
+    });
+    let moved = effect::moved(name, Some(host));
+    let sent = Instant::now();
+    let order = OrderBody { to: host.to_owned(), ..OrderBody::new(name, REASON) };
+    socket::give(socket, Verb::Move, &order, |name, known| orders::unknown_name("workload", name, known))?;
+    let has_ended = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        scope.spawn(|| report_stop(name, &from, sent, &has_ended));
+        let result = Waiting::default().until_since(moved, sent);
+        has_ended.store(true, Ordering::Relaxed);
+        result.map(drop)
+    })
+}
+
+/// Prints how long the workload took to leave a host.
+fn report_stop(name: &str, host: &str, sent: Instant, has_ended: &AtomicBool) {
+    let has_left = || {
+        let status = socket::status(Path::new(SOCKET));
+        status.is_ok_and(|status| {
+            status.workload_named(name).is_some_and(|workload| workload.on.iter().all(|on| on != host))
+        })
+    };
+    wait::within(EFFECT_TIMEOUT, POLL_INTERVAL, || has_ended.load(Ordering::Relaxed) || has_left());
+    if has_left() {
+        print(&format!("workload {name} stopped on {host} after {}\n", span(jobs::ms(sent.elapsed()))));
+    }
+}
+
+/// Adds the cause, which only the host that has failed knows.
+pub(super) fn failed_on(name: &str, host: &str, failure: Failure) -> Failure {
+    let cause = read_workload(name, host)
+        .and_then(|workload| workload.last_failure.or(workload.lacks).or(workload.doubt));
+    let message =
+        format!("{name} has failed the trial on {host}: {}", cause.as_ref().unwrap_or(&failure.message));
+    Failure { message, ..failure }
+}
+
+fn read_workload(name: &str, host: &str) -> Option<WorkloadStatus> {
+    socket::status_at(Path::new(SOCKET), host).ok()?.workload_named(name).cloned()
+}
+
+fn current_host(status: &Status, name: &str) -> Result<String, Failure> {
+    if !status.quorate {
+        return Err(Failure::failed("this host has no quorum. To see the cause, run `palisade status`"));
+    }
+    let workload = status.workload_named(name);
+    if let Some(why) = workload.and_then(palisade_client::verdict::unmanaged) {
+        return Err(Failure::failed(why));
+    }
+    let host = workload.and_then(WorkloadStatus::runs_on).map(str::to_owned);
+    host.ok_or_else(|| {
+        Failure::failed(format!("{name} is not running. To see the cause, run `palisade why {name}`"))
+    })
+}

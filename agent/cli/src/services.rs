@@ -1,0 +1,114 @@
+//! Returns the units and containers of a workload to this host, after a failed trial or the removal of the workload.
+
+use std::process::Command;
+use std::time::Duration;
+
+use palisade_core::config::part::Systemd;
+use palisade_core::config::{Cluster, PartKind, Workload};
+use palisade_os::program::{self, TimeLimit};
+use serde::{Deserialize, Serialize};
+
+use crate::files::CONFIG;
+use crate::hand_back;
+use crate::this_host::{self, unit_property};
+
+/// systemd and the container engines have limits of their own. This one only ends a command that hangs.
+const START_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Which services of a workload run on a host without the cluster, and which of them start at boot.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ServiceStates {
+    /// These units, and the sockets and timers that trigger them, start at boot.
+    enabled_units: Vec<String>,
+    /// In the order in which they start.
+    active_units: Vec<String>,
+    /// The positions of the other parts that run.
+    running_parts: Vec<usize>,
+}
+
+impl ServiceStates {
+    /// Every service runs, and every unit starts at boot.
+    pub(crate) fn all_running(workload: &Workload) -> Self {
+        let mut states = Self::default();
+        for (position, part) in workload.parts.iter().enumerate() {
+            if let PartKind::Systemd(Systemd { unit }) = &part.kind {
+                states.enabled_units.push(unit.clone());
+                states.active_units.push(unit.clone());
+            } else if is_container(&part.kind) {
+                states.running_parts.push(position);
+            }
+        }
+        states
+    }
+
+    /// Reads the states on this host.
+    pub(crate) fn read(configuration: &str, name: &str) -> Result<Self, String> {
+        let mut states = Self::default();
+        for (position, part) in workload_in(configuration, name)?.parts.iter().enumerate() {
+            if let PartKind::Systemd(Systemd { unit }) = &part.kind {
+                let triggers = unit_property(unit, "TriggeredBy")?.unwrap_or_default();
+                for unit in triggers.split_whitespace().chain([unit.as_str()]) {
+                    states.read_unit(unit)?;
+                }
+            } else if is_container(&part.kind) && is_running(&part.kind)? {
+                states.running_parts.push(position);
+            }
+        }
+        Ok(states)
+    }
+
+    fn read_unit(&mut self, unit: &str) -> Result<(), String> {
+        if unit_property(unit, "UnitFileState")?.as_deref() == Some("enabled") {
+            self.enabled_units.push(unit.to_owned());
+        }
+        if is_active(unit)? {
+            self.active_units.push(unit.to_owned());
+        }
+        Ok(())
+    }
+
+    /// Enables and starts the services on this host, and checks that they run. The cluster must no longer have the workload.
+    pub(crate) fn apply(&self, configuration: &str, name: &str) -> Result<(), String> {
+        let workload = workload_in(configuration, name)?;
+        for unit in &self.enabled_units {
+            run(Command::new("systemctl").args(["enable", "--", unit]))?;
+        }
+        for unit in &self.active_units {
+            // Failed starts during a trial may have used up the unit's start limit. This fails for a unit that is not loaded.
+            drop(run(Command::new("systemctl").args(["reset-failed", "--", unit])));
+            run(Command::new("systemctl").args(["start", "--", unit]))?;
+            if !is_active(unit)? {
+                return Err(format!("{unit} does not run. `systemctl status {unit}` shows why"));
+            }
+        }
+        for part in self.running_parts.iter().filter_map(|position| workload.parts.get(*position)) {
+            let start = hand_back::command(&part.kind);
+            run(Command::new("sh").args(["-c", &start]))?;
+            if !is_running(&part.kind)? {
+                return Err(format!("nothing runs after `{start}`"));
+            }
+        }
+        Ok(())
+    }
+}
+
+pub(crate) fn is_container(part: &PartKind) -> bool {
+    matches!(part, PartKind::Podman(_))
+}
+
+fn is_active(unit: &str) -> Result<bool, String> {
+    Ok(matches!(unit_property(unit, "ActiveState")?.as_deref(), Some("active" | "activating" | "reloading")))
+}
+
+fn is_running(part: &PartKind) -> Result<bool, String> {
+    part.hand_over().map_or(Ok(false), |hand_over| this_host::runs(&hand_over))
+}
+
+fn workload_in(configuration: &str, name: &str) -> Result<Workload, String> {
+    let cluster = Cluster::parse(configuration, CONFIG).map_err(|error| error.to_string())?;
+    cluster.workload_named(name).cloned().ok_or_else(|| format!("the configuration has no workload {name}"))
+}
+
+fn run(command: &mut Command) -> Result<(), String> {
+    program::stdout(command, TimeLimit::Of(START_TIMEOUT)).map(drop).map_err(Into::into)
+}
