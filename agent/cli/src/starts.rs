@@ -12,7 +12,7 @@ pub(crate) fn read(cluster: &Cluster) -> Result<Vec<Reading>, Failure> {
     let Some(me) = identity::host_in(cluster) else { return Ok(Vec::new()) };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| Failure::failed(format!("cannot check the workloads: {error}")))?;
-    Ok(runtime.block_on(workload::read(cluster, me.id, Options::new(RUN_DIR.into()))))
+    Ok(runtime.block_on(workload::read(cluster, me.id, Options::for_command(RUN_DIR.into()))))
 }
 
 /// Why this host cannot start the workload, or may be unable to.

@@ -8,6 +8,7 @@ use std::time::Duration;
 use tokio::process::Child;
 use tokio::sync::Mutex;
 
+use super::Caller;
 use super::driver::{Host, ProcessPlace, SWEEP};
 use super::process::{Output, Program, RunError, Sink, Variable, run};
 use crate::bus::Transient;
@@ -39,6 +40,11 @@ pub(super) struct HelperProgram {
 impl HelperProgram {
     /// `client`: whether the program asks a service that runs the workload.
     pub(super) fn new(host: Arc<Host>, unit: String, description: String, client: bool) -> Self {
+        // With the agent's name for the unit, a command and the agent would end each other's programs.
+        let unit = match host.options.caller {
+            Caller::Agent => unit,
+            Caller::Command => format!("command-{}-{unit}", std::process::id()),
+        };
         Self { host, unit, description, client, hanging: Mutex::new(None) }
     }
 

@@ -170,6 +170,17 @@ pub struct Options {
     pub(crate) quorum: SendDeadline,
     /// The alarms about addresses, and the other hosts' use of them.
     pub(crate) addresses: address::Shared,
+    /// Whether the drivers belong to the agent or to a command.
+    pub(crate) caller: Caller,
+}
+
+/// The kind of process that uses the drivers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Caller {
+    /// The agent of this host.
+    Agent,
+    /// A command that may run at the same time as the agent. Its readings must neither change anything nor disturb those of the agent.
+    Command,
 }
 
 impl Options {
@@ -177,7 +188,13 @@ impl Options {
     pub fn new(run_dir: PathBuf) -> Self {
         let quorum = SendDeadline::new(0, || 0);
         let addresses = address::Shared::default();
-        Self { run_dir, libvirt_uri: palisade_libvirt::SYSTEM.to_owned(), quorum, addresses }
+        let libvirt_uri = palisade_libvirt::SYSTEM.to_owned();
+        Self { run_dir, libvirt_uri, quorum, addresses, caller: Caller::Agent }
+    }
+
+    /// The options of a command that takes the same readings as the agent.
+    pub fn for_command(run_dir: PathBuf) -> Self {
+        Self { caller: Caller::Command, ..Self::new(run_dir) }
     }
 }
 
