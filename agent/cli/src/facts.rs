@@ -7,6 +7,7 @@ use palisade_client::{CONFIG, NO_UNIT};
 use serde::{Deserialize, Serialize};
 
 use super::command::Failure;
+use super::containers::Survey;
 use super::hosts::{Hosts, together};
 use super::tasks;
 
@@ -36,6 +37,9 @@ pub(crate) struct HostFacts {
     pub(crate) missing: Vec<String>,
     /// Those of them that keep data on the disks of this host, each with the folder.
     pub(crate) own_data: Vec<(String, PathBuf)>,
+    /// Only `workload add` fills this in, from a task of its own.
+    #[serde(skip)]
+    pub(crate) containers: Survey,
 }
 
 /// A host's own BMC, as it tells the host.

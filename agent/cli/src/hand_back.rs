@@ -1,6 +1,6 @@
 //! The commands with which a person returns the services of workloads to a host, once no agent runs them any more.
 
-use palisade_core::config::part::{Address, Command, Drbd, Libvirt, Ocf, OwnCopy, Podman, Postgres, Systemd};
+use palisade_core::config::part::{Address, Command, Drbd, Libvirt, Ocf, OwnCopy, Postgres, Systemd};
 use palisade_core::config::{Cluster, Host, PartKind};
 
 /// What remains to be done on this host after the removal of Palisade. Empty if the host has run no workloads.
@@ -33,7 +33,9 @@ pub(crate) fn command(part: &PartKind) -> String {
             let (domain, xml) = (word(domain), word(&xml.display().to_string()));
             format!("virsh define {xml} && virsh autostart {domain} && virsh start {domain}")
         }
-        PartKind::Podman(Podman { container }) => format!("podman start {container}"),
+        PartKind::Podman(_) | PartKind::Docker(_) | PartKind::Compose(_) => {
+            part.containers().iter().map(crate::containers::hand_back_command).collect()
+        }
         PartKind::Postgres(Postgres { version, name, .. }) => format!(
             "rm /etc/postgresql/{version}/{name}/conf.d/palisade.conf /etc/postgresql/{version}/{name}/palisade.pass && pg_ctlcluster {version} {name} start && pg_ctlcluster {version} {name} promote"
         ),

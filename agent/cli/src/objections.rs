@@ -84,6 +84,8 @@ pub(crate) fn parts(cluster: &Cluster) -> (Vec<String>, Vec<String>) {
                 PartKind::Systemd(_)
                 | PartKind::Libvirt(_)
                 | PartKind::Podman(_)
+        | PartKind::Docker(_)
+        | PartKind::Compose(_)
                 | PartKind::Command(_)
                 | PartKind::Postgres(_) => {}
             }

@@ -98,8 +98,9 @@ fn misordered(workload: &Workload) -> Option<String> {
     kinds.iter().enumerate().find_map(|(at, later)| {
         let its = rank(later)?;
         // A service may have to run before a mount, as a client of iSCSI does. None has to before DRBD.
-        let is_service =
-            |kind: &PartKind| its == 0 && matches!(kind, PartKind::Systemd(_) | PartKind::Podman(_));
+        let is_service = |kind: &PartKind| {
+            its == 0 && (matches!(kind, PartKind::Systemd(_)) || kind.containers().is_some())
+        };
         let user = kinds.iter().take(at).find(|kind| rank(kind) > Some(its) || is_service(kind))?;
         Some(format!(
             "`{}` starts before `{}`, which provides its data. Change the order of `parts`",

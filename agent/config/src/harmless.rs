@@ -9,11 +9,11 @@ use toml::de::{DeTable, DeValue};
 /// The settings whose texts are names, paths, addresses, times, sizes or choices.
 const HARMLESS: &str = "address addresses affinity after_off after_power_failure agent alias announce anti_affinity at auth auth_protocol \
     backend backup bandwidth beside boot_timeout boot_wait broker broker_round_trip budget_window ca cause certificate client clients_on cluster \
-    cold_off_wait container credential days deadline device disks domain drain drbd drift events every except exclude failback failback_days \
+    cold_off_wait container credential days deadline device disks docker domain drain drbd drift engine events every except exclude failback failback_days \
     failback_hours fence_delay fences file folder format from full_every grace guid heartbeat hosts hours identity initiator interface iqn job join_timeout \
     keys kind kinds known_hosts l1 l2 l3 l4 lease level libvirt links listen loss luns mac machine mail margin max_loss memory min_off_time mode model move name \
     ocf on on_failure on_quorum_loss order_deadline other_site passwords path paths podman port postgres power_down_within power_from power_timeout \
-    preferred_site priv_protocol privilege process profile proof proofs prove provider push_by qmp quarantine_window reads_from reboot recovery \
+    preferred_site priv_protocol privilege process profile project proof proofs prove provider push_by qmp quarantine_window reads_from reboot recovery \
     rejoin_hold repeat replication replication_address repository resource restart_hold restore runtime serial server server_address site slow \
     smtp socket spool ssh start_after start_timeout stop_timeout storage suspect system systemd target tcp timeout tls_name to two_operators \
     undrain unit ups uri user username uuid within workload xml";

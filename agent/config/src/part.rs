@@ -5,11 +5,12 @@
 
 mod address;
 mod command;
+mod compose;
+mod container;
 mod copy;
 mod drbd;
 mod libvirt;
 mod ocf;
-mod podman;
 mod postgres;
 mod systemd;
 mod thing;
@@ -25,6 +26,7 @@ use crate::probe::Probe;
 use crate::setting::Setting;
 use crate::source::Source;
 
+pub use container::{ContainerEngine, ContainerSet};
 pub(crate) use thing::{Starts, Thing};
 pub(crate) use written::PARTS_MAX;
 pub(crate) use written::{PARTS, RawPart};
@@ -132,7 +134,7 @@ macro_rules! kinds {
         /// How a part is started, stopped and asked.
         #[derive(Clone, Debug, PartialEq, Eq)]
         pub enum PartKind {
-            $( #[doc = concat!("`", stringify!($module), "` in the file.")] $kind($kind), )+
+            $( #[doc = concat!("A part of the kind [`", stringify!($kind), "`].")] $kind($kind), )+
         }
 
         impl PartKind {
@@ -204,7 +206,9 @@ macro_rules! kinds {
 kinds! { $
     systemd::Systemd,
     libvirt::Libvirt,
-    podman::Podman,
+    container::Podman,
+    container::Docker,
+    compose::Compose,
     ocf::Ocf,
     command::Command,
     address::Address,

@@ -131,7 +131,7 @@ impl View<'_> {
         match () {
             () if workload.guest.is_some() => "VM",
             () if has("postgres") => "PostgreSQL",
-            () if has("podman") => "container",
+            () if has("podman") || has("docker") || has("compose") => "container",
             () if parts.is_some() => "service",
             () => "workload",
         }

@@ -26,11 +26,11 @@ use crate::parcel::Packed;
 use crate::socket::reload;
 use crate::staged::{self, Staged, arrived, is_missing_unit, stage};
 use crate::this_host::{self, unit_property};
-use crate::{fence_paths, hand_back, losses, own_data, parcel, tasks};
+use crate::{containers, fence_paths, hand_back, losses, own_data, parcel, tasks};
 
 /// More than a configuration and its secrets ever have.
 const PARCEL_MAX: u64 = 16 << 20;
-/// How long a guest or a container may take for its shutdown, as under libvirt-guests.
+/// How long a guest may take for its shutdown, as under libvirt-guests.
 const SHUTDOWN: Duration = Duration::from_secs(300);
 
 /// The steps that `init`, `push` and `start` run on each host.
@@ -268,23 +268,35 @@ pub(crate) fn release_workload(configuration: &str, name: &str) -> Result<(), St
     release(&cluster)
 }
 
+fn quietly(program: &str, arguments: &[&str]) -> bool {
+    let mut command = Command::new(program);
+    command.args(arguments).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+    command.status().is_ok_and(|status| status.success())
+}
+
+fn release_unit(unit: &str) -> Result<(), String> {
+    // A socket or a timer would start it again.
+    let triggers = unit_property(unit, "TriggeredBy")?.unwrap_or_default();
+    let units: Vec<&str> = triggers.split_whitespace().chain([unit]).collect();
+    // A unit without an [Install] section cannot be disabled and need not be. The agent reports what still starts it.
+    quietly("systemctl", &[&["disable"][..], &units].concat());
+    if !is_missing_unit(unit)? && !quietly("systemctl", &[&["stop"][..], &units].concat()) {
+        return Err(format!("{unit} cannot be stopped. `systemctl status {unit}` shows why"));
+    }
+    Ok(())
+}
+
 fn release(cluster: &Cluster) -> Result<(), String> {
-    let quietly = |program: &str, arguments: &[&str]| {
-        let mut command = Command::new(program);
-        command.args(arguments).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-        command.status().is_ok_and(|status| status.success())
-    };
     for part in cluster.workloads.iter().flat_map(|workload| &workload.parts) {
         if let PartKind::Systemd(Systemd { unit }) = &part.kind {
-            // A socket or a timer would start it again.
-            let triggers = unit_property(unit, "TriggeredBy")?.unwrap_or_default();
-            let units: Vec<&str> = triggers.split_whitespace().chain([unit.as_str()]).collect();
-            // A unit without an [Install] section cannot be disabled and need not be. The agent reports what still starts it.
-            quietly("systemctl", &[&["disable"][..], &units].concat());
-            let there = !is_missing_unit(unit)?;
-            if there && !quietly("systemctl", &[&["stop"][..], &units].concat()) {
-                return Err(format!("{unit} cannot be stopped. `systemctl status {unit}` shows why"));
+            release_unit(unit)?;
+            continue;
+        }
+        if let Some(set) = part.kind.containers() {
+            for unit in containers::note_wrapping_units(&set)? {
+                release_unit(&unit)?;
             }
+            containers::take_over(set)?;
             continue;
         }
         // If libvirt does not answer, the agent reports the setting.

@@ -20,6 +20,7 @@ use zeroize::Zeroizing;
 use super::Task;
 use crate::commands::watchdog::here::{self as watchdog, WatchdogFacts};
 use crate::commands::{init, remote, rotate_keys};
+use crate::containers::{self, Subject, Survey};
 use crate::files::{CONFIG, configuration};
 use crate::port_probe::{self, Port};
 use crate::this_host;
@@ -73,6 +74,7 @@ tasks! {
     fn certificate(address: &SocketAddr) -> init::Shown { init::certificate(*address) }
     fn remove_key(path: &Path, digest: &[u8]) -> bool { rotate_keys::remove_key(path, digest) }
 
+    fn survey_containers(subjects: &[Subject], units: &[String]) -> Survey { containers::survey(subjects, units) }
     fn release_workload(configuration: &str, name: &str) -> () { remote::release_workload(configuration, name) }
 
     fn database_facts(cluster: &Cluster) -> DatabaseFacts { DatabaseFacts::of(cluster) }

@@ -42,8 +42,8 @@ impl Thing {
         }
     }
 
-    pub(crate) fn container(name: &str) -> Self {
-        Self::new("podman", name, format!("container `{name}`"), "container")
+    pub(crate) fn container(engine: &str, name: &str) -> Self {
+        Self::new(engine, name, format!("container `{name}`"), "container")
     }
 
     /// A virtual machine by the file that describes it.
@@ -63,7 +63,7 @@ impl Thing {
         match agent {
             "IPaddr2" | "IPaddr" => option("ip").map(Self::address),
             "IPv6addr" => option("ipv6addr")?.split('/').next().map(Self::address),
-            "podman" => option("name").map(Self::container),
+            "podman" | "docker" => option("name").map(|name| Self::container(agent, name)),
             "VirtualDomain" => option("config").map(Self::machine_of),
             "Filesystem" if is_of_one_host(option("fstype"), option("options")) => {
                 option("device").map(|device| of_host("file system", device, "file system"))

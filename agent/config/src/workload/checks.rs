@@ -63,6 +63,8 @@ fn may_hang(part: &Part) -> bool {
         PartKind::Systemd(_)
         | PartKind::Command(_)
         | PartKind::Podman(_)
+        | PartKind::Docker(_)
+        | PartKind::Compose(_)
         | PartKind::Libvirt(_)
         | PartKind::Postgres(_)
         | PartKind::OwnCopy(_) => true,

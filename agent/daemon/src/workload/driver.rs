@@ -17,6 +17,7 @@ use tokio::task::JoinHandle;
 
 use super::copies::Copies;
 use super::libvirt::{Creation, Keeper, States};
+use super::system_files::SystemFiles;
 use super::{
     Autostart, CanStart, KILL_BUDGET, Observed, Options, PartSpec, STATUS_TIMEOUT, Spec, TaskError, cgroup,
 };
@@ -92,6 +93,7 @@ pub(super) struct Host {
     pub(super) copies: Copies,
     /// SAFE-12: the last look for a program. One on a storage that hangs holds one of the few threads for such work.
     pub(super) looking: Mutex<Option<JoinHandle<bool>>>,
+    pub(super) system_files: SystemFiles,
 }
 
 impl Host {
@@ -115,6 +117,7 @@ impl Host {
             keeper: Keeper::default(),
             copies: Copies::default(),
             looking: Mutex::default(),
+            system_files: SystemFiles::default(),
         }
     }
 

@@ -63,6 +63,28 @@ impl HelperProgram {
         }
     }
 
+    /// Kills a program whose run was interrupted, with the processes that it has started. Without systemd, the interruption itself does that.
+    pub(super) async fn abort(&self) {
+        if !matches!(self.host.place, ProcessPlace::Units) {
+            return;
+        }
+        let work = async {
+            let systemd = self.host.systemd().await?;
+            for unit in [self.unit.clone(), self.second_unit()] {
+                // The unit does not exist if its program has ended.
+                drop(systemd.kill(&unit).await);
+            }
+            Ok(())
+        };
+        if let Err(why) = self.host.on_bus(SWEEP, work).await {
+            tracing::warn!(why, unit = self.unit, "cannot kill an interrupted program");
+        }
+    }
+
+    fn second_unit(&self) -> String {
+        format!("second-{}", self.unit)
+    }
+
     async fn as_unit(
         &self,
         argv: &[String],
@@ -73,7 +95,7 @@ impl HelperProgram {
         let (mut sink, output) = Sink::pipe().map_err(|error| NoResult::Failed(error.to_string()))?;
         let environment: Vec<String> =
             environment.iter().map(|(name, value)| format!("{name}={value}")).collect();
-        let second = format!("second-{}", self.unit);
+        let second = self.second_unit();
         let unit = Transient {
             name: &self.unit,
             description: &self.description,

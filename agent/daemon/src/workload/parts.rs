@@ -293,6 +293,8 @@ pub(super) fn may_provide(kind: &PartKind) -> bool {
         PartKind::Systemd(_) | PartKind::Ocf(_) | PartKind::Command(_) | PartKind::OwnCopy(_) => true,
         PartKind::Libvirt(_)
         | PartKind::Podman(_)
+        | PartKind::Docker(_)
+        | PartKind::Compose(_)
         | PartKind::Address(_)
         | PartKind::Postgres(_)
         | PartKind::Drbd(_) => false,

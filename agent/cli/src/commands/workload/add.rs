@@ -1,9 +1,10 @@
 //! `palisade workload add`: brings a service under protection, with its virtual IP and its health check.
 
+mod containers;
 mod plan;
 
 use std::cell::Cell;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{ArgGroup, Args};
@@ -13,13 +14,14 @@ use plan::{Check, Plan};
 use crate::command::{Ended, Failure, print};
 use crate::commands::guest::{ask, file_to_push};
 use crate::commands::push::{outdated, push_with};
+use crate::containers::{Presence, Subject};
 use crate::effect::{Effect, Waiting};
-use crate::facts::look_at;
+use crate::facts::{HostFacts, look_at};
 use crate::files::CONFIG;
 use crate::hosts::{Host, Hosts, all_succeed, of_cluster, together};
 use crate::{socket, tasks};
 
-/// Protect a service or a container, with its virtual IP and its health check.
+/// Protect a service, a container or a Compose project, with its virtual IP and its health check.
 ///
 /// Install the service on its hosts first. The command shows the new lines of cluster.toml, and asks. It then stops and disables the
 /// service on these hosts, pushes the file, and waits until the cluster has started the service on one of them. Its data is not replicated.
@@ -27,7 +29,7 @@ use crate::{socket, tasks};
 #[command(group = ArgGroup::new("parts").required(true).multiple(true))]
 #[command(after_help = examples!(
     "workload add web --unit nginx --address 10.0.0.50/24 --check http://10.0.0.50/",
-    "workload add wiki --container wiki --hosts b,a --check 127.0.0.1:8080",
+    "workload add wiki --compose /opt/wiki/compose.yaml --hosts b,a --check 127.0.0.1:8080",
 ))]
 pub(crate) struct Options {
     /// A name for the new workload.
@@ -35,16 +37,19 @@ pub(crate) struct Options {
     /// A systemd unit, such as nginx. May be repeated: the units start in this order.
     #[arg(long, group = "parts", value_parser = |name: &str| Ok::<_, String>(plan::unit(name)))]
     unit: Vec<String>,
-    /// A Podman container that exists on each host. It starts after the units. May be repeated.
+    /// A Docker or Podman container that exists on each host. It starts after the units. May be repeated.
     #[arg(long, group = "parts", value_name = "NAME")]
     container: Vec<String>,
+    /// A Compose file that exists on each host, for Docker or Podman. Its project starts last. The file is not changed.
+    #[arg(long, group = "parts", value_name = "FILE", value_parser = |file: &str| std::path::absolute(file))]
+    compose: Option<PathBuf>,
     /// A virtual IP, such as 10.0.0.50/24. It is added first, so that the service can bind to it. May be repeated.
     #[arg(long, group = "parts", value_name = "IP/PREFIX")]
     address: Vec<String>,
     /// The health check: a URL that must answer with a status of 2xx or 3xx, or a TCP port that must accept connections.
     #[arg(long, value_name = "URL|IP:PORT")]
     check: Option<Check>,
-    /// The hosts that may run the workload, the preferred one first. By default all, beginning with one that runs the unit now.
+    /// The hosts that may run the workload, the preferred one first. By default all, beginning with one that runs the service now.
     #[arg(long, value_name = "HOST,...", value_delimiter = ',')]
     hosts: Vec<String>,
     /// Do not ask for confirmation.
@@ -54,13 +59,21 @@ pub(crate) struct Options {
     waiting: Waiting,
 }
 
+impl Options {
+    /// The containers and the Compose project, in the order of their start.
+    fn container_subjects(&self) -> Vec<Subject> {
+        let containers = self.container.iter().cloned().map(Subject::Container);
+        containers.chain(self.compose.clone().map(Subject::ComposeFile)).collect()
+    }
+}
+
 pub(super) fn run(options: &Options) -> Ended {
     let name = &options.name;
     let before = file_to_push(options.yes)?;
     // A mistyped option is found before any host gets it.
     Plan::new(options, &before, &[])?;
     let hosts = Hosts::reach_living(of_cluster(before.cluster())?)?;
-    let facts = look_at(&hosts, options.unit.iter().map(String::as_str))?;
+    let facts = look_at_services(&hosts, options)?;
     let is_started = facts.iter().any(|host| host.agent);
     if is_started && !socket::status(Path::new(SOCKET))?.quorate {
         return Err(Failure::failed("this host has no quorum. To see the cause, run `palisade status`"));
@@ -96,6 +109,18 @@ pub(super) fn run(options: &Options) -> Ended {
     options.waiting.until(Effect::Runs(name)).map_err(|failure| failure.with(true, &way_out))
 }
 
+/// Asks each host about the units and the containers of the new workload.
+fn look_at_services(hosts: &Hosts, options: &Options) -> Result<Vec<HostFacts>, Failure> {
+    let mut facts = look_at(hosts, options.unit.iter().map(String::as_str))?;
+    let surveys = hosts.ask_all(&tasks::survey_containers(&options.container_subjects(), &options.unit))?;
+    for (host, survey) in facts.iter_mut().zip(surveys) {
+        let running = survey.findings.iter().filter(|finding| finding.presence == Presence::Running);
+        host.running.extend(running.map(|finding| finding.subject.to_string()));
+        host.containers = survey;
+    }
+    Ok(facts)
+}
+
 /// Fails with each chosen host that could not start the workload.
 fn check_hosts(hosts: &Hosts, chosen: &[&Host], plan: &Plan, name: &str) -> Result<(), Failure> {
     let answers = all_succeed(hosts.ask_each(chosen.iter().copied(), &tasks::unable(plan.new.text())))?;
@@ -104,6 +129,11 @@ fn check_hosts(hosts: &Hosts, chosen: &[&Host], plan: &Plan, name: &str) -> Resu
         let reasons = unable.iter().filter(|(workload, _)| workload == name);
         faults.extend(reasons.map(|(_, why)| format!("{name} cannot run on {}: {why}", host.name)));
     }
+    refuse_if_any(faults)
+}
+
+/// Fails with these reasons why hosts cannot run the workload, if there are any.
+fn refuse_if_any(mut faults: Vec<String>) -> Result<(), Failure> {
     if faults.is_empty() {
         return Ok(());
     }

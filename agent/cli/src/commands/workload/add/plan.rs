@@ -6,10 +6,12 @@ use std::str::FromStr;
 use palisade_client::all_of;
 use palisade_core::config::{Cluster, ConfigError, Edit, Workload, Written};
 
-use super::Options;
+use super::containers::{ContainerPart, Surveys};
+use super::{Options, refuse_if_any};
 use crate::command::Failure;
 use crate::commands::copy::is_database;
 use crate::commands::init::quoted;
+use crate::containers::WrapperUnit;
 use crate::facts::HostFacts;
 use crate::files::CONFIG;
 use crate::orders;
@@ -36,9 +38,12 @@ pub(super) struct Plan {
     pub(super) new: Written,
     /// The preferred one first.
     pub(super) hosts: Vec<String>,
+    /// The folders and volumes whose data would not move with the workload, each as an operator would name it.
+    pub(super) data_left_behind: Vec<String>,
     lines: String,
     /// The units and containers.
     services: Vec<String>,
+    has_containers: bool,
     warnings: Vec<String>,
 }
 
@@ -51,10 +56,19 @@ impl Plan {
             )));
         }
         let hosts = hosts(options, before.cluster(), facts)?;
+        let chosen: Vec<_> =
+            facts.iter().copied().filter(|(host, _)| hosts.iter().any(|one| one == host)).collect();
+        let surveys: Vec<_> = chosen.iter().map(|(host, facts)| (*host, &facts.containers)).collect();
+        let containers: Vec<ContainerPart<'_>> = options
+            .container_subjects()
+            .into_iter()
+            .map(|subject| ContainerPart::new(subject, &surveys))
+            .collect();
+        refuse_if_any(containers.iter().flat_map(|part| part.obstacles(name)).collect())?;
         let mut edit = Edit::of(before.text()).ok_or_else(|| {
             Failure::usage(format!("{CONFIG} is not valid TOML. Run `palisade check config`"))
         })?;
-        edit.add_workload(&table(options, &hosts));
+        edit.add_workload(&table(options, &hosts, &containers));
         // The place of a mistake would be a line of a file that the operator has never seen.
         let refusal = |error: &ConfigError| {
             Failure::usage(format!("the workload cannot be added: {}\n  fix: {}", error.what(), error.fix()))
@@ -66,9 +80,28 @@ impl Plan {
         for address in new.cluster().workload_named(name).into_iter().flat_map(Workload::addresses) {
             refuse_taken(address, facts)?;
         }
-        let services = [options.unit.as_slice(), options.container.as_slice()].concat();
-        let warnings = warnings(options, &hosts, facts);
-        Ok(Self { new, hosts, lines: edit.lines(), services, warnings })
+        let mut services = options.unit.clone();
+        for part in &containers {
+            services.extend(part.units());
+            services.push(part.title());
+        }
+        let data = local_data(options, &chosen, &containers);
+        let mut warnings = wrapper_warnings(&surveys);
+        warnings.extend(containers.iter().flat_map(ContainerPart::image_warnings));
+        if let [only] = hosts.as_slice() {
+            warnings.push(format!("{name} cannot fail over, because {only} is its only host"));
+        } else {
+            warnings.extend(data.iter().map(|data| data.warning(name)));
+        }
+        Ok(Self {
+            new,
+            hosts,
+            data_left_behind: data.into_iter().flat_map(|data| data.places).collect(),
+            lines: edit.lines(),
+            services,
+            has_containers: !containers.is_empty(),
+            warnings,
+        })
     }
 
     pub(super) fn in_words(&self, is_started: bool) -> String {
@@ -80,7 +113,13 @@ impl Plan {
                 all_of(&self.hosts)
             );
         }
+        if self.has_containers {
+            text += "The restart policies of the containers will be turned off, so that only the cluster starts them.\n";
+        }
         text.extend(self.warnings.iter().map(|warning| format!("warning: {warning}\n")));
+        if !self.data_left_behind.is_empty() && self.hosts.len() > 1 {
+            text += "To share or replicate data, see /usr/share/doc/palisade/manual/reference/workloads.md#where-the-data-lives\n";
+        }
         text
     }
 }
@@ -125,7 +164,7 @@ fn hosts(options: &Options, cluster: &Cluster, facts: &Facts<'_>) -> Result<Vec<
 }
 
 /// The lines of the `[[workload]]` after its id.
-fn table(options: &Options, hosts: &[String]) -> String {
+fn table(options: &Options, hosts: &[String], containers: &[ContainerPart<'_>]) -> String {
     let hosts: Vec<String> = hosts.iter().map(|host| quoted(host)).collect();
     let check = match &options.check {
         Some(Check::Http(url)) => format!("check = {{ http = {} }}\n", quoted(url)),
@@ -133,11 +172,10 @@ fn table(options: &Options, hosts: &[String]) -> String {
         None => String::new(),
     };
     let mut parts = String::new();
-    for (kind, values) in
-        [("address", &options.address), ("systemd", &options.unit), ("podman", &options.container)]
-    {
+    for (kind, values) in [("address", &options.address), ("systemd", &options.unit)] {
         parts.extend(values.iter().map(|value| format!("  {{ {kind} = {} }},\n", quoted(value))));
     }
+    parts.extend(containers.iter().map(|part| format!("  {{ {} }},\n", part.entry())));
     format!("name = {}\nhosts = [{}]\n{check}parts = [\n{parts}]\n", quoted(&options.name), hosts.join(", "))
 }
 
@@ -151,35 +189,79 @@ fn refuse_taken(address: IpAddr, facts: &Facts<'_>) -> Result<(), Failure> {
     }
 }
 
-fn warnings(options: &Options, hosts: &[String], facts: &Facts<'_>) -> Vec<String> {
-    let name = &options.name;
-    if let [only] = hosts {
-        return vec![format!("{name} cannot fail over, because {only} is its only host")];
+/// The data of one unit, container or project that only its host has.
+struct LocalData {
+    owner: String,
+    places: Vec<String>,
+    is_database: bool,
+}
+
+impl LocalData {
+    fn warning(&self, workload: &str) -> String {
+        let mut warning = format!(
+            "{} keeps its data in {}. This data does not move with {workload} to another host",
+            self.owner,
+            all_of(&self.places)
+        );
+        if self.is_database {
+            warning += &format!(
+                ". To replicate it, run `palisade replica setup {workload}` on the host that has the data"
+            );
+        }
+        warning
     }
-    let chosen = || facts.iter().filter(|(host, _)| hosts.iter().any(|one| one == host));
-    let own_data = |unit: &String| {
-        let (_, folder) = chosen().flat_map(|(_, its)| &its.own_data).find(|(other, _)| other == unit)?;
-        let way_out = match is_database(unit) {
-            true => {
-                format!("To replicate it, run `palisade replica setup {name}` on the host that has the data")
-            }
-            false => {
-                "See /usr/share/doc/palisade/manual/reference/workloads.md#where-the-data-lives".to_owned()
-            }
-        };
-        Some(format!(
-            "{unit} keeps its data in {}, which does not move with {name} to another host. {way_out}",
-            folder.display()
-        ))
-    };
-    options.unit.iter().filter_map(own_data).collect()
+}
+
+fn local_data(options: &Options, chosen: &Facts<'_>, containers: &[ContainerPart<'_>]) -> Vec<LocalData> {
+    let mut data = Vec::new();
+    for unit in &options.unit {
+        let folder = chosen.iter().flat_map(|(_, facts)| &facts.own_data).find(|(other, _)| other == unit);
+        let mut places = Vec::from_iter(folder.map(|(_, folder)| folder.display().to_string()));
+        // The volumes behind a unit are not known.
+        if chosen
+            .iter()
+            .flat_map(|(_, facts)| &facts.containers.wrappers)
+            .any(|wrapper| wrapper.unit == *unit)
+        {
+            places.push("any local volumes of its containers".to_owned());
+        }
+        data.push(LocalData { owner: unit.clone(), places, is_database: is_database(unit) });
+    }
+    for part in containers {
+        data.push(LocalData {
+            owner: part.title(),
+            places: Vec::from_iter(part.local_data()),
+            is_database: false,
+        });
+    }
+    data.retain(|data| !data.places.is_empty());
+    data
+}
+
+/// A warning for each unit that only has an engine start containers.
+fn wrapper_warnings(surveys: &Surveys<'_>) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for WrapperUnit { unit, better_options } in surveys.iter().flat_map(|(_, survey)| &survey.wrappers) {
+        let Some(better_options) = better_options else { continue };
+        let warning = format!(
+            "{unit} only starts containers, which the cluster cannot see through the unit. A container with a restart policy would run on \
+             two hosts after a failover. Use `{better_options}` instead of `--unit {unit}`"
+        );
+        if !warnings.contains(&warning) {
+            warnings.push(warning);
+        }
+    }
+    warnings
 }
 
 #[cfg(test)]
 mod tests {
     use clap::{Args as _, Command, FromArgMatches as _};
 
+    use palisade_core::config::part::ContainerEngine;
+
     use super::*;
+    use crate::containers::{Finding, Subject, Survey};
 
     /// `b` has these facts. The file has the line ends of Windows.
     fn plan(line: &str, b: &HostFacts) -> Result<Plan, String> {
@@ -197,9 +279,54 @@ mod tests {
             .map_err(|failure| failure.message)
     }
 
+    fn with_finding(finding: Finding) -> HostFacts {
+        HostFacts {
+            containers: Survey { findings: vec![finding], ..Survey::default() },
+            ..HostFacts::default()
+        }
+    }
+
+    #[test]
+    fn a_project_is_planned_with_its_data_and_its_unit() {
+        let b = with_finding(Finding {
+            project: Some("docs".to_owned()),
+            local_data: ["/opt/wiki/data".to_owned(), "volume docs_db".to_owned()].into(),
+            units: ["wiki.service".to_owned()].into(),
+            missing_images: ["wiki:1".to_owned()].into(),
+            ..Finding::new(Subject::ComposeFile("/opt/wiki/compose.yaml".into()), ContainerEngine::Docker)
+        });
+        let plan = plan("wiki --compose /opt/wiki/compose.yaml", &b).unwrap();
+        assert_eq!(plan.data_left_behind, ["/opt/wiki/data", "volume docs_db"]);
+        let shown = plan.in_words(true);
+        for expected in [
+            r#"{ compose = { file = "/opt/wiki/compose.yaml", project = "docs", engine = "docker" } },"#,
+            "wiki.service and Compose project docs will be stopped",
+            "keeps its data in /opt/wiki/data and volume docs_db",
+            "b has to download wiki:1",
+        ] {
+            assert!(shown.contains(expected), "{shown}");
+        }
+    }
+
+    #[test]
+    fn a_unit_that_only_starts_containers_is_warned_of() {
+        let wrapper = WrapperUnit {
+            unit: "wiki.service".to_owned(),
+            better_options: Some("--compose /c.yaml".to_owned()),
+        };
+        let b = HostFacts {
+            containers: Survey { wrappers: vec![wrapper], ..Survey::default() },
+            ..HostFacts::default()
+        };
+        let plan = plan("wiki --unit wiki", &b).unwrap();
+        assert!(plan.in_words(true).contains("Use `--compose /c.yaml` instead"));
+        assert_eq!(plan.data_left_behind.len(), 1);
+    }
+
     #[test]
     fn a_service_follows_its_address_and_stays_where_it_runs() {
-        let b = HostFacts { running: vec!["php8.4-fpm.service".to_owned()], ..HostFacts::default() };
+        let wiki = Finding::new(Subject::Container("wiki".to_owned()), ContainerEngine::Podman);
+        let b = HostFacts { running: vec!["php8.4-fpm.service".to_owned()], ..with_finding(wiki) };
         let line = "web --container wiki --unit php8.4-fpm --unit web.service --address fd00::50/64 --check [fd00::50]:80";
         let lines = r#"+ [[workload]]
 + id = 2
@@ -227,6 +354,7 @@ mod tests {
         for (line, named) in [
             ("web", "--unit"),
             ("db --unit nginx", "has a workload db already"),
+            ("web --container wiki", "cannot run on b: neither Docker nor Podman"),
             ("web --unit db", "db.service"),
             ("web --unit nginx --hosts a,d", "`d`"),
             ("web --unit nginx --check 80", "write a URL"),
@@ -247,6 +375,7 @@ mod tests {
             ..HostFacts::default()
         };
         assert!(plan("sql --unit mariadb", &b).unwrap().in_words(true).contains("/var/lib/mysql"));
+        assert_eq!(plan("sql --unit mariadb", &b).unwrap().data_left_behind, ["/var/lib/mysql"]);
         assert!(plan("sql --unit mariadb --hosts a,c", &b).unwrap().warnings.is_empty());
     }
 }

@@ -1,0 +1,96 @@
+//! The containers of a host, for the commands that hand them to the cluster and back.
+
+mod compose_file;
+mod data;
+mod engine;
+mod survey;
+
+use palisade_agent::run::RUN_DIR;
+use palisade_agent::workload::Options;
+use palisade_agent::workload::container::{self, OriginalSettings, compose_words};
+use palisade_core::config::part::ContainerSet;
+
+pub(crate) use survey::{Finding, Presence, Subject, Survey, WrapperUnit, survey};
+
+use crate::hand_back::word;
+use crate::this_host::unit_property;
+
+/// The units that start these containers on this host. The enabled ones are noted, so that they can be handed back.
+pub(crate) fn note_wrapping_units(set: &ContainerSet) -> Result<Vec<String>, String> {
+    let units = Vec::from_iter(container::wrapping_units(set)?);
+    let mut enabled = Vec::new();
+    for unit in &units {
+        if unit_property(unit, "UnitFileState")?.as_deref() == Some("enabled") {
+            enabled.push(unit.clone());
+        }
+    }
+    OriginalSettings::update(set, |settings| settings.units.extend(enabled))?;
+    Ok(units)
+}
+
+/// Removes the restart policies of these containers, and stops them.
+pub(crate) fn take_over(set: ContainerSet) -> Result<(), String> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = runtime.map_err(|error| format!("cannot stop {set}: {error}"))?;
+    runtime.block_on(container::take_over(set, Options::for_command(RUN_DIR.into())))
+}
+
+/// The shell command that starts these containers on this host, and restores their restart policies and their units. It must run on one
+/// host only, after the agent has given up the workload.
+pub(crate) fn hand_back_command(set: &ContainerSet) -> String {
+    match OriginalSettings::read(set) {
+        Ok(original) => restoring_command(set, &original),
+        Err(why) => format!(
+            "{} # and restore the restart policies by hand: {why}",
+            restoring_command(set, &OriginalSettings::default())
+        ),
+    }
+}
+
+fn restoring_command(set: &ContainerSet, original: &OriginalSettings) -> String {
+    let engine = set.engine();
+    let mut commands = match set {
+        ContainerSet::Single(_, name) => vec![format!("{} start {name}", engine.command())],
+        ContainerSet::Project(compose) => {
+            let words = compose_words(engine, &compose.file, Some(&compose.project));
+            let words: Vec<String> = words.iter().map(|text| word(text)).collect();
+            vec![
+                format!("cd {}", word(&compose.folder().to_string_lossy())),
+                format!("{} up -d", words.join(" ")),
+            ]
+        }
+    };
+    for (name, original) in &original.restart_policies {
+        commands.push(format!(
+            "{} update --restart={} {}",
+            engine.command(),
+            word(&original.policy),
+            word(name)
+        ));
+    }
+    commands.extend(original.units.iter().map(|unit| format!("systemctl enable --now {}", word(unit))));
+    commands.join(" && ")
+}
+
+#[cfg(test)]
+mod tests {
+    use palisade_core::config::part::{Compose, ContainerEngine};
+
+    use super::*;
+
+    #[test]
+    fn a_project_is_handed_back_with_its_policies_and_its_unit() {
+        let file = "/opt/my wiki/prod.yaml".into();
+        let set = ContainerSet::Project(Compose {
+            file,
+            project: "wiki".to_owned(),
+            engine: ContainerEngine::Docker,
+        });
+        let saved = r#"{"restart_policies":{"wiki-db-1":{"id":"c0ffee","policy":"always"}},"units":["wiki.service"]}"#;
+        assert_eq!(
+            restoring_command(&set, &serde_json::from_str(saved).unwrap()),
+            "cd '/opt/my wiki' && docker compose -f '/opt/my wiki/prod.yaml' -p wiki up -d && \
+             docker update --restart=always wiki-db-1 && systemctl enable --now wiki.service"
+        );
+    }
+}

@@ -1,0 +1,128 @@
+//! `compose`: a Compose project whose file exists on each host.
+
+use std::path::{Path, PathBuf};
+
+use palisade_proto::Duration;
+use serde::Deserialize;
+
+use super::container::checked_name;
+use super::{ContainerEngine, HandOver, Kind, Starts, Thing};
+use crate::error::ConfigError;
+use crate::source::{Source, Text};
+
+/// A Compose project of root.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Compose {
+    /// The absolute path of the Compose file.
+    pub file: PathBuf,
+    /// The name of the project. The containers are found by this name, so they can be stopped even if the file is damaged or missing.
+    pub project: String,
+    /// The engine that runs the containers.
+    pub engine: ContainerEngine,
+}
+
+impl Compose {
+    /// The label by which both engines mark the containers of a project.
+    pub const PROJECT_LABEL: &'static str = "com.docker.compose.project";
+
+    /// The folder that contains the file.
+    #[must_use]
+    pub fn folder(&self) -> &Path {
+        self.file.parent().unwrap_or(&self.file)
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, expecting = "a table with `file` and `project`")]
+pub(crate) struct Raw {
+    file: Text,
+    project: Text,
+    engine: Option<Text>,
+}
+
+impl Kind for Compose {
+    const NAME: &'static str = "compose";
+    const EXAMPLE: &'static str =
+        "{ file = \"/opt/wiki/compose.yaml\", project = \"wiki\", engine = \"docker\" }";
+    const MEANING: &'static str = "a Compose project whose `file` exists on each host in `hosts`. `project` is its name, as `docker compose ls` shows it. `engine` is \"docker\" (the default) or \"podman\". The agent turns the restart policies off";
+    /// A start may download images and wait for the health checks of containers. Each container has its own time-out for a stop.
+    const TIME_OUTS: [Option<Duration>; 2] = [Some(Duration::secs(300)), None];
+
+    type Raw = Raw;
+
+    fn check(raw: &Raw, source: &Source<'_>) -> Result<Self, ConfigError> {
+        let engines =
+            [ContainerEngine::Docker, ContainerEngine::Podman].map(|engine| (engine.command(), engine));
+        let engine = match &raw.engine {
+            Some(text) => source.choice(text, "engine", &engines)?,
+            None => ContainerEngine::Docker,
+        };
+        let project = checked_name(&raw.project, "project", source)?;
+        Ok(Self { file: source.absolute(&raw.file)?, project, engine })
+    }
+
+    fn starts(raw: &Raw) -> Starts {
+        let project = raw.project.get_ref();
+        let thing = Thing::new(Self::NAME, project, format!("Compose project `{project}`"), "project name");
+        Starts { span: raw.project.span(), things: vec![thing] }
+    }
+
+    fn title(&self) -> String {
+        self.project.clone()
+    }
+
+    fn hand_over(&self) -> Option<HandOver> {
+        let project = &self.project;
+        let label = Self::PROJECT_LABEL;
+        let (format, end) = match self.engine {
+            ContainerEngine::Docker => {
+                (format!("{{{{.Label \"{label}\"}}}}"), format!("docker compose -p {project} stop"))
+            }
+            ContainerEngine::Podman => (
+                format!("{{{{index .Labels \"{label}\"}}}}"),
+                format!("podman stop --filter label={label}={project}"),
+            ),
+        };
+        Some(self.engine.hand_over(format!("Compose project {project}"), &format, project, end))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Cluster, PartKind};
+
+    fn parse(tables: &[&str]) -> Result<Cluster, ConfigError> {
+        let mut text =
+            "[cluster]\nname = 'x'\nkeys = [ { id = 1, file = '/k' } ]\n[[host]]\nid = 0\nname = 'a'\n\
+            machine = '4c4c4544-0051-3510-8052-b4c04f4d3130'\nlinks = ['10.0.0.1:1']\n"
+                .to_owned();
+        for (id, table) in tables.iter().enumerate() {
+            text +=
+                &format!("[[workload]]\nid = {id}\nname = 'w{id}'\nhosts = ['a']\ncompose = {{ {table} }}\n");
+        }
+        Cluster::parse(&text, "x")
+    }
+
+    #[test]
+    fn a_project_has_a_file_a_name_and_one_workload() {
+        let wiki = "file = '/opt/wiki/compose.yaml', project = 'wiki'";
+        let expected = Compose {
+            file: "/opt/wiki/compose.yaml".into(),
+            project: "wiki".to_owned(),
+            engine: ContainerEngine::Docker,
+        };
+        assert_eq!(parse(&[wiki]).unwrap().workloads[0].parts[0].kind, PartKind::Compose(expected));
+        let twice = parse(&[wiki, "file = '/srv/wiki/compose.yaml', project = 'wiki'"]).unwrap();
+        assert!(twice.hazards[0].error().what().starts_with("Compose project `wiki` is already used"));
+        for (table, named) in [
+            ("file = 'compose.yaml', project = 'wiki'", "absolute"),
+            ("file = '/compose.yaml'", "project"),
+            ("file = '/compose.yaml', project = '-f'", "not a valid project name"),
+            ("file = '/compose.yaml', project = 'wiki', engine = 'lxc'", "lxc"),
+        ] {
+            let error = parse(&[table]).unwrap_err().to_string();
+            assert!(error.contains(named), "{table}: {error}");
+        }
+    }
+}

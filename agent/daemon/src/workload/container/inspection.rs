@@ -1,0 +1,267 @@
+//! One container as its engine describes it, and its state on this host. An engine may learn of the end of a container late or never, so
+//! the container's process counts for more than the engine's word.
+
+use std::collections::BTreeMap;
+use std::io::ErrorKind::NotFound;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use nix::libc::ESRCH;
+use palisade_core::config::part::ContainerEngine;
+use serde::Deserialize;
+
+use super::super::Observed;
+use super::super::cgroup::{Cgroup, mount};
+
+pub(super) const SERVICE_LABEL: &str = "com.docker.compose.service";
+/// `True` for the containers of `docker compose run`.
+pub(super) const ONE_OFF_LABEL: &str = "com.docker.compose.oneoff";
+/// A list such as `db:service_started:false,cache:service_healthy:false`.
+pub(super) const DEPENDS_ON_LABEL: &str = "com.docker.compose.depends_on";
+pub(super) const UNIT_LABEL: &str = "PODMAN_SYSTEMD_UNIT";
+
+/// Docker's time-out for the stop of a container that has none of its own.
+const DEFAULT_STOP_TIMEOUT: Duration = Duration::from_secs(10);
+/// This replaces "no limit", which Docker writes as -1 and Podman as a huge number.
+const STOP_TIMEOUT_MAX: Duration = Duration::from_hours(24);
+
+palisade_core::states! {
+    /// The state of a container, as Docker or Podman lists it.
+    pub(super) ContainerState {
+        Created = "created",
+        Exited = "exited",
+        Dead = "dead",
+        Stopping = "stopping",
+        Running = "running",
+        Restarting = "restarting",
+        Paused = "paused",
+        Initialized = "initialized",
+        Stopped = "stopped",
+        Removing = "removing",
+    }
+}
+
+/// The fields that the agent needs from the output of `inspect`.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Inspection {
+    id: String,
+    name: String,
+    state: InspectedState,
+    config: InspectedConfig,
+    host_config: InspectedHostConfig,
+    dependencies: Option<Vec<String>>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct InspectedState {
+    status: ContainerState,
+    pid: i32,
+    exit_code: i64,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct InspectedConfig {
+    labels: Option<BTreeMap<String, String>>,
+    stop_timeout: Option<serde_json::Number>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct InspectedHostConfig {
+    restart_policy: Option<InspectedPolicy>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct InspectedPolicy {
+    name: String,
+    maximum_retry_count: u64,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Container {
+    pub(super) engine: ContainerEngine,
+    pub(super) id: String,
+    pub(super) name: String,
+    pub(super) state: ContainerState,
+    pub(super) process: Process,
+    pub(super) exit_code: i64,
+    pub(super) stop_timeout: Duration,
+    /// In the form of the option `--restart`. `None` if the engine does not start the container by itself.
+    pub(super) restart_policy: Option<String>,
+    /// The service of a Compose project that this container runs.
+    pub(super) service: Option<String>,
+    /// The services or ids of the containers that this one needs.
+    pub(super) dependencies: Vec<String>,
+    /// The systemd unit that Podman associates with the container.
+    pub(super) unit: Option<String>,
+}
+
+/// The first process of a container.
+#[derive(Clone, Debug)]
+pub(super) enum Process {
+    /// The process exists. Its cgroup is known on hosts with cgroup2.
+    Own {
+        pid: i32,
+        cgroup: Option<Cgroup>,
+    },
+    /// A process has this number, but is not in a cgroup of the container.
+    Other(i32),
+    Gone,
+}
+
+impl Container {
+    /// Parses the JSON of one container, and looks for its process.
+    pub(super) fn parse(engine: ContainerEngine, json: &str) -> Result<Self, String> {
+        let Inspection { id, name, state, config, host_config, dependencies } = serde_json::from_str(json)
+            .map_err(|error| format!("{engine}'s description of a container cannot be read: {error}"))?;
+        let labels = config.labels.unwrap_or_default();
+        let label = |name: &str| labels.get(name).filter(|value| !value.is_empty()).cloned();
+        let mut dependencies = dependencies.unwrap_or_default();
+        if let Some(services) = label(DEPENDS_ON_LABEL) {
+            dependencies
+                .extend(services.split(',').filter_map(|entry| entry.split(':').next()).map(str::to_owned));
+        }
+        let stop_timeout = match config.stop_timeout {
+            Some(seconds) => Duration::from_secs(seconds.as_u64().unwrap_or(u64::MAX)).min(STOP_TIMEOUT_MAX),
+            None => DEFAULT_STOP_TIMEOUT,
+        };
+        let is_one_off = label(ONE_OFF_LABEL).as_deref() == Some("True");
+        Ok(Self {
+            engine,
+            process: Process::find(&id, state.pid),
+            id,
+            name: name.trim_start_matches('/').to_owned(),
+            state: state.status,
+            exit_code: state.exit_code,
+            stop_timeout,
+            restart_policy: host_config.restart_policy.and_then(InspectedPolicy::into_option),
+            service: if is_one_off { None } else { label(SERVICE_LABEL) },
+            dependencies,
+            unit: label(UNIT_LABEL),
+        })
+    }
+
+    /// SAFE-1: a cgroup that the agent cannot see, as from another cgroup namespace, would look empty, and a kill there would end no
+    /// process. So only a cgroup that has been seen with processes is returned.
+    pub(super) fn cgroup(&self) -> Option<&Cgroup> {
+        match &self.process {
+            Process::Own { cgroup, .. } => cgroup.as_ref(),
+            Process::Other(_) | Process::Gone => None,
+        }
+    }
+
+    /// Podman learns of an end from conmon, a process beside the container. If conmon was killed, Podman takes the container for running.
+    pub(super) fn observed(&self) -> Observed {
+        let Self { engine, name, state, .. } = self;
+        match (&self.process, state) {
+            (Process::Own { .. }, _) => Observed::Running,
+            (_, ContainerState::Created | ContainerState::Exited | ContainerState::Dead)
+            | (Process::Gone, ContainerState::Stopping) => Observed::Stopped,
+            (Process::Other(pid), _) => Observed::Unknown {
+                why: format!(
+                    "cannot tell whether container {name} is running, because process {pid} is not in a cgroup of the container. Create the container again with cgroups enabled"
+                ),
+            },
+            (
+                Process::Gone,
+                ContainerState::Running
+                | ContainerState::Restarting
+                | ContainerState::Paused
+                | ContainerState::Initialized
+                | ContainerState::Stopped
+                | ContainerState::Removing,
+            ) => Observed::Left { what: format!("{engine} still lists container {name} as `{state}`") },
+            (Process::Gone, ContainerState::Other(other)) => Observed::Unknown {
+                why: format!("{engine} reports an unknown state of container {name}: {other:?}"),
+            },
+        }
+    }
+}
+
+impl InspectedPolicy {
+    fn into_option(self) -> Option<String> {
+        match (self.name.as_str(), self.maximum_retry_count) {
+            ("" | "no" | "never", _) => None,
+            (_, 0) => Some(self.name),
+            (name, retries) => Some(format!("{name}:{retries}")),
+        }
+    }
+}
+
+impl Process {
+    pub(super) fn find(id: &str, pid: i32) -> Self {
+        match std::fs::read_to_string(format!("/proc/{pid}/cgroup")) {
+            Ok(cgroups) if cgroups.contains(id) => Self::Own { pid, cgroup: visible_cgroup(id, &cgroups) },
+            Err(error) if error.kind() == NotFound || error.raw_os_error() == Some(ESRCH) => Self::Gone,
+            // SAFE-1: a process that cannot be looked at may be the container's.
+            Ok(_) | Err(_) => Self::Other(pid),
+        }
+    }
+}
+
+/// The cgroup of a container, if it has processes. `cgroups` is the content of `/proc/PID/cgroup`.
+pub(super) fn visible_cgroup(id: &str, cgroups: &str) -> Option<Cgroup> {
+    let cgroup = Cgroup::at(mount()?.join(cgroup_path(id, cgroups)?));
+    cgroup.populated().unwrap_or(false).then_some(cgroup)
+}
+
+/// The path up to the name that contains the id. The container itself may have made the cgroups below.
+fn cgroup_path(id: &str, cgroups: &str) -> Option<PathBuf> {
+    let path = cgroups.lines().find_map(|line| line.strip_prefix("0::/"))?;
+    let depth = path.split('/').position(|name| name.contains(id))?;
+    Some(path.split('/').take(depth + 1).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn inspect(state: &str, pid: u32, stop_timeout: &str) -> Container {
+        let json = format!(
+            r#"{{"Id":"c0ffee","Name":"/web","State":{{"Status":"{state}","Pid":{pid},"ExitCode":0}},
+            "Config":{{"StopTimeout":{stop_timeout},"Labels":{{"{DEPENDS_ON_LABEL}":"db:service_started:false,cache:service_healthy:true"}}}},
+            "HostConfig":{{"RestartPolicy":{{"Name":"on-failure","MaximumRetryCount":3}}}}}}"#
+        );
+        Container::parse(ContainerEngine::Docker, &json).unwrap()
+    }
+
+    #[test]
+    fn every_state_is_read() {
+        let observed = |state, pid| inspect(state, pid, "10").observed();
+        for state in ["created", "exited", "dead", "stopping"] {
+            assert_eq!(observed(state, 0), Observed::Stopped, "{state}");
+        }
+        for state in ["running", "restarting", "paused", "initialized", "stopped", "removing"] {
+            assert!(matches!(observed(state, 0), Observed::Left { .. }), "{state}");
+        }
+        assert!(matches!(observed("new-word", 0), Observed::Unknown { .. }));
+        // SAFE-1: a process that may be the container's is not called gone.
+        for state in ["running", "stopping"] {
+            assert!(matches!(observed(state, std::process::id()), Observed::Unknown { .. }), "{state}");
+        }
+    }
+
+    #[test]
+    fn the_settings_of_a_container_are_read() {
+        let container = inspect("exited", 0, "null");
+        assert_eq!(container.name, "web");
+        assert_eq!(container.stop_timeout, DEFAULT_STOP_TIMEOUT);
+        assert_eq!(container.restart_policy.as_deref(), Some("on-failure:3"));
+        assert_eq!(container.dependencies, ["db", "cache"]);
+        for endless in ["-1", &u64::MAX.to_string()] {
+            assert_eq!(inspect("exited", 0, endless).stop_timeout, STOP_TIMEOUT_MAX);
+        }
+    }
+
+    #[test]
+    fn the_cgroup_of_a_container_has_its_id() {
+        let cgroups = "1:name=systemd:/\n0::/machine.slice/libpod-c0ffee.scope/container\n";
+        assert_eq!(cgroup_path("c0ffee", cgroups), Some("machine.slice/libpod-c0ffee.scope".into()));
+        // SAFE-1: a container is never taken for killed in a cgroup that cannot be seen from here.
+        assert!(visible_cgroup("c0ffee", cgroups).is_none());
+    }
+}

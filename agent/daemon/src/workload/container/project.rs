@@ -1,0 +1,150 @@
+//! Decides the state of a part from the states of its containers, and the order in which they stop.
+
+use super::super::Observed;
+use super::inspection::{Container, ContainerState};
+
+/// The state of all containers together. `services` are those that have to run, or `None` if each container has to. `is_permanent` says
+/// whether a container's own restart policy would have restarted it after a successful exit.
+pub(super) fn state(
+    containers: &[Container],
+    services: Option<&[String]>,
+    is_permanent: impl Fn(&Container) -> bool,
+) -> Observed {
+    let states: Vec<Observed> = containers.iter().map(Container::observed).collect();
+    if let Some(unknown) = states.iter().find(|state| matches!(state, Observed::Unknown { .. })) {
+        return unknown.clone();
+    }
+    if !states.contains(&Observed::Running) {
+        return states.into_iter().find(|state| *state != Observed::Stopped).unwrap_or(Observed::Stopped);
+    }
+    for service in services.unwrap_or_default() {
+        if !containers.iter().any(|container| container.service.as_ref() == Some(service)) {
+            return Observed::Partly { what: format!("service {service} has no container") };
+        }
+    }
+    for (container, state) in containers.iter().zip(&states) {
+        let is_required = match (services, &container.service) {
+            (Some(services), Some(service)) => services.contains(service),
+            (None, Some(_)) => true,
+            (_, None) => false,
+        };
+        let has_finished = has_succeeded(container) && !is_permanent(container);
+        if is_required && *state != Observed::Running && !has_finished {
+            let name = &container.name;
+            let what = if container.state == ContainerState::Exited {
+                format!("container {name} has exited with status {}", container.exit_code)
+            } else {
+                format!("container {name} does not run")
+            };
+            return Observed::Partly { what };
+        }
+    }
+    Observed::Running
+}
+
+pub(super) fn has_succeeded(container: &Container) -> bool {
+    container.state == ContainerState::Exited && container.exit_code == 0
+}
+
+/// The containers that have not stopped, in groups that stop one after the other. A container stops before those that it depends on.
+pub(super) fn stop_order(containers: &[Container]) -> Vec<Vec<&Container>> {
+    let mut remaining: Vec<&Container> =
+        containers.iter().filter(|container| container.observed() != Observed::Stopped).collect();
+    let mut groups = Vec::new();
+    while !remaining.is_empty() {
+        let is_needed = |container: &&Container| remaining.iter().any(|other| depends_on(other, container));
+        let (needed, unneeded): (Vec<&Container>, Vec<&Container>) =
+            remaining.iter().copied().partition(is_needed);
+        if unneeded.is_empty() {
+            // The dependencies form a cycle.
+            groups.push(needed);
+            break;
+        }
+        groups.push(unneeded);
+        remaining = needed;
+    }
+    groups
+}
+
+fn depends_on(container: &Container, other: &Container) -> bool {
+    container.dependencies.iter().any(|needed| *needed == other.id || Some(needed) == other.service.as_ref())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use palisade_core::config::part::ContainerEngine;
+
+    use super::super::inspection::Process;
+    use super::*;
+
+    fn running(service: &str, dependencies: &[&str]) -> Container {
+        Container {
+            engine: ContainerEngine::Docker,
+            id: format!("id-{service}"),
+            name: service.to_owned(),
+            state: ContainerState::Running,
+            process: Process::Own { pid: 7, cgroup: None },
+            exit_code: 0,
+            stop_timeout: Duration::ZERO,
+            restart_policy: None,
+            service: Some(service.to_owned()),
+            dependencies: dependencies.iter().map(|name| (*name).to_owned()).collect(),
+            unit: None,
+        }
+    }
+
+    fn exited(service: &str, exit_code: i64) -> Container {
+        Container {
+            state: ContainerState::Exited,
+            process: Process::Gone,
+            exit_code,
+            ..running(service, &[])
+        }
+    }
+
+    #[test]
+    fn a_project_runs_if_each_service_runs_or_has_finished() {
+        let services = ["app", "db", "init"].map(str::to_owned);
+        let of =
+            |containers: &[Container]| state(containers, Some(&services), |container| container.name == "db");
+        let partly = |what: &str| Observed::Partly { what: what.to_owned() };
+        let app = || running("app", &[]);
+        let db = || running("db", &[]);
+        assert_eq!(of(&[]), Observed::Stopped);
+        assert_eq!(of(&[exited("app", 0), exited("db", 137), exited("init", 0)]), Observed::Stopped);
+        assert_eq!(of(&[app(), db(), exited("init", 0), exited("removed-service", 137)]), Observed::Running);
+        assert_eq!(of(&[app(), db(), exited("init", 1)]), partly("container init has exited with status 1"));
+        assert_eq!(
+            of(&[app(), exited("db", 0), exited("init", 0)]),
+            partly("container db has exited with status 0")
+        );
+        assert_eq!(of(&[app(), exited("init", 0)]), partly("service db has no container"));
+    }
+
+    #[test]
+    fn safe_1_a_project_is_not_stopped_while_any_container_may_run() {
+        let of = |other: Container| state(&[exited("app", 143), other], None, |_| false);
+        let one_off = Container { service: None, ..running("shell", &[]) };
+        assert!(matches!(of(one_off), Observed::Partly { .. }));
+        let restarting = Container { state: ContainerState::Restarting, ..exited("db", 1) };
+        assert!(matches!(of(restarting), Observed::Left { .. }));
+        let unreadable = Container { process: Process::Other(7), ..running("db", &[]) };
+        assert!(matches!(of(unreadable), Observed::Unknown { .. }));
+    }
+
+    #[test]
+    fn a_container_stops_before_those_that_it_depends_on() {
+        let order = |containers: &[Container]| -> Vec<String> {
+            let names = |group: Vec<&Container>| {
+                group.iter().map(|one| one.name.as_str()).collect::<Vec<_>>().join(" ")
+            };
+            stop_order(containers).into_iter().map(names).collect()
+        };
+        let project =
+            [running("db", &[]), running("app", &["db"]), running("worker", &["id-db"]), exited("init", 0)];
+        assert_eq!(order(&project), ["app worker", "db"]);
+        assert_eq!(order(&[running("one", &["two"]), running("two", &["one"])]), ["one two"]);
+    }
+}

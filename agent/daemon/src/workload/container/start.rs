@@ -1,0 +1,157 @@
+//! Starts a container or a Compose project. No container has a restart policy when it starts (SAFE-9).
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use palisade_core::config::part::{Compose, ContainerSet};
+use palisade_os::file::{self, Access, Survives};
+use tokio::time::Instant;
+
+use super::super::driver::StartError;
+use super::super::helper_program::NoResult;
+use super::super::{Observed, STATUS_TIMEOUT};
+use super::compose::{compose_command, start_arguments};
+use super::engine::CLEANUP_TIMEOUT;
+use super::inspection::{Container, ContainerState};
+use super::{ContainerDriver, RETRY_DELAY};
+
+/// How long a start waits for an engine that is starting itself. After that, another host is the better choice.
+const ENGINE_WAIT: Duration = Duration::from_secs(30);
+
+impl ContainerDriver {
+    pub(super) async fn start_containers(&self) -> Result<(), StartError> {
+        let deadline = Instant::now() + self.start_timeout;
+        if self.engine.state_if_missing() == Some(Observed::Stopped) {
+            return Err(StartError::NotBegun(format!("{} is not installed on this host", self.set.engine())));
+        }
+        self.memory().running.clear();
+        let containers = self.await_engine().await?;
+        // An engine does not start a container that it still takes for running.
+        let stale: Vec<&Container> = containers
+            .iter()
+            .filter(|container| matches!(container.observed(), Observed::Left { .. }))
+            .collect();
+        if !stale.is_empty() {
+            self.engine.stop(&stale, Some(Duration::ZERO), CLEANUP_TIMEOUT).await.map_err(String::from)?;
+        }
+        match &self.set {
+            ContainerSet::Single(..) => self.start_single(&containers, deadline).await,
+            ContainerSet::Project(compose) => Ok(self.start_project(compose, deadline).await?),
+        }
+    }
+
+    async fn await_engine(&self) -> Result<Vec<Container>, String> {
+        let deadline = Instant::now() + ENGINE_WAIT.min(self.start_timeout);
+        loop {
+            match self.read(STATUS_TIMEOUT).await {
+                Ok(containers) => return Ok(containers),
+                Err(error) if Instant::now() >= deadline => return Err(error.into()),
+                Err(_) => tokio::time::sleep(RETRY_DELAY).await,
+            }
+        }
+    }
+
+    async fn start_single(&self, containers: &[Container], deadline: Instant) -> Result<(), StartError> {
+        let Some(container) = containers.first() else {
+            return Err(StartError::NotBegun(format!("there is no {} on this host", self.set)));
+        };
+        if container.state == ContainerState::Stopping {
+            let name = &container.name;
+            // SAFE-1: a container that is being stopped by hand has this state too, and still runs.
+            return Err(if container.observed() == Observed::Stopped {
+                StartError::NotBegun(format!(
+                    "Podman cannot start container {name} again, because its conmon process was killed. Remove the container, and create it again"
+                ))
+            } else {
+                StartError::Failed(format!("container {name} is being stopped"))
+            });
+        }
+        self.remove_restart_policies(containers).await?;
+        self.memory().is_start_pending = true;
+        self.engine.start(container, self.time_left(deadline)?).await.map_err(String::from)?;
+        self.memory().is_start_pending = false;
+        Ok(())
+    }
+
+    /// The containers are created exactly as the file says, and lose their restart policies afterwards. An override file would be simpler,
+    /// but an administrator's own `docker compose up` would then replace every container.
+    async fn start_project(&self, compose: &Compose, deadline: Instant) -> Result<(), String> {
+        // Compose would search the parent folders for another file.
+        if self.host.lacks(compose.file.clone()).await {
+            return Err(format!("{} does not exist on this host", compose.file.display()));
+        }
+        let services = self.run_compose(compose, &["config", "--services"], deadline).await?;
+        let created = self.run_compose(compose, &["up", "--no-start"], deadline).await?;
+        let containers = self.read(STATUS_TIMEOUT).await?;
+        if containers.is_empty() {
+            return Err(format!("Compose has created no container: {}", last_line(&created)));
+        }
+        self.remove_restart_policies(&containers).await?;
+        self.save_services(&services, &containers)?;
+        self.memory().is_start_pending = true;
+        let output = self.run_compose(compose, start_arguments(compose), deadline).await?;
+        self.memory().is_start_pending = false;
+        // podman-compose exits with 0 even if a container does not start.
+        let containers = self.read_settled().await?;
+        match self.state_of(&containers).await {
+            Observed::Running => Ok(()),
+            state @ (Observed::Stopped
+            | Observed::Paused
+            | Observed::Left { .. }
+            | Observed::Partly { .. }
+            | Observed::Unknown { .. }
+            | Observed::Missing { .. }) => Err(format!(
+                "after its start, {} was {state}. The last message of Compose was: {}",
+                self.set,
+                last_line(&output)
+            )),
+        }
+    }
+
+    /// Saves the services that have to run. The file may have services with a scale of 0, and the engine may have containers of services
+    /// that the file no longer has.
+    fn save_services(&self, listed: &str, containers: &[Container]) -> Result<(), String> {
+        let created = containers.iter().filter_map(|container| container.service.as_deref());
+        let services: BTreeSet<&str> =
+            created.filter(|service| listed.lines().any(|line| line == *service)).collect();
+        let text = Vec::from_iter(services).join("\n");
+        file::replace(&self.services_file, text.as_bytes(), Access::Private, Survives::Crash)
+            .map_err(file::at(&self.services_file))
+    }
+
+    /// Returns the output of a command that has succeeded.
+    async fn run_compose(
+        &self,
+        compose: &Compose,
+        arguments: &[&str],
+        deadline: Instant,
+    ) -> Result<String, String> {
+        let command = compose_command(compose.engine, &compose.file, Some(&compose.project), arguments);
+        let failed = |why: &str| {
+            format!("`compose {}` failed in {}: {why}", arguments.join(" "), compose.folder().display())
+        };
+        let limit = self.time_left(deadline)?;
+        self.memory().may_compose_run = true;
+        let result = self.compose.run(&command, &[], limit).await;
+        self.memory().may_compose_run = result.is_err();
+        match result {
+            Ok((0, output)) => Ok(output),
+            Ok((status, output)) => Err(failed(&format!("exit status {status}: {}", last_line(&output)))),
+            Err(NoResult::Missing(program)) => Err(failed(&format!("cannot run {program}"))),
+            Err(NoResult::Failed(why)) => Err(failed(&why)),
+        }
+    }
+
+    fn time_left(&self, deadline: Instant) -> Result<Duration, String> {
+        let left = deadline.saturating_duration_since(Instant::now());
+        if left.is_zero() {
+            return Err(format!("{} has not started within {} s", self.set, self.start_timeout.as_secs()));
+        }
+        Ok(left)
+    }
+}
+
+/// Compose names the cause of a failure in its last line.
+fn last_line(output: &str) -> &str {
+    output.trim_end().lines().last().unwrap_or_default().trim()
+}
