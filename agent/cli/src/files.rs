@@ -1,12 +1,13 @@
 //! The files that commands read unless the operator names others.
 
 use std::path::{Path, PathBuf};
+use std::sync::Once;
 
 use clap::Args;
 /// The configuration, unless a command names another.
 pub(crate) use palisade_client::CONFIG;
 use palisade_core::config::{Cluster, Written};
-use palisade_os::config_file;
+use palisade_os::config_file::{self, accepted};
 
 use super::command::Failure;
 
@@ -38,12 +39,24 @@ impl Checked {
     }
 }
 
-/// Reads and checks a configuration.
+/// A configuration for a command that only reads it. While this host's `cluster.toml` is invalid, that is the last accepted one.
 pub(crate) fn configuration(path: &Path) -> Result<Cluster, Failure> {
+    static WARNING: Once = Once::new();
+    let usable = accepted::load_usable(path).map_err(Failure::usage)?;
+    if let Some(fault) = &usable.fault {
+        let place = fault.lines().next().unwrap_or_default();
+        WARNING
+            .call_once(|| eprintln!("warning: {place}. This command uses the last accepted configuration"));
+    }
+    Ok(Cluster::clone(usable.written.cluster()))
+}
+
+/// The configuration in exactly this file, for a command that tests it.
+pub(crate) fn checked_configuration(path: &Path) -> Result<Cluster, Failure> {
     config_file::load(path).map_err(Failure::usage)
 }
 
-/// This host's configuration together with its text.
+/// This host's `cluster.toml` together with its text, for a command that changes or pushes it. An invalid file is an error.
 pub(crate) fn written() -> Result<Written, Failure> {
     config_file::load_with_text(Path::new(CONFIG)).map_err(Failure::usage)
 }

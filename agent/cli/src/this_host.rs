@@ -47,8 +47,8 @@ pub(crate) fn addresses() -> Result<Vec<(Ipv4Addr, Ipv4Addr)>, Failure> {
             Ipv4Addr::from_bits(address.to_bits() & mask.unwrap_or(Ipv4Addr::BROADCAST).to_bits()),
         ))
     });
-    let cluster = config_file::load(Path::new(config_file::CONFIG));
-    let workloads = cluster.iter().flat_map(|cluster| &cluster.workloads);
+    let usable = config_file::accepted::load_usable(Path::new(config_file::CONFIG));
+    let workloads = usable.iter().flat_map(|usable| &usable.written.cluster().workloads);
     let moving: Vec<_> = workloads.flat_map(Workload::addresses).collect();
     Ok(addresses.filter(|(address, _)| !moving.contains(&IpAddr::V4(*address))).collect())
 }

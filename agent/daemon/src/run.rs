@@ -6,6 +6,7 @@
 mod accepted;
 mod act;
 pub(crate) mod clock;
+mod config_watch;
 mod confirmation;
 mod copies;
 mod coverage;
@@ -38,6 +39,7 @@ use palisade_core::action::ExitKind;
 use palisade_core::config::Cluster;
 use palisade_core::persisted::Awakening;
 use palisade_devices::SendDeadline;
+use palisade_os::config_file;
 use palisade_proto::{Time, WorkloadId};
 
 use crate::api::peers::Membership;
@@ -51,6 +53,7 @@ use crate::workload::address::Shared;
 use crate::{api, log, realtime, systemd, watchdog};
 use accepted::Accepted;
 use clock::{Alarm, Clock};
+use config_watch::ConfigWatch;
 use input::{Input, Signals};
 use orders::Orders;
 use plan_steps::{Phase, PlanSteps};
@@ -100,7 +103,8 @@ pub(crate) fn main(config: &Path) -> ExitCode {
 fn begin(config: &Path, stored: Option<std::os::fd::OwnedFd>) -> Result<ExitCode, (u8, String)> {
     let failed = |error: String| (1, error);
     let accepted = Accepted::new().map_err(failed)?;
-    let (setup, outdated) = accepted.setup(config).map_err(|error| (EXIT_CONFIG, error))?;
+    let (setup, config_fault) = accepted.setup(config).map_err(|error| (EXIT_CONFIG, error))?;
+    let rejected_text = config_fault.as_ref().and_then(|_| config_file::read(config).ok());
     let born = start::born(&setup).map_err(failed)?;
     let slow = slow::runtime().map_err(|error| failed(format!("cannot start: {error}")))?;
     let listener = {
@@ -137,6 +141,7 @@ fn begin(config: &Path, stored: Option<std::os::fd::OwnedFd>) -> Result<ExitCode
         way: way.clone(),
         counters: counters.clone(),
     };
+    let slow_thread = slow.handle().clone();
     let (commands, events, ended) = slow::spawn(slow, start).map_err(|error| failed(error.to_string()))?;
     // Last before the loop, so that no other thread inherits its priority.
     let missing: Vec<String> = realtime::apply().iter().map(ToString::to_string).collect();
@@ -152,6 +157,11 @@ fn begin(config: &Path, stored: Option<std::os::fd::OwnedFd>) -> Result<ExitCode
         let links = links.map_err(|error| (EXIT_CONFIG, error.to_string()))?;
         let engine = Engine::new(setup.cluster.clone(), &born.birth, me, *saved, resumed, clock.now());
         accepted.keep(setup.written.clone());
+        if let Some(text) = rejected_text {
+            accepted::mark_rejected(&text);
+        }
+        let config_watch =
+            ConfigWatch::start(&slow_thread, config, setup.written.clone(), config_fault.as_deref());
         let engine = Recorded::new(engine, setup.written, recorder);
         let since = SinceFile::open(clock.now());
         let mut agent = Agent {
@@ -180,7 +190,7 @@ fn begin(config: &Path, stored: Option<std::os::fd::OwnedFd>) -> Result<ExitCode
             leaving: false,
             reloading: None,
             accepted,
-            outdated,
+            config_watch,
             reload_asked: None,
             witness_at: None,
             witness_fingerprint: None,
@@ -245,8 +255,7 @@ struct Agent {
     leaving: bool,
     reloading: Option<reload::Cause>,
     accepted: Accepted,
-    /// An alarm: the file was refused at the start.
-    outdated: Option<String>,
+    config_watch: ConfigWatch,
     /// Who waits for what comes of it, if anybody does.
     reload_asked: Option<tokio::sync::oneshot::Sender<api::Outcome>>,
     /// The broker that the session with the witness goes by, and the print of its secrets.

@@ -90,8 +90,10 @@ pub fn main() -> ExitCode {
     }
 }
 
+/// This host's configuration. Jobs go on with the last accepted one while the file is invalid, as the agent does.
 fn configuration() -> Result<Cluster, String> {
-    palisade_os::config_file::load(Path::new(CONFIG))
+    let usable = palisade_os::config_file::accepted::load_usable(Path::new(CONFIG))?;
+    Ok(Cluster::clone(usable.written.cluster()))
 }
 
 /// The command line, which lies beside this program.

@@ -14,7 +14,7 @@ use base64::prelude::BASE64_STANDARD;
 use palisade_client::CONFIG;
 use palisade_client::processes::has_units;
 use palisade_client::push::{PushAnswer, PushRequest, PushTask};
-use palisade_os::config_file;
+use palisade_os::config_file::accepted::load_usable;
 use palisade_os::destroy::{Owner as _, Private};
 use palisade_os::file::{Access, Survives, list, replace};
 use palisade_os::staged::StagedFile;
@@ -48,7 +48,7 @@ pub(crate) fn answer(PushRequest { id, task }: PushRequest) -> PushAnswer {
 /// A push that ends `push_by = "agents"` still has to finish, or to go back. Until then, the previous file is there.
 fn admit() -> Result<(), String> {
     let own = Path::new(CONFIG);
-    let allows = |path: &Path| config_file::load(path).is_ok_and(|cluster| cluster.agents_push);
+    let allows = |path: &Path| load_usable(path).is_ok_and(|usable| usable.written.cluster().agents_push);
     if !allows(own) && !StagedFile::of(own).previous_version().is_some_and(|previous| allows(&previous)) {
         return Err(format!("its {CONFIG} is not valid, or does not have `push_by = \"agents\"`"));
     }

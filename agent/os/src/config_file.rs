@@ -1,5 +1,7 @@
 //! Loads `cluster.toml`, whatever an editor has made of the file.
 
+pub mod accepted;
+
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;

@@ -9,11 +9,12 @@ use std::time::SystemTime;
 
 use clap::{Args, Subcommand};
 use palisade_client::plain;
-use palisade_core::config::{Cluster, Operator};
+use palisade_core::config::Operator;
 use palisade_core::record::{self, Event};
 use palisade_journal::certificate::{self, BYTES_MAX, Shown, Word, cross};
 use palisade_journal::incident::{self, Account};
 use palisade_journal::{self as journal, Broken, ChainError, Line, LineHash};
+use palisade_os::config_file::accepted::load_usable;
 
 use crate::command::{Ended, Failure, print, write_new};
 use crate::commands::why;
@@ -426,8 +427,7 @@ fn operators(config: Option<&Path>, files: &[PathBuf]) -> Result<Vec<Operator>, 
 
 /// Those of a configuration that may not be there.
 fn operators_here(config: &Path) -> Vec<Operator> {
-    let text = std::fs::read_to_string(config).unwrap_or_default();
-    Cluster::parse(&text, "").map_or_else(|_| Vec::new(), |cluster| cluster.operators.clone())
+    load_usable(config).map_or_else(|_| Vec::new(), |usable| usable.written.cluster().operators.clone())
 }
 
 #[cfg(test)]

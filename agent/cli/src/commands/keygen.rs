@@ -16,7 +16,7 @@ use ring::rand::{SecureRandom, SystemRandom};
 use zeroize::Zeroizing;
 
 use crate::command::{Ended, Failure, print};
-use crate::files::{ConfigOption, configuration};
+use crate::files::{ConfigOption, checked_configuration};
 use crate::hosts::{Host, Hosts};
 
 /// Which key to make.
@@ -134,7 +134,7 @@ fn read(config: &Path) -> Result<Cluster, String> {
     if !config.exists() {
         return Err(format!("{shown} does not exist"));
     }
-    configuration(config).map_err(|_| format!("{shown} is not valid (`palisade check config` shows why)"))
+    checked_configuration(config).map_err(|_| format!("{shown} is not valid (`palisade check config` shows why)"))
 }
 
 /// After a rotation the witness's key has another name than at first: it is the one that the board's file is made for.

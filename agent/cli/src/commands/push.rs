@@ -17,7 +17,7 @@ use crate::changed_parts::Running;
 use crate::command::{Ended, Failure, print};
 use crate::effect::{Effect, Waiting};
 use crate::facts::{HostFacts, look_at};
-use crate::files::{CONFIG, configuration};
+use crate::files::{CONFIG, written};
 use crate::generated_config::is_free;
 use crate::hosts::{Host, Hosts, Purpose, of_cluster, together};
 use crate::losses::Losses;
@@ -41,18 +41,19 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> Ended {
-    let cluster = configuration(Path::new(CONFIG))?;
-    let mut hosts = Hosts::reach_living_for(of_cluster(&cluster)?, Purpose::push(&cluster))?;
+    // The text that is checked is the text that is sent, even if the file changes meanwhile.
+    let written = written()?;
+    let cluster = written.cluster();
+    let mut hosts = Hosts::reach_living_for(of_cluster(cluster)?, Purpose::push(cluster))?;
     if hosts.uses_agents()
-        && let Some(why) = missing_key(&look_at(&hosts, [])?, &cluster)
+        && let Some(why) = missing_key(&look_at(&hosts, [])?, cluster)
     {
         print(&format!("note: {why}, so the files go by ssh. The previous key must not protect a new one\n"));
-        hosts = Hosts::reach_living(of_cluster(&cluster)?)?;
+        hosts = Hosts::reach_living(of_cluster(cluster)?)?;
     }
-    let text = fs::read(CONFIG).map_err(|error| Failure::failed(format!("{CONFIG}: {error}")))?;
     let running = Running::on(hosts.all().iter().map(|host| host.name.as_str()));
     let before = in_force().filter(|_| !is_absent(Path::new(SOCKET)));
-    push(&hosts, &cluster, &text, None, options.yes)?;
+    push(&hosts, cluster, written.text().as_bytes(), None, options.yes)?;
     running.await_parts();
     outdated::tell(&hosts);
     // Replicated data waits until an operator has named its first replica.

@@ -9,11 +9,12 @@ use std::process::ExitCode;
 
 use clap::Args;
 use palisade_client::SOCKET;
-use palisade_core::config::{Cluster, Workload};
+use palisade_core::config::Workload;
 use palisade_journal::Line;
 use palisade_journal::excerpt::{INCIDENTS_MAX, NEWEST_FOR_NAME, NEWEST_RECORDS, Source as _, excerpt};
 use palisade_journal::incident::story::Story;
 use palisade_journal::incident::{self, Account, Moment, Names, Needs, Step};
+use palisade_os::config_file::accepted::load_usable;
 
 use crate::command::{Ended, Failure, print};
 use crate::files::{CONFIG, JOURNAL};
@@ -209,8 +210,8 @@ fn read(journals: &[PathBuf], read_one: impl Fn(&Path) -> io::Result<Story>) -> 
 
 /// Which host each device fences and what each workload needs, if the configuration can be read. The journal can be explained without it.
 fn names(config: &Path) -> Names {
-    let Ok(text) = std::fs::read_to_string(config) else { return Names::default() };
-    let Ok(cluster) = Cluster::parse(&text, "") else { return Names::default() };
+    let Ok(usable) = load_usable(config) else { return Names::default() };
+    let cluster = usable.written.cluster();
     let host = |device: &palisade_core::config::Device| {
         Some((device.name.clone(), cluster.host(device.fences)?.name.clone()))
     };

@@ -122,11 +122,12 @@ fn read_local(path: &Path, memory: &mut Memory) -> Result<Vec<Sensed>, Unread> {
 }
 
 fn read_remote(config: &Path, name: &str, memory: &mut Memory) -> Result<Vec<Sensed>, Unread> {
-    let cluster = config_file::load(config)?;
+    let written = config_file::accepted::load_usable(config)?.written;
+    let cluster = written.cluster();
     let me = cluster.host_named(name).map(|host| host.id);
     let mut devices = me.into_iter().flat_map(|me| cluster.devices_of(me));
     let opened = devices.find_map(|device| {
-        Some((&device.name, fences::with_surroundings(device, &cluster, me, sensors::open)?))
+        Some((&device.name, fences::with_surroundings(device, cluster, me, sensors::open)?))
     });
     let Some((device, bmc)) = opened else {
         return Err(Unread {

@@ -34,6 +34,7 @@ pub(super) fn of_this_host() -> Redaction {
         .map(PathBuf::from)
         .into_iter()
         .chain(earlier)
+        .chain([palisade_os::config_file::accepted::PATH.into()])
         .chain(StagedFile::of(Path::new(CONFIG)).previous_version())
         .filter_map(|path| settings(&path));
     for text in files.chain(in_force().map(String::from)) {

@@ -1,9 +1,12 @@
-//! The configuration that is in force, kept for this boot. A host whose agent cannot start again, since its file was changed and
-//! does not check, would be fenced.
+//! Chooses the configuration with which the agent starts, and keeps the one that is in force for this boot.
+//!
+//! A restart goes on with the configuration in force if the file cannot replace it, because a host whose agent does not return is fenced.
+//! After a boot or a stop, a valid file always wins, and only an invalid one is replaced by the copy on the disk.
 
 use std::path::Path;
 
 use palisade_core::config::{Cluster, Written};
+use palisade_os::config_file::{self, accepted};
 
 use super::Setup;
 use super::start::{RUN_DIR, left_behind};
@@ -25,27 +28,21 @@ impl Accepted {
         Ok(Self(StateFile::new(&Path::new(RUN_DIR).join(FILE), &boot)))
     }
 
-    /// The configuration from `config`. If the file has a fault, the one that was in force in this boot, with an alarm about the fault.
+    /// The configuration with which the agent starts. If that is not the one in `config`, the fault of that file comes with it.
     pub(super) fn setup(&self, config: &Path) -> Result<(Setup, Option<String>), String> {
-        let read = Setup::load(config);
-        let Some(before) = self.load() else { return Ok((read?, None)) };
-        let allows = |new: &Cluster| left_behind().map_or(Ok(()), |left| left.allows(before.cluster(), new));
-        let wrong = match &read {
-            Ok(setup) => {
-                match setup.cluster.follows(before.cluster()).and_then(|()| allows(&setup.cluster)) {
-                    Ok(()) => return Ok((read?, None)),
-                    Err(why) => format!("{}: {why}", config.display()),
-                }
-            }
-            Err(error) => error.clone(),
+        let in_force = self.load();
+        let fault = match (Setup::load(config), &in_force) {
+            (Ok(setup), None) => return Ok((setup, None)),
+            (Ok(setup), Some(before)) => match may_follow(&setup.cluster, before.cluster()) {
+                Ok(()) => return Ok((setup, None)),
+                Err(why) => format!("{}: {why}", config.display()),
+            },
+            (Err(fault), _) => fault,
         };
-        tracing::error!("still using the previous configuration: {wrong}");
-        let first = wrong.lines().next().unwrap_or_default();
-        let alarm = format!(
-            "still using the previous configuration, because the new one is not valid: {first}. Correct it, then run `systemctl reload palisade`"
-        );
-        let setup = Setup::of(before, config).map_err(|_| wrong.clone())?;
-        Ok((setup, Some(alarm)))
+        let previous = in_force.or_else(|| last_accepted(config));
+        let Some(Ok(setup)) = previous.map(|previous| Setup::of(previous, config)) else { return Err(fault) };
+        tracing::error!("still using the previous configuration: {fault}");
+        Ok((setup, Some(fault)))
     }
 
     pub(super) fn load(&self) -> Option<Written> {
@@ -54,6 +51,9 @@ impl Accepted {
     }
 
     pub(super) fn keep(&self, written: Written) {
+        if let Err(error) = accepted::clear_rejected() {
+            tracing::warn!(%error, "cannot remove the mark of a rejected configuration file from {RUN_DIR}");
+        }
         if let Err(error) = self.0.save(String::from(written).as_bytes()) {
             tracing::warn!(%error, "cannot save the configuration to {RUN_DIR}/{FILE}, so a restart will need a valid configuration file");
         }
@@ -65,4 +65,25 @@ impl Accepted {
             tracing::warn!(%error, "cannot remove {RUN_DIR}/{FILE}, so the next start may use the previous configuration");
         }
     }
+}
+
+/// Makes jobs and commands use the same configuration as the agent, which could not start with this text.
+pub(super) fn mark_rejected(text: &str) {
+    if let Err(error) = accepted::mark_rejected(text) {
+        tracing::warn!(%error, "cannot mark the configuration file as rejected, so jobs and commands may still use it");
+    }
+}
+
+/// Fails if a process of the same life cannot change from `before` to `new`.
+fn may_follow(new: &Cluster, before: &Cluster) -> Result<(), String> {
+    new.follows(before)?;
+    left_behind().map_or(Ok(()), |saved| saved.allows(before, new))
+}
+
+/// The copy on the disk, if it may take the place of `config`. A valid file without this machine means that the host was removed.
+fn last_accepted(config: &Path) -> Option<Written> {
+    if config_file::load(config).is_ok_and(|cluster| identity::host_in(&cluster).is_none()) {
+        return None;
+    }
+    accepted::substitute_for(config)
 }

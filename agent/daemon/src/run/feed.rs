@@ -271,7 +271,7 @@ impl Agent {
         add(AlarmCode::TargetMissed, self.incidents.missed_targets(self.since_seen_us));
         add(AlarmCode::PrivilegeMissing, self.missing.clone());
         add(AlarmCode::WorkloadNotInstalled, self.absent.clone());
-        add(AlarmCode::ConfigurationRefused, self.outdated.iter().cloned().collect());
+        add(AlarmCode::ConfigurationRefused, self.config_watch.alarm().into_iter().collect());
         add(AlarmCode::RecordingFailed, self.engine.alarm().into_iter().collect());
         let witness = self.cluster.witness.as_ref().and_then(|_| self.way.alarm(self.cluster.timing.lease));
         alarms.extend(witness);

@@ -93,12 +93,8 @@ impl Agent {
     }
 
     fn take_setup(&mut self, setup: Setup, now: Time) -> Result<(), String> {
-        if let Some(hazard) = setup.cluster.hazards.first() {
-            self.refuse(hazard.error().what());
-            return Err(hazard.error().to_string());
-        }
-        if let Some(why) = setup.devices.iter().find_map(fences::Known::refused) {
-            self.refuse(&why);
+        if let Err(why) = setup.check_for_reload() {
+            self.refuse(why.lines().next().unwrap_or_default());
             return Err(why);
         }
         // From here on nothing can fail half-way: places in all queues are taken first.
@@ -110,9 +106,12 @@ impl Agent {
             self.refuse(why);
             return Err(why.to_owned());
         };
-        self.engine.take(Input::Cluster(setup.written.clone()), now)?;
-        self.accepted.keep(setup.written);
-        self.outdated = None;
+        if let Err(why) = self.engine.take(Input::Cluster(setup.written.clone()), now) {
+            self.config_watch.reject(&setup.written, &why);
+            return Err(why);
+        }
+        self.accepted.keep(setup.written.clone());
+        self.config_watch.accept(setup.written);
         devices.send(fences::Work::Reload(setup.devices));
         workloads.send(workload::Work::Reload(setup.cluster.clone(), self.engine.running_here()));
         health.send(setup.cluster.clone());

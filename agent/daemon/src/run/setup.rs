@@ -69,6 +69,14 @@ impl Setup {
         Ok(Self { cluster, written, me, machine, keyring, witness, witness_fingerprint, telemetry, devices })
     }
 
+    /// Fails with an unsafe setting. An agent starts with such a setting, but does not take it from a reload.
+    pub(crate) fn check_for_reload(&self) -> Result<(), String> {
+        if let Some(hazard) = self.cluster.hazards.first() {
+            return Err(hazard.error().to_string());
+        }
+        self.devices.iter().find_map(Known::refused).map_or(Ok(()), Err)
+    }
+
     /// This host's name.
     pub(crate) fn name(&self) -> &str {
         self.cluster.host(self.me).map_or("", |host| host.name.as_str())

@@ -8,7 +8,8 @@ use std::sync::{Mutex, PoisonError};
 
 use palisade_client::guests::SealKeys;
 use palisade_core::config::SecretRef;
-use palisade_os::config_file::{self, CONFIG};
+use palisade_os::config_file::CONFIG;
+use palisade_os::config_file::accepted::load_usable;
 use palisade_os::file::{self, Access, Survives};
 use palisade_os::secret::load_key;
 use ring::digest::{SHA256, digest};
@@ -56,8 +57,9 @@ fn keys() -> Result<SealKeys, String> {
         load_key(file.map(SecretRef::File).as_ref().unwrap_or(secret)).map_err(|error| error.to_string())
     };
     let mut known = KEYS.lock().unwrap_or_else(PoisonError::into_inner);
-    let keys =
-        known.clone().map_or_else(|| SealKeys::of(&config_file::load(Path::new(CONFIG))?, load), Ok)?;
+    let keys = known
+        .clone()
+        .map_or_else(|| SealKeys::of(load_usable(Path::new(CONFIG))?.written.cluster(), load), Ok)?;
     Ok(known.insert(keys).clone())
 }
 

@@ -103,10 +103,11 @@ impl Job for KeepPlans {
     }
 
     fn run(&self, _: &Run<'_>) -> Result<Succeeded, Stopped> {
-        let text = config_file::read(Path::new(CONFIG))?;
+        let written = config_file::accepted::load_usable(Path::new(CONFIG))?.written;
         fs::create_dir_all(FOLDER).map_err(at(Path::new(FOLDER)))?;
         for path in self.not_kept().filter_map(|run| file(&run)) {
-            replace(&path, text.as_bytes(), Access::Private, Survives::PowerFailure).map_err(at(&path))?;
+            replace(&path, written.text().as_bytes(), Access::Private, Survives::PowerFailure)
+                .map_err(at(&path))?;
         }
         Ok("this host has the steps of the plans that have begun".to_owned().into())
     }

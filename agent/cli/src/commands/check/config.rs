@@ -18,7 +18,7 @@ use palisade_jobs::secrets::SecretFiles;
 use palisade_proto::Duration;
 
 use crate::command::{Ended, Failure, print, table};
-use crate::files::{Checked, configuration};
+use crate::files::{Checked, checked_configuration};
 use crate::this_host::{parts_here, running};
 use crate::{objections, starts};
 
@@ -39,7 +39,7 @@ pub(crate) fn run(options: &Options) -> Ended {
 }
 
 fn check(file: &Path) -> Ended {
-    let cluster = configuration(file)?;
+    let cluster = checked_configuration(file)?;
     print(&summary(&cluster));
     let (lines, warnings) = here::told(&cluster);
     lines.iter().for_each(|line| print(&format!("{line}\n")));

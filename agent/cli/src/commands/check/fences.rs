@@ -8,7 +8,7 @@ use palisade_core::config::{Cluster, Device};
 
 use crate::command::{Ended, Failure, print, table};
 use crate::fence_paths::{Verdict, power, reached, unprovable, verdicts};
-use crate::files::{Checked, configuration};
+use crate::files::{Checked, checked_configuration};
 
 /// Log in to every fence device and read its permissions, identity and power state. Switches nothing.
 #[derive(Debug, Args)]
@@ -22,7 +22,7 @@ pub(crate) fn run(options: &Options) -> Ended {
 }
 
 fn check(config: &Path) -> Ended {
-    let cluster = configuration(config)?;
+    let cluster = checked_configuration(config)?;
     if cluster.devices.is_empty() && unprovable(&cluster).is_empty() {
         print(
             "no fence device is configured. The cluster relies on its watchdogs, and `palisade status` shows whether they cover each loss\n",

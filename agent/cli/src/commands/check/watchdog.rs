@@ -12,7 +12,7 @@ use palisade_os::destroy::{Owner as _, Private};
 use palisade_os::wait;
 
 use crate::command::{Ended, Failure, failed, print};
-use crate::files::{CONFIG, Checked, configuration};
+use crate::files::{CONFIG, Checked, checked_configuration};
 use crate::terminal;
 
 const NOTE: &str = Trial::FILE;
@@ -49,7 +49,7 @@ pub(crate) fn run(options: &Options) -> Ended {
     // The watchdog is tested before the cluster is set up.
     let path = options.checked.path();
     let has_cluster = path != Path::new(CONFIG) || palisade_client::is_set_up();
-    let cluster = has_cluster.then(|| configuration(path)).transpose()?;
+    let cluster = has_cluster.then(|| checked_configuration(path)).transpose()?;
     test(cluster.as_ref().and_then(|cluster| cluster.watchdog.as_ref()), options.yes)
 }
 

@@ -12,7 +12,7 @@ use palisade_jobs::plan::check::{lacks_of_members, restores_here};
 
 use crate::command::{Ended, Failure, print};
 use crate::commands::rotate_keys;
-use crate::files::{CONFIG, configuration};
+use crate::files::{CONFIG, checked_configuration};
 use crate::hosts::{Hosts, of_cluster};
 use crate::{plans, socket};
 
@@ -24,7 +24,7 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> Ended {
-    let cluster = configuration(Path::new(CONFIG))?;
+    let cluster = checked_configuration(Path::new(CONFIG))?;
     let plans = options
         .name
         .as_deref()
