@@ -1,4 +1,4 @@
-//! The copy of the last configuration that this host's agent has accepted. It takes the place of an invalid `cluster.toml`, so that a typo
+//! The copy of the last configuration that this host has accepted. It takes the place of an invalid `cluster.toml`, so that a typo
 //! does not keep the cluster down after the next boot.
 //!
 //! The copy never takes the place of a valid file or of a missing one. SAFE-6: like `cluster.toml`, it only names the files of the secrets.
@@ -85,17 +85,11 @@ pub fn is_missing(path: &Path) -> bool {
 /// # Errors
 /// The error of the system, which does not name the file. The previous copy is then deleted if possible, because it is outdated.
 pub fn save(text: &str) -> io::Result<()> {
-    if has_text(text) {
+    if read(Path::new(PATH)).is_ok_and(|copy| copy == text) {
         return Ok(());
     }
     file::replace(Path::new(PATH), text.as_bytes(), Access::Private, Survives::PowerFailure)
         .inspect_err(|_| drop(delete()))
-}
-
-/// Whether the copy is known to have this text.
-#[must_use]
-pub fn has_text(text: &str) -> bool {
-    read(Path::new(PATH)).is_ok_and(|copy| copy == text)
 }
 
 /// Deletes the copy, if there is one. Waits for the disk.
