@@ -43,6 +43,7 @@ pub(crate) struct DrillOptions {
 }
 
 pub(crate) fn begin(kind: DrillKind, about: &str, options: &DrillOptions) -> Ended {
+    orders::check_reason(&options.reason)?;
     let (socket, fault) = (Path::new(SOCKET), Fault { kind, about: about.to_owned() });
     let status = socket::status(socket)?;
     let look = || outlook::of(&configuration(Path::new(CONFIG))?, &fault).map_err(Failure::usage);

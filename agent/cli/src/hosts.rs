@@ -76,6 +76,14 @@ pub(crate) enum Purpose {
     SetUp { yes: bool },
 }
 
+/// The package of Palisade on a host that answers.
+enum Installed {
+    /// The output of `palisade --version`.
+    Version(Vec<u8>),
+    /// The command may install it. The sentence is for the case that it does not.
+    Missing(String),
+}
+
 impl Purpose {
     /// For a command that only pushes this configuration. The hosts go by the one that they use.
     pub(crate) fn push(new: &Cluster) -> Self {
@@ -127,19 +135,42 @@ impl Hosts {
             logins: Mutex::default(),
         };
         let mut faults = Vec::new();
+        let mut without_package = Vec::new();
         for host in all {
             let version = host.at.as_ref().map(|_| hosts.version(&host, purpose));
             let fault = match version {
+                Some(Ok(Installed::Missing(why))) => {
+                    without_package.push((host.clone(), why));
+                    None
+                }
                 Some(Err(why)) if may_lack(&host) => {
                     hosts.absent.push((host.name, why));
                     continue;
                 }
                 Some(Err(why)) => Some(why),
-                Some(Ok(version)) => other_release(&String::from_utf8_lossy(&version)),
+                Some(Ok(Installed::Version(version))) => other_release(&String::from_utf8_lossy(&version)),
                 None => None,
             };
             faults.extend(fault.map(|why| format!("{}: {why}", host.name)));
             hosts.all.push(host);
+        }
+        // A mistyped host is reported before the first question and the first installation.
+        if let (Purpose::SetUp { yes }, true) = (purpose, faults.is_empty()) {
+            for (host, why) in without_package {
+                let installed = installing::install(&hosts, &host, yes)
+                    .map_err(|also| format!("{why}. {also}"))
+                    .and_then(|()| hosts.run(&host, &[PALISADE, "--version"], b""));
+                let fault = match installed {
+                    Ok(version) => other_release(&String::from_utf8_lossy(&version)),
+                    Err(why) if may_lack(&host) => {
+                        hosts.all.retain(|other| *other != host);
+                        hosts.absent.push((host.name, why));
+                        continue;
+                    }
+                    Err(why) => Some(why),
+                };
+                faults.extend(fault.map(|why| format!("{}: {why}", host.name)));
+            }
         }
         if faults.is_empty() { Ok(hosts) } else { Err(together(&faults)) }
     }
@@ -150,27 +181,24 @@ impl Hosts {
     }
 
     /// The answer of another host to `palisade --version`, which opens the way to it.
-    fn version(&mut self, host: &Host, purpose: Purpose) -> Result<Vec<u8>, String> {
-        let by_ssh = |hosts: &Self| hosts.connect(host, &[PALISADE, "--version"]);
+    fn version(&mut self, host: &Host, purpose: Purpose) -> Result<Installed, String> {
+        let by_ssh = |hosts: &Self| hosts.connect(host, &[PALISADE, "--version"]).map(Installed::Version);
         match purpose {
             Purpose::Any => by_ssh(self),
             Purpose::Push => match agents::run(&host.name, &["--version"], b"") {
                 Ok(version) => {
                     self.by_agents.push(host.name.clone());
-                    Ok(version)
+                    Ok(Installed::Version(version))
                 }
                 Err(why) => by_ssh(self)
                     .map_err(|also| format!("the agents cannot pass the files on ({why}), and {also}")),
             },
-            Purpose::SetUp { yes } => {
+            Purpose::SetUp { .. } => {
                 let output = self.first_output(host, &[PALISADE, "--version"])?;
-                let is_missing = lacks_package(&output);
-                answer(host.destination(), output).or_else(|why| match is_missing {
-                    true => installing::install(self, host, yes)
-                        .map_err(|also| format!("{why}. {also}"))
-                        .and_then(|()| self.run(host, &[PALISADE, "--version"], b"")),
-                    false => Err(why),
-                })
+                if !output.status.success() && lacks_package(&output) {
+                    return Ok(Installed::Missing(reason(host.destination(), &output)));
+                }
+                answer(host.destination(), output).map(Installed::Version)
             }
         }
     }

@@ -59,6 +59,7 @@ pub(crate) fn give_to(verb: Verb, name: &str, to: &str, reason: &str) -> Ended {
 
 /// An order that can lose data. The operator reads what is lost, and has to agree, by `yes` or on a terminal.
 pub(crate) fn give_agreed(verb: Verb, body: &OrderBody, yes: bool) -> Ended {
+    check_reason(&body.reason)?;
     let socket = Path::new(SOCKET);
     let losses = losses(socket, verb, body);
     losses.iter().for_each(|loss| print(&format!("warning: {loss}\n")));
@@ -70,8 +71,16 @@ pub(crate) fn give_agreed(verb: Verb, body: &OrderBody, yes: bool) -> Ended {
 }
 
 fn send_accepted(socket: &Path, verb: Verb, body: &OrderBody, yes: bool) -> Ended {
+    check_reason(&body.reason)?;
     terminal::accept(&losses(socket, verb, body), yes)?;
     send(socket, verb, body)
+}
+
+/// Rejects a reason as the agent would. A command calls this before its question, so that the operator does not answer in vain.
+pub(crate) fn check_reason(reason: &str) -> Result<(), Failure> {
+    palisade_client::order::one_line(reason)
+        .map(drop)
+        .map_err(|why| Failure::failed(format!("rejected: {why}")))
 }
 
 /// The protection that the order would take away.
@@ -133,6 +142,7 @@ fn typed_on<'a>(
     options: &'a TypedOrder,
 ) -> Result<(FenceOrder<'a>, Instant), Failure> {
     let TypedOrder { host, reason, yes } = options;
+    check_reason(reason)?;
     let fences = verb == Verb::Fence;
     let status = look(socket, verb, options).map_err(|failure| {
         let no_agent = fences && palisade_client::is_absent(socket);

@@ -75,6 +75,15 @@ fn confirm(socket: &Path, options: &Options) -> Ended {
             "--checked and --reason must not be empty, because they become part of your statement that the host is off",
         ));
     }
+    crate::orders::check_reason(&reason)?;
+    if let Some(key) = key {
+        std::fs::File::open(key).map_err(|error| {
+            Failure::failed(format!(
+                "nothing was done, because signing with {} failed: {error}",
+                key.display()
+            ))
+        })?;
+    }
     let status = socket::status(socket)?;
     let (what, name, hosts) = match site {
         Some(site) => ("site", site.clone(), unproven_at(&status, site)?),

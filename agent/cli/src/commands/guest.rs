@@ -31,11 +31,14 @@ pub(crate) fn run(options: &Options) -> Ended {
 }
 
 /// The file that a command changes and pushes. Earlier edits go with it, so the operator hears what protection they take away.
-pub(super) fn file_to_push(yes: bool) -> Result<Written, Failure> {
+/// The command's own question covers these warnings too, and comes after it has checked its arguments.
+pub(super) fn file_to_push() -> Result<Written, Failure> {
     let file = written()?;
     let losses = in_force().map(|used| used.cluster().losses(file.cluster())).unwrap_or_default();
-    let told = |loss| format!("this also pushes an earlier edit of cluster.toml, by which {loss}");
-    terminal::accept(&losses.iter().map(told).collect::<Vec<_>>(), yes).map(|()| file)
+    for loss in losses {
+        eprintln!("warning: this also pushes an earlier edit of cluster.toml, by which {loss}");
+    }
+    Ok(file)
 }
 
 /// A configuration after one change, and the lines that differ.

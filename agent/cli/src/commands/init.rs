@@ -1,5 +1,6 @@
 //! `palisade init`: from the names of the hosts to a configuration that every host has and has checked. Starts nothing.
 
+mod arguments;
 mod bmc;
 mod board;
 mod broker;
@@ -15,6 +16,7 @@ use std::process::ExitCode;
 
 pub(crate) use bmc::redfish::{Shown, certificate};
 pub(crate) use bmc::{Given, Target, misnamed, suite, try_login};
+pub(crate) use broker::FILES as BROKER_FILES;
 use clap::Args;
 pub(crate) use draft::{Bmc, DraftHost, certificate_file, password_file, quoted};
 use draft::{Draft, DraftWorkload};
@@ -114,6 +116,7 @@ pub(crate) fn run(options: &Options) -> Ended {
             options.hosts.join(", ")
         )));
     }
+    arguments::check(options, &hosts, &typed.clone().map(String::as_str).collect::<Vec<_>>())?;
     let hosts = Hosts::reach_but(hosts, Purpose::SetUp { yes: options.yes }, |_| false)?;
     let mut seen = look_at(&hosts, options.workload.iter().map(|(_, unit)| unit.as_str()))?;
     let names: Vec<String> = hosts.all().iter().zip(&seen).map(|(host, seen)| name(host, seen)).collect();
@@ -185,7 +188,7 @@ pub(crate) fn run(options: &Options) -> Ended {
             DraftHost { name: (*name).to_owned(), site, machine: seen.machine.clone(), links, bmc: None };
         draft.hosts.push(host);
     }
-    // Mistakes in the arguments show before the command asks for a password.
+    // The names and addresses that the hosts have reported are checked before the command asks for a password.
     let sound = |draft: &Draft| {
         Cluster::parse(&draft.text(), CONFIG).map_err(|error| Failure::usage(error.to_string()))
     };

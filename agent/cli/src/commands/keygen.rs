@@ -134,7 +134,8 @@ fn read(config: &Path) -> Result<Cluster, String> {
     if !config.exists() {
         return Err(format!("{shown} does not exist"));
     }
-    checked_configuration(config).map_err(|_| format!("{shown} is not valid (`palisade check config` shows why)"))
+    checked_configuration(config)
+        .map_err(|_| format!("{shown} is not valid (`palisade check config` shows why)"))
 }
 
 /// After a rotation the witness's key has another name than at first: it is the one that the board's file is made for.

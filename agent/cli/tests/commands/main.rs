@@ -8,6 +8,7 @@
     reason = "a test may panic"
 )]
 
+mod arguments;
 mod backup;
 mod backup_damage;
 mod backup_host;

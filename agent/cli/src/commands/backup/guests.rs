@@ -40,7 +40,7 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> Ended {
-    let (new, lines) = with_table(&file_to_push(options.yes)?, options)?;
+    let (new, lines) = with_table(&file_to_push()?, options)?;
     let hosts = Hosts::reach_living(of_cluster(new.cluster())?)?;
     let password = Path::new(&options.password_file);
     let has_password = password.try_exists().map_err(|error| failed(password.display(), &error))?;

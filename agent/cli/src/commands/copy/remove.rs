@@ -32,7 +32,7 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> Ended {
-    let (name, before) = (&options.workload, file_to_push(options.yes)?);
+    let (name, before) = (&options.workload, file_to_push()?);
     let cluster = before.cluster();
     let names: Vec<String> = cluster.workloads.iter().map(|one| one.name.clone()).collect();
     let workload =

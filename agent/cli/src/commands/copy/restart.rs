@@ -52,6 +52,7 @@ enum Way {
 }
 
 pub(crate) fn run(options: &Options) -> Ended {
+    crate::orders::check_reason(&options.reason)?;
     let name = &options.workload;
     let servers = Servers { name, reason: &options.reason };
     let before = servers.read_anew()?;

@@ -74,7 +74,7 @@ pub(crate) fn run(options: &Options) -> Ended {
             "--state {folder}: write the whole path, which begins with a slash"
         )));
     }
-    let before = file_to_push(options.yes)?;
+    let before = file_to_push()?;
     let status = socket::status(Path::new(SOCKET))?;
     if !status.quorate {
         return Err(Failure::failed("this host has no quorum. To see the cause, run `palisade status`"));

@@ -30,6 +30,7 @@ pub(crate) struct Options {
 
 pub(crate) fn run(options: &Options) -> Ended {
     let (Options { name, disk, size: bytes, yes }, written) = (options, written()?);
+    crate::guests::named(written.cluster(), name)?;
     let hosts = Hosts::reach(of_cluster(written.cluster())?)?;
     let mut copied = Copied::read(&hosts, written.cluster(), name)?;
     let guest = copied.running(&hosts)?;

@@ -42,7 +42,7 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> Ended {
-    let (before, mut removed, mut lines) = (file_to_push(options.yes)?, Vec::new(), String::new());
+    let (before, mut removed, mut lines) = (file_to_push()?, Vec::new(), String::new());
     let mut new = before.clone();
     for name in &options.names {
         let guest = guests::named(before.cluster(), name)?;

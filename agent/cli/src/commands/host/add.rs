@@ -1,6 +1,6 @@
 //! `palisade host add`: from the name of a new machine to a member of the cluster.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::process::ExitCode;
 
 use clap::Args;
@@ -14,7 +14,7 @@ use crate::facts::{HostFacts, have_units, look_at};
 use crate::files::written;
 use crate::hosts::{Host, Hosts, Purpose, of_cluster, root_keys, together};
 use crate::parcel::Made;
-use crate::tasks;
+use crate::{orders, tasks, this_host};
 
 /// The witness has memory for so many hosts, and for more once it gets the new number.
 const WITNESS_SIZES: [usize; 2] = [4, 8];
@@ -53,6 +53,8 @@ pub(crate) fn run(options: &Options) -> Ended {
             typed.name
         )));
     }
+    let site = options.site.clone().or_else(|| palisade_agent::identity::host_in(cluster)?.site.clone());
+    check_arguments(&before, &typed, site.as_deref(), options.bmc.as_deref())?;
     all.retain(|host| host.name != typed.name);
     all.push(typed.clone());
     let hosts = Hosts::reach_living_for(all, Purpose::SetUp { yes: options.yes })?;
@@ -60,12 +62,10 @@ pub(crate) fn run(options: &Options) -> Ended {
     let seen = look_at(&hosts, [])?;
     have_units(&seen)?;
     let status = change::status(&seen)?;
-    root_keys::offer(&hosts, &seen, options.yes)?;
     let (Some(host), Some(facts)) = (hosts.all().last(), seen.last()) else {
         return Err(change::unseen(&options.host));
     };
     let name = init::name(host, facts);
-    let site = options.site.clone().or_else(|| palisade_agent::identity::host_in(cluster)?.site.clone());
     let new = New { hosts: &hosts, host, facts, name: &name, site, bmc: options.bmc.as_deref() };
     let plan = match is_known(cluster, &name, &facts.machine)? {
         // An earlier run was interrupted.
@@ -77,6 +77,7 @@ pub(crate) fn run(options: &Options) -> Ended {
     push_with(&hosts, written.cluster(), written.text().as_bytes(), &made, Some(&reason), &|reports| {
         change::agree(&before, &lines, &effects, reports, options.yes)
     })?;
+    root_keys::offer(&hosts, &seen, options.yes)?;
     outdated::tell(&hosts);
     if status.is_none() {
         print("the cluster has not been started yet. To start it, run `palisade start`\n");
@@ -90,6 +91,47 @@ pub(crate) fn run(options: &Options) -> Ended {
         ));
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Finds mistakes in the arguments before the command logs in, asks a question or installs the package.
+fn check_arguments(
+    before: &Written,
+    typed: &Host,
+    site: Option<&str>,
+    bmc: Option<&str>,
+) -> Result<(), Failure> {
+    let cluster = before.cluster();
+    // A host that is typed as an address reports its name later.
+    let is_named = typed.name.parse::<IpAddr>().is_err();
+    let name = if is_named { typed.name.as_str() } else { "unnamed" };
+    let given = change::given_bmc(name, bmc)?;
+    let wrong = misnamed(given.as_slice(), &[name.to_owned()]);
+    if is_named && !wrong.is_empty() {
+        return Err(together(&wrong));
+    }
+    if let Some(site) = site.filter(|site| cluster.site_named(site).is_none()) {
+        let sites: Vec<String> = cluster.sites.iter().map(|site| site.name.clone()).collect();
+        return Err(if sites.is_empty() {
+            orders::no_sites()
+        } else {
+            orders::unknown_name("site", site, &sites)
+        });
+    }
+    if cluster.host_named(name).is_some() {
+        return Ok(());
+    }
+    // The machine and the address are placeholders. The address has the family of the other links.
+    let has_ipv6 = cluster.hosts.iter().filter_map(|host| host.links.first()).any(SocketAddr::is_ipv6);
+    let address: IpAddr =
+        if has_ipv6 { [0x2001, 0xdb8, 0, 0, 0, 0, 0, 0xfe].into() } else { [192, 0, 2, 254].into() };
+    let draft = DraftHost {
+        name: name.to_owned(),
+        site: site.map(str::to_owned),
+        machine: "000000fe-0000-0000-0000-0000000000fe".to_owned(),
+        links: vec![SocketAddr::new(address, this_host::PORT)],
+        bmc: None,
+    };
+    with(before, &draft, &[]).map(drop)
 }
 
 /// Whether this machine is in the configuration already, under this name.

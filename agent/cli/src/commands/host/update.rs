@@ -40,6 +40,7 @@ pub(crate) struct Options {
 }
 
 pub(super) fn run(options: &Options) -> Ended {
+    orders::check_reason(&options.reason)?;
     let cluster = configuration(Path::new(CONFIG))?;
     if let Some(name) = options.host.as_ref().filter(|name| cluster.host_named(name).is_none()) {
         return Err(orders::unknown_name(

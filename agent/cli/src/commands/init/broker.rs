@@ -21,6 +21,8 @@ use crate::this_host::PORT;
 const CA: &str = "/etc/palisade/broker-ca.pem";
 /// Where every host has the password for the broker.
 const PASSWORD: &str = "/etc/palisade/broker.pass";
+/// The files for the broker that `palisade init` makes.
+pub(crate) const FILES: [&str; 2] = [CA, PASSWORD];
 /// The hosts' name at the broker, as the manual has it.
 const USER: &str = "palisade";
 /// How often a password is asked for.
@@ -183,7 +185,7 @@ fn listener(config: &str) -> Option<(u16, String)> {
 }
 
 /// Lines of `[witness]`.
-fn lines(url: &str, has_ca: bool, user: Option<&str>) -> String {
+pub(super) fn lines(url: &str, has_ca: bool, user: Option<&str>) -> String {
     // A string of JSON is one of TOML.
     let quoted = |text: &str| serde_json::Value::from(text).to_string();
     let mut lines = format!("broker = {}\n", quoted(url));

@@ -38,6 +38,7 @@ pub(crate) struct Options {
 pub(crate) fn run(Options { name, reason, choice, yes, join, following }: &Options) -> Ended {
     let (socket, (cluster, plan)) = (Path::new(SOCKET), plans::named(name)?);
     let point = choice.point()?;
+    crate::orders::check_reason(reason)?;
     if point.is_some() {
         takes_time(&plan).map_err(Failure::usage)?;
     }

@@ -41,6 +41,7 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> Ended {
+    crate::orders::check_reason(&options.reason)?;
     let (cluster, status) = (configuration(Path::new(CONFIG))?, socket::status(Path::new(SOCKET))?);
     known("workload", options.workload.as_ref(), cluster.workloads.iter().map(|one| &one.name))?;
     known("host", options.host.as_ref(), cluster.hosts.iter().map(|one| &one.name))?;

@@ -34,6 +34,7 @@ pub(crate) struct Options {
 }
 
 pub(super) fn run(Options { on: Order { workload: name, reason }, yes }: &Options) -> Ended {
+    orders::check_reason(reason)?;
     let socket = Path::new(SOCKET);
     let (cluster, status) = (configuration(Path::new(CONFIG))?, socket::status(socket)?);
     let Some(workload) = status.workload_named(name) else {

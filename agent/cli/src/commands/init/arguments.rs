@@ -1,0 +1,82 @@
+//! Checks the arguments of `palisade init` before the command logs in anywhere, asks a question or installs a package.
+//!
+//! The rules are those of `cluster.toml`: the arguments go into a draft whose machines and addresses are placeholders.
+
+use std::net::{IpAddr, Ipv4Addr, ToSocketAddrs as _};
+
+use palisade_core::config::Cluster;
+
+use super::draft::{Draft, DraftHost, DraftWorkload};
+use super::{Options, bmc, broker, sites};
+use crate::command::Failure;
+use crate::files::CONFIG;
+use crate::hosts::{Host, target, together};
+use crate::this_host::PORT;
+
+/// `typed` has each host as the operator has written it.
+pub(super) fn check(options: &Options, hosts: &[Host], typed: &[&str]) -> Result<(), Failure> {
+    // A host that is typed as an address reports its name later, so options that name it can be checked only then.
+    let is_address = |host: &Host| host.name.parse::<IpAddr>().is_ok();
+    let has_all_names = !hosts.iter().any(is_address);
+    let mut names = Vec::new();
+    for (index, host) in hosts.iter().enumerate() {
+        if hosts.iter().take(index).any(|earlier| earlier.name.eq_ignore_ascii_case(&host.name)) {
+            return Err(Failure::usage(format!(
+                "the host {} is listed twice. List each host once",
+                host.name
+            )));
+        }
+        names.push(if is_address(host) { format!("unnamed-{index}") } else { host.name.clone() });
+    }
+    let spellings: Vec<[&str; 2]> =
+        names.iter().zip(typed).map(|(name, typed)| [name.as_str(), typed]).collect();
+    let sites = match sites::of_hosts(&options.site, &spellings) {
+        Ok(sites) => sites,
+        Err(wrong) if has_all_names => return Err(Failure::usage(together(&wrong).message)),
+        Err(_) => vec![None; hosts.len()],
+    };
+    let mut known = names.clone();
+    if !has_all_names {
+        known.extend(options.bmc.iter().map(|given| given.host.clone()));
+    }
+    let wrong = bmc::misnamed(&options.bmc, &known);
+    if !wrong.is_empty() {
+        return Err(together(&wrong));
+    }
+    Cluster::parse(&draft(options, &names, sites).text(), CONFIG)
+        .map_err(|error| Failure::usage(format!("{}\n  fix: {}", error.what(), error.fix())))?;
+    if let Some(witness) = &options.witness
+        && (target(witness).as_str(), 0).to_socket_addrs().is_err()
+    {
+        return Err(Failure::failed(format!(
+            "witness {witness}: the host name of the witness's machine cannot be resolved. Check DNS or /etc/hosts"
+        )));
+    }
+    Ok(())
+}
+
+fn draft(options: &Options, names: &[String], sites: Vec<Option<String>>) -> Draft {
+    let has_sites = sites.iter().all(Option::is_some);
+    let host = |(number, (name, site)): (u8, (&String, Option<String>))| DraftHost {
+        name: name.clone(),
+        site,
+        machine: format!("{number:08x}-0000-0000-0000-000000000001"),
+        links: vec![(Ipv4Addr::new(192, 0, 2, number), PORT).into()],
+        bmc: None,
+    };
+    let workload = |(name, unit): &(String, String)| DraftWorkload {
+        name: name.clone(),
+        unit: unit.clone(),
+        hosts: names.to_vec(),
+    };
+    let user = options.broker_user.as_deref();
+    Draft {
+        cluster: options.name.clone(),
+        hosts: (1..=u8::MAX).zip(names.iter().zip(sites)).map(host).collect(),
+        workloads: options.workload.iter().map(workload).collect(),
+        broker: options.witness.as_ref().map(|_| broker::lines("mqtt://192.0.2.254:1883", false, user)),
+        preferred_site: options.site.first().filter(|_| has_sites).map(|site| site.name.clone()),
+        power_from_site: options.power_from_site && has_sites,
+        ..Draft::default()
+    }
+}
