@@ -4,11 +4,13 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::Args;
+use palisade_agent::run::in_force;
 use palisade_client::SOCKET;
 
 use crate::changed_parts::Running;
 use crate::command::{Ended, print};
 use crate::files::CONFIG;
+use crate::hosts::root_keys;
 use crate::socket::reload;
 use crate::{losses, terminal};
 
@@ -28,6 +30,9 @@ pub(crate) fn run(options: &Options) -> Ended {
     let running = Running::here();
     let message = reload(Path::new(SOCKET), None)?;
     print(&format!("{message}\n"));
+    if let Some(Err(why)) = in_force().as_ref().map(root_keys::local::follow) {
+        eprintln!("warning: {why}");
+    }
     running.await_parts();
     Ok(ExitCode::SUCCESS)
 }

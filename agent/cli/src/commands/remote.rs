@@ -11,6 +11,7 @@ use palisade_agent::{identity, watchdog};
 use palisade_core::config::part::{HandOver, Libvirt, Systemd};
 use palisade_core::config::{Cluster, PartKind};
 use palisade_libvirt::{DomainRef, LIST_ALL};
+use palisade_os::config_file::accepted;
 use palisade_os::program::{self, TimeLimit};
 use palisade_os::staged::StagedFile;
 use palisade_os::wait::{self, Poll, Unreached};
@@ -22,6 +23,7 @@ use crate::commands::keygen;
 use crate::commands::push::outdated;
 use crate::facts::{BmcFacts, HostFacts};
 use crate::files::{CONFIG, configuration};
+use crate::hosts::root_keys;
 use crate::parcel::Packed;
 use crate::socket::reload;
 use crate::staged::{self, Staged, arrived, is_missing_unit, stage};
@@ -116,7 +118,12 @@ fn take_step(step: &Step) -> Ended {
                 &StagedFile::of(Path::new(CONFIG)).keep_previous().map_err(|error| failed(CONFIG, &error))?,
             )?);
         }
-        Step::Finish { paths } => paths.iter().for_each(|path| StagedFile::of(path).finish()),
+        Step::Finish { paths } => {
+            paths.iter().for_each(|path| StagedFile::of(path).finish());
+            if paths.iter().any(|path| path == Path::new(CONFIG)) {
+                follow_configuration()?;
+            }
+        }
         Step::Reload { reason } => {
             if !palisade_client::is_absent(Path::new(palisade_client::SOCKET)) {
                 reload(Path::new(palisade_client::SOCKET), reason.as_deref())?;
@@ -178,6 +185,16 @@ fn take_step(step: &Step) -> Ended {
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Updates the files that this host derives from its configuration, once all hosts have the new one.
+fn follow_configuration() -> Result<(), Failure> {
+    let written = crate::files::written()?;
+    // A running agent renews the copy itself. After a failure the host has no copy, until its agent starts and saves one.
+    if palisade_client::is_absent(Path::new(palisade_client::SOCKET)) {
+        drop(accepted::save(written.text()));
+    }
+    root_keys::local::follow(&written).map_err(Failure::failed)
 }
 
 fn with_each(paths: &[PathBuf], step: fn(&StagedFile) -> std::io::Result<()>) -> Result<(), Failure> {

@@ -1,13 +1,21 @@
-//! Lets root log in from each host to the others by a key, as live migration, plans and the update of a returning host need it. It only adds
-//! lines to root's files, and changes no setting of sshd.
+//! Lets root log in from each host to the others by a key, as live migration, plans and the update of a returning host need it.
+//!
+//! Only an operator's yes adds a login. The configuration decides how long it lasts: whenever a host gets a new one, it removes the logins
+//! of the hosts that are gone. No setting of sshd changes.
 
+mod lines;
+pub(crate) mod local;
+
+pub(crate) use lines::Revocation;
 use palisade_client::all_of;
+use palisade_core::config::Cluster;
 
 use super::login::Sudo;
 use super::{Host, Hosts, all_succeed, at_once, target};
 use crate::command::{Failure, print};
+use crate::commands::init;
 use crate::facts::HostFacts;
-use crate::terminal;
+use crate::{tasks, terminal};
 
 /// Prints root's public key, which it makes if there is none, and then the keys of the host.
 const KEYS: &str = r#"set -e; umask 077; mkdir -p ~root/.ssh; cd ~root/.ssh
@@ -59,6 +67,46 @@ pub(crate) fn offer(hosts: &Hosts, seen: &[HostFacts], yes: bool) -> Result<(), 
     Ok(())
 }
 
+/// Takes the login of `host` away on all `hosts`, and names those where a line of an administrator may still let it in.
+pub(crate) fn revoke(hosts: &Hosts, revocation: &Revocation) -> Result<(), Failure> {
+    let remaining = hosts.ask_all(&tasks::revoke_root_logins(std::slice::from_ref(revocation)))?;
+    let open = hosts.all().iter().zip(remaining).filter(|(_, remaining)| !remaining.is_empty());
+    let open: Vec<&str> = open.map(|(host, _)| host.name.as_str()).collect();
+    if !open.is_empty() {
+        let machine = if revocation.is_replaced { "the old machine of " } else { "" };
+        print(&format!(
+            "warning: {machine}{} may still log in as root on {}, by a line in root's authorized_keys that is not known to be Palisade's. Delete that line by hand\n",
+            revocation.host,
+            all_of(&open)
+        ));
+    }
+    Ok(())
+}
+
+/// One revocation for each host of a cluster, with the keys of those that are reached.
+pub(crate) fn of_all(hosts: &Hosts, cluster: Option<&Cluster>) -> Result<Vec<Revocation>, Failure> {
+    let keys = hosts.ask_all(&tasks::root_public_key())?;
+    let revocation = |name: &String| {
+        let reached = hosts.all().iter().zip(&keys).find(|(host, _)| host.name == *name);
+        Revocation {
+            host: name.clone(),
+            public_key: reached.and_then(|(_, key)| key.clone()),
+            is_replaced: false,
+        }
+    };
+    Ok(cluster.iter().flat_map(|cluster| &cluster.hosts).map(|host| revocation(&host.name)).collect())
+}
+
+/// Has `hosts`, which were off during a `palisade host replace`, drop the keys that this host no longer has.
+pub(crate) fn catch_up(hosts: &Hosts) -> Result<(), Failure> {
+    let current = local::current_keys().map_err(Failure::failed)?;
+    // The agents pass on only the steps of a push.
+    if current.is_empty() || hosts.uses_agents() {
+        return Ok(());
+    }
+    hosts.ask_all(&tasks::revoke_root_logins(&current)).map(drop)
+}
+
 fn exchange(hosts: &Hosts, seen: &[HostFacts]) -> Result<(), Failure> {
     let keys = all_succeed(hosts.each(hosts.all(), &["sh", "-c", KEYS]))?;
     let mut authorized = String::new();
@@ -69,8 +117,9 @@ fn exchange(hosts: &Hosts, seen: &[HostFacts]) -> Result<(), Failure> {
         names.dedup();
         let keys = String::from_utf8_lossy(&keys);
         let mut keys = keys.lines();
-        authorized.extend(keys.next().map(|key| format!("{key}\n")));
-        known.extend(keys.map(|key| format!("{} {key}\n", names.join(","))));
+        let login = keys.next().and_then(|key| lines::tagged(key, &init::name(host, seen), &seen.machine));
+        authorized.extend(login.map(|line| line + "\n"));
+        known.extend(keys.filter_map(|key| lines::known_host(&names, key)).map(|line| line + "\n"));
     }
     for (file, lines) in [("authorized_keys", authorized), ("known_hosts", known)] {
         all_succeed(at_once(hosts.all(), |host| {

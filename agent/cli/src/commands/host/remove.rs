@@ -10,6 +10,7 @@ use palisade_client::forecast::{Going, predict};
 use palisade_client::status::{Concern, Departure, HostStatus, Prediction, WorkloadStatus};
 use palisade_client::{OrderBody, SOCKET, Status};
 use palisade_core::config::{Cluster, Edit, Host as ConfiguredHost, Site, Verb, Written};
+use palisade_os::config_file::accepted;
 use palisade_proto::HostId;
 
 use super::change::{self, edited};
@@ -18,8 +19,9 @@ use crate::commands::push::{outdated, push_with};
 use crate::commands::start::wait;
 use crate::facts::look_at;
 use crate::files::written;
+use crate::hosts::root_keys::{self, Revocation};
 use crate::hosts::{Host, Hosts, of_cluster, together};
-use crate::{orders, parcel, socket};
+use crate::{orders, parcel, socket, tasks};
 
 /// For the journal.
 const REASON: &str = "the host is removed from the cluster";
@@ -98,14 +100,23 @@ pub(in crate::commands) fn remove(
         }));
     let reason = format!("{} was removed", in_words(going));
     let text = changed.written.text().as_bytes();
+    let reached = || leaving.iter().filter(|one| one.unreached.is_none());
     push_with(&hosts, changed.written.cluster(), text, &[], Some(&reason), &|reports| {
         change::agree(before, &changed.lines, &effects, reports, yes)?;
-        let Some(status) = &status else { return Ok(()) };
-        drain(&leaving)?;
-        let mut reached = leaving.iter().filter(|one| one.unreached.is_none());
-        reached.try_for_each(|one| stop_agent(&hosts, &one.host))?;
-        leaving.iter().try_for_each(|one| forget_orders(status, &one.host.name, one.state))
+        if let Some(status) = &status {
+            drain(&leaving)?;
+            reached().try_for_each(|one| stop_agent(&hosts, &one.host))?;
+            leaving.iter().try_for_each(|one| forget_orders(status, &one.host.name, one.state))?;
+        }
+        leaving.iter().try_for_each(|one| one.lock_out(&hosts))
     })?;
+    // This comes last, because a repeated command has to log in to these hosts.
+    let logins = root_keys::of_all(&hosts, Some(cluster))?;
+    for one in reached() {
+        if let Err(failure) = hosts.ask(&one.host, &tasks::revoke_all_root_logins(&logins)) {
+            print(&format!("warning: the cluster may still log in as root on {}\n", failure.message));
+        }
+    }
     names.iter().for_each(|name| print(&format!("{name} is no longer in the cluster\n")));
     let mut left: Vec<String> = leaving.iter().flat_map(Leaving::left_to_do).collect();
     let unused = unused(cluster, changed.written.cluster());
@@ -131,7 +142,7 @@ fn needed(cluster: &Cluster, gone: &[&ConfiguredHost]) -> Result<(), Failure> {
     let only: Vec<&str> = only.map(|workload| workload.name.as_str()).collect();
     if cluster.hosts.len() == 1 {
         return Err(Failure::usage(
-            "this is the only host of the cluster. /usr/share/doc/palisade/manual/how-to/remove-palisade.md explains how to end a cluster",
+            "this is the only host of the cluster. To end the cluster, run `palisade destroy`",
         ));
     }
     if only.is_empty() {
@@ -153,6 +164,24 @@ struct Leaving {
 }
 
 impl Leaving {
+    /// Takes the host's root login away, and deletes the copy with which it could start after a mistake in its `cluster.toml`.
+    fn lock_out(&self, hosts: &Hosts) -> Result<(), Failure> {
+        let mut revocation = Revocation { host: self.host.name.clone(), ..Revocation::default() };
+        if self.unreached.is_none() {
+            // The host may have another release or a broken disk, which must not keep it in the cluster.
+            let asked = hosts
+                .ask(&self.host, &tasks::delete_accepted_configuration())
+                .and_then(|()| hosts.ask(&self.host, &tasks::root_public_key()));
+            match asked {
+                Ok(key) => revocation.public_key = key,
+                Err(failure) => {
+                    print(&format!("warning: {}. Delete {} there\n", failure.message, accepted::PATH))
+                }
+            }
+        }
+        root_keys::revoke(hosts, &revocation)
+    }
+
     /// The work that this command leaves to the operator.
     fn left_to_do(&self) -> Vec<String> {
         let name = &self.host.name;
@@ -163,7 +192,7 @@ impl Leaving {
         });
         let always = [
             format!(
-                "{name} still has the keys and passwords of the cluster. To delete them, run `apt purge palisade` on {name}"
+                "{name} still has the keys and passwords of the cluster. To delete them, run `palisade destroy --local` or `apt purge palisade` on {name}"
             ),
             format!(
                 "the services of the workloads stay disabled on {name}, because they run on the other hosts"

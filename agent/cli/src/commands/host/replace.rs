@@ -16,7 +16,8 @@ use crate::facts::{HostFacts, have_units, look_at};
 use crate::fence_paths::gaps_of;
 use crate::files::written;
 use crate::guests::refill::Refill;
-use crate::hosts::{Host, Hosts, Purpose, of_cluster, root_keys, together};
+use crate::hosts::root_keys::{self, Revocation};
+use crate::hosts::{Host, Hosts, Purpose, of_cluster, together};
 use crate::parcel::Made;
 use crate::{orders, tasks};
 
@@ -56,6 +57,11 @@ pub(crate) fn run(options: &Options) -> Ended {
             "{name} is this host. Run the same command on another host of the cluster"
         )));
     }
+    if let Some(disk) = options.disk.as_ref().filter(|disk| !disk.starts_with('/')) {
+        return Err(Failure::usage(format!(
+            "--disk {disk}: write the whole path of the device, such as /dev/sdb"
+        )));
+    }
     let given = change::given_bmc(name, options.bmc.as_deref())?;
     let mut wrong = misnamed(given.as_slice(), &[name.to_owned()]);
     if given.is_some() {
@@ -69,7 +75,6 @@ pub(crate) fn run(options: &Options) -> Ended {
     let seen = look_at(&hosts, [])?;
     have_units(&seen)?;
     let status = change::status(&seen)?;
-    root_keys::offer(&hosts, &seen, options.yes)?;
     let found = hosts.all().iter().zip(&seen).find(|(host, _)| host.name == name);
     let Some((host, facts)) = found else { return Err(change::unseen(name)) };
     let obstacles = obstacles(&before, old, facts, status.as_ref());
@@ -95,7 +100,15 @@ pub(crate) fn run(options: &Options) -> Ended {
     push_with(&hosts, new.written.cluster(), text, &made, Some(&reason), &|reports| {
         change::agree(&before, &new.lines, &effects, reports, options.yes)
     })?;
+    let public_key = hosts.ask(host, &tasks::root_public_key())?;
+    root_keys::revoke(&hosts, &Revocation { host: name.to_owned(), public_key, is_replaced: true })?;
+    root_keys::offer(&hosts, &seen, options.yes)?;
     outdated::tell(&hosts);
+    for (absent, _) in hosts.absent() {
+        print(&format!(
+            "note: the old machine of {name} may still log in as root on {absent}. When {absent} is back, run the same command again\n"
+        ));
+    }
     if status.is_none() {
         print("the cluster has not been started yet. To start it, run `palisade start`\n");
         return Ok(ExitCode::SUCCESS);

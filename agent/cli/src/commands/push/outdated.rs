@@ -14,7 +14,7 @@ use super::{distribute, files_for, packed};
 use crate::command::{Failure, print};
 use crate::facts::{HostFacts, look_at};
 use crate::files::{CONFIG, written};
-use crate::hosts::{Host, Hosts, Purpose, of_cluster};
+use crate::hosts::{Host, Hosts, Purpose, of_cluster, root_keys};
 use crate::socket;
 
 /// The text to give to the hosts. Fails if this host has missed a change itself, which the text would undo.
@@ -99,6 +99,7 @@ fn send(host: Host, cluster: &Cluster, text: &str) -> Result<&'static str, Failu
     }
     let (files, all) = (files_for(&hosts, &seen, cluster, &[])?, hosts.all().iter().collect::<Vec<_>>());
     let reason = Some("this host has missed a change while it was off");
+    root_keys::catch_up(&hosts)?;
     // Its file may have been edited since, so the host keeps a copy.
     distribute(&hosts, &packed(&files, text.as_bytes()), reason, &all, &|_| Ok(()))?;
     Ok("has got the configuration")
