@@ -6,7 +6,8 @@ use clap::{Command, Error};
 use palisade_core::config::nearest;
 
 /// Commands of other cluster software, and what does their work here.
-const GUESSES: [(&str, &str); 18] = [
+const GUESSES: [(&str, &str); 19] = [
+    ("reset,teardown,uninit,deinit", "to take the cluster apart and start over, run `palisade destroy`"),
     (
         "stop,disable",
         "to stop a workload, run `palisade workload stop NAME`. To take a host out, run `palisade maintenance on HOST`",

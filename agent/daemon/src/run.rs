@@ -11,6 +11,7 @@ mod confirmation;
 mod copies;
 mod coverage;
 mod feed;
+mod forget;
 mod incidents;
 mod input;
 mod orders;
@@ -25,6 +26,7 @@ mod start;
 mod watchdog_handle;
 
 pub use accepted::in_force;
+pub use forget::{check_has_left, forget_cluster};
 pub use setup::telemetry_access;
 
 use std::collections::{BTreeMap, VecDeque};

@@ -22,6 +22,7 @@ commands! {
     Report(report),
     Init(init),
     Start(start),
+    Destroy(destroy),
     Watchdog(watchdog),
     Check(check),
     Web(web),

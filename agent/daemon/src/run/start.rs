@@ -24,7 +24,7 @@ use crate::systemd::Passed;
 /// This boot's own directory; systemd keeps it across restarts of the service (RuntimeDirectoryPreserve=yes).
 pub const RUN_DIR: &str = "/run/palisade";
 /// Where the state lies.
-const STATE_FILE: &str = "/run/palisade/standing";
+pub(super) const STATE_FILE: &str = "/run/palisade/standing";
 /// Where the journal lies.
 pub(super) const JOURNAL_DIR: &str = "/var/lib/palisade/journal";
 /// Where events wait for the telemetry broker.

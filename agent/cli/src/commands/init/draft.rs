@@ -257,7 +257,7 @@ pub(super) fn obstacles(hosts: &[(&str, &HostFacts)], own: Option<&str>) -> Vec<
         if !is_free(seen.configuration.as_deref()) {
             obstacles.push(format!(
                 "{name}: the host already has /etc/palisade/cluster.toml, which was kept. To change the existing cluster, edit the file and run \
-                 `palisade push`. To make a new cluster, move the file away on {name}"
+                 `palisade push`. To start over, run `palisade destroy`, or move the file away on {name}"
             ));
         } else if seen.agent && seen.configuration.as_deref() != own {
             // Before anything changes: that cluster uses the accounts in the BMCs.
