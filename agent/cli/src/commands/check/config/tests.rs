@@ -39,7 +39,7 @@ fn a_sound_configuration_is_summed_up() {
     write_key(&key);
     let file = file(&dir, &format!("file = {key:?}"));
     assert_eq!(check(&file).unwrap(), ExitCode::SUCCESS);
-    let text = summary(&configuration(&file).unwrap());
+    let text = summary(&checked_configuration(&file).unwrap());
     assert!(
         text.starts_with("cluster `x`: 2 hosts, no witness, 0 fence devices, 0 workloads; digest "),
         "{text}"
@@ -183,7 +183,7 @@ fn write_secret(path: &Path, text: &str) {
 #[test]
 #[ignore = "needs root"]
 fn schedules_are_said_back_in_words() {
-    let text = summary(&configuration(&with_jobs(&TempDir::new(), JOBS)).unwrap());
+    let text = summary(&checked_configuration(&with_jobs(&TempDir::new(), JOBS)).unwrap());
     let schedules: Vec<&str> =
         text.lines().skip_while(|line| !line.starts_with("SCHEDULES")).skip(1).collect();
     assert_eq!(
@@ -202,7 +202,7 @@ fn schedules_are_said_back_in_words() {
 #[ignore = "needs root"]
 fn the_files_and_programs_of_jobs_are_checked_as_the_jobs_use_them() {
     let dir = TempDir::new();
-    let cluster = configuration(&with_jobs(&dir, JOBS)).unwrap();
+    let cluster = checked_configuration(&with_jobs(&dir, JOBS)).unwrap();
     let judged = |environment: &str, url: &str| {
         write_secret(&dir.path().join("env"), environment);
         write_secret(&dir.path().join("url"), url);
