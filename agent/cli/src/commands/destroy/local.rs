@@ -170,8 +170,7 @@ mod tests {
             [[backup]]
             name = "settings"
             cluster = true
-            repository = "/mnt/backup"
-            password = { file = "/etc/palisade/shared.key" }
+            restic = { repository = "/mnt/backup", password = { file = "/etc/palisade/shared.key" } }
         "#;
         let cluster = Cluster::parse(text, "x").unwrap_or_else(|error| panic!("{error}"));
         let expected = ["/etc/palisade/cluster.key", "/etc/palisade/x.witness.toml"].map(PathBuf::from);
