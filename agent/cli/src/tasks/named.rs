@@ -13,15 +13,17 @@ use palisade_guests::copying::{self, GuestFacts, Layout, Progress};
 use palisade_guests::deletion::{self, Deleted, Remains};
 use palisade_guests::processors::{self, Misfits};
 use palisade_jobs::backup::BackupHere;
+use palisade_os::config_file::accepted;
 use palisade_postgres::Cluster;
 use palisade_proto::HostId;
 use zeroize::Zeroizing;
 
 use super::Task;
 use crate::commands::watchdog::here::{self as watchdog, WatchdogFacts};
-use crate::commands::{init, remote, rotate_keys};
 use crate::containers::{self, Subject, Survey};
+use crate::commands::{destroy, init, remote, rotate_keys};
 use crate::files::{CONFIG, configuration};
+use crate::hosts::root_keys::{self, Revocation};
 use crate::port_probe::{self, Port};
 use crate::services::ServiceStates;
 use crate::this_host;
@@ -76,6 +78,16 @@ tasks! {
     fn remove_key(path: &Path, digest: &[u8]) -> bool { rotate_keys::remove_key(path, digest) }
 
     fn survey_containers(subjects: &[Subject], units: &[String]) -> Survey { containers::survey(subjects, units) }
+    fn root_public_key() -> Option<String> { root_keys::local::public_key() }
+    /// The answer has the hosts that another line may still let in.
+    fn revoke_root_logins(revocations: &[Revocation]) -> Vec<String> { root_keys::local::revoke(revocations) }
+    fn revoke_all_root_logins(hosts: &[Revocation]) -> () { root_keys::local::revoke_all(hosts) }
+    fn delete_accepted_configuration() -> () { accepted::delete().map_err(|error| format!("{}: {error}", accepted::PATH)) }
+    /// The name of the host's cluster, and the machines of its hosts.
+    fn cluster_machines() -> Option<(String, Vec<String>)> { destroy::local::cluster_machines() }
+    fn check_agent_has_left() -> () { destroy::local::check_agent_has_left() }
+    fn clean_host(logins: &[Revocation]) -> destroy::local::CleanedHost { destroy::local::clean(logins) }
+
     fn release_workload(configuration: &str, name: &str) -> () { remote::release_workload(configuration, name) }
     fn read_services(configuration: &str, name: &str) -> ServiceStates { ServiceStates::read(configuration, name) }
     fn return_services(configuration: &str, name: &str, states: &ServiceStates) -> () { states.apply(configuration, name) }

@@ -76,7 +76,7 @@ impl Options {
 
 pub(super) fn run(options: &Options) -> Ended {
     let name = &options.name;
-    let before = file_to_push(options.yes)?;
+    let before = file_to_push()?;
     // A mistyped option is found before any host gets it.
     Plan::new(options, &before, &[])?;
     let hosts = Hosts::reach_living(of_cluster(before.cluster())?)?;
