@@ -2,6 +2,7 @@
 //! workloads are not systemd's never pays for it.
 
 mod states;
+mod stop_commands;
 mod transient;
 
 use std::fmt;
@@ -131,6 +132,17 @@ impl Systemd {
             .map_err(&fail)?;
         let value: OwnedVariant = reply.body().deserialize().map_err(&fail)?;
         T::try_from(value).map_err(|source| fail(source.into()))
+    }
+
+    /// Whether systemd is still starting the units of the boot.
+    pub(crate) async fn is_booting(&self) -> Result<bool, BusError> {
+        let properties = Some("org.freedesktop.DBus.Properties");
+        let fail = error("SystemState", "the host");
+        let question = (MANAGER_INTERFACE, "SystemState");
+        let reply =
+            self.0.call_method(Some(SYSTEMD), MANAGER, properties, "Get", &question).await.map_err(&fail)?;
+        let state: OwnedVariant = reply.body().deserialize().map_err(&fail)?;
+        Ok(matches!(&*state, Variant::Str(state) if ["initializing", "starting"].contains(&state.as_str())))
     }
 
     /// The unit that this process belongs to.

@@ -182,7 +182,7 @@ impl Systemd {
         self.start_transient(name, properties).await
     }
 
-    async fn start_transient(
+    pub(super) async fn start_transient(
         &self,
         name: &str,
         properties: Vec<(&str, Variant<'_>)>,

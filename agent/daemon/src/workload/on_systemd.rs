@@ -2,6 +2,7 @@
 //! `--ignored on_systemd`.
 
 mod failures;
+mod outside_work;
 
 use std::fs;
 use std::path::Path;
@@ -277,24 +278,25 @@ fn on_systemd_a_kill_leaves_a_units_own_stop_some_time() {
 /// SAFE-1: the container of a client that was killed runs on, and must not be started elsewhere.
 #[test]
 #[ignore = "needs systemd as PID 1"]
-fn on_systemd_a_container_whose_own_stop_was_cut_short_is_not_called_stopped() {
+fn on_systemd_a_container_is_not_called_stopped_before_its_own_stop_has_ended() {
     let unit = "palisade-test-container.service";
     let dir = TempDir::new();
-    let docker = dir.path().join("docker");
+    let (docker, go) = (dir.path().join("docker"), dir.path().join("go"));
     fs::copy("/bin/sleep", &docker).unwrap();
-    write_unit(unit, &format!("[Service]\nExecStart={} 1000\nExecStop=/bin/sleep 30\n", docker.display()));
+    let stop = format!("/bin/sh -c 'until [ -e {} ]; do sleep 0.05; done'", go.display());
+    write_unit(unit, &format!("[Service]\nExecStart={} 1000\nExecStop={stop}\n", docker.display()));
     run(async {
         let kind = PartKind::Systemd(part::Systemd { unit: unit.into() });
         let workload = Parts::new(&spec(kind.clone()), &host(&dir));
         assert_eq!(start(&workload).await, Ok(Observed::Running));
         let error = workload.kill().await.unwrap_err();
-        assert!(error.why.contains("the unit's container may still be running"), "{error:?}");
-        let said = workload.status().await;
-        assert!(format!("{said:?}").contains("the unit's container may still be running"), "{said:?}");
+        assert!(error.why.contains("is still stopping"), "{error:?}");
         // As an agent that was restarted finds it.
         let workload = Parts::new(&spec(kind), &host(&dir));
-        let said = workload.status().await;
-        assert!(format!("{said:?}").contains("the unit's container may still be running"), "{said:?}");
+        assert!(workload.kill().await.is_err());
+        assert_eq!(workload.status().await, Observed::Running);
+        fs::write(go, "").unwrap();
+        assert_eq!(workload.kill().await, Ok(Observed::Stopped));
     });
 }
 

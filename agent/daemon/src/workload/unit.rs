@@ -9,6 +9,7 @@ use palisade_core::config::part;
 use palisade_os::destroy::{Owner as _, Private};
 
 mod autostart;
+mod outside_work;
 
 use autostart::{autostart, generated, is_wanted_by_generator};
 
@@ -20,9 +21,10 @@ use crate::bus::{ActiveState, BusError, JobResult, Systemd, Transient, UnitFileS
 
 /// How long systemd may take to stop a unit that is being killed.
 const KILL_JOB: Duration = Duration::from_secs(2);
-/// Exports, tunnels and containers outlive the processes of their unit, and end only by the unit's own stop commands. The agent waits this
-/// long for these commands before it kills them as well.
+/// How long a kill waits for the unit's own stop commands before it kills them as well.
 const OWN_STOP: Duration = Duration::from_millis(1500);
+/// How long a kill waits for stop commands that must not be interrupted. With [`SWEEP`], this fits into the budget of a kill.
+const OUTSIDE_STOP: Duration = Duration::from_millis(3500);
 
 /// systemd's `DefaultTimeoutStopSec=`. A unit with a longer time-out has asked for it.
 const USUAL_STOP: Duration = Duration::from_secs(90);
@@ -38,9 +40,9 @@ pub(super) struct Unit {
     start_timeout: Option<Duration>,
     stop_timeout: Option<Duration>,
     last_look: Mutex<LastLook>,
-    /// This file exists if the unit's own stop commands were interrupted, because a container may then still be running. It is removed when
-    /// the unit runs again. It is a file, because the agent may be restarted before the host has fenced itself.
-    cut_short: PathBuf,
+    /// Exists from when the unit is seen to work outside its processes until that work has ended. It is a file, because the agent may be
+    /// restarted meanwhile.
+    outside_work: PathBuf,
 }
 
 /// The result of the last look. A kill uses it if D-Bus does not answer.
@@ -86,6 +88,10 @@ impl Drive for Unit {
             if !parts.is_empty() && systemd.state(&self.name).await?.0 == ActiveState::Active {
                 systemd.stop(&self.name).await?;
             }
+            if systemd.has_own_stop(&self.name).await? {
+                // The result of an earlier repetition must not count for the next stop.
+                systemd.remove_transient(&outside_work::repetition_of(&self.name)).await?;
+            }
             // systemd refuses a unit that has reached its `StartLimitBurst=`. The engine limits the starts itself.
             for unit in std::iter::once(&self.name).chain(&parts) {
                 systemd.reset_failed(unit).await?;
@@ -120,6 +126,11 @@ impl Drive for Unit {
             }
             Ok::<bool, String>(gone)
         };
+        if self.works_outside() {
+            self.stop_outside_work().await?;
+            // The state that is read afterwards shows processes that have survived.
+            return swept.await.map(drop);
+        }
         let told = async {
             let systemd = self.host.systemd().await?;
             // The unit is also stopped, because `Restart=` would start it again after a kill. The kill is repeated until the stop has
@@ -143,21 +154,10 @@ impl Drive for Unit {
         };
         let told = self.on_bus(KILL_JOB + patience, told);
         tokio::pin!(told);
-        let (cut_short, (swept, told)) = match tokio::time::timeout(patience, &mut told).await {
-            Ok(told) => (false, (swept.await, told)),
-            Err(_) => {
-                if seen.container_client
-                    && let Err(error) = std::fs::write(&self.cut_short, "")
-                {
-                    // The host fences itself after this kill anyway, unless the agent is restarted before.
-                    tracing::warn!(%error, file = %self.cut_short.display(), "cannot save the note that a container may still be running");
-                }
-                (true, tokio::join!(swept, told))
-            }
+        let (swept, told) = match tokio::time::timeout(patience, &mut told).await {
+            Ok(told) => (swept.await, told),
+            Err(_) => tokio::join!(swept, told),
         };
-        if cut_short && seen.container_client {
-            return Err(self.runs_on());
-        }
         match (swept, told) {
             (_, Ok(())) => Ok(()),
             (Ok(true), Err(why)) if !cgroups.is_empty() && !seen.outlives_processes => {
@@ -192,13 +192,22 @@ impl Drive for Unit {
                 own.0 == ActiveState::Activating && systemd.is_between_restarts(&self.name).await?;
             let own_stop = systemd.has_own_stop(&self.name).await?;
             let client = own_stop && is_container_client(&systemd.command(&self.name).await?);
-            Ok((own, parts, states, mounted, (restarts, own_stop, client)))
+            let is_detached = own_stop && systemd.remains_after_exit(&self.name).await?;
+            let is_unfinished = own.0 == ActiveState::Failed
+                && (client || self.outside_work.exists())
+                && outside_work::is_stop_unfinished(&systemd, &self.name).await?;
+            Ok((own, parts, states, mounted, (restarts, own_stop, client, is_detached, is_unfinished)))
         };
-        let ((state, cgroup), parts, states, mounted, (restarts, own_stop, container_client)) =
-            match self.on_bus(STATUS_TIMEOUT, work).await {
-                Ok(found) => found,
-                Err(why) => return Observed::Unknown { why },
-            };
+        let (
+            (state, cgroup),
+            parts,
+            states,
+            mounted,
+            (restarts, own_stop, container_client, is_detached, is_unfinished),
+        ) = match self.on_bus(STATUS_TIMEOUT, work).await {
+            Ok(found) => found,
+            Err(why) => return Observed::Unknown { why },
+        };
         let mut cgroups = Vec::new();
         let mut look = |unit: &str, state: &ActiveState, cgroup: &str| {
             let cgroup = mount()
@@ -212,6 +221,9 @@ impl Drive for Unit {
         let parts_read = states.iter().map(|(part, (state, cgroup))| look(part, state, cgroup).0).collect();
         let outlives_processes =
             parts.as_ref().is_some_and(Vec::is_empty) && state == ActiveState::Active && !populated;
+        if state == ActiveState::Active {
+            self.note_outside_work(container_client || (is_detached && !populated && states.is_empty()));
+        }
         let found = LastLook {
             cgroups,
             parts: parts.unwrap_or_default(),
@@ -225,10 +237,11 @@ impl Drive for Unit {
             return Observed::Left { what: "systemd is about to restart the unit".to_owned() };
         }
         let read = with_parts(own, state == ActiveState::Active, parts_read);
-        if read == Observed::Running {
-            drop(Private.remove(&self.cut_short));
-        } else if read == Observed::Stopped && self.cut_short.exists() {
-            return Observed::Unknown { why: self.runs_on() };
+        if read == Observed::Stopped {
+            if is_unfinished {
+                return Observed::Left { what: self.unfinished_stop() };
+            }
+            self.note_outside_work(false);
         }
         if read == Observed::Stopped && !mounted.is_empty() {
             return Observed::Left { what: format!("{} is still mounted", mounted.join(", ")) };
@@ -285,14 +298,14 @@ impl Unit {
         start_timeout: Option<Duration>,
         stop_timeout: Option<Duration>,
     ) -> Self {
-        let cut_short = host.options.run_dir.join(format!("cut-short-{name}"));
+        let outside_work = host.options.run_dir.join(format!("outside-work-{name}"));
         Self {
             host,
             name: name.to_owned(),
             start_timeout,
             stop_timeout,
             last_look: Mutex::default(),
-            cut_short,
+            outside_work,
         }
     }
 
@@ -312,6 +325,12 @@ impl Unit {
                 job = ended;
             }
         }
+        if self.works_outside() {
+            let ended = outside_work::finish_stop(systemd, &self.name).await?;
+            if ended != JobResult::Done {
+                return Ok(ended);
+            }
+        }
         for mount in systemd.own_mounts(&self.name).await? {
             let ended = unmount(systemd, &mount).await?;
             if ended != JobResult::Done {
@@ -321,8 +340,42 @@ impl Unit {
         Ok(job)
     }
 
-    fn runs_on(&self) -> String {
-        format!("the ExecStop of {} was interrupted, so the unit's container may still be running", self.name)
+    /// Whether only the unit's stop commands can end its work.
+    fn works_outside(&self) -> bool {
+        let seen = self.last_look.lock().unwrap_or_else(PoisonError::into_inner);
+        seen.container_client || (seen.outlives_processes && seen.own_stop) || self.outside_work.exists()
+    }
+
+    fn note_outside_work(&self, works_outside: bool) {
+        if self.outside_work.exists() == works_outside {
+            return;
+        }
+        let noted = if works_outside {
+            std::fs::write(&self.outside_work, "")
+        } else {
+            Private.remove(&self.outside_work)
+        };
+        if let Err(error) = noted {
+            tracing::warn!(%error, file = %self.outside_work.display(), "cannot record whether a unit works outside its processes");
+        }
+    }
+
+    /// SAFE-1: the stop commands go on after this has failed, and the next kill or look takes their result.
+    async fn stop_outside_work(&self) -> Result<(), String> {
+        let work = async { self.stop_all(&self.host.systemd().await?).await };
+        match tokio::time::timeout(OUTSIDE_STOP, self.on_bus(None, work)).await {
+            Ok(Ok(JobResult::Failed)) => Err(self.unfinished_stop()),
+            Ok(job) => done("stop", &self.name, &job?),
+            Err(_) => Err(format!("{} is still stopping, and only its ExecStop can end its work", self.name)),
+        }
+    }
+
+    fn unfinished_stop(&self) -> String {
+        let (unit, repetition) = (&self.name, outside_work::repetition_of(&self.name));
+        format!(
+            "the ExecStop of {unit} has not succeeded, so its containers or other work may still be running \
+             (see `journalctl -u {unit} -u {repetition}`; if you have ended that work by hand, run `systemctl reset-failed {unit}`)"
+        )
     }
 
     /// Without a `limit`, only systemd ends the work.
