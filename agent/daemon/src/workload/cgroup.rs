@@ -185,16 +185,25 @@ pub(super) async fn kill_marked(mark: &str, limit: Duration) -> io::Result<bool>
 }
 
 fn signal_marked(mark: &str) -> io::Result<usize> {
-    let mut met = 0;
+    let processes = marked_processes(mark)?;
+    for pid in &processes {
+        // An error means that the process is already gone.
+        let _ = kill(*pid, Signal::SIGKILL);
+    }
+    Ok(processes.len())
+}
+
+/// The processes whose environment contains `mark`.
+pub(super) fn marked_processes(mark: &str) -> io::Result<Vec<Pid>> {
+    let mut marked = Vec::new();
     for pid in host::processes()? {
         // A process that ends while it is looked at has no environment to read; nor has a zombie.
         let Ok(environment) = fs::read(format!("/proc/{pid}/environ")) else { continue };
         if environment.split(|byte| *byte == 0).any(|variable| variable == mark.as_bytes()) {
-            met += 1;
-            let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
+            marked.push(Pid::from_raw(pid));
         }
     }
-    Ok(met)
+    Ok(marked)
 }
 
 #[cfg(test)]

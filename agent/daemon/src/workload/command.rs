@@ -2,6 +2,8 @@
 //! part are in a transient unit, otherwise in a cgroup or session of their own. So they outlive the agent, and the agent can kill all of
 //! them.
 
+mod containment;
+
 use std::fs::File;
 use std::path::PathBuf;
 use std::pin::pin;
@@ -12,14 +14,17 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use palisade_core::config::part;
 use palisade_os::destroy::{Owner as _, Private};
+use tokio::sync::Mutex;
+use tokio::task::JoinHandle;
 
-use super::cgroup::{Cgroup, kill_marked, mount};
+use super::cgroup::{Cgroup, kill_marked, marked_processes, mount};
 use super::driver::{Connect, Drive, Driver, Host, Limits, Of, ProcessPlace, SWEEP, StartError, done};
 use super::helper_program::{HelperProgram, NOT_RUN, NoResult};
 use super::process::{Ended, Output, Program, RunError, Variable, run};
 use super::{Autostart, Observed};
 use crate::bus::{ActiveState, JobResult, Transient};
 use crate::identity;
+use containment::Containment;
 
 /// The exit statuses and environment variables of a kind of program. After any other exit status the state is unknown.
 pub(super) struct Conventions {
@@ -34,6 +39,13 @@ pub(super) struct Conventions {
     pub(super) started: Option<(&'static str, &'static str)>,
     /// The variable with the time-out of the program, in ms.
     pub(super) time_out: Option<&'static str>,
+}
+
+impl Conventions {
+    /// Whether this is how an init script says that its service is dead, and has left its pid file or lock file behind.
+    fn reports_dead(&self, status: i32) -> bool {
+        self.failed.is_none() && matches!(status, 1 | 2)
+    }
 }
 
 /// The exit statuses of the Linux Standard Base.
@@ -67,6 +79,9 @@ pub(super) struct Command {
     looks: HelperProgram,
     /// How often in a row the status program has exceeded its time-out.
     late: AtomicU32,
+    containment: Containment,
+    /// A stop program that needs more time than a kill has. The next kill waits for it, instead of interrupting it again.
+    slow_stop: Mutex<Option<JoinHandle<()>>>,
 }
 
 impl Connect for part::Command {
@@ -84,6 +99,7 @@ impl Drive for Command {
         if self.conventions.started.is_some() {
             std::fs::write(self.mark(), "").map_err(|error| format!("{}: {error}", self.mark().display()))?;
         }
+        self.containment.note_start();
         if let ProcessPlace::Units = self.host.place {
             return self.start_unit(start, stop).await;
         }
@@ -143,12 +159,26 @@ impl Drive for Command {
         if let ProcessPlace::Units = self.host.place {
             self.cancel_start().await;
         }
-        match self.look(LAST_WORD).await {
+        self.await_slow_stop(LAST_WORD).await?;
+        let said = self.ask(LAST_WORD).await;
+        let is_dead = said.as_ref().is_ok_and(|status| self.conventions.reports_dead(*status));
+        if is_dead && self.containment.is_start_unconfirmed() {
+            // The service may have died right after it wrote its pid file, or may run elsewhere with a broken status program.
+            self.run_stop(LAST_WORD).await?;
+            self.containment.note_cleaned_up();
+            return Ok(());
+        }
+        match self.read(said) {
             Observed::Unknown { .. } | Observed::Missing { .. } => return Ok(()),
             Observed::Stopped => {}
             // The processes belong to another program, for example to a container service. So only the stop program can end them.
             Observed::Running | Observed::Paused | Observed::Left { .. } | Observed::Partly { .. } => {
-                self.run_stop(LAST_WORD).await?;
+                let begun = Instant::now();
+                let stopped = self.run_stop(LAST_WORD).await;
+                if stopped.is_err() && begun.elapsed() >= LAST_WORD {
+                    self.begin_slow_stop().await;
+                }
+                stopped?;
             }
         }
         self.has_ended();
@@ -156,8 +186,18 @@ impl Drive for Command {
     }
 
     async fn status(&self) -> Observed {
+        // The rest of a stop program must not hit the next start.
+        if let Err(why) = self.await_slow_stop(Duration::ZERO).await {
+            return Observed::Unknown { why };
+        }
         let (limit, begun) = (self.limits().look, Instant::now());
         let said = self.ask(limit).await;
+        if said.as_ref().is_ok_and(|status| self.conventions.running.contains(status))
+            && !self.uses_container_client()
+        {
+            // Processes that cannot be read cannot be verified later either.
+            self.containment.note_running(self.has_processes().unwrap_or(false));
+        }
         let is_late = matches!(said, Err(NoResult::Failed(_))) && begun.elapsed() >= limit;
         let late = if is_late { self.late.fetch_add(1, Ordering::Relaxed) + 1 } else { 0 };
         self.late.store(late, Ordering::Relaxed);
@@ -180,7 +220,7 @@ impl Drive for Command {
 
     async fn may_be_killed_early(&self) -> bool {
         let has_processes = self.cgroup().is_some_and(|cgroup| cgroup.populated().unwrap_or(false));
-        has_processes && !self.argv.iter().any(|argv| super::unit::is_container_client(argv))
+        has_processes && !self.uses_container_client()
     }
 
     async fn watch(&self, ended: &(dyn Fn() + Sync)) {
@@ -228,6 +268,9 @@ impl Command {
             false,
         );
         let own_limits = OnceLock::new();
+        let [start, ..] = &argv;
+        let containment =
+            Containment::new(host.options.run_dir.join(format!("workload-{tag}.contained")), start);
         Self {
             host,
             tag,
@@ -239,6 +282,8 @@ impl Command {
             conventions,
             looks,
             late: AtomicU32::new(0),
+            containment,
+            slow_stop: Mutex::new(None),
         }
     }
 
@@ -308,16 +353,67 @@ impl Command {
         zero(stop, &run(program).await.map_err(|error| error.to_string())?)
     }
 
+    /// Runs the stop program in the background, with its full time-out.
+    async fn begin_slow_stop(&self) {
+        let unit = format!("palisade-workload-{}-stop.service", self.tag);
+        let description = format!("Stop program of Palisade workload {}", self.name);
+        let program = HelperProgram::new(self.host.clone(), unit, description, false);
+        let [_, stop, _] = self.argv.clone();
+        let timeout = self.limits().stop;
+        let environment = self.environment_for(timeout);
+        // The status program says afterwards whether the part has stopped.
+        let task = tokio::spawn(async move { drop(program.run(&stop, &environment, timeout).await) });
+        *self.slow_stop.lock().await = Some(task);
+    }
+
+    async fn await_slow_stop(&self, limit: Duration) -> Result<(), String> {
+        let mut slow_stop = self.slow_stop.lock().await;
+        if let Some(task) = slow_stop.as_mut()
+            && tokio::time::timeout(limit, task).await.is_err()
+        {
+            return Err(format!("the stop program of {} is still running", self.name));
+        }
+        *slow_stop = None;
+        Ok(())
+    }
+
+    fn uses_container_client(&self) -> bool {
+        self.argv.iter().any(|argv| super::unit::is_container_client(argv))
+    }
+
+    /// The variable by which the part's processes are found where there is no cgroup, with its value.
+    fn process_mark(&self) -> String {
+        let mark = self.environment.iter().find(|(name, _)| name == MARK);
+        mark.map(|(name, value)| format!("{name}={value}")).unwrap_or_default()
+    }
+
+    /// Whether a process that the start program has left is still there.
+    fn has_processes(&self) -> std::io::Result<bool> {
+        match self.cgroup() {
+            Some(cgroup) => cgroup.populated(),
+            None => Ok(!marked_processes(&self.process_mark())?.is_empty()),
+        }
+    }
+
+    /// SAFE-1: the status alone never proves a stop.
+    fn read_dead(&self, status: i32) -> Observed {
+        let doubt = match self.has_processes() {
+            Ok(true) => "processes of the workload still exist".to_owned(),
+            Ok(false) if self.containment.is_contained() => return Observed::Stopped,
+            Ok(false) => "the agent cannot verify that the workload's processes are gone, because it has not seen them in the workload's cgroup. If the service is dead, remove its pid file".to_owned(),
+            Err(error) => format!("the workload's processes cannot be read: {error}"),
+        };
+        Observed::Unknown {
+            why: format!("the status program of {} ended with exit status {status}, and {doubt}", self.name),
+        }
+    }
+
     /// Kills all processes that a start has left, and waits until they are gone.
     pub(super) async fn sweep(&self) -> Result<(), String> {
         let cgroup = self.cgroup();
         let emptied = match &cgroup {
             Some(cgroup) => cgroup.kill(SWEEP).await,
-            None => {
-                let mark = self.environment.iter().find(|(name, _)| name == MARK);
-                let mark = mark.map(|(name, value)| format!("{name}={value}")).unwrap_or_default();
-                kill_marked(&mark, SWEEP).await
-            }
+            None => kill_marked(&self.process_mark(), SWEEP).await,
         };
         match emptied {
             Ok(true) => {
@@ -405,6 +501,7 @@ impl Command {
                 let what = format!("its status program reports a failure (exit status {status})");
                 if self.was_started() { Observed::Partly { what } } else { Observed::Left { what } }
             }
+            Ok(status) if self.conventions.reports_dead(status) => self.read_dead(status),
             Ok(other) => Observed::Unknown {
                 why: format!(
                     "the status program of {} ended with exit status {other}, which is neither 0 (running) nor {} (stopped)",

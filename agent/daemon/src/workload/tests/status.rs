@@ -129,3 +129,68 @@ fn while_a_look_for_a_program_hangs_no_other_one_is_begun() {
         }
     });
 }
+
+/// Like Debian's init scripts, it exits with 1 if the process is gone and the pid file is still there.
+fn init_script() -> String {
+    SERVICE
+        .replace("status) [ -e pid ] &&", "status) [ -e pid ] || exit 3;")
+        .replace("|| exit 3 ;;", "|| exit 1 ;;")
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_dead_service_with_a_pid_file_has_stopped_when_its_processes_are_gone() {
+    for bench in [Bench::in_cgroup(), Bench::in_session()] {
+        run(async {
+            let spec = bench.spec(&init_script());
+            let workload = Parts::new(&spec, &bench.host());
+            for _ in 0..2 {
+                assert_eq!(start(&workload).await, Ok(Observed::Running));
+                assert_eq!(workload.kill().await, Ok(Observed::Stopped));
+                assert_eq!(
+                    Parts::new(&spec, &bench.host()).status().await,
+                    Observed::Stopped,
+                    "for the next agent"
+                );
+            }
+        });
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn safe_1_exit_status_1_proves_nothing_while_processes_may_exist() {
+    let bench = Bench::in_cgroup();
+    let is_unknown = |observed: Observed| matches!(observed, Observed::Unknown { .. });
+    run(async {
+        let workload = Parts::new(&bench.spec(&init_script()), &bench.host());
+        assert_eq!(start(&workload).await, Ok(Observed::Running));
+        fs::write(bench.dir.path().join("pid"), "none").unwrap();
+        assert!(is_unknown(workload.status().await));
+        assert_eq!(workload.kill().await, Ok(Observed::Stopped));
+        // Another program does the work of this service, so its cgroup is always empty.
+        let script = "#!/bin/sh\ncd \"$(dirname \"$0\")\"\ncase $1 in\nstart) touch work ;;\nstatus) [ ! -e broken ] ;;\nesac\n";
+        let workload = Parts::new(&bench.spec(script), &bench.host());
+        assert_eq!(start(&workload).await, Ok(Observed::Running));
+        fs::write(bench.dir.path().join("broken"), "").unwrap();
+        assert!(is_unknown(workload.status().await));
+        assert!(is_unknown(workload.kill().await.unwrap()));
+    });
+}
+
+/// The start hands the work to another program, and the status program never works.
+#[test]
+#[ignore = "needs root"]
+fn safe_1_a_start_that_only_ever_reads_as_dead_is_ended_by_its_stop_program() {
+    let script = "#!/bin/sh\ncd \"$(dirname \"$0\")\"\ncase $1 in\nstart) touch work ;;\nstop) [ -e go ] && rm work ;;\n\
+                  status) exit 1 ;;\nesac\n";
+    let bench = Bench::in_cgroup();
+    run(async {
+        let workload = Parts::new(&bench.spec(script), &bench.host());
+        assert!(matches!(start(&workload).await, Ok(Observed::Unknown { .. })));
+        assert!(workload.kill().await.is_err());
+        fs::write(bench.dir.path().join("go"), "").unwrap();
+        assert_eq!(workload.kill().await, Ok(Observed::Stopped));
+        assert!(!bench.dir.path().join("work").exists());
+    });
+}

@@ -165,3 +165,20 @@ fn an_emptied_cgroup_is_removed_and_one_that_is_gone_counts_as_empty() {
         assert!(!parent.0.join("w").exists());
     });
 }
+
+/// Another program does the work of this service, and its stop takes longer than a kill may.
+#[test]
+#[ignore = "needs root"]
+fn a_stop_program_that_is_too_slow_for_a_kill_gets_its_full_time_afterwards() {
+    let script = "#!/bin/sh\ncd \"$(dirname \"$0\")\"\ncase $1 in\nstart) touch work ;;\nstop) sleep 3; rm work ;;\n\
+                  status) [ -e work ] || exit 3 ;;\nesac\n";
+    let bench = Bench::in_cgroup();
+    run(async {
+        let workload = Parts::new(&bench.spec(script), &bench.host());
+        assert_eq!(start(&workload).await, Ok(Observed::Running));
+        assert!(workload.kill().await.is_err());
+        let ended = async { while workload.kill().await != Ok(Observed::Stopped) {} };
+        tokio::time::timeout(LONG, ended).await.expect("each kill interrupts the stop program");
+        assert!(!bench.dir.path().join("work").exists());
+    });
+}

@@ -1,0 +1,76 @@
+//! Remembers whether the end of a `command` part's processes is the end of the part.
+//!
+//! An init script reports a dead service with exit status 1 or 2, but a broken script exits with these, too. So such a status proves a
+//! stop only if the part's processes are gone (SAFE-1). That says nothing about a part that hands its work to another program, such as a
+//! container engine. A part is therefore *contained* only once it was seen to run with processes of its own, or its stop program has
+//! cleaned up after a start that never read as running.
+
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use palisade_os::destroy::{Owner as _, Private};
+use palisade_os::file::{self, Access, Survives};
+
+pub(super) struct Containment {
+    /// Exists while the part is contained. It is a file, because the part outlives the agent.
+    path: PathBuf,
+    /// The content of the file. It identifies the part, because a later configuration may give the file's name to another part.
+    start_command: String,
+    had_processes: AtomicBool,
+    is_start_unconfirmed: AtomicBool,
+}
+
+impl Containment {
+    pub(super) fn new(path: PathBuf, start: &[String]) -> Self {
+        Self {
+            path,
+            start_command: start.join("\0"),
+            had_processes: AtomicBool::new(false),
+            is_start_unconfirmed: AtomicBool::new(false),
+        }
+    }
+
+    /// A file that cannot be read proves nothing.
+    pub(super) fn is_contained(&self) -> bool {
+        std::fs::read_to_string(&self.path).is_ok_and(|content| content == self.start_command)
+    }
+
+    /// Whether the agent has started the part, and has neither seen it run nor stopped it since.
+    pub(super) fn is_start_unconfirmed(&self) -> bool {
+        self.is_start_unconfirmed.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn note_start(&self) {
+        self.had_processes.store(false, Ordering::Relaxed);
+        self.is_start_unconfirmed.store(true, Ordering::Relaxed);
+        self.store(false);
+    }
+
+    /// Takes a look at which the status program has reported the part as running.
+    pub(super) fn note_running(&self, has_processes: bool) {
+        self.is_start_unconfirmed.store(false, Ordering::Relaxed);
+        // Right after the end of the processes, a status program may still find a zombie. So one such look does not count.
+        let had_processes = self.had_processes.swap(has_processes, Ordering::Relaxed);
+        self.store(has_processes || had_processes);
+    }
+
+    /// The stop program has succeeded after an unconfirmed start.
+    pub(super) fn note_cleaned_up(&self) {
+        self.is_start_unconfirmed.store(false, Ordering::Relaxed);
+        self.store(true);
+    }
+
+    fn store(&self, is_contained: bool) {
+        if is_contained == self.is_contained() {
+            return;
+        }
+        let stored = if is_contained {
+            file::replace(&self.path, self.start_command.as_bytes(), Access::Private, Survives::Crash)
+        } else {
+            Private.remove(&self.path)
+        };
+        if let Err(error) = stored {
+            tracing::warn!(path = %self.path.display(), %error, "cannot record where the processes of a workload are");
+        }
+    }
+}
