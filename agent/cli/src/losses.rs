@@ -61,12 +61,9 @@ pub(crate) fn of(text: &str, arrived: impl Fn(&Path) -> Option<String>) -> Losse
         Vec::new()
     });
     for reading in readings {
-        here.extend(
-            reading
-                .unfit
-                .iter()
-                .map(|why| format!("this host will not be armed, and takes over no workloads: {why}")),
-        );
+        here.extend(reading.unfit.iter().map(|why| {
+            format!("this host will not be armed for one workload, and will not start it: {why}")
+        }));
         let known = status
             .workload_named(&reading.workload)
             .and_then(|one| one.lacks.as_ref().or(one.doubt.as_ref()));

@@ -95,7 +95,7 @@ pub struct Status {
     pub memory_for_guests: Option<u64>,
     /// Each fence path as this host last proved it.
     pub fence_paths: Vec<FencePathStatus>,
-    /// Why this host is not armed; empty when it is.
+    /// One reason for each workload that this host refuses because it may start there without the agent.
     pub not_armed: Vec<String>,
     /// The journal.
     pub journal: JournalStatus,

@@ -14,7 +14,7 @@ use crate::record::{self, AlarmCode, Event, Subject};
 use crate::status::AlarmStatus;
 
 /// The most alarms at once: two of each kind for each host. Further ones are dropped; those that stand say enough. SAFE-1: the
-/// alarms by which the engine decides are never dropped. There is at most one of them for each workload and each host.
+/// alarms by which the engine decides are never dropped. There are at most two of them for each workload, and one for each host.
 const MAX_ALARMS: usize = 256;
 
 /// The alarms about a host, or about its fence devices, that the loss of its site causes.
@@ -115,7 +115,7 @@ impl Alarms {
     pub(crate) fn raise_for(&mut self, actions: &mut VecDeque<Action>, key: impl Into<Key>, what: String) {
         let key = key.into();
         let full = self.raised.len() >= MAX_ALARMS
-            && !matches!(key.1, AlarmCode::StateUnknown | AlarmCode::HostStaysOff);
+            && !matches!(key.1, AlarmCode::StateUnknown | AlarmCode::HostStaysOff | AlarmCode::HostNotArmed);
         match self.raised.get_mut(&key) {
             Some(raised) => *raised = what,
             None if full => {}
@@ -266,6 +266,11 @@ impl Alarms {
 
     pub(crate) fn stands(&self, key: impl Into<Key>) -> bool {
         self.raised.contains_key(&key.into())
+    }
+
+    /// The sentence of an alarm that stands.
+    pub(crate) fn text(&self, key: impl Into<Key>) -> Option<&String> {
+        self.raised.get(&key.into())
     }
 
     pub(crate) fn any(&self) -> bool {

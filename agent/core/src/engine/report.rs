@@ -256,7 +256,7 @@ impl Engine {
                 .filter_map(|id| Some(self.cluster.workload(id)?.name.clone()))
                 .collect(),
             fence_paths: unreached.collect(),
-            not_armed: self.health.unfit().to_vec(),
+            not_armed: self.autostart_reasons(),
             journal: JournalStatus {
                 ok: self.health.journal_failing().is_none(),
                 error: self.health.journal_failing().cloned(),

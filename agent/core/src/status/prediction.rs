@@ -265,7 +265,7 @@ pub enum StartRefusal {
     Leaving,
     /// An operator moves the workload away from the host.
     Moving,
-    /// The host is not armed.
+    /// The workload may start on the host without the agent.
     NotArmed,
     /// The host cannot write its journal.
     Journal,

@@ -13,6 +13,7 @@ mod admin_orders;
 mod adoption;
 mod alarms;
 mod answering;
+mod autostart;
 mod budget;
 mod cluster;
 mod cold;

@@ -179,7 +179,7 @@ pub(super) fn prometheus(Judged { verdict: whole, status }: &Judged, health: &He
     text.gauge("fence_path_failed", "Whether the last check of a fence device failed.", failed);
     text.gauge(
         "not_armed",
-        "Number of reasons why this host does not take part in the cluster.",
+        "Number of workloads that this host refuses because they would start without the agent.",
         [("", status.not_armed.len())],
     );
     text.gauge("journal_ok", "Whether the audit log can be written.", [("", u8::from(status.journal.ok))]);

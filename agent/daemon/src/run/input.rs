@@ -128,7 +128,6 @@ impl Agent {
                     Report::Workload(id, report) => Engine::Workload(id, report).into(),
                     Report::Copy(id, report) => Engine::Copy(id, report).into(),
                     Report::GuestMemory(bytes) => Engine::GuestMemory(bytes).into(),
-                    Report::Unfit(reasons) => Engine::Unfit(reasons).into(),
                     Report::LastWell(id, time) => Input::LastWell(id, time),
                     Report::Doubts(id, doubts) => Input::Doubts(id, doubts),
                     Report::Absent(alarms) => Input::Absent(alarms),

@@ -1,15 +1,16 @@
-//! SAFE-9: whether this host would start a workload by itself, for example at boot. Such a host is not armed, because the workload could
-//! then run on two hosts at the same time.
+//! SAFE-9: whether this host would start a workload by itself, for example at boot. The host then refuses that workload, which could
+//! otherwise run on two hosts at the same time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use palisade_core::action::WorkloadReport;
 use palisade_core::config::Cluster;
 use palisade_proto::{HostId, WorkloadId};
 
-use super::driver::Host;
+use super::driver::{Host, ProcessPlace};
 use super::parts::Parts;
-use super::{CanStart, Options, Report, Spec};
+use super::{CanStart, Options, Report, STATUS_TIMEOUT, Spec};
 
 /// Whether the host starts a workload by itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,10 +39,10 @@ pub enum Autostart {
     },
 }
 
-/// A workload or its host cannot be used as configured.
+/// A workload cannot be used on this host as configured.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Obstacle {
-    /// The host must not be armed, for this reason.
+    /// The host must not start the workload, for this reason.
     Unfit(String),
     /// An alarm: the workload may run on this host, but is not installed there.
     Absent(String),
@@ -72,7 +73,8 @@ pub(super) struct AutostartSettings {
     known: BTreeMap<WorkloadId, Option<Obstacle>>,
     /// The workloads whose settings were to be read while another task was under way with them.
     postponed: BTreeSet<WorkloadId>,
-    reported_unfit: Option<Vec<String>>,
+    /// The workloads that may start by themselves, with the reason that the engine has.
+    reported_unfit: BTreeMap<WorkloadId, String>,
     reported_absent: Vec<String>,
 }
 
@@ -80,6 +82,12 @@ impl AutostartSettings {
     /// Drops the workloads that are no longer configured. Of the others, the earlier settings count until they are read again.
     pub(super) fn reload(&mut self, cluster: &Cluster) {
         self.known.retain(|id, _| cluster.workload(*id).is_some());
+        self.reported_unfit.retain(|id, _| cluster.workload(*id).is_some());
+    }
+
+    /// Whether the host may start this workload by itself. A setting that has not been read yet counts, too.
+    pub(super) fn may_start(&self, id: WorkloadId) -> bool {
+        self.reported_unfit.contains_key(&id) || !self.known.contains_key(&id)
     }
 
     /// The question was interrupted, so it must be asked again.
@@ -107,7 +115,7 @@ impl AutostartSettings {
         cluster.workloads.iter().all(|workload| self.known.contains_key(&workload.id))
     }
 
-    /// Takes the setting of one workload. Once all settings are known, reports what has changed.
+    /// Takes the setting of one workload, and reports what has changed.
     pub(super) fn take(
         &mut self,
         cluster: &Cluster,
@@ -117,33 +125,43 @@ impl AutostartSettings {
     ) -> Vec<Report> {
         self.postponed.remove(&id);
         let Some(workload) = cluster.workload(id) else { return Vec::new() };
-        self.known.insert(id, obstacle(&workload.name, workload.hosts.contains(&me), found));
+        let obstacle = obstacle(&workload.name, workload.hosts.contains(&me), found);
+        let reason = match &obstacle {
+            Some(Obstacle::Unfit(reason)) => Some(reason.clone()),
+            Some(Obstacle::Absent(_)) | None => None,
+        };
+        self.known.insert(id, obstacle);
         let mut reports = Vec::new();
-        if self.are_known(cluster) {
-            let (unfit, absent) = sorted(self.known.values().flatten().cloned());
-            if self.reported_absent != absent {
-                reports.push(Report::Absent(absent.clone()));
-                self.reported_absent = absent;
-            }
-            if self.reported_unfit.as_ref() != Some(&unfit) {
-                reports.push(Report::Unfit(unfit.clone()));
-                self.reported_unfit = Some(unfit);
-            }
+        if self.reported_unfit.get(&id) != reason.as_ref() {
+            self.reported_unfit.remove(&id);
+            self.reported_unfit.extend(reason.clone().map(|reason| (id, reason)));
+            reports.push(Report::Workload(id, WorkloadReport::Autostart(reason)));
+        }
+        let absent = self.absent();
+        if self.are_known(cluster) && self.reported_absent != absent {
+            reports.push(Report::Absent(absent.clone()));
+            self.reported_absent = absent;
         }
         reports
     }
+
+    /// The alarms about workloads that are not installed.
+    fn absent(&self) -> Vec<String> {
+        let alarm = |obstacle: &Obstacle| match obstacle {
+            Obstacle::Absent(alarm) => Some(alarm.clone()),
+            Obstacle::Unfit(_) => None,
+        };
+        self.known.values().flatten().filter_map(alarm).collect()
+    }
 }
 
-/// The reasons why the host must not be armed, and the alarms about workloads that are not installed.
-fn sorted(obstacles: impl Iterator<Item = Obstacle>) -> (Vec<String>, Vec<String>) {
-    let (mut unfit, mut absent) = (Vec::new(), Vec::new());
-    for obstacle in obstacles {
-        match obstacle {
-            Obstacle::Unfit(why) => unfit.push(why),
-            Obstacle::Absent(why) => absent.push(why),
-        }
+/// Whether the boot may still start workloads. A systemd that does not answer may be booting.
+pub(super) async fn may_be_booting(host: &Host) -> bool {
+    if !matches!(host.place, ProcessPlace::Units) {
+        return false;
     }
-    (unfit, absent)
+    let work = async { host.systemd().await?.is_booting().await };
+    host.on_bus(STATUS_TIMEOUT, work).await.unwrap_or(true)
 }
 
 /// What the agent of a host reads about one workload.
@@ -151,7 +169,7 @@ fn sorted(obstacles: impl Iterator<Item = Obstacle>) -> (Vec<String>, Vec<String
 pub struct Reading {
     /// Its name.
     pub workload: String,
-    /// Why the host must not be armed because of it (SAFE-9).
+    /// Why the host must not start it (SAFE-9).
     pub unfit: Option<String>,
     /// Whether a unit, a program or a container of it does not exist, although no part mounts a file system before it.
     pub is_absent: bool,

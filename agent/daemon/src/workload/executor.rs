@@ -19,7 +19,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, MissedTickBehavior, interval, interval_at};
 
-use super::autostart::AutostartSettings;
+use super::autostart::{AutostartSettings, may_be_booting};
 use super::can_start::{Answers, CanStart};
 use super::driver::{Host, Stops};
 use super::packages::Packages;
@@ -45,6 +45,8 @@ const LOOK_SOON: Duration = Duration::from_secs(2);
 const EARLY: Duration = Duration::from_secs(20);
 /// How often the executor reads whether workloads would start by themselves (L2).
 const AUTOSTART: Duration = Duration::from_secs(30);
+/// For how long after the start of the agent the first look at a workload with an autostart waits for the end of the boot.
+const BOOT_MAX: Duration = Duration::from_secs(30);
 /// Looks at the same time. Each may start a process, and 256 processes at once would slow down the host.
 const LOOKS_AT_ONCE: usize = 8;
 /// A reading of what is in doubt delays a start by no more than this.
@@ -157,6 +159,8 @@ struct Entry {
     waiting: Option<WorkloadAction>,
     /// Why a start failed that may have left something running. It is killed until it reads as stopped, and only then has the start failed.
     leftover: Option<String>,
+    /// Whether the last stop or kill has failed, and the workload has not read as stopped since.
+    is_stop_unconfirmed: bool,
     /// Whether the state of the workload was read since the agent has started or has taken this configuration.
     was_read: bool,
     /// Until when it is known to have been well, since the last order.
@@ -180,6 +184,7 @@ impl Entry {
             interrupted: None,
             waiting: None,
             leftover: None,
+            is_stop_unconfirmed: false,
             was_read: false,
             last_well: None,
             hangs: None,
@@ -204,6 +209,8 @@ struct Ended {
     outcome: Outcome,
     /// The reading right before a start. Only a doubt that has lasted until then is disproved by it.
     before_start: Option<CanStart>,
+    /// Whether the boot could still start the workload after this look.
+    is_before_autostart: bool,
 }
 
 struct Executor {
@@ -226,6 +233,8 @@ struct Executor {
     looks: Arc<Semaphore>,
     /// Tasks that were begun.
     tasks: u64,
+    /// When the agent was started.
+    started: Instant,
     /// When the agent or a workload was last started.
     last_start: Instant,
     ended: mpsc::Sender<Ended>,
@@ -255,6 +264,7 @@ impl Executor {
             packages: Packages::default(),
             looks: Arc::new(Semaphore::new(LOOKS_AT_ONCE)),
             tasks: 0,
+            started: Instant::now(),
             last_start: Instant::now(),
             ended,
             reports,
@@ -425,6 +435,9 @@ impl Executor {
         let (ended, reports) = (self.ended.clone(), self.reports.clone());
         let tests_doubt = task == Task::Order(WorkloadAction::Start)
             && cluster.workload(id).is_some_and(|workload| self.answers.is_tested_by_start(workload));
+        let awaits_boot =
+            is_look && !entry.was_read && self.autostart.may_start(id) && self.started.elapsed() < BOOT_MAX;
+        let host = self.host.clone();
         let handle = tokio::spawn(async move {
             if let Some(interrupted) = interrupted {
                 // A start that was interrupted must not start a process after the kill has ended all processes.
@@ -435,11 +448,12 @@ impl Executor {
                 let reading = tokio::time::timeout(READING_BEFORE_START, parts.autostart()).await;
                 before_start = Some(reading.map_or(CanStart::Yes, |(_, can_start)| can_start));
             }
+            let is_before_autostart = awaits_boot && may_be_booting(&host).await;
             // Only operators read this, so nothing waits until there is room for it.
             let tell = |report| drop(reports.try_send(Report::Workload(id, report)));
             let outcome = carry_out((id, task, hangs), &parts, &cluster, &looks, &tell, awaits).await;
             // The executor is gone only when the agent ends.
-            drop(ended.send(Ended { id, number, outcome, before_start }).await);
+            drop(ended.send(Ended { id, number, outcome, before_start, is_before_autostart }).await);
         });
         entry.task = Some(Running { number, task, stops, handle });
     }
@@ -447,10 +461,12 @@ impl Executor {
     /// Whether the state of a workload is likely to change soon, or is not known yet.
     fn expects_changes(&self) -> bool {
         self.last_start.elapsed() < EARLY
-            || self
-                .entries
-                .values()
-                .any(|entry| entry.leftover.is_some() || !entry.was_read || entry.parts.added_due().is_some())
+            || self.entries.values().any(|entry| {
+                entry.leftover.is_some()
+                    || entry.is_stop_unconfirmed
+                    || !entry.was_read
+                    || entry.parts.added_due().is_some()
+            })
     }
 
     /// Looks at each workload that may run here. On hosts where a workload may not run, one look has to show that it does not. But a
@@ -479,10 +495,13 @@ impl Executor {
             Some([part]) => matches!(&part.kind, PartKind::Libvirt(guest) if has_arrived(&guest.domain)),
             Some(_) | None => false,
         };
-        let here = self
-            .entries
-            .iter()
-            .filter(|(id, entry)| may_run_here(id) || !entry.was_read || entry.was_found || is_visited(id));
+        let here = self.entries.iter().filter(|(id, entry)| {
+            may_run_here(id)
+                || !entry.was_read
+                || entry.is_stop_unconfirmed
+                || entry.was_found
+                || is_visited(id)
+        });
         let here = here.filter(|(id, _)| !is_spared(self, **id));
         let here: Vec<_> = here.map(|(id, entry)| (*id, entry.leftover.is_some())).collect();
         for (id, has_leftover) in here {

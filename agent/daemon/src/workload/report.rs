@@ -21,8 +21,6 @@ pub(crate) enum Report {
     GuestMemory(u64),
     /// Why a start of a workload may fail on this host, for the status.
     Doubts(WorkloadId, Doubts),
-    /// Why this host must not be armed (SAFE-9), for the engine.
-    Unfit(Vec<String>),
     /// Alarms about workloads that may run on this host and are not installed.
     Absent(Vec<String>),
 }

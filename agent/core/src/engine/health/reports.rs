@@ -51,7 +51,7 @@ impl Engine {
         self.settle();
     }
 
-    /// Why this host must not be armed; empty: it may be (SAFE-9: "an enabled unit or an autostart flag refuses to arm").
+    /// Replays the input by which earlier releases kept a whole host out of the cluster for the autostart of one workload.
     pub fn handle_unfit(&mut self, reasons: Vec<String>, now: Time) {
         self.begin(now);
         if reasons != self.health.unfit {

@@ -142,7 +142,9 @@ impl Engine {
             && self.cluster.workload(id).is_some_and(|workload| {
                 workload.guests().any(|guest| guest.stays_off || (guest.xml.is_none() && !has_arrived))
             });
-        if !self.is_quorate(self.now) {
+        // SAFE-9: the boot may have started this guest beside the one on another host.
+        let may_be_autostarted = self.may_start_by_itself(id) && !has_arrived && *seen == RunState::Running;
+        if !self.is_quorate(self.now) || may_be_autostarted {
             return false;
         }
         match seen {

@@ -16,7 +16,10 @@ impl Engine {
         let state = self.workloads.here.get(&id).copied();
         if !matches!(
             report,
-            WorkloadReport::Answering(_) | WorkloadReport::Guest(_) | WorkloadReport::Lacks(_)
+            WorkloadReport::Answering(_)
+                | WorkloadReport::Guest(_)
+                | WorkloadReport::Lacks(_)
+                | WorkloadReport::Autostart(_)
         ) {
             self.workloads.starting_parts.remove(&id);
         }
@@ -59,6 +62,7 @@ impl Engine {
                 self.workloads.not_installed.extend(part.map(|part| (id, part)));
                 self.dirty = true;
             }
+            WorkloadReport::Autostart(reason) => self.take_autostart(id, reason),
             WorkloadReport::Guest(report) => self.take_guest_report(id, report),
             WorkloadReport::Starting(part) => {
                 if state == Some(LocalWorkload::Starting) {
@@ -148,7 +152,7 @@ impl Engine {
                 self.workloads.here.insert(id, LocalWorkload::Stopping { kill, failed: true });
                 let (workload, host) = (self.named_workload(id), self.name(self.me.host));
                 let what = format!(
-                    "workload {workload} cannot be killed on {host}: {why}. Reboot {host}, so that another host can start it"
+                    "workload {workload} cannot be killed on {host}: {why}. The agent keeps trying, and the workload starts again as soon as it has stopped. If it does not stop, reboot {host}"
                 );
                 self.alarms.raise_for(&mut self.actions, (id, AlarmCode::WorkloadNotKilled), what);
             } else {
@@ -198,8 +202,8 @@ impl Engine {
                 self.tell(id, WorkloadState::Stopping, why.to_string(), Some(why));
                 self.kill(id);
             }
-            // "A running workload found by a new agent process is busy from the start."
-            (None, RunState::Running | RunState::Paused) if self.is_admitted() && first_look => {
+            // "A running workload found by a new agent process is busy from the start." SAFE-9: not one that the boot may have started.
+            (None, RunState::Running | RunState::Paused) if self.is_admitted() && first_look && !self.may_start_by_itself(id) => {
                 self.workloads.here.insert(id, LocalWorkload::Running);
                 self.dirty = true;
                 let why = WorkloadReason::Found;

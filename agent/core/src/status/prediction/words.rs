@@ -413,7 +413,7 @@ impl StartRefusal {
         match self {
             Self::Leaving => "is leaving the cluster",
             Self::Moving => "has just moved it away",
-            Self::NotArmed => "is not armed",
+            Self::NotArmed => "may start it without the agent, such as at boot",
             Self::Journal => "cannot write its audit log",
             Self::Drained => "is drained",
             Self::Probe => "has a health probe that does not pass",

@@ -3,7 +3,7 @@
 use super::*;
 use crate::testing::{TempDir, run};
 
-/// A host is not kept back for a unit that it lacks. For an enabled unit it is, also where the workload may not run.
+/// A missing unit cannot start. An enabled unit can, also on a host where the workload may not run.
 #[test]
 fn safe_9_what_is_not_installed_does_not_start_by_itself() {
     let absent = Autostart::Absent { what: "pay.service".to_owned() };

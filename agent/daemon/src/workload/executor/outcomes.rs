@@ -12,7 +12,10 @@ use crate::workload::{Observed, TaskError};
 
 impl Executor {
     /// Takes the result of a task, and begins what has waited for its end.
-    pub(super) fn ended(&mut self, Ended { id, number, outcome, before_start }: Ended) -> Vec<Report> {
+    pub(super) fn ended(
+        &mut self,
+        Ended { id, number, outcome, before_start, is_before_autostart }: Ended,
+    ) -> Vec<Report> {
         // No report about a workload that is gone from the configuration, nor about a task that was interrupted just after its end. The
         // task that has interrupted it reports.
         let Some(entry) = self.entries.get_mut(&id) else { return Vec::new() };
@@ -24,6 +27,18 @@ impl Executor {
             entry.condition = Condition::Ordinary;
         }
         let has_stopped = matches!(outcome, Outcome::Stopped(_) | Outcome::Killed(_));
+        match &outcome {
+            Outcome::Stopped(result) | Outcome::Killed(result) => {
+                let (Ok(after) | Err(TaskError { after, .. })) = result;
+                entry.is_stop_unconfirmed = *after != Observed::Stopped;
+            }
+            Outcome::Looked(found) => entry.is_stop_unconfirmed &= *found != Observed::Stopped,
+            Outcome::Started(_) => entry.is_stop_unconfirmed = false,
+            Outcome::Migrated(_)
+            | Outcome::Autostart(..)
+            | Outcome::StoppedRemoved(_)
+            | Outcome::NotAdded(_) => {}
+        }
         let mut reports = match outcome {
             Outcome::Autostart(found, can_start) => {
                 let mut reports = self.autostart.take(&self.cluster, self.me, id, &found);
@@ -40,6 +55,8 @@ impl Executor {
             }
             // The look is older than the order that waits.
             Outcome::Looked(_) if waiting.is_some() => Vec::new(),
+            // SAFE-9: a host that joined now would tell the others that the workload does not run here, just before the boot starts it.
+            Outcome::Looked(Observed::Stopped) if is_before_autostart => Vec::new(),
             Outcome::Looked(found) => self.condition(id).into_iter().chain(self.looked(id, found)).collect(),
             // The stop comes next, and reports.
             Outcome::Started(_) if waiting == Some(WorkloadAction::Stop) => Vec::new(),

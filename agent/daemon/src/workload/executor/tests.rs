@@ -43,7 +43,6 @@ struct Test {
     /// The reports of the tasks.
     begun: mpsc::Receiver<Report>,
     reports: Vec<(WorkloadId, WorkloadReport)>,
-    unfit: Option<Vec<String>>,
 }
 
 impl Test {
@@ -51,7 +50,7 @@ impl Test {
         let (reports, begun) = mpsc::channel(REPORTS_MAX);
         let me = HostId::new(0).unwrap();
         let (executor, ended) = Executor::new(bench.host(), cluster(workloads), me, reports);
-        Self { executor, ended, begun, reports: Vec::new(), unfit: None }
+        Self { executor, ended, begun, reports: Vec::new() }
     }
 
     /// One workload that is this script.
@@ -63,7 +62,6 @@ impl Test {
         for report in reports {
             match report {
                 Report::Workload(id, report) => self.reports.push((id, report)),
-                Report::Unfit(reasons) => self.unfit = Some(reasons),
                 Report::Absent(alarms) => assert_eq!(alarms, [""; 0]),
                 Report::Doubts(..) => {}
                 Report::LastWell(..) => panic!("only the executor's loop adds this"),
@@ -261,7 +259,7 @@ fn safe_9_an_autostart_setting_is_read_again_if_a_kill_has_interrupted_that() {
         assert_eq!(test.task(), Some(Task::ReadAutostart));
         test.order(WorkloadAction::Kill);
         test.all().await;
-        assert_eq!(test.unfit, Some(Vec::new()));
+        assert!(test.executor.autostart.are_known(&test.executor.cluster));
         // The setting that was read before a reload may be that of another unit.
         test.executor.reload(test.executor.cluster.clone(), &WorkloadSet::EMPTY);
         test.order(WorkloadAction::Kill);
