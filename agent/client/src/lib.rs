@@ -26,6 +26,7 @@ pub mod push;
 pub mod readiness;
 pub mod restore;
 mod restore_point;
+pub mod retry;
 pub mod routes;
 pub mod statement;
 pub mod time;

@@ -64,6 +64,8 @@ fn offered(about: &str, offers: &[(bool, Verb, &str)]) -> Vec<Action> {
 
 pub(crate) fn of_host(view: &View<'_>, host: &HostStatus) -> Vec<Action> {
     let (is_member, is_in) = (host.state == HostState::Member, host.maintenance_ms.is_none());
+    // The loss of its only link would have the host fenced.
+    let has_one_link = view.cluster.inventory.links.get(&host.name) == Some(&1);
     let others = offered(
         &host.name,
         &[
@@ -75,7 +77,7 @@ pub(crate) fn of_host(view: &View<'_>, host: &HostStatus) -> Vec<Action> {
             // A host that has left may hang in its shutdown.
             (is_in && (host.has_left || !host.is_out()), Verb::Fence, "Fence"),
             (is_member, Verb::DrillHost, "Drill its loss"),
-            (is_member, Verb::DrillLink, "Drill its links"),
+            (is_member && !has_one_link, Verb::DrillLink, "Drill its links"),
         ],
     );
     let coming_home = failbacks(view).into_iter().filter(|failback| failback.to == host.name);
@@ -148,15 +150,20 @@ pub(crate) fn of_workload(view: &View<'_>, workload: &WorkloadStatus) -> Vec<Act
     if workload.unmanaged_ms.is_some() {
         return vec![Action::new(Verb::Manage, name, "Manage again")];
     }
-    let others = workload.can_run_on.iter().flatten().filter(|_| runs);
+    let retries = view.hosts_to_retry(workload);
+    let others = workload.can_run_on.iter().flatten().chain(&retries).filter(|_| runs);
     let moves = others.map(|to| match failback(view, workload) {
         Some(failback) if failback.to == *to => failback,
         Some(_) | None => Action { to: to.clone(), ..Action::new(Verb::Move, name, format!("Move to {to}")) },
     });
+    // The agent never hands over a server that replicates its own data.
+    let inventory = view.cluster.inventory.workloads.get(name);
+    let is_on_drbd = inventory.is_some_and(|found| found.parts.iter().any(|(kind, _)| kind == "drbd"));
+    let may_be_unmanaged = workload.copies.is_none() || is_on_drbd;
     let offers = [
         (!runs, Verb::Start, "Start"),
         (workload.is_wanted(), Verb::Stop, "Stop"),
-        (runs, Verb::Unmanage, "Unmanage"),
+        (runs && may_be_unmanaged, Verb::Unmanage, "Unmanage"),
         (runs, Verb::DrillWorkload, "Drill its crash"),
     ];
     moves.chain(offered(name, &offers)).collect()

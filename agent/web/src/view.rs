@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use palisade_client::drills::Drill;
 use palisade_client::plans::PlanText;
+use palisade_client::retry::refuses_only_for_failures;
 use palisade_client::span;
 use palisade_client::status::{HostStatus, NoteHead, Status, WorkloadStatus};
 use palisade_client::verdict::{Condition, Problem, Topic, Verdict};
@@ -269,6 +270,21 @@ impl<'a> View<'a> {
             all.add_unprotected_of(report.status());
         }
         all
+    }
+
+    /// The hosts that refuse a workload only for its earlier failures. An operator's move tries them again.
+    pub(crate) fn hosts_to_retry(&self, workload: &WorkloadStatus) -> Vec<String> {
+        let is_offered = |host: &String| {
+            workload.on.contains(host) || workload.can_run_on.iter().flatten().any(|able| able == host)
+        };
+        let members =
+            self.cluster.reports.values().filter(|report| report.is_fresh(self.now) && report.is_quorate);
+        members
+            .filter(|report| {
+                !is_offered(&report.host) && refuses_only_for_failures(report.status(), &workload.name)
+            })
+            .map(|report| report.host.clone())
+            .collect()
     }
 
     /// The backups by their names. One that no host makes at present is listed with the reason.

@@ -15,7 +15,8 @@ use crate::{orders, socket};
 ///
 /// The workload is stopped only if another host can take it now. Another host must start the workload within the sum of its stop
 /// timeout, its start timeout and 10 s, and the workload must answer there. Otherwise it returns, and the command fails. The command
-/// first waits for the end of a running backup, unless you add --no-wait.
+/// first waits for the end of a running backup, unless you add --no-wait. Earlier failures of the workload on the other host do not
+/// count, so a move tries that host again.
 ///
 /// The workloads of a failed host fail over by themselves once it is fenced. If they do not, `palisade status` says what they wait for.
 #[derive(Debug, Args)]

@@ -122,7 +122,7 @@ fn others_of(own: &Status) -> Vec<String> {
     own.view.iter().filter(|host| own.quorate && **host != own.host).cloned().collect()
 }
 
-async fn report_of(host: String, peers: Peers) -> Option<Status> {
+pub(super) async fn report_of(host: String, peers: Peers) -> Option<Status> {
     let request = PeerRequest { path: STATUS.to_owned(), by: Caller::local(NOBODY, None), body: Vec::new() };
     let (_, body) = timeout(REPORT_TIMEOUT, peers.ask(&host, &request)).await.ok()?.ok()?;
     serde_json::from_slice(&body).ok()

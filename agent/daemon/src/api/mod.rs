@@ -17,6 +17,7 @@ mod orders;
 pub(crate) mod peers;
 mod power;
 mod restored;
+mod retry;
 mod routes;
 mod server;
 mod waiting;

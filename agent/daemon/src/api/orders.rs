@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 
 use super::routes::{AnyBody, Refusal, Reply, Shared, ask, ask_within, body_of, is_root, json};
 use super::{
-    ApiRequest, Caller, Order, Outcome, PowerCheck, Stated, forecast, forward, jobs, operators, power,
+    ApiRequest, Caller, Order, Outcome, PowerCheck, Stated, forecast, forward, jobs, operators, power, retry,
 };
 use crate::identity::boottime_ms;
 
@@ -130,6 +130,11 @@ pub(super) async fn carry_out(
     let (reply, answer) = oneshot::channel();
     let stated = statement.map(|text| Stated { text, signature });
     let given = by.from.as_ref().map_or_else(|| Time(boottime_ms()), |from| from.since);
+    if matches!(verb, Verb::Move | Verb::MoveOrRestart)
+        && let Some(outcome) = retry::before_move(&wanted, &by, given, shared).await?
+    {
+        return Ok(json(code(&outcome), &outcome));
+    }
     let order = ApiRequest::Order(Order { wanted, stated, power, by, given, reply });
     let outcome = ask(shared, order, answer).await?;
     Ok(json(code(&outcome), &outcome))

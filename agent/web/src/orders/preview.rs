@@ -216,8 +216,11 @@ impl Preview {
         workload: &WorkloadStatus,
         view: &View<'_>,
     ) {
-        let (from, others) =
-            (workload.runs_on().unwrap_or("no host"), could_start_on(workload).unwrap_or_default());
+        let from = workload.runs_on().unwrap_or("no host");
+        let mut others = could_start_on(workload).unwrap_or_default();
+        if others.is_empty() || !to.is_empty() {
+            others.extend(view.hosts_to_retry(workload));
+        }
         if others.is_empty() || !(to.is_empty() || others.contains(to)) {
             let why = format!("the move would be rejected: {}", could_start(workload));
             self.obstacle = Some(why.clone());

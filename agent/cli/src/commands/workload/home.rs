@@ -1,11 +1,13 @@
 //! `palisade workload home`.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::Args;
 use palisade_client::home::{Away, away};
+use palisade_client::retry::add_retries;
 use palisade_client::{SOCKET, Status, all_of};
 use palisade_core::config::{Cluster, Verb};
 use palisade_os::wait;
@@ -49,6 +51,7 @@ pub(crate) fn run(options: &Options) -> Ended {
             "this host has no quorum, and cannot tell where the workloads run. See `palisade status`",
         ));
     }
+    let status = with_retries(&cluster, status);
     let is_meant = |away: &Away<'_>| {
         options.workload.iter().all(|name| *name == away.workload.name)
             && options.host.iter().all(|host| host == away.home)
@@ -92,6 +95,20 @@ pub(crate) fn run(options: &Options) -> Ended {
     }
 }
 
+/// Counts a preferred host as able if it refuses a workload only for earlier failures, because a move tries again there.
+fn with_retries(cluster: &Cluster, mut status: Status) -> Status {
+    let blocked = away(cluster, &status).into_iter().filter(|away| away.obstacle(&status).is_some());
+    let homes: BTreeSet<String> =
+        blocked.map(|away| away.home.to_owned()).filter(|home| status.view.contains(home)).collect();
+    for home in homes {
+        // A host that does not answer keeps its obstacle, which the command prints.
+        if let Ok(there) = socket::status_at(Path::new(SOCKET), &home) {
+            add_retries(&mut status, &there);
+        }
+    }
+    status
+}
+
 fn known<'a>(
     what: &str,
     name: Option<&String>,
@@ -110,7 +127,7 @@ fn bring_home(cluster: &Cluster, name: &str, reason: &str) -> Result<(), Failure
     backups::wait_for_backups(name);
     let begun = Instant::now();
     let home = loop {
-        match way(&socket::status(Path::new(SOCKET))?) {
+        match way(&with_retries(cluster, socket::status(Path::new(SOCKET))?)) {
             Some((home, true)) => break home,
             Some((_, false)) if begun.elapsed() < SETTLE_TIMEOUT => wait::pause(SETTLE_TIMEOUT / 25),
             Some((_, false)) | None => return Ok(()),
