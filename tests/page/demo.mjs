@@ -1,33 +1,10 @@
 // demo.mjs LAB: a visitor of `sh tests/demo.sh --stay` types into its terminal, and follows the printed link in Chromium.
 import assert from "node:assert/strict";
-import { spawn } from "node:child_process";
 import { once } from "node:events";
 import fs from "node:fs";
-
-// Only ends a test that hangs.
-const LIMIT_MS = 240000;
-const terminal = spawn("script", ["-qec", `${process.argv[2]} demo --stay`, "/dev/null"], { env: { ...process.env, TERM: "dumb" } });
-process.on("exit", () => terminal.kill());
-let screen = "";
-terminal.stdout.setEncoding("utf8").on("data", (text) => (screen += text)).pipe(process.stdout);
-
-// What the terminal shows up to the next prompt.
-async function output() {
-  const signal = AbortSignal.timeout(LIMIT_MS);
-  while (!screen.endsWith("demo# ")) await once(terminal.stdout, "data", { signal });
-  return screen.replaceAll("\r", "");
-}
-
-async function type(command, status = 0) {
-  screen = "";
-  terminal.stdin.write(`${command}; echo "status $?"\n`);
-  const lines = (await output()).split("\n");
-  assert.equal(lines.at(-2), `status ${status}`, command);
-  return lines.slice(1, -2).join("\n");
-}
+import { LIMIT_MS, isWell, output, play, terminal, type, typed } from "./playground.mjs";
 
 const newestIncident = () => page.locator("table[aria-label=Incidents] tbody tr").first().textContent();
-const isWell = () => type("until palisade status --check >/dev/null; do sleep 1; done");
 const databaseStart = () => type("psql -P pager=off -Atc 'select pg_postmaster_start_time()'");
 
 async function isServedBy(host) {
@@ -140,6 +117,25 @@ const acts = {
     assert.equal(await page.locator("tr", { hasText: /lost its quorum.* to / }).count(), 0);
   },
 
+  async "pulls a cable for too long"() {
+    await type("power-on b");
+    await isWell();
+    await type("pull-cable b 25");
+    await isWell();
+    assert.match(await type("palisade why b"), /^b was fenced/);
+    await isServedBy("a");
+  },
+
+  async "has tried each command of the help"() {
+    assert.match(await type("palisade why a"), /^a /);
+    assert.match(await type("palisade status"), /All is well/);
+    assert.match(await type("psql -P pager=off -c 'table orders'"), /4 rows/);
+    assert.equal(await type("on b hostname"), "b");
+    const offered = [...(await type("help")).matchAll(/^ {4}([a-z-]+) /gm)].map(([, command]) => command);
+    assert.ok(offered.includes("crash"));
+    assert.deepEqual(offered.filter((command) => !typed.some((line) => line.split(" ")[0] === command)), []);
+  },
+
   async "leaves"() {
     const dir = await type("echo $LAB_DIR");
     const id = dir.match(/lab-\d+-\d+$/)[0];
@@ -152,13 +148,4 @@ const acts = {
   },
 };
 
-for (const [name, act] of Object.entries(acts)) {
-  try {
-    await act();
-    assert.deepEqual(errors, []);
-  } catch (error) {
-    console.error(`\nThe visitor ${name}: ${error.stack}\n${await shown()}`);
-    process.exit(1);
-  }
-}
-process.exit(0);
+await play(acts, errors, shown);
