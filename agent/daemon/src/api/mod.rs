@@ -18,6 +18,7 @@ mod peer_checks;
 pub(crate) mod peers;
 mod power;
 mod restored;
+mod retry;
 mod routes;
 mod server;
 mod waiting;
