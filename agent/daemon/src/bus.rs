@@ -234,6 +234,12 @@ impl Systemd {
         self.property(mount, &path, "org.freedesktop.systemd1.Mount", "Where").await
     }
 
+    /// The device or the share that a mount unit mounts.
+    pub(crate) async fn mount_source(&self, mount: &str) -> Result<String, BusError> {
+        let path = self.manager_path("LoadUnit", mount, &mount).await?;
+        self.property(mount, &path, "org.freedesktop.systemd1.Mount", "What").await
+    }
+
     /// Whether a unit of any kind is active.
     pub(crate) async fn is_active(&self, unit: &str) -> Result<bool, BusError> {
         let path = self.manager_path("LoadUnit", unit, &unit).await?;

@@ -56,25 +56,31 @@ impl Guard {
         timeout: Duration,
         work: impl FnOnce() -> Sample + Send + 'static,
     ) -> Sample {
-        let turn = match self.turn(timeout).await {
-            Ok(turn) => turn,
-            Err(hung) => return hung,
-        };
+        self.run(timeout, work).await.unwrap_or_else(|failure| failure)
+    }
+
+    /// Runs blocking calls on a thread of their own. The error says why no result came within `timeout`.
+    pub(crate) async fn run<T: Send + 'static>(
+        &self,
+        timeout: Duration,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Sample> {
+        let turn = self.turn(timeout).await?;
         let (answer, answered) = oneshot::channel();
         let work = move || {
-            let sample = work();
+            let result = work();
             drop(turn);
             // Nobody waits any more after a time-out.
-            drop(answer.send(sample));
+            drop(answer.send(result));
         };
         let builder = std::thread::Builder::new().name("palisade-look".into()).stack_size(THREAD_STACK_BYTES);
         if let Err(error) = builder.spawn(work) {
-            return Sample::Untaken(format!("cannot start a thread for the check: {error}"));
+            return Err(Sample::Untaken(format!("cannot start a thread for the check: {error}")));
         }
         match tokio::time::timeout(timeout, answered).await {
-            Ok(Ok(sample)) => sample,
-            Ok(Err(_)) => Sample::Untaken("the check ended without a result".to_owned()),
-            Err(_) => Sample::Hung { for_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX) },
+            Ok(Ok(result)) => Ok(result),
+            Ok(Err(_)) => Err(Sample::Untaken("the check ended without a result".to_owned())),
+            Err(_) => Err(Sample::Hung { for_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX) }),
         }
     }
 }

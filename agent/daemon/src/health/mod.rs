@@ -12,6 +12,7 @@ mod guest_agent;
 mod http;
 mod job;
 mod libvirt;
+mod mount;
 mod parts;
 mod postgres;
 mod process;
@@ -43,6 +44,8 @@ use crate::api::ApiRequest;
 use crate::identity::boottime_ms;
 
 pub(crate) use guard::Guard;
+pub(crate) use mount::{MountState, StorageMount};
+pub(crate) use postgres::PSQL;
 pub(crate) use sampler::ProbeContext;
 
 /// Configurations that may wait for the probes: reloads come one by one.
@@ -143,7 +146,8 @@ pub(crate) async fn run(
         for probe in cluster.probes.iter().filter(|probe| probe.is_on(me)) {
             // A measurement that hangs keeps its guard, also over a reload. So the same probe does not hang twice.
             let guard = guards.entry(probe.id).or_default().clone();
-            let context = ProbeContext::new(guard, host.clone(), health.parts.clone(), requests.clone());
+            let mut context = ProbeContext::new(guard, host.clone(), health.parts.clone(), requests.clone());
+            context.mount = probe.storage().and_then(|name| StorageMount::new(&cluster, name));
             let is_of_cluster = matches!(&probe.kind, ProbeKind::ClusterProbe(_));
             let wait = if is_of_cluster { follow } else { Duration::ZERO };
             tasks.spawn_local(watch(probe.clone(), wait, context, health.clone(), samples.clone()));

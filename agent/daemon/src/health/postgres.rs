@@ -3,6 +3,7 @@
 
 use super::sampler::{Duration, Look, ProbeContext, Sample, probe};
 
+pub(crate) const PSQL: &str = "/usr/bin/psql";
 /// Writes to the log of the database alone, so no table is needed. The write does not wait for other copies: if they hang, a restart of this
 /// database would not help.
 const WRITE: &str = "select pg_logical_emit_message(true, 'palisade', 'check')";
@@ -10,7 +11,7 @@ const OPTIONS: &str = "PGOPTIONS=-c synchronous_commit=local";
 
 impl Look for probe::Postgres {
     async fn look(&self, context: &mut ProbeContext, timeout: Duration) -> Sample {
-        let argv = ["/usr/bin/env", OPTIONS, "/usr/bin/psql", "-XAtqw", "-c", WRITE, "-d", &self.connection];
+        let argv = ["/usr/bin/env", OPTIONS, PSQL, "-XAtqw", "-c", WRITE, "-d", &self.connection];
         let sample = context.program(&argv.map(str::to_owned), timeout).await;
         // Other exit statuses than 0 have another meaning for `psql` than for monitoring plug-ins.
         if let Sample::Exit { code: Some(1..), said, .. } = sample { Sample::Refused(said) } else { sample }

@@ -5,11 +5,13 @@ use std::net::{IpAddr, SocketAddr};
 use std::process::ExitStatus;
 
 use palisade_core::config::{Probe, with_probe};
+use palisade_core::status::Status;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::{mpsc, oneshot};
 
 use super::guard::Guard;
 use super::http::Addresses;
+use super::mount::StorageMount;
 use super::parts::Parts;
 use crate::api::ApiRequest;
 use crate::bus::Systemd;
@@ -40,6 +42,8 @@ pub(crate) struct ProbeContext {
     /// The name of this host.
     pub(super) host: String,
     pub(super) parts: Parts,
+    /// The mounts of the `[[storage]]` that the probe checks.
+    pub(super) mount: Option<StorageMount>,
     /// What the name in a URL has stood for last.
     pub(super) addresses: Addresses,
     pub(super) requests: Option<mpsc::Sender<ApiRequest>>,
@@ -78,6 +82,13 @@ impl ProbeContext {
     pub(crate) async fn look(&mut self, probe: &Probe) -> Sample {
         let timeout = Duration::from_millis(probe.timeout.0);
         with_probe!(&probe.kind, kind => kind.look(self, timeout).await)
+    }
+
+    /// Asks the run loop for this host's status. Returns `None` if the agent is ending.
+    pub(super) async fn status(&self) -> Option<Status> {
+        let (reply, answer) = oneshot::channel();
+        self.requests.as_ref()?.send(ApiRequest::Status { reply }).await.ok()?;
+        answer.await.ok()
     }
 
     /// Runs a program, and says how it ended.

@@ -1,4 +1,4 @@
-//! Whether a storage takes a write: a small file, written and synced.
+//! Whether a storage is mounted, and takes a write: a small file, written and synced.
 
 use std::fs::OpenOptions;
 use std::io::{self, Write};
@@ -9,17 +9,56 @@ use nix::libc;
 use nix::sys::statvfs::fstatvfs;
 use palisade_os::destroy::{Owner as _, Private};
 
+use super::mount::{MountState, MounterState, StorageMount};
 use super::sampler::{Duration, Instant, Look, ProbeContext, Sample, micros, probe};
 use crate::identity::boottime_ms;
 
 /// The size of a test write. Fewer bytes may fit into space that the file system has already allocated.
 const BLOCK: usize = 4096;
+/// The time between two questions to the run loop, while the agent reads the state of a new workload.
+const STATUS_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Look for probe::Storage {
     async fn look(&self, context: &mut ProbeContext, timeout: Duration) -> Sample {
+        if let Some(mount) = context.mount.clone()
+            && let Err(failure) = check_mount(mount, context, timeout).await
+        {
+            return failure;
+        }
         let file = file(&self.path, &context.host);
         context.guard.look(timeout, move || look(&file)).await
     }
+}
+
+/// Fails if a required mount is missing, so that nothing is written to the empty mount point. Remembers a new mount.
+async fn check_mount(mount: StorageMount, context: &ProbeContext, timeout: Duration) -> Result<(), Sample> {
+    let reader = mount.clone();
+    match context.guard.run(timeout, move || reader.read()).await?.map_err(Sample::Untaken)? {
+        MountState::Present => Ok(()),
+        MountState::Missing(why) => Err(Sample::Refused(why)),
+        MountState::New(point) => {
+            let mounter = tokio::time::timeout(timeout, mounter_state(&mount, context)).await;
+            let mounter = mounter.unwrap_or(MounterState::Unread);
+            // A full or slow system disk is not a fault of the storage. The next probe tries again.
+            if let Ok(Err(why)) = context.guard.run(timeout, move || mount.remember(&point, mounter)).await {
+                tracing::warn!("cannot remember the mount of a storage: {why}");
+            }
+            Ok(())
+        }
+    }
+}
+
+/// Waits until the agent has read the workloads' states. No workload starts on a new storage before its first probe has ended, so this
+/// wait finds the state from before the start.
+async fn mounter_state(mount: &StorageMount, context: &ProbeContext) -> MounterState {
+    while let Some(status) = context.status().await {
+        let state = mount.mounter_state(&status);
+        if state != MounterState::Unread {
+            return state;
+        }
+        tokio::time::sleep(STATUS_INTERVAL).await;
+    }
+    MounterState::Unread
 }
 
 /// The file by which `host` looks at the directory `path`: hosts share storages, and so each has its own.

@@ -9,6 +9,7 @@ mod mark;
 mod neighbours;
 mod netlink;
 mod packet;
+mod traffic;
 mod trouble;
 mod wire;
 
@@ -31,6 +32,7 @@ use holder::Holder;
 use interfaces::Interface;
 use mark::Mark;
 use neighbours::{Neighbours, OwnPlace};
+use traffic::Traffic;
 use trouble::Troubles;
 use wire::Wire;
 
@@ -47,6 +49,7 @@ const ANSWER_COUNTS_MS: u64 = 1000;
 pub(crate) struct Shared {
     pub(crate) troubles: Troubles,
     pub(crate) neighbours: Neighbours,
+    pub(crate) traffic: Traffic,
     /// Work on the network is announced, so the interface of an address may be away for any time.
     is_disarmed: Arc<AtomicBool>,
 }
@@ -133,6 +136,7 @@ impl Drive for Address {
     async fn autostart(&self) -> Autostart {
         // Asked also on hosts that never run the workload: they may have its address, too.
         self.tell_place();
+        self.host.options.addresses.traffic.begin_tests();
         // Whether something else adds the address cannot be found out here. The probe on the network finds it.
         Autostart::Off
     }

@@ -2,6 +2,10 @@
 //!
 //! Decides: what this host certainly lacks, and what is only in doubt. Never: keeps a start from being tried because of a doubt.
 
+mod device;
+mod port;
+mod program;
+
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
@@ -11,6 +15,7 @@ use palisade_os::file::{self, Access, Survives};
 use palisade_proto::{HostId, WorkloadId};
 
 use super::Report;
+use super::driver::Host;
 use super::parts::may_provide;
 
 /// The answer.
@@ -61,6 +66,13 @@ impl CanStart {
     }
 }
 
+/// The cheap checks that are the same for all kinds of parts. They yield only doubts, so they never exclude a host. `is_stopped`: whether
+/// the workload is known to be stopped on this host, so that a program on its port must be another one.
+pub(super) async fn check_surroundings(workload: &Workload, host: &Host, is_stopped: bool) -> CanStart {
+    let ports = if is_stopped { port::check(workload) } else { CanStart::Yes };
+    device::check(workload, host).await.and(program::check(workload, host).await).and(ports)
+}
+
 /// The doubts about one workload, for the status.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Doubts {
@@ -100,7 +112,9 @@ impl Answers {
     /// Whether a start would disprove a doubt. An earlier workload may have provided what is in doubt, so no later reading says anything.
     pub(super) fn is_tested_by_start(&self, workload: &Workload) -> bool {
         let doubts = self.each.get(&workload.id).map(|(_, doubts)| doubts);
-        workload.start_after.is_empty() && doubts.is_some_and(|doubts| doubts.before_start.is_some())
+        let has_doubt = doubts.is_some_and(|doubts| doubts.before_start.is_some());
+        // The first start may follow a reading that could not check the ports, because the workload's state was not known yet.
+        workload.start_after.is_empty() && (has_doubt || port::check(workload) != CanStart::Yes)
     }
 
     /// Takes a reading, and reports what has changed. `runs`: whether the workload or one of its `start_after` runs on this host, if that is
@@ -118,9 +132,11 @@ impl Answers {
         };
         let (before, told) = known.unwrap_or_else(|| (CanStart::Yes, stored()));
         let now = answer.doubt().cloned();
-        let has_provider =
-            !workload.start_after.is_empty() || workload.parts.iter().any(|part| may_provide(&part.kind));
-        let replaces = if now.is_some() { has_provider && runs != Some(true) } else { runs == Some(false) };
+        // A check may go through a proxy that listens on all hosts, so a doubt about its port can be wrong for any kind of part.
+        let may_be_wrong = !workload.start_after.is_empty()
+            || workload.parts.iter().any(|part| may_provide(&part.kind))
+            || workload.checks().next().is_some();
+        let replaces = if now.is_some() { may_be_wrong && runs != Some(true) } else { runs == Some(false) };
         let doubts =
             Doubts { before_start: if replaces { now.clone() } else { told.before_start.clone() }, now };
         if doubts.before_start != told.before_start {
@@ -143,7 +159,45 @@ impl Answers {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::TempDir;
+    use crate::testing::{TempDir, run};
+    use crate::workload::Options;
+    use crate::workload::driver::ProcessPlace;
+
+    /// A workload with these settings.
+    pub(super) fn workload(settings: &str) -> Workload {
+        let text = format!(
+            "[cluster]\nname = \"x\"\nkeys = [ {{ id = 1, file = \"/k\" }} ]\n[[host]]\nid = 0\nname = \"a\"\n\
+             machine = \"00000001-0000-0000-0000-000000000001\"\nlinks = [\"10.0.0.1:7411\"]\n\
+             [[workload]]\nid = 1\nname = \"db\"\nhosts = [\"a\"]\n{settings}\n"
+        );
+        Cluster::parse(&text, "x").unwrap_or_else(|error| panic!("{error}")).workloads.remove(0)
+    }
+
+    #[test]
+    fn a_missing_device_or_check_program_is_only_a_doubt() {
+        let dir = TempDir::new();
+        let host = Host::placed(Options::new(dir.path().to_owned()), ProcessPlace::Sessions);
+        let answer = |settings: &str| run(check_surroundings(&workload(settings), &host, true));
+        let doubt = |why: &str| CanStart::Unknown(why.to_owned());
+        let mount = |device: &str| {
+            format!(
+                "{{ ocf = \"heartbeat:Filesystem\", options = {{ device = \"{device}\", directory = \"/srv\", fstype = \"ext4\" }} }}"
+            )
+        };
+        assert_eq!(answer(&format!("parts = [{}]", mount("/dev/null"))), CanStart::Yes);
+        assert_eq!(
+            answer(&format!("parts = [{}]", mount("/dev/gone"))),
+            doubt("the device /dev/gone does not exist")
+        );
+        let login = "{ systemd = \"login.service\" }";
+        assert_eq!(answer(&format!("parts = [{login}, {}]", mount("/dev/gone"))), CanStart::Yes);
+
+        let checked =
+            |program: &str| answer(&format!("parts = [{login}]\ncheck = {{ exec = [\"{program}\"] }}"));
+        assert_eq!(checked("/bin/sh"), CanStart::Yes);
+        assert_eq!(checked("/bin/gone"), doubt("the program /bin/gone of its check does not exist"));
+        assert_eq!(checked("/etc/passwd"), doubt("the program /etc/passwd of its check is not executable"));
+    }
 
     fn doubts_of(reports: Vec<Report>) -> Option<Doubts> {
         reports
@@ -153,11 +207,8 @@ mod tests {
 
     #[test]
     fn the_doubt_from_before_a_start_outlasts_the_agent_and_ends_when_a_stopped_workload_lacks_nothing() {
-        let text = "[cluster]\nname = \"x\"\nkeys = [ { id = 1, file = \"/k\" } ]\n[[host]]\nid = 0\nname = \"a\"\n\
-            machine = \"00000001-0000-0000-0000-000000000001\"\nlinks = [\"10.0.0.1:7411\"]\n\
-            [[workload]]\nid = 1\nname = \"db\"\nhosts = [\"a\"]\nsystemd = \"db.service\"\n";
-        let cluster = Cluster::parse(text, "x").unwrap_or_else(|error| panic!("{error}"));
-        let (db, dir, why) = (&cluster.workloads[0], TempDir::new(), "no interface".to_owned());
+        let db = &workload("systemd = \"db.service\"");
+        let (dir, why) = (TempDir::new(), "no interface".to_owned());
         let mut answers = Answers::new(dir.path());
         let stopped = answers.take(db, CanStart::Unknown(why.clone()), Some(false));
         assert_eq!(stopped.len(), 1, "a doubt must not be reported as a missing part: {stopped:?}");

@@ -4,6 +4,7 @@
 //! If one part has ended, a start stops the parts after it, and then starts from this part on. The parts before it keep running.
 
 mod changes;
+mod readiness;
 
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -17,11 +18,15 @@ use palisade_core::guest::Condition;
 use super::autostart::Autostart;
 use super::driver::{Driver, Host, Progress, Stops};
 use super::{CanStart, Observed, PartSpec, Spec, TaskError};
+use crate::health::Guard;
 use changes::Changes;
 pub(super) use changes::NotAdded;
 
 pub(super) struct Parts {
     parts: Vec<Arc<Part>>,
+    host: Arc<Host>,
+    /// Keeps the readings of a storage that hangs from piling up.
+    mount_readings: Guard,
     changes: Mutex<Changes>,
     /// Whether no part ran at the last look. A start, which may be urgent, then begins without another look.
     none_runs: AtomicBool,
@@ -64,6 +69,8 @@ impl Parts {
         let parts = (0..spec.parts.len()).filter_map(one).map(Arc::new).collect();
         Self {
             parts,
+            host: host.clone(),
+            mount_readings: Guard::default(),
             changes: Mutex::default(),
             none_runs: AtomicBool::new(false),
             down: AtomicUsize::new(UNREAD),

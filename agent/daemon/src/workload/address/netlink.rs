@@ -61,6 +61,18 @@ fn link(body: &[u8]) -> Option<Link> {
     })
 }
 
+/// Whether the kernel has recently had an answer from any machine in the network of this interface.
+pub(super) fn has_reachable_neighbour(index: usize) -> io::Result<bool> {
+    let flags = libc::NLM_F_REQUEST | libc::NLM_F_DUMP;
+    let answers = ask(&message(libc::RTM_GETNEIGH, flags, &[0; 12], &[]))?;
+    // Each answer begins with a `struct ndmsg`.
+    Ok(answers.iter().filter_map(|body| body.first_chunk::<12>()).any(|head| {
+        let [_, _, _, _, i0, i1, i2, i3, s0, s1, ..] = *head;
+        usize::try_from(i32::from_ne_bytes([i0, i1, i2, i3])) == Ok(index)
+            && u16::from_ne_bytes([s0, s1]) == libc::NUD_REACHABLE
+    }))
+}
+
 /// Adds an address to an interface. This takes one step, so whatever was checked right before still holds.
 pub(super) fn add(ip: IpAddr, prefix: u8, index: usize) -> io::Result<()> {
     // The host does not use an IPv6 address as its own source address once its preferred lifetime is over. The kernel would wait for a second

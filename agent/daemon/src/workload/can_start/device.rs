@@ -1,0 +1,94 @@
+//! Whether the devices exist that a workload mounts. A device on shared storage disappears when, for example, an iSCSI login fails.
+
+use std::path::PathBuf;
+
+use palisade_core::config::{PartKind, Workload, part};
+
+use super::CanStart;
+use crate::bus::BusError;
+use crate::workload::STATUS_TIMEOUT;
+use crate::workload::driver::{Host, ProcessPlace};
+use crate::workload::parts::may_provide;
+
+/// The resource agents that need an existing device, each with the option that names it.
+const DEVICE_OPTIONS: [(&str, &str); 3] =
+    [("Filesystem", "device"), ("crypt", "encrypted_dev"), ("iSCSILogicalUnit", "path")];
+
+/// Checks only the devices that nothing earlier could create. A logical volume, for example, appears only when a part activates it.
+pub(super) async fn check(workload: &Workload, host: &Host) -> CanStart {
+    let mut answer = CanStart::Yes;
+    if !workload.start_after.is_empty() {
+        return answer;
+    }
+    for part in &workload.parts {
+        for device in devices_of(&part.kind, host).await {
+            if host.lacks(device.clone()).await {
+                answer =
+                    answer.and(CanStart::Unknown(format!("the device {} does not exist", device.display())));
+            }
+        }
+        if may_provide(&part.kind) {
+            break;
+        }
+    }
+    answer
+}
+
+/// Guests and replicas are left out, because their keepers read their disks.
+async fn devices_of(kind: &PartKind, host: &Host) -> Vec<PathBuf> {
+    if let PartKind::Ocf(resource) = kind {
+        return device_of_resource(resource).into_iter().collect();
+    }
+    if let (PartKind::Systemd(service), ProcessPlace::Units) = (kind, &host.place) {
+        // If systemd does not answer, the reading of the unit itself reports that.
+        return host.on_bus(STATUS_TIMEOUT, devices_of_unit(&service.unit, host)).await.unwrap_or_default();
+    }
+    Vec::new()
+}
+
+fn device_of_resource(resource: &part::Ocf) -> Option<PathBuf> {
+    let (_, option) = DEVICE_OPTIONS.iter().find(|(agent, _)| *agent == resource.agent)?;
+    device_path(resource.options.get(*option)?)
+}
+
+/// The devices of the file systems that are mounted only for this unit.
+async fn devices_of_unit(unit: &str, host: &Host) -> Result<Vec<PathBuf>, BusError> {
+    let systemd = host.systemd().await?;
+    let mut devices = Vec::new();
+    for mount in systemd.own_mounts(unit).await? {
+        devices.extend(device_path(&systemd.mount_source(&mount).await?));
+    }
+    Ok(devices)
+}
+
+/// The path for the source of a mount. A network share has none.
+fn device_path(source: &str) -> Option<PathBuf> {
+    let source = source.trim();
+    for (prefix, folder) in [("UUID=", "uuid"), ("-U", "uuid"), ("LABEL=", "label"), ("-L", "label")] {
+        if let Some(name) = source.strip_prefix(prefix).map(str::trim) {
+            // udev escapes other characters in the name of its link.
+            let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+            return is_plain.then(|| format!("/dev/disk/by-{folder}/{name}").into());
+        }
+    }
+    (source.starts_with('/') && !source.starts_with("//")).then(|| source.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_device_is_named_by_path_uuid_or_label_and_a_share_is_not_a_device() {
+        for (source, path) in [
+            ("/dev/sdb1", Some("/dev/sdb1")),
+            ("UUID=0a-1b", Some("/dev/disk/by-uuid/0a-1b")),
+            ("-L www", Some("/dev/disk/by-label/www")),
+            ("LABEL=my disk", None),
+            ("nas:/www", None),
+            ("//nas/www", None),
+        ] {
+            assert_eq!(device_path(source), path.map(PathBuf::from), "{source}");
+        }
+    }
+}

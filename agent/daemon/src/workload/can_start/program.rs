@@ -1,0 +1,29 @@
+//! Whether the programs of a workload's checks are installed. Without them, the workload would run on this host unchecked.
+
+use palisade_core::config::{ProbeKind, Workload};
+
+use super::CanStart;
+use crate::health::PSQL;
+use crate::workload::driver::Host;
+
+pub(super) async fn check(workload: &Workload, host: &Host) -> CanStart {
+    let programs: Vec<&str> = workload.checks().filter_map(|check| program_of(&check.probe.kind)).collect();
+    for program in programs {
+        if host.lacks(program.into()).await {
+            return CanStart::Unknown(format!("the program {program} of its check does not exist"));
+        }
+        if host.cannot_execute(program.into()).await {
+            return CanStart::Unknown(format!("the program {program} of its check is not executable"));
+        }
+    }
+    CanStart::Yes
+}
+
+fn program_of(check: &ProbeKind) -> Option<&str> {
+    match check {
+        ProbeKind::Command(program) => program.command.first().map(String::as_str),
+        ProbeKind::Exec(program) => program.0.command.first().map(String::as_str),
+        ProbeKind::Postgres(_) => Some(PSQL),
+        _ => None,
+    }
+}
