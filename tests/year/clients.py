@@ -16,18 +16,27 @@ PACE_S = 0.2
 PATIENCE_S = 2
 
 
-def web():
+def fetch_pages(workload, address, path):
     while True:
-        asked, server = time.time(), http.client.HTTPConnection("10.77.20.50", timeout=PATIENCE_S)
+        asked, server = time.time(), http.client.HTTPConnection(address, timeout=PATIENCE_S)
         try:
-            server.request("GET", "/")
+            server.request("GET", path)
             response = server.getresponse()
             if response.status == 200:
-                ledger.note("web", asked, response.readline().decode().strip())
+                ledger.note(workload, asked, response.readline().decode().strip())
         except (OSError, http.client.HTTPException):
             pass
         server.close()
         time.sleep(PACE_S)
+
+
+def web():
+    fetch_pages("web", "10.77.20.50", "/")
+
+
+def wiki():
+    """An empty mount point has no such page, so it gives no answer."""
+    fetch_pages("wiki", "10.77.1.52:8080", "/index.html")
 
 
 def shop():
@@ -73,5 +82,5 @@ def end_all(failure):
 
 if __name__ == "__main__":
     threading.excepthook = end_all
-    for client in (web, shop, erp):
+    for client in (web, wiki, shop, erp):
         threading.Thread(target=client).start()

@@ -36,7 +36,7 @@ def data():
 
 
 def processes():
-    return "".join(f"{name}: {subprocess.getoutput(f'runs {name}') or 'none'}. " for name in ("web", "shop", "erp"))
+    return "".join(f"{name}: {subprocess.getoutput(f'runs {name}') or 'none'}. " for name in ("web", "shop", "erp", "wiki"))
 
 
 def remember():

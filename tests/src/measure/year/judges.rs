@@ -63,8 +63,8 @@ fn crash(story: &mut Story, victim: &str, survivor: &str, random: &mut Random) -
     story.play(&format!(
         "mark
         {how} {victim}
-        wait witness succeeds \"judge answers web shop erp\" within 30s # Promise
-        expect {survivor} succeeds \"runs web && runs shop && runs erp\" # Promise
+        wait witness succeeds \"judge answers web shop erp wiki\" within 30s # Promise
+        expect {survivor} succeeds \"runs web && runs shop && runs erp && runs wiki\" # Promise
         wait {victim} fenced within 30s # Promise
         boot {victim}"
     ))
@@ -84,7 +84,7 @@ pub(super) fn no_harm(story: &mut Story) -> Played {
 
 pub(super) fn calm(story: &mut Story) -> Played {
     on_each_host(story, "wait HOST succeeds \"judge calm\" within 45s # Calm")?;
-    story.play("wait witness succeeds \"judge answers web shop erp\" within 5s # Calm")?;
+    story.play("wait witness succeeds \"judge answers web shop erp wiki\" within 5s # Calm")?;
     on_each_host(story, "expect HOST succeeds \"judge no-piles\" # Calm")
 }
 
