@@ -40,6 +40,36 @@ fn has(said: &str, part: &str) {
 
 #[test]
 #[ignore = "needs root and restic"]
+fn a_backup_is_adopted_by_its_id_or_by_the_former_name_of_the_cluster() {
+    let host = host();
+    host.palisade("backup run shop --routine");
+    host.shell("sed -i \"s/^name = .t./name = 'paris'/\" /etc/palisade/cluster.toml");
+    assert_eq!(listed(&host, "first", ""), "");
+    has(&host.palisade("backup list shop --cluster t"), "/first");
+    host.palisade("backup adopt shop --cluster t --yes");
+    assert_eq!(listed(&host, "first", ""), "own");
+
+    host.shell("restic -r DIR/first backup --host shop /run/shop");
+    assert_eq!(listed(&host, "first", ""), "own manual");
+    let id = host.shell("restic -r DIR/first snapshots --json | jq -r '.[-1].short_id'");
+    host.palisade(&format!("backup adopt shop --snapshot {id} --yes"));
+    assert_eq!(listed(&host, "first", ""), "own own");
+}
+
+#[test]
+#[ignore = "needs root and restic"]
+fn a_lost_repository_is_created_again_only_on_request() {
+    let host = host();
+    host.palisade("backup run shop");
+    host.shell("rm -r DIR/first");
+    has(&host.refused("backup run shop --init"), "If it is lost for good");
+    host.palisade("backup run shop --init --anew");
+    assert_eq!(listed(&host, "first", "").split(' ').count(), 1);
+    host.shell("test -e DIR/first/config");
+}
+
+#[test]
+#[ignore = "needs root and restic"]
 fn only_the_backups_of_this_cluster_count_and_are_deleted() {
     let host = host();
     host.shell(

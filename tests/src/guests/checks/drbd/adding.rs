@@ -11,7 +11,7 @@ use crate::lab::trouble::{Context, Result};
 
 const CAN_FAIL_OVER: &str =
     r#"palisade guest list --json | grep -qF '"shop","state":"running","runs_on":"a","can_run_on":["b"]'"#;
-const ADD: &str = "palisade guest add shop --copy --yes";
+const ADD: &str = "palisade guest add shop --copy --with b --volume-group data --yes";
 /// How the end of each step shows on the host of the guest.
 const STEPS: [&str; 7] = [
     "test -e /os/etc/drbd.d/shop.res",

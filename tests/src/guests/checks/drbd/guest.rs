@@ -180,7 +180,8 @@ fn change_disks(pair: &mut Pair<'_>) -> Result<()> {
 
 fn hand_back(pair: &mut Pair<'_>) -> Result<()> {
     let primary = configure_backup(pair)?;
-    let remove = "palisade guest remove shop --yes";
+    let remove = "palisade guest remove shop --to /var/lib/libvirt/images/back --yes";
+    run(pair, primary, "mkdir -p /os/var/lib/libvirt/images/back")?;
     run(pair, primary, &format!("{remove} 2>&1 | grep -q 'backup shop saves guest shop'"))?;
     run(
         pair,
@@ -188,7 +189,7 @@ fn hand_back(pair: &mut Pair<'_>) -> Result<()> {
         &format!("sed -i '/^.*backup]]/,/^restic/d' /os/etc/palisade/cluster.toml && {remove}"),
     )?;
     pair.goes_on()?;
-    let image = "/var/lib/libvirt/images/shop-vda.qcow2";
+    let image = "/var/lib/libvirt/images/back/shop-vda.qcow2";
     let read = format!(
         "! grep -q cs: /proc/drbd && in-debian qemu-img convert -U -O raw {image} /root/raw && records read /os/root/raw"
     );

@@ -1,0 +1,168 @@
+//! Each option of each command is used by a test that runs the command.
+//!
+//! The test searches the sources of the system tests, of the command tests, and of the manual pages that tests follow. Examples that are
+//! only parsed do not count, and neither do comments or the commands that an expected message names.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use clap::{Command, CommandFactory};
+
+use super::Line;
+
+const REPOSITORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
+/// The folders with tests that run the real program. `tests/links.py` checks that a test follows each command of the manual's pages.
+const TEST_FOLDERS: [&str; 4] = ["tests", "agent/cli/tests", "agent/manual/guide", "agent/manual/how-to"];
+/// Tests that never run the program, and recorded data.
+const OTHER_FOLDERS: [&str; 2] = ["tests/fuzz", "tests/simulation"];
+/// Commands that exist under two names, with the same options and the same code. A test of either name counts for both.
+const SYNONYMS: [(&str, &str); 3] = [
+    ("palisade workload move", "palisade failover"),
+    ("palisade workload home", "palisade failback"),
+    ("palisade backup restore", "palisade restore"),
+];
+/// The options that clap implements.
+const BUILT_IN: [&str; 2] = ["help", "version"];
+
+#[test]
+fn each_option_is_used_by_a_test() {
+    let program = Line::command();
+    let mut used = BTreeSet::new();
+    for folder in TEST_FOLDERS {
+        collect_uses(&program, &Path::new(REPOSITORY).join(folder), &mut used);
+    }
+    let unused: Vec<String> =
+        options(&program, "palisade").into_iter().filter(|option| !used.contains(option)).collect();
+    assert!(unused.is_empty(), "no test runs the program with these options:\n{}", unused.join("\n"));
+}
+
+#[test]
+fn only_an_option_that_is_passed_to_its_command_counts() {
+    let program = Line::command();
+    let uses = |file: &str, text: &str| Vec::from_iter(uses_in(&program, Path::new(file), text));
+    for (file, text) in [
+        ("steps", "on a run \"palisade node drain b --yes && grep --dry-run\""),
+        ("steps", "expect palisade host drain b --yes on a exits 0 with \"palisade fence b --direct\""),
+        ("page.md", "Run `palisade fence b --direct`:\n```console\na# palisade host drain b \\\n --yes\n```"),
+        ("test.rs", "// palisade fence b --direct\nhost.palisade(\"host drain b --yes\");"),
+        (
+            "test.rs",
+            "run([\"host\", \"drain\",\n\"b\", \"--yes\"]); has(\"Run `palisade fence b --direct`\");",
+        ),
+    ] {
+        assert_eq!(uses(file, text), ["palisade host drain --yes"], "{text}");
+    }
+    assert_eq!(uses("steps", "# palisade fence b --direct\ngrep 'palisade fence b --direct'"), [""; 0]);
+    assert_eq!(uses("README.md", "```sh\npalisade fence b --direct\n```"), [""; 0]);
+}
+
+/// The options of a command and of its subcommands, each with the full name of its command. Hidden commands are left out, because only
+/// Palisade itself runs them.
+fn options(command: &Command, name: &str) -> Vec<String> {
+    let own = command.get_arguments().filter_map(clap::Arg::get_long).filter(|long| !BUILT_IN.contains(long));
+    let mut all: Vec<String> = own.map(|long| format!("{name} --{long}")).collect();
+    for subcommand in command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set()) {
+        all.extend(options(subcommand, &full_name(name, subcommand)));
+    }
+    all
+}
+
+fn full_name(parent: &str, command: &Command) -> String {
+    let name = format!("{parent} {}", command.get_name());
+    SYNONYMS.iter().find(|(synonym, _)| *synonym == name).map_or(name, |(_, usual)| (*usual).to_owned())
+}
+
+fn collect_uses(program: &Command, folder: &Path, used: &mut BTreeSet<String>) {
+    for entry in palisade_testing::read_dir(folder).unwrap() {
+        let path = entry.unwrap().path();
+        if !path.is_dir() {
+            used.extend(uses_in(program, &path, &String::from_utf8_lossy(&std::fs::read(&path).unwrap())));
+        } else if !OTHER_FOLDERS.iter().any(|other| path.ends_with(other)) {
+            collect_uses(program, &path, used);
+        }
+    }
+}
+
+fn uses_in(program: &Command, file: &Path, text: &str) -> BTreeSet<String> {
+    let text = text.replace("\\\n", " ");
+    let command_lines = match file.extension().and_then(|extension| extension.to_str()) {
+        Some("md") => lines_after_prompts(&text),
+        Some("rs") => lines_in_rust(&text),
+        _ => lines_in_script(&text),
+    };
+    let mut used = BTreeSet::new();
+    for command_line in command_lines.iter().flat_map(|line| line.split(['|', '&', ';'])) {
+        let is_separator = |char: char| char.is_whitespace() || "\"'()[],".contains(char);
+        let words: Vec<&str> = command_line.split(is_separator).filter(|word| !word.is_empty()).collect();
+        let mut from_program = words.into_iter().skip_while(|word| !is_program(word) && *word != "grep");
+        if from_program.next().is_some_and(is_program) {
+            used.extend(uses_in_arguments(program, from_program));
+        }
+    }
+    used
+}
+
+fn is_program(word: &str) -> bool {
+    word == "palisade" || word == "{palisade}" || word.ends_with("bin/palisade")
+}
+
+/// Resolves the aliases of commands and options, so that the result has the names that [`options`] lists.
+fn uses_in_arguments<'a>(program: &Command, arguments: impl Iterator<Item = &'a str>) -> Vec<String> {
+    let mut command = program;
+    let mut name = "palisade".to_owned();
+    let mut used = Vec::new();
+    for argument in arguments {
+        if let Some(subcommand) = command.find_subcommand(argument) {
+            command = subcommand;
+            name = full_name(&name, command);
+        } else if command.get_name() == program.get_name() {
+            // The word `palisade` was not the program here, but a unit or a package.
+            break;
+        } else if let Some(typed) = argument.strip_prefix("--").and_then(|rest| rest.split('=').next()) {
+            let is_typed = |option: &&clap::Arg| {
+                option.get_long() == Some(typed)
+                    || option.get_all_aliases().unwrap_or_default().contains(&typed)
+            };
+            let long = command.get_arguments().find(is_typed).and_then(clap::Arg::get_long);
+            used.extend(long.map(|long| format!("{name} --{long}")));
+        }
+    }
+    used
+}
+
+/// The commands that a page shows after a prompt such as `a#`.
+fn lines_after_prompts(page: &str) -> Vec<String> {
+    let command = |line: &str| {
+        let (prompt, command) = line.split_once(' ')?;
+        let host = prompt.strip_suffix(['#', '$'])?;
+        (!host.is_empty() && host.chars().all(char::is_alphanumeric)).then(|| command.to_owned())
+    };
+    page.lines().filter_map(command).collect()
+}
+
+/// The lines of a script or a scenario, without comments and without the text that a step expects.
+fn lines_in_script(script: &str) -> Vec<String> {
+    let code = script.lines().filter(|line| !line.trim_start().starts_with('#'));
+    code.map(|line| without_quoted_commands(line.split(" with \"").next().unwrap_or_default())).collect()
+}
+
+/// The string literals of each statement. Rust tests pass arguments without the program's name, in one string or in several.
+fn lines_in_rust(source: &str) -> Vec<String> {
+    let code: Vec<&str> = source.lines().filter(|line| !line.trim_start().starts_with("//")).collect();
+    let mut lines = Vec::new();
+    for statement in code.join("\n").replace("\\\"", "'").replace("); ", ");\n").split(";\n") {
+        let literals: Vec<String> =
+            statement.split('"').skip(1).step_by(2).map(without_quoted_commands).collect();
+        for (position, literal) in literals.iter().enumerate() {
+            lines.extend(literal.lines().map(str::to_owned));
+            let single_words = literals.iter().skip(position + 1).take_while(|next| !next.contains(' '));
+            lines.push(single_words.fold(format!("palisade {literal}"), |line, word| line + " " + word));
+        }
+    }
+    lines
+}
+
+/// Messages name commands between backticks.
+fn without_quoted_commands(text: &str) -> String {
+    text.split('`').step_by(2).collect()
+}
