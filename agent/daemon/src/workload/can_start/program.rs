@@ -24,6 +24,19 @@ fn program_of(check: &ProbeKind) -> Option<&str> {
         ProbeKind::Command(program) => program.command.first().map(String::as_str),
         ProbeKind::Exec(program) => program.0.command.first().map(String::as_str),
         ProbeKind::Postgres(_) => Some(PSQL),
-        _ => None,
+        ProbeKind::Process(_)
+        | ProbeKind::Unit(_)
+        | ProbeKind::Tcp(_)
+        | ProbeKind::Http(_)
+        | ProbeKind::Storage(_)
+        | ProbeKind::Gateway(_)
+        | ProbeKind::Libvirt(_)
+        | ProbeKind::GuestAgent(_)
+        | ProbeKind::Upsc(_)
+        | ProbeKind::Capacity(_)
+        | ProbeKind::Bmc(_)
+        | ProbeKind::Clock(_)
+        | ProbeKind::Job(_)
+        | ProbeKind::ClusterProbe(_) => None,
     }
 }
