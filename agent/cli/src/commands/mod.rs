@@ -73,4 +73,6 @@ pub(super) struct Line {
 #[cfg(test)]
 mod manual;
 #[cfg(test)]
+mod option_coverage;
+#[cfg(test)]
 mod tests;

@@ -60,6 +60,7 @@ impl Agent {
                 self.doubts.get(&palisade_proto::WorkloadId(workload.id)).cloned().unwrap_or_default();
             (workload.doubt, workload.doubt_before_start) = (doubts.now, doubts.before_start);
         }
+        self.addresses.traffic.exchange(&self.cluster, status);
         let counts = |last: &&LastForecast| {
             let age = Duration::from_millis(now.since(last.made).0);
             last.premises.hold_in(status) && age < forecast_lasts(status.view.len())

@@ -182,7 +182,8 @@ pub async fn read(cluster: &Cluster, me: HostId, options: Options) -> Vec<Readin
     let (cluster, host) = (Arc::new(cluster.clone()).on_host(me), Arc::new(Host::new(options)));
     let mut readings = Vec::new();
     for workload in &cluster.workloads {
-        let (autostart, can_start) = Parts::new(&Spec::from(workload), &host).autostart().await;
+        let (autostart, can_start) =
+            Parts::new(&Spec::from(workload), &host).readiness(&cluster, workload.id).await;
         let (unfit, is_absent) = match obstacle(&workload.name, workload.hosts.contains(&me), &autostart) {
             Some(Obstacle::Unfit(why)) => (Some(why), false),
             Some(Obstacle::Absent(_)) => (None, true),

@@ -445,7 +445,7 @@ impl Executor {
             }
             let mut before_start = None;
             if tests_doubt {
-                let reading = tokio::time::timeout(READING_BEFORE_START, parts.autostart()).await;
+                let reading = tokio::time::timeout(READING_BEFORE_START, parts.readiness(&cluster, id)).await;
                 before_start = Some(reading.map_or(CanStart::Yes, |(_, can_start)| can_start));
             }
             let is_before_autostart = awaits_boot && may_be_booting(&host).await;

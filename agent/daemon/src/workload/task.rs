@@ -103,6 +103,11 @@ pub(super) async fn carry_out(
     stops: Stops,
 ) -> Outcome {
     let begins = &|part: &str| tell(WorkloadReport::Starting(part.to_owned()));
+    if matches!(task, Task::Order(WorkloadAction::Start | WorkloadAction::Restart { .. }))
+        && let Err(error) = parts.require_mounts(cluster, id).await
+    {
+        return Outcome::Started(Err(error));
+    }
     match task {
         Task::Order(WorkloadAction::Start) => Outcome::Started(parts.start(begins, stops).await),
         Task::Order(WorkloadAction::Restart { from })
@@ -156,7 +161,7 @@ pub(super) async fn carry_out(
         }
         Task::ReadAutostart => {
             let _permit = looks.acquire().await;
-            let (autostart, can_start) = parts.autostart().await;
+            let (autostart, can_start) = parts.readiness(cluster, id).await;
             Outcome::Autostart(autostart, can_start)
         }
     }
