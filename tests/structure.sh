@@ -25,7 +25,7 @@ rule "only agent/libvirt reads the XML of a guest" 'roxmltree' "agent/libvirt/|/
 rule "only tasks.rs sends a task to another host" '"remote"' "src/tasks\.rs|$tests" agent/cli
 rule "only the command line uses the jobs" 'palisade_jobs' 'agent/(cli|jobs)/' agent
 rule "only UpsStatus reads the status of a UPS" '"(OB|LB|FSD)"' 'probe/upsc\.rs' agent
-rule "no program is run to delete files" '(new\(|\[)"(rm|shred|wipefs|lvremove|pg_dropcluster)"|--remove-all' "/podman\.rs|$tests" agent
+rule "no program is run to delete files" '(new\(|\[)"(rm|shred|wipefs|lvremove|pg_dropcluster)"|--remove-all' "$tests" agent
 # SAFE-14: agent/DESTROYING.md names each file that has another program destroy something, and each check of ownership.
 listed=$(grep -oE '[a-z_/]+\.rs' agent/DESTROYING.md | sort -u | paste -sd '|')
 rule "DESTROYING.md lists what other programs destroy" \

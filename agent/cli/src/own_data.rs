@@ -1,13 +1,18 @@
 //! Finds the data that a systemd service keeps on the disks of its host. Another host has other data, or none.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use palisade_core::config::part::Systemd;
+use palisade_core::config::part::{ContainerSet, Systemd};
 use palisade_core::config::{PartKind, Workload};
 use palisade_os::file::{self, ReadError};
 use palisade_os::host;
 
+use crate::containers::{Subject, survey};
 use crate::this_host::unit_property;
+
+/// The place of the data behind a unit that starts containers.
+pub(crate) const UNKNOWN_VOLUMES: &str = "any local volumes of its containers";
 
 /// Services that keep data, and where their packages put them. The part of the unit's name before `@`, `-` or `.` counts.
 const FOLDERS: [(&str, &str); 35] = [
@@ -63,9 +68,26 @@ pub(crate) fn of_workload(workload: &Workload) -> Result<Vec<String>, String> {
     for part in &workload.parts {
         if let PartKind::Systemd(Systemd { unit }) = &part.kind {
             places.extend(folder(unit)?.map(|folder| folder.display().to_string()));
+            if !survey(&[], std::slice::from_ref(unit))?.wrappers.is_empty() {
+                places.push(UNKNOWN_VOLUMES.to_owned());
+            }
+        } else if let Some(containers) = part.kind.containers() {
+            places.extend(volumes(&containers)?);
         }
     }
     Ok(places)
+}
+
+/// The folders and volumes of these containers that only this host has.
+fn volumes(containers: &ContainerSet) -> Result<BTreeSet<String>, String> {
+    let subject = match containers {
+        ContainerSet::Single(_, name) => Subject::Container(name.clone()),
+        ContainerSet::Project(compose) => Subject::ComposeFile(compose.file.clone()),
+    };
+    let finding =
+        survey(&[subject], &[])?.findings.into_iter().find(|finding| finding.engine == containers.engine());
+    let finding = finding.ok_or_else(|| format!("{} is not installed", containers.engine()))?;
+    finding.obstacle.map_or(Ok(finding.local_data), Err)
 }
 
 /// The first folder with data of this unit that lies on a file system of this host alone.

@@ -3,6 +3,7 @@
 use std::process::Command;
 use std::time::Duration;
 
+use palisade_agent::workload::container::wrapping_units;
 use palisade_core::config::part::Systemd;
 use palisade_core::config::{Cluster, PartKind, Workload};
 use palisade_os::program::{self, TimeLimit};
@@ -34,7 +35,7 @@ impl ServiceStates {
             if let PartKind::Systemd(Systemd { unit }) = &part.kind {
                 states.enabled_units.push(unit.clone());
                 states.active_units.push(unit.clone());
-            } else if is_container(&part.kind) {
+            } else if part.kind.containers().is_some() {
                 states.running_parts.push(position);
             }
         }
@@ -50,15 +51,22 @@ impl ServiceStates {
                 for unit in triggers.split_whitespace().chain([unit.as_str()]) {
                     states.read_unit(unit)?;
                 }
-            } else if is_container(&part.kind) && is_running(&part.kind)? {
-                states.running_parts.push(position);
+            } else if let Some(containers) = part.kind.containers() {
+                for unit in wrapping_units(&containers)? {
+                    if is_enabled(&unit)? {
+                        states.enabled_units.push(unit);
+                    }
+                }
+                if is_running(&part.kind)? {
+                    states.running_parts.push(position);
+                }
             }
         }
         Ok(states)
     }
 
     fn read_unit(&mut self, unit: &str) -> Result<(), String> {
-        if unit_property(unit, "UnitFileState")?.as_deref() == Some("enabled") {
+        if is_enabled(unit)? {
             self.enabled_units.push(unit.to_owned());
         }
         if is_active(unit)? {
@@ -92,8 +100,8 @@ impl ServiceStates {
     }
 }
 
-pub(crate) fn is_container(part: &PartKind) -> bool {
-    matches!(part, PartKind::Podman(_))
+fn is_enabled(unit: &str) -> Result<bool, String> {
+    Ok(unit_property(unit, "UnitFileState")?.as_deref() == Some("enabled"))
 }
 
 fn is_active(unit: &str) -> Result<bool, String> {
@@ -104,7 +112,7 @@ fn is_running(part: &PartKind) -> Result<bool, String> {
     part.hand_over().map_or(Ok(false), |hand_over| this_host::runs(&hand_over))
 }
 
-fn workload_in(configuration: &str, name: &str) -> Result<Workload, String> {
+pub(crate) fn workload_in(configuration: &str, name: &str) -> Result<Workload, String> {
     let cluster = Cluster::parse(configuration, CONFIG).map_err(|error| error.to_string())?;
     cluster.workload_named(name).cloned().ok_or_else(|| format!("the configuration has no workload {name}"))
 }

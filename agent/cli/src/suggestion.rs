@@ -28,7 +28,7 @@ const GUESSES: [(&str, &str); 19] = [
         "see `palisade workload unmanage` and `palisade workload manage` for work on a workload, `palisade maintenance` for work on a host, and `palisade disarm` and `palisade arm` for work on the network",
     ),
     (
-        "config,configure,edit,apply,workload remove",
+        "config,configure,edit,apply",
         "edit /etc/palisade/cluster.toml, then run `palisade check config` and `palisade push`",
     ),
     (

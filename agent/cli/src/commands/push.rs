@@ -197,7 +197,7 @@ fn in_use(reloaded: &[Reloaded<'_>], absent: &[String]) -> String {
     };
     for (name, not_armed) in others {
         let why = not_armed.join("; ");
-        text.push_str(&format!("{name}: NOT ARMED, so this host takes over no workloads: {why}\n"));
+        text.push_str(&format!("{name}: NOT ARMED, so this host holds a workload back: {why}\n"));
     }
     text
 }

@@ -20,13 +20,13 @@ use zeroize::Zeroizing;
 
 use super::Task;
 use crate::commands::watchdog::here::{self as watchdog, WatchdogFacts};
-use crate::containers::{self, Subject, Survey};
 use crate::commands::{destroy, init, remote, rotate_keys};
+use crate::containers::{self, Subject, Survey};
 use crate::files::{CONFIG, configuration};
 use crate::hosts::root_keys::{self, Revocation};
 use crate::port_probe::{self, Port};
-use crate::services::ServiceStates;
-use crate::this_host;
+use crate::services::{self, ServiceStates};
+use crate::{own_data, this_host};
 
 /// Each function here makes a [`Task`]. Its body runs on the host that is asked.
 macro_rules! tasks {
@@ -89,6 +89,7 @@ tasks! {
     fn clean_host(logins: &[Revocation]) -> destroy::local::CleanedHost { destroy::local::clean(logins) }
 
     fn release_workload(configuration: &str, name: &str) -> () { remote::release_workload(configuration, name) }
+    fn local_data(configuration: &str, name: &str) -> Vec<String> { own_data::of_workload(&services::workload_in(configuration, name)?) }
     fn read_services(configuration: &str, name: &str) -> ServiceStates { ServiceStates::read(configuration, name) }
     fn return_services(configuration: &str, name: &str, states: &ServiceStates) -> () { states.apply(configuration, name) }
 

@@ -61,6 +61,10 @@ fn explains(cause: &Topic, gap: &Topic) -> bool {
     };
     let is_about = |name: &String| matches!(workloads.as_slice(), [only] if only == name);
     match cause {
+        // An agent of version 0.5.0 raises this alarm for the whole host.
+        Topic::Alarm(Code::HostNotArmed, about) if about.workload.is_some() => {
+            about.workload.as_ref().is_some_and(is_about)
+        }
         Topic::Alarm(code, about) => codes.contains(code) || about.workload.as_ref().is_some_and(is_about),
         Topic::Down(names) => names.iter().any(is_about),
         Topic::Uncovered(GapCause::Unreported, _) => matches!(missing, GapCause::Quorum | GapCause::Proof),

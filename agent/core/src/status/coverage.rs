@@ -179,7 +179,7 @@ fn why_not_taken(workload: &PredictedWorkload, reports: &[Status]) -> Option<(Ga
         Fate::LacksMemory | Fate::Contested(_) => Some((GapCause::Room, trouble.clone())),
         Fate::InDoubt(_) => Some((
             GapCause::Workload,
-            format!("{trouble}. If an earlier part or workload provides that, a switchover ends this alarm"),
+            format!("{trouble}. If the workload works there all the same, a switchover ends this alarm"),
         )),
         Fate::Stranded(obstacles) => {
             let told = |(host, obstacle): &(String, Obstacle)| {

@@ -21,7 +21,7 @@ const SETTINGS: &str = "/etc/palisade";
 const STATE: &str = "/var/lib/palisade";
 /// The records in [`STATE`] that belong to one cluster. A new cluster must not inherit their orders, or their ids of hosts and workloads.
 /// The results of tests of the host's own hardware stay valid.
-const CLUSTER_RECORDS: [&str; 10] = [
+const CLUSTER_RECORDS: [&str; 11] = [
     "journal",
     "journal-by-hand",
     "notes",
@@ -32,6 +32,7 @@ const CLUSTER_RECORDS: [&str; 10] = [
     "upgrades",
     "copies",
     "guests",
+    "workload-history.json",
 ];
 /// The records gather here, so that a repeated command adds to the same folder.
 const UNFINISHED: &str = "destroyed.unfinished";

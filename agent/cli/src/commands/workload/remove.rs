@@ -13,7 +13,7 @@ use crate::commands::push::{outdated, push_with};
 use crate::effect::{Effect, Waiting};
 use crate::facts::look_at;
 use crate::hosts::{Hosts, of_cluster};
-use crate::services::{ServiceStates, is_container};
+use crate::services::ServiceStates;
 use crate::{hand_back, orders, socket, tasks};
 
 const REASON: &str = "palisade workload remove";
@@ -33,7 +33,7 @@ pub(crate) struct Options {
 }
 
 pub(super) fn run(options: &Options) -> Ended {
-    let before = file_to_push(options.yes)?;
+    let before = file_to_push()?;
     let workload = super::named(before.cluster(), &options.workload)?;
     let name = &workload.name;
     check_removable(before.cluster(), workload)?;
@@ -136,7 +136,7 @@ fn current_host(name: &str) -> Result<Option<String>, Failure> {
 
 /// Another kind of part, or an earlier workload, may mount the data. The service would then start on an empty directory.
 fn can_run_alone(workload: &Workload) -> bool {
-    let is_service = |part: &PartKind| matches!(part, PartKind::Systemd(_)) || is_container(part);
+    let is_service = |part: &PartKind| matches!(part, PartKind::Systemd(_)) || part.containers().is_some();
     let parts = || workload.parts.iter().map(|part| &part.kind);
     workload.start_after.is_empty()
         && parts().any(is_service)

@@ -9,14 +9,15 @@ use clap::Args;
 use palisade_client::effect::EFFECT_TIMEOUT;
 use palisade_client::status::{Status, WorkloadStatus};
 use palisade_client::{OrderBody, SOCKET, all_of, jobs, span};
-use palisade_core::config::{Cluster, Verb, Workload};
+use palisade_core::config::{Cluster, PartKind, Verb, Workload, Written};
 use palisade_os::wait;
 
 use crate::command::{Ended, Failure, print};
 use crate::commands::guest::ask;
 use crate::effect::{self, Waiting};
-use crate::files::{CONFIG, configuration};
-use crate::{backups, orders, own_data, socket};
+use crate::files::written;
+use crate::hosts::{Hosts, of_cluster};
+use crate::{backups, orders, own_data, socket, tasks};
 
 const REASON: &str = "palisade workload trial";
 /// After a move, the next host may need a moment until it can take the workload.
@@ -41,21 +42,17 @@ pub(crate) struct Options {
 }
 
 pub(super) fn run(options: &Options) -> Ended {
-    let cluster = configuration(Path::new(CONFIG))?;
-    let workload = super::named(&cluster, &options.workload)?;
+    let file = written()?;
+    let cluster = file.cluster();
+    let workload = super::named(cluster, &options.workload)?;
     let name = &workload.name;
     let status = socket::status(Path::new(SOCKET))?;
-    let hosts = host_names(&cluster, workload);
+    let hosts = host_names(cluster, workload);
     if let [only] = hosts.as_slice() {
         return Err(Failure::failed(format!("{name} cannot fail over, because {only} is its only host")));
     }
     let origin = current_host(&status, name)?;
-    if !hosts.contains(&status.host) {
-        return Err(Failure::failed(format!(
-            "only a host of {name} can tell whether its data would stay behind. Run this command on {origin}"
-        )));
-    }
-    let local_data = own_data::of_workload(workload).map_err(Failure::failed)?;
+    let local_data = local_data(&file, workload, &origin, &status.host)?;
     if !local_data.is_empty() {
         return Err(Failure::failed(format!("{name} cannot be tested: {}", stale_data(&local_data))));
     }
@@ -74,6 +71,22 @@ pub(super) fn run(options: &Options) -> Ended {
         return Err(failure.with(returned.is_ok(), &format!("{name} runs on {origin} again")));
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// The data that would stay behind. Only `origin`, which runs the workload, is sure to have it.
+fn local_data(file: &Written, workload: &Workload, origin: &str, me: &str) -> Result<Vec<String>, Failure> {
+    let may_have_data = workload
+        .parts
+        .iter()
+        .any(|part| matches!(part.kind, PartKind::Systemd(_)) || part.kind.containers().is_some());
+    if origin == me || !may_have_data {
+        return own_data::of_workload(workload).map_err(Failure::failed);
+    }
+    let remedy = format!("Run this command on {origin}, which needs no ssh");
+    let hosts =
+        Hosts::reach_living(of_cluster(file.cluster())?).map_err(|failure| failure.with(true, &remedy))?;
+    let host = hosts.all().iter().find(|host| host.name == origin).ok_or_else(|| Failure::failed(remedy))?;
+    hosts.ask(host, &tasks::local_data(file.text(), &workload.name))
 }
 
 /// The hosts of a workload, the preferred one first.

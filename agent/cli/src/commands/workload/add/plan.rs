@@ -223,7 +223,7 @@ fn local_data(options: &Options, chosen: &Facts<'_>, containers: &[ContainerPart
             .flat_map(|(_, facts)| &facts.containers.wrappers)
             .any(|wrapper| wrapper.unit == *unit)
         {
-            places.push("any local volumes of its containers".to_owned());
+            places.push(crate::own_data::UNKNOWN_VOLUMES.to_owned());
         }
         data.push(LocalData { owner: unit.clone(), places, is_database: is_database(unit) });
     }
