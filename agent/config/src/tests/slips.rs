@@ -325,6 +325,10 @@ fn no_slip_has_a_secret_repeated() {
     let mut faults = Vec::new();
     for table in tables() {
         for setting in table.settings.iter().filter(|setting| setting.example.contains("file = \"")) {
+            // A Compose file is not a secret.
+            if setting.name == "compose" {
+                continue;
+            }
             // The secret of a backup is one of several settings of its table `restic`.
             let is_nested = setting.name == "restic";
             let name = if is_nested { "password" } else { setting.name };
