@@ -182,7 +182,12 @@ impl Drive for ContainerDriver {
         if let Some(state) = self.engine.state_if_missing() {
             return state;
         }
-        let containers = match self.read_unless_stopped(LAST_WORD).await {
+        // Podman's answer is the only proof, so it gets all the time that the kill has left.
+        let limit = match self.set.engine() {
+            ContainerEngine::Docker => LAST_WORD,
+            ContainerEngine::Podman => STATUS_TIMEOUT,
+        };
+        let containers = match self.read_unless_stopped(limit).await {
             Ok(containers) => containers,
             Err(error) => return self.state_without_engine(&error),
         };
