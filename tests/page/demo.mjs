@@ -118,17 +118,19 @@ const acts = {
   },
 
   async "pulls a cable for too long"() {
+    // After so many faults, an alarm about unstable links may last for an hour.
+    const allAreMembers = () => type("until palisade status --json | jq -e '(.view | length) == 3'; do sleep 1; done");
     await type("power-on b");
-    await isWell();
+    await allAreMembers();
     await type("pull-cable b 25");
-    await isWell();
+    await allAreMembers();
     assert.match(await type("palisade why b"), /^b was fenced/);
     await isServedBy("a");
   },
 
   async "has tried each command of the help"() {
     assert.match(await type("palisade why a"), /^a /);
-    assert.match(await type("palisade status"), /All is well/);
+    assert.match(await type("palisade status"), /quorate, member/);
     assert.match(await type("psql -P pager=off -c 'table orders'"), /4 rows/);
     assert.equal(await type("on b hostname"), "b");
     const offered = [...(await type("help")).matchAll(/^ {4}([a-z-]+) /gm)].map(([, command]) => command);
