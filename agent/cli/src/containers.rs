@@ -4,6 +4,7 @@ mod compose_file;
 mod data;
 mod engine;
 mod survey;
+mod unit_settings;
 
 use palisade_agent::run::RUN_DIR;
 use palisade_agent::workload::Options;
@@ -26,6 +27,17 @@ pub(crate) fn note_wrapping_units(set: &ContainerSet) -> Result<Vec<String>, Str
     }
     OriginalSettings::update(set, |settings| settings.units.extend(enabled))?;
     Ok(units)
+}
+
+/// Lets the units that start these containers run at boot, unless a restart policy or an earlier enabled unit does that already. This host
+/// may be another one than that on which the unit was enabled.
+pub(crate) fn enable_wrapping_units(set: &ContainerSet) -> Result<(), String> {
+    let units = container::wrapping_units(set)?;
+    OriginalSettings::update(set, |settings| {
+        if settings.restart_policies.is_empty() && settings.units.is_empty() {
+            settings.units.extend(units);
+        }
+    })
 }
 
 /// Removes the restart policies of these containers, and stops them.

@@ -79,7 +79,7 @@ pub(crate) fn of_workload(workload: &Workload) -> Result<Vec<String>, String> {
 }
 
 /// The folders and volumes of these containers that only this host has.
-fn volumes(containers: &ContainerSet) -> Result<BTreeSet<String>, String> {
+pub(crate) fn volumes(containers: &ContainerSet) -> Result<BTreeSet<String>, String> {
     let subject = match containers {
         ContainerSet::Single(_, name) => Subject::Container(name.clone()),
         ContainerSet::Project(compose) => Subject::ComposeFile(compose.file.clone()),

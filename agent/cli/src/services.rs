@@ -3,15 +3,15 @@
 use std::process::Command;
 use std::time::Duration;
 
-use palisade_agent::workload::container::wrapping_units;
+use palisade_agent::workload::container::{OriginalSettings, wrapping_units};
 use palisade_core::config::part::Systemd;
 use palisade_core::config::{Cluster, PartKind, Workload};
 use palisade_os::program::{self, TimeLimit};
 use serde::{Deserialize, Serialize};
 
 use crate::files::CONFIG;
-use crate::hand_back;
 use crate::this_host::{self, unit_property};
+use crate::{containers, hand_back, own_data};
 
 /// systemd and the container engines have limits of their own. This one only ends a command that hangs.
 const START_TIMEOUT: Duration = Duration::from_secs(600);
@@ -51,8 +51,8 @@ impl ServiceStates {
                 for unit in triggers.split_whitespace().chain([unit.as_str()]) {
                     states.read_unit(unit)?;
                 }
-            } else if let Some(containers) = part.kind.containers() {
-                for unit in wrapping_units(&containers)? {
+            } else if let Some(set) = part.kind.containers() {
+                for unit in wrapping_units(&set)? {
                     if is_enabled(&unit)? {
                         states.enabled_units.push(unit);
                     }
@@ -98,6 +98,23 @@ impl ServiceStates {
         }
         Ok(())
     }
+}
+
+/// Prepares this host to run the containers of a workload without the cluster. Fails if their files or their engine would not start them.
+pub(crate) fn prepare_containers(configuration: &str, name: &str) -> Result<(), String> {
+    for set in workload_in(configuration, name)?.parts.iter().filter_map(|part| part.kind.containers()) {
+        own_data::volumes(&set)?;
+        containers::enable_wrapping_units(&set)?;
+    }
+    Ok(())
+}
+
+/// Forgets the settings that the containers of a removed workload had, so that a later workload does not restore them.
+pub(crate) fn forget_containers(configuration: &str, name: &str) -> Result<(), String> {
+    for set in workload_in(configuration, name)?.parts.iter().filter_map(|part| part.kind.containers()) {
+        OriginalSettings::update(&set, |settings| *settings = OriginalSettings::default())?;
+    }
+    Ok(())
 }
 
 fn is_enabled(unit: &str) -> Result<bool, String> {

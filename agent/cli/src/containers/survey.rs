@@ -14,6 +14,7 @@ use serde_json::Value;
 use super::compose_file::ComposeFile;
 use super::data::{Mount, Volume};
 use super::engine::{self, is_set, text};
+use super::unit_settings;
 use crate::hand_back::word;
 
 /// The length of the name that an engine gives to an anonymous volume.
@@ -83,10 +84,7 @@ pub(crate) fn survey(subjects: &[Subject], units: &[String]) -> Result<Survey, S
         }
     }
     for unit in units {
-        // The output is empty for a unit that does not exist, which another check reports.
-        let text =
-            program::output(&mut program::command("systemctl", &["cat", "--", unit]), TimeLimit::QUESTION)?
-                .stdout;
+        let text = unit_text(unit)?;
         let wrapped = container::wrapped_by(unit, &text);
         if !wrapped.is_empty() {
             // Quadlet runs the container inside the unit's own cgroup, where the agent sees and kills it.
@@ -96,6 +94,61 @@ pub(crate) fn survey(subjects: &[Subject], units: &[String]) -> Result<Survey, S
         }
     }
     Ok(survey)
+}
+
+/// The text of a unit with its drop-ins. It is empty for a unit that does not exist, which another check reports.
+fn unit_text(unit: &str) -> Result<String, String> {
+    Ok(program::output(&mut program::command("systemctl", &["cat", "--", unit]), TimeLimit::QUESTION)?.stdout)
+}
+
+/// Fails if a unit gives Compose a setting that the agent would not.
+fn check_unit_settings(unit: &str, file: &Path) -> Result<(), String> {
+    let folder = file.parent().unwrap_or(file);
+    let mut project_text = file::text_or_empty(file)?;
+    for other in
+        file::list(folder)?.iter().filter(|other| other.to_string_lossy().contains("compose.override."))
+    {
+        project_text += &file::text_or_empty(other)?;
+    }
+    match unit_settings::first_lost(&unit_text(unit)?, folder, &project_text) {
+        Some(setting) => Err(format!(
+            "{unit} gives Compose {setting}, which the cluster would not. {}",
+            env_file_remedy(folder)
+        )),
+        None => Ok(()),
+    }
+}
+
+/// Fails if a running container was started with `--profile` or `--env-file`, because the agent would drop or change it.
+fn check_start_options<'a>(
+    container: &Value,
+    folder: &Path,
+    mut services: impl Iterator<Item = &'a str>,
+) -> Result<(), String> {
+    let name = text(container, "/Name").trim_start_matches('/');
+    let service = text(container, "/Config/Labels/com.docker.compose.service");
+    let is_one_off = text(container, "/Config/Labels/com.docker.compose.oneoff") == "True";
+    if !service.is_empty() && !is_one_off && services.all(|known| known != service) {
+        return Err(format!(
+            "container {name} runs, but Compose would not start its service {service}. Stop it, or set COMPOSE_PROFILES in {}",
+            folder.join(".env").display()
+        ));
+    }
+    let mut files = label(container, ".environment_file").split(',').filter(|path| !path.is_empty());
+    match files.find(|path| folder.join(path) != folder.join(".env")) {
+        Some(path) => Err(format!(
+            "container {name} was started with the variables in {path}, which the cluster would not use. {}",
+            env_file_remedy(folder)
+        )),
+        None => Ok(()),
+    }
+}
+
+fn env_file_remedy(folder: &Path) -> String {
+    format!(
+        "Move that setting to {}, where a profile is COMPOSE_PROFILES, and start the project again without it",
+        folder.join(".env").display()
+    )
 }
 
 fn options_for(wrapped: &[Wrapped]) -> String {
@@ -182,8 +235,15 @@ impl Finding {
         self.check_policy_can_be_removed("Use Docker on these hosts")?;
         let compose = Compose { file: file.to_owned(), project: project.clone(), engine: self.engine };
         self.units = container::wrapping_units(&ContainerSet::Project(compose))?;
+        for unit in &self.units {
+            check_unit_settings(unit, file)?;
+        }
+        let services = config.services(folder, &project);
+        for container in from_file.iter().filter(|container| is_set(container, "/State/Running")) {
+            check_start_options(container, folder, services.iter().map(|service| service.name))?;
+        }
         let mut mounts = Vec::new();
-        for service in config.services(folder, &project) {
+        for service in services {
             mounts.extend(service.mounts);
             let Some(image) = service.image else { continue };
             let Ok(descriptions) = engine::inspect(self.engine, "image", &[image]) else {

@@ -90,6 +90,8 @@ tasks! {
 
     fn release_workload(configuration: &str, name: &str) -> () { remote::release_workload(configuration, name) }
     fn local_data(configuration: &str, name: &str) -> Vec<String> { own_data::of_workload(&services::workload_in(configuration, name)?) }
+    fn prepare_containers(configuration: &str, name: &str) -> () { services::prepare_containers(configuration, name) }
+    fn forget_containers(configuration: &str, name: &str) -> () { services::forget_containers(configuration, name) }
     fn read_services(configuration: &str, name: &str) -> ServiceStates { ServiceStates::read(configuration, name) }
     fn return_services(configuration: &str, name: &str, states: &ServiceStates) -> () { states.apply(configuration, name) }
 

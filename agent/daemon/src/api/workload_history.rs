@@ -11,7 +11,7 @@ use std::time::Duration;
 use palisade_client::format::WORKLOAD_HISTORY;
 use palisade_client::time::now_ms;
 use palisade_core::config::Cluster;
-use palisade_core::status::{CheckState, LocalState, Status};
+use palisade_core::status::{CheckState, LocalState, PeerCheckState, Status};
 use palisade_os::file::{self, Access, Survives};
 use serde::{Deserialize, Serialize};
 
@@ -127,7 +127,10 @@ impl SharedHistory {
         history.forget_removed(cluster);
         for workload in &mut status.workloads {
             let answers = workload.check.as_ref().is_none_or(|check| check.state == CheckState::Answers);
-            if workload.here == LocalState::Running && answers {
+            let is_usable = workload.peer_check.as_ref().is_none_or(|check| {
+                matches!(check.state, PeerCheckState::Reached | PeerCheckState::NeverReached)
+            });
+            if workload.here == LocalState::Running && answers && is_usable {
                 history.last_runs.insert(workload.name.clone(), now_ms());
             }
             if cluster.workload_named(&workload.name).is_some_and(|settings| settings.hosts.contains(&me.id))

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::Args;
+use palisade_client::verdict::Judged;
 use palisade_client::{OrderBody, SOCKET, all_of};
 use palisade_core::config::{Cluster, PartKind, Verb, Workload, Written};
 
@@ -49,6 +50,22 @@ pub(super) fn run(options: &Options) -> Ended {
     print(&format!("cluster.toml changes on every host:\n{lines}"));
     print(&consequences(workload, new_owner.map(|host| host.name.as_str())));
     ask(options.yes)?;
+    let last_host = runs_on.clone().or_else(|| last_host(name));
+    if let Some(host) = new_owner {
+        hosts.ask(host, &tasks::prepare_containers(before.text(), name)).map_err(|failure| {
+            failure.with(
+                true,
+                &format!(
+                    "Nothing was changed. Correct the cause, or run `palisade workload stop {name}` first"
+                ),
+            )
+        })?;
+        print(&format!(
+            "If this command is interrupted, run it again, and then run on {}:\n{}",
+            host.name,
+            start_commands(workload)
+        ));
+    }
     if is_started {
         stop(name, REASON)?;
     }
@@ -60,7 +77,7 @@ pub(super) fn run(options: &Options) -> Ended {
     })?;
     outdated::tell(&hosts);
     let Some(host) = new_owner else {
-        let host = runs_on.as_deref().unwrap_or("the host that has run it last");
+        let host = last_host.as_deref().unwrap_or("the host that has run it last");
         print(&format!(
             "workload {name} is removed. To start it without the cluster, run only on {host}:\n{}",
             start_commands(workload)
@@ -76,6 +93,11 @@ pub(super) fn run(options: &Options) -> Ended {
         );
         failure.with(true, remedy.trim_end())
     })?;
+    for (_, result) in hosts.ask_each(hosts.all(), &tasks::forget_containers(before.text(), name)) {
+        if let Err(why) = result {
+            eprintln!("warning: {why}");
+        }
+    }
     print(&format!(
         "workload {name} is removed, and its service runs on {} without the cluster\n",
         host.name
@@ -132,6 +154,17 @@ fn current_host(name: &str) -> Result<Option<String>, Failure> {
         return Err(Failure::failed(why));
     }
     Ok(workload.runs_on().filter(|_| workload.is_wanted()).map(str::to_owned))
+}
+
+/// The member on which a stopped workload has run last. `None` if a host is absent, because that host may have run it later.
+fn last_host(name: &str) -> Option<String> {
+    let (Judged { status, .. }, _) = socket::verdict(Path::new(SOCKET)).ok()?;
+    if status.view.len() < status.hosts.len() {
+        return None;
+    }
+    let runs =
+        status.workload_named(name)?.last_runs.iter().filter_map(|(host, time_ms)| Some(((*time_ms)?, host)));
+    runs.max().map(|(_, host)| host.clone())
 }
 
 /// Another kind of part, or an earlier workload, may mount the data. The service would then start on an empty directory.
