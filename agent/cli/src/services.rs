@@ -7,6 +7,7 @@ use palisade_agent::workload::container::{OriginalSettings, wrapping_units};
 use palisade_core::config::part::Systemd;
 use palisade_core::config::{Cluster, PartKind, Workload};
 use palisade_os::program::{self, TimeLimit};
+use palisade_os::wait;
 use serde::{Deserialize, Serialize};
 
 use crate::files::CONFIG;
@@ -15,6 +16,9 @@ use crate::{containers, hand_back, own_data};
 
 /// systemd and the container engines have limits of their own. This one only ends a command that hangs.
 const START_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// A unit has to stay active for this long after its start.
+const SETTLE_TIME: Duration = Duration::from_secs(2);
 
 /// Which services of a workload run on a host without the cluster, and which of them start at boot.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -85,10 +89,8 @@ impl ServiceStates {
             // Failed starts during a trial may have used up the unit's start limit. This fails for a unit that is not loaded.
             drop(run(Command::new("systemctl").args(["reset-failed", "--", unit])));
             run(Command::new("systemctl").args(["start", "--", unit]))?;
-            if !is_active(unit)? {
-                return Err(format!("{unit} does not run. `systemctl status {unit}` shows why"));
-            }
         }
+        self.check_units_stay_active()?;
         for part in self.running_parts.iter().filter_map(|position| workload.parts.get(*position)) {
             let start = hand_back::command(&part.kind);
             run(Command::new("sh").args(["-c", &start]))?;
@@ -97,6 +99,26 @@ impl ServiceStates {
             }
         }
         Ok(())
+    }
+
+    /// systemd calls a simple service active before it has read its configuration, or bound to its address.
+    fn check_units_stay_active(&self) -> Result<(), String> {
+        let check = || {
+            for unit in &self.active_units {
+                if unit_property(unit, "ActiveState")?.as_deref() != Some("active") {
+                    return Err(format!("{unit} does not keep running. `systemctl status {unit}` shows why"));
+                }
+            }
+            Ok(())
+        };
+        let mut result = Ok(());
+        if !self.active_units.is_empty() {
+            wait::within(SETTLE_TIME, SETTLE_TIME / 20, || {
+                result = check();
+                result.is_err()
+            });
+        }
+        result
     }
 }
 

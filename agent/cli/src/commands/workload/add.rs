@@ -116,7 +116,7 @@ pub(super) fn run(options: &Options) -> Ended {
         return Ok(ExitCode::SUCCESS);
     }
     if let Some(trial) = trial {
-        return trial.run(&hosts, &plan, &before).map(|()| ExitCode::SUCCESS);
+        return trial.run(&plan, &before).map(|()| ExitCode::SUCCESS);
     }
     let way_out = format!(
         "The workload stays in {CONFIG}. To correct it, run `palisade workload stop {name}`, edit that file, and run `palisade push` and \

@@ -124,6 +124,11 @@ pub(super) fn visit_hosts(name: &str, hosts: &[String], end: &str) -> Result<(),
         go_to(name, host).map_err(|failure| failed_on(name, host, failure))?;
     }
     print(&format!("{name} has passed the trial on {}\n", all_of(hosts)));
+    if read_workload(name, end).is_some_and(|workload| workload.peer_check.is_none()) {
+        print(&format!(
+            "note: no other host has tried to connect to {name}, because it has no check at a virtual IP. A closed firewall port would go unnoticed\n"
+        ));
+    }
     Ok(())
 }
 

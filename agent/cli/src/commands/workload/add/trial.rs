@@ -3,16 +3,16 @@
 use std::path::Path;
 
 use palisade_client::SOCKET;
-use palisade_core::config::Written;
+use palisade_core::config::{Verb, Written};
 
 use super::Options;
 use super::plan::Plan;
 use crate::command::{Failure, print};
 use crate::commands::workload::{remove, trial};
 use crate::effect::{Effect, Waiting};
-use crate::hosts::{Host, Hosts, all_succeed};
+use crate::hosts::{Host, Hosts, all_succeed, of_cluster};
 use crate::services::ServiceStates;
-use crate::{socket, tasks, terminal};
+use crate::{orders, socket, tasks, terminal};
 
 const REASON: &str = "palisade workload add: the trial has failed";
 
@@ -65,11 +65,11 @@ impl<'a> Trial<'a> {
     }
 
     /// Runs the trial after the new configuration was pushed. `before` is the previous one.
-    pub(super) fn run(&self, hosts: &Hosts, plan: &Plan, before: &Written) -> Result<(), Failure> {
+    pub(super) fn run(&self, plan: &Plan, before: &Written) -> Result<(), Failure> {
         let Err(failure) = self.visit_hosts() else { return Ok(()) };
-        let outcome = match self.undo(hosts, plan, before) {
+        let outcome = match self.undo(plan, before) {
             Ok(()) => "The configuration and the services are as they were. Correct the cause, and run this command again".to_owned(),
-            Err(undo) => format!("The previous state could not be restored completely: {}", undo.message),
+            Err(undo) => format!("The previous state could not be restored: {}", undo.message),
         };
         Err(Failure { message: format!("{}\npalisade: {outcome}", failure.message), ..failure })
     }
@@ -83,15 +83,28 @@ impl<'a> Trial<'a> {
     }
 
     /// A service starts by itself again only after every host has dropped the workload, so it never runs beside the cluster's instance.
-    fn undo(&self, hosts: &Hosts, plan: &Plan, before: &Written) -> Result<(), Failure> {
-        let remedy = format!("Run `palisade workload remove {}`", self.name);
-        remove::stop(self.name, REASON)
-            .and_then(|()| remove::push_without(hosts, before, REASON))
-            .map_err(|failure| failure.with(true, &remedy))?;
+    fn undo(&self, plan: &Plan, before: &Written) -> Result<(), Failure> {
+        let name = self.name;
+        let stays = format!(
+            "The cluster keeps {name}. To hand it back, run `palisade workload remove {name}` when all hosts answer"
+        );
+        // A host may have been lost during the trial.
+        let hosts = of_cluster(before.cluster())
+            .and_then(Hosts::reach)
+            .map_err(|failure| failure.with(true, &stays))?;
+        if let Err(failure) =
+            remove::stop(name, REASON).and_then(|()| remove::push_without(&hosts, before, REASON))
+        {
+            let restarted = orders::give(Verb::Start, name, REASON, true);
+            let remedy = format!("To start it, run `palisade workload start {name}`");
+            return Err(failure.with(true, &stays).with(restarted.is_err(), &remedy));
+        }
         let mut first_failure = None;
-        for (host, states) in &self.services {
-            if let Err(failure) = hosts.ask(host, &tasks::return_services(plan.new.text(), self.name, states))
-            {
+        for host in hosts.all() {
+            let Some((_, states)) = self.services.iter().find(|(known, _)| known.name == host.name) else {
+                continue;
+            };
+            if let Err(failure) = hosts.ask(host, &tasks::return_services(plan.new.text(), name, states)) {
                 first_failure.get_or_insert(failure);
             }
         }
