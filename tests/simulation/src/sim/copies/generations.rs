@@ -8,6 +8,7 @@ use palisade_core::action::{CopyOrder, CopyReport, Request};
 use palisade_core::status::{CopiesStatus, RestoredData, WorkloadStatus};
 use palisade_proto::HostId;
 use palisade_proto::copies::{CopyState, SyncSet};
+use palisade_proto::mutant::{self, Mutant};
 
 use super::DATA;
 use crate::sim::world::World;
@@ -131,6 +132,9 @@ impl World {
         let host = command.host;
         let copies = status.copies.as_ref()?;
         let is_stopped = !status.is_wanted() && self.machines.iter().all(|one| !one.runs.contains_key(&DATA));
+        // The mutant stands for a product without generations, whose command would not wait for one either.
+        let is_generation_missing =
+            !copies.has_generation_after(command.generation_before) && !mutant::on(Mutant::GenerationIgnored);
         match command.step {
             Step::Stopping if is_stopped && command.how == Replacement::Setup && self.may_set_up(host) => {
                 self.set_up(host);
@@ -153,11 +157,7 @@ impl World {
                 command.generation_before = copies.generation;
                 Some(Step::Announcing { is_rollback: true })
             }
-            Step::Announcing { .. } | Step::Storing
-                if !copies.has_generation_after(command.generation_before) =>
-            {
-                Some(command.step)
-            }
+            Step::Announcing { .. } | Step::Storing if is_generation_missing => Some(command.step),
             Step::Announcing { is_rollback } if copies.unaware_of_generation.is_empty() => {
                 if is_rollback {
                     let (writes, sync_set) = command.previous.take()?;
