@@ -1,7 +1,7 @@
 //! The words in which commands and pages describe a copy of a workload's data.
 
+use crate::duration::span;
 use crate::status::{CopyStatus, Takeover};
-use crate::words::span;
 
 /// Whether the copy has all data and can take over now. Only then does the answer begin with `yes`.
 #[must_use]

@@ -6,8 +6,9 @@ use std::fmt;
 pub use palisade_core::config::DrillKind;
 use serde::{Deserialize, Serialize};
 
+use crate::duration::seconds;
 use crate::status::{HostState, NoteState, Status};
-use crate::words::{all_of, seconds};
+use crate::words::all_of;
 
 /// The fault of a drill.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

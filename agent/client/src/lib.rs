@@ -7,6 +7,7 @@ pub mod backups;
 pub mod copies;
 pub mod copy_words;
 pub mod drills;
+pub mod duration;
 pub mod effect;
 pub mod failback;
 pub mod forecast;
@@ -38,11 +39,12 @@ mod words;
 
 pub use absent::{NO_UNIT, has_unit, is_set_up};
 pub use ask::{ClientError, Response, ask, is_absent, parse, request};
+pub use duration::{seconds, span};
 pub use palisade_core::status::{self, Status};
 pub use palisade_os::config_file::CONFIG;
 pub use restore_point::RestorePoint;
 use serde::{Deserialize, Serialize};
-pub use words::{all_of, command_line, one_line, plain, seconds, size, span};
+pub use words::{all_of, command_line, one_line, plain, size};
 
 /// The socket on which the agent listens.
 pub const SOCKET: &str = "/run/palisade/agent.sock";

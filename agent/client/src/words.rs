@@ -3,32 +3,10 @@
 pub use palisade_core::status::all_of;
 pub(crate) use palisade_core::status::one_of;
 
-/// A time span for people: `340 ms`, `12.3 s`, `5 min`, `3 h`, `4 days`.
-#[must_use]
-pub fn span(ms: u64) -> String {
-    match ms {
-        0..1_000 => format!("{ms} ms"),
-        1_000..60_000 => format!("{}.{} s", ms / 1000, ms % 1000 / 100),
-        60_000..7_200_000 => format!("{} min", ms / 60_000),
-        7_200_000..172_800_000 => format!("{} h", ms / 3_600_000),
-        _ => format!("{} days", ms / 86_400_000),
-    }
-}
-
 /// One line, and nothing that a terminal would obey: another host or a device may have chosen some of these words.
 #[must_use]
 pub fn plain(text: &str) -> String {
     text.chars().map(|char| if char.is_control() { ' ' } else { char }).collect()
-}
-
-/// A measured time, such as `1.42 s`.
-#[must_use]
-pub fn seconds(ms: u64) -> String {
-    if ms.is_multiple_of(1000) {
-        format!("{} s", ms / 1000)
-    } else {
-        format!("{}.{:02} s", ms / 1000, ms % 1000 / 10)
-    }
 }
 
 /// A command as an operator can type it into a shell.

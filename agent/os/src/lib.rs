@@ -9,6 +9,9 @@ pub mod host;
 pub mod program;
 pub mod secret;
 pub mod staged;
+pub mod sync;
+pub mod systemd;
+pub mod time;
 pub mod wait;
 
 /// SAFE-6: keys and passwords are in this process's memory, so it leaves no core dump, not to a pipe either (which ignores the

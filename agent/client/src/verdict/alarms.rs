@@ -6,11 +6,12 @@ use palisade_core::record::AlarmCode;
 
 use super::outages::{Outage, lost_site, spared_host, time_to_return};
 use super::{Condition, Problem, Topic, causes, coverage};
+use crate::duration::span;
 use crate::status::{
     ActiveAlarm, CheckState, DesiredState, HostHealth, HostState, HostStatus, NoteState, Status,
     UnhealthyProbeStatus,
 };
-use crate::words::{all_of, span};
+use crate::words::all_of;
 
 /// The name of the problem that a workload has not answered since its start begins with this.
 pub const STARTS: &str = "starts ";

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 
 use super::Problem;
+use crate::duration::span;
 use crate::status::{ActiveAlarm, CheckState, HostState, HostStatus, LocalState, Status, WorkloadStatus};
-use crate::words::{all_of, one_of, span};
+use crate::words::{all_of, one_of};
 use palisade_core::record::AlarmCode;
 
 /// A problem, and what it makes superfluous.
