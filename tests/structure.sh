@@ -35,6 +35,10 @@ rule "DESTROYING.md lists each check of ownership" 'impl.* (destroy::)?Owner for
 rule "a comment is clear without the one before it" '^\s*//[/!]? The same' '^$' agent fencing witness tests
 rule "a type is named after what it holds" '\b(struct|enum) (Told|Said|Kept|Seen)\b' "$tests" agent
 rule "the name of a time says what it is" 'const (LOOK|AGAIN|BEGINS|SETTLES|STAYS):' "$tests" agent
+# The witness and the lab do not link agent/os, and have one lock function each.
+unconverted='agent/(cli|health)/'
+rule "only palisade_os::sync handles a poisoned lock" 'PoisonError|\|[a-z_]+\| [a-z_]+\.into_inner\(\)' \
+    "agent/os/src/sync\.rs|witness/mqtt/src/names\.rs|tests/src/lab/mod\.rs|$unconverted" agent fencing witness tests/src
 for name in $(sed -n 's/^|.*| `\([a-z0-9_/.-]*\)` |$/\1/p' SECURITY.md); do
     if [ -e "tests/$name" ] || grep -rqE --include='*.rs' "fn $name\(" agent fencing witness; then
         passed=$((passed + 1))

@@ -6,13 +6,14 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::sync::mpsc::Sender;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use palisade_client::copies::{CopyCommand, CopyMessage};
 use palisade_core::action::CopyReport;
 use palisade_core::status::CopyStatus;
 use palisade_os::destroy::{NoData, Owner as _};
+use palisade_os::sync::lock;
 
 /// An agent that does not read for so long is gone.
 const WRITE_LIMIT: Duration = Duration::from_secs(2);
@@ -34,14 +35,14 @@ pub(crate) struct Agent {
 
 impl Agent {
     pub(crate) fn connect(&self, stream: UnixStream) {
-        *self.stream.lock().unwrap_or_else(PoisonError::into_inner) = Some(stream);
+        *lock(&self.stream) = Some(stream);
     }
 
     /// What a lost agent misses, the next one learns from [`crate::keeper::Store::configure`].
     pub(crate) fn tell(&self, message: &CopyMessage) {
         let Ok(mut line) = serde_json::to_vec(message) else { return };
         line.push(b'\n');
-        let mut stream = self.stream.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut stream = lock(&self.stream);
         stream.take_if(|stream| stream.write_all(&line).is_err());
     }
 
@@ -52,7 +53,7 @@ impl Agent {
     }
 
     pub(crate) fn take_others(&self) -> Option<Vec<CopyStatus>> {
-        self.others.lock().unwrap_or_else(PoisonError::into_inner).take()
+        lock(&self.others).take()
     }
 
     pub(crate) fn report(&self, report: CopyReport) {
@@ -103,7 +104,7 @@ fn read(stream: UnixStream, events: &Sender<Event>, agent: &Agent) {
         let Ok(line) = line else { return };
         match serde_json::from_str::<CopyCommand>(&line) {
             Ok(CopyCommand::Others(others)) => {
-                *agent.others.lock().unwrap_or_else(PoisonError::into_inner) = Some(others);
+                *lock(&agent.others) = Some(others);
             }
             Ok(command) => {
                 if events.send(Event::Command(command)).is_err() {

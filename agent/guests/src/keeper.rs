@@ -14,7 +14,7 @@ mod watches;
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, Write as _};
 use std::sync::mpsc::{self, Receiver, Sender};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use cluster::Cluster;
@@ -22,6 +22,7 @@ use guest::{GuestThread, Message};
 use palisade_client::guests::{FromKeeper, Guest, ToKeeper, waits_in_migration};
 use palisade_core::guest::{GuestReading, Impact};
 use palisade_libvirt::RUNNING;
+use palisade_os::sync::lock;
 use palisade_os::{file, wait};
 use unwritten::Unwritten;
 use watches::Watches;
@@ -86,10 +87,6 @@ impl KeptGuest {
     }
 }
 
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 fn tell(message: &FromKeeper) {
     // The agent has ended if this fails, and so does this program.
     drop(writeln!(std::io::stdout().lock(), "{}", serde_json::to_string(message).unwrap_or_default()));
@@ -149,14 +146,14 @@ pub fn run() -> Result<(), String> {
 
 impl Keeper {
     fn with<T>(&self, domain: &str, change: impl FnOnce(&mut KeptGuest) -> T) -> Option<T> {
-        locked(&self.guests).get_mut(domain).map(change)
+        lock(&self.guests).get_mut(domain).map(change)
     }
 
     fn configure(self: &Arc<Self>, me: &str, guests: Vec<Guest>) {
         let is_ours = |domain: &str| guests.iter().any(|guest| guest.domain == domain);
         // The agent starts a guest as soon as it is read, so it needs the memory first.
         self.measure_memory(is_ours);
-        let mut all = locked(&self.guests);
+        let mut all = lock(&self.guests);
         all.retain(|domain, _| is_ours(domain));
         self.host.disks.retain(is_ours);
         for guest in guests {
@@ -190,9 +187,9 @@ impl Keeper {
 
     fn poll(self: &Arc<Self>, round: usize) {
         wait::pause(POLL_INTERVAL);
-        let count = locked(&self.guests).len();
+        let count = lock(&self.guests).len();
         if round.is_multiple_of(count / MEASURED_AT_ONCE + 1) {
-            self.measure_memory(|domain| locked(&self.guests).contains_key(domain));
+            self.measure_memory(|domain| lock(&self.guests).contains_key(domain));
         }
         let (readers, mut changed) = self.host.disks.plan();
         for keeper in std::iter::repeat_n(self, readers).map(Arc::clone) {
@@ -203,7 +200,7 @@ impl Keeper {
                 });
             });
         }
-        for (domain, kept) in locked(&self.guests).iter_mut() {
+        for (domain, kept) in lock(&self.guests).iter_mut() {
             if kept.resting.as_ref().is_some_and(|(next, ..)| *next <= Instant::now() + POLL_INTERVAL) {
                 kept.rouse();
             }
@@ -246,7 +243,7 @@ impl Keeper {
 
     /// Tells the agent the reading of a guest with the faults of its disks, if that has changed.
     fn publish(self: &Arc<Self>, domain: &str) {
-        let mut all = locked(&self.guests);
+        let mut all = lock(&self.guests);
         let Some(mut reading) = all.get(domain).and_then(|kept| kept.reading.clone()) else { return };
         let answers = self.host.disks.answers_of(domain);
         let most = |place: &Place, answer: &Answer| match place {
@@ -300,15 +297,15 @@ impl Keeper {
     fn measure_memory(&self, is_ours: impl Fn(&str) -> bool) {
         let Some(bytes) = crate::memory::for_guests(is_ours) else { return };
         // libvirt alone would start the guests again that this host has run together, also if they overcommit its memory.
-        let stopped = locked(&self.cluster).stopped.clone();
+        let stopped = lock(&self.cluster).stopped.clone();
         let held = |kept: &KeptGuest| {
             kept.reading
                 .as_ref()
                 .filter(|_| kept.is_held && !stopped.contains(&kept.workload))
                 .map(|reading| reading.memory)
         };
-        let bytes = bytes.max(locked(&self.guests).values().filter_map(held).sum());
-        let mut known = locked(&self.memory);
+        let bytes = bytes.max(lock(&self.guests).values().filter_map(held).sum());
+        let mut known = lock(&self.memory);
         if known.is_none_or(|known| known.abs_diff(bytes) >= MEMORY_STEP) {
             *known = Some(bytes);
             tell(&FromKeeper::Memory(bytes));

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use disks::{Disks, Used};
@@ -15,6 +15,7 @@ use nix::net::if_::if_nametoindex;
 use palisade_libvirt::definition::{Definition, Disk, Need, Source};
 use palisade_libvirt::network;
 use palisade_os::file;
+use palisade_os::sync::lock;
 use reading::Place;
 
 use crate::images::Image;
@@ -57,13 +58,13 @@ impl Host {
         let is_valid = |(asked, answer): &(Instant, Answer)| {
             asked.elapsed() < if answer.is_ok() { ANSWER_LASTS } else { REFUSAL_LASTS }
         };
-        let mut answers = self.answers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut answers = lock(&self.answers);
         answers.retain(|_, one| {
             Arc::strong_count(one) > 1 || one.try_lock().is_ok_and(|one| one.as_ref().is_some_and(is_valid))
         });
         let one = Arc::clone(answers.entry(question.to_owned()).or_default());
         drop(answers);
-        let mut one = one.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut one = lock(&one);
         one.take_if(|known| !is_valid(known));
         one.get_or_insert_with(|| (Instant::now(), ask())).1.clone()
     }
@@ -98,12 +99,12 @@ impl Host {
             files.map(|(disk, path)| (disk, Image { path, is_qcow2: disk.format == "qcow2" })).collect();
         let raw =
             images.iter().filter(|(_, image)| !image.is_qcow2).map(|(_, image)| image.path.clone()).collect();
-        self.raw_images.lock().unwrap_or_else(PoisonError::into_inner).insert(guest.name.clone(), raw);
+        lock(&self.raw_images).insert(guest.name.clone(), raw);
         images
     }
 
     pub(crate) fn raw_images(&self) -> BTreeSet<PathBuf> {
-        self.raw_images.lock().unwrap_or_else(PoisonError::into_inner).values().flatten().cloned().collect()
+        lock(&self.raw_images).values().flatten().cloned().collect()
     }
 
     /// All that this host lacks of what a trial start leaves out, the disks first. If the guest `gets_disks_later`, an earlier part may also

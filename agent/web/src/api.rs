@@ -12,6 +12,7 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use palisade_client::plans::PlanText;
 use palisade_client::readiness::Readiness;
+use palisade_os::sync::lock;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -19,7 +20,7 @@ use crate::access::Visitor;
 use crate::orders::{self, NewOrder, Order, Stage};
 use crate::refusal::{Reason, Refusal};
 use crate::view::{self, Part, View};
-use crate::{App, gate, locked};
+use crate::{App, gate};
 
 /// The longest `Idempotency-Key`.
 const KEY_MAX: usize = 128;
@@ -65,11 +66,11 @@ pub(crate) fn routes() -> Router<Arc<App>> {
             "/v1/openapi.yaml",
             get(([(header::CONTENT_TYPE, "application/yaml")], include_str!("../openapi.yaml"))),
         )
-        .route("/metrics", get(async |State(app): Shared| locked(&app.refusals).prometheus()))
+        .route("/metrics", get(async |State(app): Shared| lock(&app.refusals).prometheus()))
 }
 
 fn about(app: &App, which: &Which, answer: impl FnOnce(&View<'_>) -> Result<Value, Refusal>) -> Answer {
-    answer(&locked(&app.clusters).view(which.cluster.as_deref(), Instant::now())?).map(Json)
+    answer(&lock(&app.clusters).view(which.cluster.as_deref(), Instant::now())?).map(Json)
 }
 
 fn summary(view: &View<'_>) -> Value {
@@ -84,7 +85,7 @@ fn summary(view: &View<'_>) -> Value {
 }
 
 async fn clusters(State(app): Shared, Query(filter): Query<Filter>) -> Json<Value> {
-    let clusters = locked(&app.clusters);
+    let clusters = lock(&app.clusters);
     let all: Vec<Value> = clusters.views(&filter.name, Instant::now()).iter().map(summary).collect();
     Json(json!({ "clusters": all, "trouble": clusters.trouble.as_ref().or(clusters.left_out.as_ref()) }))
 }
@@ -169,14 +170,14 @@ fn described(order: &Order) -> Value {
 }
 
 async fn all_orders(State(app): Shared, Query(which): Query<Which>) -> Json<Value> {
-    let mut orders = locked(&app.orders);
+    let mut orders = lock(&app.orders);
     let wanted =
         orders.all().filter(|order| which.cluster.as_ref().is_none_or(|name| *name == order.cluster));
     Json(json!({ "orders": wanted.map(|order| described(order)).collect::<Vec<_>>() }))
 }
 
 async fn one_order(State(app): Shared, Path(id): Path<String>) -> Answer {
-    let order = locked(&app.orders).find(&id)?.clone();
+    let order = lock(&app.orders).find(&id)?.clone();
     let mut answer = described(&order);
     if let Some(fields) = answer.as_object_mut() {
         fields.insert("steps".to_owned(), json!(orders::steps(&app, &order)));
@@ -215,7 +216,7 @@ async fn withdraw(
     Path(id): Path<String>,
 ) -> Answer {
     orders::withdraw(&app, &visitor, &id).await?;
-    Ok(Json(described(locked(&app.orders).find(&id)?)))
+    Ok(Json(described(lock(&app.orders).find(&id)?)))
 }
 
 async fn preview(
@@ -230,7 +231,7 @@ async fn preview(
 }
 
 fn taken(app: &App, id: &str) -> Result<Response, Refusal> {
-    let order = locked(&app.orders).find(id)?.clone();
+    let order = lock(&app.orders).find(id)?.clone();
     if order.stage == Stage::Rejected {
         return Err(Reason::Rejected.because(order.message));
     }

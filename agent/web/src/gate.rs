@@ -11,12 +11,13 @@ use axum::extract::{Extension, Request, State};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
+use palisade_os::sync::lock;
 use serde_json::json;
 
 use crate::access::{FAILURE_PERIOD, Visitor};
 use crate::refusal::{Reason, Refusal};
 use crate::server::{Client, Known, PATIENCE};
-use crate::{App, api, locked, page};
+use crate::{App, api, page};
 
 /// The body of a request. A signed order has at most 6 KiB, and a form triples some characters.
 pub(crate) const BODY_MAX: usize = 16 * 1024;
@@ -64,7 +65,7 @@ async fn pass(
     };
     if response.status().is_client_error() || response.status().is_server_error() {
         let refusal = refusal_of(response).await;
-        locked(&app.refusals).note(client, &refusal);
+        lock(&app.refusals).note(client, &refusal);
         response = refuse(&refusal, Some(&address).filter(|_| !is_api));
     }
     if is_known {
@@ -107,11 +108,11 @@ fn by_token(app: &App, client: Client, headers: &HeaderMap) -> Result<Visitor, R
     let (_, token) = given
         .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"))
         .ok_or_else(|| Reason::NoToken.because("send a token in the header `Authorization: Bearer TOKEN`"))?;
-    locked(&app.access).by_token(token, client, Instant::now())
+    lock(&app.access).by_token(token, client, Instant::now())
 }
 
 fn by_cookie(app: &App, headers: &HeaderMap) -> Result<Visitor, Refusal> {
-    let mut access = locked(&app.access);
+    let mut access = lock(&app.access);
     // The cookies of other programs on this host may have any bytes.
     let cookies =
         headers.get_all(header::COOKIE).iter().flat_map(|all| all.as_bytes().split(|byte| *byte == b';'));

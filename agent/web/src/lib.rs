@@ -34,7 +34,7 @@ mod view;
 use std::ffi::CString;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use nix::unistd::{self, User};
 use palisade_client::tokens;
@@ -82,10 +82,6 @@ impl App {
             refusals: Mutex::default(),
         })
     }
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// 128 random bits, as hexadecimal digits.

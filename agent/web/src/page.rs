@@ -35,13 +35,14 @@ use axum::response::{Html, IntoResponse, Response};
 use axum::routing::{get, post};
 use maud::{DOCTYPE, Markup, html};
 use palisade_core::config::Verb;
+use palisade_os::sync::lock;
 
 use crate::access::Visitor;
 use crate::actions::Action;
 use crate::api::Which;
 use crate::refusal::{Reason, Refusal};
 use crate::view::{State, View};
-use crate::{App, gate, locked};
+use crate::{App, gate};
 pub(crate) use address::Address;
 use address::escaped;
 use parts::prose;
@@ -138,7 +139,7 @@ impl Visit {
         tab: Tab,
         content: impl FnOnce(&View<'_>, Option<&str>) -> Result<(String, Markup), Refusal>,
     ) -> Result<Page, Refusal> {
-        let clusters = locked(&self.app.clusters);
+        let clusters = lock(&self.app.clusters);
         let view = clusters.view(self.cluster.as_deref(), Instant::now())?;
         let (title, main) = content(&view, clusters.trouble.as_deref())?;
         let tabs = [

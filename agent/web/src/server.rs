@@ -11,6 +11,7 @@ use futures_util::TryFutureExt as _;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use palisade_os::sync::lock;
 use rustls::ServerConfig;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
@@ -19,7 +20,7 @@ use tokio_rustls::TlsAcceptor;
 use tower_service::Service as _;
 
 use crate::refusal::Reason;
-use crate::{App, gate, locked};
+use crate::{App, gate};
 
 /// Connections at once. Each takes up to 100 KiB.
 const CONNECTIONS: usize = 128;
@@ -65,7 +66,7 @@ struct Place {
 impl Place {
     fn take(client: Client, open: &Open) -> Option<Self> {
         let is_full = {
-            let counts = locked(open);
+            let counts = lock(open);
             counts.get(&Some(client)) >= Some(&CONNECTIONS_OF_CLIENT)
                 || counts.values().sum::<usize>() >= CONNECTIONS
         };
@@ -73,14 +74,14 @@ impl Place {
     }
 
     fn of(stranger: Option<Client>, open: &Open) -> Self {
-        *locked(open).entry(stranger).or_default() += 1;
+        *lock(open).entry(stranger).or_default() += 1;
         Self { stranger, open: Arc::clone(open) }
     }
 }
 
 impl Drop for Place {
     fn drop(&mut self) {
-        let mut counts = locked(&self.open);
+        let mut counts = lock(&self.open);
         if let Some(own) = counts.remove(&self.stranger).filter(|own| *own > 1) {
             counts.insert(self.stranger, own - 1);
         }
@@ -100,14 +101,14 @@ pub(crate) async fn serve(listener: TcpListener, tls: Arc<ServerConfig>, app: Ar
         };
         let client = Client::at(from.ip());
         let Some(place) = Place::take(client, &open) else {
-            locked(&app.refusals).note(client, &Reason::TooManyConnections.because("too many connections"));
+            lock(&app.refusals).note(client, &Reason::TooManyConnections.because("too many connections"));
             continue;
         };
         let (conversation, app) =
             (converse(stream, (client, place), tls.clone(), routes.clone()), Arc::clone(&app));
         tokio::spawn(async move {
             if let Ok(Err(reason)) = timeout(LIFETIME, conversation).await {
-                locked(&app.refusals)
+                lock(&app.refusals)
                     .note(client, &reason.because("the connection was closed without an answer"));
             }
         });
@@ -138,7 +139,7 @@ async fn converse(
         request.extensions_mut().insert(client);
         routes.clone().call(request).inspect_ok(move |answer| {
             if answer.extensions().get::<Known>().is_some() {
-                let mut place = locked(place);
+                let mut place = lock(place);
                 *place = Place::of(None, &place.open);
             }
         })

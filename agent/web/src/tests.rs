@@ -12,15 +12,16 @@ use std::time::{Duration, Instant};
 use palisade_client::Status;
 use palisade_client::status::{FencePathStatus, HostStatus, JournalStatus, WorkloadStatus};
 use palisade_client::tokens::{Role, Token, Tokens, hash};
+use palisade_os::sync::lock;
 use palisade_testing::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio_rustls::TlsConnector;
 
+use crate::App;
 use crate::certificate::Identity;
 use crate::report::Report;
 use crate::source::Source;
-use crate::{App, locked};
 
 /// The report of one of the hosts a, b and c, while all is well.
 pub(crate) fn well(cluster: &str, host: &str) -> Status {
@@ -103,7 +104,7 @@ impl Server {
         let server = Self::start(Source::Agent("/nonexistent".into())).await;
         let (cluster, host) = (status.cluster.clone(), status.host.clone());
         let report = Report::new(status, Duration::from_secs(600), Instant::now());
-        locked(&server.app.clusters).all.entry(cluster).or_default().reports.insert(host, report);
+        lock(&server.app.clusters).all.entry(cluster).or_default().reports.insert(host, report);
         server
     }
 

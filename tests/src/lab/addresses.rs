@@ -12,7 +12,7 @@ use std::fs::File;
 use std::net::IpAddr;
 use std::os::fd::AsFd as _;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -22,6 +22,7 @@ pub use self::holders::Mac;
 use self::holders::{Holders, Word};
 use self::inquiry::Inquiry;
 use super::hardware::{Hardware, Workload};
+use super::lock;
 use super::network::{self, Network};
 use super::trouble::{Context, Result, Trouble};
 use super::workload::Run;
@@ -154,10 +155,6 @@ impl Drop for Watch {
     fn drop(&mut self) {
         self.ends.store(true, Ordering::Relaxed);
     }
-}
-
-fn lock(heard: &Mutex<Heard>) -> MutexGuard<'_, Heard> {
-    heard.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn listen(addresses: &[IpAddr], heard: &Mutex<Heard>, ends: &AtomicBool) -> Result<()> {

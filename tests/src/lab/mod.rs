@@ -37,7 +37,7 @@ pub mod writers;
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use self::addresses::Watch;
@@ -298,7 +298,7 @@ impl Lab {
     /// Every run of a workload so far.
     #[must_use]
     pub fn runs(&self, workload: &str) -> Vec<workload::Run> {
-        let mut logs = self.logs.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut logs = lock(&self.logs);
         logs.entry(workload.to_owned())
             .or_default()
             .runs(&self.dir.join("shared").join(format!("{workload}.log")))
@@ -417,4 +417,10 @@ impl Drop for Lab {
     fn drop(&mut self) {
         cleanup::release(&self.id);
     }
+}
+
+/// Locks `mutex` even if it is poisoned. The lab links none of the product's crates, so it cannot use
+/// `palisade_os::sync`.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -2,14 +2,14 @@
 
 use std::fs::File;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use nix::sched::{CloneFlags, setns};
 
 use super::network::BROKER_ADDRESS;
 use super::trouble::{Context, Result};
-use super::{Lab, client, clock_ms, wait, workload};
+use super::{Lab, client, clock_ms, lock, wait, workload};
 
 /// How long one try may take, over a long link.
 const TRY: Duration = Duration::from_millis(250);
@@ -40,7 +40,7 @@ impl Visitor {
                     client::ask_once(SocketAddr::from((*ip, workload::PORT)), workload, TRY).is_some()
                 };
                 let answer = look_up(workload).filter(answers_at).map(|ip| (clock_ms(), ip));
-                answers.lock().unwrap_or_else(PoisonError::into_inner).extend(answer);
+                lock(&answers).extend(answer);
                 wait::pause(PAUSE);
             }
         });
@@ -50,14 +50,14 @@ impl Visitor {
     /// The address that has answered within the last second.
     #[must_use]
     pub fn reaches(&self) -> Option<Ipv4Addr> {
-        let last = self.answers.lock().unwrap_or_else(PoisonError::into_inner).last().copied();
+        let last = lock(&self.answers).last().copied();
         last.filter(|(at_ms, _)| at_ms + 1000 > clock_ms()).map(|(_, ip)| ip)
     }
 
     /// The longest time without an answer since this moment.
     #[must_use]
     pub fn longest_gap_ms(&self, since_ms: u64) -> u64 {
-        let answers = self.answers.lock().unwrap_or_else(PoisonError::into_inner);
+        let answers = lock(&self.answers);
         client::longest_gap_ms(answers.iter().map(|(at_ms, _)| *at_ms), since_ms)
     }
 }

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use nix::sched::{CloneFlags, setns};
@@ -12,7 +12,7 @@ use postgres::config::TargetSessionAttrs;
 use postgres::{Client, Config, NoTls};
 
 use super::trouble::{Context, Result, Trouble};
-use super::{Lab, client, clock_ms, wait};
+use super::{Lab, client, clock_ms, lock, wait};
 
 /// A write that takes longer may hang for ever, so another client goes on.
 const PATIENCE_MS: u64 = 700;
@@ -152,7 +152,7 @@ impl Drop for Writers {
 
 impl Shared {
     fn acknowledged(&self) -> std::sync::MutexGuard<'_, Vec<(u32, u64)>> {
-        self.acknowledged.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.acknowledged)
     }
 
     fn connect(&self) -> Result<Client> {

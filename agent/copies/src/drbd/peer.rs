@@ -3,8 +3,10 @@
 use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
+
+use palisade_os::sync::{self, lock};
 
 use crate::{link, pause};
 
@@ -67,7 +69,7 @@ pub(super) struct Peer(Arc<(Mutex<Handlers>, Condvar)>);
 
 impl Peer {
     fn handlers(&self) -> MutexGuard<'_, Handlers> {
-        self.0.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0.0)
     }
 
     /// Whether a handler waits for an answer.
@@ -121,7 +123,7 @@ impl Peer {
             }
             match handlers.answer {
                 Answer::Wait => {
-                    handlers = self.0.1.wait(handlers).unwrap_or_else(PoisonError::into_inner);
+                    handlers = sync::wait(&self.0.1, handlers);
                 }
                 Answer::GoOn => break GO_ON,
                 Answer::Refuse => break REFUSED,

@@ -2,11 +2,12 @@
 
 use std::fs;
 use std::process::Command;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Instant;
 
 use palisade_drbd::{Error, State, Volumes, check_version};
 use palisade_os::program::{self, TimeLimit};
+use palisade_os::sync::lock;
 
 /// The present state. `None` if the resource has not been brought up.
 pub(super) fn read(minors: &[u32]) -> Result<Option<State>, String> {
@@ -16,7 +17,7 @@ pub(super) fn read(minors: &[u32]) -> Result<Option<State>, String> {
 /// The state at some time from `since` on, and that time. The file has all resources of the host, so they share their readings.
 pub(super) fn read_since(minors: &[u32], since: Instant) -> Result<(Instant, Option<State>), String> {
     static LAST: Mutex<Option<(Instant, Volumes)>> = Mutex::new(None);
-    let mut last = LAST.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut last = lock(&LAST);
     let (at, volumes) = match &mut *last {
         Some(reading) if reading.0 >= since => reading,
         old => old.insert((Instant::now(), Volumes::read()?)),

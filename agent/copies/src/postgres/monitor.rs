@@ -6,7 +6,7 @@ mod programs;
 
 use std::collections::VecDeque;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -14,6 +14,7 @@ use nix::sys::signal::{Signal, kill};
 use palisade_client::copies::CopyDetails;
 use palisade_core::action::CopyTask;
 use palisade_core::status::ServerStatus;
+use palisade_os::sync::lock;
 use palisade_os::wait;
 use palisade_postgres::Lsn;
 
@@ -87,7 +88,7 @@ impl Keeper {
         if details.does.is_empty() && details.cannot_take_over.is_none() {
             return details;
         }
-        let newest = self.monitor.newest.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let newest = lock(&self.monitor.newest).clone();
         details.restart_pending.extend(newest.restart_pending);
         let mut server = newest.server;
         let guard = self.primary.as_ref().map_or(&self.standby.guard, |primary| &primary.guard);
@@ -128,7 +129,7 @@ impl Reader {
             let mut now = self.read();
             now.server = ServerStatus { reading, tasks_ended, task_error: task_error.clone(), ..now.server };
             let is_starting = now.server.started_ms.is_none();
-            *newest.lock().unwrap_or_else(PoisonError::into_inner) = now;
+            *lock(newest) = now;
             // A switchover waits for the end of a checkpoint.
             let has_ended =
                 checkpoint.as_ref().map(|thread| wait::within(POLL_SOON, TASK_POLL, || thread.is_finished()));

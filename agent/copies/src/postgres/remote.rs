@@ -1,11 +1,11 @@
 //! What a copy asks the server on another host while it joins that server.
 
 use std::net::IpAddr;
-use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
 use palisade_client::copies::CopySettings;
 use palisade_os::program::{self, TimeLimit};
+use palisade_os::sync::lock;
 use palisade_proto::HostId;
 use tokio_postgres::SimpleQueryMessage;
 
@@ -121,11 +121,11 @@ impl<'a> Remote<'a> {
 impl Server {
     /// For some seconds, this copy's status says that it needs a connection.
     pub(super) fn ask_for_connection(&self) {
-        *self.turned_away.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+        *lock(&self.turned_away) = Some(Instant::now());
     }
 
     pub(super) fn needs_connection(&self) -> bool {
-        let turned_away = self.turned_away.lock().unwrap_or_else(PoisonError::into_inner);
+        let turned_away = lock(&self.turned_away);
         turned_away.is_some_and(|at| at.elapsed() < IDLE_TIMEOUT)
     }
 }

@@ -4,10 +4,11 @@ use std::fmt::Write as _;
 use std::fs;
 use std::net::IpAddr;
 use std::path::PathBuf;
+use std::sync::MutexGuard;
 use std::sync::atomic::Ordering;
-use std::sync::{MutexGuard, PoisonError};
 
 use palisade_client::copies::CopySettings;
+use palisade_os::sync::lock;
 use palisade_postgres::files::{
     ARCHIVE_SCRIPT, COPY_PASSWORD_FILE, PGBACKREST_FILE, RESTORING_FILE, SETTINGS_FILE,
 };
@@ -167,7 +168,7 @@ impl Server {
     }
 
     fn lock_wanted(&self) -> MutexGuard<'_, Wanted> {
-        self.wanted.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.wanted)
     }
 
     /// The host that the settings name as the primary.

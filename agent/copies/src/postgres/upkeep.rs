@@ -9,11 +9,12 @@ mod on_standby;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use palisade_client::copies::{CopyDetails, CopySettings};
+use palisade_os::sync::lock;
 use palisade_postgres::{Cluster, Running};
 use palisade_proto::HostId;
 
@@ -226,10 +227,6 @@ fn run(mut work: impl Work, shared: &Shared, requests: &Receiver<Sender<()>>) {
             Err(RecvTimeoutError::Disconnected) => return,
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// A failure that is told only when it lasts.

@@ -1,10 +1,11 @@
 //! What the other members report, and the regular forecast that follows from it. The verdict needs both.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use palisade_client::verdict::{Judged, Verdict, is_current};
 use palisade_core::status::Status;
+use palisade_os::sync::lock;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
@@ -26,7 +27,7 @@ pub(crate) struct Members(Arc<Mutex<Vec<Status>>>);
 impl Members {
     /// The verdict on `status`, with the last reports that are still current.
     pub(crate) fn judge(&self, status: Status) -> Judged {
-        let mut reports = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut reports = lock(&self.0);
         reports.retain(|report| is_current(report, &status));
         Judged { verdict: Verdict::of_members(&status, &reports), status }
     }
@@ -44,8 +45,7 @@ impl Members {
                 || migrates(report)
                 || !Verdict::of_host(report).problems.is_empty()
         };
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) =
-            reports.iter().skip(1).filter(adds).cloned().collect();
+        *lock(&self.0) = reports.iter().skip(1).filter(adds).cloned().collect();
     }
 }
 

@@ -1,13 +1,14 @@
 //! The routes of the notes that `palisade-jobs` keeps on every member.
 
 use std::io;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::StatusCode;
 use hyper::body::Bytes;
 use palisade_client::format::NOTE;
 use palisade_client::notes::{NoteWrite, Stored};
+use palisade_os::sync::lock;
 use serde_json::Value;
 
 use super::routes::{Disk, Refusal, Reply, Shared, json, reply};
@@ -84,8 +85,6 @@ async fn with_notes<T: Send + 'static>(
 ) -> Result<T, Refusal> {
     let unavailable = |what: String| Refusal(StatusCode::SERVICE_UNAVAILABLE, what);
     let notes = shared.notes.clone().ok_or_else(|| unavailable("this agent keeps no notes".to_owned()))?;
-    let done = shared.on_disk(Disk::State, TIMEOUT, move || {
-        work(&mut notes.lock().unwrap_or_else(PoisonError::into_inner))
-    });
+    let done = shared.on_disk(Disk::State, TIMEOUT, move || work(&mut lock(&notes)));
     done.await?.map_err(|error| unavailable(format!("the notes of drills and plans cannot be used: {error}")))
 }

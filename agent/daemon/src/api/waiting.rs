@@ -1,7 +1,7 @@
 //! The route of the orders that wait for a second operator. The agent of the second operator carries the order out, so that the order can
 //! still be passed on once.
 
-use std::sync::{MutexGuard, PoisonError};
+use std::sync::MutexGuard;
 use std::time::SystemTime;
 
 use http_body_util::BodyExt as _;
@@ -10,6 +10,7 @@ use palisade_client::order::is_name;
 use palisade_client::order::waiting::{Act, Change, Held, WAITING, WaitingOrders, WaitingRequest};
 use palisade_client::tokens::Role;
 use palisade_client::{Outcome, all_of};
+use palisade_os::sync::lock;
 
 use super::orders::{self, BODY_MAX};
 use super::routes::{AnyBody, ErrorBody, Refusal, Reply, Shared, body_of, is_root, json};
@@ -43,7 +44,7 @@ fn store(
 }
 
 fn kept(shared: &Shared) -> MutexGuard<'_, WaitingOrders> {
-    shared.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+    lock(&shared.waiting)
 }
 
 fn conflict(why: String) -> Refusal {

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use palisade_client::format::WORKLOAD_HISTORY;
@@ -13,6 +13,7 @@ use palisade_client::time::now_ms;
 use palisade_core::config::Cluster;
 use palisade_core::status::{CheckState, LocalState, PeerCheckState, Status};
 use palisade_os::file::{self, Access, Survives};
+use palisade_os::sync::lock;
 use serde::{Deserialize, Serialize};
 
 use super::routes::{Disk, Shared};
@@ -117,7 +118,7 @@ pub(super) struct SharedHistory(Mutex<Option<History>>);
 
 impl SharedHistory {
     pub(super) fn lock(&self) -> MutexGuard<'_, Option<History>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Notes the workloads that run and answer on this host, and adds the last runs on this host to the status.

@@ -4,10 +4,11 @@
 //! last known addresses count.
 
 use std::net::{SocketAddr, ToSocketAddrs as _};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use palisade_core::config::probe::HttpServer;
 use palisade_devices::unverified;
+use palisade_os::sync::lock;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use super::sampler::{Duration, Instant, Look, ProbeContext, Sample, micros, probe};
@@ -46,11 +47,11 @@ async fn resolve(
     context: &ProbeContext,
     timeout: Duration,
 ) -> Result<Vec<SocketAddr>, String> {
-    let known = || context.addresses.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    let known = || lock(&context.addresses).clone();
     let (name, addresses) = (name.to_owned(), Arc::clone(&context.addresses));
     let lookup = move || match (name, port).to_socket_addrs() {
         Ok(found) => {
-            *addresses.lock().unwrap_or_else(PoisonError::into_inner) = found.take(ADDRESSES_MAX).collect();
+            *lock(&addresses) = found.take(ADDRESSES_MAX).collect();
             Sample::Answered { took_us: 0 }
         }
         Err(error) => Sample::Untaken(error.to_string()),

@@ -25,7 +25,7 @@ mod upsc;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use palisade_client::inventory::{Usage, Used};
@@ -34,6 +34,7 @@ use palisade_core::action::StorageHealth;
 use palisade_core::config::job::JobStatus;
 use palisade_core::config::{Cluster, Probe, ProbeId, ProbeKind};
 use palisade_core::health::{Board, LevelReport, Sample, Verdict};
+use palisade_os::sync::lock;
 use palisade_proto::message::HealthClass;
 use palisade_proto::{HostId, Time};
 use tokio::sync::mpsc;
@@ -72,7 +73,7 @@ pub(crate) struct Health {
 impl Health {
     /// Locks the states. The caller must drop the guard at once.
     pub(crate) fn board(&self) -> MutexGuard<'_, Board> {
-        self.board.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.board)
     }
 
     /// Processor and memory now, and the last results of the probes. It waits for no disk.

@@ -2,11 +2,12 @@
 
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use palisade_client::format::ACCEPTED_FINDINGS;
 use palisade_client::health::{Alarm, Findings, Item};
 use palisade_os::file::{self, Access, Survives};
+use palisade_os::sync::lock;
 use tokio::sync::watch;
 
 use super::Health;
@@ -30,14 +31,10 @@ struct Inner {
     writing: Mutex<()>,
 }
 
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Parts {
     /// Locks the findings. The caller must drop the guard at once.
     pub(crate) fn findings(&self) -> MutexGuard<'_, Findings> {
-        locked(&self.0.findings)
+        lock(&self.0.findings)
     }
 
     /// It changes with each result, also if the alarms stay the same.
@@ -46,14 +43,14 @@ impl Parts {
     }
 
     pub(super) fn configure(&self, host: String, drains: bool) {
-        *locked(&self.0.host) = (host, drains);
+        *lock(&self.0.host) = (host, drains);
         self.findings().hurry();
         self.announce();
     }
 
     /// Tells the rest of the agent that the findings have changed.
     pub(super) fn announce(&self) {
-        let (host, drains) = locked(&self.0.host).clone();
+        let (host, drains) = lock(&self.0.host).clone();
         let alarms = self.findings().alarms(&host, drains, Health::now());
         self.0.alarms.send_replace(alarms);
     }
@@ -68,7 +65,7 @@ impl Parts {
 
     /// Waits for the disk.
     pub(crate) fn store_accepted(&self) -> io::Result<()> {
-        let _writing = locked(&self.0.writing);
+        let _writing = lock(&self.0.writing);
         let content = ACCEPTED_FINDINGS.encode(self.findings().accepted())?;
         ACCEPTED_FINDINGS.check_file(Path::new(ACCEPTED))?;
         file::replace(Path::new(ACCEPTED), &content, Access::Private, Survives::PowerFailure)

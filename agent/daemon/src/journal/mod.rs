@@ -12,12 +12,13 @@ mod writer;
 use std::collections::VecDeque;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, mpsc};
+use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, SystemTime};
 use std::{fmt, io};
 
 use palisade_journal::MAX_EVENT_BYTES;
 use palisade_journal::line::Draft;
+use palisade_os::sync::lock;
 use serde::Serialize;
 
 use crate::identity::boottime_ms;
@@ -157,7 +158,7 @@ struct Shared {
 
 impl Shared {
     fn set_failing(&self, error: Option<String>) {
-        *self.failing.lock().unwrap_or_else(PoisonError::into_inner) = error;
+        *lock(&self.failing) = error;
     }
 }
 
@@ -245,7 +246,7 @@ impl Journal {
     pub fn health(&mut self) -> JournalHealth {
         self.forget_answered();
         let oldest_ms = self.waiting.front().map_or(0, |since| boottime_ms().saturating_sub(*since));
-        if let Some(error) = self.shared.failing.lock().unwrap_or_else(PoisonError::into_inner).clone() {
+        if let Some(error) = lock(&self.shared.failing).clone() {
             return JournalHealth::Failing { error };
         }
         // SAFE-5: a disk that hangs is found by the age of its oldest unanswered append, never by waiting for it.

@@ -18,10 +18,11 @@ mod writer;
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, mpsc};
+use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
 use palisade_core::replay::Outcome;
+use palisade_os::sync::lock;
 use palisade_proto::Time;
 
 use crate::counters::Counters;
@@ -211,7 +212,7 @@ impl Recorder {
 
     /// The alarm if the recording fails.
     fn alarm(&self) -> Option<String> {
-        let failing = self.shared.failing.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let failing = lock(&self.shared.failing).clone();
         failing.map(|error| {
             format!("decisions are not recorded for `palisade replay`: {error}. Check the disk of /var/lib/palisade")
         })

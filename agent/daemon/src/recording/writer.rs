@@ -5,10 +5,11 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError, mpsc};
+use std::sync::{Arc, mpsc};
 use std::time::Instant;
 
 use palisade_os::destroy::{Owner as _, Private};
+use palisade_os::sync::lock;
 
 use super::format::{InputBytes, MAGIC, Mark, difference};
 use super::{Options, Pending, SYNC, Shared, frame, segments};
@@ -227,7 +228,7 @@ impl<S: Storage> Writer<S> {
     }
 
     fn set_failing(&self, error: Option<String>) {
-        *self.shared.failing.lock().unwrap_or_else(PoisonError::into_inner) = error;
+        *lock(&self.shared.failing) = error;
     }
 }
 

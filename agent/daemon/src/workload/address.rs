@@ -16,12 +16,13 @@ mod wire;
 use std::net::IpAddr;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use palisade_core::config::part;
 use palisade_core::status::Status;
+use palisade_os::sync::lock;
 use palisade_proto::message::Mac;
 use tokio::task::JoinHandle;
 
@@ -231,11 +232,6 @@ impl Address {
             *holder = Some(Holder::new(self.configured.clone(), self.host.options.clone(), at.clone()));
         }
     }
-}
-
-/// Held for a moment only.
-fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
-    shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Where the address belongs, if no other machine says within [`PROBE_WAIT`] that it has it.

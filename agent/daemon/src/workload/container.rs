@@ -20,11 +20,12 @@ mod wrapper;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use palisade_core::config::part::{self, ContainerEngine, ContainerSet};
+use palisade_os::sync::lock;
 use tokio::time::Instant;
 
 pub use compose::{DEFAULT_FILES, compose_command, compose_words, has_default_name};
@@ -255,7 +256,7 @@ impl ContainerDriver {
     }
 
     fn memory(&self) -> MutexGuard<'_, Memory> {
-        self.memory.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.memory)
     }
 
     /// Whether every container that ran at the last look still has processes. This costs no question to the engine.

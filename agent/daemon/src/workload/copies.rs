@@ -11,13 +11,14 @@ mod silence;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use async_trait::async_trait;
 use link::{BEGIN_TIMEOUT, Keeper, Link};
 use palisade_client::copies::{CopyCommand, CopyHost, CopySettings, data, keeper_socket};
 use palisade_core::action::CopyOrder;
 use palisade_core::config::{Cluster, PartKind, Workload, part};
+use palisade_os::sync::lock;
 use palisade_os::{file, secret};
 use palisade_proto::HostId;
 use ring::hkdf;
@@ -153,7 +154,7 @@ pub(super) struct Copies {
 
 impl Copies {
     fn link(&self, socket: &Path) -> Arc<Link> {
-        let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut links = lock(&self.links);
         let link = links
             .entry(socket.to_owned())
             .or_insert_with(|| Arc::new(Link::new(socket.to_owned(), self.ended.clone())));

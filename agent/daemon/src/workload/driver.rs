@@ -6,12 +6,13 @@ use std::collections::BTreeMap;
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use palisade_core::config::with_part;
 use palisade_core::guest::Condition;
+use palisade_os::sync::lock;
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinHandle;
 
@@ -123,7 +124,7 @@ impl Host {
 
     /// The state that all drivers of a domain share.
     pub(super) fn creation(&self, domain: &str) -> Arc<Creation> {
-        let mut creations = self.creations.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut creations = lock(&self.creations);
         creations.entry(domain.to_owned()).or_default().clone()
     }
 

@@ -4,7 +4,7 @@
 use std::fs::{self, File};
 use std::io::Write as _;
 use std::path::Path;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -15,6 +15,7 @@ use palisade_client::guests::{Start, Step, unwritten_file, waits_in_migration};
 use palisade_core::config::part;
 use palisade_core::guest::Condition;
 use palisade_libvirt::{DomainRef, LIST_ALL, Pause, RUNNING, SYSTEM, State};
+use palisade_os::sync::lock;
 use tokio::sync::Mutex;
 use tokio::time::sleep;
 
@@ -112,7 +113,7 @@ impl Drive for Domain {
         *self.journey.lock().await = Journey::by_start(false);
         let runs = self.create(&start.ok_or_else(|| format!("{} has no definition", self.name()))?).await?;
         *self.journey.lock().await = Journey::by_start(true);
-        *self.condition.lock().unwrap_or_else(PoisonError::into_inner) = Condition::Ordinary;
+        *lock(&self.condition) = Condition::Ordinary;
         Ok(runs)
     }
 
@@ -187,7 +188,7 @@ impl Drive for Domain {
             let condition = Some(self.condition_of(state).await)
                 .filter(|own| *own != Condition::Ordinary)
                 .unwrap_or(migration);
-            *self.condition.lock().unwrap_or_else(PoisonError::into_inner) = condition;
+            *lock(&self.condition) = condition;
         }
         match state {
             Ok(State::Active) => Observed::Running,
@@ -250,7 +251,7 @@ impl Drive for Domain {
     }
 
     fn condition(&self) -> Option<Condition> {
-        Some(self.condition.lock().unwrap_or_else(PoisonError::into_inner).clone())
+        Some(lock(&self.condition).clone())
     }
 
     async fn resume(&self) {

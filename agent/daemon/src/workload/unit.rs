@@ -1,12 +1,13 @@
 //! Parts that are units of systemd.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use palisade_core::config::part;
 use palisade_os::destroy::{Owner as _, Private};
+use palisade_os::sync::lock;
 
 mod autostart;
 mod outside_work;
@@ -108,13 +109,13 @@ impl Drive for Unit {
 
     async fn stop(&self) -> Result<(), String> {
         // systemd sends SIGCONT only after `ExecStop=`, which may wait for the process.
-        self.last_look.lock().unwrap_or_else(PoisonError::into_inner).cgroups.iter().for_each(Cgroup::resume);
+        lock(&self.last_look).cgroups.iter().for_each(Cgroup::resume);
         let work = async { self.stop_all(&self.host.systemd().await?).await };
         done("stop", &self.name, &self.on_bus(self.stop_timeout, work).await?)
     }
 
     async fn kill(&self) -> Result<(), String> {
-        let seen = self.last_look.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let seen = lock(&self.last_look).clone();
         let patience = if seen.outlives_processes || seen.own_stop { OWN_STOP } else { Duration::ZERO };
         // The cgroup of a service, unless its unit names another slice.
         let usual = || Some(Cgroup::at(mount()?.join("system.slice").join(&self.name)));
@@ -231,7 +232,7 @@ impl Drive for Unit {
             own_stop,
             container_client,
         };
-        *self.last_look.lock().unwrap_or_else(PoisonError::into_inner) = found;
+        *lock(&self.last_look) = found;
         if restarts {
             // A unit that crashes again and again would otherwise count as running, and would never move to another host.
             return Observed::Left { what: "systemd is about to restart the unit".to_owned() };
@@ -250,7 +251,7 @@ impl Drive for Unit {
     }
 
     async fn may_be_killed_early(&self) -> bool {
-        let seen = self.last_look.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let seen = lock(&self.last_look).clone();
         let work = async {
             let systemd = self.host.systemd().await?;
             // In any other state, an administrator may be restarting it.
@@ -263,7 +264,7 @@ impl Drive for Unit {
 
     async fn watch(&self, ended: &(dyn Fn() + Sync)) {
         let Ok(systemd) = self.host.systemd().await else { return };
-        let parts = self.last_look.lock().unwrap_or_else(PoisonError::into_inner).parts.clone();
+        let parts = lock(&self.last_look).parts.clone();
         all(std::iter::once(&self.name).chain(&parts).map(|unit| systemd.watch(unit, ended))).await;
     }
 
@@ -342,7 +343,7 @@ impl Unit {
 
     /// Whether only the unit's stop commands can end its work.
     fn works_outside(&self) -> bool {
-        let seen = self.last_look.lock().unwrap_or_else(PoisonError::into_inner);
+        let seen = lock(&self.last_look);
         seen.container_client || (seen.outlives_processes && seen.own_stop) || self.outside_work.exists()
     }
 

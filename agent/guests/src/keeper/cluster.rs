@@ -9,9 +9,10 @@ use palisade_client::news::{self, News};
 use palisade_client::status::{LocalState, WorkloadStatus};
 use palisade_client::{SOCKET, Status, routes};
 use palisade_core::guest::StatePlace;
+use palisade_os::sync::lock;
 
 use super::guest::Message;
-use super::{Keeper, POLL_INTERVAL, locked};
+use super::{Keeper, POLL_INTERVAL};
 
 /// How often the other hosts are asked while no guest moves, and while this host knows the place of each state.
 const ASK_INTERVAL: Duration = Duration::from_secs(15);
@@ -48,7 +49,7 @@ fn is_accepted(one: &WorkloadStatus) -> bool {
 
 /// Whether the agent says so now. It is asked only after it has said so in its news, because a status of many guests is long.
 pub(super) fn runs_here(keeper: &Keeper, workload: &str) -> bool {
-    let was_told = locked(&keeper.cluster).here.contains(workload);
+    let was_told = lock(&keeper.cluster).here.contains(workload);
     was_told && status().is_some_and(|status| status.workload_named(workload).is_some_and(is_accepted))
 }
 
@@ -66,10 +67,10 @@ pub(super) fn follow(keeper: &Keeper) {
             let is_lacking = |one: &WorkloadStatus| {
                 one.guest.as_ref().is_some_and(|guest| guest.saved_in.is_empty()) && one.runs_on().is_some()
             };
-            let moved: BTreeSet<String> = &elsewhere ^ &locked(&keeper.cluster).elsewhere;
-            locked(&keeper.cluster).elsewhere.clone_from(&elsewhere);
+            let moved: BTreeSet<String> = &elsewhere ^ &lock(&keeper.cluster).elsewhere;
+            lock(&keeper.cluster).elsewhere.clone_from(&elsewhere);
             let here = guests().filter(|one| is_accepted(one)).map(|one| one.name.clone()).collect();
-            locked(&keeper.cluster).here.clone_from(&here);
+            lock(&keeper.cluster).here.clone_from(&here);
             interval = if moved.is_empty() { interval } else { ASK_INTERVAL_IN_MOVES };
             if guests().any(is_lacking) || asked.is_none_or(|asked| asked.elapsed() >= interval) {
                 interval = ASK_INTERVAL;
@@ -88,8 +89,8 @@ pub(super) fn follow(keeper: &Keeper) {
             let running =
                 guests().filter(|one| one.runs_on().is_some()).map(|one| one.name.clone()).collect();
             let now = Cluster { elsewhere, here, running, stopped, down, places: places.clone() };
-            let before = std::mem::replace(&mut *locked(&keeper.cluster), now).places;
-            for (domain, kept) in locked(&keeper.guests).iter_mut() {
+            let before = std::mem::replace(&mut *lock(&keeper.cluster), now).places;
+            for (domain, kept) in lock(&keeper.guests).iter_mut() {
                 if moved.contains(&kept.workload) || places.get(domain) != before.get(domain) {
                     kept.send(Message::Wake);
                 }

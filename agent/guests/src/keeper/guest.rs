@@ -10,9 +10,10 @@ use palisade_core::guest::GuestReading;
 use palisade_libvirt::definition::Definition;
 use palisade_libvirt::{DEFINITIONS, RUNNING};
 use palisade_os::file;
+use palisade_os::sync::lock;
 
 use super::trial::TrialStart;
-use super::{Keeper, POLL_INTERVAL, cluster, locked, tell};
+use super::{Keeper, POLL_INTERVAL, cluster, tell};
 use crate::custody::{Custody, Saved};
 use crate::libvirt::{self, SNAPSHOTS, Signature, signature};
 use crate::needs::disks::Used;
@@ -112,7 +113,7 @@ impl GuestThread {
         loop {
             let pause = next.saturating_duration_since(Instant::now());
             // No message can come between the last question and the rest.
-            let mut all = (pause > 2 * POLL_INTERVAL).then(|| locked(&keeper.guests));
+            let mut all = (pause > 2 * POLL_INTERVAL).then(|| lock(&keeper.guests));
             let first = match messages.recv_timeout(if all.is_some() { Duration::ZERO } else { pause }) {
                 Err(RecvTimeoutError::Disconnected) => return,
                 received => received.ok(),
@@ -159,7 +160,7 @@ impl GuestThread {
         if step == Step::Prepare {
             self.unless_locked()?;
             let now = Instant::now();
-            let before = locked(&self.keeper.last_start).replace(now);
+            let before = lock(&self.keeper.last_start).replace(now);
             self.follows_start = before.is_some_and(|before| before.elapsed() < STARTS_PAUSE);
             self.prepared = Some(now);
             return self
@@ -215,7 +216,7 @@ impl GuestThread {
 
     /// The lock that a start has met, for as long as the guest waits for it.
     fn awaited_lock(&self, guest: &Definition) -> Option<String> {
-        let (cluster, workload) = (locked(&self.keeper.cluster), &self.custody.guest.workload);
+        let (cluster, workload) = (lock(&self.keeper.cluster), &self.custody.guest.workload);
         let waits =
             self.awaits_lock && !cluster.running.contains(workload) && !cluster.stopped.contains(workload);
         drop(cluster);
@@ -311,7 +312,7 @@ impl GuestThread {
         }
         let soon = if is_deferred && is_active {
             // It waits for a pause in the starts. A change of its files wakes it before that.
-            let paused = locked(&self.keeper.last_start).map_or(STARTS_PAUSE, |last| last.elapsed());
+            let paused = lock(&self.keeper.last_start).map_or(STARTS_PAUSE, |last| last.elapsed());
             Some(STARTS_PAUSE.saturating_sub(paused).max(ARRIVAL_POLL))
         } else if is_deferred || (is_active && !is_held && kept.is_ok()) {
             Some(ARRIVAL_POLL)
@@ -333,7 +334,7 @@ impl GuestThread {
 
     /// The host that runs the guest knows where its state is. Any other host is only asked if this one knows nothing.
     fn learn_place(&mut self) {
-        let told = locked(&self.keeper.cluster).places.get(self.name()).cloned();
+        let told = lock(&self.keeper.cluster).places.get(self.name()).cloned();
         let own = self.custody.own.place();
         let is_better = |runs_it: bool| own.is_none() || (runs_it && !libvirt::is_active(self.name()));
         if let Some((_, place)) = told.filter(|(runs_it, place)| {
@@ -377,7 +378,7 @@ impl GuestThread {
         }
         self.save_files(saved)?;
         self.save_sizes(saved)?;
-        let others_start = locked(&self.keeper.last_start).is_some_and(|last| {
+        let others_start = lock(&self.keeper.last_start).is_some_and(|last| {
             (self.follows_start || Some(last) != self.prepared) && last.elapsed() < STARTS_PAUSE
         });
         let may_wait = !is_active || (others_start && saved.state.snapshots.is_empty());
@@ -422,7 +423,7 @@ impl GuestThread {
                 reading.has_lost_storage = obstacle.as_ref().is_some_and(|obstacle| obstacle.is_storage);
                 // The host of a running guest saves each change within a moment.
                 let is_at_rest =
-                    !is_active && !locked(&self.keeper.cluster).elsewhere.contains(&custody.guest.workload);
+                    !is_active && !lock(&self.keeper.cluster).elsewhere.contains(&custody.guest.workload);
                 let doubt = || is_at_rest.then(|| custody.doubt(&guest, state)).flatten();
                 let saved = found.as_ref().ok().and_then(Option::as_ref).filter(|_| !is_active);
                 let other_disk = || custody.other_disk(&guest, saved?);
@@ -448,7 +449,7 @@ impl GuestThread {
         }
         reading.differs = self.differences().filter(|_| is_active);
         let is_wrong = reading.obstacle.is_some() || reading.unsaved.is_some();
-        let rarer = u32::try_from(locked(&self.keeper.guests).len().div_ceil(READ_AT_ONCE)).unwrap_or(1);
+        let rarer = u32::try_from(lock(&self.keeper.guests).len().div_ceil(READ_AT_ONCE)).unwrap_or(1);
         let interval = if is_wrong { RETRY_DELAY } else { READ_INTERVAL };
         self.read_at = Instant::now() + if reading.is_locked { RETRY_DELAY } else { interval * rarer };
         self.awaits_lock = reading.is_locked;

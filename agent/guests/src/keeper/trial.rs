@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use palisade_libvirt::definition::Definition;
+use palisade_os::sync::lock;
 
-use super::{Keeper, locked};
+use super::Keeper;
 use crate::trial::{Attempt, Doubt};
 
 /// A trial takes the processor and the ports of a guest, so none begins so soon after a real start.
@@ -24,7 +25,7 @@ impl TrialStart {
     pub(super) fn doubt(&mut self, guest: Option<&Definition>, workload: &str, keeper: &Keeper) -> Doubt {
         let attempt = guest.and_then(Attempt::of);
         let known = attempt.as_ref().map_or(Some(None), Attempt::known);
-        let has_other_host = locked(&keeper.cluster).down.get(workload).copied();
+        let has_other_host = lock(&keeper.cluster).down.get(workload).copied();
         self.due = attempt.filter(|_| known.is_none() && has_other_host.is_none());
         self.doubt = known.unwrap_or(self.doubt.take());
         self.is_last_chance = has_other_host.is_some_and(|has_other| self.is_last_chance || !has_other);
@@ -33,7 +34,7 @@ impl TrialStart {
 
     /// Returns whether there is a new result.
     pub(super) fn run_if_due(&mut self, keeper: &Keeper) -> bool {
-        let is_calm = locked(&keeper.last_start).is_none_or(|last| last.elapsed() > START_DELAY);
+        let is_calm = lock(&keeper.last_start).is_none_or(|last| last.elapsed() > START_DELAY);
         let result = self.due.take().filter(|_| is_calm).and_then(|attempt| attempt.run(false));
         result.map(|doubt| self.doubt = doubt).is_some()
     }

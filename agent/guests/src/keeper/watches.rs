@@ -5,8 +5,7 @@ use std::path::Path;
 use std::sync::Mutex;
 
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify, WatchDescriptor};
-
-use super::locked;
+use palisade_os::sync::lock;
 
 pub(super) struct Watches {
     inotify: Inotify,
@@ -28,14 +27,14 @@ impl Watches {
             | AddWatchFlags::IN_CREATE
             | AddWatchFlags::IN_DELETE;
         if let Ok(watch) = self.inotify.add_watch(folder, events) {
-            locked(&self.wanted).entry(watch).or_default().insert((file.to_owned(), domain.to_owned()));
+            lock(&self.wanted).entry(watch).or_default().insert((file.to_owned(), domain.to_owned()));
         }
     }
 
     pub(super) fn forward(&self, wake: impl Fn(&str)) {
         loop {
             let (events, mut woken) = (self.inotify.read_events().unwrap_or_default(), BTreeSet::new());
-            let mut wanted = locked(&self.wanted);
+            let mut wanted = lock(&self.wanted);
             for event in events {
                 let is_meant = |(file, _): &&(String, String)| {
                     file.is_empty() || event.name.as_ref().is_some_and(|name| name == file.as_str())

@@ -4,10 +4,11 @@
 //! own answer.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use palisade_libvirt::definition::Disk;
+use palisade_os::sync::lock;
 
 use super::reading::{Answer, Place, failure_of_open_files};
 use crate::libvirt;
@@ -75,7 +76,7 @@ impl Disks {
     }
 
     fn known(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.known)
     }
 
     /// Replaces the places of a guest that `is_replaced` accepts.

@@ -4,7 +4,7 @@
 //! host has accepted the same bytes before, or if an operator trusts it.
 
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use palisade_client::guests::SealKeys;
 use palisade_core::config::SecretRef;
@@ -12,6 +12,7 @@ use palisade_os::config_file::CONFIG;
 use palisade_os::config_file::accepted::load_usable;
 use palisade_os::file::{self, Access, Survives};
 use palisade_os::secret::load_key;
+use palisade_os::sync::lock;
 use ring::digest::{SHA256, digest};
 use ring::hmac;
 
@@ -43,7 +44,7 @@ pub(crate) enum Seal {
 
 /// The agent tells its program the keys. A command reads them by itself.
 pub(crate) fn use_keys(keys: SealKeys) {
-    *KEYS.lock().unwrap_or_else(PoisonError::into_inner) = Some(keys);
+    *lock(&KEYS) = Some(keys);
 }
 
 fn keys() -> Result<SealKeys, String> {
@@ -56,7 +57,7 @@ fn keys() -> Result<SealKeys, String> {
         };
         load_key(file.map(SecretRef::File).as_ref().unwrap_or(secret)).map_err(|error| error.to_string())
     };
-    let mut known = KEYS.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut known = lock(&KEYS);
     let keys = known
         .clone()
         .map_or_else(|| SealKeys::of(load_usable(Path::new(CONFIG))?.written.cluster(), load), Ok)?;

@@ -8,7 +8,7 @@ use std::io::{self, Read as _, Write as _};
 use std::os::fd::AsRawFd as _;
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, UNIX_EPOCH};
 
 use fuser::{
@@ -19,6 +19,7 @@ use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, chdir};
+use palisade_os::sync::lock;
 
 use super::swap::checksum;
 
@@ -197,7 +198,7 @@ where
         if length == 0 {
             return reply.data(&[]);
         }
-        let (read, buffer) = &mut *self.read.lock().unwrap_or_else(PoisonError::into_inner);
+        let (read, buffer) = &mut *lock(&self.read);
         if buffer.len() < length {
             *buffer = vec![0; length];
         }

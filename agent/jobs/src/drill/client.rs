@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::process::Stdio;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use palisade_client::jobs::ms;
 use palisade_client::status::CheckState;
 use palisade_os::program::{TimeLimit, of_words, output};
+use palisade_os::sync::lock;
 use palisade_os::wait;
 
 use super::attempts::Attempts;
@@ -75,10 +76,6 @@ impl Clients {
     pub(super) fn trouble(&self) -> Option<String> {
         self.remote.as_ref()?.trouble()
     }
-}
-
-pub(super) fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
-    shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Starts the threads that ask these questions. They end with `all`.

@@ -8,10 +8,11 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use palisade_client::jobs::ms;
+use palisade_os::sync::lock;
 use palisade_os::wait;
 
 use super::attempts::Attempts;
-use super::client::{self, Shared, lock};
+use super::client::{self, Shared};
 use super::question::Question;
 
 const EVERY: Duration = Duration::from_millis(50);

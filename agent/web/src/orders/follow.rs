@@ -10,11 +10,12 @@ use palisade_client::restore::RESTORE;
 use palisade_client::{routes, span};
 use palisade_core::record::{Dead, Event};
 use palisade_journal::incident::Moment;
+use palisade_os::sync::lock;
 
 use super::result::Reading;
 use super::{Before, Ending, Order, OrderStep, Share, Stage};
+use crate::App;
 use crate::source::{Source, agent};
-use crate::{App, locked};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// An order has failed when nothing is under way for so long.
@@ -29,7 +30,7 @@ pub(crate) async fn follow(app: &App) {
     let mut stuck = BTreeMap::new();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let open: Vec<Order> = locked(&app.orders)
+        let open: Vec<Order> = lock(&app.orders)
             .all()
             .filter(|order| order.steps.is_none())
             .map(|order| order.clone())
@@ -61,7 +62,7 @@ pub(crate) async fn follow(app: &App) {
                 };
                 (order.share, order.ended) = (share, (order.ending != Ending::Open).then(SystemTime::now));
             }
-            let mut orders = locked(&app.orders);
+            let mut orders = lock(&app.orders);
             // An answer may have arrived meanwhile.
             if let Some(known) = orders.find(&order.id).ok().filter(|known| known.stage == order.stage) {
                 let is_news = known.ending != order.ending || order.steps.is_some();
@@ -87,7 +88,7 @@ async fn read(app: &App, order: &mut Order) -> Option<Reading> {
     if is_given && let Some(reading) = read_restore(app, order).await {
         return Some(reading);
     }
-    let clusters = locked(&app.clusters);
+    let clusters = lock(&app.clusters);
     let view = clusters.view(Some(&order.cluster), Instant::now()).ok();
     if let Some(view) = view.as_ref().filter(|_| order.stage == Stage::Waiting) {
         order.before = Before::of(&order.wanted, view);
@@ -101,7 +102,7 @@ async fn read(app: &App, order: &mut Order) -> Option<Reading> {
 /// How far the restore of a plan is, while it runs.
 async fn read_restore(app: &App, order: &Order) -> Option<Reading> {
     let Source::Agent(socket) = &app.source else { return None };
-    let run = locked(&app.clusters).all.get(&order.cluster)?.notes.runs.get(&order.wanted.name)?.clone();
+    let run = lock(&app.clusters).all.get(&order.cluster)?.notes.runs.get(&order.wanted.name)?.clone();
     if order.wanted.at.is_none() || run.state != RunState::Running {
         return None;
     }
@@ -116,7 +117,7 @@ pub(crate) fn steps(app: &App, order: &Order) -> Vec<OrderStep> {
         return order.steps.clone().unwrap_or_default();
     }
     let texts =
-        locked(&app.clusters).all.get(&order.cluster).map(|one| one.records.after(order.before.records));
+        lock(&app.clusters).all.get(&order.cluster).map(|one| one.records.after(order.before.records));
     let (verb, name) = (order.wanted.verb, order.wanted.name.as_str());
     let is_its_note = |note: &str| match verb.is_drill() {
         true => note.starts_with(NoteHead::DRILL),

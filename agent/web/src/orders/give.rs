@@ -13,6 +13,7 @@ use palisade_client::statement::{NO_LIFE, Statement};
 use palisade_client::time::point;
 use palisade_client::{OrderBody, Outcome};
 use palisade_core::config::Verb;
+use palisade_os::sync::lock;
 use serde::Deserialize;
 use zeroize::Zeroize as _;
 
@@ -20,7 +21,7 @@ use super::{Before, Order, Stage};
 use crate::access::Visitor;
 use crate::refusal::{Reason, Refusal};
 use crate::source::{Source, agent, broker};
-use crate::{App, locked, random_id};
+use crate::{App, random_id};
 
 /// An order as a visitor writes it: by its parts, or as the text that `palisade order make` has signed.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -63,7 +64,7 @@ pub(crate) fn wanted(app: &App, visitor: &Visitor, new: NewOrder) -> Result<Want
     // Now, so that a second operator approves the same moment.
     let at = at.map(|at| point::typed(&at, SystemTime::now())).transpose().map_err(not_valid)?;
     if verb.task().is_some() && to.is_empty() {
-        let clusters = locked(&app.clusters);
+        let clusters = lock(&app.clusters);
         let all = clusters.view(None, Instant::now())?.backups();
         match all.iter().filter(|backup| backup.name == name).collect::<Vec<_>>().as_slice() {
             // The agent says what is wrong with the name.
@@ -130,7 +131,7 @@ pub(crate) async fn give(
                         "line {line} of the signed command is not valid. Make it with `palisade order make`"
                     ))
                 })?;
-            if let Some(trouble) = &locked(&app.clusters).trouble {
+            if let Some(trouble) = &lock(&app.clusters).trouble {
                 return Err(
                     Reason::Unavailable.because(format!("the command was not sent, because {trouble}"))
                 );
@@ -152,7 +153,7 @@ pub(crate) async fn give(
 fn statement(app: &App, Wanted { name, reason, .. }: &Wanted, checked: &str) -> Result<String, Refusal> {
     let checked =
         one_line(checked).map_err(|_| not_valid("`checked` must say in one line what you have checked"))?;
-    let clusters = locked(&app.clusters);
+    let clusters = lock(&app.clusters);
     let view = clusters.view(None, Instant::now())?;
     let life = view.host(name)?.1.incarnation.clone().unwrap_or_else(|| NO_LIFE.to_owned());
     let (cluster, host, reason) = (view.name.to_owned(), name.clone(), reason.clone());
@@ -171,7 +172,7 @@ pub(crate) async fn withdraw(app: &App, visitor: &Visitor, id: &str) -> Result<(
 
 async fn change(app: &App, visitor: &Visitor, id: &str, act: Act) -> Result<(), Refusal> {
     visitor.may_order()?;
-    let order = locked(&app.orders).find(id)?.clone();
+    let order = lock(&app.orders).find(id)?.clone();
     visitor.may_give(order.wanted.verb)?;
     let (Source::Agent(socket), Stage::Waiting, Some(host)) = (&app.source, order.stage, &order.kept_by)
     else {
@@ -184,7 +185,7 @@ async fn change(app: &App, visitor: &Visitor, id: &str, act: Act) -> Result<(), 
         true => Reason::Unavailable.because(format!("{error}. Look at the action before you try again")),
         false => Reason::Rejected.because(error.to_string()),
     })?;
-    let mut orders = locked(&app.orders);
+    let mut orders = lock(&app.orders);
     orders.find(id)?.take(host, held, asked);
     orders.keep();
     Ok(())
@@ -210,14 +211,14 @@ fn begin(
     wanted: Wanted,
     key: Option<String>,
 ) -> Result<Order, Refusal> {
-    let known = locked(&app.clusters)
+    let known = lock(&app.clusters)
         .view(cluster, Instant::now())
         .map(|view| (view.name.to_owned(), Before::of(&wanted, &view)));
     let (cluster, before) = known?;
     let order =
         Order { before, key, ..Order::new(random_id()?, &cluster, wanted, vec![visitor.name.clone()]) };
     tracing::info!("{} gives the command {} to {cluster}: {}", visitor.name, order.id, order.words());
-    locked(&app.orders).add(order.clone())?;
+    lock(&app.orders).add(order.clone())?;
     Ok(order)
 }
 
@@ -257,8 +258,8 @@ async fn send(
         Err(error) if error.may_have_effect() => (Stage::Unknown, error.to_string()),
         Err(error) => (Stage::Rejected, error.to_string()),
     };
-    let here = locked(&app.clusters).here.clone();
-    let mut orders = locked(&app.orders);
+    let here = lock(&app.clusters).here.clone();
+    let mut orders = lock(&app.orders);
     if let Ok(order) = orders.find(&id) {
         order.answer(stage, message);
         if stage == Stage::Waiting {

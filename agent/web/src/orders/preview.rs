@@ -12,6 +12,7 @@ use palisade_client::statement::SILENCE_IS_NO_PROOF;
 use palisade_client::status::{Departure, HostStatus, Prediction, Status, WorkloadStatus, all_of, one_of};
 use palisade_client::verdict::could_start_on;
 use palisade_core::config::Verb;
+use palisade_os::sync::lock;
 use serde::Serialize;
 
 use super::give::request;
@@ -19,7 +20,7 @@ use crate::access::Visitor;
 use crate::refusal::Refusal;
 use crate::source::{Source, agent};
 use crate::view::{Part, View};
-use crate::{App, locked, restore};
+use crate::{App, restore};
 
 const UNITS: [&str; 9] = ["ms", "s", "min", "h", "days", "KiB", "MiB", "GiB", "TiB"];
 
@@ -91,7 +92,7 @@ pub(crate) async fn preview(
         present = agent::send(socket, routes::status()).await.ok();
     }
     preview.warnings.extend(wanted.verb.warning.map(|warning| warning.replace("{}", &wanted.name)));
-    let clusters = locked(&app.clusters);
+    let clusters = lock(&app.clusters);
     let view = clusters.view(cluster, Instant::now())?;
     if let Some(report) = view.report {
         let status = present.as_ref().unwrap_or(report.status());

@@ -9,12 +9,12 @@ use palisade_client::command_line;
 use palisade_client::order::{REASON_MAX, Wanted, one_line};
 use palisade_client::plans::{PlanRun, Question};
 use palisade_core::config::{Verb, duration};
+use palisade_os::sync::lock;
 use serde::Deserialize;
 
 use super::parts::{capital, label, prose};
 use super::time::dated;
 use super::{Tab, Visit, order, restore_point};
-use crate::locked;
 use crate::orders::{self, NewOrder, Preview};
 use crate::refusal::Refusal;
 use crate::view::{State, View};
@@ -78,7 +78,7 @@ pub(super) async fn ask(visit: Visit, Query(mut chosen): Query<Filled>) -> Resul
     let (verb, about) = link.split_once(' ').unwrap_or((&link, ""));
     let verb = orders::verb(&visit.app, verb)?;
     visit.visitor.may_give(verb)?;
-    let (is_asked, waits_at, exact) = locked(&visit.app.clusters)
+    let (is_asked, waits_at, exact) = lock(&visit.app.clusters)
         .view(visit.cluster.as_deref(), Instant::now())
         .map(|view| {
             (
@@ -126,7 +126,7 @@ pub(super) async fn give(visit: Visit, Form(filled): Form<Filled>) -> Result<Res
     }
     // An answer to a question counts once by itself, and only for that question.
     if filled.question.is_none() {
-        locked(&visit.app.access).sessions.close_form(&visit.visitor.session, &filled.form)?;
+        lock(&visit.app.access).sessions.close_form(&visit.visitor.session, &filled.form)?;
         if preview(&visit, &filled).await?.1.digest() != filled.forecast {
             return page(&visit, &filled, Some(HAS_CHANGED)).await;
         }
@@ -151,7 +151,7 @@ async fn preview(visit: &Visit, filled: &Filled) -> Result<(Wanted, Preview), Re
 /// `fault` says why the form was not taken.
 async fn page(visit: &Visit, filled: &Filled, fault: Option<&str>) -> Result<Response, Refusal> {
     let (wanted, preview) = preview(visit, filled).await?;
-    let form = locked(&visit.app.access).sessions.open_form(&visit.visitor.session)?;
+    let form = lock(&visit.app.access).sessions.open_form(&visit.visitor.session)?;
     let page = visit.page(Tab::Orders, |view, _| {
         let words = capital(&orders::words(&wanted));
         let main = html! {

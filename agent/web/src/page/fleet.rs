@@ -3,12 +3,12 @@
 use std::time::Instant;
 
 use maud::html;
+use palisade_os::sync::lock;
 use serde::Deserialize;
 
 use super::parts::{ago, class, label, length, prose, value, without_codes};
 use super::time::clock;
 use super::{Page, Visit};
-use crate::locked;
 use crate::view::{State, View};
 
 /// The most lines of clusters that are not well, and the most characters of the text in each. They keep the page within 200 KB.
@@ -24,7 +24,7 @@ pub(super) struct Filter {
 }
 
 pub(super) fn page(visit: &Visit, filter: &Filter) -> Page {
-    let (clusters, now) = (locked(&visit.app.clusters), Instant::now());
+    let (clusters, now) = (lock(&visit.app.clusters), Instant::now());
     let views = clusters.views(&filter.name, now);
     let (unhealthy, well) = views.split_at(views.partition_point(|view| view.state != State::Well));
     let count = |state| views.iter().filter(|view| view.state == state).count();

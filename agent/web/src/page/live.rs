@@ -6,10 +6,10 @@ use std::time::{Duration, Instant, SystemTime};
 
 use axum::response::sse::{Event, Sse};
 use axum::response::{IntoResponse, Response};
+use palisade_os::sync::lock;
 use serde_json::json;
 
 use super::{Page, Visit, document};
-use crate::locked;
 use crate::refusal::Refusal;
 
 /// How often a page about one cluster is made anew.
@@ -56,7 +56,7 @@ impl<F: Fn(&Visit) -> Result<Page, Refusal>> Updates<F> {
                 Some(page) => page,
                 None => {
                     tokio::time::sleep(self.every).await;
-                    locked(&self.visit.app.access)
+                    lock(&self.visit.app.access)
                         .by_session(&self.visit.visitor.session, SystemTime::now())
                         .ok()?;
                     self.visit.app.pace.catch_up().await;

@@ -7,13 +7,14 @@ use axum::extract::{Extension, Form, State};
 use axum::http::{Method, Uri, header};
 use axum::response::{IntoResponse, Redirect, Response};
 use maud::html;
+use palisade_os::sync::lock;
 use serde::Deserialize;
 
 use super::parts::prose;
 use super::{Address, Visit, document, escaped};
+use crate::App;
 use crate::refusal::Refusal;
 use crate::server::Client;
-use crate::{App, locked};
 
 #[derive(Deserialize)]
 pub(super) struct Login {
@@ -48,7 +49,7 @@ pub(super) async fn log_in(
     uri: Uri,
     Form(login): Form<Login>,
 ) -> Result<Response, Refusal> {
-    let mut access = locked(&app.access);
+    let mut access = lock(&app.access);
     let visitor = access.by_token(&login.token, client, Instant::now())?;
     tracing::info!("{} has logged in from {}", visitor.name, client.0);
     let (cookie, length) = access.log_in(&visitor, SystemTime::now())?;
@@ -57,7 +58,7 @@ pub(super) async fn log_in(
 }
 
 pub(super) async fn log_out(visit: Visit) -> Response {
-    let sessions = &mut locked(&visit.app.access).sessions;
+    let sessions = &mut lock(&visit.app.access).sessions;
     sessions.end(&visit.visitor.session);
     with_cookie(&sessions.cookie_name, "", Duration::ZERO, &visit.address.to("/"))
 }

@@ -7,14 +7,15 @@ use palisade_client::plans::{PlanRun, RunState};
 use palisade_client::{all_of, span};
 use palisade_core::config::Verb;
 use palisade_core::config::order::Names;
+use palisade_os::sync::lock;
 
 use super::parts::{capital, label, prose, share, table, text};
 use super::time::{date, dated, exact};
 use super::{Tab, Visit, ask, escaped, live};
+use crate::actions;
 use crate::orders::{self, Ending, Order, Preview, Stage};
 use crate::refusal::Refusal;
 use crate::view::{Part, State, View};
-use crate::{actions, locked};
 
 /// The orders of the journals that the list has.
 const EARLIER_MAX: usize = 50;
@@ -49,7 +50,7 @@ pub(super) fn open(visit: &Visit) -> Markup {
 }
 
 fn lines(visit: &Visit, is_meant: impl Fn(&Order) -> bool) -> Markup {
-    let mut orders = locked(&visit.app.orders);
+    let mut orders = lock(&visit.app.orders);
     let own = orders.all().filter(|order| visit.cluster.as_ref().is_none_or(|name| *name == order.cluster));
     html! {
         @for order in own.filter(|order| is_meant(order)) {
@@ -96,7 +97,7 @@ pub(super) async fn approve(
     Form(read): Form<Read>,
 ) -> Result<Response, Refusal> {
     visit.visitor.may_order()?;
-    let order = locked(&visit.app.orders).find(&id)?.clone();
+    let order = lock(&visit.app.orders).find(&id)?.clone();
     if order.stage == Stage::Waiting
         && orders::preview(&visit.app, &visit.visitor, None, &order.wanted).await?.digest() != read.forecast
     {
@@ -114,7 +115,7 @@ pub(super) async fn withdraw(visit: Visit, Path(id): Path<String>) -> Result<Res
 /// Leads to the page of an order.
 pub(super) fn show(mut visit: Visit, id: &str) -> Result<Response, Refusal> {
     // A signed order names its cluster by itself.
-    let cluster = locked(&visit.app.orders).find(id)?.cluster.clone();
+    let cluster = lock(&visit.app.orders).find(id)?.cluster.clone();
     visit.cluster = visit.app.source.is_fleet().then_some(cluster);
     Ok(Redirect::to(&visit.link(&format!("/orders/{id}"))).into_response())
 }
@@ -124,7 +125,7 @@ pub(super) async fn one(
     Path(id): Path<String>,
     Query(read): Query<Read>,
 ) -> Result<Response, Refusal> {
-    let order = locked(&visit.app.orders).find(&id)?.clone();
+    let order = lock(&visit.app.orders).find(&id)?.clone();
     visit.cluster = visit.app.source.is_fleet().then_some(order.cluster);
     // The second operator reads the same as the first one.
     let preview = match order.stage == Stage::Waiting && visit.may_give(order.wanted.verb) {
@@ -132,7 +133,7 @@ pub(super) async fn one(
         false => None,
     };
     live::respond(visit, live::QUICK, move |visit| {
-        let order = locked(&visit.app.orders).find(&id)?.clone();
+        let order = lock(&visit.app.orders).find(&id)?.clone();
         let steps = orders::steps(&visit.app, &order).into_iter();
         let rows: Vec<_> =
             steps.map(|step| vec![exact(&step.time), text(&step.host), prose(&step.text)]).collect();

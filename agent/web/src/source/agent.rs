@@ -12,6 +12,7 @@ use palisade_client::notes::{Note, NoteHead};
 use palisade_client::notices::NOTICES;
 use palisade_client::routes::{self, AgentError, Request};
 use palisade_client::{ClientError, Status};
+use palisade_os::sync::lock;
 use serde_json::{Value, from_value};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
@@ -20,10 +21,10 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::pace::POLL;
+use crate::App;
 use crate::clusters::Notes;
 use crate::load::Load;
 use crate::report::Report;
-use crate::{App, locked};
 
 /// The longest time between two answers of this host that is normal.
 const OWN_INTERVAL: Duration = Duration::from_secs(1);
@@ -102,7 +103,7 @@ pub(super) async fn read(socket: PathBuf, app: Arc<App>) {
                 }
                 asker.take_own(status, asked);
             }
-            Err(why) => locked(&asker.app.clusters).trouble = Some(why.to_string()),
+            Err(why) => lock(&asker.app.clusters).trouble = Some(why.to_string()),
         }
         drop(question);
         asker.app.pace.lead().await;
@@ -113,12 +114,12 @@ impl Asker {
     fn take_own(&self, status: Status, asked: Instant) {
         let heard = status.hosts.iter().filter(|host| host.heard_ms.is_some_and(|ms| ms < HEARD_MS));
         {
-            let mut own = locked(&self.own);
+            let mut own = lock(&self.own);
             own.heard = heard.map(|host| host.name.clone()).collect();
             own.cluster = Some(status.cluster.clone());
             own.notes.clone_from(&status.notes);
         }
-        let mut clusters = locked(&self.app.clusters);
+        let mut clusters = lock(&self.app.clusters);
         (clusters.trouble, clusters.here) = (None, Some(status.host.clone()));
         clusters.all.retain(|name, _| *name == status.cluster);
         let cluster = clusters.all.entry(status.cluster.clone()).or_default();
@@ -134,7 +135,7 @@ impl Asker {
     async fn pause(&self, host: Option<&str>, asked: Option<Instant>) {
         loop {
             self.app.pace.next_round().await;
-            let own = locked(&self.own);
+            let own = lock(&self.own);
             let is_busy = own.last_record.is_some_and(|record| record.elapsed() < AFTER_RECORD);
             let is_due = is_busy || asked.is_none_or(|asked| asked.elapsed() + POLL > OTHER_INTERVAL);
             if own.cluster.is_some()
@@ -158,7 +159,7 @@ impl Asker {
             self.pause(Some(&host), last).await;
             let asked = *last.insert(Instant::now());
             if let Some(status) = self.get_at(Some(&host), routes::status()).await
-                && let Some(cluster) = locked(&self.app.clusters).all.get_mut(&status.cluster)
+                && let Some(cluster) = lock(&self.app.clusters).all.get_mut(&status.cluster)
             {
                 cluster.reports.insert(host.clone(), Report::new(status, OTHER_INTERVAL, asked));
             }
@@ -167,8 +168,8 @@ impl Asker {
 
     /// The names of the cluster, and of this host or the other one.
     fn names(&self, host: Option<&str>) -> Option<(String, String)> {
-        let cluster = locked(&self.own).cluster.clone()?;
-        Some((cluster, host.map(str::to_owned).or_else(|| locked(&self.app.clusters).here.clone())?))
+        let cluster = lock(&self.own).cluster.clone()?;
+        Some((cluster, host.map(str::to_owned).or_else(|| lock(&self.app.clusters).here.clone())?))
     }
 
     /// Asks how busy a host is, and for the orders that wait for a second operator.
@@ -184,11 +185,11 @@ impl Asker {
             if let Some(held) = self.get_at(host.as_deref(), routes::waiting()).await
                 && let Some((cluster, host)) = self.names(host.as_deref())
             {
-                locked(&self.app.orders).take_held(&cluster, &host, held, asked);
+                lock(&self.app.orders).take_held(&cluster, &host, held, asked);
             }
             if let Some(usage) = self.get_at(host.as_deref(), routes::usage()).await
                 && let Some((name, host)) = self.names(host.as_deref())
-                && let Some(cluster) = locked(&self.app.clusters).all.get_mut(&name)
+                && let Some(cluster) = lock(&self.app.clusters).all.get_mut(&name)
             {
                 let load = Load::new(usage, cluster.loads.get(&host), Instant::now());
                 cluster.loads.insert(host, load);
@@ -201,14 +202,14 @@ impl Asker {
         let mut last = None::<Instant>;
         loop {
             self.pause(None, None).await;
-            let is_busy = locked(&self.own).last_record.is_some_and(|record| record.elapsed() < AFTER_RECORD);
+            let is_busy = lock(&self.own).last_record.is_some_and(|record| record.elapsed() < AFTER_RECORD);
             let interval = if is_busy { OTHER_INTERVAL } else { FORECAST_INTERVAL };
             if last.is_some_and(|last| last.elapsed() < interval) {
                 continue;
             }
             last = Some(Instant::now());
             let predictions = self.get_at(None, routes::outlook()).await.unwrap_or_default();
-            if let Some(cluster) = locked(&self.app.clusters).all.values_mut().next() {
+            if let Some(cluster) = lock(&self.app.clusters).all.values_mut().next() {
                 cluster.predictions = predictions;
             }
         }
@@ -219,13 +220,13 @@ impl Asker {
         let (mut shown, mut known, mut asked) = (Vec::new(), Vec::new(), None::<Instant>);
         loop {
             self.pause(None, None).await;
-            let now = locked(&self.own).notes.clone();
+            let now = lock(&self.own).notes.clone();
             if now == shown && asked.is_some_and(|asked| asked.elapsed() < PLANS_INTERVAL) {
                 continue;
             }
             asked = Some(Instant::now());
             if let Some(inventory) = self.get_at(None, routes::inventory()).await
-                && let Some(cluster) = locked(&self.app.clusters).all.values_mut().next()
+                && let Some(cluster) = lock(&self.app.clusters).all.values_mut().next()
             {
                 cluster.inventory = inventory;
             }
@@ -270,7 +271,7 @@ impl Asker {
     }
 
     fn change_notes(&self, change: impl FnOnce(&mut Notes)) {
-        if let Some(cluster) = locked(&self.app.clusters).all.values_mut().next() {
+        if let Some(cluster) = lock(&self.app.clusters).all.values_mut().next() {
             change(&mut cluster.notes);
         }
     }

@@ -15,13 +15,14 @@ use palisade_client::order::is_name;
 use palisade_client::order::signed::OrderAnswer;
 use palisade_core::config::Telemetry;
 use palisade_journal::Line;
+use palisade_os::sync::lock;
 use rumqttc::{AsyncClient, Publish, QoS};
 use serde::Deserialize;
 use serde_json::Value;
 use tokio::sync::mpsc;
 
 use crate::report::Report;
-use crate::{App, kept, locked, random_id};
+use crate::{App, kept, random_id};
 
 /// How often a host reports its state (manual/reference/metrics.md).
 const INTERVAL: Duration = Duration::from_secs(10);
@@ -66,14 +67,14 @@ pub(super) async fn read(settings: Settings, outbox: mpsc::Receiver<Outgoing>, a
     let watch = async {
         loop {
             let trouble = session.trouble().map(|why| format!("the broker {broker} is unreachable: {why}"));
-            locked(&app.clusters).trouble = trouble;
+            lock(&app.clusters).trouble = trouble;
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
     let tidy = async {
         loop {
             tokio::time::sleep(INTERVAL).await;
-            let all = &mut locked(&app.clusters).all;
+            let all = &mut lock(&app.clusters).all;
             all.values_mut()
                 .flat_map(|one| one.reports.values_mut())
                 .for_each(|report| report.forget_unpacked());
@@ -141,7 +142,7 @@ impl<'a> Listener<'a> {
         let file = folder.join(HOSTS);
         let hosts: Vec<(String, String)> = kept::read(&file).unwrap_or_default();
         for (cluster, _) in &hosts {
-            locked(&app.clusters).all.entry(cluster.clone()).or_default();
+            lock(&app.clusters).all.entry(cluster.clone()).or_default();
         }
         let mut compressor = Box::<CompressorOxide>::default();
         compressor.set_format_and_level(DataFormat::Raw, 2);
@@ -182,7 +183,7 @@ impl<'a> Listener<'a> {
             // An operator has removed the retained report of a host that no longer exists.
             self.bytes -= self.hosts.remove(&key)?.bytes;
             self.written = (None, true);
-            let all = &mut locked(&self.app.clusters).all;
+            let all = &mut lock(&self.app.clusters).all;
             all.get_mut(cluster)?.reports.remove(host);
             all.retain(|name, _| name != cluster || self.hosts.keys().any(|(known, _)| known == cluster));
             return Some(());
@@ -196,7 +197,7 @@ impl<'a> Listener<'a> {
             report.as_ref().map_or(before.bytes.max(HOST_BYTES), |report| HOST_BYTES + report.bytes());
         let most = if before.bytes == 0 { self.bytes_max / 4 * 3 } else { self.bytes_max };
         if self.bytes - before.bytes + bytes > most {
-            locked(&self.app.clusters).left_out.get_or_insert_with(|| {
+            lock(&self.app.clusters).left_out.get_or_insert_with(|| {
                 let why = format!(
                     "Some clusters are not shown, such as {cluster}, because their reports need more than {} MiB. Divide the clusters between several brokers, and restart palisade-web",
                     most >> 20
@@ -208,7 +209,7 @@ impl<'a> Listener<'a> {
         }
         self.bytes = self.bytes - before.bytes + bytes;
         self.written.1 |= self.hosts.insert(key, Known { bytes, time_ms: head.time_ms }).is_none();
-        let mut clusters = locked(&self.app.clusters);
+        let mut clusters = lock(&self.app.clusters);
         let reports = &mut clusters.all.entry(cluster.to_owned()).or_default().reports;
         match report {
             // The broker repeats its last report after each connect, which makes the report no newer.
@@ -231,7 +232,7 @@ impl<'a> Listener<'a> {
             life,
             event,
         };
-        let all = &mut locked(&self.app.clusters).all;
+        let all = &mut lock(&self.app.clusters).all;
         all.get_mut(cluster)?.records.add(&line, RECORD_BYTES);
         self.recorded.retain(|name| name != cluster);
         self.recorded.push_back(cluster.to_owned());
@@ -291,7 +292,7 @@ impl Talk for Listener<'_> {
             [_, cluster, "event"] => drop(self.take_event(cluster, &publish.payload)),
             [_, cluster, "host", _, "order"] => {
                 if let Ok(answer) = serde_json::from_slice::<OrderAnswer>(&publish.payload) {
-                    locked(&self.app.orders).take_answer(cluster, answer);
+                    lock(&self.app.orders).take_answer(cluster, answer);
                 }
             }
             _ => {}

@@ -4,10 +4,9 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
+use palisade_os::sync::lock;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
-
-use crate::locked;
 
 /// The pause between two rounds of questions for a visitor.
 pub(super) const POLL: Duration = Duration::from_millis(250);
@@ -41,7 +40,7 @@ impl Drop for Question<'_> {
 impl Pace {
     /// Has the agent asked often for a while.
     pub(crate) fn keep_up(&self) {
-        *locked(&self.needed) = Some(Instant::now());
+        *lock(&self.needed) = Some(Instant::now());
         self.wake.notify_waiters();
     }
 
@@ -69,7 +68,7 @@ impl Pace {
     }
 
     fn is_needed(&self) -> bool {
-        locked(&self.needed).is_some_and(|at| at.elapsed() < VISIT_TIMEOUT)
+        lock(&self.needed).is_some_and(|at| at.elapsed() < VISIT_TIMEOUT)
     }
 
     pub(super) fn question(&self) -> Question<'_> {

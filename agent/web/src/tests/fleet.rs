@@ -3,6 +3,7 @@
 use std::time::SystemTime;
 
 use palisade_broker::Talk as _;
+use palisade_os::sync::lock;
 use palisade_testing::run;
 use rumqttc::{Publish, QoS};
 use serde_json::json;
@@ -51,7 +52,7 @@ fn only_a_recent_report_on_its_own_topic_counts() {
         for (payload, retain) in messages {
             publish(&mut listener, cluster, "a", &payload, retain);
         }
-        let state = locked(&app.clusters).view(Some(cluster), Instant::now()).ok().map(|view| view.state);
+        let state = lock(&app.clusters).view(Some(cluster), Instant::now()).ok().map(|view| view.state);
         assert_eq!(state, expected, "{cluster}");
     }
 }
@@ -63,7 +64,7 @@ fn a_cluster_that_reports_no_more_is_unknown_after_a_restart_until_it_is_removed
     let after_restart = |payload: Option<&str>| {
         let app = App::new(Source::Agent("/nonexistent".into()), "/nonexistent".into(), dir.path());
         let mut listener = Listener::new(&app, dir.path());
-        let state = locked(&app.clusters).view(Some("edge"), Instant::now()).ok().map(|view| view.state);
+        let state = lock(&app.clusters).view(Some("edge"), Instant::now()).ok().map(|view| view.state);
         payload.into_iter().for_each(|payload| publish(&mut listener, "edge", "a", payload, false));
         state
     };
@@ -115,6 +116,6 @@ fn a_fleet_beyond_the_limit_says_so_and_a_known_cluster_can_still_go_down() {
         publish(&mut listener, "site-0", "a", &state_message(&down, 0), false);
         let page = server.ask("GET /", &[&viewer], "").await.text;
         assert!(page.contains("<title>DOWN: 1 of") && page.contains("not shown"), "{page}");
-        assert_eq!(json!(locked(&server.app.clusters).all["site-0"].reports["a"].status()), json!(down));
+        assert_eq!(json!(lock(&server.app.clusters).all["site-0"].reports["a"].status()), json!(down));
     });
 }

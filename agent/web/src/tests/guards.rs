@@ -2,6 +2,7 @@
 
 use std::time::SystemTime;
 
+use palisade_os::sync::lock;
 use palisade_testing::run;
 
 use super::*;
@@ -21,7 +22,7 @@ fn what_may_not_be_is_refused_and_counted_and_a_stranger_learns_nothing() {
         let [form, forecast] =
             ["form", "forecast"].map(|name| between(&page, &format!("name=\"{name}\" value=\""), "\""));
         let order = format!("order=fence&about=b&reason=x&form={form}&forecast={forecast}");
-        let guess = format!("cookie: {}=guess", locked(&server.app.access).sessions.cookie_name);
+        let guess = format!("cookie: {}=guess", lock(&server.app.access).sessions.cookie_name);
         let large = "x".repeat(BODY_MAX + 1);
         let cases: [(&str, &[&str], &str, u16, &str); 22] = [
             ("GET /", &[], "", 401, "no_token"),
@@ -80,7 +81,7 @@ fn what_may_not_be_is_refused_and_counted_and_a_stranger_learns_nothing() {
             );
             assert_eq!(text.contains("application/problem+json"), line.contains("/v1/"), "{text}");
         }
-        assert_eq!(locked(&server.app.orders).all().count(), 0);
+        assert_eq!(lock(&server.app.orders).all().count(), 0);
 
         // A form counts once, also from a browser that tells only its origin.
         let own = [FORM, &anna, "origin: https://here"];

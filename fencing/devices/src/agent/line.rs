@@ -2,8 +2,9 @@
 //! makes room for an order.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 
+use palisade_os::sync::lock;
 use tokio::sync::{Semaphore, SemaphorePermit, watch};
 
 /// The lines of this process, by address.
@@ -35,7 +36,7 @@ impl Line {
     /// That of an address; a line of its own for an agent that has none.
     pub(super) fn to(address: Option<String>) -> Arc<Self> {
         let Some(address) = address else { return Self::new() };
-        let mut lines = LINES.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut lines = lock(&LINES);
         lines.retain(|_, line| line.strong_count() > 0);
         if let Some(line) = lines.get(&address).and_then(Weak::upgrade) {
             return line;

@@ -1,9 +1,10 @@
 //! The device: the paths of one host to its logical units, as their registrations say.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use palisade_ladder::{Command, Failure, Identity, Proven, Reading, Response};
+use palisade_os::sync::lock;
 use palisade_proto::Incarnation;
 use tokio::sync::{Semaphore, oneshot};
 
@@ -265,7 +266,7 @@ impl Job<'_> {
     /// SAFE-4: a host that lost its key writes on where another one has its Host Identifier and is registered.
     fn is_known_by_nobody_else(&self, lun: &str, look: &Look) -> Result<(), Failure> {
         let of_host = self.config.keys();
-        let known_by = self.known_by.lock().unwrap_or_else(PoisonError::into_inner);
+        let known_by = lock(&self.known_by);
         let other = look.registrants.iter().filter(|there| !of_host.contains(there.key));
         let mut other = other.filter_map(|there| there.host.map(|host| (host, there.key)));
         match other.find(|(host, _)| known_by.contains(host)) {
@@ -276,7 +277,7 @@ impl Job<'_> {
 
     fn remember(&self, look: &Look) {
         let of_host = self.config.keys();
-        let mut known_by = self.known_by.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known_by = lock(&self.known_by);
         let its = look.registrants.iter().filter(|there| of_host.contains(there.key));
         for host in its.filter_map(|there| there.host) {
             if known_by.contains(&host) {

@@ -1,8 +1,9 @@
 //! One round on the primary.
 
 use palisade_client::copies::CopySettings;
+use palisade_os::sync::lock;
 
-use super::{Connection, Findings, Instance, Lasting, Shared, Work, lock};
+use super::{Connection, Findings, Instance, Lasting, Shared, Work};
 use crate::postgres::configuration::Publisher;
 use crate::postgres::slots::{self, LostSlots, OwnSlots};
 

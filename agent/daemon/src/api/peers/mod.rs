@@ -13,11 +13,12 @@ mod tests;
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use hyper::StatusCode;
 use palisade_core::config::{Cluster, Host};
+use palisade_os::sync::lock;
 use palisade_proto::HostId;
 use palisade_proto::seal::Keyring;
 use serde::{Deserialize, Serialize};
@@ -113,11 +114,11 @@ fn parse_answer(bytes: &[u8]) -> io::Result<(StatusCode, Vec<u8>)> {
 impl Peers {
     /// Another configuration, or the first one.
     pub(crate) fn set(&self, membership: Arc<Membership>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(membership);
+        *lock(&self.0) = Some(membership);
     }
 
     pub(super) fn membership(&self) -> Option<Arc<Membership>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.0).clone()
     }
 
     /// Whether this is the name of this host.

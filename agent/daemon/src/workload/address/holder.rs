@@ -10,13 +10,14 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use palisade_core::config::part;
+use palisade_os::sync::lock;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout};
 
 use super::interfaces::{self, Interface};
 use super::mark::Mark;
 use super::netlink::{self, Changes};
-use super::{PROBE_WAIT, Shared, lock, open};
+use super::{PROBE_WAIT, Shared, open};
 use crate::workload::Options;
 
 /// The first announcements after the first one, and then each further one. Each takes `PROBE_WAIT` besides.

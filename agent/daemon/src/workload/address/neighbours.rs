@@ -6,9 +6,10 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use palisade_core::config::Cluster;
+use palisade_os::sync::lock;
 use palisade_proto::WorkloadSet;
 use palisade_proto::message::{Mac, Neighbour};
 use tokio::task::JoinHandle;
@@ -165,7 +166,7 @@ impl Neighbours {
 
     /// Held for a moment only.
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

@@ -11,10 +11,11 @@ use std::time::Duration;
 
 use palisade_core::config::{Cluster, PartKind, part};
 use palisade_core::status::{Status, WorkloadStatus};
+use palisade_os::sync::lock;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use super::{PROBE_WAIT, interfaces, lock, netlink, open};
+use super::{PROBE_WAIT, interfaces, netlink, open};
 
 /// The time between two tests of a network that works.
 const TEST_INTERVAL: Duration = Duration::from_secs(10);

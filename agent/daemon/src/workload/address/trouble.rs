@@ -3,9 +3,10 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use palisade_core::record::AlarmCode;
+use palisade_os::sync::lock;
 
 use super::interfaces::Interface;
 
@@ -56,6 +57,6 @@ impl Troubles {
 
     /// Held for a moment only.
     fn all(&self) -> MutexGuard<'_, BTreeMap<(IpAddr, AlarmCode), String>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }

@@ -1,13 +1,14 @@
 //! DRBD resources. A host may have a hundred, so one program keeps all of them, and a look starts no program.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use palisade_client::copies::{CopyCommand, KeepResource, SIGN_OF_LIFE_INTERVAL, minors_file, open_mark};
 use palisade_core::config::part;
 use palisade_drbd::Volumes;
+use palisade_os::sync::lock;
 use tokio::net::UnixStream;
 use tokio::sync::Mutex;
 
@@ -67,13 +68,13 @@ impl SharedKeeper {
     }
 
     pub(super) fn note_answer(&self) {
-        *self.answered.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+        *lock(&self.answered) = Instant::now();
     }
 
     /// Call it while the thread of a resource is silent.
     pub(super) fn note_progress(&self, pid: i32) {
         let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-        self.progress.lock().unwrap_or_else(PoisonError::into_inner).note(&stat, Instant::now());
+        lock(&self.progress).note(&stat, Instant::now());
     }
 
     /// The resources go on meanwhile, and the agent starts the program again. If only some hang, the cause is their disk.
@@ -82,9 +83,8 @@ impl SharedKeeper {
     /// every later one until the next boot (`drbd_thread_start`).
     pub(super) async fn kill_if_all_hang(&self) {
         let _only_one = self.starting.lock().await;
-        if self.answered.lock().unwrap_or_else(PoisonError::into_inner).elapsed()
-            < SIGN_OF_LIFE_INTERVAL * 3 / 2
-            || self.progress.lock().unwrap_or_else(PoisonError::into_inner).goes_on(Instant::now())
+        if lock(&self.answered).elapsed() < SIGN_OF_LIFE_INTERVAL * 3 / 2
+            || lock(&self.progress).goes_on(Instant::now())
         {
             return;
         }

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use palisade_client::copies::{
     CopyCommand, CopyDetails, CopyMessage, CopySettings, SIGN_OF_LIFE, SIGN_OF_LIFE_INTERVAL, supervisor_lock,
 };
 use palisade_core::action::{CopyOrder, CopyReport, CopyTask};
+use palisade_os::sync::lock;
 use palisade_proto::WorkloadId;
 use palisade_proto::copies::{CopyState, SyncSet};
 use serde::Serialize;
@@ -124,7 +125,7 @@ impl Link {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     pub(super) fn is_kept_by(&self, keeper: Keeper) {

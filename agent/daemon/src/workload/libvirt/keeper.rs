@@ -4,13 +4,14 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::os::fd::{AsFd as _, OwnedFd};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use palisade_client::guests::{FromKeeper, Guest, SealKeys, Start, Step, ToKeeper, guests_of};
 use palisade_core::config::Cluster;
 use palisade_core::guest::GuestReading;
 use palisade_os::secret::load_key;
+use palisade_os::sync::lock;
 use palisade_proto::{HostId, MAX_WORKLOADS};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::UnixStream;
@@ -73,7 +74,7 @@ impl Keeper {
         let guests = guests_of(cluster, me);
         let addresses =
             cluster.hosts.iter().filter_map(|host| Some((host.name.clone(), host.replication_address?)));
-        *self.addresses.lock().unwrap_or_else(PoisonError::into_inner) = addresses.collect();
+        *lock(&self.addresses) = addresses.collect();
         let keys = match guests.is_empty() {
             true => SealKeys::default(),
             false => SealKeys::of(cluster, |secret| load_key(secret).map_err(|error| error.to_string()))
@@ -87,7 +88,7 @@ impl Keeper {
             guests.clone(),
             keys,
         ));
-        let mut unanswered = self.unanswered.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut unanswered = lock(&self.unanswered);
         if let Some(questions) = unanswered.take_if(|_| !guests.is_empty()) {
             tokio::spawn(keep_running(host.clone(), self.configured.subscribe(), questions, news.clone()));
         }

@@ -1,11 +1,11 @@
 //! A live migration. libvirt's daemon does it, and goes on with it whatever becomes of `virsh`.
 
 use std::pin::pin;
-use std::sync::PoisonError;
 use std::time::Duration;
 
 use palisade_client::guests::Step;
 use palisade_libvirt::{RUNNING, SYSTEM, State, was_never_handed_over};
+use palisade_os::sync::lock;
 use tokio::time::{Instant, sleep};
 
 use super::super::driver::{MigrateError, Progress};
@@ -71,8 +71,7 @@ impl Domain {
         let limit = Duration::from_millis(self.settings.migrate_timeout.0);
         let mut words = vec!["--live", "--p2p", "--auto-converge", "--desturi", place];
         words.extend(self.settings.xml.is_none().then_some("--persistent"));
-        let address =
-            self.host.keeper.addresses.lock().unwrap_or_else(PoisonError::into_inner).get(to).copied();
+        let address = lock(&self.host.keeper.addresses).get(to).copied();
         // libvirt adds a free port.
         let route =
             address.map(|ip| if ip.is_ipv6() { format!("tcp://[{ip}]") } else { format!("tcp://{ip}") });

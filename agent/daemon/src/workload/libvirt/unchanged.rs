@@ -8,10 +8,11 @@ use std::fs;
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use palisade_libvirt::{State, runs_by_status};
+use palisade_os::sync::lock;
 
 /// libvirt is asked so often all the same, because it may hang at one guest only.
 const ASK_INTERVAL: Duration = Duration::from_secs(120);
@@ -65,8 +66,7 @@ impl LastState {
         has_left: impl FnOnce() -> bool,
         ask: impl Fn(Duration) -> F,
     ) -> Result<State, String> {
-        let (now, last) =
-            (Files::read(folder, name), || self.0.lock().unwrap_or_else(PoisonError::into_inner));
+        let (now, last) = (Files::read(folder, name), || lock(&self.0));
         let is_noted = |files| match files {
             Files::Missing => has_left(),
             Files::Of(..) => {
@@ -94,7 +94,7 @@ impl LastState {
 
     /// Whether libvirt's last answer has agreed with its files.
     pub(super) fn has_answered(&self) -> bool {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).is_some()
+        lock(&self.0).is_some()
     }
 }
 

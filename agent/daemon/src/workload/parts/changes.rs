@@ -3,9 +3,10 @@
 //! Removed parts stop at once, and count as parts of the workload until they read as stopped (SAFE-1). Added parts start when the engine says
 //! so, and do not count until then.
 
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
+use palisade_os::sync::lock;
 use tokio::time::Instant;
 
 use super::{Part, Parts, after, stop};
@@ -46,7 +47,7 @@ impl Parts {
     }
 
     pub(super) fn changes(&self) -> MutexGuard<'_, Changes> {
-        self.changes.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.changes)
     }
 
     /// The parts without those that wait for their first start.

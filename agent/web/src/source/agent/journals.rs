@@ -7,12 +7,12 @@ use palisade_client::routes;
 use palisade_journal::Line;
 use palisade_journal::history::Part;
 use palisade_journal::incident::story::Story;
+use palisade_os::sync::lock;
 use tokio::time::sleep;
 
 use super::Asker;
 use crate::clusters::Cluster;
 use crate::history::Digest;
-use crate::locked;
 
 /// The newest records of all hosts that are kept: more than a thousand.
 const RECORD_BYTES: usize = 512 * 1024;
@@ -23,7 +23,7 @@ const DIGEST_PAUSE: u32 = 20;
 
 impl Asker {
     fn with_cluster<T>(&self, name: &str, work: impl FnOnce(&mut Cluster) -> T) -> Option<T> {
-        locked(&self.app.clusters).all.get_mut(name).map(|cluster| work(cluster))
+        lock(&self.app.clusters).all.get_mut(name).map(|cluster| work(cluster))
     }
 
     pub(super) async fn follow_journal(self: Arc<Self>, other: Option<String>) {
@@ -45,7 +45,7 @@ impl Asker {
             }
             entries.retain(|line| last.as_ref().is_none_or(|last| line.n > last.n));
             if let Some((first, newest)) = entries.first().zip(entries.last()) {
-                locked(&self.own).last_record = Some(Instant::now());
+                lock(&self.own).last_record = Some(Instant::now());
                 self.app.pace.keep_up();
                 self.with_cluster(&name, |cluster| {
                     entries.iter().for_each(|line| cluster.records.add(line, RECORD_BYTES));

@@ -4,11 +4,12 @@
 use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Instant;
 
 use palisade_os::destroy::{Owner as _, Private};
 use palisade_os::file;
+use palisade_os::sync::lock;
 use sha2::{Digest as _, Sha256};
 
 pub(super) fn folder() -> PathBuf {
@@ -20,7 +21,7 @@ pub(super) fn folder() -> PathBuf {
 pub(super) fn remove_damaged_files(begun: Instant) -> bool {
     // Two commands that run at a time fail at the same file, and only the first one finds it.
     static REPAIRED: Mutex<Option<Instant>> = Mutex::new(None);
-    let mut repaired = REPAIRED.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut repaired = lock(&REPAIRED);
     // Files lie among the folders. If a damaged one is missed, the error of restic is reported.
     let inside = |folder: PathBuf| file::list(&folder).unwrap_or_default().into_iter();
     let files = inside(folder()).flat_map(inside).flat_map(inside).flat_map(inside);
