@@ -39,6 +39,13 @@ rule "the name of a time says what it is" 'const (LOOK|AGAIN|BEGINS|SETTLES|STAY
 unconverted='agent/(cli|health)/'
 rule "only palisade_os::sync handles a poisoned lock" 'PoisonError|\|[a-z_]+\| [a-z_]+\.into_inner\(\)' \
     "agent/os/src/sync\.rs|witness/mqtt/src/names\.rs|tests/src/lab/mod\.rs|$unconverted" agent fencing witness tests/src
+rule "only palisade_os::time converts Unix timestamps" 'UNIX_EPOCH *([-+]|\.(elapsed|checked_))|duration_since\([A-Za-z:]*UNIX_EPOCH' \
+    "agent/os/src/time\.rs|$tests|$unconverted" agent fencing
+rule "only palisade_os::time converts a duration to milliseconds" 'as_millis\(\).*unwrap_or\(u64::MAX\)' \
+    "agent/os/src/time\.rs|$tests|$unconverted" agent fencing
+# agent/core lies below agent/client.
+rule "only palisade_client::duration prints fractions of a second" 'ms(\.unsigned_abs\(\))? % 1_?000\b' \
+    "agent/client/src/duration\.rs|agent/core/|$tests|$unconverted" agent fencing
 for name in $(sed -n 's/^|.*| `\([a-z0-9_/.-]*\)` |$/\1/p' SECURITY.md); do
     if [ -e "tests/$name" ] || grep -rqE --include='*.rs' "fn $name\(" agent fencing witness; then
         passed=$((passed + 1))

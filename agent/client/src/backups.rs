@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::time::{Duration, SystemTime};
 
+use palisade_os::time::from_unix_ms;
 use serde::{Deserialize, Serialize};
 
 use crate::RestorePoint;
@@ -74,7 +74,7 @@ impl Listing {
             .iter()
             .find_map(|place| Some((place, self.listed.get(place)?.iter().filter(fits).max_by_key(rank)?)))?;
         Some(RestorePlan {
-            time: SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(chosen.time_ms))?,
+            time: from_unix_ms(chosen.time_ms),
             id: chosen.id.clone(),
             repository: place.clone(),
             writes: has_log.then(|| Writes::of(point.time(), point.snapshot().is_some())),

@@ -7,7 +7,7 @@ use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
@@ -16,6 +16,8 @@ pub use palisade_core::config::job::{Cause, JobStatus, Progress, Proof};
 use palisade_os::destroy::{Owner as _, Private};
 use palisade_os::file::{self, Access, Survives};
 use palisade_os::host;
+pub use palisade_os::time::ms;
+use palisade_os::time::now_ms;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -45,11 +47,11 @@ impl Moment {
     /// The present one.
     #[must_use]
     pub fn now() -> Self {
-        let unix = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let unix_ms = now_ms();
         // The kernel knows this clock, and has a name for each boot. The agent does not start without it.
         let up = clock_gettime(ClockId::CLOCK_BOOTTIME).map(Duration::from).unwrap_or_default();
         let boot = host::boot_id().unwrap_or_default();
-        Self { unix_ms: ms(unix), boot, up_ms: ms(up) }
+        Self { unix_ms, boot, up_ms: ms(up) }
     }
 
     /// The moment so long before this one.
@@ -73,12 +75,6 @@ impl Moment {
         };
         passed.map(Duration::from_millis)
     }
-}
-
-/// A time in ms.
-#[must_use]
-pub fn ms(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Whether and how often this host has to run a job. Only the scheduler writes this.

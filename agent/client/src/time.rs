@@ -3,7 +3,10 @@
 pub mod point;
 mod typed;
 
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
+
+use palisade_os::time::from_unix_ms;
+pub use palisade_os::time::{now_ms, seconds};
 
 /// Reads `2026-12-24T15:30:00+01:00`, also without seconds, or with a space in place of the `T`. Without an offset, it would be another moment
 /// on another machine.
@@ -32,18 +35,12 @@ pub fn shown(time: SystemTime) -> String {
     humantime::format_rfc3339_seconds(time.max(SystemTime::UNIX_EPOCH)).to_string()
 }
 
-/// The present moment, in ms since 1970.
-#[must_use]
-pub fn now_ms() -> u64 {
-    crate::jobs::ms(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default())
-}
-
 /// A moment in ms since 1970, for people.
 #[must_use]
 pub fn shown_ms(time_ms: u64) -> String {
     /// The end of the year 9999, which is the last one that RFC 3339 can write.
     const LAST_MS: u64 = 253_402_300_799_999;
-    shown(SystemTime::UNIX_EPOCH + Duration::from_millis(time_ms.min(LAST_MS)))
+    shown(from_unix_ms(time_ms.min(LAST_MS)))
 }
 
 /// The day of the week (Monday is 0) and the minute of the day at a moment in ms since 1970, in this host's time zone.
@@ -52,12 +49,6 @@ pub fn local(time_ms: u64) -> Option<(u8, u16)> {
     let time = jiff::Timestamp::from_millisecond(time_ms.try_into().ok()?).ok()?.to_zoned_datetime(zone());
     let minute = i16::from(time.hour()) * 60 + i16::from(time.minute());
     Some((time.weekday().to_monday_zero_offset().try_into().ok()?, minute.try_into().ok()?))
-}
-
-/// The seconds from 1970 to a moment.
-#[must_use]
-pub fn seconds(time: SystemTime) -> u64 {
-    time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs()
 }
 
 #[cfg(test)]

@@ -7,10 +7,11 @@ use std::fmt;
 use std::io;
 use std::path::Path;
 use std::str::FromStr;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use palisade_core::config::Verb;
 use palisade_core::config::order::Reach;
+use palisade_os::time::from_unix_seconds;
 use ring::digest;
 use ring::rand::{SecureRandom as _, SystemRandom};
 use serde::{Deserialize, Serialize};
@@ -100,7 +101,7 @@ impl Token {
     /// When it expires.
     #[must_use]
     pub fn expires(&self) -> SystemTime {
-        SystemTime::UNIX_EPOCH + Duration::from_secs(self.expires_s.min(TIME_MAX_S))
+        from_unix_seconds(self.expires_s.min(TIME_MAX_S))
     }
 }
 

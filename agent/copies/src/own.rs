@@ -9,12 +9,13 @@ use std::fs;
 use std::io::ErrorKind;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use palisade_client::copies::{CopyDetails, CopySettings};
 use palisade_core::action::{CopyOrder, CopyReport};
 use palisade_core::config::part::OwnCopy;
 use palisade_os::program::Running;
+use palisade_os::time;
 use palisade_proto::HostId;
 use palisade_proto::copies::{CopyState, SyncSet};
 use program::Environment;
@@ -204,7 +205,7 @@ impl ScriptedCopy {
                     self.write(&CopyFile::new(me, CopyState::Usable, SyncSet::default()), agent)?;
                 }
                 if reports_age && every.is_some() {
-                    self.report_age(millis(begun.elapsed()), agent);
+                    self.report_age(time::ms(begun.elapsed()), agent);
                 }
                 Ok(())
             }
@@ -212,7 +213,7 @@ impl ScriptedCopy {
                 // SAFE-13: this copy has only followed, so the primary has lost these writes, as by a snapshot of its disk.
                 let file = self.file()?;
                 if !self.may_replace && file.keep_as.is_none() {
-                    let keep_as = Some(format!("old-{}", UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()));
+                    let keep_as = Some(format!("old-{}", time::unix_now().as_secs()));
                     self.write(&CopyFile { keep_as, ..file }, agent)?;
                 }
                 self.ask_to_reinitialise(agent);
@@ -224,8 +225,7 @@ impl ScriptedCopy {
 
     /// This copy has every write that the primary had acknowledged so long ago.
     fn report_age(&mut self, ms: u64, agent: &Agent) {
-        let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        self.details.newest_write_ms = Some(millis(since_1970).saturating_sub(ms));
+        self.details.newest_write_ms = Some(time::now_ms().saturating_sub(ms));
         agent.report(CopyReport::Behind { ms });
     }
 
@@ -282,10 +282,6 @@ fn read(settings: &str) -> Result<OwnCopy, String> {
 
 fn failed(words: &[String], status: i32) -> String {
     format!("{}: exit status {status}. `journalctl -u 'palisade*'` may show why", words.join(" "))
-}
-
-fn millis(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
 impl Store for ScriptedCopy {

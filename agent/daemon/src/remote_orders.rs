@@ -14,6 +14,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use palisade_client::order::signed::{OrderAnswer, Written};
 use palisade_core::config::Cluster;
+use palisade_os::time::now_ms;
 use palisade_proto::Time;
 use tokio::sync::{mpsc, oneshot};
 
@@ -21,7 +22,7 @@ use crate::api::{ApiRequest, Outcome, RemoteOrder};
 use crate::counters::{Counters, OrderRefused};
 use crate::identity::boottime_ms;
 use crate::order_deadline::ANSWER_TIMEOUT;
-use crate::telemetry::{SCHEMA, Tell, since_epoch};
+use crate::telemetry::{SCHEMA, Tell};
 use judge::{Judged, Refusal, judge, still_counts};
 
 pub(crate) use used::Used;
@@ -136,8 +137,7 @@ impl Orders {
     fn answer(&self, nonce: String, outcome: Result<String, String>) {
         let accepted = outcome.is_ok();
         let message = outcome.unwrap_or_else(|why| why);
-        let answer =
-            OrderAnswer { schema: SCHEMA, nonce, time_ms: since_epoch(SystemTime::now()), accepted, message };
+        let answer = OrderAnswer { schema: SCHEMA, nonce, time_ms: now_ms(), accepted, message };
         if let (Some(out), Ok(payload)) = (self.out.upgrade(), serde_json::to_vec(&answer)) {
             // Full or closed: the journal has it.
             drop(out.try_send(Tell::Order(payload)));

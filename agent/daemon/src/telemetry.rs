@@ -29,7 +29,7 @@ use crate::counters::{Counters, OrderRefused};
 use crate::health::Health;
 use crate::run::RUN_DIR;
 use crate::workload::address;
-pub(crate) use messages::{SCHEMA, Teller, since_epoch};
+pub(crate) use messages::{SCHEMA, Teller};
 use spool::Item;
 pub(crate) use spool_thread::{Keeper, Outlet, Seat, outlet};
 

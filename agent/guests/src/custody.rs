@@ -8,12 +8,13 @@ mod start;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use palisade_client::guests::{Guest, is_volume};
 use palisade_core::guest::StatePlace;
 use palisade_libvirt::definition::Definition;
 use palisade_os::destroy::Owner;
+use palisade_os::time::from_unix_ms;
 use rules::Superseded;
 
 use crate::identity::{self, Storage};
@@ -261,8 +262,7 @@ impl Custody {
         let earlier_boot =
             before.claim.as_ref().filter(|claim| claim.boot != boot && !libvirt::is_active(self.name()));
         // After a power failure, the files of this host may lack what the state has.
-        let since =
-            SystemTime::UNIX_EPOCH + Duration::from_millis(earlier_boot.map_or(0, |claim| claim.saved_ms));
+        let since = from_unix_ms(earlier_boot.map_or(0, |claim| claim.saved_ms));
         saved.state.take_files(&guest, since)?;
         if earlier_boot.is_some() {
             saved.state.give_files(&guest, &saved.folder, &self.own)?;

@@ -163,7 +163,6 @@ pub(crate) fn doubt(
 #[cfg(test)]
 mod tests {
     use std::process::Command;
-    use std::time::{Duration, SystemTime};
 
     use super::*;
 
@@ -177,7 +176,7 @@ mod tests {
     }
 
     fn written(path: &Path, second: u64) {
-        File::open(path).unwrap().set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(second)).unwrap();
+        File::open(path).unwrap().set_modified(palisade_os::time::from_unix_seconds(second)).unwrap();
     }
 
     #[test]

@@ -9,7 +9,6 @@ use std::fs::{DirBuilder, File};
 use std::io::{ErrorKind, Read as _};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
 
 pub(crate) use files::is_shared;
 use palisade_client::format::GUEST_STATE;
@@ -19,6 +18,7 @@ use palisade_libvirt::definition::Definition;
 use palisade_os::destroy::{Owner as _, Private, remove_empty_folder};
 use palisade_os::file::{self, Access, Survives};
 use palisade_os::host;
+use palisade_os::time::now_ms;
 use seal::Seal;
 use serde::{Deserialize, Serialize};
 pub(crate) use volume::{is_blank_volume, is_standby};
@@ -126,11 +126,10 @@ impl State {
 
     /// Notes in the claim that the state is saved now.
     pub(crate) fn stamp(&mut self) {
-        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let now = now_ms();
         if let Some(claim) = &mut self.claim {
             // An unknown boot counts as an earlier one, whose files are not trusted.
-            (claim.boot, claim.saved_ms) =
-                (host::boot_id().unwrap_or_default(), u64::try_from(now.as_millis()).unwrap_or(u64::MAX));
+            (claim.boot, claim.saved_ms) = (host::boot_id().unwrap_or_default(), now);
         }
     }
 

@@ -7,6 +7,7 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use palisade_client::jobs::{JobRecord, Moment};
 use palisade_core::config::Times;
+use palisade_os::time::from_unix_ms;
 
 use crate::job::Lane;
 
@@ -29,7 +30,7 @@ pub(crate) enum When<'a> {
 
 /// For how long a job that does not run at present has been due. A host that was off runs the job once.
 pub(crate) fn overdue(record: &JobRecord, when: When<'_>, now: &Moment) -> Option<Duration> {
-    let clock = SystemTime::UNIX_EPOCH + Duration::from_millis(now.unix_ms);
+    let clock = from_unix_ms(now.unix_ms);
     let passed = match (&record.begun, when) {
         (Some(begun), _) => now.since(begun),
         (None, When::At { times, zone, idle: Some(idle) }) => {

@@ -5,10 +5,10 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use palisade_client::health::evacuation::{self, Move};
-use palisade_client::jobs::ms;
 use palisade_client::{SOCKET, Status};
 use palisade_core::config::Cluster;
 use palisade_core::record::AlarmCode;
+use palisade_os::time::ms;
 
 use crate::job::{Job, ON_DEMAND, RunsHere, Stopped, Succeeded};
 use crate::run::Run;

@@ -5,9 +5,9 @@
 use std::time::{Duration, Instant};
 
 use palisade_client::failback::{Watch, waiting};
-use palisade_client::jobs::ms;
 use palisade_client::{Status, routes};
 use palisade_core::config::Cluster;
+use palisade_os::time::ms;
 
 use crate::job::{Job, ON_DEMAND, RunsHere, Stopped, Succeeded};
 use crate::run::Run;

@@ -7,10 +7,11 @@ use std::time::{Duration, Instant};
 
 use nix::fcntl::{OFlag, open};
 use nix::sys::stat::Mode;
-use palisade_client::jobs::{Cause, ms};
+use palisade_client::jobs::Cause;
 use palisade_client::span;
 use palisade_os::program::{self, Error, ErrorKind, Group, Running, Stream, TimeLimit};
 pub(crate) use palisade_os::program::{find, of_words};
+use palisade_os::time::ms;
 
 use crate::job::Stopped;
 use crate::trouble::Trouble;

@@ -3,7 +3,8 @@
 use std::time::Instant;
 
 use palisade_client::format;
-use palisade_client::jobs::{Moment, RunEnd, ms};
+use palisade_client::jobs::{Moment, RunEnd};
+use palisade_os::time::ms;
 
 use crate::agent::status;
 use crate::job::{RunsHere, Stopped};

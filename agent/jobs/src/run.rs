@@ -11,6 +11,7 @@ use nix::sys::memfd::{MFdFlags, memfd_create};
 use palisade_client::jobs::{Cause, JobFiles, JobMemory, Progress};
 use palisade_client::{processes, span};
 use palisade_os::program::Stream;
+use palisade_os::time::ms;
 use palisade_os::wait;
 
 use crate::disks::Room;
@@ -329,7 +330,7 @@ impl<'a> Run<'a> {
         }
         let Some(job) = self.job else { return Ok(()) };
         if self.begun.elapsed() >= job.time_limit() {
-            let limit = span(palisade_client::jobs::ms(job.time_limit()));
+            let limit = span(ms(job.time_limit()));
             return Err(format!(
                 "the run was ended after {limit}. To allow more time, raise `timeout` in cluster.toml"
             )

@@ -6,11 +6,12 @@ use std::os::unix::fs::MetadataExt;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-use palisade_client::jobs::{JobFiles, JobPlan, Moment, become_scheduler, ms};
+use palisade_client::jobs::{JobFiles, JobPlan, Moment, become_scheduler};
 use palisade_client::news::{self, News};
 use palisade_client::notes::JOBS_SOCKET;
 use palisade_client::{CONFIG, Status};
 use palisade_core::config::Cluster;
+use palisade_os::time::ms;
 
 use crate::agent::status;
 use crate::due::{self, When};

@@ -9,7 +9,6 @@ use std::io::{self, ErrorKind, Read as _};
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
-use std::time::UNIX_EPOCH;
 
 use nix::errno::Errno;
 use nix::libc;
@@ -18,6 +17,7 @@ use zeroize::Zeroizing;
 
 use crate::file::{ReadError, entries};
 use crate::host::{Mount, mounts};
+use crate::time::checked_since_epoch;
 
 /// Only Palisade writes below these folders.
 const PRIVATE_FOLDERS: [&str; 4] =
@@ -144,7 +144,7 @@ impl Made {
     /// The error of the system, which does not name the file.
     pub fn at(path: &Path) -> io::Result<Self> {
         let found = path.symlink_metadata()?;
-        let born = found.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+        let born = found.created().ok().and_then(checked_since_epoch);
         Ok(Self { inode: found.ino(), born_ns: born.and_then(|born| born.as_nanos().try_into().ok()) })
     }
 }

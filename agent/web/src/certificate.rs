@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use palisade_core::config::SecretRef;
 use palisade_os::secret;
+use palisade_os::time::unix_now;
 use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair};
 use ring::digest;
 use rustls::ServerConfig;
@@ -52,7 +53,7 @@ impl Identity {
         let first = names.first().map_or("", String::as_str);
         parameters.distinguished_name.push(DnType::CommonName, format!("{OURS} on {first:.50}"));
         parameters.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
-        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+        let now = unix_now();
         parameters.not_before = rcgen::date_time_ymd(1970, 1, 1) + now.saturating_sub(VALID_BEFORE);
         parameters.not_after = parameters.not_before + VALID;
         let key = KeyPair::generate().map_err(failed)?;

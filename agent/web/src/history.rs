@@ -3,7 +3,6 @@
 mod availability;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::SystemTime;
 
 use palisade_client::Status;
 use palisade_core::record::Operator;
@@ -84,5 +83,5 @@ impl Digest {
 
 /// The present time, in ms since 1970.
 pub(crate) fn now_ms() -> i64 {
-    SystemTime::UNIX_EPOCH.elapsed().ok().and_then(|since| since.as_millis().try_into().ok()).unwrap_or(0)
+    i64::try_from(palisade_os::time::now_ms()).unwrap_or(0)
 }

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
-use palisade_client::jobs::ms;
 use palisade_client::{Status, all_of};
 use palisade_core::config::Verb;
 use palisade_core::record::{Event, FenceFailed, Operator, Workload, WorkloadReason, WorkloadState};
 use palisade_journal::incident::{self, Account, Moment, Names, Needs, Step};
+use palisade_os::time::checked_unix_ms;
 use serde::Serialize;
 
 use crate::refusal::{Reason, Refusal};
@@ -214,9 +214,7 @@ fn told(account: Account, moments: &[Moment], status: Option<&Status>) -> Incide
     Incident {
         order: order.cloned(),
         fence_answers: failure.map(|failure| failure.said.clone()),
-        began: began
-            .and_then(|time| crate::page::rfc3339(ms(time.duration_since(SystemTime::UNIX_EPOCH).ok()?)))
-            .or(account.since.clone()),
+        began: began.and_then(|time| crate::page::rfc3339(checked_unix_ms(time)?)).or(account.since.clone()),
         decided_ms: decision.map(|(at_ms, _)| at_ms),
         rejoined_ms: rejoin.map(|(at_ms, _)| at_ms),
         id: format!("{}-{time}", account.workload.as_ref().unwrap_or(&account.host)),

@@ -36,6 +36,7 @@ use axum::routing::{get, post};
 use maud::{DOCTYPE, Markup, html};
 use palisade_core::config::Verb;
 use palisade_os::sync::lock;
+use palisade_os::time::ms;
 
 use crate::access::Visitor;
 use crate::actions::Action;
@@ -264,5 +265,5 @@ pub(crate) fn refused(refusal: &Refusal, address: &Address) -> Response {
 
 /// The time since a moment by another host's clock.
 fn ms_since(time: SystemTime) -> u64 {
-    time.elapsed().map_or(0, |ago| u64::try_from(ago.as_millis()).unwrap_or(u64::MAX))
+    time.elapsed().map_or(0, ms)
 }

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use palisade_ladder::{Command, Failure};
+use palisade_os::time::ms;
 use palisade_proto::Incarnation;
 use tokio::time::{self, Instant};
 
@@ -129,7 +130,7 @@ pub(crate) fn no_answer_since(started: Instant) -> Failure {
 
 /// Nothing has answered for `waited`.
 pub(crate) fn no_answer(waited: Duration) -> Failure {
-    Failure::NoAnswer { waited_ms: u64::try_from(waited.as_millis()).unwrap_or(u64::MAX) }
+    Failure::NoAnswer { waited_ms: ms(waited) }
 }
 
 #[cfg(test)]

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use palisade_os::time::ms;
+
 use super::Effect;
-use crate::jobs::ms;
 use crate::status::Status;
 
 impl Effect<'_> {

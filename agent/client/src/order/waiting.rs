@@ -3,11 +3,11 @@
 //!
 //! Decides: whether a change of such an order counts (SAFE-7). Never: reads a clock, or checks a token.
 
+use palisade_os::time::ms;
 use serde::{Deserialize, Serialize};
 
 use super::Wanted;
 use super::signed::COUNTS_MAX;
-use crate::jobs::ms;
 use crate::tokens::Role;
 
 /// A GET lists each [`Held`] order of a host. A POST takes a [`WaitingRequest`].

@@ -1,7 +1,9 @@
 //! The answer to a plan's question for the time, as people type it. It is read where and when it is given, so `10 min ago` and a time without
 //! an offset mean the same moment on the host that restores.
 
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
+
+use palisade_os::time::truncate_to_seconds;
 
 use crate::{RestorePoint, time};
 
@@ -23,7 +25,7 @@ pub fn typed(text: &str, now: SystemTime) -> Result<RestorePoint, String> {
         return format!("{word} {}", rest.trim()).parse();
     }
     // `10 min ago` has no fraction of a second.
-    let time = time::typed(text, SystemTime::UNIX_EPOCH + Duration::from_secs(time::seconds(now)))
+    let time = time::typed(text, truncate_to_seconds(now))
         .map_err(|why| format!("{why}. You can also write `snapshot ID` or `newest`"))?;
     has_passed(time, now)?;
     humantime::format_rfc3339_nanos(time.max(SystemTime::UNIX_EPOCH)).to_string().parse()
@@ -47,6 +49,8 @@ pub fn has_passed(time: SystemTime, now: SystemTime) -> Result<(), String> {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     #[test]

@@ -1,8 +1,9 @@
 //! Says what a standby does, whether it could take over, and what needs a person. No role depends on it.
 
 use std::path::Path;
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
+use palisade_os::time::checked_unix_ms;
 use palisade_postgres::files::{LOST_WRITES_FILE, OTHER_COLLATIONS_FILE};
 use palisade_proto::copies::CopyState;
 
@@ -106,8 +107,7 @@ impl Keeper {
         self.details.takeover_ms = u64::try_from(QUICKEST_TAKEOVER.as_millis()).ok();
         let stopped =
             std::fs::metadata(self.server.data.join("global/pg_control")).and_then(|file| file.modified());
-        self.details.newest_write_ms =
-            stopped.ok().and_then(|at| at.duration_since(UNIX_EPOCH).ok()?.as_millis().try_into().ok());
+        self.details.newest_write_ms = stopped.ok().and_then(checked_unix_ms);
     }
 
     /// Whether the running standby could take over, and how soon. It also keeps its settings in effect.

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use palisade_client::format::COPY_MARKS;
 use palisade_os::destroy::{Owner as _, Private};
 use palisade_os::file::exists;
 use palisade_os::program::{self, TimeLimit};
+use palisade_os::time::unix_now;
 use palisade_postgres::files::{Generated, KEEP_FILE, KEPT_FILE, MIXED_FILE};
 use palisade_postgres::is_used;
 
@@ -172,7 +172,7 @@ fn move_aside(server: &Server, old_copy: &OldCopy<'_>) -> Result<(), String> {
 /// Creates a folder with the time in its name, beside the data or else where Debian has data. In the data directory, it would be copied to
 /// other hosts, and deleted by `pg_rewind`.
 pub(super) fn make_aside(server: &Server, what: &str) -> Result<PathBuf, String> {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+    let now = unix_now().as_secs();
     make_first(places_aside(server, &format!("{what}-{now}"))?)
 }
 

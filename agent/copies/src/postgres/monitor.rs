@@ -15,6 +15,7 @@ use palisade_client::copies::CopyDetails;
 use palisade_core::action::CopyTask;
 use palisade_core::status::ServerStatus;
 use palisade_os::sync::lock;
+use palisade_os::time::ms;
 use palisade_os::wait;
 use palisade_postgres::Lsn;
 
@@ -229,7 +230,7 @@ impl Reader {
         }
         self.received.retain(|(position, _)| *position > applied);
         let delay = self.received.front().map(|(_, at)| at.elapsed()).unwrap_or_default();
-        Some(delay.as_millis().try_into().unwrap_or(u64::MAX))
+        Some(ms(delay))
     }
 
     /// Ends when a process of the server has read the files. The signal also helps if a wrong `pg_hba.conf` keeps this program out.

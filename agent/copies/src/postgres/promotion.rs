@@ -1,8 +1,9 @@
 //! Takes the readings for each phase of a promotion, until the server accepts writes. The keeper does nothing else meanwhile.
 
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use palisade_core::status::WalPosition;
+use palisade_os::time::now_ms;
 use palisade_postgres::State;
 use palisade_postgres::files::GIVES_WAY_FILE;
 
@@ -86,7 +87,7 @@ impl Keeper {
     /// The error is the reading of a server that gives no session.
     fn log_in(&self) -> Result<Session, PromotionReading> {
         let Some(running) = self.server.running() else {
-            let now_ms = palisade_client::jobs::ms(UNIX_EPOCH.elapsed().unwrap_or_default());
+            let now_ms = now_ms();
             return Err(PromotionReading::Stopped { data: self.server.stopped_data(), now_ms });
         };
         if running.is_stopping && self.server.only_archives() {

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use palisade_os::time::ms;
 use palisade_postgres::Lsn;
 use serde::Deserialize;
 
@@ -128,7 +129,7 @@ impl Replay {
             && reading.is_receiving
             && (before.hold, reading.hold) == (None, None)
         {
-            let ms = u64::try_from((now - then).as_millis()).unwrap_or(u64::MAX).max(1);
+            let ms = ms(now - then).max(1);
             let rate = reading.replayed.since(before.replayed).saturating_mul(1000) / ms;
             self.rate = self.rate.midpoint(rate).clamp(RATES.0, RATES.1);
         }

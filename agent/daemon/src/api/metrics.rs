@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Display;
 
+use palisade_client::duration::decimal_seconds;
 use palisade_core::health::Anomaly;
 use palisade_core::status::{
     AlarmStatus, CheckState, FencePathStatus, LocalState, NoteState, Status, WitnessStatus,
@@ -144,7 +145,7 @@ pub(super) fn prometheus(Judged { verdict: whole, status }: &Judged, health: &He
     let heard = status
         .hosts
         .iter()
-        .filter_map(|host| Some((labels(&[("host", &host.name)]), seconds(host.heard_ms?))));
+        .filter_map(|host| Some((labels(&[("host", &host.name)]), decimal_seconds(host.heard_ms?))));
     text.gauge("host_heard_seconds", "Time since the last packet from a host.", heard);
     let workloads = status.workloads.iter();
     text.gauge(
@@ -170,10 +171,10 @@ pub(super) fn prometheus(Judged { verdict: whole, status }: &Judged, health: &He
     verdict(&mut text, whole, status);
     copies(&mut text, status);
     jobs(&mut text, status);
-    let witness = status.witness.proven_ms.map(|age| ("", seconds(age)));
+    let witness = status.witness.proven_ms.map(|age| ("", decimal_seconds(age)));
     text.gauge("witness_proven_seconds", "Time since the witness last answered.", witness);
     let paths = status.fence_paths.iter();
-    let proven = paths.clone().filter_map(|path| Some((path_labels(path), seconds(path.proven_ms?))));
+    let proven = paths.clone().filter_map(|path| Some((path_labels(path), decimal_seconds(path.proven_ms?))));
     text.gauge("fence_path_proven_seconds", "Time since a fence device last worked.", proven);
     let failed = paths.map(|path| (path_labels(path), u8::from(path.error.is_some())));
     text.gauge("fence_path_failed", "Whether the last check of a fence device failed.", failed);
@@ -211,12 +212,12 @@ pub(super) fn prometheus(Judged { verdict: whole, status }: &Judged, health: &He
         readiness
             .parts
             .iter()
-            .map(|part| (labels(&[("part", part.part)]), seconds(part.there_permille.into()))),
+            .map(|part| (labels(&[("part", part.part)]), decimal_seconds(part.there_permille))),
     );
     text.gauge(
         "disarmed_seconds",
         "Time until fencing resumes, after an operator has disarmed it.",
-        [("", seconds(status.disarmed_ms.unwrap_or(0)))],
+        [("", decimal_seconds(status.disarmed_ms.unwrap_or(0)))],
     );
     text.gauge(
         "host_drained",
@@ -341,7 +342,7 @@ fn copies(text: &mut Text, status: &Status) {
         "The time whose writes a replica may lack. 0: it has every acknowledged write.",
         each().filter_map(|(labels, copy)| {
             let bounds = [copy.complete.then_some(0), copy.age_ms, copy.incomplete_for_ms];
-            Some((labels, seconds(bounds.into_iter().flatten().min()?)))
+            Some((labels, decimal_seconds(bounds.into_iter().flatten().min()?)))
         }),
     );
     let own = || each().filter(|(_, copy)| copy.answered);
@@ -353,7 +354,7 @@ fn copies(text: &mut Text, status: &Status) {
     text.gauge(
         "copy_replay_behind_seconds",
         "How long the oldest write that a standby has received has been waiting to be applied. Only its own host reports this.",
-        own().filter_map(|(labels, copy)| Some((labels, seconds(copy.server.as_ref()?.replay_delay_ms?)))),
+        own().filter_map(|(labels, copy)| Some((labels, decimal_seconds(copy.server.as_ref()?.replay_delay_ms?)))),
     );
     text.gauge(
         "copy_can_take_over",
@@ -363,7 +364,7 @@ fn copies(text: &mut Text, status: &Status) {
     text.gauge(
         "copy_takeover_seconds",
         "How long a failover by a standby would take at most. Only its own host reports this.",
-        own().filter_map(|(labels, copy)| Some((labels, seconds(copy.takeover_ms?)))),
+        own().filter_map(|(labels, copy)| Some((labels, decimal_seconds(copy.takeover_ms?)))),
     );
     text.gauge(
         "copy_restart_pending",
@@ -374,7 +375,9 @@ fn copies(text: &mut Text, status: &Status) {
         "copy_single_seconds",
         "How long a workload's data has had no second complete replica. 0: it has one.",
         copied().filter(|(_, copies)| copies.has_second() || copies.single_for_ms.is_some()).map(
-            |(name, copies)| (labels(&[("workload", name)]), seconds(copies.single_for_ms.unwrap_or(0))),
+            |(name, copies)| {
+                (labels(&[("workload", name)]), decimal_seconds(copies.single_for_ms.unwrap_or(0)))
+            },
         ),
     );
 }
@@ -388,12 +391,12 @@ fn jobs(text: &mut Text, status: &Status) {
     text.gauge(
         "job_interval_seconds",
         "How often a job should run. Only the hosts that have to run the job report its metrics.",
-        here().map(|(labels, job)| (labels, seconds(job.every_ms))),
+        here().map(|(labels, job)| (labels, decimal_seconds(job.every_ms))),
     );
     text.gauge(
         "job_succeeded_seconds",
         "Time since the begin of the last successful run of a job on this host.",
-        here().filter_map(|(labels, job)| Some((labels, seconds(job.succeeded_ms?)))),
+        here().filter_map(|(labels, job)| Some((labels, decimal_seconds(job.succeeded_ms?)))),
     );
     text.gauge(
         "job_trouble",
@@ -418,12 +421,12 @@ fn jobs(text: &mut Text, status: &Status) {
     text.gauge(
         "proven_loss_seconds",
         "How old the data of a backup was at its last restore test.",
-        proofs().map(|(labels, proof)| (labels, seconds(proof.loss_ms))),
+        proofs().map(|(labels, proof)| (labels, decimal_seconds(proof.loss_ms))),
     );
     text.gauge(
         "proven_recovery_seconds",
         "How long the last restore test took, until the restored copy answered.",
-        proofs().map(|(labels, proof)| (labels, seconds(proof.recovery_ms))),
+        proofs().map(|(labels, proof)| (labels, decimal_seconds(proof.recovery_ms))),
     );
 }
 
@@ -470,8 +473,4 @@ fn labels(pairs: &[(&str, &str)]) -> String {
         format!("{name}=\"{}\"", value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n"))
     };
     format!("{{{}}}", pairs.iter().map(pair).collect::<Vec<_>>().join(","))
-}
-
-fn seconds(ms: u64) -> String {
-    format!("{}.{:03}", ms / 1000, ms % 1000)
 }

@@ -82,7 +82,6 @@ pub(super) fn operators(
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
 
     use palisade_client::tokens::{Token, hash};
 
@@ -100,7 +99,7 @@ mod tests {
             token("driller", Role::Drill, 101),
             token("old", Role::Operate, 100),
         ];
-        let (tokens, now) = (Tokens { tokens }, SystemTime::UNIX_EPOCH + Duration::from_secs(100));
+        let (tokens, now) = (Tokens { tokens }, palisade_os::time::from_unix_seconds(100));
         for (secrets, verb, needed, expected) in [
             (&["anna"][..], Verb::Fence, 1, Ok("anna")),
             (&[" AN-NA\r\n"], Verb::Fence, 1, Ok("anna")),

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use palisade_core::health::Sample;
+use palisade_os::time::ms;
 use tokio::sync::{Mutex, OwnedMutexGuard, oneshot};
 
 use crate::identity::boottime_ms;
@@ -80,7 +81,7 @@ impl Guard {
         match tokio::time::timeout(timeout, answered).await {
             Ok(Ok(result)) => Ok(result),
             Ok(Err(_)) => Err(Sample::Untaken("the check ended without a result".to_owned())),
-            Err(_) => Err(Sample::Hung { for_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX) }),
+            Err(_) => Err(Sample::Hung { for_ms: ms(timeout) }),
         }
     }
 }

@@ -6,6 +6,7 @@ use std::process::ExitStatus;
 
 use palisade_core::config::{Probe, with_probe};
 use palisade_core::status::Status;
+use palisade_os::time::ms;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::{mpsc, oneshot};
 
@@ -120,7 +121,7 @@ impl ProbeContext {
                     None,
                 ),
                 Err(RunError::TimedOut { hanging: Some(child), .. }) => {
-                    let for_ms = u64::try_from(begin.elapsed().as_millis()).unwrap_or(u64::MAX);
+                    let for_ms = ms(begin.elapsed());
                     (Err(Sample::Hung { for_ms }), Some(child))
                 }
                 Err(error @ RunError::TimedOut { hanging: None, .. }) => {

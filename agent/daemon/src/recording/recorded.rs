@@ -1,16 +1,15 @@
 //! The engine behind its recorder: the only way for an input to reach the engine, so that none reaches it unrecorded.
 
 use std::ops::Deref;
-use std::time::SystemTime;
 
 use palisade_core::action::Action;
 use palisade_core::config::Written;
 use palisade_core::replay::Outcome;
 use palisade_core::{Engine, Input};
+use palisade_os::time::now_ms;
 use palisade_proto::{Time, wire};
 
 use super::{Head, LAYOUT, Recorder};
-use crate::telemetry::since_epoch;
 
 /// An engine whose inputs are recorded. Read, it is the engine; there is no way to change it but [`Self::take`].
 pub(crate) struct Recorded {
@@ -81,7 +80,7 @@ impl Recorded {
             wire: wire::HEARTBEAT_VERSION,
             host: self.engine.cluster().host(me.host).map_or("", |host| host.name.as_str()).to_owned(),
             life: me.life.to_string(),
-            unix_ms: since_epoch(SystemTime::now()),
+            unix_ms: now_ms(),
             at_ms: now.0,
             configuration: self.written.text().to_owned(),
             engine: postcard::to_allocvec(&self.engine).ok()?,

@@ -7,15 +7,15 @@
 use std::fs;
 use std::io;
 use std::path::Path;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::SystemTime;
 
 use palisade_client::format::ACCEPTED_ORDERS;
 use palisade_client::order::signed::Written;
 use palisade_os::file::{self, Access, Survives};
+use palisade_os::time::{from_unix_ms, ms, unix_ms};
 use serde::{Deserialize, Serialize};
 
 use super::judge::{AHEAD_MAX, Refusal};
-use crate::telemetry::since_epoch;
 
 /// Orders that count at once: more within ten minutes are refused.
 const KEPT_MAX: usize = 256;
@@ -79,10 +79,10 @@ impl Used {
 
 impl Content {
     fn with(&self, written: &Written, now: SystemTime) -> Result<Self, Refusal> {
-        let (made_ms, now_ms) = (since_epoch(written.made), since_epoch(now));
-        let ahead_ms = u64::try_from(AHEAD_MAX.as_millis()).unwrap_or(u64::MAX);
+        let (made_ms, now_ms) = (unix_ms(written.made), unix_ms(now));
+        let ahead_ms = ms(AHEAD_MAX);
         if now_ms.saturating_add(ahead_ms) < self.newest_ms {
-            let newest = UNIX_EPOCH + Duration::from_millis(self.newest_ms);
+            let newest = from_unix_ms(self.newest_ms);
             return Err(Refusal::ClockWentBack { newest, now });
         }
         if self.taken.iter().any(|taken| taken.nonce == written.nonce) {
@@ -101,7 +101,7 @@ impl Content {
                 "the limit of {KEPT_MAX} commands within ten minutes is reached. Wait ten minutes, then make a new command"
             )));
         }
-        taken.push(Taken { nonce: written.nonce.clone(), expires_ms: since_epoch(written.expires) });
+        taken.push(Taken { nonce: written.nonce.clone(), expires_ms: unix_ms(written.expires) });
         Ok(Self { newest_ms, taken })
     }
 }

@@ -1,7 +1,7 @@
 //! What people see of this host's copies of workloads' data, as the programs that keep them tell it. Of this, the engine learns only
 //! their problems, and whether a standby can serve readers.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 use palisade_client::copies::CopyDetails;
 use palisade_client::span;
@@ -9,6 +9,7 @@ use palisade_core::Input;
 use palisade_core::action::CopyReport;
 use palisade_core::record::{AlarmCode, Subject};
 use palisade_core::status::{CopyStatus, KeeperStatus, Status};
+use palisade_os::time::from_unix_ms;
 use palisade_proto::{Time, WorkloadId};
 use ring::rand::{SecureRandom as _, SystemRandom};
 
@@ -152,7 +153,7 @@ pub(super) fn lost_writes(status: &Status, id: WorkloadId, now: SystemTime) -> V
 fn how_old(own: &CopyStatus, now: SystemTime) -> String {
     let here = &own.host;
     let utc = |time: SystemTime| humantime::format_rfc3339_seconds(time).to_string();
-    let newest = own.newest_write_ms.and_then(|ms| UNIX_EPOCH.checked_add(Duration::from_millis(ms)));
+    let newest = own.newest_write_ms.map(from_unix_ms);
     let newest = newest.map(|time| format!("this replica has the writes until {}", utc(time)));
     let began = own.incomplete_for_ms.and_then(|ms| Some((ms, now.checked_sub(Duration::from_millis(ms))?)));
     let began = began
@@ -200,7 +201,7 @@ mod tests {
             let workload =
                 WorkloadStatus { name: "shop".to_owned(), id: 1, copies, ..WorkloadStatus::default() };
             let status = Status { host: "b".to_owned(), workloads: vec![workload], ..Status::default() };
-            lost_writes(&status, WorkloadId(1), UNIX_EPOCH + Duration::from_secs(1_796_000_000))
+            lost_writes(&status, WorkloadId(1), from_unix_ms(1_796_000_000_000))
         };
         let own = CopyStatus {
             newest_write_ms: Some(1_795_999_276_000),

@@ -7,13 +7,14 @@
 //! disk that may be failing just then. The journal's line of the same record has the same `life`, and its `boot_ms` is these
 //! microseconds in whole milliseconds.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::SystemTime;
 
 use palisade_client::readiness::Readiness;
 use palisade_client::verdict::{Judged, Verdict};
 use palisade_core::health::{LevelReport, ProbeReport};
 use palisade_core::record::Event;
 use palisade_core::status::Status;
+use palisade_os::time::unix_ms;
 use serde::{Deserialize, Serialize};
 
 use super::spool_index::Gap;
@@ -48,7 +49,7 @@ impl Teller {
                 host: &self.host,
                 life: &self.life,
                 boot_us,
-                time_ms: since_epoch(time),
+                time_ms: unix_ms(time),
                 event,
                 text: shortened(&text),
             };
@@ -80,7 +81,7 @@ impl Teller {
             host: &self.host,
             life: &self.life,
             boot_us,
-            time_ms: since_epoch(time),
+            time_ms: unix_ms(time),
             event: EventBody::Own(Own::TelemetryGap {
                 lost: *lost,
                 first: first.as_deref(),
@@ -145,7 +146,7 @@ pub(super) struct GoneMessage<'a> {
 
 /// The state as it is told.
 pub(super) fn state(Judged { verdict, status }: &Judged, time: SystemTime) -> Vec<u8> {
-    let (time_ms, readiness) = (since_epoch(time), Readiness::of(status));
+    let (time_ms, readiness) = (unix_ms(time), Readiness::of(status));
     let message = StateMessage { schema: SCHEMA, agent: "running", time_ms, readiness, verdict, status };
     serde_json::to_vec(&message).unwrap_or_default()
 }
@@ -161,8 +162,7 @@ struct LevelMessage<'a> {
 
 /// A level as it is told.
 pub(super) fn level(level: &LevelReport, time: SystemTime) -> Vec<u8> {
-    serde_json::to_vec(&LevelMessage { schema: SCHEMA, time_ms: since_epoch(time), level })
-        .unwrap_or_default()
+    serde_json::to_vec(&LevelMessage { schema: SCHEMA, time_ms: unix_ms(time), level }).unwrap_or_default()
 }
 
 /// Whether two reports say the same, whenever they were sampled.
@@ -205,11 +205,6 @@ pub(super) fn if_shed(number: u64, payload: &[u8]) -> Gap {
         Ok(Head { id, .. }) => Gap::of(number, &id),
         Err(_) => Gap { number, lost: 1, first: None, last: None },
     }
-}
-
-pub(crate) fn since_epoch(time: SystemTime) -> u64 {
-    let since = time.duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// A sentence is for people; the longest that any of them reads.

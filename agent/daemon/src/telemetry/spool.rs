@@ -3,6 +3,8 @@
 use std::io;
 use std::time::SystemTime;
 
+use palisade_os::time::now_ms;
+
 use super::messages::{self, Teller};
 use super::spool_index::{Gap, Ledger, Limits, Next, Position, Room, SpooledEvent};
 use super::store::{self, Read, Store};
@@ -242,7 +244,7 @@ impl<S: Store> Spool<S> {
 
 /// The number of the first event of a new spool: the wall clock's ms, so that a spool that was deleted does not begin anew.
 fn first_number() -> u64 {
-    messages::since_epoch(SystemTime::now()).max(1)
+    now_ms().max(1)
 }
 
 #[cfg(test)]

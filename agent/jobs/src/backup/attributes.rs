@@ -7,10 +7,10 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::Path;
-use std::time::{Duration, SystemTime};
 
 use nix::errno::Errno;
 use nix::libc;
+use palisade_os::time::from_unix_ns;
 use serde::{Deserialize, Serialize};
 
 use crate::at;
@@ -72,9 +72,9 @@ impl Attributes {
             if file.metadata()?.mode() & 0o7777 != self.mode {
                 file.set_permissions(Permissions::from_mode(self.mode))?;
             }
-            let times = FileTimes::new().set_accessed(moment(self.accessed_ns));
+            let times = FileTimes::new().set_accessed(from_unix_ns(self.accessed_ns));
             let is_directory = file.metadata()?.is_dir();
-            file.set_times(times.set_modified(moment(self.modified_ns))).or_else(|error| {
+            file.set_times(times.set_modified(from_unix_ns(self.modified_ns))).or_else(|error| {
                 if is_directory && error.kind() == io::ErrorKind::PermissionDenied {
                     Ok(())
                 } else {
@@ -100,11 +100,6 @@ pub(super) fn are_stored_in(folder: &Path) -> bool {
 
 fn open(path: &Path) -> io::Result<File> {
     File::options().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path)
-}
-
-fn moment(ns: i64) -> SystemTime {
-    let span = Duration::from_nanos(ns.unsigned_abs());
-    if ns < 0 { SystemTime::UNIX_EPOCH - span } else { SystemTime::UNIX_EPOCH + span }
 }
 
 fn extended(file: &File) -> io::Result<BTreeMap<String, Vec<u8>>> {

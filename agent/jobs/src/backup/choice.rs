@@ -209,7 +209,6 @@ pub(super) fn is_offered(one: &Snapshot, paths: &[PathBuf]) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
 
     use super::*;
     use crate::backup::Maker;
@@ -217,7 +216,7 @@ mod tests {
 
     #[test]
     fn the_newest_good_backup_is_chosen_and_a_newer_one_is_named() {
-        let hour = |hour: usize| SystemTime::UNIX_EPOCH + Duration::from_secs(3600 * hour as u64);
+        let hour = |hour: usize| palisade_os::time::from_unix_seconds(3600 * hour as u64);
         let any = Which::default();
         // One backup each hour: good, proven, incomplete, shrunk, unclaimed, manual, of other paths, of another cluster, future.
         for (history, at, which, expected) in [

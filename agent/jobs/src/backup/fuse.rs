@@ -20,6 +20,7 @@ use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, chdir};
 use palisade_os::sync::lock;
+use palisade_os::time::checked_from_unix_seconds;
 
 use super::swap::checksum;
 
@@ -128,7 +129,7 @@ impl<K, R> Tree<K, R> {
             Some(file) => (FileType::RegularFile, 0o600, file.bytes, file.time_s),
             None => (FileType::Directory, 0o700, 0, 0),
         };
-        let time = UNIX_EPOCH.checked_add(Duration::from_secs(time_s)).unwrap_or(UNIX_EPOCH);
+        let time = checked_from_unix_seconds(time_s).unwrap_or(UNIX_EPOCH);
         FileAttr {
             ino: INodeNo(inode),
             size,

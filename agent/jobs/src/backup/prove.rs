@@ -7,10 +7,11 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
-use palisade_client::jobs::{Cause, Proof, ms};
+use palisade_client::jobs::{Cause, Proof};
 use palisade_client::{CONFIG, span};
 use palisade_core::config::{Cluster, Prove};
 use palisade_os::destroy::{Owner as _, Private, WORK_MARK};
+use palisade_os::time::ms;
 
 use super::ledger::Ledger;
 use super::tool::{Fetch, Tool, below};

@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
-use palisade_client::jobs::{Cause, ms};
+use palisade_client::jobs::Cause;
 use palisade_client::span;
 use palisade_core::config::Schedule;
+use palisade_os::time::ms;
 
 use super::hold::{BY_HAND_DAYS, Hold};
 use super::ledger::Ledger;

@@ -13,6 +13,7 @@ use std::process::Command;
 use std::time::{Duration, SystemTime};
 
 use palisade_core::config::{BackupTool, Repository};
+use palisade_os::time::unix_ms;
 use serde::Serialize;
 
 use super::fuse::ReadFailure;
@@ -111,7 +112,7 @@ impl Snapshot {
 
     /// Its time in ms since 1970.
     pub(super) fn time_ms(&self) -> u64 {
-        palisade_client::jobs::ms(self.time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default())
+        unix_ms(self.time)
     }
 
     /// Whether nothing is known to be missing in it.

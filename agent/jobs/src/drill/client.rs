@@ -5,10 +5,10 @@ use std::process::Stdio;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
-use palisade_client::jobs::ms;
 use palisade_client::status::CheckState;
 use palisade_os::program::{TimeLimit, of_words, output};
 use palisade_os::sync::lock;
+use palisade_os::time::ms;
 use palisade_os::wait;
 
 use super::attempts::Attempts;

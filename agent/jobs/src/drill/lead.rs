@@ -7,11 +7,11 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use palisade_client::drills::{Drill, DrillKind, DrillVerdict, Stage};
-use palisade_client::jobs::ms;
 use palisade_client::notices::NotifyEvent;
 use palisade_client::status::{HostState, SiteState};
 use palisade_client::{OrderBody, Status};
 use palisade_core::config::{Cluster, Verb};
+use palisade_os::time::ms;
 
 use super::round::{LATE, MOVES, POLL_INTERVAL, Round};
 use super::{abort, add_event, change, event, fault, note, order, outlook, read};

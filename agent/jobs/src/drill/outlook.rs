@@ -5,13 +5,13 @@ use std::path::Path;
 
 use palisade_client::drills::{DrillKind, Fault};
 use palisade_client::forecast::{Going, predict};
-use palisade_client::jobs::ms;
 use palisade_client::routes::{self, AgentError};
 use palisade_client::status::{Departure, Prediction, SiteState, WorkloadStatus};
 use palisade_client::verdict::{Condition, Problem, Topic, Verdict, unmanaged};
 use palisade_client::{RunningBackups, SOCKET, Status, seconds};
 use palisade_core::config::{AfterOff, CHECK_PLANS, Cluster, ClusterProbe, Host, ProbeKind};
 use palisade_core::record::AlarmCode;
+use palisade_os::time::ms;
 
 use super::question::{self, Question};
 use super::{fault, writes};

@@ -7,8 +7,8 @@ use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
-use palisade_client::jobs::ms;
 use palisade_os::sync::lock;
+use palisade_os::time::ms;
 use palisade_os::wait;
 
 use super::attempts::Attempts;

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use palisade_client::drills::{Drill, DrillEvent, DrillKind, Measured, Writes, WritesStage};
-use palisade_client::jobs::ms;
 use palisade_client::status::WorkloadStatus;
 use palisade_client::{Status, all_of, seconds};
 use palisade_core::config::{Cluster, Workload};
+use palisade_os::time::ms;
 
 use super::attempts::Attempts;
 use super::client::Clients;

@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 
 use palisade_client::Status;
 use palisade_client::drills::{Counted, Drill, WritesStage};
-use palisade_client::jobs::ms;
 use palisade_core::config::{Cluster, PartKind, Workload};
 use palisade_os::program::{TimeLimit, output};
+use palisade_os::time::ms;
 use palisade_os::wait;
 use palisade_postgres::files::COPY_PASSWORD_FILE;
 use palisade_postgres::{COPY_ROLE, Cluster as Database};

@@ -5,6 +5,7 @@ use std::fmt::Write as _;
 use palisade_client::format::NOTIFICATION;
 use palisade_client::notices::{NoticeState, NotifyEvent};
 use palisade_core::config::{Piece, Webhook, WebhookFormat};
+use palisade_os::time::from_unix_ms;
 use serde_json::{Value, json};
 
 use super::message::{Message, ReportedProblem, TEXT_MAX, header};
@@ -159,10 +160,7 @@ fn alert(told: &ReportedProblem, message: &Message) -> Value {
         () if told.is_over => message.began_ms.max(message.sent_ms.saturating_sub(BRIEF_MS)),
         () => message.sent_ms + YEAR_MS,
     };
-    let time = |ms| {
-        humantime::format_rfc3339_millis(std::time::UNIX_EPOCH + std::time::Duration::from_millis(ms))
-            .to_string()
-    };
+    let time = |ms| humantime::format_rfc3339_millis(from_unix_ms(ms)).to_string();
     json!({
         "labels": {
             "alertname": "PalisadeIncident",

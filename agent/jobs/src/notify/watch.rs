@@ -6,13 +6,14 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use palisade_client::jobs::{JobFiles, JobStatus, ms};
+use palisade_client::jobs::{JobFiles, JobStatus};
 use palisade_client::notices::{Item, NOTICES, Notices, NotifyEvent, notices_of};
 use palisade_client::status::{GapCause, HostHealth, HostState, NoteHead};
 use palisade_client::verdict::{Problem, STARTS, Topic, Verdict};
 use palisade_client::{Status, routes};
 use palisade_core::config::{Channel, Cluster};
 use palisade_core::record::{AlarmCode, Basis, Event};
+use palisade_os::time::ms;
 use serde::Deserialize;
 
 use super::incidents::{self, Observation};

@@ -6,10 +6,10 @@
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use palisade_client::jobs::ms;
 use palisade_client::plans::{PlanRun, RunState};
 use palisade_client::{OrderBody, Status};
 use palisade_core::config::{Channel, Cluster, POWER_DOWN, Verb};
+use palisade_os::time::ms;
 use palisade_os::wait;
 
 use super::{note, rules, ups};

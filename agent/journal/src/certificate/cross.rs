@@ -2,6 +2,7 @@
 //! journals.
 
 use palisade_core::record::{self, Basis, Event, HostLife};
+use palisade_os::time::checked_since_epoch;
 
 use super::Shown;
 use crate::incident::{self, ANY_LIFE};
@@ -57,7 +58,7 @@ fn deaths(shown: &Shown) -> Vec<Death> {
             return None;
         };
         let told_by = basis.and_then(|basis| if let Basis::Told { by } = basis { Some(by) } else { None });
-        let since = humantime::parse_rfc3339(&entry.time).ok()?.duration_since(std::time::UNIX_EPOCH).ok()?;
+        let since = checked_since_epoch(humantime::parse_rfc3339(&entry.time).ok()?)?;
         let ms = i128::try_from(since.as_millis()).ok()?;
         Some(Death { teller: entry.host.clone(), victim, proof, told_by, ms })
     };

@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use palisade_core::record::{Admitted, Electorate, Founded, HostLife};
+use palisade_os::time::checked_since_epoch;
 
 use super::Moment;
 use crate::Line;
@@ -135,8 +136,6 @@ pub(super) fn span_ms(ms: u64) -> i64 {
 
 /// A time that is none is the beginning of time: the record is shown first, and not lost.
 fn wall_ms(time: &str) -> i64 {
-    let since = humantime::parse_rfc3339(time)
-        .ok()
-        .and_then(|at| at.duration_since(std::time::SystemTime::UNIX_EPOCH).ok());
+    let since = humantime::parse_rfc3339(time).ok().and_then(checked_since_epoch);
     since.and_then(|since| i64::try_from(since.as_millis()).ok()).unwrap_or(0)
 }

@@ -1,6 +1,6 @@
 //! What an order would do, for the operator who is about to give or approve it.
 
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use palisade_client::RestorePoint;
 use palisade_client::backups::Listing;
@@ -13,6 +13,7 @@ use palisade_client::status::{Departure, HostStatus, Prediction, Status, Workloa
 use palisade_client::verdict::could_start_on;
 use palisade_core::config::Verb;
 use palisade_os::sync::lock;
+use palisade_os::time::from_unix_ms;
 use serde::Serialize;
 
 use super::give::request;
@@ -277,7 +278,7 @@ impl Preview {
         let listing = restore::listing(view, &wanted.name);
         if let (Some(time), Some(oldest_ms)) =
             (wanted.at.as_ref().and_then(RestorePoint::time), listing.and_then(Listing::oldest_ms))
-            && time + Duration::from_secs(1) <= UNIX_EPOCH + Duration::from_millis(oldest_ms)
+            && time + Duration::from_secs(1) <= from_unix_ms(oldest_ms)
         {
             self.obstacle = Some("No backup is that old. Choose a later time. For a backup of another cluster, run `palisade restore` on a host".to_owned());
         }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use palisade_client::effect::{EFFECT_TIMEOUT, Effect, FenceOrder, Progress};
-use palisade_client::jobs::{LastRun, ms};
+use palisade_client::jobs::LastRun;
 use palisade_client::notes::NoteHead;
 use palisade_client::notices::NOTICES;
 use palisade_client::order::Wanted;
@@ -11,6 +11,7 @@ use palisade_client::plans::RunState;
 use palisade_client::status::{NoteState, Status};
 use palisade_core::config::Verb;
 use palisade_core::config::order::Names;
+use palisade_os::time::ms;
 use serde::{Deserialize, Serialize};
 
 use crate::view::View;

@@ -1,6 +1,7 @@
 //! The picture of a cluster: a card for each host, by site, and one for the witness.
 
 use maud::{Markup, html};
+use palisade_client::duration::length;
 use palisade_client::inventory::Used;
 use palisade_client::status::{
     CopyRole, HostHealth, HostState, HostStatus, SiteState, SiteStatus, Status, WorkloadStatus,
@@ -9,7 +10,7 @@ use palisade_client::verdict::{Topic, could_start_on};
 use palisade_core::record::AlarmCode;
 
 use super::Visit;
-use super::parts::{ago, class, label, length, rating, value};
+use super::parts::{ago, class, label, rating, value};
 use crate::protection::{self, is_unreachable};
 use crate::view::{State, View};
 

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use maud::{Markup, html};
+use palisade_client::duration::length;
 use palisade_client::span;
 use palisade_journal::incident::outages::Past;
 
-use super::parts::length;
 use super::rfc3339;
 use crate::history::{Availability, DAY_MS, PERIODS_DAYS};
 

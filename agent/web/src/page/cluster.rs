@@ -1,6 +1,7 @@
 //! The overview of a cluster: the verdict with what helps, then the hosts, then the protection of each workload.
 
 use maud::{Markup, html};
+use palisade_client::duration::length;
 use palisade_client::notes::NoteHead;
 use palisade_client::notices::{NOTICES, Notice, notices_of};
 use palisade_client::status::{HostState, HostStatus, NoteState};
@@ -9,7 +10,7 @@ use palisade_core::config::Verb;
 use palisade_core::record::AlarmCode;
 
 use super::cards::Cards;
-use super::parts::{class, label, length, prose, some_of, text, value};
+use super::parts::{class, label, prose, some_of, text, value};
 use super::time::{lasting, moment};
 use super::{Page, Tab, Visit, failover, incident, ms_since, order, protection, unprotected};
 use crate::actions::{self, Action};

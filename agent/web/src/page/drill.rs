@@ -4,9 +4,10 @@ use axum::extract::Path;
 use axum::response::Response;
 use maud::{Markup, html};
 use palisade_client::drills::{Drill, DrillVerdict};
+use palisade_client::duration::decimal_seconds;
 use palisade_core::config::Verb;
 
-use super::parts::{label, prose, seconds, table, text};
+use super::parts::{label, prose, table, text};
 use super::time::moment;
 use super::{Tab, Visit, live};
 use crate::refusal::Refusal;
@@ -79,7 +80,8 @@ pub(crate) fn report(drill: &Drill, cluster: &str, order: Option<Markup>) -> Mar
         [text(one.label()), verdict(Some(one.verdict))].into_iter().chain(one.cells().map(text)).collect()
     });
     let measured: Vec<Vec<Markup>> = measured.collect();
-    let since = |time_ms: u64| seconds(time_ms.cast_signed().saturating_sub(drill.began_ms.cast_signed()));
+    let since =
+        |time_ms: u64| decimal_seconds(time_ms.cast_signed().saturating_sub(drill.began_ms.cast_signed()));
     let file = format!("drill-{}.cert", drill.number);
     let export = format!("palisade drill report {} --certificate {file}", drill.number);
     html! {

@@ -1,11 +1,12 @@
 //! Where a failover stands, in five steps. Their times count from the last contact with the host.
 
 use maud::{Markup, html};
+use palisade_client::duration::length;
 use palisade_client::span;
 use palisade_client::status::{HostState, HostStatus, Status};
 use palisade_client::verdict::spared_ms;
 
-use super::parts::{length, some_of};
+use super::parts::some_of;
 use crate::incidents::{Incident, Phase};
 use crate::protection;
 

@@ -3,10 +3,11 @@
 use std::time::Instant;
 
 use maud::html;
+use palisade_client::duration::length;
 use palisade_os::sync::lock;
 use serde::Deserialize;
 
-use super::parts::{ago, class, label, length, prose, value, without_codes};
+use super::parts::{ago, class, label, prose, value, without_codes};
 use super::time::clock;
 use super::{Page, Visit};
 use crate::view::{State, View};

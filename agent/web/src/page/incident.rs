@@ -5,10 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use axum::extract::Path;
 use axum::response::Response;
 use maud::{Markup, html};
+use palisade_client::duration::decimal_seconds;
 use palisade_client::{all_of, span};
 use palisade_journal::incident::{Account, Cause, Step};
 
-use super::parts::{capital, nothing, prose, seconds, some_of, table, text};
+use super::parts::{capital, nothing, prose, some_of, table, text};
 use super::time::{date, story};
 use super::{Tab, Visit, live};
 use crate::incidents::{Incident, Milestone, Phase};
@@ -138,14 +139,19 @@ fn timeline(visit: &Visit, account: &Account) -> Markup {
             Some(n) if !visit.app.source.is_fleet() => format!("{}:{n}", step.by),
             Some(_) | None => step.by.clone(),
         };
-        vec![text(seconds(step.at_ms)), text(seconds(step.after_ms)), text(record), sentence(step)]
+        vec![
+            text(decimal_seconds(step.at_ms)),
+            text(decimal_seconds(step.after_ms)),
+            text(record),
+            sentence(step),
+        ]
     };
     let rows: Vec<_> = account.steps.iter().map(row).collect();
     html! {
         section {
             h2 { "Timeline " small { "in seconds, from the audit logs of " (all_of(&account.told_by)) ", whose clocks may differ" } }
             ol.steps aria-label="Main steps" {
-                @for step in account.steps.iter().filter(|step| step.weight >= KEY_WEIGHT) { li { span { (seconds(step.at_ms)) } span { (sentence(step)) } } }
+                @for step in account.steps.iter().filter(|step| step.weight >= KEY_WEIGHT) { li { span { (decimal_seconds(step.at_ms)) } span { (sentence(step)) } } }
             }
             details {
                 summary { "All records: " (rows.len()) }
@@ -164,7 +170,7 @@ fn bars(milestones: &[Milestone]) -> Markup {
             ol.fall.card aria-label="What took how long" {
                 @for (one, begin) in milestones.iter().zip(begins) {
                     li {
-                        b { (seconds(one.at_ms)) " s" }
+                        b { (decimal_seconds(one.at_ms)) " s" }
                         span { strong { (phase_in_words(one.what)) } " " (one.detail) }
                         svg viewBox={ "0 0 " (whole) " 1" } preserveAspectRatio="none" aria-hidden="true" {
                             rect x=(begin) width=((one.at_ms - begin).max(0)) height="1" {}

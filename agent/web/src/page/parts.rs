@@ -1,7 +1,8 @@
 //! The pieces that all pages are made of.
 
 use maud::{Markup, html};
-use palisade_client::{size, span};
+use palisade_client::duration::length;
+use palisade_client::size;
 
 use super::time::dated;
 use crate::orders::Share;
@@ -63,21 +64,12 @@ pub(super) fn nothing() -> Markup {
     html! { span.none { "–" } }
 }
 
-/// In whole seconds, so that a page does not flicker.
-pub(super) fn length(ms: u64) -> String {
-    if ms < 60_000 { format!("{} s", ms / 1000) } else { span(ms) }
-}
-
 pub(super) fn ago(ms: Option<u64>) -> String {
     match ms {
         None => "never".to_owned(),
         Some(0..1000) => "just now".to_owned(),
         Some(ms) => format!("{} ago", length(ms)),
     }
-}
-
-pub(super) fn seconds(ms: i64) -> String {
-    format!("{}{}.{:03}", if ms < 0 { "-" } else { "" }, ms.unsigned_abs() / 1000, ms.unsigned_abs() % 1000)
 }
 
 pub(super) fn names(all: &[impl AsRef<str>], none: &str) -> String {

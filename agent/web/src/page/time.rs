@@ -1,11 +1,10 @@
 //! Times. The server writes them in UTC, and the script shows each `<time>` in the zone of the reader.
 
-use std::time::{Duration, SystemTime};
-
 use maud::{Markup, html};
-use palisade_client::jobs::ms;
+use palisade_client::duration::length;
+use palisade_os::time::{checked_unix_ms, from_unix_ms, now_ms};
 
-use super::parts::{length, prose, text};
+use super::parts::{prose, text};
 
 const DAY_MS: u64 = 86_400_000;
 /// The end of the year 9999, which is the last one that RFC 3339 can write.
@@ -13,12 +12,12 @@ const TIME_MAX_MS: u64 = 253_402_300_799_999;
 
 /// A time in ms since 1970, as the journal writes it.
 pub(crate) fn rfc3339(time_ms: u64) -> Option<String> {
-    let time = SystemTime::UNIX_EPOCH + Duration::from_millis(Some(time_ms).filter(|ms| *ms <= TIME_MAX_MS)?);
+    let time = from_unix_ms(Some(time_ms).filter(|ms| *ms <= TIME_MAX_MS)?);
     Some(humantime::format_rfc3339_millis(time).to_string())
 }
 
 fn ms_of(time: &str) -> Option<u64> {
-    humantime::parse_rfc3339(time).ok()?.duration_since(SystemTime::UNIX_EPOCH).ok().map(ms)
+    checked_unix_ms(humantime::parse_rfc3339(time).ok()?)
 }
 
 /// These characters of a time in the journal. The script takes the same ones of the reader's time.
@@ -44,7 +43,7 @@ pub(super) fn moment(time_ms: u64) -> Markup {
 
 /// The time of day so long ago. After a day, it has its date.
 pub(super) fn clock(ago_ms: u64) -> Markup {
-    let time = rfc3339(super::ms_since(SystemTime::UNIX_EPOCH).saturating_sub(ago_ms)).unwrap_or_default();
+    let time = rfc3339(now_ms().saturating_sub(ago_ms)).unwrap_or_default();
     part(&time, if ago_ms < DAY_MS { 11 } else { 0 }, 19)
 }
 

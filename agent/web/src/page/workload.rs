@@ -4,6 +4,7 @@ use axum::extract::Path;
 use axum::response::Response;
 use maud::{Markup, html};
 use palisade_client::backups::Listed;
+use palisade_client::duration::length;
 use palisade_client::status::{CopyRole, CopyStatus, WorkloadStatus};
 use palisade_client::verdict::spared_host;
 use palisade_client::{RestorePoint, all_of, copy_words, span};
@@ -11,7 +12,7 @@ use palisade_core::config::Verb;
 use palisade_journal::incident::outages::Outage;
 
 use super::cluster::{self, LISTED_OF_PART};
-use super::parts::{label, length, names, prose, rating, share, table, text, titled, value};
+use super::parts::{label, names, prose, rating, share, table, text, titled, value};
 use super::time::moment;
 use super::{Tab, Visit, backups, chart, escaped, incident, live, order, protection};
 use crate::actions;

@@ -16,6 +16,7 @@ use palisade_client::order::signed::OrderAnswer;
 use palisade_core::config::Telemetry;
 use palisade_journal::Line;
 use palisade_os::sync::lock;
+use palisade_os::time::checked_since_epoch;
 use rumqttc::{AsyncClient, Publish, QoS};
 use serde::Deserialize;
 use serde_json::Value;
@@ -251,7 +252,7 @@ fn report(cluster: &str, host: &str, time_ms: u64, publish: &Publish) -> Option<
     }
     let mut report = Report::new(status, INTERVAL, Instant::now());
     if publish.retain {
-        let (now, written) = (SystemTime::UNIX_EPOCH.elapsed().ok()?, Duration::from_millis(time_ms));
+        let (now, written) = (checked_since_epoch(SystemTime::now())?, Duration::from_millis(time_ms));
         report.age_then = now.saturating_sub(written);
         report.is_withdrawn = written > now + AHEAD_MAX;
     }

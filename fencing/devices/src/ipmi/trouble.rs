@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use palisade_ladder::Failure;
+use palisade_os::time::ms;
 
 use super::login::At;
 use super::rmcp::Ignored;
@@ -51,7 +52,7 @@ impl Trouble {
 
     /// The name of a command's end at its deadline.
     pub(super) fn at_deadline(&self, waited: Duration) -> Failure {
-        let waited_ms = u64::try_from(waited.as_millis()).unwrap_or(u64::MAX);
+        let waited_ms = ms(waited);
         if self.garbage > 0 {
             let (count, last) = (self.garbage, self.last_garbage);
             let detail = format!(

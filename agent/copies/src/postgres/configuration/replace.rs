@@ -4,10 +4,10 @@ use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use palisade_os::destroy::{Made, NoData, Owner as _, Private, rename};
 use palisade_os::file::{self, Access, Survives};
+use palisade_os::time::unix_now;
 use palisade_postgres::files::{Generated, HOST_FILE, REPLACED_FOLDER};
 
 use super::collect::entries;
@@ -105,7 +105,7 @@ pub(super) fn write(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
 fn put_aside(site: &Instance, path: &Path, previous: &Path) -> Result<(), String> {
     let folder = site.cluster.config_folder().join(REPLACED_FOLDER);
     fs::create_dir_all(&folder).map_err(at(&folder))?;
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+    let now = unix_now().as_secs();
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let free =
         (now..).take(ASIDE_MAX).map(|time| folder.join(format!("{name}.{time}"))).find(|kept| !kept.exists());

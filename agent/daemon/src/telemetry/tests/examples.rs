@@ -6,6 +6,7 @@ use std::time::UNIX_EPOCH;
 use palisade_core::config::Level;
 use palisade_core::record::{self, AlarmCode, HostLife, Lost};
 use palisade_core::status::{AlarmStatus, FencePathStatus};
+use palisade_os::time::unix_ms;
 
 use super::super::spool_index::Gap;
 use super::*;
@@ -73,7 +74,7 @@ fn the_examples_are_what_is_written() {
     let answer = palisade_client::order::signed::OrderAnswer {
         schema: messages::SCHEMA,
         nonce: "000102030405060708090a0b0c0d0e0f".to_owned(),
-        time_ms: since_epoch(at),
+        time_ms: unix_ms(at),
         accepted: false,
         message: "this command was accepted before, and is valid only once. Make a new one".to_owned(),
     };

@@ -10,6 +10,7 @@ use std::time::{Duration, SystemTime};
 
 use nix::sys::signal::Signal;
 use palisade_os::program::Running;
+use palisade_os::time::checked_unix_ms;
 use palisade_os::wait;
 use palisade_postgres::{Control, State};
 
@@ -270,8 +271,7 @@ fn stopped_before(messages: &str) -> Option<SystemTime> {
 /// The date of the last commit, by the messages of a server that has read the log to its end.
 fn last_commit_ms(messages: &str) -> Option<u64> {
     let (_, rest) = messages.rsplit_once("last completed transaction was at log time ")?;
-    let since_1970 = time::parse(rest.lines().next()?)?.duration_since(SystemTime::UNIX_EPOCH).ok()?;
-    since_1970.as_millis().try_into().ok()
+    checked_unix_ms(time::parse(rest.lines().next()?)?)
 }
 
 impl Server<'_> {

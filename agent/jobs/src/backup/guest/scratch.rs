@@ -8,12 +8,12 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
-use palisade_client::jobs::ms;
 use palisade_client::span;
 use palisade_libvirt::description::{self, WrittenDisk};
 use palisade_libvirt::{DomainRef, SYSTEM, State};
 use palisade_os::file;
 use palisade_os::program::Running;
+use palisade_os::time::ms;
 use palisade_os::wait;
 
 use super::virsh;

@@ -1,5 +1,6 @@
 //! Records of fences: the decision, the orders to the fence devices, their answers and the proof.
 
+use palisade_client::duration::secs;
 use palisade_core::record::{
     Basis, Dead, DeviceAnswer, FenceDecided, FenceFailed, Hindrance, HostLife, Isolated, OrderAnswered,
     OrderIntended, Withheld, WithheldStep,
@@ -9,7 +10,7 @@ use palisade_ladder::Command;
 use super::super::clocks::span_ms;
 use super::super::extent::{Finder, Kind, Role};
 use super::super::step::{KEY, Weights};
-use super::super::words::{failure, not_healthy, reason, secs};
+use super::super::words::{failure, not_healthy, reason};
 use super::{InStory, Moment};
 
 /// Something that happens to a fenced host until it is back or dead.

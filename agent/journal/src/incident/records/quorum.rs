@@ -1,12 +1,13 @@
 //! Records of the hosts that a host can reach, and of its quorum.
 
+use palisade_client::duration::secs;
 use palisade_core::record::{Quorum, SelfFenced, View, Witness};
 
 use super::super::clocks::span_ms;
 use super::super::extent::{Finder, Kind, Role, SILENT_MS};
 use super::super::fact::Votes;
 use super::super::step::Weights;
-use super::super::words::{list, secs, votes};
+use super::super::words::{list, votes};
 use super::{InStory, Moment};
 
 impl InStory for View {

@@ -1,5 +1,6 @@
 //! The first line: a head, and clauses after it.
 
+use palisade_client::duration::secs;
 use palisade_core::record::{
     Alarm, Basis, FenceDecided, FenceFailed, FenceReason, Hindrance, Isolated, Operator, OrderAnswered,
     Withheld,
@@ -10,7 +11,7 @@ use super::super::Moment;
 use super::super::clocks::span_ms;
 use super::super::fact::{Fact, FailedProbe, Moved, Votes};
 use super::super::untyped::person;
-use super::{failure, list, reason, secs, time, votes};
+use super::{failure, list, reason, time, votes};
 
 /// The most workloads that are named.
 const NAMED: usize = 3;

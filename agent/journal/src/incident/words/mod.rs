@@ -5,6 +5,7 @@ pub(super) mod headline;
 pub(super) mod undone;
 pub(super) mod workload;
 
+use palisade_client::duration::secs;
 use palisade_core::record::{FenceDecided, FenceFailed, FenceFailure, FenceReason, Operator};
 
 use super::Moment;
@@ -31,17 +32,6 @@ pub(super) fn host_order(order: &HostOrder<'_>) -> String {
 /// An operator's order, with the operator's reason.
 pub(super) fn asked(order: &Operator) -> String {
     format!("operator {} asked: {}", person(&order.by), order.asked)
-}
-
-/// A time between, for people.
-pub(super) fn secs(ms: i64) -> String {
-    let ms = ms.max(0);
-    match ms {
-        0..1_000 => format!("{ms} ms"),
-        1_000..60_000 => format!("{}.{:02} s", ms / 1000, ms % 1000 / 10),
-        60_000..7_200_000 => format!("{} min {} s", ms / 60_000, ms / 1000 % 60),
-        _ => format!("{} h {} min", ms / 3_600_000, ms / 60_000 % 60),
-    }
 }
 
 /// `14:03:22`.

@@ -1,12 +1,13 @@
 //! The first line about a workload.
 
+use palisade_client::duration::secs;
 use palisade_core::record::{Alarm, Copies, DataLoss, Desired, Operator, Workload};
 
 use super::super::Moment;
 use super::super::fact::Fact;
 use super::super::untyped::person;
 use super::super::workload::{Course, Now};
-use super::{asked, secs, time};
+use super::{asked, time};
 
 pub(in super::super) fn sentences<'a>(sentences: impl IntoIterator<Item = &'a String>) -> String {
     sentences.into_iter().map(String::as_str).collect::<Vec<_>>().join(". ")

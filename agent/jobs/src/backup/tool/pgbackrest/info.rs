@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
 
 use palisade_core::config::Repository;
+use palisade_os::time::checked_from_unix_seconds;
 use serde::Deserialize;
 
 use super::PgBackRest;
@@ -160,7 +160,7 @@ impl Info {
 
 impl Backup {
     pub(super) fn snapshot(&self, data: &Path, repository: &Repository) -> Option<Snapshot> {
-        let time = SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(self.timestamp.stop))?;
+        let time = checked_from_unix_seconds(self.timestamp.stop)?;
         Some(Snapshot {
             complete: self.error != Some(true),
             bytes: Some(self.info.size),

@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use palisade_client::copies::COPY_FILE;
 use palisade_client::jobs::Cause;
+use palisade_os::time::from_unix_ms;
 
 use super::PgBackRest;
 use super::info::{Backup, Info};
@@ -145,8 +146,7 @@ impl PgBackRest<'_> {
             copy.replay(&timeline, target.as_deref(), &mut |name, file| supply.give(name, file, run), run)?;
 
         let Replayed { is_at_target, last_commit_ms, stopped_before, position: end_of_log } = replayed;
-        let committed =
-            last_commit_ms.and_then(|ms| SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(ms)));
+        let committed = last_commit_ms.map(from_unix_ms);
         if is_own_moment {
             return Ok((fetch.snapshot.time, None));
         }
