@@ -46,6 +46,9 @@ rule "only palisade_os::time converts a duration to milliseconds" 'as_millis\(\)
 # agent/core lies below agent/client.
 rule "only palisade_client::duration prints fractions of a second" 'ms(\.unsigned_abs\(\))? % 1_?000\b' \
     "agent/client/src/duration\.rs|agent/core/|$tests|$unconverted" agent fencing
+# agent/config is pure, and only describes commands. The tests of the agent's D-Bus code check it against systemctl.
+rule "only palisade_os::systemd names systemctl" '"systemctl"' \
+    "agent/os/src/systemd\.rs|agent/config/|daemon/src/systemd\.rs|/on_systemd|$tests|$unconverted" agent fencing
 for name in $(sed -n 's/^|.*| `\([a-z0-9_/.-]*\)` |$/\1/p' SECURITY.md); do
     if [ -e "tests/$name" ] || grep -rqE --include='*.rs' "fn $name\(" agent fencing witness; then
         passed=$((passed + 1))

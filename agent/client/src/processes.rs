@@ -4,18 +4,16 @@
 use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
 
 use palisade_os::file::ReadError;
 use palisade_os::host::{self, process_file};
+use palisade_os::systemd;
 
 use crate::notes::NoteHead;
 
 /// The variable that all programs of a run have.
 pub const MARK: &str = "PALISADE_JOB";
 const STATE: &str = "/var/lib/palisade";
-/// Exists if systemd runs this host (sd_booted(3)).
-const SYSTEMD: &str = "/run/systemd/system";
 
 /// The value of [`MARK`], which names the run and this installation.
 #[must_use]
@@ -27,7 +25,7 @@ pub fn mark(run: &str) -> String {
 /// Whether each run is a unit of systemd.
 #[must_use]
 pub fn has_units() -> bool {
-    Path::new(SYSTEMD).exists()
+    systemd::is_booted()
 }
 
 /// The unit of a job's runs, whose log tells more.

@@ -16,6 +16,7 @@ pub use needs::{Findings, Folder, Needs};
 pub use origin::{Origin, examine};
 use palisade_os::file::at;
 use palisade_os::program::{self, TimeLimit};
+use palisade_os::systemd;
 use palisade_postgres::Cluster;
 use palisade_postgres::files::START_FILE;
 use palisade_proto::HostId;
@@ -41,7 +42,7 @@ pub fn discard_replica(cluster: &Cluster, me: HostId) -> Result<(), String> {
 
 /// systemd's generator reads [`START_FILE`], and makes the link of the unit anew.
 fn reload_units() {
-    drop(program::stdout(Command::new("systemctl").arg("daemon-reload"), TimeLimit::QUESTION));
+    drop(systemd::daemon_reload());
 }
 
 /// Stops the cluster without Palisade.

@@ -18,6 +18,7 @@ use palisade_os::config_file::accepted::load_usable;
 use palisade_os::destroy::{Owner as _, Private};
 use palisade_os::file::{Access, Survives, list, replace};
 use palisade_os::staged::StagedFile;
+use palisade_os::systemd::systemctl;
 
 use crate::at;
 
@@ -91,12 +92,13 @@ fn begin(id: u64, words: &[String]) -> Result<PushAnswer, String> {
     let written = File::create_new(&path).and_then(|mut file| file.write_all(&serde_json::to_vec(words)?));
     written.map_err(at(&path))?;
     let unit = format!("palisade-push@{id}.service");
-    let (program, arguments) = match has_units() {
-        true => ("systemctl".into(), ["start".to_owned(), unit.clone()]),
-        false => (crate::start::program().map_err(at(&path))?, ["push".to_owned(), id.to_string()]),
+    let mut command = if has_units() {
+        systemctl(&["start", &unit])
+    } else {
+        let mut command = Command::new(crate::start::program().map_err(at(&path))?);
+        command.args(["push", &id.to_string()]);
+        command
     };
-    let mut command = Command::new(program);
-    command.args(arguments);
     let mut child =
         command.stdin(Stdio::null()).spawn().map_err(|error| format!("{unit} cannot start: {error}"))?;
     std::thread::spawn(move || {

@@ -8,6 +8,7 @@ use std::sync::mpsc::Sender;
 use palisade_client::notes::NoteHead;
 pub use palisade_client::processes::unit;
 use palisade_client::processes::{MARK, has_units, mark};
+use palisade_os::systemd::systemctl;
 
 /// Starts a run, and sends the job's name to `ended` when the run has ended.
 ///
@@ -18,9 +19,7 @@ use palisade_client::processes::{MARK, has_units, mark};
 /// The program is missing.
 pub fn start(job: &str, ended: Sender<String>) -> io::Result<()> {
     let mut command = if has_units() {
-        let mut command = Command::new("systemctl");
-        command.args(["start", "--wait", &unit(job)]);
-        command
+        systemctl(&["start", "--wait", &unit(job)])
     } else {
         let mut command = Command::new(program()?);
         command.args(["run", job]).process_group(0);

@@ -11,6 +11,7 @@ use palisade_os::destroy::{Content, Owned, Owner as _, Private};
 use palisade_os::file::{self, Access, Survives};
 use palisade_os::program::TimeLimit::Unlimited;
 use palisade_os::program::{self, command, stdout};
+use palisade_os::systemd::systemctl;
 use serde::{Deserialize, Serialize};
 
 use super::blank::{NEW, NewVolume};
@@ -98,7 +99,7 @@ pub fn host_facts(name: &str, xml: Option<&str>) -> Result<HostFacts, String> {
         stdout(&mut command("modprobe", &["drbd"]), Unlimited).map_err(|why| format!("the running kernel has no module for DRBD ({why}). After an upgrade of the kernel, reboot first"))?;
     }
     let running = Volumes::read()?;
-    if stdout(&mut command("systemctl", &["is-enabled", "drbd.service"]), Unlimited)
+    if stdout(&mut systemctl(&["is-enabled", "drbd.service"]), Unlimited)
         .is_ok_and(|state| state.trim() == "enabled")
     {
         return Err("drbd.service would bring the resource up at boot, which only Palisade may do. Run `systemctl disable drbd.service`".to_owned());

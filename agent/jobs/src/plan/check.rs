@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use palisade_client::Status;
 use palisade_core::config::{CHECK_PLANS, Cluster, Plan, Program, Step, UpdateStep, UpgradeStep};
+use palisade_os::systemd::SYSTEMCTL;
 
 use super::named;
 use crate::backup::BackupHere;
@@ -43,7 +44,7 @@ pub(crate) fn lacks_here(cluster: &Cluster, name: &str) -> Result<Vec<String>, S
         ) {
             vec!["ssh"]
         } else {
-            (*step == Step::PowerOff).then_some("systemctl").into_iter().collect()
+            (*step == Step::PowerOff).then_some(SYSTEMCTL).into_iter().collect()
         };
         let missing = programs.into_iter().filter(|name| program::find(name).is_none());
         lacks.extend(missing.map(|program| {

@@ -3,12 +3,12 @@
 //! The agent stops the workloads. No step changes what operators want to run, so the cluster starts the workloads by itself whenever the
 //! power returns, whatever has become of the run.
 
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use palisade_client::plans::{PlanRun, RunState};
 use palisade_client::{OrderBody, Status};
 use palisade_core::config::{Channel, Cluster, POWER_DOWN, Verb};
+use palisade_os::systemd::systemctl;
 use palisade_os::time::ms;
 use palisade_os::wait;
 
@@ -282,7 +282,7 @@ impl<'a> Shutdown<'a> {
             };
         // Without the file, the order is only repeated.
         drop(std::fs::write(ORDERED, verb));
-        run.does(Command::new("systemctl").args([verb, "--no-block"]))?;
+        run.does(&mut systemctl(&[verb, "--no-block"]))?;
         Ok(text.to_owned())
     }
 }

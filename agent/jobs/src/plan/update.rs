@@ -4,7 +4,6 @@ mod installing;
 mod obstacles;
 
 use std::path::Path;
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use palisade_client::effect::{Effect, Progress};
@@ -14,6 +13,7 @@ use palisade_client::status::Departure;
 use palisade_client::verdict::Reboot;
 use palisade_client::{SOCKET, Status, routes};
 use palisade_core::config::{Cluster, PartKind, Reboots, UpdateStep};
+use palisade_os::systemd::systemctl;
 
 use super::step::Steps;
 use crate::job::Stopped;
@@ -142,7 +142,7 @@ impl Updating<'_> {
     /// The shutdown ends this process, and another host goes on with the plan.
     fn reboot(&self) -> Result<(), Stopped> {
         let run = self.steps.run;
-        if run.does(Command::new("systemctl").args(["is-enabled", "--quiet", "palisade"])).is_err() {
+        if run.does(&mut systemctl(&["is-enabled", "--quiet", "palisade"])).is_err() {
             return Err(format!(
                 "the agent would not start at the boot. Run `systemctl enable palisade` on {}",
                 self.host
@@ -151,7 +151,7 @@ impl Updating<'_> {
         }
         // The updates may have taken an hour.
         self.until(SETTLE_TIMEOUT, || against_leaving(self.steps.cluster, self.host, false))?;
-        run.does(Command::new("systemctl").args(["reboot", "--no-block"]))?;
+        run.does(&mut systemctl(&["reboot", "--no-block"]))?;
         self.until(LEAVES, || Ok(vec![Obstacle::Fault(format!("{} has not begun to reboot", self.host))]))
     }
 

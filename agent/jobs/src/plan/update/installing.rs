@@ -6,6 +6,8 @@
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use palisade_os::systemd::systemctl;
+
 use crate::job::Stopped;
 use crate::run::Run;
 
@@ -22,11 +24,8 @@ pub(super) fn run(
     let (description, begun) = (format!("Palisade update, {name}"), Instant::now());
     loop {
         // systemd does not answer while its own package is updated.
-        let shown = run.ask(Command::new("systemctl").args([
-            "show",
-            "--property=ActiveState,Description,InvocationID,Job",
-            UNIT,
-        ]));
+        let shown =
+            run.ask(&mut systemctl(&["show", "--property=ActiveState,Description,InvocationID,Job", UNIT]));
         let shown = shown.unwrap_or_default();
         let value = |name: &str| {
             shown.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('=')).unwrap_or_default()
@@ -35,10 +34,7 @@ pub(super) fn run(
             "inactive" if value("Job").is_empty() => start(run, &description, words)?,
             state @ ("active" | "failed") => {
                 let said = last_line(run, value("InvocationID"));
-                run.does(
-                    Command::new("systemctl")
-                        .args([if state == "active" { "stop" } else { "reset-failed" }, UNIT]),
-                )?;
+                run.does(&mut systemctl(&[if state == "active" { "stop" } else { "reset-failed" }, UNIT]))?;
                 match (value("Description") == description, state) {
                     (true, "active") => return Ok(said),
                     (true, _) => {
