@@ -49,6 +49,10 @@ rule "only palisade_client::duration prints fractions of a second" 'ms(\.unsigne
 # agent/config is pure, and only describes commands. The tests of the agent's D-Bus code check it against systemctl.
 rule "only palisade_os::systemd names systemctl" '"systemctl"' \
     "agent/os/src/systemd\.rs|agent/config/|daemon/src/systemd\.rs|/on_systemd|$tests|$unconverted" agent fencing
+# Bytes with separators, as in a MAC address or a fingerprint, are not plain hexadecimal.
+rule "the crate hex encodes and decodes bytes" \
+    '\{[a-z]*:02x\}"\)\)(\.collect(::<String>)?\(\)|$)|u8::from_str_radix\(&?[a-z]+(\[|\.get\().*, 16\)|to_digit\(16\)' \
+    "agent/config/src/tests/|$unconverted" agent fencing tests/src
 for name in $(sed -n 's/^|.*| `\([a-z0-9_/.-]*\)` |$/\1/p' SECURITY.md); do
     if [ -e "tests/$name" ] || grep -rqE --include='*.rs' "fn $name\(" agent fencing witness; then
         passed=$((passed + 1))

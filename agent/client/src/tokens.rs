@@ -196,7 +196,7 @@ pub fn hash(secret: &str) -> String {
     let mut context = digest::Context::new(&digest::SHA256);
     let meant = secret.bytes().filter(|byte| *byte != b'-' && !byte.is_ascii_whitespace());
     meant.for_each(|byte| context.update(&[byte.to_ascii_lowercase()]));
-    context.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(context.finish())
 }
 
 /// A new secret, in groups of four characters. `None`: the kernel gives no random numbers.

@@ -49,10 +49,7 @@ impl fmt::Debug for MachineId {
 
 /// Thirty-two hexadecimal digits as sixteen bytes.
 pub(crate) fn hex(text: &str) -> Option<[u8; 16]> {
-    if text.len() != 32 || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-        return None;
-    }
-    u128::from_str_radix(text, 16).ok().map(u128::to_be_bytes)
+    hex::FromHex::from_hex(text).ok()
 }
 
 /// A name that names nobody.
@@ -62,5 +59,5 @@ pub(crate) fn is_blank(bytes: &[u8; 16]) -> bool {
 
 /// Sixteen bytes as thirty-two lower-case hexadecimal digits.
 pub(crate) fn hex_digits(bytes: [u8; 16]) -> String {
-    format!("{:032x}", u128::from_be_bytes(bytes))
+    hex::encode(bytes)
 }

@@ -95,7 +95,7 @@ impl Identity {
         for (end, offset) in ends.iter_mut().zip([0, bytes - length]) {
             file.read_exact_at(end, offset).ok()?;
         }
-        Some(Self::Content(bytes, crate::hexadecimal(digest(&SHA256, &ends.concat()).as_ref())))
+        Some(Self::Content(bytes, hex::encode(digest(&SHA256, &ends.concat()))))
     }
 
     /// Whether this is no longer the device that the same host has had. A volume may have moved to other disks.

@@ -22,14 +22,10 @@ mod trial;
 pub use keeper::run;
 use palisade_os::file::at;
 
-fn hexadecimal(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 /// A text that no other host makes.
 fn unique() -> Result<String, String> {
     let bytes = ring::rand::generate::<[u8; 8]>(&ring::rand::SystemRandom::new());
-    Ok(hexadecimal(&bytes.map_err(|_| "the kernel gives no random numbers")?.expose()))
+    Ok(hex::encode(bytes.map_err(|_| "the kernel gives no random numbers")?.expose()))
 }
 
 /// A file by which another program gets a text from this process.

@@ -16,7 +16,6 @@ use palisade_os::file::{self, Access, Survives};
 use palisade_os::wait;
 use ring::digest::{SHA256, digest};
 
-use crate::hexadecimal;
 use crate::libvirt::{self, Failure};
 
 const RESULTS: &str = "/run/palisade/guest-trials";
@@ -61,10 +60,7 @@ impl Attempt {
             network.sort();
         }
         let all = format!("{} {changed:?} {folders:?} {network:?}", trial.xml);
-        Some(Self {
-            result: Path::new(RESULTS).join(hexadecimal(digest(&SHA256, all.as_bytes()).as_ref())),
-            trial,
-        })
+        Some(Self { result: Path::new(RESULTS).join(hex::encode(digest(&SHA256, all.as_bytes()))), trial })
     }
 
     /// `None`: the trial is due.

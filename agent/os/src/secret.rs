@@ -240,15 +240,8 @@ fn allowed(path: &Path, file: &File) -> Result<(), SecretError> {
 }
 
 fn key(text: &[u8]) -> Option<Key> {
-    if text.len() != 2 * KEY_BYTES {
-        return None;
-    }
     let mut key = Zeroizing::new([0; KEY_BYTES]);
-    for (byte, digits) in key.iter_mut().zip(text.chunks_exact(2)) {
-        let mut digits = digits.iter().map(|digit| char::from(*digit).to_digit(16));
-        let (high, low) = (digits.next()??, digits.next()??);
-        *byte = u8::try_from(high * 16 + low).ok()?;
-    }
+    hex::decode_to_slice(text, key.as_mut_slice()).ok()?;
     Some(Key(key))
 }
 

@@ -89,7 +89,7 @@ fn random_id() -> Result<String, Refusal> {
     let mut bytes = [0; 16];
     let filled = SystemRandom::new().fill(&mut bytes);
     filled.map_err(|_| Reason::Unavailable.because("the kernel gives no random numbers"))?;
-    Ok(format!("{:032x}", u128::from_be_bytes(bytes)))
+    Ok(hex::encode(bytes))
 }
 
 /// The time in UTC that begins with the digits `YYYYMMDDhhmmss`.

@@ -17,7 +17,7 @@ use serde_json::Value;
 use crate::access::{Connect, Surroundings};
 use crate::redfish::http::{Authority, Connection, Reply};
 use crate::scsi::Me;
-use crate::text::{clean, hex};
+use crate::text::clean;
 use crate::{Device, Secret, Warrant};
 
 /// The one user that both models have.
@@ -170,7 +170,7 @@ impl PlugConfig {
         let (realm, nonce) = (part("realm")?, part("nonce")?);
         let mut random = [0; 8];
         SystemRandom::new().fill(&mut random).ok()?;
-        let own = hex(&random);
+        let own = hex::encode(random);
         let login =
             [USER.as_bytes(), b":", realm.as_bytes(), b":", self.password.as_ref()?.expose()].concat();
         let (login, request) = (sha256(&login), sha256(format!("GET:{path}").as_bytes()));
@@ -184,7 +184,7 @@ impl PlugConfig {
 }
 
 fn sha256(bytes: &[u8]) -> String {
-    hex(digest::digest(&digest::SHA256, bytes).as_ref())
+    hex::encode(digest::digest(&digest::SHA256, bytes))
 }
 
 fn garbage(what: &str) -> Failure {

@@ -69,10 +69,7 @@ fn random_hex() -> Result<String> {
     fs::File::open("/dev/urandom")
         .and_then(|mut source| source.read_exact(&mut bytes))
         .during("/dev/urandom")?;
-    Ok(bytes.iter().fold(String::new(), |mut hex, byte| {
-        let _ = write!(hex, "{byte:02x}");
-        hex
-    }))
+    Ok(hex::encode(bytes))
 }
 
 /// Writes /etc/palisade of one host: the cluster file, the keys and the BMC passwords.

@@ -43,5 +43,5 @@ pub fn guid() -> Option<Identity> {
     let mut device = Device::open(&device()?, Instant::now() + GUID_LIMIT).ok()?;
     let data = device.ask(&Message::new_request(NetFn::App, GET_SYSTEM_GUID, Vec::new())).ok()?;
     let bytes: [u8; 16] = data.try_into().ok()?;
-    Some(Identity(bytes.iter().map(|byte| format!("{byte:02x}")).collect())).filter(|guid| !guid.is_blank())
+    Some(Identity(hex::encode(bytes))).filter(|guid| !guid.is_blank())
 }

@@ -69,7 +69,7 @@ pub(super) fn spawn(
     shared: Arc<Shared>,
     end: tokio::sync::oneshot::Sender<()>,
 ) -> io::Result<std::thread::Thread> {
-    let life = options.life.iter().map(|byte| format!("{byte:02x}")).collect();
+    let life = hex::encode(options.life);
     let start = End { n: 0, hash: line::LineHash::NONE };
     let mut writer = Writer {
         options,

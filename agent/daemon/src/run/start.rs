@@ -178,7 +178,7 @@ fn is_of_boot(life: &str, boot: [u8; 16]) -> bool {
 
 fn bytes(boot: &BootId) -> Option<[u8; 16]> {
     let digits: String = boot.as_str().chars().filter(|char| *char != '-').collect();
-    u128::from_str_radix(&digits, 16).ok().filter(|_| digits.len() == 32).map(u128::to_be_bytes)
+    hex::FromHex::from_hex(digits).ok()
 }
 
 #[cfg(test)]
@@ -190,7 +190,7 @@ mod tests {
     fn a_boot_id_is_read_in_the_order_of_its_text() {
         assert_eq!(bytes(&BootId::for_test('a')), None, "no UUID");
         let here = identity::boot_id().unwrap();
-        let text: String = bytes(&here).unwrap().iter().map(|byte| format!("{byte:02x}")).collect();
+        let text = hex::encode(bytes(&here).unwrap());
         assert_eq!(text, here.as_str().replace('-', ""));
     }
 

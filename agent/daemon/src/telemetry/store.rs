@@ -94,7 +94,9 @@ pub(super) fn line(number: u64, payload: &[u8]) -> Vec<u8> {
 fn check(number: &[u8], payload: &[u8]) -> String {
     let mut context = digest::Context::new(&digest::SHA256);
     [number, b" ", payload].iter().for_each(|part| context.update(part));
-    context.finish().as_ref().iter().take(CHECK_DIGITS / 2).map(|byte| format!("{byte:02x}")).collect()
+    let mut digits = hex::encode(context.finish());
+    digits.truncate(CHECK_DIGITS);
+    digits
 }
 
 /// The number and the event of a line without its newline, if it is whole.

@@ -109,7 +109,7 @@ mod tests {
         };
         let good = word(1, Kind::Left);
         let golden = "0104010202020202020202020700000000000000b196fa15178205f9c20373843a6cb69b";
-        assert_eq!(good.payload.iter().map(|byte| format!("{byte:02x}")).collect::<String>(), golden);
+        assert_eq!(hex::encode(&good.payload), golden);
         assert_eq!(relay.hear(&good), Ok(Some(life(2))), "the seal names the life, not the topic");
         let mut other_life = good.payload.to_vec();
         other_life[4] ^= 1;

@@ -233,5 +233,5 @@ fn password(key: &[u8], cluster: &str) -> String {
     let info = [cluster.as_bytes()];
     // 32 bytes are the length of one hash, which is always possible.
     let _ = salt.extract(key).expand(&info, hkdf::HKDF_SHA256).and_then(|okm| okm.fill(&mut password));
-    password.iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(password)
 }

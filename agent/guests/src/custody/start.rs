@@ -12,7 +12,7 @@ use super::{Custody, Saved, rules};
 use crate::libvirt::{self, Domain};
 use crate::state::State;
 use crate::state::seal::Seal;
-use crate::{at, hexadecimal, images};
+use crate::{at, images};
 
 impl Custody {
     /// The file `xml`, and its SHA-256. `None`: the guest has no such file.
@@ -34,7 +34,7 @@ impl Custody {
                 file.name
             )));
         }
-        Ok(Some((file, hexadecimal(digest(&SHA256, text.as_bytes()).as_ref()))))
+        Ok(Some((file, hex::encode(digest(&SHA256, text.as_bytes())))))
     }
 
     /// The definition for the next start on this host.

@@ -17,7 +17,7 @@ use ring::digest::{SHA256, digest};
 use ring::hmac;
 
 use super::LocalGuestState;
-use crate::{at, hexadecimal};
+use crate::at;
 
 const FIELD: &str = ",\"seal\":\"";
 /// The field, 64 digits, and the end of the JSON.
@@ -72,7 +72,7 @@ fn tag(key: &[u8], guest: &str, body: &[u8]) -> hmac::Tag {
 
 fn sealed(key: &[u8], guest: &str, json: &[u8]) -> Vec<u8> {
     let body = json.strip_suffix(b"}").unwrap_or(json);
-    [body, FIELD.as_bytes(), hexadecimal(tag(key, guest, body).as_ref()).as_bytes(), b"\"}"].concat()
+    [body, FIELD.as_bytes(), hex::encode(tag(key, guest, body)).as_bytes(), b"\"}"].concat()
 }
 
 /// The number of the key that has sealed these bytes.
@@ -80,7 +80,7 @@ fn sealed_by(keys: &SealKeys, guest: &str, bytes: &[u8]) -> Option<usize> {
     let (body, seal) = bytes.split_at_checked(bytes.len().checked_sub(SEAL_BYTES)?)?;
     // Hashes are compared, so the time tells nothing about the right seal.
     let is_by = |key: &Vec<u8>| {
-        let right = format!("{FIELD}{}\"}}", hexadecimal(tag(key, guest, body).as_ref()));
+        let right = format!("{FIELD}{}\"}}", hex::encode(tag(key, guest, body)));
         digest(&SHA256, right.as_bytes()).as_ref() == digest(&SHA256, seal).as_ref()
     };
     keys.0.iter().position(is_by)
@@ -112,7 +112,7 @@ impl LocalGuestState {
 
     /// Judges a state that was read from the storage.
     pub(super) fn check_seal(&self, bytes: &[u8]) -> Result<Seal, String> {
-        let (path, sum) = (self.folder.join("accepted"), hexadecimal(digest(&SHA256, bytes).as_ref()));
+        let (path, sum) = (self.folder.join("accepted"), hex::encode(digest(&SHA256, bytes)));
         let accepted = file::text_or_empty(&path)?;
         let is_known = accepted.ends_with(&sum);
         let seal = judge(&keys()?, &self.name, bytes, is_known);

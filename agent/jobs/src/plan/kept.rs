@@ -30,7 +30,9 @@ pub(super) fn digest(step: &Step) -> String {
     } else {
         return String::new();
     };
-    Sha256::digest(details.to_string()).iter().take(8).map(|byte| format!("{byte:02x}")).collect()
+    let mut digits = hex::encode(Sha256::digest(details.to_string()));
+    digits.truncate(16);
+    digits
 }
 
 /// The steps of the run, if this configuration has them.

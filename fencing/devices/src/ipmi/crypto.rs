@@ -171,16 +171,15 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::text::hex;
 
     #[test]
     fn hmac_goldens() {
         // RFC 2202 test 2 and RFC 4231 test 2.
         let (key, text) = (b"Jefe", b"what do ya want for nothing?");
         let sha1 = CipherSuite::Suite3.mac(key, &[text]);
-        assert_eq!(hex(sha1.bytes()), "effcdf6ae5eb2fa2d27416d5f184df9c259a7c79");
+        assert_eq!(hex::encode(sha1.bytes()), "effcdf6ae5eb2fa2d27416d5f184df9c259a7c79");
         let sha256 = CipherSuite::Suite17.mac(key, &[&text[..5], &text[5..]]);
-        assert_eq!(hex(sha256.truncated(16)), "5bdcc146bf60754e6a042426089575c7");
+        assert_eq!(hex::encode(sha256.truncated(16)), "5bdcc146bf60754e6a042426089575c7");
         assert!(sha1.matches(12, &sha1.bytes()[..12]));
         assert!(!sha1.matches(12, &sha1.bytes()[..11]) && !sha1.matches(12, sha1.bytes()));
         assert!(!sha1.matches(12, &[0; 12]) && !sha1.matches(40, sha1.bytes()));
@@ -201,8 +200,8 @@ mod tests {
         let keys = SessionKeys::derive(CipherSuite::Suite3, &[0; 20]);
         let sealed = keys.encrypt([0xaa; 16], &[0x20, 0x00, 0xe0]);
         assert_eq!(sealed.len(), 32);
-        assert_eq!(hex(&keys.decrypt(&sealed).unwrap()), "2000e0");
-        assert_eq!(hex(&sealed), include_str!("golden/aes_cbc.hex").trim());
+        assert_eq!(hex::encode(keys.decrypt(&sealed).unwrap()), "2000e0");
+        assert_eq!(hex::encode(&sealed), include_str!("golden/aes_cbc.hex").trim());
     }
 
     proptest! {

@@ -23,7 +23,6 @@ use super::session::{Copies, Lost, NotOrdered, ORDER_COPIES_MAX, Session};
 use super::trouble::Trouble;
 use super::{IpmiConfig, Settings};
 use crate::recent::Recent;
-use crate::text::hex;
 use crate::warrant::DATAGRAM_LIFE;
 use crate::{Device, Warrant};
 
@@ -393,7 +392,7 @@ async fn identity(
             return Err(NotAdmitted::Failed(Failure::Refused { code }));
         }
     };
-    let found = Identity(hex(&guid));
+    let found = Identity(hex::encode(guid));
     if found.is_blank() {
         // It could be any host's BMC, so nothing is ordered. A BMC that has just started tells none for a while.
         let code = "the BMC has no GUID, or has just started and does not report its GUID yet".to_owned();

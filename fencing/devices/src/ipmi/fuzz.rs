@@ -111,8 +111,7 @@ fn proven(suite: CipherSuite) -> Vec<u8> {
         CipherSuite::Suite3 => include_str!("golden/rakp_suite_3.hex"),
         CipherSuite::Suite17 => include_str!("golden/rakp_suite_17.hex"),
     };
-    let proof = golden.lines().next().unwrap();
-    let proof = (0..proof.len() / 2).map(|at| u8::from_str_radix(&proof[2 * at..2 * at + 2], 16).unwrap());
+    let proof = hex::decode(golden.lines().next().unwrap()).unwrap();
     [0x22; 16].into_iter().chain([0x33; 16]).chain(proof).collect()
 }
 

@@ -203,7 +203,6 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::text::hex;
 
     fn keys(suite: CipherSuite) -> SessionKeys {
         SessionKeys::derive(suite, &[0x5a; 20])
@@ -212,7 +211,7 @@ mod tests {
     #[test]
     fn login_frame_golden() {
         let datagram = frame_login(Payload::OpenSessionRequest, &[0xab, 0xcd]);
-        assert_eq!(hex(&datagram), "0600ff07061000000000000000000200abcd");
+        assert_eq!(hex::encode(&datagram), "0600ff07061000000000000000000200abcd");
         assert_eq!(parse_login(Payload::OpenSessionRequest, &datagram), Ok(&[0xab, 0xcd][..]));
         assert_eq!(parse_login(Payload::Rakp2, &datagram), Err(Ignored::NotOurs));
         assert!(matches!(parse_login(Payload::Rakp2, &datagram[..9]), Err(Ignored::Garbage(_))));
@@ -231,7 +230,7 @@ mod tests {
             (CipherSuite::Suite17, include_str!("golden/sealed_suite_17.hex")),
         ] {
             let datagram = seal(&keys(suite), 0x0403_0201, 7, [0xaa; 16], &message);
-            assert_eq!(hex(&datagram), golden.trim(), "suite {suite:?}");
+            assert_eq!(hex::encode(&datagram), golden.trim(), "suite {suite:?}");
             assert_eq!(open(&keys(suite), 0x0403_0201, &datagram), Ok((7, message.to_vec())));
             assert_eq!(open(&keys(suite), 0x0403_0202, &datagram), Err(Ignored::NotOurs));
         }
@@ -253,7 +252,7 @@ mod tests {
     #[test]
     fn sessionless_frame_golden() {
         let datagram = frame_sessionless(&[1, 2, 3]);
-        assert_eq!(hex(&datagram), "0600ff0700000000000000000003010203");
+        assert_eq!(hex::encode(&datagram), "0600ff0700000000000000000003010203");
         assert_eq!(parse_sessionless(&datagram), Ok(&[1, 2, 3][..]));
         assert_eq!(parse_sessionless(&frame_login(Payload::Ipmi, &[9])), Ok(&[9][..]));
         assert!(parse_sessionless(&datagram[..15]).is_err());

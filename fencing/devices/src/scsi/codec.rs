@@ -9,7 +9,6 @@ use palisade_ladder::Failure;
 
 use super::key::Key;
 use super::meaning::{Capabilities, Out, Reservation, Verdict, garbage};
-use crate::text::hex;
 
 /// More registrations than 32 hosts with 8 paths each have. A list that is longer is not read in part: it proves nothing.
 const KEYS_MAX: usize = 512;
@@ -225,7 +224,7 @@ pub(super) fn names(data: &[u8]) -> Result<Vec<String>, Failure> {
             _ => None,
         };
         if let Some(prefix) = prefix.filter(|_| binary && of_unit) {
-            names.push(format!("{prefix}{}", hex(name)));
+            names.push(format!("{prefix}{}", hex::encode(name)));
         }
         rest = next;
     }

@@ -5,7 +5,7 @@ use core::fmt;
 use palisade_ladder::{Failure, Reading};
 
 use super::key::Key;
-use crate::text::{clean, hex};
+use crate::text::clean;
 
 /// What a persistent reservation is asked to become.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -104,7 +104,7 @@ impl fmt::Debug for HostIdentifier {
 
 /// In groups of 8, 4, 4, 4 and 12 digits.
 pub(super) fn uuid(bytes: &[u8; 16]) -> String {
-    let mut text = hex(bytes);
+    let mut text = hex::encode(bytes);
     for at in [20, 16, 12, 8] {
         text.insert(at, '-');
     }

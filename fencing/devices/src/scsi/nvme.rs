@@ -14,7 +14,6 @@ use super::key::Key;
 use super::meaning::{
     Capabilities, HostIdentifier, Look, Out, Registrant, Reservation, Verdict, garbage, uuid,
 };
-use crate::text::hex;
 
 /// More controllers than 32 hosts have with 7 each. A report that is longer is not read in part: it proves nothing.
 const CONTROLLERS_MAX: usize = 255;
@@ -249,7 +248,7 @@ pub(super) fn names(namespace: &[u8]) -> Result<Vec<String>, Failure> {
         return Err(short(Question::Namespace, namespace));
     };
     let set = |name: &&[u8]| name.iter().any(|byte| *byte != 0);
-    Ok([nguid, eui64].into_iter().filter(set).map(|name| format!("eui.{}", hex(name))).collect())
+    Ok([nguid, eui64].into_iter().filter(set).map(|name| format!("eui.{}", hex::encode(name))).collect())
 }
 
 /// The names in a list of Namespace Identification Descriptors (Identify, CNS 03h).
@@ -263,7 +262,7 @@ pub(super) fn described(list: &[u8]) -> Result<Vec<String>, Failure> {
         match (kind, <&[u8; 16]>::try_from(name)) {
             // It ends with an empty one.
             (0, _) => break,
-            (1 | 2, _) => names.push(format!("eui.{}", hex(name))),
+            (1 | 2, _) => names.push(format!("eui.{}", hex::encode(name))),
             (3, Ok(name)) => names.push(format!("uuid.{}", uuid(name))),
             (_, _) => {}
         }

@@ -160,10 +160,7 @@ mod tests {
 
     fn hex(text: &str) -> Vec<u8> {
         let digits: Vec<u8> = text.bytes().filter(u8::is_ascii_hexdigit).collect();
-        digits
-            .chunks(2)
-            .map(|two| u8::from_str_radix(std::str::from_utf8(two).unwrap(), 16).unwrap())
-            .collect()
+        hex::decode(digits).unwrap()
     }
 
     /// A question for sysName.0 and its answer, laid out by hand after RFC 1901 and RFC 3416.

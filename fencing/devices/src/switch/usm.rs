@@ -297,7 +297,6 @@ fn report(pdu: &Pdu) -> Report {
 mod tests {
     use super::super::message::Value;
     use super::*;
-    use crate::text::hex;
 
     const ENGINE_ID: [u8; 12] = [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 2];
 
@@ -305,9 +304,9 @@ mod tests {
     #[test]
     fn keys_are_made_of_passwords_as_the_standard_shows() {
         let key = localized(SnmpAuth::Sha1, b"maplesyrup", &ENGINE_ID);
-        assert_eq!(hex(&key), "6695febc9288e36282235fc7151f128497b38f3f");
+        assert_eq!(hex::encode(&key), "6695febc9288e36282235fc7151f128497b38f3f");
         let key = localized(SnmpAuth::Sha256, b"maplesyrup", &ENGINE_ID);
-        assert_eq!(hex(&key), "8982e0e549e866db361a6b625d84cccc11162d453ee8ce3a6445c2d6776f0f8b");
+        assert_eq!(hex::encode(&key), "8982e0e549e866db361a6b625d84cccc11162d453ee8ce3a6445c2d6776f0f8b");
     }
 
     fn engine() -> Engine {

@@ -8,7 +8,6 @@ use palisade_postgres::files::LEDGER_FILE;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
-use super::sealed::hex;
 use crate::files::write_if_changed;
 use crate::postgres::upkeep::Instance;
 
@@ -39,5 +38,5 @@ impl Ledger {
 }
 
 pub(super) fn digest_of(content: &[u8]) -> String {
-    hex(digest(&SHA256, content).as_ref())
+    hex::encode(digest(&SHA256, content))
 }

@@ -35,11 +35,7 @@ pub(super) fn open(mut file: Vec<u8>, password: &str, start: &str) -> Option<Off
 }
 
 pub(super) fn version(file: &[u8]) -> String {
-    hex(file.get(..VERSION_BYTES).unwrap_or_default())
-}
-
-pub(super) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(file.get(..VERSION_BYTES).unwrap_or_default())
 }
 
 fn key(password: &str) -> Option<LessSafeKey> {

@@ -184,22 +184,18 @@ mod tests {
         Hardware { kind: INFINIBAND, mac: mac(&own), broadcast: mac(&all) }
     }
 
-    fn hex(bytes: &[u8]) -> String {
-        bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-    }
-
     #[test]
     fn golden_bytes() {
         let v4: IpAddr = "10.77.1.50".parse().unwrap();
         let v6: IpAddr = "fd00::50".parse().unwrap();
         let probed = probe(v4, &ethernet(1));
         assert_eq!(
-            (probed.to, hex(&probed.bytes).as_str()),
+            (probed.to, hex::encode(&probed.bytes).as_str()),
             (mac(&[0xff; 6]), "0001080006040001020000000001000000000000000000000a4d0132")
         );
         let told = announcements(v4, &ethernet(1));
         assert_eq!(
-            told.iter().map(|packet| hex(&packet.bytes)).collect::<Vec<_>>(),
+            told.iter().map(|packet| hex::encode(&packet.bytes)).collect::<Vec<_>>(),
             [
                 "00010800060400010200000000010a4d01320000000000000a4d0132",
                 "00010800060400020200000000010a4d0132ffffffffffff0a4d0132"
@@ -208,14 +204,14 @@ mod tests {
         let probed = probe(v6, &ethernet(1));
         assert_eq!(probed.to, mac(&[0x33, 0x33, 0xff, 0, 0, 0x50]));
         assert_eq!(
-            hex(&probed.bytes),
+            hex::encode(&probed.bytes),
             "6000000000183aff00000000000000000000000000000000ff0200000000000000000001ff000050\
              87007d0700000000fd000000000000000000000000000050"
         );
         let told = announcements(v6, &ethernet(1));
         assert_eq!(told[0].to, mac(&[0x33, 0x33, 0, 0, 0, 1]));
         assert_eq!(
-            hex(&told[0].bytes),
+            hex::encode(&told[0].bytes),
             "6000000000203afffd000000000000000000000000000050ff020000000000000000000000000001\
              880059fd20000000fd0000000000000000000000000000500201020000000001"
         );
@@ -238,13 +234,15 @@ mod tests {
         let told = announcements("10.77.1.50".parse().unwrap(), &own);
         let mac = "80000048fe800000000000000002c90300000001";
         let all = "00ffffffff12401b80010000000000 00ffffffff".replace(' ', "");
-        assert_eq!(hex(&told[0].to), all);
-        let [request, reply] = [&told[0], &told[1]].map(|packet| hex(&packet.bytes));
+        assert_eq!(hex::encode(&told[0].to), all);
+        let [request, reply] = [&told[0], &told[1]].map(|packet| hex::encode(&packet.bytes));
         assert_eq!(request, format!("0020080014040001{mac}0a4d0132{}0a4d0132", "00".repeat(20)));
         assert_eq!(reply, format!("0020080014040002{mac}0a4d0132{all}0a4d0132"));
         let told = announcements("fd00::50".parse().unwrap(), &own);
-        assert_eq!(hex(&told[0].to), "00ffffffff12601b800100000000000000000001");
-        assert!(hex(&told[0].bytes).ends_with(&format!("fd00000000000000000000000000005002030000{mac}")));
+        assert_eq!(hex::encode(&told[0].to), "00ffffffff12601b800100000000000000000001");
+        assert!(
+            hex::encode(&told[0].bytes).ends_with(&format!("fd00000000000000000000000000005002030000{mac}"))
+        );
     }
 
     #[test]

@@ -38,7 +38,7 @@ pub fn ipmi_dialogue(bytes: &[u8]) {
         let guid = if setup & 0xf0 == 0xf0 { [0xb2; 16] } else { GUID };
         let bmc = RefCell::new(Bmc::new(suite, guid, bytes));
         let address = socket.local_addr().expect("no address");
-        let hex: String = GUID.iter().map(|byte| format!("{byte:02x}")).collect();
+        let hex = hex::encode(GUID);
         let settings = format!(
             "address = \"{address}\"\nuser = \"{USER}\"\npassword = {{ file = \"/p\" }}\nguid = \"{hex}\"\ncipher_suite = {}",
             suite.number()

@@ -150,8 +150,7 @@ impl Unit {
         match (request.cdb[0], request.cdb[1]) {
             (0x12, _) => {
                 let digits = lun.strip_prefix("naa.").unwrap();
-                let name: Vec<u8> =
-                    (0..8).map(|at| u8::from_str_radix(&digits[at * 2..at * 2 + 2], 16).unwrap()).collect();
+                let name = hex::decode(&digits[..16]).unwrap();
                 good([&[0, 0x83, 0, 12, 1, 3, 0, 8][..], &name].concat())
             }
             (0x5e, 0) => listed(self.registered.values().flat_map(|key| key.0).collect()),

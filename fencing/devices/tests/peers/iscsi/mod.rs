@@ -362,10 +362,7 @@ pub fn name_of(place: &Place) -> String {
     while rest.len() >= 4 {
         let (kind, length) = (rest[1] & 0x3f, usize::from(rest[3]));
         if kind == 3 {
-            return format!(
-                "naa.{}",
-                rest[4..4 + length].iter().map(|b| format!("{b:02x}")).collect::<String>()
-            );
+            return format!("naa.{}", hex::encode(&rest[4..4 + length]));
         }
         rest = &rest[4 + length..];
     }

@@ -44,5 +44,5 @@ fn sum_of(path: &Path) -> io::Result<String> {
     while let bytes @ 1.. = file.read(&mut piece)? {
         sum.update(piece.get(..bytes).unwrap_or_default());
     }
-    Ok(sum.finalize().iter().map(|byte| format!("{byte:02x}")).collect())
+    Ok(hex::encode(sum.finalize()))
 }

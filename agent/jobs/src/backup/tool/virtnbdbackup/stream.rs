@@ -131,7 +131,7 @@ impl<'a> Reader<'a> {
         if self.file.read(&mut [0]).map_err(|error| damaged(self.path, &error.to_string()))? > 0 {
             return Err(damaged(self.path, "it goes on behind its end").into());
         }
-        let sha256 = self.hash.finalize().iter().map(|byte| format!("{byte:02x}")).collect();
+        let sha256 = hex::encode(self.hash.finalize());
         Ok(Sum { bytes: self.bytes, sha256 })
     }
 
