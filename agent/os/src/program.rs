@@ -1,6 +1,7 @@
 //! Runs a program and waits for it. Each call names its time limit. [`stdout`] needs the exit status 0, and the other functions leave
 //! its meaning to the caller.
 
+mod isolation;
 mod running;
 #[cfg(test)]
 mod tests;
@@ -12,6 +13,7 @@ use std::process::{Command, ExitStatus, Stdio};
 use std::time::Duration;
 use std::{fmt, io};
 
+pub use isolation::{ProcessGroupGuard, reset_environment};
 pub use running::{Group, Running, Stream};
 
 /// The most bytes that [`output`] keeps of each stream, and the most bytes of a line (SAFE-12). Some tools write a whole list in one line.

@@ -4,15 +4,13 @@ use std::io;
 use std::path::Path;
 use std::process::{ExitStatus, Stdio};
 
-use nix::sys::signal::{Signal, killpg};
-use nix::unistd::Pid;
+use palisade_os::program::{ProcessGroupGuard, reset_environment};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command};
 use zeroize::Zeroizing;
 
 /// Of what a program says, so much is kept; the rest is read and dropped. Metadata of the longest fence agents have some 40 KB.
 pub(crate) const OUTPUT_MAX: usize = 256 * 1024;
-const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// How a run ended.
 pub(crate) struct Ended {
@@ -21,22 +19,10 @@ pub(crate) struct Ended {
     pub(crate) errors: String,
 }
 
-/// Kills a program and what it started, unless it has ended.
-struct Group(Option<Pid>);
-
-impl Drop for Group {
-    fn drop(&mut self) {
-        if let Some(group) = self.0 {
-            // Gone already is as good.
-            let _ = killpg(group, Signal::SIGKILL);
-        }
-    }
-}
-
 /// A program under way. Dropped, it is killed, with everything that it started.
 pub(crate) struct Running {
     child: Child,
-    group: Group,
+    group: ProcessGroupGuard,
     pub(crate) stdin: Option<ChildStdin>,
     pub(crate) stdout: Option<ChildStdout>,
     pub(crate) stderr: Option<ChildStderr>,
@@ -44,19 +30,17 @@ pub(crate) struct Running {
 
 /// Starts the program with an environment that holds nothing of ours. SAFE-6: everybody can read `arguments`.
 pub(crate) fn start(program: &Path, arguments: &[&str]) -> io::Result<Running> {
-    let mut child = Command::new(program)
+    let mut command = Command::new(program);
+    reset_environment(command.as_std_mut());
+    let mut child = command
         .args(arguments)
-        .env_clear()
-        .env("PATH", PATH)
-        .env("LANG", "C")
-        .current_dir("/")
         .process_group(0)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .kill_on_drop(true)
         .spawn()?;
-    let group = Group(child.id().and_then(|id| i32::try_from(id).ok()).map(Pid::from_raw));
+    let group = ProcessGroupGuard::new(child.id());
     make_ordinary(&child);
     let (stdin, stdout, stderr) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
     Ok(Running { child, group, stdin, stdout, stderr })
@@ -66,7 +50,7 @@ impl Running {
     /// Once it has ended by itself, how.
     pub(crate) async fn ended(&mut self) -> io::Result<ExitStatus> {
         let status = self.child.wait().await;
-        self.group.0 = None;
+        self.group.disarm();
         status
     }
 }

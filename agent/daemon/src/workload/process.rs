@@ -14,8 +14,7 @@ use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use nix::libc;
-use nix::sys::signal::{Signal, killpg};
-use nix::unistd::Pid;
+use palisade_os::program::{ProcessGroupGuard, reset_environment};
 use tokio::net::unix::pipe;
 use tokio::process::{Child, Command};
 
@@ -25,7 +24,6 @@ const OUTPUT_BYTES: usize = 16 * 1024;
 const DOCUMENT_BYTES: usize = 512 * 1024;
 /// How long a SIGKILLed program may take to be gone before it counts as hanging.
 const REAP: Duration = Duration::from_millis(200);
-const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// A variable of a program's environment: its name and value.
 pub(crate) type Variable = (Cow<'static, str>, String);
@@ -117,10 +115,12 @@ pub(crate) async fn run(program: Program<'_>) -> Result<Ended, RunError> {
     let (mut child, mut sink) = spawn(&program, Stdio::null(), true)
         .map_err(|source| RunError::Spawn { program: path.clone(), source })?;
     drop(program);
-    let mut cut_short = KillOnDrop(session(&child));
+    // setsid made the child the leader of its group. The guard is declared after the child, so that it is
+    // dropped before the child is reaped.
+    let mut cut_short = ProcessGroupGuard::new(child.id());
     let waited = tokio::time::timeout(timeout, sink.until(child.wait())).await;
     // Processes that remain after the program has ended by itself may be the workload, so only an unfinished program is killed.
-    cut_short.0 = None;
+    cut_short.disarm();
     match waited {
         Ok(Ok(status)) => {
             let output = sink.text();
@@ -134,7 +134,7 @@ pub(crate) async fn run(program: Program<'_>) -> Result<Ended, RunError> {
                 output = sink.text(),
                 "a workload's program timed out and is killed"
             );
-            kill_session(&child);
+            ProcessGroupGuard::new(child.id()).kill();
             let gone = tokio::time::timeout(REAP, child.wait()).await.is_ok();
             Err(RunError::TimedOut { program: path, limit: timeout, hanging: (!gone).then_some(child) })
         }
@@ -178,7 +178,7 @@ impl Unkillable {
 /// Starts a command of Palisade that has `stream` as its standard input and output. It ends when its handle is dropped.
 pub(crate) fn companion(program: &str, command: &str, stream: std::os::fd::OwnedFd) -> io::Result<Child> {
     let mut companion = Command::new(program);
-    companion.arg(command).env_clear().env("PATH", PATH).env("LANG", "C").current_dir("/");
+    reset_environment(companion.arg(command).as_std_mut());
     companion.stdin(stream.try_clone()?).stdout(stream).kill_on_drop(true);
     // SAFETY: as in `spawn`.
     unsafe { companion.pre_exec(|| leave_the_agent(None)) };
@@ -188,7 +188,7 @@ pub(crate) fn companion(program: &str, command: &str, stream: std::os::fd::Owned
 fn spawn(program: &Program<'_>, input: Stdio, kill_on_drop: bool) -> io::Result<(Child, Sink)> {
     let Program { argv, environment, cgroup, output, timeout: _ } = program;
     let mut command = Command::new(argv.first().map_or("", String::as_str));
-    command.args(argv.iter().skip(1)).env_clear().env("PATH", PATH).env("LANG", "C").current_dir("/");
+    reset_environment(command.args(argv.iter().skip(1)).as_std_mut());
     command
         .envs(environment.iter().map(|(name, value)| (&**name, value)))
         .stdin(input)
@@ -222,30 +222,6 @@ fn leave_the_agent(cgroup_procs: Option<i32>) -> io::Result<()> {
         }
     }
     Ok(())
-}
-
-/// The group of a program's processes: setsid made it its leader. None once it is reaped, and the number may be another's.
-fn session(child: &Child) -> Option<Pid> {
-    child.id().and_then(|id| i32::try_from(id).ok()).map(Pid::from_raw)
-}
-
-fn kill_session(child: &Child) {
-    if let Some(group) = session(child) {
-        // An error means that the group is already gone.
-        let _ = killpg(group, Signal::SIGKILL);
-    }
-}
-
-/// Kills the processes of an interrupted program when it is dropped. It must be dropped before the child, which is not reaped until then.
-struct KillOnDrop(Option<Pid>);
-
-impl Drop for KillOnDrop {
-    fn drop(&mut self) {
-        if let Some(group) = self.0 {
-            // An error means that the group is already gone.
-            let _ = killpg(group, Signal::SIGKILL);
-        }
-    }
 }
 
 /// The agent's end of a program's output.
