@@ -7,6 +7,7 @@ use palisade_client::Status;
 use palisade_client::jobs::{Cause, JobRecord};
 use palisade_client::status::LocalState;
 use palisade_core::config::Times;
+use palisade_os::file::ReadError;
 
 use crate::run::Run;
 use crate::trouble::Trouble;
@@ -142,6 +143,12 @@ impl Stopped {
 impl From<String> for Stopped {
     fn from(why: String) -> Self {
         Self::Failed(why.into())
+    }
+}
+
+impl From<ReadError> for Stopped {
+    fn from(error: ReadError) -> Self {
+        String::from(error).into()
     }
 }
 

@@ -40,6 +40,12 @@ pub(crate) enum StartError {
     Keys(KeyringError),
 }
 
+impl From<KeyringError> for StartError {
+    fn from(error: KeyringError) -> Self {
+        Self::Keys(error)
+    }
+}
+
 impl fmt::Display for StartError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -58,7 +64,7 @@ impl Witness {
         // Names this start and, as part of every key, keeps nonces from repeating after a restart.
         let mut start = LifeName([0; 8]);
         SystemRandom::new().fill(&mut start.0).map_err(|_| StartError::Random)?;
-        let clusters = Pool::new(clusters, start, clock.now()).map_err(StartError::Keys)?;
+        let clusters = Pool::new(clusters, start, clock.now())?;
         tracing::info!("started ({start}): {clusters}");
         let (dropped, out) = (Dropped::new(), Box::new([0; MAX_DATAGRAM]));
         Ok(Self { clusters, clock, start, seq: 0, dropped, out })
@@ -68,7 +74,7 @@ impl Witness {
     /// start.
     pub(crate) fn reload(&mut self, clusters: Vec<ClusterConfig>) -> Result<(), StartError> {
         let now = self.clock.now();
-        let mut clusters = Pool::new(clusters, self.start, now).map_err(StartError::Keys)?;
+        let mut clusters = Pool::new(clusters, self.start, now)?;
         clusters.take_over(&mut self.clusters, now);
         self.clusters = clusters;
         tracing::info!("reloaded: {}", self.clusters);

@@ -38,6 +38,18 @@ pub enum ReadError {
     Engine,
 }
 
+impl From<io::Error> for ReadError {
+    fn from(error: io::Error) -> Self {
+        Self::Read(error)
+    }
+}
+
+impl From<ConfigError> for ReadError {
+    fn from(error: ConfigError) -> Self {
+        Self::Configuration(error)
+    }
+}
+
 impl fmt::Display for ReadError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -143,8 +155,8 @@ impl Segment {
     /// Why nothing of it can be replayed.
     pub fn open(path: &Path) -> Result<Self, ReadError> {
         let mut bytes = Vec::new();
-        let file = File::open(path).map_err(ReadError::Read)?;
-        file.take(SEGMENT_BYTES).read_to_end(&mut bytes).map_err(ReadError::Read)?;
+        let file = File::open(path)?;
+        file.take(SEGMENT_BYTES).read_to_end(&mut bytes)?;
         Self::parse(bytes)
     }
 
@@ -156,8 +168,7 @@ impl Segment {
             return Err(ReadError::OtherLayout { layout });
         }
         let head: Head = postcard::from_bytes(body).map_err(|_| ReadError::Head)?;
-        let written = Written::parse(&head.configuration, "the recorded configuration")
-            .map_err(ReadError::Configuration)?;
+        let written = Written::parse(&head.configuration, "the recorded configuration")?;
         let (at, at_ms) = (MAGIC.len() + length, head.at_ms);
         Ok(Self { head, written, bytes, at, at_ms, heard: BTreeMap::new(), ending: None })
     }

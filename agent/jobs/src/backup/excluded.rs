@@ -30,7 +30,7 @@ pub(super) fn carry_over(place: &RestoredPath, patterns: &[String], run: &Run<'_
             continue;
         }
         let mut excluded = Vec::new();
-        for entry in file::list(&live).map_err(String::from)? {
+        for entry in file::list(&live)? {
             let Some(name) =
                 entry.file_name().filter(|name| !is_left_alone(name) && !mounts.contains(&entry))
             else {

@@ -183,7 +183,7 @@ impl Fault {
     /// This host is powered off long before this returns. Returns why the drill has failed.
     fn silence(&self, run: &Run<'_>) -> Result<Option<String>, Stopped> {
         // Virtual machines on a bridge must fall silent with their host.
-        let interfaces = file::list("/sys/class/net".as_ref()).map_err(String::from)?;
+        let interfaces = file::list("/sys/class/net".as_ref())?;
         let has_bridge = interfaces.into_iter().any(|interface| interface.join("bridge").exists());
         let length = silence_length(&self.cluster);
         nft(&silence_rules(has_bridge, length), run)?;
