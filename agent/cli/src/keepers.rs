@@ -12,7 +12,7 @@ pub(crate) fn run(arguments: &[OsString]) -> Option<Result<ExitCode, String>> {
     let words: Vec<&str> = arguments.iter().map(|word| word.to_str()).collect::<Option<_>>()?;
     match words[..] {
         ["keep-guests"] => Some(palisade_guests::run().map(|()| ExitCode::SUCCESS)),
-        ["read-health"] => Some(crate::host_checks::run().map(|()| ExitCode::SUCCESS)),
+        ["read-health"] => Some(palisade_health::run().map(|()| ExitCode::SUCCESS)),
         ["keep-copy", step, kind, name, socket] => {
             let verb = match step {
                 "start" => Verb::Start,

@@ -17,7 +17,6 @@ mod generation;
 mod guests;
 mod hand_back;
 mod help;
-mod host_checks;
 mod hosts;
 mod keepers;
 mod losses;

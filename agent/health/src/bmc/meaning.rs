@@ -7,7 +7,7 @@ use palisade_client::health::State::{Failing, Fault, Warning};
 
 use super::sdr::Described;
 use super::{Group, Item, Role, Sensed, State};
-use crate::host_checks::MeasureKind;
+use crate::MeasureKind;
 
 /// The types of readings.
 const THRESHOLDS: u8 = 0x01;

@@ -1,7 +1,7 @@
 //! `palisade read-health`: one round of the checks that each host runs on its own parts. The agent starts it, and confirms what it finds
 //! (`palisade_client::health`).
 //!
-//! Each check is one file and one line in [`CHECKS`]. It finds its parts by itself, lets the kernel or the field's tool judge them, and
+//! Each check is one file and one line in `CHECKS`. It finds its parts by itself, lets the kernel or the field's tool judge them, and
 //! changes nothing. Each runs in a thread of its own, under a lock: one that hangs delays no other, and is not begun a second time.
 
 mod bmc;
@@ -116,7 +116,11 @@ struct Host {
 }
 
 /// Reads a [`Round`] from the socket that is the standard input. Answers with an empty line, and a line for each [`CheckResult`].
-pub(crate) fn run() -> Result<(), String> {
+///
+/// # Errors
+///
+/// Fails if standard input does not deliver a valid request, as when a person runs the command.
+pub fn run() -> Result<(), String> {
     let agent =
         UnixStream::from(io::stdin().as_fd().try_clone_to_owned().map_err(|error| error.to_string())?);
     let mut request = String::new();

@@ -5,7 +5,7 @@ use ipmi_rs_core::connection::{IpmiCommand, Message, NetFn};
 use ipmi_rs_core::storage::sel::GetSelInfo;
 
 use super::{Group, Item, Memory, Role, Sensed, State, Unread, meaning};
-use crate::host_checks::MeasureKind;
+use crate::MeasureKind;
 
 /// The name of the BMC itself among the parts.
 pub(super) const NAME: &str = "BMC";

@@ -242,10 +242,7 @@ fn a_sensor_that_falls_silent_is_not_checked() {
     let mut bmc = FakeBmc::with(&[("PS1", 8, 0x6f, 1), ("FAN1", 4, 1, 0xc3), ("FAN2", 4, 1, NONE)]);
     bmc.read();
     bmc.set(&[("PS1", 8, 0x6f, NONE), ("FAN1", 4, 1, NONE), ("FAN2", 4, 1, NONE)]);
-    assert_eq!(
-        crate::host_checks::states(&bmc.read()),
-        "BMC ok, PS1 not checked, FAN1 not checked, event-log ok"
-    );
+    assert_eq!(crate::states(&bmc.read()), "BMC ok, PS1 not checked, FAN1 not checked, event-log ok");
 }
 
 #[test]
@@ -343,7 +340,7 @@ fn a_fan_that_is_pulled_out_is_not_checked_by_redfish() {
     for (state, expected) in [("Absent", ""), ("Enabled", "fan0 ok"), ("Absent", "fan0 not checked")] {
         let sensed =
             sensed_by_redfish(&json!({}), &Value::Null, &json!({ "Fans": [part("fan0", state, "OK")] }));
-        assert_eq!(crate::host_checks::states(&together(sensed, &mut present)), expected);
+        assert_eq!(crate::states(&together(sensed, &mut present)), expected);
     }
 }
 
