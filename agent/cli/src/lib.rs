@@ -6,6 +6,7 @@ mod command;
 mod backups;
 mod changed_parts;
 mod commands;
+mod config_change;
 mod containers;
 mod drills;
 mod effect;

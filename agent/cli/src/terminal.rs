@@ -53,6 +53,14 @@ pub(crate) fn agrees(question: &str) -> Result<bool, Failure> {
     Ok(line()?.trim_ascii() == b"yes")
 }
 
+/// Asks the operator to confirm a command, unless `yes` has confirmed it in advance.
+pub(crate) fn ask(yes: bool) -> Result<(), Failure> {
+    match yes || agrees("Type yes to continue: ")? {
+        true => Ok(()),
+        false => Err(Failure::failed("nothing was done, because you did not answer yes")),
+    }
+}
+
 /// Whether the operator answers `yes` to something that the command can do without. A script is not asked.
 pub(crate) fn takes_offer(question: &str) -> Result<bool, String> {
     Ok(is_interactive() && agrees(question).map_err(|failure| failure.message)?)

@@ -8,7 +8,7 @@ use palisade_client::order::one_line;
 use palisade_core::config::Written;
 
 use crate::command::{Ended, Failure, NO_REASON, print};
-use crate::commands::push::{outdated, push};
+use crate::config_change::{outdated, push};
 use crate::fence_paths;
 use crate::files::written;
 use crate::hosts::{Hosts, Purpose, of_cluster};

@@ -14,8 +14,6 @@ use palisade_core::config::Verb;
 use crate::command::Ended;
 use crate::orders::{self, EndOptions};
 
-pub(super) use change::edited;
-
 /// Manage hosts: rolling updates, drains and membership.
 #[derive(Debug, Args)]
 #[command(visible_alias = "node")]

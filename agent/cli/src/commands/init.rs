@@ -14,11 +14,7 @@ use std::fs;
 use std::net::{IpAddr, Ipv4Addr};
 use std::process::ExitCode;
 
-pub(crate) use bmc::redfish::{Shown, certificate};
-pub(crate) use bmc::{Given, Target, misnamed, suite, try_login};
-pub(crate) use broker::FILES as BROKER_FILES;
 use clap::Args;
-pub(crate) use draft::{Bmc, DraftHost, certificate_file, password_file, quoted};
 use draft::{Draft, DraftWorkload};
 use from_pacemaker::Import;
 use palisade_core::config::Cluster;
@@ -26,13 +22,18 @@ use sites::GivenSite;
 use zeroize::Zeroizing;
 
 use crate::command::{Ended, Failure, print};
-use crate::commands::push::{distribute, packed};
 use crate::commands::{copy, keygen};
+use crate::config_change::{distribute, packed};
 use crate::facts::{HostFacts, look_at};
 use crate::files::CONFIG;
 use crate::hosts::{Host, Hosts, Purpose, root_keys, together};
 use crate::parcel::{self, Made};
 use crate::{tasks, terminal, this_host};
+
+pub(crate) use bmc::redfish::{Shown, certificate};
+pub(crate) use bmc::{Given, Target, misnamed, suite, try_login};
+pub(crate) use broker::FILES as BROKER_FILES;
+pub(crate) use draft::{Bmc, DraftHost, certificate_file, password_file, quoted};
 
 const KEY: &str = "/etc/palisade/cluster.key";
 const WITNESS_KEY: &str = "/etc/palisade/witness.key";

@@ -20,7 +20,7 @@ use zeroize::Zeroizing;
 
 use crate::command::{Ended, Failure, failed, print};
 use crate::commands::keygen;
-use crate::commands::push::outdated;
+use crate::config_change::outdated;
 use crate::facts::{BmcFacts, HostFacts};
 use crate::files::{CONFIG, configuration};
 use crate::hosts::root_keys;

@@ -8,7 +8,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use palisade_client::order::one_line;
-use palisade_core::config::{Cluster, Edit, KeyRef, SecretRef, Written};
+use palisade_core::config::{Cluster, KeyRef, SecretRef, Written};
 use palisade_os::destroy::{Content, Owner as _};
 use ring::digest::{SHA256, digest};
 use zeroize::Zeroizing;
@@ -16,7 +16,7 @@ use zeroize::Zeroizing;
 use crate::command::{Ended, Failure, NO_REASON, failed, print};
 use crate::commands::init::quoted;
 use crate::commands::keygen;
-use crate::commands::push::{outdated, push};
+use crate::config_change::{edited_with_advice, outdated, push};
 use crate::files::{CONFIG, written};
 use crate::hosts::{Host, Hosts, of_cluster};
 use crate::tasks;
@@ -139,18 +139,13 @@ fn rounds(keys: &Keys, table: &str) -> Result<(Vec<Keys>, Option<PathBuf>), Stri
 }
 
 fn with_keys(before: &Written, table: &str, keys: &Keys) -> Result<Written, Failure> {
-    let by_hand = |why: String| {
-        Failure::usage(format!(
-            "this command cannot change {CONFIG}: {why}\nChange the keys by hand, as /usr/share/doc/palisade/manual/how-to/change-keys.md describes"
-        ))
-    };
+    let advice = "Change the keys by hand, as /usr/share/doc/palisade/manual/how-to/change-keys.md describes";
     let entries: Vec<String> = keys
         .iter()
         .map(|(id, path)| format!("{{ id = {id}, file = {} }}", quoted(&path.display().to_string())))
         .collect();
-    let mut edit = Edit::of(before.text()).ok_or_else(|| by_hand("it is not valid TOML".to_owned()))?;
-    edit.set_keys(table, &format!("[ {} ]", entries.join(", ")));
-    Written::parse(&edit.text(), "the new cluster.toml").map_err(|error| by_hand(error.to_string()))
+    let list = format!("[ {} ]", entries.join(", "));
+    Ok(edited_with_advice(before, advice, |edit| edit.set_keys(table, &list))?.written)
 }
 
 #[cfg(test)]

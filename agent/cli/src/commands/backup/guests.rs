@@ -8,12 +8,12 @@ use palisade_core::config::{Cluster, Written};
 
 use crate::backups::{Backups, covered_guests, create_repositories};
 use crate::command::{Ended, Failure, failed, print};
-use crate::commands::guest::{ask, changed, file_to_push};
 use crate::commands::keygen;
-use crate::commands::push::push_with;
+use crate::config_change::{changed, file_to_push, push_confirmed};
 use crate::files::CONFIG;
 use crate::guests;
 use crate::hosts::{Hosts, of_cluster};
+use crate::terminal::ask;
 
 /// Back up all protected guests every night, also those that you protect later.
 ///
@@ -60,14 +60,7 @@ pub(crate) fn run(options: &Options) -> Ended {
         create_repositories(&table, true)
             .map_err(|failure| failure.with(true, "cluster.toml was not changed"))?;
     }
-    push_with(
-        &hosts,
-        new.cluster(),
-        new.text().as_bytes(),
-        &[],
-        Some("palisade backup guests"),
-        &|_| Ok(()),
-    )?;
+    push_confirmed(&hosts, &new, "palisade backup guests")?;
     print("Each host now saves its running guests in turn. To follow that, run `palisade backup list`\n");
     Ok(ExitCode::SUCCESS)
 }

@@ -9,10 +9,10 @@ use palisade_core::config::{Cluster, PartKind, Verb, Workload};
 use palisade_postgres::Cluster as Database;
 
 use crate::command::{Ended, Failure, print};
-use crate::commands::guest::{ask, changed, file_to_push};
-use crate::commands::push::push_with;
+use crate::config_change::{changed, file_to_push, push_confirmed};
 use crate::effect::{Effect, Waiting};
 use crate::hosts::{Host, Hosts, of_cluster};
+use crate::terminal::ask;
 use crate::{hand_back, orders, socket, tasks};
 
 const REASON: &str = "palisade replica remove";
@@ -55,10 +55,8 @@ pub(crate) fn run(options: &Options) -> Ended {
     ask(options.yes)?;
     orders::give(Verb::Stop, name, REASON, true)?;
     Waiting::default().until(Effect::Stopped(name))?;
-    let pushed = replica_on(&replicas, name, false).and_then(|primary| {
-        push_with(&hosts, new.cluster(), new.text().as_bytes(), &[], Some(REASON), &|_| Ok(()))
-            .map(|()| primary)
-    });
+    let pushed = replica_on(&replicas, name, false)
+        .and_then(|primary| push_confirmed(&hosts, &new, REASON).map(|()| primary));
     let primary = pushed.map_err(|failure| {
         Failure::failed(format!(
             "{}\npalisade: {name} is stopped. To go on as before, run `palisade workload start {name}`",

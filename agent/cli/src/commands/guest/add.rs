@@ -19,12 +19,12 @@ use palisade_guests::adoption::{Candidate, Fitness};
 use palisade_os::wait;
 use plan::{Plan, SurveyedGuest};
 
-use super::{ask, file_to_push};
 use crate::command::{Ended, Failure, print};
-use crate::commands::push::push_with;
+use crate::config_change::{file_to_push, push_confirmed};
 use crate::guests::processors::Comparison;
 use crate::guests::{configured, copied};
 use crate::hosts::{Host, Hosts, of_cluster};
+use crate::terminal::ask;
 use crate::{socket, tasks};
 
 /// For so long the command waits until the hosts have checked the new guests.
@@ -184,7 +184,7 @@ fn vouch(hosts: &Hosts, file: &Written, status: &Status, options: &Options) -> R
 }
 
 fn push(hosts: &Hosts, new: &Written) -> Result<(), Failure> {
-    push_with(hosts, new.cluster(), new.text().as_bytes(), &[], Some("palisade guest add"), &|_| Ok(()))
+    push_confirmed(hosts, new, "palisade guest add")
 }
 
 /// For each candidate, what each other host makes of it.

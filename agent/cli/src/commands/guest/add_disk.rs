@@ -5,11 +5,11 @@ use std::process::ExitCode;
 use clap::Args;
 use palisade_client::size;
 
-use super::ask;
 use crate::command::{Ended, Failure, print};
 use crate::files::written;
 use crate::guests::copied::{Copied, parse_size};
 use crate::hosts::{Hosts, of_cluster};
+use crate::terminal::ask;
 
 /// Give a guest that was added with --copy another empty disk, while the guest runs.
 #[derive(Debug, Args)]

@@ -5,12 +5,12 @@ use std::process::ExitCode;
 use clap::Args;
 use palisade_client::size;
 
-use super::ask;
 use crate::command::{Ended, Failure, print};
 use crate::files::written;
 use crate::guests::copied::{Copied, parse_size};
 use crate::hosts::{Hosts, of_cluster};
 use crate::orders::unknown_name;
+use crate::terminal::ask;
 
 /// Enlarge a disk of a guest that was added with --copy, while the guest runs.
 #[derive(Debug, Args)]

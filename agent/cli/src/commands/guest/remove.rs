@@ -11,11 +11,11 @@ use palisade_core::config::{Verb, Workload};
 use palisade_guests::adoption::Found;
 use palisade_guests::deletion::Deleted;
 
-use super::{ask, changed, file_to_push};
 use crate::command::{Ended, Failure, print};
-use crate::commands::push::push_with;
+use crate::config_change::{changed, file_to_push, push_confirmed};
 use crate::effect::{Effect, Waiting};
 use crate::hosts::{Hosts, of_cluster};
+use crate::terminal::ask;
 use crate::{guests, orders, tasks};
 
 const REASON: &str = "palisade guest remove";
@@ -100,7 +100,7 @@ pub(crate) fn run(options: &Options) -> Ended {
     ask(options.yes)?;
     deleted.iter().try_for_each(|one| end_starts(&one.guest.workload))?;
     copied.iter().try_for_each(|leaving| leaving.leave_volumes(&hosts))?;
-    push_with(&hosts, new.cluster(), new.text().as_bytes(), &[], Some(REASON), &|_| Ok(()))?;
+    push_confirmed(&hosts, &new, REASON)?;
     copied.iter().try_for_each(|leaving| leaving.start(&hosts))?;
     for one in &deleted {
         hosts.all().iter().try_for_each(|host| hosts.ask(host, &tasks::discard_guest(one)))?;

@@ -6,10 +6,10 @@ use std::process::ExitCode;
 use clap::Args;
 use palisade_core::config::{Cluster, MachineId, Written};
 
-use super::change::{self, Changed, edited};
+use super::change;
 use crate::command::{Ended, Failure, print};
 use crate::commands::init::{self, DraftHost, Target, misnamed};
-use crate::commands::push::{outdated, push_with};
+use crate::config_change::{Changed, agree, edited, outdated, push_with};
 use crate::facts::{HostFacts, have_units, look_at};
 use crate::files::written;
 use crate::hosts::{Host, Hosts, Purpose, of_cluster, root_keys, together};
@@ -75,7 +75,7 @@ pub(crate) fn run(options: &Options) -> Ended {
     let Plan { changed: Changed { written, lines }, made, effects } = plan;
     let reason = format!("host {name} was added");
     push_with(&hosts, written.cluster(), written.text().as_bytes(), &made, Some(&reason), &|reports| {
-        change::agree(&before, &lines, &effects, reports, options.yes)
+        agree(&before, &lines, &effects, reports, options.yes)
     })?;
     root_keys::offer(&hosts, &seen, options.yes)?;
     outdated::tell(&hosts);

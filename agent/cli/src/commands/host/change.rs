@@ -2,75 +2,18 @@
 
 use std::path::Path;
 
-use palisade_agent::run::in_force;
 use palisade_client::status::HostState;
 use palisade_client::{SOCKET, Status, is_absent};
-use palisade_core::config::{Cluster, Edit, MachineId, Written};
+use palisade_core::config::{Cluster, MachineId};
 
 use crate::command::{Failure, print};
 use crate::commands::init::Given;
-use crate::commands::push::Reports;
 use crate::commands::start::{QUORUM_LIMIT, wait};
 use crate::facts::HostFacts;
 use crate::files::CONFIG;
 use crate::generated_config::is_free;
 use crate::hosts::{Host, Hosts};
-use crate::{socket, tasks, terminal};
-
-/// A new `cluster.toml`, and the lines by which it differs from the present one.
-pub(in crate::commands) struct Changed {
-    pub(in crate::commands) written: Written,
-    pub(in crate::commands) lines: String,
-}
-
-/// Changes the text of `cluster.toml`.
-pub(in crate::commands) fn edited(
-    before: &Written,
-    change: impl FnOnce(&mut Edit<'_>),
-) -> Result<Changed, Failure> {
-    let by_hand = |why: String| {
-        Failure::usage(format!(
-            "this command cannot change {CONFIG}: {why}\nChange the file by hand, then run `palisade push`"
-        ))
-    };
-    let mut edit = Edit::of(before.text()).ok_or_else(|| by_hand("it is not valid TOML".to_owned()))?;
-    change(&mut edit);
-    let written =
-        Written::parse(&edit.text(), "the new cluster.toml").map_err(|error| by_hand(error.to_string()))?;
-    Ok(Changed { written, lines: edit.lines() })
-}
-
-/// Shows the changes and what they bring with them, and asks once. `before` is the file of this host without the changes.
-pub(super) fn agree(
-    before: &Written,
-    lines: &str,
-    effects: &[String],
-    reports: &Reports,
-    yes: bool,
-) -> Result<(), Failure> {
-    let mut told = String::new();
-    if !lines.is_empty() {
-        told += &format!("{CONFIG} changes on every host:\n{lines}");
-    }
-    if in_force().is_some_and(|used| used.text() != before.text()) {
-        told += &format!(
-            "{CONFIG} on this host has other changes that are not in use yet. They are copied to every host too\n"
-        );
-    }
-    effects.iter().for_each(|effect| told += &format!("{effect}\n"));
-    for (host, workload) in &reports.running {
-        told += &format!(
-            "{workload} runs on {host}. It will be stopped there, because only the cluster may start it\n"
-        );
-    }
-    reports.losses.iter().for_each(|loss| told += &format!("warning: {loss}\n"));
-    print(&told);
-    if told.is_empty() || yes || terminal::agrees("Type yes to continue: ")? {
-        Ok(())
-    } else {
-        Err(Failure::failed("you did not answer yes"))
-    }
-}
+use crate::{socket, tasks};
 
 /// `--bmc USER@ADDRESS`, or `--bmc HOST=USER@ADDRESS` as `palisade init` takes it.
 pub(super) fn given_bmc(host: &str, text: Option<&str>) -> Result<Option<Given>, Failure> {

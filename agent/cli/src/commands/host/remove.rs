@@ -13,10 +13,10 @@ use palisade_core::config::{Cluster, Edit, Host as ConfiguredHost, Site, Verb, W
 use palisade_os::config_file::accepted;
 use palisade_proto::HostId;
 
-use super::change::{self, edited};
+use super::change;
 use crate::command::{Ended, Failure, print};
-use crate::commands::push::{outdated, push_with};
 use crate::commands::start::wait;
+use crate::config_change::{agree, edited, outdated, push_with};
 use crate::facts::look_at;
 use crate::files::written;
 use crate::hosts::root_keys::{self, Revocation};
@@ -102,7 +102,7 @@ pub(in crate::commands) fn remove(
     let text = changed.written.text().as_bytes();
     let reached = || leaving.iter().filter(|one| one.unreached.is_none());
     push_with(&hosts, changed.written.cluster(), text, &[], Some(&reason), &|reports| {
-        change::agree(before, &changed.lines, &effects, reports, yes)?;
+        agree(before, &changed.lines, &effects, reports, yes)?;
         if let Some(status) = &status {
             drain(&leaving)?;
             reached().try_for_each(|one| stop_agent(&hosts, &one.host))?;

@@ -6,12 +6,12 @@ use clap::Args;
 use palisade_client::Status;
 use palisade_core::config::{Device, DeviceKind, Host as ConfiguredHost, MachineId, SecretRef, Written};
 
-use super::change::{self, edited};
+use super::change;
 use crate::command::{Ended, Failure, print};
 use crate::commands::init::{
     Bmc, DraftHost, Given, Target, certificate_file, misnamed, password_file, quoted,
 };
-use crate::commands::push::{outdated, push_with};
+use crate::config_change::{agree, edited, outdated, push_with};
 use crate::facts::{HostFacts, have_units, look_at};
 use crate::fence_paths::gaps_of;
 use crate::files::written;
@@ -98,7 +98,7 @@ pub(crate) fn run(options: &Options) -> Ended {
     let mut effects = refill.in_words();
     effects.extend(unable(&hosts, host, &new.written)?.into_iter().map(|why| format!("warning: {why}")));
     push_with(&hosts, new.written.cluster(), text, &made, Some(&reason), &|reports| {
-        change::agree(&before, &new.lines, &effects, reports, options.yes)
+        agree(&before, &new.lines, &effects, reports, options.yes)
     })?;
     let public_key = hosts.ask(host, &tasks::root_public_key())?;
     root_keys::revoke(&hosts, &Revocation { host: name.to_owned(), public_key, is_replaced: true })?;

@@ -11,7 +11,7 @@ use palisade_os::wait::{Poll, Unreached, until};
 
 use crate::command::{Failure, failed, print};
 use crate::commands::import::Active;
-use crate::commands::push::{Reports, push_with};
+use crate::config_change::{Reports, push_with};
 use crate::files::CONFIG;
 use crate::hosts::{Hosts, all_succeed};
 use crate::pacemaker::{self, RESUME, WORKLOADS};

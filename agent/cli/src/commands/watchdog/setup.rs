@@ -12,7 +12,7 @@ use super::here::{PARAMETER, Test, UNIT, WatchdogFacts};
 use super::reset::Reset;
 use crate::command::{Ended, Failure, print, span, table};
 use crate::commands::init::quoted;
-use crate::commands::push::push;
+use crate::config_change::push;
 use crate::facts::{HostFacts, have_configuration, look_at};
 use crate::files::{CONFIG, written};
 use crate::hosts::{Host, Hosts, PALISADE, of_cluster};

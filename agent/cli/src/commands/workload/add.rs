@@ -14,13 +14,13 @@ use plan::{Check, Plan};
 use trial::Trial;
 
 use crate::command::{Ended, Failure, print};
-use crate::commands::guest::{ask, file_to_push};
-use crate::commands::push::{outdated, push_with};
+use crate::config_change::{file_to_push, outdated, push_with};
 use crate::containers::{Presence, Subject};
 use crate::effect::{Effect, Waiting};
 use crate::facts::{HostFacts, look_at};
 use crate::files::CONFIG;
 use crate::hosts::{Host, Hosts, all_succeed, of_cluster, together};
+use crate::terminal::ask;
 use crate::{socket, tasks};
 
 /// Protect a service, a container or a Compose project, with its virtual IP and its health check.

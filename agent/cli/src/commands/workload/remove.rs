@@ -6,15 +6,15 @@ use std::process::ExitCode;
 use clap::Args;
 use palisade_client::verdict::Judged;
 use palisade_client::{OrderBody, SOCKET, all_of};
-use palisade_core::config::{Cluster, PartKind, Verb, Workload, Written};
+use palisade_core::config::{Cluster, PartKind, Verb, Workload};
 
 use crate::command::{Ended, Failure, print};
-use crate::commands::guest::{ask, changed, file_to_push};
-use crate::commands::push::{outdated, push_with};
+use crate::config_change::{changed, file_to_push, outdated, push_confirmed};
 use crate::effect::{Effect, Waiting};
 use crate::facts::look_at;
 use crate::hosts::{Hosts, of_cluster};
 use crate::services::ServiceStates;
+use crate::terminal::ask;
 use crate::{hand_back, orders, socket, tasks};
 
 const REASON: &str = "palisade workload remove";
@@ -69,7 +69,7 @@ pub(super) fn run(options: &Options) -> Ended {
     if is_started {
         stop(name, REASON)?;
     }
-    push_without(&hosts, &after, REASON).map_err(|failure| {
+    push_confirmed(&hosts, &after, REASON).map_err(|failure| {
         failure.with(
             runs_on.is_some(),
             &format!("{name} is stopped. Run this command again, or `palisade workload start {name}`"),
@@ -112,11 +112,6 @@ pub(super) fn stop(name: &str, reason: &str) -> Result<(), Failure> {
         orders::unknown_name("workload", name, known)
     })?;
     Waiting::default().until(Effect::Stopped(name)).map(drop)
-}
-
-/// Pushes a configuration that lacks a stopped workload.
-pub(super) fn push_without(hosts: &Hosts, configuration: &Written, reason: &str) -> Result<(), Failure> {
-    push_with(hosts, configuration.cluster(), configuration.text().as_bytes(), &[], Some(reason), &|_| Ok(()))
 }
 
 /// Guests and databases have commands of their own, which keep their state.

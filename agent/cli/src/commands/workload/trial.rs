@@ -13,10 +13,10 @@ use palisade_core::config::{Cluster, PartKind, Verb, Workload, Written};
 use palisade_os::wait;
 
 use crate::command::{Ended, Failure, print};
-use crate::commands::guest::ask;
 use crate::effect::{self, Waiting};
 use crate::files::written;
 use crate::hosts::{Hosts, of_cluster};
+use crate::terminal::ask;
 use crate::{backups, orders, own_data, socket, tasks};
 
 const REASON: &str = "palisade workload trial";

@@ -8,7 +8,7 @@ use palisade_postgres::Cluster as Database;
 
 use super::Options;
 use crate::command::Failure;
-use crate::commands::host::edited;
+use crate::config_change::edited;
 use crate::orders;
 
 /// For new databases. It is also the default `ttl` of Patroni.

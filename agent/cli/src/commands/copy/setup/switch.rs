@@ -10,7 +10,7 @@ use palisade_proto::HostId;
 use super::plan::Plan;
 use super::{Copies, InitialState};
 use crate::command::{Failure, print};
-use crate::commands::push::{Agree, push_with};
+use crate::config_change::{Agree, push_with};
 use crate::effect::{Effect, Waiting};
 use crate::hosts::Host;
 use crate::parcel::Packed;

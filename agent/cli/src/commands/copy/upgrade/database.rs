@@ -12,8 +12,7 @@ use palisade_os::wait;
 use palisade_postgres::Cluster;
 
 use crate::command::{Failure, print};
-use crate::commands::host::edited;
-use crate::commands::push::push_with;
+use crate::config_change::{edited, push_with};
 use crate::files::written;
 use crate::hosts::{Host, Hosts, all_succeed, of_cluster};
 use crate::tasks::{self, Task};

@@ -10,15 +10,16 @@ use palisade_client::size;
 use palisade_core::config::{PartKind, Written};
 use palisade_guests::copying::{GuestFacts, HostFacts, Layout, Side};
 
-use super::super::{ask, changed};
 use super::plan::{FITS_NOWHERE, Plan, TIED, quoted};
 use super::{Added, Options, await_protection, compare, push};
 use crate::command::{Ended, Failure, print};
+use crate::config_change::changed;
 use crate::files::written;
 use crate::guests::copied::{self, until};
 use crate::guests::processors::Comparison;
 use crate::hosts::{Host, Hosts, PALISADE};
 use crate::tasks;
+use crate::terminal::ask;
 
 /// What a link of 1 Gbit/s carries, in bytes per minute.
 const GIGABIT_MINUTE: u64 = 60 * 110_000_000;

@@ -7,8 +7,8 @@ use palisade_client::guests::Guest;
 use palisade_core::config::Written;
 use palisade_guests::adoption::{Candidate, Fitness, Found};
 
-use super::super::changed;
 use crate::command::Failure;
+use crate::config_change::changed;
 use crate::guests::configured;
 use crate::guests::processors::Comparison;
 use crate::hosts::Host;

@@ -4,13 +4,14 @@ use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
 use palisade_client::all_of;
-use palisade_core::config::{Cluster, ConfigError, Edit, Workload, Written};
+use palisade_core::config::{Cluster, ConfigError, Workload, Written};
 
 use super::containers::{ContainerPart, Surveys};
 use super::{Options, refuse_if_any};
 use crate::command::Failure;
 use crate::commands::copy::is_database;
 use crate::commands::init::quoted;
+use crate::config_change::{Changed, EditError, apply_edit};
 use crate::containers::WrapperUnit;
 use crate::facts::HostFacts;
 use crate::files::CONFIG;
@@ -65,15 +66,18 @@ impl Plan {
             .map(|subject| ContainerPart::new(subject, &surveys))
             .collect();
         refuse_if_any(containers.iter().flat_map(|part| part.obstacles(name)).collect())?;
-        let mut edit = Edit::of(before.text()).ok_or_else(|| {
-            Failure::usage(format!("{CONFIG} is not valid TOML. Run `palisade check config`"))
-        })?;
-        edit.add_workload(&table(options, &hosts, &containers));
         // The place of a mistake would be a line of a file that the operator has never seen.
         let refusal = |error: &ConfigError| {
             Failure::usage(format!("the workload cannot be added: {}\n  fix: {}", error.what(), error.fix()))
         };
-        let new = Written::parse(&edit.text(), CONFIG).map_err(|error| refusal(&error))?;
+        let edited =
+            apply_edit(before, CONFIG, |edit| edit.add_workload(&table(options, &hosts, &containers)));
+        let Changed { written: new, lines } = edited.map_err(|error| match error {
+            EditError::InvalidToml => {
+                Failure::usage(format!("{CONFIG} is not valid TOML. Run `palisade check config`"))
+            }
+            EditError::InvalidResult(error) => refusal(&error),
+        })?;
         if let Some(hazard) = new.cluster().hazards.first() {
             return Err(refusal(hazard.error()));
         }
@@ -97,7 +101,7 @@ impl Plan {
             new,
             hosts,
             data_left_behind: data.into_iter().flat_map(|data| data.places).collect(),
-            lines: edit.lines(),
+            lines,
             services,
             has_containers: !containers.is_empty(),
             warnings,

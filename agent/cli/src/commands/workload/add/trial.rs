@@ -9,6 +9,7 @@ use super::Options;
 use super::plan::Plan;
 use crate::command::{Failure, print};
 use crate::commands::workload::{remove, trial};
+use crate::config_change::push_confirmed;
 use crate::effect::{Effect, Waiting};
 use crate::hosts::{Host, Hosts, all_succeed, of_cluster};
 use crate::services::ServiceStates;
@@ -92,8 +93,7 @@ impl<'a> Trial<'a> {
         let hosts = of_cluster(before.cluster())
             .and_then(Hosts::reach)
             .map_err(|failure| failure.with(true, &stays))?;
-        if let Err(failure) =
-            remove::stop(name, REASON).and_then(|()| remove::push_without(&hosts, before, REASON))
+        if let Err(failure) = remove::stop(name, REASON).and_then(|()| push_confirmed(&hosts, before, REASON))
         {
             let restarted = orders::give(Verb::Start, name, REASON, true);
             let remedy = format!("To start it, run `palisade workload start {name}`");

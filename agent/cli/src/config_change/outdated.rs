@@ -10,7 +10,7 @@ use palisade_agent::run::in_force;
 use palisade_client::SOCKET;
 use palisade_core::config::{Cluster, Edit};
 
-use super::{distribute, files_for, packed};
+use super::push::{distribute, files_for, packed};
 use crate::command::{Failure, print};
 use crate::facts::{HostFacts, look_at};
 use crate::files::{CONFIG, written};

@@ -1,0 +1,120 @@
+//! The steps with which a command changes `cluster.toml` on all hosts.
+//!
+//! 1. Read this host's file: [`file_to_push`], or [`written`] if the command reports earlier edits through [`agree`].
+//! 2. Edit its text and validate the result: [`apply_edit`], or [`changed`] and [`edited`], which also word the errors.
+//! 3. Show the difference and ask: [`agree`]. A command that describes the change in its own words calls [`terminal::ask`].
+//! 4. Push the new file, and roll all hosts back if one of them fails: [`push_with`] and its shorthands.
+
+pub(crate) mod outdated;
+mod push;
+
+use palisade_agent::run::in_force;
+use palisade_core::config::{ConfigError, Edit, Written};
+
+pub(crate) use self::push::{
+    Agree, Reports, distribute, missing_key, packed, push, push_confirmed, push_with,
+};
+use crate::command::{Failure, print};
+use crate::files::{CONFIG, written};
+use crate::terminal;
+
+/// A new `cluster.toml`, and the lines by which it differs from the present one.
+pub(crate) struct Changed {
+    pub(crate) written: Written,
+    pub(crate) lines: String,
+}
+
+/// Why an edit has not produced a valid configuration.
+pub(crate) enum EditError {
+    /// The present text cannot be parsed as TOML.
+    InvalidToml,
+    /// The edited text is not a valid configuration.
+    InvalidResult(ConfigError),
+}
+
+/// The file that a command changes and pushes. Earlier edits go with it, so the operator hears what protection they take away.
+/// The command's own question covers these warnings too, and comes after it has checked its arguments.
+pub(crate) fn file_to_push() -> Result<Written, Failure> {
+    let file = written()?;
+    let losses = in_force().map(|used| used.cluster().losses(file.cluster())).unwrap_or_default();
+    for loss in losses {
+        eprintln!("warning: this also pushes an earlier edit of cluster.toml, by which {loss}");
+    }
+    Ok(file)
+}
+
+/// Applies `change` to the text of `before`, and validates the result. Error messages call the edited text `file_name`.
+pub(crate) fn apply_edit(
+    before: &Written,
+    file_name: &str,
+    change: impl FnOnce(&mut Edit<'_>),
+) -> Result<Changed, EditError> {
+    let mut edit = Edit::of(before.text()).ok_or(EditError::InvalidToml)?;
+    change(&mut edit);
+    let written = Written::parse(&edit.text(), file_name).map_err(EditError::InvalidResult)?;
+    Ok(Changed { written, lines: edit.lines() })
+}
+
+/// Returns the configuration after one change, and the lines that differ. The error is a reason for the caller's own message.
+pub(crate) fn changed(
+    before: &Written,
+    change: impl FnOnce(&mut Edit<'_>),
+) -> Result<(Written, String), String> {
+    match apply_edit(before, CONFIG, change) {
+        Ok(Changed { written, lines }) => Ok((written, lines)),
+        Err(EditError::InvalidToml) => Err("cluster.toml cannot be changed".to_owned()),
+        Err(EditError::InvalidResult(error)) => Err(error.to_string()),
+    }
+}
+
+/// Changes the text of `cluster.toml`. If that fails, the operator is told to edit and push the file by hand.
+pub(crate) fn edited(before: &Written, change: impl FnOnce(&mut Edit<'_>)) -> Result<Changed, Failure> {
+    edited_with_advice(before, "Change the file by hand, then run `palisade push`", change)
+}
+
+/// Changes the text of `cluster.toml`. If that fails, the error message ends with `advice`.
+pub(crate) fn edited_with_advice(
+    before: &Written,
+    advice: &str,
+    change: impl FnOnce(&mut Edit<'_>),
+) -> Result<Changed, Failure> {
+    apply_edit(before, "the new cluster.toml", change).map_err(|error| {
+        let why = match error {
+            EditError::InvalidToml => "it is not valid TOML".to_owned(),
+            EditError::InvalidResult(error) => error.to_string(),
+        };
+        Failure::usage(format!("this command cannot change {CONFIG}: {why}\n{advice}"))
+    })
+}
+
+/// Shows the changes and what they bring with them, and asks once. `before` is the file of this host without the changes.
+pub(crate) fn agree(
+    before: &Written,
+    lines: &str,
+    effects: &[String],
+    reports: &Reports,
+    yes: bool,
+) -> Result<(), Failure> {
+    let mut told = String::new();
+    if !lines.is_empty() {
+        told += &format!("{CONFIG} changes on every host:\n{lines}");
+    }
+    if in_force().is_some_and(|used| used.text() != before.text()) {
+        told += &format!(
+            "{CONFIG} on this host has other changes that are not in use yet. They are copied to every host too\n"
+        );
+    }
+    effects.iter().for_each(|effect| told += &format!("{effect}\n"));
+    for (host, workload) in &reports.running {
+        told += &format!(
+            "{workload} runs on {host}. It will be stopped there, because only the cluster may start it\n"
+        );
+    }
+    reports.losses.iter().for_each(|loss| told += &format!("warning: {loss}\n"));
+    print(&told);
+    if told.is_empty() || yes || terminal::agrees("Type yes to continue: ")? {
+        Ok(())
+    } else {
+        Err(Failure::failed("you did not answer yes"))
+    }
+}
