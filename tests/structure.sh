@@ -23,6 +23,12 @@ rule "only agent/postgres names the files of its configuration" '"(postgresql\.a
     "agent/postgres/|$tests" agent
 rule "only agent/libvirt reads the XML of a guest" 'roxmltree' "agent/libvirt/|/import/|/ocf\.rs|guests/src/needs\.rs" agent
 rule "only tasks.rs sends a task to another host" '"remote"' "src/tasks\.rs|$tests" agent/cli
+# Code that two commands need is a module of agent/cli/src. The rules differ in how many `super::` lead from a file to the list of commands.
+commands=agent/cli/src/commands
+rule "no code imports a command by its full path" '\bcommands::[a-z{*]' '^$' agent/cli/src
+rule "a command does not import another command" 'super::[a-z{]|^use super::\*' 'commands/(tests|manual)\.rs' $commands/*.rs
+rule "a subcommand imports only from its own group" 'super::super::' '^$' $commands/*/*.rs
+rule "a part of a subcommand imports only from its own group" 'super::super::super::' '^$' $commands
 rule "only the command line uses the jobs" 'palisade_jobs' 'agent/(cli|jobs)/' agent
 rule "only UpsStatus reads the status of a UPS" '"(OB|LB|FSD)"' 'probe/upsc\.rs' agent
 rule "no program is run to delete files" '(new\(|\[)"(rm|shred|wipefs|lvremove|pg_dropcluster)"|--remove-all' "$tests" agent

@@ -14,6 +14,13 @@ use super::command::Failure;
 /// The journal.
 pub(crate) const JOURNAL: &str = "/var/lib/palisade/journal";
 
+/// Where every host has the CA that signed the broker's certificate.
+pub(crate) const BROKER_CA: &str = "/etc/palisade/broker-ca.pem";
+/// Where every host has the password for the broker.
+pub(crate) const BROKER_PASSWORD: &str = "/etc/palisade/broker.pass";
+/// The files for the broker that `palisade init` makes.
+pub(crate) const BROKER_FILES: [&str; 2] = [BROKER_CA, BROKER_PASSWORD];
+
 // The comment of a flattened struct would become the description of its command.
 #[derive(Debug, Args)]
 pub(crate) struct ConfigOption {

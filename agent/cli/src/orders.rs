@@ -31,6 +31,16 @@ pub(crate) struct TypedOrder {
     pub(crate) yes: bool,
 }
 
+// The options of an order about one workload. A doc comment would replace the help of the commands that flatten them.
+#[derive(Debug, Args)]
+pub(crate) struct Order {
+    /// The workload's name in the configuration.
+    pub(crate) workload: String,
+    /// The reason, for the audit log.
+    #[arg(long, value_name = "TEXT", default_value = NO_REASON)]
+    pub(crate) reason: String,
+}
+
 // The options of an order that ends a drain or a maintenance.
 #[derive(Debug, Args)]
 pub(crate) struct EndOptions {

@@ -1,5 +1,7 @@
 //! The Pacemaker of this host, while a cluster moves from it. The import reads its answers.
 
+pub(crate) mod import;
+
 use std::net::IpAddr;
 use std::path::Path;
 
@@ -8,8 +10,8 @@ use palisade_os::program::{self, TimeLimit};
 use palisade_os::{config_file, file};
 use zeroize::Zeroizing;
 
+use self::import::Active;
 use crate::command::Failure;
-use crate::commands::import::{self, Active};
 use crate::hosts::Hosts;
 use crate::tasks;
 use crate::this_host::unit_property;

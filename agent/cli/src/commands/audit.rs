@@ -5,7 +5,6 @@ use std::io::Read;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::time::SystemTime;
 
 use clap::{Args, Subcommand};
 use palisade_client::plain;
@@ -13,18 +12,15 @@ use palisade_core::config::Operator;
 use palisade_core::record::{self, Event};
 use palisade_journal::certificate::{self, BYTES_MAX, Shown, Word, cross};
 use palisade_journal::incident::{self, Account};
-use palisade_journal::{self as journal, Broken, ChainError, Line, LineHash};
-use palisade_os::config_file::accepted::load_usable;
+use palisade_journal::{self as journal, Broken, ChainError, Line};
 
-use crate::command::{Ended, Failure, print, write_new};
-use crate::commands::why;
-use crate::drills;
+use crate::certificates::{Part, RECORDS_MAX, certify, job_of, operators_here};
+use crate::command::{Ended, Failure, print};
 use crate::files::{CONFIG, JOURNAL, configuration};
+use crate::{drills, incidents};
 
 /// So many records before an incident may stand in its certificate, so that it shows who was counted and what stood.
 const CONTEXT_RECORDS: u64 = 500;
-/// The most records of a certificate; what is newer is named by its number alone.
-const RECORDS_MAX: usize = 20_000;
 
 /// Verify the audit log, or export an incident from it as a fence certificate.
 #[derive(Debug, Args)]
@@ -81,7 +77,7 @@ pub(crate) fn run(options: &Options) -> Ended {
 
 fn export(options: &ExportOptions) -> Ended {
     let ExportOptions { about, out, journal, config } = options;
-    let (account, entries) = why::account(journal, config, about)?;
+    let (account, entries) = incidents::account(journal, config, about)?;
     let (first, last) = range(&account, &entries).ok_or_else(|| {
         Failure::failed(format!(
             "the audit log has no incident to export: {}. To list the incidents, run `palisade why`",
@@ -97,78 +93,6 @@ fn export(options: &ExportOptions) -> Ended {
     )
 }
 
-/// Writes the certificate of the drill whose note has this name.
-pub(crate) fn export_drill(note: &str, out: &Path) -> Ended {
-    let (journal, mut first, mut end) = (Path::new(JOURNAL), None, None);
-    let scanned = journal::scan_kind(journal, "job", |line| {
-        if let Some(job) = job_of(&line).filter(|job| job.note == note) {
-            first.get_or_insert(line.n);
-            end = job.report.map(|_| (line.n, line.host, job.text)).or(end.take());
-        }
-    });
-    scanned.map_err(|error| Failure::failed(format!("{JOURNAL}: {error}")))?;
-    let (first, (last, host, headline)) = first.zip(end).ok_or_else(|| {
-        Failure::failed("this host's audit log does not have the end of the drill. Run this command on a host that was a member then")
-    })?;
-    certify(
-        &Part { about: note, journal_of: &host, headline: &headline, first, last },
-        journal,
-        Path::new(CONFIG),
-        Some(out),
-    )
-}
-
-fn job_of(line: &Line) -> Option<record::Job> {
-    incident::event(line)?.of_kind::<record::Job>().cloned()
-}
-
-/// The records of a journal that a certificate must have.
-struct Part<'a> {
-    /// The host, or the note of the drill.
-    about: &'a str,
-    journal_of: &'a str,
-    headline: &'a str,
-    first: u64,
-    last: u64,
-}
-
-fn certify(part: &Part<'_>, journal: &Path, config: &Path, out: Option<&Path>) -> Ended {
-    let Part { about, journal_of, headline, first, last } = *part;
-    let copied = copy(journal, first)?;
-    let held_until = copied.newest.0.min(first + copied.lines.len() as u64 - 1);
-    if held_until < last {
-        return Err(Failure::failed(format!(
-            "the incident is too long for a fence certificate, which holds at most {RECORDS_MAX} records and {BYTES_MAX} bytes. Copy \
-             the audit log directory {} instead",
-            journal.display()
-        )));
-    }
-    let made = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
-    let bytes = certificate::make(about, journal_of, headline, &copied.lines, first, copied.newest, &made)
-        .map_err(|error| Failure::failed(error.to_string()))?;
-    // A certificate that would not pass the verification is not handed out.
-    if let Err(flaw) = certificate::check(&bytes, &operators_here(config)) {
-        return Err(Failure::failed(format!(
-            "no fence certificate was made, because the audit log was changed or damaged. Record {}: {flaw}. To check the whole audit log, run \
-             `palisade audit verify {}`",
-            first + flaw.line.saturating_sub(2),
-            journal.display()
-        )));
-    }
-    match out {
-        None => print(&String::from_utf8_lossy(&bytes)),
-        Some(path) => {
-            write_new(path, &bytes)?;
-            print(&format!(
-                "{headline}\nWrote the audit records {first} to {held_until} of host {journal_of} to {}. To check this file, run `palisade audit verify {}`\n",
-                path.display(),
-                path.display()
-            ));
-        }
-    }
-    Ok(ExitCode::SUCCESS)
-}
-
 /// From the beginning of the life that tells (if that is near) to the incident's last record.
 fn range(account: &Account, entries: &[Line]) -> Option<(u64, u64)> {
     let of_it = || account.moments.iter().filter_map(|at| entries.get(*at));
@@ -177,44 +101,6 @@ fn range(account: &Account, entries: &[Line]) -> Option<(u64, u64)> {
     let from = begins.saturating_sub(CONTEXT_RECORDS);
     let near = entries.iter().filter(|entry| (from..=begins).contains(&entry.n) && entry.life == *life);
     Some((near.map(|entry| entry.n).min().unwrap_or(begins), last))
-}
-
-struct Copied {
-    lines: Vec<Vec<u8>>,
-    newest: (u64, LineHash),
-}
-
-/// The journal's lines from `first` on, as they lie there.
-fn copy(journal: &Path, first: u64) -> Result<Copied, Failure> {
-    let mut copied = Copied { lines: Vec::new(), newest: (0, LineHash::NONE) };
-    let mut bytes = 0;
-    let failed = |error: std::io::Error| Failure::failed(format!("{}: {error}", journal.display()));
-    let mut is_cut = false;
-    let scanned = journal::scan_raw(journal, first, |raw, hash, n| {
-        copied.newest = (n, hash);
-        // SAFE-12: a certificate is held in memory.
-        let fits = copied.lines.len() < RECORDS_MAX && bytes + raw.len() < BYTES_MAX - (1 << 20);
-        is_cut = !fits || n > first + copied.lines.len() as u64;
-        if is_cut {
-            return ControlFlow::Break(());
-        }
-        if n == first + copied.lines.len() as u64 {
-            bytes += raw.len() + 1;
-            copied.lines.push(raw.to_vec());
-        }
-        ControlFlow::Continue(())
-    });
-    scanned.map_err(failed)?;
-    if is_cut {
-        let last = journal::page(journal, None, 1).map_err(failed)?.entries.pop();
-        let scanned =
-            journal::scan_raw(journal, last.map_or(copied.newest.0, |line| line.n), |_, hash, n| {
-                copied.newest = (n, hash);
-                ControlFlow::Continue(())
-            });
-        scanned.map_err(failed)?;
-    }
-    Ok(copied)
 }
 
 fn verify(options: &VerifyOptions) -> Ended {
@@ -423,11 +309,6 @@ fn operators(config: Option<&Path>, files: &[PathBuf]) -> Result<Vec<Operator>, 
         })?);
     }
     Ok(all)
-}
-
-/// Those of a configuration that may not be there.
-fn operators_here(config: &Path) -> Vec<Operator> {
-    load_usable(config).map_or_else(|_| Vec::new(), |usable| usable.written.cluster().operators.clone())
 }
 
 #[cfg(test)]

@@ -6,9 +6,6 @@ use clap::Args;
 
 use crate::command::Ended;
 
-pub(crate) use list::{ask_others, lines};
-pub(crate) use setup::is_database;
-
 commands! {
     List(list),
     Restart(restart),

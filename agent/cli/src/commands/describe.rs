@@ -14,9 +14,9 @@ use palisade_client::order::is_name;
 use palisade_ladder::{Failure as DeviceFailure, Identity};
 
 use crate::command::{Ended, Failure, print};
-use crate::commands::init;
 use crate::staged::replace;
 use crate::this_host::{BMC_PORT, PORT, addresses, host_name, towards};
+use crate::{bmc_login, draft};
 
 /// Print this host's `[[host]]` and `[[device]]` tables, to copy into cluster.toml.
 #[derive(Debug, Args)]
@@ -65,10 +65,10 @@ fn make_login(
         )));
     }
     let password = bmc::make_account().map_err(Failure::failed)?;
-    let file = PathBuf::from(init::password_file(name));
+    let file = PathBuf::from(draft::password_file(name));
     replace(&file, password.as_bytes())?;
     let Some(lan) = lan else { return Ok(String::new()) };
-    let login = init::try_login(name, machine, lan, guid.clone(), password.as_bytes());
+    let login = bmc_login::try_login(name, machine, lan, guid.clone(), password.as_bytes());
     let login = login.map(|(identity, suite)| (*guid, lan.suites) = (Some(identity), vec![suite]));
     tested(&file, login)
 }
@@ -143,7 +143,7 @@ fn tables(
         quoted(format!("bmc-{name}")),
         quoted(name.to_owned()),
         lan.address,
-        quoted(init::password_file(name))
+        quoted(draft::password_file(name))
     );
     match guid {
         Some(Identity(guid)) => drop(writeln!(text, "guid = \"{guid}\"")),
@@ -151,7 +151,7 @@ fn tables(
             "guid = \"0000000000000000000000000000000a\"   # an example: `palisade check fences` names the right one\n",
         ),
     }
-    if init::suite(&lan.suites) == 3 {
+    if bmc_login::suite(&lan.suites) == 3 {
         text.push_str("cipher_suite = 3                     # the BMC offers no suite with SHA-256\n");
     }
     text

@@ -3,7 +3,6 @@
 //! The order keeps the hosts safe if the command is interrupted. Fencing is disarmed and the workloads stop before any agent does, so
 //! nothing fails over. All agents stop before any file goes, so no agent misses a host. This host comes last, so the command can be repeated.
 
-pub(crate) mod local;
 mod witness;
 
 use std::path::Path;

@@ -3,15 +3,13 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use palisade_client::all_of;
 use palisade_client::order::one_line;
-use palisade_core::config::Written;
 
-use crate::command::{Ended, Failure, NO_REASON, print};
-use crate::config_change::{outdated, push};
-use crate::fence_paths;
+use crate::command::{Ended, Failure, NO_REASON};
+use crate::config_change::outdated;
 use crate::files::written;
 use crate::hosts::{Hosts, Purpose, of_cluster};
+use crate::shadow_mode::enforce;
 
 /// End shadow mode, in which fences are only recorded, on all hosts. From then on, an unreachable host is powered off.
 #[derive(Debug, Args)]
@@ -31,21 +29,4 @@ pub(crate) fn run(options: &Options) -> Ended {
     enforce(&hosts, &written, &reason, options.yes)?;
     outdated::tell(&hosts);
     Ok(ExitCode::SUCCESS)
-}
-
-pub(crate) fn enforce(hosts: &Hosts, written: &Written, reason: &str, yes: bool) -> Result<(), Failure> {
-    push(hosts, written.cluster(), written.enforcing().as_bytes(), Some(reason), yes)?;
-    let cluster = written.cluster();
-    let (unprovable, unfenced) = (fence_paths::unprovable(cluster), fence_paths::unfenced(cluster));
-    if !unprovable.is_empty() {
-        return Err(Failure::failed(format!(
-            "shadow mode has ended, but no fence device can power {} off. Add a [[device]] for each host, or run `palisade watchdog setup`",
-            all_of(&unprovable)
-        )));
-    }
-    print(&match unfenced.is_empty() {
-        true => "fencing is enforced. From now on, a lost host is powered off\n".to_owned(),
-        false => format!("fencing is enforced. Only the watchdog can reset {}\n", all_of(&unfenced)),
-    });
-    Ok(())
 }

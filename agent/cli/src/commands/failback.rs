@@ -1,3 +1,3 @@
 //! `palisade failback`, which is `palisade workload home`.
 
-pub(crate) use super::workload::home::{Options, run};
+pub(crate) use crate::failback::{Options, run};

@@ -1,10 +1,9 @@
 //! `palisade host`: drains a host, and changes the hosts of a running cluster.
 
 mod add;
-mod change;
 mod drain;
 mod list;
-pub(super) mod remove;
+mod remove;
 mod replace;
 mod update;
 

@@ -1,26 +1,5 @@
 //! `palisade import pacemaker`: reads the configuration of a Pacemaker cluster, and prints one of Palisade. Changes nothing.
 
-mod accepted;
-mod cib;
-mod constraints;
-mod convert;
-mod devices;
-mod element;
-mod file;
-mod for_init;
-mod input;
-mod leftovers;
-mod messages;
-mod parts;
-mod rules;
-mod settings;
-mod state;
-mod topology;
-mod units;
-mod values;
-mod workloads;
-mod written;
-
 use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -29,10 +8,9 @@ use std::process::ExitCode;
 use clap::{Args, Subcommand};
 use palisade_os::secret;
 
-pub(crate) use self::for_init::{BmcLogin, ForInit, for_init, virtual_ips};
-use self::input::WAY_OUT;
-pub(crate) use self::state::{Active, active};
 use crate::command::{Ended, Failure, print, write_new};
+use crate::pacemaker::import::convert;
+use crate::pacemaker::import::input::{self, WAY_OUT};
 
 /// Convert the configuration of another cluster software.
 #[derive(Debug, Args)]

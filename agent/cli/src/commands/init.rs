@@ -1,39 +1,34 @@
 //! `palisade init`: from the names of the hosts to a configuration that every host has and has checked. Starts nothing.
 
 mod arguments;
-mod bmc;
 mod board;
 mod broker;
-mod draft;
 mod firewall;
 mod from_pacemaker;
 mod ports;
 mod sites;
 
 use std::fs;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::Ipv4Addr;
 use std::process::ExitCode;
 
 use clap::Args;
-use draft::{Draft, DraftWorkload};
 use from_pacemaker::Import;
 use palisade_core::config::Cluster;
 use sites::GivenSite;
 use zeroize::Zeroizing;
 
+use crate::bmc_login::{self, Given};
 use crate::command::{Ended, Failure, print};
-use crate::commands::{copy, keygen};
 use crate::config_change::{distribute, packed};
+use crate::database_unit::is_database;
+use crate::draft::{self, Draft, DraftHost, DraftWorkload};
 use crate::facts::{HostFacts, look_at};
 use crate::files::CONFIG;
-use crate::hosts::{Host, Hosts, Purpose, root_keys, together};
+use crate::host_names::{host, name};
+use crate::hosts::{Hosts, Purpose, root_keys, together};
 use crate::parcel::{self, Made};
-use crate::{tasks, terminal, this_host};
-
-pub(crate) use bmc::redfish::{Shown, certificate};
-pub(crate) use bmc::{Given, Target, misnamed, suite, try_login};
-pub(crate) use broker::FILES as BROKER_FILES;
-pub(crate) use draft::{Bmc, DraftHost, certificate_file, password_file, quoted};
+use crate::{keys, tasks, terminal, this_host};
 
 const KEY: &str = "/etc/palisade/cluster.key";
 const WITNESS_KEY: &str = "/etc/palisade/witness.key";
@@ -134,7 +129,7 @@ pub(crate) fn run(options: &Options) -> Ended {
             )
         })
     }));
-    obstacles.extend(bmc::misnamed(&options.bmc, &names));
+    obstacles.extend(bmc_login::misnamed(&options.bmc, &names));
     let spellings: Vec<[&str; 2]> =
         names.iter().zip(typed).map(|(name, typed)| [name.as_str(), typed]).collect();
     let sites = sites::of_hosts(&options.site, &spellings)
@@ -208,7 +203,7 @@ pub(crate) fn run(options: &Options) -> Ended {
         made.extend(import.secrets());
     }
     if !options.no_bmc {
-        let logins = bmc::log_in(&hosts, &given, &known, &draft)?;
+        let logins = bmc_login::log_in(&hosts, &given, &known, &draft)?;
         for (host, login) in draft.hosts.iter_mut().zip(logins) {
             made.extend(host.take_login(login));
         }
@@ -309,7 +304,7 @@ fn offer_guests(hosts: &Hosts) -> String {
 fn own_data(workloads: &[(String, String)], hosts: &[HostFacts]) -> Vec<String> {
     let told = |(name, unit): &(String, String)| {
         let (_, folder) = hosts.iter().flat_map(|host| &host.own_data).find(|(other, _)| other == unit)?;
-        if copy::is_database(unit) {
+        if is_database(unit) {
             return Some(format!(
                 "{unit} keeps its data in {} on the disks of each host. Before `palisade start`, run `palisade replica setup {name}` on the host \
                  that has the data. Then another host keeps a replica of it",
@@ -325,36 +320,12 @@ fn own_data(workloads: &[(String, String)], hosts: &[HostFacts]) -> Vec<String> 
     if hosts.len() > 1 { workloads.iter().filter_map(told).collect() } else { Vec::new() }
 }
 
-/// A host as it was typed: a name or an address, with or without `USER@`.
-pub(crate) fn host(typed: &str) -> Result<Host, Failure> {
-    let target = typed.rsplit_once('@').map_or(typed, |(_, target)| target);
-    let own = this_host::host_name()?;
-    let (is_own, name) = match target.parse::<IpAddr>() {
-        Ok(address) => (this_host::addresses()?.iter().any(|(own, _)| *own == address), target),
-        // Upper and lower case make no difference in the names of hosts.
-        Err(_) if short(target).eq_ignore_ascii_case(&own) => (true, own.as_str()),
-        Err(_) => (false, short(target)),
-    };
-    Ok(Host { name: name.to_owned(), at: (!is_own).then(|| typed.to_owned()) })
-}
-
-/// A name without its domain; an address as it is.
-fn short(target: &str) -> &str {
-    let is_address = target.parse::<IpAddr>().is_ok();
-    target.split('.').next().filter(|_| !is_address).unwrap_or(target)
-}
-
-/// The name of a host in the configuration: as it was typed, unless that was an address.
-pub(crate) fn name(host: &Host, seen: &HostFacts) -> String {
-    if host.name.parse::<IpAddr>().is_ok() { seen.name.clone() } else { host.name.clone() }
-}
-
 /// An existing key of this host, or a new one.
 fn key(path: &str) -> Result<Zeroizing<Vec<u8>>, Failure> {
     match fs::read(path) {
         Ok(key) => Ok(Zeroizing::new(key)),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-            let key = keygen::fresh().map_err(|error| Failure::failed(error.to_string()))?;
+            let key = keys::fresh().map_err(|error| Failure::failed(error.to_string()))?;
             Ok(Zeroizing::new(key.as_bytes().to_vec()))
         }
         Err(error) => Err(Failure::failed(format!("{path}: {error}"))),
@@ -375,21 +346,6 @@ fn workload(name: &str, unit: &str, hosts: &[(&str, &HostFacts)], sites: &[Optio
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_host_is_called_as_it_was_typed() {
-        let own = this_host::host_name().unwrap();
-        for (typed, name, at) in [
-            ("b-1.example.org", "b-1", Some("b-1.example.org")),
-            ("admin@b-1", "b-1", Some("admin@b-1")),
-            ("root@b-1", "b-1", Some("root@b-1")),
-            ("root@192.0.2.1", "192.0.2.1", Some("root@192.0.2.1")),
-            (own.as_str(), own.as_str(), None),
-        ] {
-            let host = host(typed).unwrap();
-            assert_eq!((host.name.as_str(), host.at.as_deref()), (name, at), "{typed}");
-        }
-    }
 
     #[test]
     fn data_that_stay_behind_are_told_before_the_start() {

@@ -1,23 +1,18 @@
 //! `palisade keygen`: makes a key, once, and says where it belongs; for the witness's board also the file that makes it serve the
 //! cluster.
 
-use std::fs::{File, OpenOptions};
-use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
 use palisade_core::config::{Cluster, KeyRef, SecretRef};
-use palisade_os::destroy::{self, Content, Made, Owner as _};
-use palisade_os::secret::{self, KEY_BYTES};
-use palisade_proto::Drift;
-use ring::rand::{SecureRandom, SystemRandom};
-use zeroize::Zeroizing;
+use palisade_os::destroy::{Content, Owner as _};
 
 use crate::command::{Ended, Failure, print};
 use crate::files::{ConfigOption, checked_configuration};
-use crate::hosts::{Host, Hosts};
+use crate::keys::{make, set_aside, write};
+use crate::witness_host::board_text;
 
 /// Which key to make.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -115,19 +110,6 @@ pub(crate) fn keygen(kind: Kind, out: Option<&Path>, config: &Path) -> Ended {
     Ok(ExitCode::SUCCESS)
 }
 
-pub(crate) fn make(path: &Path) -> io::Result<()> {
-    write(path, fresh()?.as_bytes())
-}
-
-/// The text of a new key's file.
-pub(crate) fn fresh() -> io::Result<Zeroizing<String>> {
-    let mut key = Zeroizing::new([0; KEY_BYTES]);
-    SystemRandom::new()
-        .fill(key.as_mut())
-        .map_err(|_| io::Error::other("the kernel provides no random bytes"))?;
-    Ok(secret::key_text(*key))
-}
-
 /// The configuration; otherwise what is the matter with it.
 fn read(config: &Path) -> Result<Cluster, String> {
     let shown = config.display();
@@ -187,80 +169,6 @@ fn for_board(cluster: &Cluster, beside: &Path) -> Result<String, Failure> {
          \n    ssh root@BOARD 'install -o palisade-witness -m 0600 /dev/stdin /etc/palisade-witness/clusters.d/{name}.toml \
          && systemctl reload-or-restart palisade-witness' <{path}\n"
     ))
-}
-
-/// Where the witness's machine has the file of a cluster.
-pub(crate) fn file_on_board(cluster: &str) -> String {
-    format!("/etc/palisade-witness/clusters.d/{cluster}.toml")
-}
-
-/// Installs the cluster's file on the witness's machine, and has the witness read it.
-pub(crate) fn install_on(hosts: &Hosts, board: &Host, cluster: &Cluster) -> Result<(), Failure> {
-    let text = board_text(cluster).map_err(|error| Failure::failed(error.to_string()))?;
-    let install = format!(
-        "install -o palisade-witness -m 0600 /dev/stdin '{}' && systemctl enable -q palisade-witness && \
-         systemctl reload-or-restart palisade-witness",
-        file_on_board(&cluster.name)
-    );
-    let done = hosts.run(board, &["sh", "-c", &install], text.as_bytes());
-    done.map(drop).map_err(|why| {
-        Failure::failed(format!("the witness was not set up: {why}. Run the same command again"))
-    })
-}
-
-/// The configuration of the witness for a cluster. Reads the keys that the configuration of the cluster names.
-pub(crate) fn board_text(cluster: &Cluster) -> Result<Zeroizing<String>, secret::SecretError> {
-    let (name, timing) = (&cluster.name, &cluster.timing);
-    let head = format!(
-        "# Cluster {name}, for the witness only: this file contains the key that the cluster and the witness share.\n\
-         name = \"{name}\"\nlease = \"{}ms\"\ndrift = \"{}\"\nhosts = {}\nkeys = [\n",
-        timing.lease.0,
-        percent(timing.drift),
-        // The witness of the first release knows no cluster of one.
-        cluster.hosts.len().max(2),
-    );
-    let keys = cluster.witness.as_ref().map(|witness| witness.keys.as_slice()).unwrap_or_default();
-    // Room for all of it at once: a growing text would leave copies of the keys behind.
-    let mut text = Zeroizing::new(String::with_capacity(head.len() + keys.len() * 128 + 2));
-    text.push_str(&head);
-    for key in keys {
-        let digits = secret::key_text(*secret::load_key(&key.secret)?.expose());
-        for part in ["  { id = ", &key.id.to_string(), ", key = \"", digits.trim_end(), "\" },\n"] {
-            text.push_str(part);
-        }
-    }
-    text.push_str("]\n");
-    Ok(text)
-}
-
-/// Frees the name of a new file, and tells the operator.
-pub(super) fn set_aside(path: &Path) -> Result<(), Failure> {
-    if let Some(aside) =
-        destroy::set_aside(path).map_err(|error| crate::command::failed(path.display(), &error))?
-    {
-        eprintln!("note: {} existed already, and is kept as {}", path.display(), aside.display());
-    }
-    Ok(())
-}
-
-/// `1%`, `0.5%`.
-fn percent(drift: Drift) -> String {
-    let text = format!("{}.{:04}", drift.ppm / 10_000, drift.ppm % 10_000);
-    format!("{}%", text.trim_end_matches('0').trim_end_matches('.'))
-}
-
-/// Never over a file that is there, never readable by others, and on the disk before we say so.
-fn write(path: &Path, text: &[u8]) -> io::Result<()> {
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
-    let made = Made::at(path)?;
-    let written = file.write_all(text).and_then(|()| file.sync_all());
-    if let Err(error) = written {
-        // An incomplete key is useless.
-        drop(made.remove(path));
-        return Err(error);
-    }
-    let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
-    File::open(parent.unwrap_or(Path::new(".")))?.sync_all()
 }
 
 fn advice(kind: Kind, path: &Path, listed: &[KeyRef]) -> String {
@@ -326,6 +234,7 @@ mod tests {
     use std::os::unix::fs::MetadataExt;
 
     use palisade_agent::testing::TempDir;
+    use palisade_os::secret::{self, KEY_BYTES};
 
     use super::*;
 
@@ -423,12 +332,5 @@ mod tests {
         );
         let first = advice(Kind::Cluster, Path::new("/new"), &[]);
         assert!(first.contains(r#"keys = [ { id = 1, file = "/new" } ]"#), "{first}");
-    }
-
-    #[test]
-    fn a_drift_is_written_as_it_is_read() {
-        for ppm in [0, 1, 5000, 10_000, 12_300, 200_000] {
-            assert_eq!(percent(Drift { ppm }).parse(), Ok(Drift { ppm }));
-        }
     }
 }

@@ -3,37 +3,30 @@
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
-use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use palisade_agent::health::bmc;
 use palisade_agent::{identity, watchdog};
-use palisade_core::config::part::{HandOver, Libvirt, Systemd};
-use palisade_core::config::{Cluster, PartKind};
-use palisade_libvirt::{DomainRef, LIST_ALL};
+use palisade_core::config::Cluster;
 use palisade_os::config_file::accepted;
-use palisade_os::program::{self, TimeLimit};
 use palisade_os::staged::StagedFile;
-use palisade_os::wait::{self, Poll, Unreached};
 use serde::Serialize;
 use zeroize::Zeroizing;
 
 use crate::command::{Ended, Failure, failed, print};
-use crate::commands::keygen;
 use crate::config_change::outdated;
 use crate::facts::{BmcFacts, HostFacts};
 use crate::files::{CONFIG, configuration};
 use crate::hosts::root_keys;
-use crate::parcel::Packed;
+use crate::parcel::{self, Packed};
+use crate::service_release::release;
 use crate::socket::reload;
 use crate::staged::{self, Staged, arrived, is_missing_unit, stage};
 use crate::this_host::{self, unit_property};
-use crate::{containers, fence_paths, hand_back, losses, own_data, parcel, tasks};
+use crate::{fence_paths, hand_back, losses, own_data, tasks, witness_host};
 
 /// More than a configuration and its secrets ever have.
 const PARCEL_MAX: u64 = 16 << 20;
-/// How long a guest may take for its shutdown, as under libvirt-guests.
-const SHUTDOWN: Duration = Duration::from_secs(300);
 
 /// The steps that `init`, `push` and `start` run on each host.
 #[derive(Debug, Args)]
@@ -172,7 +165,7 @@ fn take_step(step: &Step) -> Ended {
         }
         Step::Witness => {
             print(
-                &keygen::board_text(&configuration(Path::new(CONFIG))?)
+                &witness_host::board_text(&configuration(Path::new(CONFIG))?)
                     .map_err(|error| Failure::failed(error.to_string()))?,
             );
         }
@@ -276,70 +269,6 @@ fn running(cluster: &Cluster) -> Result<Vec<String>, Failure> {
     let cluster = this_host::parts_here(cluster);
     let running = this_host::running(&cluster).map_err(Failure::failed)?;
     Ok(running.iter().map(|(workload, _)| workload.name.clone()).collect())
-}
-
-/// Stops and disables the services of one workload that this configuration adds.
-pub(crate) fn release_workload(configuration: &str, name: &str) -> Result<(), String> {
-    let mut cluster = Cluster::parse(configuration, CONFIG).map_err(|error| error.to_string())?;
-    cluster.workloads.retain(|workload| workload.name == name);
-    release(&cluster)
-}
-
-fn quietly(program: &str, arguments: &[&str]) -> bool {
-    let mut command = Command::new(program);
-    command.args(arguments).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-    command.status().is_ok_and(|status| status.success())
-}
-
-fn release_unit(unit: &str) -> Result<(), String> {
-    // A socket or a timer would start it again.
-    let triggers = unit_property(unit, "TriggeredBy")?.unwrap_or_default();
-    let units: Vec<&str> = triggers.split_whitespace().chain([unit]).collect();
-    // A unit without an [Install] section cannot be disabled and need not be. The agent reports what still starts it.
-    quietly("systemctl", &[&["disable"][..], &units].concat());
-    if !is_missing_unit(unit)? && !quietly("systemctl", &[&["stop"][..], &units].concat()) {
-        return Err(format!("{unit} cannot be stopped. `systemctl status {unit}` shows why"));
-    }
-    Ok(())
-}
-
-fn release(cluster: &Cluster) -> Result<(), String> {
-    for part in cluster.workloads.iter().flat_map(|workload| &workload.parts) {
-        if let PartKind::Systemd(Systemd { unit }) = &part.kind {
-            release_unit(unit)?;
-            continue;
-        }
-        if let Some(set) = part.kind.containers() {
-            for unit in containers::note_wrapping_units(&set)? {
-                release_unit(&unit)?;
-            }
-            containers::take_over(set)?;
-            continue;
-        }
-        // If libvirt does not answer, the agent reports the setting.
-        if let PartKind::Libvirt(Libvirt { domain, .. }) = &part.kind
-            && let Ok(all) = program::stdout(&mut program::command("virsh", &LIST_ALL), TimeLimit::QUESTION)
-            && let Some(domain) = DomainRef::in_list(&all, domain)
-        {
-            quietly("virsh", &domain.command(&["autostart", "--disable"]));
-        }
-        let Some(running) = part.kind.hand_over() else { continue };
-        if !this_host::runs(&running)? {
-            continue;
-        }
-        quietly("sh", &["-c", &running.end]);
-        let HandOver { what, end, .. } = &running;
-        let read = || match this_host::runs(&running) {
-            Ok(false) => Poll::Done(()),
-            Ok(true) => Poll::Pending(format!(
-                "{what} is still running after `{end}`. Stop it, then run the same command again"
-            )),
-            Err(why) => Poll::Pending(why),
-        };
-        wait::until(SHUTDOWN, Duration::from_millis(500), read)
-            .map_err(|(Unreached::Failed(why) | Unreached::Late(why))| why)?;
-    }
-    Ok(())
 }
 
 #[cfg(test)]

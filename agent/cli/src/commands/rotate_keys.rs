@@ -8,18 +8,15 @@ use std::process::ExitCode;
 
 use clap::Args;
 use palisade_client::order::one_line;
-use palisade_core::config::{Cluster, KeyRef, SecretRef, Written};
-use palisade_os::destroy::{Content, Owner as _};
+use palisade_core::config::{KeyRef, SecretRef, Written};
 use ring::digest::{SHA256, digest};
 use zeroize::Zeroizing;
 
 use crate::command::{Ended, Failure, NO_REASON, failed, print};
-use crate::commands::init::quoted;
-use crate::commands::keygen;
 use crate::config_change::{edited_with_advice, outdated, push};
+use crate::draft::quoted;
 use crate::files::{CONFIG, written};
-use crate::hosts::{Host, Hosts, of_cluster};
-use crate::tasks;
+use crate::{keys, tasks, witness_host};
 
 /// Change the keys of the cluster and the witness while the cluster keeps running.
 ///
@@ -40,20 +37,20 @@ type Keys = Vec<(u8, PathBuf)>;
 pub(crate) fn run(options: &Options) -> Ended {
     let reason = one_line(&options.reason).map_err(Failure::usage)?;
     let mut now = written()?;
-    let (hosts, board) = reach(now.cluster(), options.witness.as_deref())?;
+    let (hosts, board) = witness_host::reach(now.cluster(), options.witness.as_deref())?;
     let witness = now.cluster().witness.as_ref().map(|witness| ("witness", files(&witness.keys)));
     for (table, keys) in [("cluster", files(&now.cluster().keys))].into_iter().chain(witness) {
         let keys = keys?;
         let (rounds, new) = rounds(&keys, table).map_err(Failure::usage)?;
         if let Some(path) = new {
-            keygen::set_aside(&path)?;
-            keygen::make(&path).map_err(|error| failed(path.display(), &error))?;
+            keys::set_aside(&path)?;
+            keys::make(&path).map_err(|error| failed(path.display(), &error))?;
         }
         for round in &rounds {
             now = with_keys(&now, table, round)?;
             if let Some(board) = board.as_ref().filter(|_| table == "witness") {
                 // The witness has to know a key before a host uses it.
-                keygen::install_on(&hosts, board, now.cluster())?;
+                witness_host::install_on(&hosts, board, now.cluster())?;
             }
             push(&hosts, now.cluster(), now.text().as_bytes(), Some(&reason), true)?;
         }
@@ -79,27 +76,6 @@ pub(crate) fn run(options: &Options) -> Ended {
         );
     }
     Ok(ExitCode::SUCCESS)
-}
-
-/// Removes the previous key. False: the file has another content, and stays.
-pub(crate) fn remove_key(path: &Path, sha256: &[u8]) -> Result<bool, String> {
-    let Ok(key) = Content(|key: &[u8]| digest(&SHA256, key).as_ref() == sha256).claim(path) else {
-        return Ok(false);
-    };
-    key.remove().map(|()| true).map_err(palisade_os::file::at(path))
-}
-
-/// Logs in to all hosts and to the witness's machine, and changes nothing.
-pub(crate) fn reach(cluster: &Cluster, machine: Option<&str>) -> Result<(Hosts, Option<Host>), Failure> {
-    let hosts = Hosts::reach_living(of_cluster(cluster)?)?;
-    let Some(witness) = &cluster.witness else { return Ok((hosts, None)) };
-    let at = machine.unwrap_or(&witness.broker.host);
-    let board = Host { name: "the witness".to_owned(), at: Some(at.to_owned()) };
-    let file = keygen::file_on_board(&cluster.name);
-    hosts.connect(&board, &["sh", "-c", "test -e \"$1\" || { echo \"$1 is missing\" >&2; exit 1; }", "sh", &file]).map_err(|why| {
-        Failure::failed(format!("witness {at}: {why}. If the witness runs on another machine, run `palisade rotate-keys --witness MACHINE`"))
-    })?;
-    Ok((hosts, Some(board)))
 }
 
 fn files(keys: &[KeyRef]) -> Result<Keys, Failure> {

@@ -4,8 +4,6 @@ use clap::Args;
 
 use crate::command::Ended;
 
-pub(crate) use status::lines;
-
 commands! {
     Status(status),
     Check(check),

@@ -18,17 +18,15 @@ use palisade_core::record::AlarmCode;
 use palisade_os::wait::{Poll, Unreached, until};
 
 use crate::command::{Ended, Failure, print};
-use crate::commands::enforce::enforce;
-use crate::commands::status;
 use crate::facts::{have_configuration, have_units, look_at};
 use crate::files::written;
 use crate::hosts::{Hosts, of_cluster, together};
-use crate::{fence_paths, pacemaker, socket, tasks, terminal};
+use crate::membership::{QUORUM_LIMIT, wait};
+use crate::shadow_mode::enforce;
+use crate::{fence_paths, pacemaker, socket, status_report, tasks, terminal};
 
 /// From the last agent's start to a quorum, and from there to a workload's start. The rest is the workloads' own.
 const ABOUT: &str = "10 s";
-/// After this time the command gives up, and names what is missing.
-pub(crate) const QUORUM_LIMIT: Duration = Duration::from_secs(90);
 /// How long a workload may take before this command no longer waits for it.
 const WORKLOAD_LIMIT: Duration = Duration::from_secs(60);
 /// After a start, the hosts need some seconds to test their fence devices and the witness.
@@ -113,7 +111,7 @@ fn start(stay_in_shadow: bool, yes: bool) -> Ended {
         false => (!(is_new && awaits_data())).then(|| "not every workload answers".to_owned()),
     };
     print("\n");
-    status::show(Path::new(palisade_client::SOCKET), false)?;
+    status_report::show(Path::new(palisade_client::SOCKET), false)?;
     guarded?;
     objection
         .map_or(Ok(ExitCode::SUCCESS), |why| Err(Failure::failed(format!("the cluster runs, but {why}"))))
@@ -239,19 +237,6 @@ fn is_whole(status: &Status) -> bool {
     status.quorate
         && status.admitted
         && status.hosts.iter().all(|host| host.state == HostState::Member || host.maintenance_ms.is_some())
-}
-
-/// Asks this host's agent until it is so, also while the agent restarts. The error is the last state.
-pub(crate) fn wait(limit: Duration, is_so: impl Fn(&Status) -> bool) -> Result<(), String> {
-    let read = || match socket::status(Path::new(palisade_client::SOCKET)) {
-        Ok(status) if is_so(&status) => Poll::Done(()),
-        Ok(status) => {
-            let hosts = status.hosts.iter().map(|host| format!("{} is {}", host.name, host.state));
-            Poll::Pending(hosts.collect::<Vec<_>>().join(", "))
-        }
-        Err(failure) => Poll::Pending(failure.message),
-    };
-    until(limit, LOOK_EVERY, read).map_err(|(Unreached::Failed(state) | Unreached::Late(state))| state)
 }
 
 #[cfg(test)]

@@ -4,34 +4,23 @@ mod watch;
 
 use std::path::Path;
 use std::process::ExitCode;
-use std::sync::mpsc::channel;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::Duration;
 
 use clap::Args;
+use palisade_client::SOCKET;
 use palisade_client::forecast::{Going, predict};
-use palisade_client::status::{
-    CheckState, Departure, FencePathStatus, HostState, HostStatus, Status, WorkloadStatus, one_of,
-};
-use palisade_client::verdict::{
-    Condition, Judged, Problem, Reboot, Verdict, could_start_on, outlook, unhealthy_probe_in_words,
-    without_watchdog,
-};
-use palisade_client::{SOCKET, versions};
-use palisade_core::health::Verdict as Grade;
+use palisade_client::status::Departure;
+use palisade_client::verdict::Reboot;
 
-use super::copy;
-use crate::command::{Ended, Failure, ago, print, span, table};
+use crate::command::{Ended, Failure, print};
 use crate::socket;
+use crate::status_report::{show, shown};
 use crate::time::interval;
 
 /// Of `--before-reboot`: the host should stay for now.
 const NOT_SAFE: u8 = 3;
 /// Of `--check`: something is down.
 const DOWN: u8 = 2;
-/// In an incident, the versions of the other hosts are not worth a longer wait.
-const MEMBERS_TIMEOUT: Duration = Duration::from_secs(2);
-/// After a day, a time of day alone would mislead.
-const DAY_MS: u64 = 86_400_000;
 
 /// Show the state of the cluster, as this host's agent sees it.
 ///
@@ -72,39 +61,9 @@ fn run_on(socket: &Path, options: &Options) -> Ended {
     }
 }
 
-pub(crate) fn show(socket: &Path, json: bool) -> Ended {
-    shown(socket, json).map(|_| ExitCode::SUCCESS)
-}
-
 fn check(socket: &Path, json: bool) -> Ended {
     let verdict = shown(socket, json).map_err(|failure| Failure { status: DOWN, ..failure })?;
     Ok(ExitCode::from(verdict.condition.exit_status()))
-}
-
-fn shown(socket: &Path, json: bool) -> Result<Verdict, Failure> {
-    let (Judged { verdict, mut status }, text) = socket::verdict(socket)?;
-    if json {
-        print(&text);
-    } else {
-        let members = ask_members(socket, &status);
-        copy::ask_others(socket, &mut status);
-        palisade_client::guests::ask_their_hosts(socket, &mut status);
-        print(&render(&status, &verdict, SystemTime::now()));
-        let members: Vec<Status> = members.collect();
-        let notes = versions::notes(versions::VERSION, &members.iter().chain([&status]).collect::<Vec<_>>());
-        notes.iter().for_each(|note| print(&format!("Note: {note}\n")));
-    }
-    Ok(verdict)
-}
-
-/// Asks all other members at once. The iterator has the answers that arrive in time.
-fn ask_members(socket: &Path, status: &Status) -> impl Iterator<Item = Status> + use<> {
-    let (deadline, (answers, received)) = (Instant::now() + MEMBERS_TIMEOUT, channel());
-    for host in status.view.iter().filter(|host| **host != status.host) {
-        let (socket, host, answers) = (socket.to_owned(), host.clone(), answers.clone());
-        std::thread::spawn(move || socket::status_at(&socket, &host).map(|there| drop(answers.send(there))));
-    }
-    std::iter::from_fn(move || received.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok())
 }
 
 fn reboot(socket: &Path, host: &str, json: bool) -> Ended {
@@ -131,320 +90,9 @@ fn reboot_in_words(answer: &Reboot) -> String {
     first + &against.chain(notes).collect::<String>()
 }
 
-fn render(status: &Status, verdict: &Verdict, now: SystemTime) -> String {
-    let yes_no =
-        |yes: bool, yes_text: &str, no_text: &str| if yes { yes_text.to_owned() } else { no_text.to_owned() };
-    let mut text = format!(
-        "{}\n\ncluster `{}`, seen by host `{}`\n{}, {}; coordinator {}\n",
-        verdict_lines(status, verdict, now, usize::MAX).join("\n"),
-        status.cluster,
-        status.host,
-        yes_no(status.quorate, "quorate", "NOT quorate"),
-        yes_no(status.admitted, "member", "NOT a member"),
-        status.coordinator.as_deref().unwrap_or("none"),
-    );
-    text.push_str(&format!(
-        "connected hosts: {} ({} hosts count towards the quorum)\n\n",
-        list(&status.view),
-        status.electorate.len(),
-    ));
-    text.push_str(&super::site::lines(status));
-    text.push_str(&hosts(status));
-    text.push_str(&workloads(status));
-    text.push_str(&copy::lines(status));
-    text.push_str(&paths(status));
-    text.push_str(&witness(status));
-    text.extend(status.bears.as_ref().map(|bears| format!("this cluster bears {}\n", bears.words)));
-    text.extend(without_watchdog(status).map(|note| format!("Note: {note}\n")));
-    text.extend(status.unprotected().filter_map(|on| on.warning(None)).map(|note| format!("Note: {note}\n")));
-    text.extend(status.untested_notes().iter().map(|note| format!("Note: {note}\n")));
-    text.push_str(&crate::backups::running(status));
-    // The verdict tells of the others.
-    let unconfirmed = status.unhealthy_probes.iter().filter(|unhealthy| unhealthy.verdict == Grade::Healthy);
-    unconfirmed.for_each(|unhealthy| text.push_str(&format!("{}\n", unhealthy_probe_in_words(unhealthy))));
-    text
-}
-
-/// The verdict, and the lines about each problem. Where these are more than `most`, only the first one about each.
-fn verdict_lines(status: &Status, verdict: &Verdict, now: SystemTime, most: usize) -> Vec<String> {
-    let Verdict { condition, title, problems } = verdict;
-    let told: Vec<Vec<String>> = problems.iter().map(|problem| in_words(problem, now)).collect();
-    let lines = if told.iter().map(Vec::len).sum::<usize>() < most { usize::MAX } else { 1 };
-    let told = told.into_iter().flat_map(|told| told.into_iter().take(lines));
-    let outlook = (*condition == Condition::Well).then(|| outlook(status));
-    [title.clone()].into_iter().chain(outlook).chain(told).collect()
-}
-
-fn in_words(problem: &Problem, now: SystemTime) -> Vec<String> {
-    let Problem { condition, planned, what, for_ms, why, now: does, remedy, follows, .. } = problem;
-    let (lasts, code) = (for_ms.map(|ms| lasting(ms, now)), code_of(problem));
-    let more = [why, does, remedy].into_iter().flatten();
-    let mut lines = match condition {
-        Condition::Down => {
-            let first = format!("{what}{}{code}", lasts.map(|lasts| format!(" {lasts}")).unwrap_or_default());
-            [first].into_iter().chain(more.map(|line| format!("  {line}"))).collect()
-        }
-        Condition::Alarm | Condition::Well => {
-            let lasts = lasts.map(|lasts| format!(" ({lasts})")).unwrap_or_default();
-            let more: String = more.map(|sentence| format!(". {sentence}")).collect();
-            vec![format!("{}: {what}{more}{lasts}{code}", if *planned { "PLANNED" } else { "ALARM" })]
-        }
-    };
-    lines.extend(follows.iter().map(|one| format!("  As a result: {}{}", one.what, code_of(one))));
-    lines
-}
-
-/// ` [host_drained]`, by which an alarm is found in the manual. It ends the line, because scripts look for `ALARM: ` and the first words.
-fn code_of(problem: &Problem) -> String {
-    let name = problem.code.and_then(|code| serde_json::to_string(&code).ok());
-    name.map(|name| format!(" [{}]", name.trim_matches('"'))).unwrap_or_default()
-}
-
-/// `for 6 min, since 13:57:01 UTC`.
-fn lasting(ms: u64, now: SystemTime) -> String {
-    let began = now.checked_sub(Duration::from_millis(ms)).unwrap_or(now);
-    let began = humantime::format_rfc3339_seconds(began).to_string();
-    let shown = if ms < DAY_MS { began.get(11..19) } else { began.get(..10) };
-    format!("for {}, since {} UTC", span(ms), shown.unwrap_or_default())
-}
-
-pub(super) fn hosts(status: &Status) -> String {
-    let mut rows = vec![["ID", "HOST", "STATE", "LAST SEEN", "HEALTH"].map(str::to_owned).to_vec()];
-    rows.extend(status.hosts.iter().map(|host| {
-        vec![
-            host.id.to_string(),
-            host.name.clone(),
-            state(host),
-            if host.name == status.host { "this host".to_owned() } else { ago(host.heard_ms) },
-            host.health.as_ref().map_or_else(|| "-".to_owned(), ToString::to_string),
-        ]
-    }));
-    format!("{}\n", table(&rows))
-}
-
-/// Where it stands, and what operators want of it.
-pub(crate) fn state(host: &HostStatus) -> String {
-    let state = host.state_in_words();
-    let out = host.state == HostState::Maintenance;
-    match host.maintenance_ms {
-        Some(0) if out => format!("{state}, overdue"),
-        Some(left) if out => format!("{state}, {} left", span(left)),
-        Some(_) => format!("{state}, entering maintenance"),
-        None if host.drained => {
-            let lasts = host.drained_for_ms.map(|ms| format!(" for {}", span(ms)));
-            format!("{state}, drained{}", lasts.unwrap_or_default())
-        }
-        None => state.to_owned(),
-    }
-}
-
-pub(crate) fn workloads(status: &Status) -> String {
-    if status.workloads.is_empty() {
-        return String::new();
-    }
-    let mut rows = vec![
-        ["ID", "WORKLOAD", "DESIRED", "RUNS ON", "FAILOVER TARGET", "THIS HOST"].map(str::to_owned).to_vec(),
-    ];
-    rows.extend(status.workloads.iter().map(|workload| {
-        vec![
-            workload.id.to_string(),
-            workload.name.clone(),
-            desired(workload),
-            on(status, workload),
-            also_on(workload),
-            here(workload),
-        ]
-    }));
-    let failed = |workload: &WorkloadStatus| {
-        let why = workload.last_failure.as_ref()?;
-        let next = workload.next_try_ms.map(|left| format!(". This host tries again in {}", span(left)));
-        Some(format!("last failure of {} on this host: {why}{}\n", workload.name, next.unwrap_or_default()))
-    };
-    let failures: String = status.workloads.iter().filter_map(failed).collect();
-    format!("{}{failures}\n", table(&rows))
-}
-
-/// What operators want of a workload.
-pub(crate) fn desired(workload: &WorkloadStatus) -> String {
-    match workload.unmanaged_ms {
-        Some(0) => "unmanaged, overdue".to_owned(),
-        Some(left) => format!("unmanaged, {} left", span(left)),
-        None => workload.desired.to_string(),
-    }
-}
-
-/// The state of a workload on this host.
-pub(crate) fn here(workload: &WorkloadStatus) -> String {
-    let WorkloadStatus { here, part, check, .. } = workload;
-    match (part, check.as_ref().map(|check| &check.state)) {
-        (Some(part), _) => format!("{here} {part}"),
-        (None, Some(CheckState::Answers)) => format!("{here}, answers"),
-        (None, Some(CheckState::Waiting)) => format!("{here}, no answer yet"),
-        (None, Some(CheckState::Failing | CheckState::Hangs)) => format!("{here}, does not answer"),
-        (None, Some(CheckState::Unknown | CheckState::Other(_)) | None) => here.to_string(),
-    }
-}
-
-/// The other hosts that could run it now.
-pub(crate) fn also_on(workload: &WorkloadStatus) -> String {
-    if workload.unmanaged_ms.is_some() {
-        return list(&[]);
-    }
-    could_start_on(workload).map_or_else(|| "unknown".to_owned(), |hosts| list(&hosts))
-}
-
-/// Which hosts run it. Those that only have claimed it, or are stopping it, are marked.
-pub(crate) fn on(status: &Status, workload: &WorkloadStatus) -> String {
-    if !workload.waits_for.is_empty() {
-        // Nothing starts before these hosts are confirmed off, whichever host has claimed it.
-        let lost = status.hosts.iter().filter(|host| workload.waits_for.contains(&host.name));
-        let ran = lost.filter(|host| host.last_ran.contains(&workload.name));
-        let ran: Vec<String> = ran.map(|host| host.name.clone()).collect();
-        return if ran.is_empty() { list(&ran) } else { format!("perhaps still on {}", ran.join(", ")) };
-    }
-    let marked = |host: &String| match host {
-        host if workload.claimed_on.contains(host) => format!("{host} (starting)"),
-        host if workload.not_yet_on.contains(host) => format!("{host} (not running)"),
-        host => host.clone(),
-    };
-    let mut places: Vec<String> = workload.on.iter().map(marked).collect();
-    if !workload.may_run_on.is_empty() {
-        places.push(format!("may still be running on {}", one_of(&workload.may_run_on)));
-    }
-    list(&places)
-}
-
-fn paths(status: &Status) -> String {
-    if status.fence_paths.is_empty() {
-        return String::new();
-    }
-    let mut rows = vec![["DEVICE", "FENCES", "LAST WORKED", "ERROR"].map(str::to_owned).to_vec()];
-    rows.extend(status.fence_paths.iter().map(path));
-    format!("{}\n", table(&rows))
-}
-
-/// A row of the table of fence devices.
-pub(crate) fn path(path: &FencePathStatus) -> Vec<String> {
-    let tested = path.tested_ms.map(|ms| format!(" ({} ago)", span(ms))).unwrap_or_default();
-    let error = path.error.as_ref().map_or_else(|| "-".to_owned(), |error| format!("{error}{tested}"));
-    vec![path.device.clone(), path.fences.clone(), ago(path.proven_ms), error]
-}
-
-fn witness(status: &Status) -> String {
-    let witness = &status.witness;
-    if !witness.configured {
-        return "witness: none\n".to_owned();
-    }
-    let granting = if witness.granting { ", votes for this host now" } else { "" };
-    match (witness.proven_ms, witness.awaited_ms) {
-        (Some(age), _) => format!("witness: answered {} ago{granting}\n", span(age)),
-        (None, Some(waited)) if witness.is_silent() => {
-            format!("witness: NO ANSWER for {}\n", span(waited))
-        }
-        (None, Some(_)) => "witness: no answer yet\n".to_owned(),
-        // It is asked by hosts that have a quorum, or need its vote for one.
-        (None, None) => "witness: not asked yet\n".to_owned(),
-    }
-}
-
-fn list(names: &[String]) -> String {
-    if names.is_empty() { "none".to_owned() } else { names.join(", ") }
-}
-
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, json};
-
     use super::*;
-
-    fn read(status: Value) -> Status {
-        serde_json::from_value(status).unwrap()
-    }
-
-    #[test]
-    fn a_status_reads_well_and_shows_what_is_wrong() {
-        let status = read(json!({
-            "cluster": "edge-a", "host": "a", "incarnation": "0123456789abcdef", "admitted": true, "quorate": true,
-            "found": null, "coordinator": "a", "view": ["a", "c", "d"], "electorate": ["a", "b", "c", "d"], "dead": [],
-            "hosts": [
-                { "name": "a", "id": 0, "state": "member", "incarnation": null, "heard_ms": 0, "health": "healthy" },
-                { "name": "b", "id": 1, "state": "suspect", "incarnation": null, "heard_ms": 360_000, "health": null,
-                  "last_ran": ["db"], "next_fence_ms": 21_000,
-                  "unproven": "Once you are sure that b is off, run `palisade confirm b --checked TEXT`" },
-                { "name": "c", "id": 2, "state": "member", "incarnation": null, "heard_ms": 90, "health": "degraded" },
-                { "name": "d", "id": 3, "state": "member", "incarnation": null, "heard_ms": 90, "health": "healthy",
-                  "needs_attention": true, "drained": true, "drained_for_ms": 180_000_000 },
-            ],
-            "workloads": [
-                { "name": "db", "id": 1, "desired": "running", "on": ["c"], "not_yet_on": ["c"], "claimed_on": ["c"],
-                  "waits_for": ["b"], "can_run_on": ["a", "c"], "down_for_ms": 360_000, "here": "stopped" },
-                { "name": "web", "id": 2, "desired": "running", "on": ["c"], "not_yet_on": ["c"], "claimed_on": ["c"],
-                  "here": "stopped" },
-                { "name": "log", "id": 3, "desired": "stopped", "on": ["c"], "not_yet_on": ["c"], "can_run_on": [], "here": "stopped" },
-                { "name": "vm", "id": 4, "desired": "running", "on": [], "here": "starting", "part": "part 2 (address)",
-                  "last_failure": "part 2 (address) has stopped (failure 1)" },
-                { "name": "shop", "id": 5, "desired": "running", "on": ["a"], "here": "running", "check": { "state": "answers" } },
-                { "name": "wiki", "id": 6, "desired": "running", "on": ["a"], "here": "running",
-                  "check": { "state": "failing", "why": "the tcp check failed: no answer" } },
-            ],
-            "witness": { "configured": true, "proven_ms": null, "granting": false, "awaited_ms": 61000 },
-            "fence_paths": [{ "device": "bmc-b", "fences": "b", "proven_ms": 12345, "tested_ms": 9_000, "error": "no answer" }],
-            "not_armed": ["watchdog: /dev/watchdog0 is missing"],
-            "bears": { "cable_ms": 10_000, "network_ms": null, "words": "a pulled cable for 10s" },
-            "journal": { "ok": false, "error": "no space" },
-            "alarms": ["workload vm runs nowhere: no host that may run it can", "d is drained"],
-            "alarm_codes": [{ "code": "runs_nowhere", "about": { "workload": "vm" } },
-                { "code": "host_drained", "about": { "host": "d" }, "for_ms": 180_000_000 }],
-        }));
-        let now = SystemTime::UNIX_EPOCH + Duration::from_secs(1_796_000_000);
-        assert_eq!(
-            render(&status, &Verdict::of(&status), now),
-            "\
-DOWN: db, web, vm
-db is down for 6 min, since 00:47:20 UTC
-  b is lost, and db may still be running there. No other host starts db before it is confirmed off
-  The next attempt to fence b follows in 21.0 s. When b is off, these workloads can start: db on a or c
-  Once you are sure that b is off, run `palisade confirm b --checked TEXT`
-web is down
-  web starts on c
-vm is down
-  workload vm runs nowhere: no host that may run it can
-ALARM: the audit log cannot be written, so this host cannot fence others: no space
-ALARM: this host takes over no workloads: watchdog: /dev/watchdog0 is missing
-ALARM: the witness does not answer: check the witness, its broker and the network
-ALARM: wiki did not answer its last check: the tcp check failed: no answer
-ALARM: c and d report problems: run `palisade status` on these hosts
-PLANNED: d is drained (for 2 days, since 2026-11-27 UTC) [host_drained]
-PLANNED: log is stopped. To start it, run `palisade workload start log`
-
-cluster `edge-a`, seen by host `a`
-quorate, member; coordinator a
-connected hosts: a, c, d (4 hosts count towards the quorum)
-
-ID  HOST  STATE                       LAST SEEN  HEALTH
-0   a     member                      this host  healthy
-1   b     suspect                     6 min ago  -
-2   c     member                      90 ms ago  degraded
-3   d     member, drained for 2 days  90 ms ago  healthy
-
-ID  WORKLOAD  DESIRED  RUNS ON             FAILOVER TARGET  THIS HOST
-1   db        running  perhaps still on b  a, c             stopped
-2   web       running  c (starting)        unknown          stopped
-3   log       stopped  c (not running)     none             stopped
-4   vm        running  none                unknown          starting part 2 (address)
-5   shop      running  a                   unknown          running, answers
-6   wiki      running  a                   unknown          running, does not answer
-last failure of vm on this host: part 2 (address) has stopped (failure 1)
-
-DEVICE  FENCES  LAST WORKED  ERROR
-bmc-b   b       12.3 s ago   no answer (9.0 s ago)
-
-witness: NO ANSWER for 1 min
-this cluster bears a pulled cable for 10s
-Note: No hardware watchdog is armed on a, c and d. If such a host and its fence devices lose their power together, as by a pulled cord, its workloads wait until an operator runs `palisade confirm`
-"
-        );
-    }
 
     /// Scripts read the exit status. Without an option it says only whether the agent has answered.
     #[test]
@@ -472,48 +120,6 @@ Note: No hardware watchdog is armed on a, c and d. If such a host and its fence 
             assert_eq!(ended, expected.map(ExitCode::from), "{line}");
             let nobody = run_on(&dir.path().join("none"), &options).map_err(|failure| failure.status);
             assert_eq!(nobody, Err(if options.check { DOWN } else { 1 }), "{line}");
-        }
-    }
-
-    #[test]
-    fn a_host_without_a_quorum_does_not_say_that_a_workload_runs_nowhere() {
-        let may_run_on = vec!["a".to_owned(), "c".to_owned()];
-        let workload = WorkloadStatus { may_run_on, ..WorkloadStatus::default() };
-        assert_eq!(on(&Status::default(), &workload), "may still be running on a or c");
-    }
-
-    /// The first line is what an administrator reads every day, on every host, whichever is asked.
-    #[test]
-    fn all_is_well_only_if_nothing_is_wrong() {
-        let host = |name: &str, id: u8| json!({ "name": name, "id": id, "state": "member", "incarnation": null, "heard_ms": 9, "health": "healthy" });
-        let well = json!({
-            "cluster": "edge-a", "host": "a", "incarnation": "0123456789abcdef", "admitted": true, "quorate": true,
-            "found": null, "coordinator": "b", "view": ["a", "b"], "electorate": ["a", "b"], "dead": [],
-            "hosts": [host("a", 0), host("b", 1)],
-            "workloads": [{ "name": "db", "id": 1, "desired": "running", "on": ["b"], "here": "stopped" }],
-            "witness": { "configured": true, "proven_ms": null, "granting": false, "awaited_ms": 200 },
-            "fence_paths": [{ "device": "bmc-b", "fences": "b", "proven_ms": 12345, "error": null }],
-            "not_armed": [], "journal": { "ok": true, "error": null }, "ills": [], "alarms": [],
-        });
-        let condition = |status: &Value| Verdict::of(&read(status.clone())).condition;
-        assert_eq!(condition(&well), Condition::Well);
-        let unhealthy = json!({ "probe": "gateway", "level": "l2", "verdict": "degraded", "policy": "drain", "why": "no echo" });
-        for (at, value, expected) in [
-            ("/quorate", json!(false), Condition::Down),
-            ("/journal/ok", json!(false), Condition::Alarm),
-            ("/not_armed", json!(["an enabled unit"]), Condition::Alarm),
-            ("/alarms", json!(["look at this"]), Condition::Alarm),
-            ("/fence_paths", json!([]), Condition::Alarm),
-            ("/ills", json!([unhealthy]), Condition::Alarm),
-            ("/hosts/0/health", json!("degraded"), Condition::Alarm),
-            ("/hosts/1/health", json!("failed"), Condition::Alarm),
-            ("/hosts/1/state", json!("dead"), Condition::Alarm),
-            ("/workloads/0/on", json!([]), Condition::Down),
-            ("/witness/awaited_ms", json!(31_000), Condition::Alarm),
-        ] {
-            let mut spoilt = well.clone();
-            *spoilt.pointer_mut(at).unwrap() = value;
-            assert_eq!(condition(&spoilt), expected, "{at}");
         }
     }
 }

@@ -1,6 +1,5 @@
 //! `palisade watchdog`.
 
-pub(crate) mod here;
 mod reset;
 
 use clap::Args;

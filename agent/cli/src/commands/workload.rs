@@ -1,7 +1,6 @@
 //! `palisade workload`: the workloads, and orders about one of them.
 
 mod add;
-pub(super) mod home;
 mod remove;
 mod restart;
 mod trial;
@@ -16,10 +15,10 @@ use palisade_core::config::{Cluster, Verb, Workload};
 use palisade_core::status::{CopyRole, Status};
 use palisade_os::wait;
 
-use super::{failover, status};
-use crate::command::{Ended, Failure, NO_REASON, print};
+use crate::command::{Ended, Failure, print};
 use crate::effect::{Effect, Waiting};
-use crate::{orders, socket};
+use crate::orders::{self, Order};
+use crate::{failback, failover, socket, status_report};
 
 /// A keeper reads the data of a stopped server within this time.
 const KEEPER_LOOKS: Duration = Duration::from_secs(3);
@@ -71,7 +70,7 @@ enum Command {
     },
     Restart(restart::Options),
     Move(failover::Options),
-    Home(home::Options),
+    Home(failback::Options),
     /// Leave a running workload alone, such as for an upgrade. It stays on its host, and is neither checked, restarted nor moved.
     ///
     /// It does not fail over either, until you run `palisade workload manage`.
@@ -98,22 +97,13 @@ enum Command {
     },
 }
 
-#[derive(Debug, Args)]
-pub(super) struct Order {
-    /// The workload's name in the configuration.
-    pub(super) workload: String,
-    /// The reason, for the audit log.
-    #[arg(long, value_name = "TEXT", default_value = NO_REASON)]
-    pub(super) reason: String,
-}
-
 pub(crate) fn run(options: &Options) -> Ended {
     match &options.command {
         Command::List { json } => list(*json),
         Command::Add(options) => add::run(options),
         Command::Trial(options) => trial::run(options),
         Command::Remove(options) => remove::run(options),
-        Command::Home(options) => home::run(options),
+        Command::Home(options) => failback::run(options),
         Command::Stop { on, yes, waiting } => {
             orders::give(Verb::Stop, &on.workload, &on.reason, *yes)?;
             waiting.until(Effect::Stopped(&on.workload))
@@ -165,7 +155,7 @@ fn await_replicas(workload: &str) {
 
 fn list(json: bool) -> Ended {
     let status = socket::status(Path::new(SOCKET))?;
-    let text = match status::workloads(&status) {
+    let text = match status_report::workloads(&status) {
         _ if json => serde_json::to_string(&status.workloads).map_err(Failure::unreadable)?,
         text if text.is_empty() => "no workload is configured".to_owned(),
         text => text.trim_end().to_owned(),

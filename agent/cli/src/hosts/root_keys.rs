@@ -13,9 +13,8 @@ use palisade_core::config::Cluster;
 use super::login::Sudo;
 use super::{Host, Hosts, all_succeed, at_once, target};
 use crate::command::{Failure, print};
-use crate::commands::init;
 use crate::facts::HostFacts;
-use crate::{tasks, terminal};
+use crate::{host_names, tasks, terminal};
 
 /// Prints root's public key, which it makes if there is none, and then the keys of the host.
 const KEYS: &str = r#"set -e; umask 077; mkdir -p ~root/.ssh; cd ~root/.ssh
@@ -117,7 +116,8 @@ fn exchange(hosts: &Hosts, seen: &[HostFacts]) -> Result<(), Failure> {
         names.dedup();
         let keys = String::from_utf8_lossy(&keys);
         let mut keys = keys.lines();
-        let login = keys.next().and_then(|key| lines::tagged(key, &init::name(host, seen), &seen.machine));
+        let login =
+            keys.next().and_then(|key| lines::tagged(key, &host_names::name(host, seen), &seen.machine));
         authorized.extend(login.map(|line| line + "\n"));
         known.extend(keys.filter_map(|key| lines::known_host(&names, key)).map(|line| line + "\n"));
     }

@@ -19,14 +19,14 @@ use palisade_proto::HostId;
 use zeroize::Zeroizing;
 
 use super::Task;
-use crate::commands::watchdog::here::{self as watchdog, WatchdogFacts};
-use crate::commands::{destroy, init, remote, rotate_keys};
+use crate::bmc_login::redfish;
 use crate::containers::{self, Subject, Survey};
 use crate::files::{CONFIG, configuration};
+use crate::host_watchdog::{self, WatchdogFacts};
 use crate::hosts::root_keys::{self, Revocation};
 use crate::port_probe::{self, Port};
 use crate::services::{self, ServiceStates};
-use crate::{own_data, this_host};
+use crate::{host_cleanup, keys, own_data, service_release, this_host};
 
 /// Each function here makes a [`Task`]. Its body runs on the host that is asked.
 macro_rules! tasks {
@@ -67,15 +67,15 @@ tasks! {
     fn check_armed(configuration: &str) -> () { crate::starts::check_armed(configuration) }
     fn has_import() -> bool { palisade_os::file::exists(crate::pacemaker::WORKLOADS.as_ref()).map_err(String::from) }
     fn runs_pacemaker() -> bool { crate::pacemaker::runs() }
-    fn find_watchdog(never_paused: &bool) -> PathBuf { watchdog::find(*never_paused) }
-    fn watchdog_facts(configuration: &str) -> WatchdogFacts { watchdog::facts(configuration) }
-    fn keep_watchdog_on_reboot() -> () { watchdog::keep_on_reboot() }
-    fn running_guests() -> Vec<String> { watchdog::running_guests() }
+    fn find_watchdog(never_paused: &bool) -> PathBuf { host_watchdog::find(*never_paused) }
+    fn watchdog_facts(configuration: &str) -> WatchdogFacts { host_watchdog::facts(configuration) }
+    fn keep_watchdog_on_reboot() -> () { host_watchdog::keep_on_reboot() }
+    fn running_guests() -> Vec<String> { host_watchdog::running_guests() }
     /// It answers only if the watchdog fails.
-    fn test_watchdog(configuration: &str) -> () { watchdog::test(configuration) }
+    fn test_watchdog(configuration: &str) -> () { host_watchdog::test(configuration) }
     /// For a BMC that its own host cannot reach.
-    fn certificate(address: &SocketAddr) -> init::Shown { init::certificate(*address) }
-    fn remove_key(path: &Path, digest: &[u8]) -> bool { rotate_keys::remove_key(path, digest) }
+    fn certificate(address: &SocketAddr) -> redfish::Shown { redfish::certificate(*address) }
+    fn remove_key(path: &Path, digest: &[u8]) -> bool { keys::remove_key(path, digest) }
 
     fn survey_containers(subjects: &[Subject], units: &[String]) -> Survey { containers::survey(subjects, units) }
     fn root_public_key() -> Option<String> { root_keys::local::public_key() }
@@ -84,11 +84,11 @@ tasks! {
     fn revoke_all_root_logins(hosts: &[Revocation]) -> () { root_keys::local::revoke_all(hosts) }
     fn delete_accepted_configuration() -> () { accepted::delete().map_err(|error| format!("{}: {error}", accepted::PATH)) }
     /// The name of the host's cluster, and the machines of its hosts.
-    fn cluster_machines() -> Option<(String, Vec<String>)> { destroy::local::cluster_machines() }
-    fn check_agent_has_left() -> () { destroy::local::check_agent_has_left() }
-    fn clean_host(logins: &[Revocation]) -> destroy::local::CleanedHost { destroy::local::clean(logins) }
+    fn cluster_machines() -> Option<(String, Vec<String>)> { host_cleanup::cluster_machines() }
+    fn check_agent_has_left() -> () { host_cleanup::check_agent_has_left() }
+    fn clean_host(logins: &[Revocation]) -> host_cleanup::CleanedHost { host_cleanup::clean(logins) }
 
-    fn release_workload(configuration: &str, name: &str) -> () { remote::release_workload(configuration, name) }
+    fn release_workload(configuration: &str, name: &str) -> () { service_release::release_workload(configuration, name) }
     fn local_data(configuration: &str, name: &str) -> Vec<String> { own_data::of_workload(&services::workload_in(configuration, name)?) }
     fn prepare_containers(configuration: &str, name: &str) -> () { services::prepare_containers(configuration, name) }
     fn forget_containers(configuration: &str, name: &str) -> () { services::forget_containers(configuration, name) }

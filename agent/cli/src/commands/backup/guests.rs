@@ -8,12 +8,11 @@ use palisade_core::config::{Cluster, Written};
 
 use crate::backups::{Backups, covered_guests, create_repositories};
 use crate::command::{Ended, Failure, failed, print};
-use crate::commands::keygen;
 use crate::config_change::{changed, file_to_push, push_confirmed};
 use crate::files::CONFIG;
-use crate::guests;
 use crate::hosts::{Hosts, of_cluster};
 use crate::terminal::ask;
+use crate::{guests, keys};
 
 /// Back up all protected guests every night, also those that you protect later.
 ///
@@ -52,7 +51,7 @@ pub(crate) fn run(options: &Options) -> Ended {
     ));
     ask(options.yes)?;
     if !has_password {
-        keygen::make(password).map_err(|error| failed(password.display(), &error))?;
+        keys::make(password).map_err(|error| failed(password.display(), &error))?;
     }
     // This comes first, because the first backups begin with the push. The table is new, whatever an earlier one had in this place.
     let backups = Backups { cluster: Cluster::clone(new.cluster()), ..Backups::of_this_host()? };

@@ -1,3 +1,3 @@
 //! `palisade backup restore`, which is `palisade restore`.
 
-pub(crate) use crate::commands::restore::{Options, run};
+pub(crate) use crate::restore::{Options, run};

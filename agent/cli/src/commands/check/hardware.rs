@@ -15,6 +15,7 @@ use palisade_ladder::{Failure as DeviceFailure, Response};
 use crate::command::{Ended, Failure, failed, print, write_new};
 use crate::fence_paths::{power, reached, verdict};
 use crate::files::{CONFIG, Checked, checked_configuration};
+use crate::host_watchdog::trial;
 
 /// Read each fence device and watchdog, say what is known of its model, and print a report that you can pass on. Switches nothing.
 ///
@@ -142,7 +143,7 @@ fn watchdogs(cluster: Option<&Cluster>) -> Vec<String> {
     let configured = cluster.and_then(|cluster| cluster.watchdog.as_ref());
     let all = watchdog::described(configured.is_some_and(|its| its.never_paused));
     let has_failed = |device: &Path| {
-        let Ok((boot, Some(last))) = super::watchdog::last_test() else { return false };
+        let Ok((boot, Some(last))) = trial::last_test() else { return false };
         let margin_ms = configured.map_or(last.margin_ms, |its| its.margin.0);
         last.has_failed_on(&watchdog::Trial::hardware_of(device), margin_ms, &boot)
     };

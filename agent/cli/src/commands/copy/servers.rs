@@ -8,10 +8,10 @@ use palisade_client::{OrderBody, SOCKET};
 use palisade_core::config::{Part, PartKind, Verb};
 use palisade_os::wait::{self, Poll, Unreached};
 
-use super::ask_others;
 use crate::command::Failure;
 use crate::effect::Effect;
 use crate::files::{CONFIG, configuration};
+use crate::status_report::replicas::ask_others;
 use crate::{orders, socket};
 
 /// The pause between two readings.

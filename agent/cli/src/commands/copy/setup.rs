@@ -12,7 +12,6 @@ use clap::Args;
 use palisade_client::{SOCKET, is_absent, size};
 use palisade_copies::setup::{DatabaseFacts, Origin};
 use plan::Plan;
-pub(crate) use plan::is_database;
 
 use crate::command::{Ended, Failure, print, span};
 use crate::files::written;

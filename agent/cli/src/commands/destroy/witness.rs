@@ -5,8 +5,8 @@ use palisade_os::secret;
 use zeroize::Zeroizing;
 
 use crate::command::{Failure, print};
-use crate::commands::keygen;
 use crate::hosts::{Host, Hosts};
+use crate::witness_host;
 
 /// Removes the file `$1` if it has the key on standard input (SAFE-14), and prints `foreign` if it has another one. A witness without any
 /// cluster rejects the reload, and is stopped instead.
@@ -44,7 +44,7 @@ impl WitnessHost {
         };
         let at = machine.unwrap_or(&witness.broker.host);
         let host = Host { name: at.to_owned(), at: Some(at.to_owned()) };
-        let file = keygen::file_on_board(&cluster.name);
+        let file = witness_host::file_on_board(&cluster.name);
         let has_witness =
             "test -d /etc/palisade-witness || { echo 'the witness is not installed there' >&2; exit 1; }";
         if let Err(why) = hosts.connect(&host, &["sh", "-c", has_witness]) {

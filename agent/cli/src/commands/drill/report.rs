@@ -11,9 +11,8 @@ use palisade_client::time::{now_ms, shown_ms};
 use palisade_jobs::{drill, notes};
 
 use crate::command::{Ended, Failure, print, table, write_new};
-use crate::commands::audit;
 use crate::time::milliseconds;
-use crate::{drills, socket};
+use crate::{certificates, drills, socket};
 
 /// Show the report of a drill, or list the drills.
 #[derive(Debug, Args)]
@@ -61,7 +60,7 @@ pub(crate) fn run(options: &Options) -> Ended {
         )));
     }
     if let Some((path, number)) = certificate.as_ref().zip(*number) {
-        audit::export_drill(&drill::note(number), path)?;
+        certificates::export_drill(&drill::note(number), path)?;
     }
     if let Some(path) = html {
         let page = palisade_web::printable::drills(

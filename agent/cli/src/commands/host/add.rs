@@ -6,15 +6,15 @@ use std::process::ExitCode;
 use clap::Args;
 use palisade_core::config::{Cluster, MachineId, Written};
 
-use super::change;
+use crate::bmc_login::{Target, misnamed};
 use crate::command::{Ended, Failure, print};
-use crate::commands::init::{self, DraftHost, Target, misnamed};
 use crate::config_change::{Changed, agree, edited, outdated, push_with};
+use crate::draft::DraftHost;
 use crate::facts::{HostFacts, have_units, look_at};
 use crate::files::written;
 use crate::hosts::{Host, Hosts, Purpose, of_cluster, root_keys, together};
 use crate::parcel::Made;
-use crate::{orders, tasks, this_host};
+use crate::{host_names, membership, orders, tasks, this_host};
 
 /// The witness has memory for so many hosts, and for more once it gets the new number.
 const WITNESS_SIZES: [usize; 2] = [4, 8];
@@ -45,7 +45,7 @@ pub(crate) struct Options {
 pub(crate) fn run(options: &Options) -> Ended {
     let before = written()?;
     let cluster = before.cluster();
-    let typed = init::host(&options.host)?;
+    let typed = host_names::host(&options.host)?;
     let mut all = of_cluster(cluster)?;
     if typed.at.is_none() {
         return Err(Failure::usage(format!(
@@ -61,11 +61,11 @@ pub(crate) fn run(options: &Options) -> Ended {
     hosts.needs(&typed.name)?;
     let seen = look_at(&hosts, [])?;
     have_units(&seen)?;
-    let status = change::status(&seen)?;
+    let status = membership::status(&seen)?;
     let (Some(host), Some(facts)) = (hosts.all().last(), seen.last()) else {
-        return Err(change::unseen(&options.host));
+        return Err(membership::unseen(&options.host));
     };
-    let name = init::name(host, facts);
+    let name = host_names::name(host, facts);
     let new = New { hosts: &hosts, host, facts, name: &name, site, bmc: options.bmc.as_deref() };
     let plan = match is_known(cluster, &name, &facts.machine)? {
         // An earlier run was interrupted.
@@ -83,7 +83,7 @@ pub(crate) fn run(options: &Options) -> Ended {
         print("the cluster has not been started yet. To start it, run `palisade start`\n");
         return Ok(ExitCode::SUCCESS);
     }
-    change::join(&hosts, host, &name)?;
+    membership::join(&hosts, host, &name)?;
     let count = written.cluster().hosts.len();
     if written.cluster().witness.is_some() && WITNESS_SIZES.contains(&(count - 1)) {
         print(&format!(
@@ -104,7 +104,7 @@ fn check_arguments(
     // A host that is typed as an address reports its name later.
     let is_named = typed.name.parse::<IpAddr>().is_err();
     let name = if is_named { typed.name.as_str() } else { "unnamed" };
-    let given = change::given_bmc(name, bmc)?;
+    let given = membership::given_bmc(name, bmc)?;
     let wrong = misnamed(given.as_slice(), &[name.to_owned()]);
     if is_named && !wrong.is_empty() {
         return Err(together(&wrong));
@@ -170,10 +170,11 @@ struct New<'a> {
 impl New<'_> {
     fn plan(&self, before: &Written, seen: &[HostFacts]) -> Result<Plan, Failure> {
         let (name, cluster) = (self.name, before.cluster());
-        let given = change::given_bmc(name, self.bmc)?;
-        let mut obstacles: Vec<String> = change::obstacle(cluster, name, self.facts).into_iter().collect();
+        let given = membership::given_bmc(name, self.bmc)?;
+        let mut obstacles: Vec<String> =
+            membership::obstacle(cluster, name, self.facts).into_iter().collect();
         obstacles.extend(misnamed(given.as_slice(), &[name.to_owned()]));
-        obstacles.extend(change::far_bmc(cluster, name, self.site.as_deref()));
+        obstacles.extend(membership::far_bmc(cluster, name, self.site.as_deref()));
         if !obstacles.is_empty() {
             return Err(together(&obstacles));
         }

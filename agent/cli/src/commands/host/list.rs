@@ -7,8 +7,7 @@ use clap::Args;
 use palisade_client::SOCKET;
 
 use crate::command::{Ended, Failure, print};
-use crate::commands::status;
-use crate::socket;
+use crate::{socket, status_report};
 
 /// Show each host with its state and its health.
 #[derive(Debug, Args)]
@@ -22,7 +21,7 @@ pub(super) fn run(options: &Options) -> Ended {
     let status = socket::status(Path::new(SOCKET))?;
     let text = match options.json {
         true => serde_json::to_string(&status.hosts).map_err(Failure::unreadable)?,
-        false => status::hosts(&status),
+        false => status_report::hosts(&status),
     };
     print(&format!("{}\n", text.trim_end()));
     Ok(ExitCode::SUCCESS)

@@ -6,12 +6,10 @@ use clap::Args;
 use palisade_client::Status;
 use palisade_core::config::{Device, DeviceKind, Host as ConfiguredHost, MachineId, SecretRef, Written};
 
-use super::change;
+use crate::bmc_login::{Given, Target, misnamed};
 use crate::command::{Ended, Failure, print};
-use crate::commands::init::{
-    Bmc, DraftHost, Given, Target, certificate_file, misnamed, password_file, quoted,
-};
 use crate::config_change::{agree, edited, outdated, push_with};
+use crate::draft::{Bmc, DraftHost, certificate_file, password_file, quoted};
 use crate::facts::{HostFacts, have_units, look_at};
 use crate::fence_paths::gaps_of;
 use crate::files::written;
@@ -19,7 +17,7 @@ use crate::guests::refill::Refill;
 use crate::hosts::root_keys::{self, Revocation};
 use crate::hosts::{Host, Hosts, Purpose, of_cluster, together};
 use crate::parcel::Made;
-use crate::{orders, tasks};
+use crate::{membership, orders, tasks};
 
 /// Take a host back whose mainboard, disk or BMC was exchanged, or a new machine with the name and the addresses of an old one.
 ///
@@ -62,10 +60,10 @@ pub(crate) fn run(options: &Options) -> Ended {
             "--disk {disk}: write the whole path of the device, such as /dev/sdb"
         )));
     }
-    let given = change::given_bmc(name, options.bmc.as_deref())?;
+    let given = membership::given_bmc(name, options.bmc.as_deref())?;
     let mut wrong = misnamed(given.as_slice(), &[name.to_owned()]);
     if given.is_some() {
-        wrong.extend(change::far_bmc(before.cluster(), name, old.site.as_deref()));
+        wrong.extend(membership::far_bmc(before.cluster(), name, old.site.as_deref()));
     }
     if !wrong.is_empty() {
         return Err(together(&wrong));
@@ -74,9 +72,9 @@ pub(crate) fn run(options: &Options) -> Ended {
     hosts.needs(name)?;
     let seen = look_at(&hosts, [])?;
     have_units(&seen)?;
-    let status = change::status(&seen)?;
+    let status = membership::status(&seen)?;
     let found = hosts.all().iter().zip(&seen).find(|(host, _)| host.name == name);
-    let Some((host, facts)) = found else { return Err(change::unseen(name)) };
+    let Some((host, facts)) = found else { return Err(membership::unseen(name)) };
     let obstacles = obstacles(&before, old, facts, status.as_ref());
     if !obstacles.is_empty() {
         return Err(together(&obstacles));
@@ -113,7 +111,7 @@ pub(crate) fn run(options: &Options) -> Ended {
         print("the cluster has not been started yet. To start it, run `palisade start`\n");
         return Ok(ExitCode::SUCCESS);
     }
-    change::join(&hosts, host, name)?;
+    membership::join(&hosts, host, name)?;
     refill.carry_out()?;
     if status.is_some_and(|status| {
         status.hosts.iter().any(|host| host.name == name && host.maintenance_ms.is_some())
@@ -147,7 +145,7 @@ fn obstacles(
     status: Option<&Status>,
 ) -> Vec<String> {
     let (cluster, name) = (before.cluster(), &old.name);
-    let mut obstacles: Vec<String> = change::obstacle(cluster, name, facts).into_iter().collect();
+    let mut obstacles: Vec<String> = membership::obstacle(cluster, name, facts).into_iter().collect();
     let machine = MachineId::parse(&facts.machine);
     if let Some(other) =
         machine.and_then(|machine| cluster.host_of_machine(machine)).filter(|other| other.id != old.id)

@@ -6,9 +6,10 @@ use std::net::{IpAddr, Ipv4Addr, ToSocketAddrs as _};
 
 use palisade_core::config::Cluster;
 
-use super::draft::{Draft, DraftHost, DraftWorkload};
-use super::{Options, bmc, broker, sites};
+use super::{Options, broker, sites};
+use crate::bmc_login;
 use crate::command::Failure;
+use crate::draft::{Draft, DraftHost, DraftWorkload};
 use crate::files::CONFIG;
 use crate::hosts::{Host, target, together};
 use crate::this_host::PORT;
@@ -39,7 +40,7 @@ pub(super) fn check(options: &Options, hosts: &[Host], typed: &[&str]) -> Result
     if !has_all_names {
         known.extend(options.bmc.iter().map(|given| given.host.clone()));
     }
-    let wrong = bmc::misnamed(&options.bmc, &known);
+    let wrong = bmc_login::misnamed(&options.bmc, &known);
     if !wrong.is_empty() {
         return Err(together(&wrong));
     }

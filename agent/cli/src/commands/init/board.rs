@@ -8,9 +8,8 @@ use zeroize::Zeroizing;
 use super::broker::{self, Broker, WitnessMachine};
 use super::ports;
 use crate::command::{Failure, print};
-use crate::commands::keygen;
 use crate::hosts::{Host, Hosts, installing, target, together};
-use crate::terminal;
+use crate::{terminal, witness_host};
 
 const CONFIG: &str = "/etc/palisade-witness/witness.toml";
 /// The password of a broker that `palisade init` has set up.
@@ -48,7 +47,7 @@ pub(super) fn find(
             .map_err(failed)
     };
     let config = read_or_empty(CONFIG)?;
-    let file = keygen::file_on_board(cluster);
+    let file = witness_host::file_on_board(cluster);
     let there = read_or_empty(&file)?;
     let password = read_or_empty(PASSWORD)?;
     let mosquitto =
@@ -122,7 +121,7 @@ impl Board {
 
     /// Installs the cluster's file, and has the witness read it.
     pub(super) fn set_up(&self, hosts: &Hosts, cluster: &Cluster) -> Result<(), Failure> {
-        keygen::install_on(hosts, &self.host, cluster)?;
+        witness_host::install_on(hosts, &self.host, cluster)?;
         print("the witness was set up for this cluster\n");
         Ok(())
     }

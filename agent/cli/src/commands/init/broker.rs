@@ -11,18 +11,13 @@ use rumqttc::{ConnectReturnCode, ConnectionError, TlsError};
 use rustls::CertificateError;
 use zeroize::Zeroizing;
 
-use super::draft::{Draft, DraftHost};
 use crate::command::print;
+use crate::draft::{Draft, DraftHost};
+use crate::files::{BROKER_CA, BROKER_PASSWORD};
 use crate::parcel::{self, Made};
 use crate::terminal;
 use crate::this_host::PORT;
 
-/// Where every host has the CA that signed the broker's certificate.
-const CA: &str = "/etc/palisade/broker-ca.pem";
-/// Where every host has the password for the broker.
-const PASSWORD: &str = "/etc/palisade/broker.pass";
-/// The files for the broker that `palisade init` makes.
-pub(crate) const FILES: [&str; 2] = [CA, PASSWORD];
 /// The hosts' name at the broker, as the manual has it.
 const USER: &str = "palisade";
 /// How often a password is asked for.
@@ -190,10 +185,11 @@ pub(super) fn lines(url: &str, has_ca: bool, user: Option<&str>) -> String {
     let quoted = |text: &str| serde_json::Value::from(text).to_string();
     let mut lines = format!("broker = {}\n", quoted(url));
     if has_ca {
-        lines += &format!("ca = {}\n", quoted(CA));
+        lines += &format!("ca = {}\n", quoted(BROKER_CA));
     }
     if let Some(user) = user {
-        lines += &format!("username = {}\npassword = {{ file = {} }}\n", quoted(user), quoted(PASSWORD));
+        lines +=
+            &format!("username = {}\npassword = {{ file = {} }}\n", quoted(user), quoted(BROKER_PASSWORD));
     }
     lines
 }
@@ -236,17 +232,18 @@ impl Broker {
 
     /// The files that [`Broker::lines`] name. Asks for the password, if the broker requires another one than that of the witness.
     pub(super) fn files(&self, of_witness: &[u8]) -> Result<Vec<Made>, String> {
-        let ca = self.ca.iter().map(|ca| (CA.into(), parcel::OPEN, Zeroizing::new(ca.clone())));
+        let ca = self.ca.iter().map(|ca| (BROKER_CA.into(), parcel::OPEN, Zeroizing::new(ca.clone())));
         let mut files: Vec<Made> = ca.collect();
         if let Some(user) = &self.user {
-            files.push((PASSWORD.into(), parcel::SECRET, self.password(user, of_witness)?));
+            files.push((BROKER_PASSWORD.into(), parcel::SECRET, self.password(user, of_witness)?));
         }
         Ok(files)
     }
 
     /// That of an earlier run or of the witness, or as the operator types it.
     fn password(&self, user: &str, of_witness: &[u8]) -> Result<Zeroizing<Vec<u8>>, String> {
-        let earlier = secret::load(&SecretRef::File(PASSWORD.into())).map(|password| password.into_bytes());
+        let earlier =
+            secret::load(&SecretRef::File(BROKER_PASSWORD.into())).map(|password| password.into_bytes());
         let known: Vec<_> =
             earlier.into_iter().chain([of_witness.trim_ascii().to_vec()]).map(Zeroizing::new).collect();
         for password in known.into_iter().filter(|password| !password.is_empty()) {

@@ -3,12 +3,13 @@
 use std::net::ToSocketAddrs as _;
 use std::path::Path;
 
-use super::draft::MoreDevices;
-use super::{Given, short};
+use crate::bmc_login::Given;
 use crate::command::{Failure, print, write_new};
-use crate::commands::import::{self, ForInit};
-use crate::commands::keygen;
+use crate::draft::MoreDevices;
 use crate::facts::HostFacts;
+use crate::host_names::short;
+use crate::keys;
+use crate::pacemaker::import::{self, ForInit};
 use crate::pacemaker::{self, WORKLOADS};
 use crate::parcel::{self, Made};
 
@@ -71,7 +72,7 @@ impl Import {
     pub(super) fn save_workloads(&self) -> Result<(), Failure> {
         let path = Path::new(WORKLOADS);
         if pacemaker::workloads()?.as_ref() != Some(&self.0.workloads) {
-            keygen::set_aside(path)?;
+            keys::set_aside(path)?;
             write_new(path, self.0.workloads.as_bytes())?;
         }
         self.0.messages.iter().for_each(|message| print(&format!("note: {message}\n")));

@@ -11,10 +11,9 @@ use palisade_jobs::Run;
 use palisade_jobs::plan::check::{lacks_of_members, restores_here};
 
 use crate::command::{Ended, Failure, print};
-use crate::commands::rotate_keys;
 use crate::files::{CONFIG, checked_configuration};
 use crate::hosts::{Hosts, of_cluster};
-use crate::{plans, socket};
+use crate::{plans, socket, witness_host};
 
 /// Check whether plans could run: their programs on every member, and their logins and room on this host. Nothing is changed.
 #[derive(Debug, Args)]
@@ -69,7 +68,7 @@ fn logins(cluster: &Cluster, plan: &Plan) -> Vec<String> {
         if matches!(step, Step::Upgrade(_, UpgradeStep::Prepare)) {
             return Hosts::reach(of_cluster(cluster)?).map(drop);
         }
-        if *step == Step::RotateKeys { rotate_keys::reach(cluster, None).map(drop) } else { Ok(()) }
+        if *step == Step::RotateKeys { witness_host::reach(cluster, None).map(drop) } else { Ok(()) }
     };
     plan.steps.iter().filter_map(|step| reach(step).err()).map(|failure| failure.message).collect()
 }

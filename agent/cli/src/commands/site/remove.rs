@@ -4,8 +4,8 @@ use clap::Args;
 use palisade_client::forecast::Going;
 
 use crate::command::{Ended, Failure};
-use crate::commands::host::remove::remove;
 use crate::files::written;
+use crate::membership::removal::remove;
 
 /// Remove all hosts of a site from the cluster, which has no sites afterwards.
 ///

@@ -10,10 +10,10 @@ use palisade_os::destroy;
 use palisade_os::wait::{Poll, Unreached, until};
 
 use crate::command::{Failure, failed, print};
-use crate::commands::import::Active;
 use crate::config_change::{Reports, push_with};
 use crate::files::CONFIG;
 use crate::hosts::{Hosts, all_succeed};
+use crate::pacemaker::import::Active;
 use crate::pacemaker::{self, RESUME, WORKLOADS};
 use crate::{fence_paths, tasks, terminal};
 

@@ -18,8 +18,8 @@ use palisade_client::{plain, routes};
 use palisade_os::wait;
 
 use crate::command::{Ended, Failure, ago, span, table};
-use crate::commands::status::{self, desired, here, on};
 use crate::socket;
+use crate::status_report::{self, desired, here, on};
 use crate::terminal::{self, clip};
 
 /// Another screen, so that the operator's own comes back as it was; no cursor to flicker.
@@ -207,7 +207,7 @@ impl Watch {
                 let most = (rows.saturating_sub(foot.len()) / 3).max(VERDICT_MIN);
                 let told = match self.silent {
                     Some(_) => vec![format!("Unknown. The last verdict was: {}", verdict.title)],
-                    None => status::verdict_lines(status, verdict, wall, most),
+                    None => status_report::verdict_lines(status, verdict, wall, most),
                 };
                 lines.extend(shortened(told, most, "more problems"));
                 lines.push(String::new());
@@ -316,7 +316,7 @@ fn hosts(status: &Status) -> Vec<String> {
         let heard = if host.name == status.host { "this host".to_owned() } else { ago(host.heard_ms) };
         vec![
             host.name.clone(),
-            status::state(host),
+            status_report::state(host),
             heard,
             host.health.as_ref().map_or_else(|| "-".to_owned(), ToString::to_string),
         ]
@@ -337,7 +337,7 @@ fn paths(status: &Status) -> Vec<String> {
     let mut all = vec![["DEVICE", "FENCES", "LAST WORKED", "ERROR"].map(str::to_owned).to_vec()];
     let mut paths: Vec<_> = status.fence_paths.iter().collect();
     paths.sort_by_key(|path| (path.error.is_none(), path.proven_ms.is_some()));
-    all.extend(paths.into_iter().map(status::path));
+    all.extend(paths.into_iter().map(status_report::path));
     rows(&all)
 }
 

@@ -10,9 +10,9 @@ use palisade_client::verdict::Reboot;
 use palisade_core::config::Verb;
 use palisade_os::wait::{Poll, Unreached, until};
 
-use super::here::{Test, WatchdogFacts};
 use crate::command::{Failure, print};
 use crate::effect::{Effect, Waiting};
+use crate::host_watchdog::{Test, WatchdogFacts};
 use crate::hosts::{Host, Hosts};
 use crate::{orders, socket, tasks};
 

@@ -8,13 +8,13 @@ use clap::Args;
 use palisade_client::all_of;
 use palisade_core::config::{Cluster, Edit, FencingMode, Written};
 
-use super::here::{PARAMETER, Test, UNIT, WatchdogFacts};
 use super::reset::Reset;
 use crate::command::{Ended, Failure, print, span, table};
-use crate::commands::init::quoted;
 use crate::config_change::push;
+use crate::draft::quoted;
 use crate::facts::{HostFacts, have_configuration, look_at};
 use crate::files::{CONFIG, written};
+use crate::host_watchdog::{PARAMETER, Test, UNIT, WatchdogFacts};
 use crate::hosts::{Host, Hosts, PALISADE, of_cluster};
 use crate::{tasks, terminal};
 

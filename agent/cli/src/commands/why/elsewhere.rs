@@ -10,8 +10,9 @@ use palisade_journal::incident::story::Story;
 use palisade_journal::incident::{Account, Cause, Names, last_began, merge};
 use palisade_journal::{Line, Marks};
 
-use super::{About, Records, find, page};
+use super::page;
 use crate::command::Failure;
+use crate::incidents::{About, Records, find};
 use crate::socket;
 
 /// After this time, no more of the newest records are requested. An agent of release 0.3.0 parses its whole journal for each answer.

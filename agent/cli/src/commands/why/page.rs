@@ -1,8 +1,5 @@
 //! The words that `palisade why` prints around an incident, and its answers if there is none.
 
-use std::collections::BTreeSet;
-use std::path::Path;
-
 use palisade_journal::incident::{Account, Step};
 
 /// The columns of the time line, the record as wide as the widest.
@@ -54,28 +51,6 @@ pub(super) fn empty() -> String {
     "the audit log is empty: no agent has written to it yet".to_owned()
 }
 
-pub(super) fn unknown_name(name: &str, hosts: &[String], workloads: &BTreeSet<String>) -> String {
-    let list = |names: Vec<&str>| if names.is_empty() { "none".to_owned() } else { names.join(", ") };
-    let hosts = list(hosts.iter().map(String::as_str).collect());
-    let workloads = list(workloads.iter().map(String::as_str).collect());
-    format!(
-        "there is no host and no workload `{name}`. Hosts: {hosts}. Workloads: {workloads}. To see a single record, give its number"
-    )
-}
-
-pub(super) fn unknown_record(n: u64) -> String {
-    format!("there is no record with the number {n}. To list the incidents, run `palisade why`")
-}
-
 pub(super) fn not_asked(host: &str, about: &str, why: &str) -> String {
     format!("{why}. To see what its audit log says, run `palisade why {about}` on {host}")
-}
-
-pub(super) fn unreadable(dir: &Path, error: &std::io::Error) -> String {
-    let way_out = if error.kind() == std::io::ErrorKind::PermissionDenied {
-        "only root may read the audit log: try sudo"
-    } else {
-        "the agent on this host writes its audit log into this directory. To read a copy of another host's audit log, use --journal DIR"
-    };
-    format!("{}: {error}; {way_out}", dir.display())
 }

@@ -10,11 +10,11 @@ use palisade_client::{OrderBody, SOCKET, home};
 use palisade_core::config::Verb;
 use palisade_os::wait;
 
-use super::Order;
 use crate::command::{Ended, Failure, print};
 use crate::effect::{Effect, Waiting, warn_of_kills};
 use crate::files::{CONFIG, configuration};
-use crate::{orders, socket, terminal};
+use crate::orders::{self, Order};
+use crate::{socket, terminal};
 
 /// The workload is down for up to this time longer than it has to be.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

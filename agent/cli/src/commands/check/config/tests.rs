@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use palisade_agent::testing::TempDir;
 
 use super::*;
-use crate::commands::keygen;
+use crate::keys;
 
 const HOSTS: &str = r#"
 [[host]]
@@ -28,7 +28,7 @@ fn file(dir: &TempDir, key: &str) -> std::path::PathBuf {
 }
 
 fn write_key(path: &Path) {
-    std::fs::write(path, keygen::fresh().unwrap().as_bytes()).unwrap();
+    std::fs::write(path, keys::fresh().unwrap().as_bytes()).unwrap();
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600)).unwrap();
 }
 

@@ -6,9 +6,9 @@ use palisade_client::status::Takeover;
 use palisade_core::config::Verb;
 use palisade_os::wait::Poll;
 
+use super::super::servers::{Reading, STEP_TIMEOUT, Servers};
 use super::{Plan, Way, is_strict, obstacle};
 use crate::command::{Failure, print};
-use crate::commands::copy::servers::{Reading, STEP_TIMEOUT, Servers};
 
 /// A server that stays down for so long with an error does not start. The error of an earlier run is in its log for a shorter time.
 const FAILED_START: Duration = Duration::from_secs(10);

@@ -9,6 +9,7 @@ use palisade_postgres::Cluster as Database;
 use super::Options;
 use crate::command::Failure;
 use crate::config_change::edited;
+use crate::database_unit::DatabaseUnit;
 use crate::orders;
 
 /// For new databases. It is also the default `ttl` of Patroni.
@@ -156,20 +157,10 @@ fn database_of(workload: &Workload) -> Result<Part, Failure> {
     })
 }
 
-/// `postgresql@15-main.service`, or `postgresql.service`, which starts all clusters.
+/// The part for a unit that starts PostgreSQL.
 fn of_unit(unit: &str) -> Option<Part> {
-    let name = unit.strip_suffix(".service").unwrap_or(unit).strip_prefix("postgresql")?;
-    let database = match name.strip_prefix('@') {
-        Some(instance) => Some(instance.replacen('-', "/", 1).parse().ok()?),
-        None if name.is_empty() => None,
-        None => return None,
-    };
+    let DatabaseUnit { database } = DatabaseUnit::parse(unit)?;
     Some(Part::Unit { unit: unit.to_owned(), database })
-}
-
-/// Whether this unit starts PostgreSQL as Debian installs it.
-pub(crate) fn is_database(unit: &str) -> bool {
-    of_unit(unit).is_some()
 }
 
 fn all_databases() -> Result<Vec<Database>, Failure> {

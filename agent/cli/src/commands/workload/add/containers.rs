@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use palisade_client::all_of;
 use palisade_core::config::part::ContainerEngine;
 
-use crate::commands::init::quoted;
 use crate::containers::{Finding, Subject, Survey};
+use crate::draft::quoted;
 
 /// The surveys of the hosts that may run the workload, by the names of the hosts.
 pub(super) type Surveys<'a> = [(&'a str, &'a Survey)];

@@ -5,10 +5,10 @@ use std::path::Path;
 use palisade_client::SOCKET;
 use palisade_core::config::{Verb, Written};
 
+use super::super::{remove, trial};
 use super::Options;
 use super::plan::Plan;
 use crate::command::{Failure, print};
-use crate::commands::workload::{remove, trial};
 use crate::config_change::push_confirmed;
 use crate::effect::{Effect, Waiting};
 use crate::hosts::{Host, Hosts, all_succeed, of_cluster};

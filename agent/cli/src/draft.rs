@@ -5,39 +5,39 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use palisade_ladder::{Failure as DeviceFailure, Identity};
 
-use super::bmc::Found;
+use crate::bmc_login::Found;
 use crate::facts::HostFacts;
 use crate::generated_config::{is_free, marked, timing_table};
 use crate::parcel::{self, Made};
 
 /// An example, which the BMC corrects.
-pub(super) const NO_GUID: &str = "0000000000000000000000000000000a";
+pub(crate) const NO_GUID: &str = "0000000000000000000000000000000a";
 /// The most links of one host.
 const LINKS_MAX: usize = 4;
 
 /// A cluster to be written.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Draft {
-    pub(super) cluster: String,
-    pub(super) hosts: Vec<DraftHost>,
-    pub(super) workloads: Vec<DraftWorkload>,
+pub(crate) struct Draft {
+    pub(crate) cluster: String,
+    pub(crate) hosts: Vec<DraftHost>,
+    pub(crate) workloads: Vec<DraftWorkload>,
     /// The witness's broker, as lines of `[witness]`.
-    pub(super) broker: Option<String>,
+    pub(crate) broker: Option<String>,
     /// For each host, the fence devices of an import.
-    pub(super) more_devices: Vec<MoreDevices>,
-    pub(super) preferred_site: Option<String>,
+    pub(crate) more_devices: Vec<MoreDevices>,
+    pub(crate) preferred_site: Option<String>,
     /// Whether the BMCs can be reached only from their own site.
-    pub(super) power_from_site: bool,
+    pub(crate) power_from_site: bool,
     /// Whether the owner has said that the hosts stay connected when any one switch fails.
-    pub(super) independent_links: bool,
+    pub(crate) independent_links: bool,
 }
 
 /// The fence devices of a host beside its BMC.
 #[derive(Clone, Debug)]
-pub(super) struct MoreDevices {
-    pub(super) tables: String,
+pub(crate) struct MoreDevices {
+    pub(crate) tables: String,
     /// The place of the BMC among them.
-    pub(super) bmc_level: u8,
+    pub(crate) bmc_level: u8,
 }
 
 #[derive(Clone, Debug)]
@@ -75,11 +75,11 @@ pub(crate) struct Login {
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct DraftWorkload {
-    pub(super) name: String,
-    pub(super) unit: String,
+pub(crate) struct DraftWorkload {
+    pub(crate) name: String,
+    pub(crate) unit: String,
     /// The preferred host first.
-    pub(super) hosts: Vec<String>,
+    pub(crate) hosts: Vec<String>,
 }
 
 /// Where the password of a host's BMC lies, on every host.
@@ -94,7 +94,7 @@ pub(crate) fn certificate_file(host: &str) -> String {
 
 impl Draft {
     /// The file, with a line above each thing that explains it.
-    pub(super) fn text(&self) -> String {
+    pub(crate) fn text(&self) -> String {
         let sites = self.preferred_site.as_deref().map(|site| {
             format!(
                 "# The site that goes on if only the link between the sites breaks.\npreferred_site = {}\n\
@@ -235,7 +235,7 @@ fn plain(text: &str) -> String {
 }
 
 /// An agent would leave its cluster.
-pub(super) fn in_use(host: &str) -> String {
+pub(crate) fn in_use(host: &str) -> String {
     format!(
         "{host}: the agent is running with another configuration. To change the existing cluster, edit /etc/palisade/cluster.toml on {host}, then run \
          `palisade push` there"
@@ -243,7 +243,7 @@ pub(super) fn in_use(host: &str) -> String {
 }
 
 /// The reasons why these hosts cannot form a cluster, a sentence each. `own` is the configuration of this host.
-pub(super) fn obstacles(hosts: &[(&str, &HostFacts)], own: Option<&str>) -> Vec<String> {
+pub(crate) fn obstacles(hosts: &[(&str, &HostFacts)], own: Option<&str>) -> Vec<String> {
     let mut obstacles = Vec::new();
     for (index, (name, seen)) in hosts.iter().enumerate() {
         let earlier = hosts.iter().take(index).find(|(_, other)| other.machine == seen.machine);
@@ -268,7 +268,7 @@ pub(super) fn obstacles(hosts: &[(&str, &HostFacts)], own: Option<&str>) -> Vec<
 }
 
 /// For each host its address in every network that all hosts share. Empty: there is no such network.
-pub(super) fn links(hosts: &[&HostFacts]) -> Vec<Vec<Ipv4Addr>> {
+pub(crate) fn links(hosts: &[&HostFacts]) -> Vec<Vec<Ipv4Addr>> {
     let Some((first, others)) = hosts.split_first() else { return Vec::new() };
     let in_network = |host: &HostFacts, network: Ipv4Addr| {
         host.addresses.iter().find(|(_, its)| *its == network).map(|(address, _)| *address)
@@ -299,7 +299,7 @@ pub(super) fn links(hosts: &[&HostFacts]) -> Vec<Vec<Ipv4Addr>> {
 
 /// The login to try next, after a BMC has refused `login` for a reason that shows how to correct it. `told`: the host itself has reported
 /// the GUID of its BMC, so a different GUID belongs to another machine.
-pub(super) fn corrected(login: &Login, told: bool, failure: &DeviceFailure) -> Option<Login> {
+pub(crate) fn corrected(login: &Login, told: bool, failure: &DeviceFailure) -> Option<Login> {
     match failure {
         DeviceFailure::WrongIdentity { found, .. } if !told => {
             Some(Login { guid: found.0.clone(), ..login.clone() })
@@ -320,7 +320,7 @@ pub(super) fn corrected(login: &Login, told: bool, failure: &DeviceFailure) -> O
 }
 
 /// Whose BMC has this GUID: many boards give the BMC the UUID of the machine.
-pub(super) fn owner<'a>(guid: &str, hosts: &[(&'a str, &HostFacts)]) -> Option<&'a str> {
+pub(crate) fn owner<'a>(guid: &str, hosts: &[(&'a str, &HostFacts)]) -> Option<&'a str> {
     let guid = Identity(guid.to_owned());
     hosts
         .iter()

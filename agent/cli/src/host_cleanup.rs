@@ -12,8 +12,8 @@ use palisade_os::destroy::{self, Owner, free_name};
 use palisade_os::file::{self, at};
 use serde::{Deserialize, Serialize};
 
-use crate::commands::init::{BROKER_FILES, certificate_file, password_file};
-use crate::files::CONFIG;
+use crate::draft::{certificate_file, password_file};
+use crate::files::{BROKER_FILES, CONFIG};
 use crate::hosts::root_keys::{self, Revocation};
 use crate::{pacemaker, parcel, this_host};
 
@@ -41,9 +41,9 @@ const UNFINISHED: &str = "destroyed.unfinished";
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct CleanedHost {
     /// The new places of the records and of the configuration.
-    pub(super) set_aside: Vec<PathBuf>,
+    pub(crate) set_aside: Vec<PathBuf>,
     /// The workloads that run here without an agent.
-    pub(super) running: Vec<String>,
+    pub(crate) running: Vec<String>,
 }
 
 /// The name of this host's cluster and the machines of its hosts. `None`: the host has no configuration.

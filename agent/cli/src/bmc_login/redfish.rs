@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Password, REDFISH_PORT, Refusal, Target, host_part, prove, with_any_password};
 use crate::command::print;
-use crate::commands::init::draft::{self, Bmc, DraftHost, Service};
+use crate::draft::{self, Bmc, DraftHost, Service};
 use crate::{tasks, terminal};
 
 /// The slowest BMCs take seconds for TLS.

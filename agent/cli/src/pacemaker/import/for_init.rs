@@ -111,7 +111,7 @@ mod tests {
 
     #[test]
     fn init_gets_its_own_names_and_the_secrets_apart_from_the_text() {
-        let cib = include_str!("golden/crmsh.xml");
+        let cib = include_str!("../../commands/import/golden/crmsh.xml");
         let hosts = ["host3", "host2", "host1"].map(str::to_owned);
         let import = for_init(cib, &hosts, |node| Some(node.replace('n', "host"))).unwrap();
         let last = &import.hosts[2];
@@ -126,6 +126,9 @@ mod tests {
 
     #[test]
     fn the_address_of_a_bmc_is_not_a_virtual_ip() {
-        assert_eq!(virtual_ips(include_str!("golden/pcs.xml")).unwrap(), [IpAddr::from([10, 20, 1, 50])]);
+        assert_eq!(
+            virtual_ips(include_str!("../../commands/import/golden/pcs.xml")).unwrap(),
+            [IpAddr::from([10, 20, 1, 50])]
+        );
     }
 }

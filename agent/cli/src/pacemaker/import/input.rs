@@ -4,14 +4,14 @@ use std::io::{Read, Write};
 use std::process::{Command, Stdio};
 
 /// The most bytes that are read: ten times the CIB of a large cluster with its whole status.
-pub(super) const BYTES_MAX: usize = 32 << 20;
+pub(crate) const BYTES_MAX: usize = 32 << 20;
 
 /// The first bytes of compressed files, and the program that unpacks them.
 const PACKED: [(&[u8], &str); 4] =
     [(b"\x1f\x8b", "gzip"), (b"BZh", "bzip2"), (b"\xfd7zXZ\0", "xz"), (b"\x28\xb5\x2f\xfd", "zstd")];
 
 /// The way out for whatever is not a CIB.
-pub(super) const WAY_OUT: &str = "Save the configuration on a host of the Pacemaker cluster with `cibadmin --query >cib.xml`, and import cib.xml";
+pub(crate) const WAY_OUT: &str = "Save the configuration on a host of the Pacemaker cluster with `cibadmin --query >cib.xml`, and import cib.xml";
 
 /// What other outputs and files begin with in small letters, what they are, and how the same tool saves a CIB.
 const OTHERS: [(&[&str], &str, &str); 5] = [
@@ -31,7 +31,7 @@ const OTHERS: [(&[&str], &str, &str); 5] = [
 ];
 
 /// The XML in what was read, or why there is none and the way out.
-pub(super) fn text(bytes: Vec<u8>) -> Result<String, String> {
+pub(crate) fn text(bytes: Vec<u8>) -> Result<String, String> {
     let refused = |why: String| format!("{why}. {WAY_OUT}");
     let bytes = match PACKED.iter().find(|(start, _)| bytes.starts_with(start)) {
         Some((_, program)) => unpacked(&bytes, program).map_err(refused)?,

@@ -16,7 +16,7 @@ use super::settings::Settings;
 use super::topology::Topology;
 use super::values::names;
 use super::written::{label, quoted, table};
-use crate::commands::init::password_file;
+use crate::draft::password_file;
 
 /// `fence_ipmilan` and its other names.
 const IPMI: [&str; 8] = [

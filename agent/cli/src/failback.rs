@@ -1,4 +1,4 @@
-//! `palisade workload home`.
+//! Moves workloads back to their preferred hosts: the options and the work of `palisade failback` and `palisade workload home`.
 
 use std::collections::BTreeSet;
 use std::path::Path;

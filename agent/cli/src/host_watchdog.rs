@@ -1,4 +1,6 @@
-//! The part of `palisade watchdog setup` that each host does with its own watchdog.
+//! Finds, describes and prepares the hardware watchdog of this host.
+
+pub(crate) mod trial;
 
 use std::path::{Path, PathBuf};
 
@@ -8,28 +10,27 @@ use palisade_os::file::{self, Access, Survives};
 use palisade_os::program::{self, TimeLimit};
 use serde::{Deserialize, Serialize};
 
-use crate::commands::check;
 use crate::files::CONFIG;
 use crate::this_host::unit_property;
 
 /// The unit in which a host goes on with the command of another one.
-pub(super) const UNIT: &str = "palisade-watchdog-setup";
-pub(super) const PARAMETER: &str = "watchdog.stop_on_reboot=0";
+pub(crate) const UNIT: &str = "palisade-watchdog-setup";
+pub(crate) const PARAMETER: &str = "watchdog.stop_on_reboot=0";
 const GRUB_FOLDER: &str = "/etc/default/grub.d";
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct WatchdogFacts {
-    pub(super) boot: String,
-    pub(super) test: Test,
+    pub(crate) boot: String,
+    pub(crate) test: Test,
     /// Why the running kernel would stop the watchdog.
-    pub(super) obstacle: Option<String>,
+    pub(crate) obstacle: Option<String>,
     /// Whether [`UNIT`] runs.
-    pub(super) is_setting_up: bool,
+    pub(crate) is_setting_up: bool,
 }
 
 /// The result of the last test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Test {
+pub(crate) enum Test {
     Missing,
     Failed,
     /// The host was reset. A late reset counts only with a longer `margin`.
@@ -40,7 +41,7 @@ pub(super) enum Test {
 }
 
 impl WatchdogFacts {
-    pub(super) fn is_ready(&self) -> bool {
+    pub(crate) fn is_ready(&self) -> bool {
         self.obstacle.is_none() && matches!(self.test, Test::Reset { .. })
     }
 }
@@ -51,13 +52,13 @@ pub(crate) fn find(never_paused: bool) -> Result<PathBuf, String> {
             return "this host is a virtual machine, whose watchdog stops while it is paused or migrated. If that never happens, add --never-paused".to_owned();
         }
         let obstacle = watchdog::described(never_paused).into_iter().find_map(|device| device.obstacle);
-        obstacle.map_or_else(|| check::watchdog::NONE.to_owned(), |why| why.to_string())
+        obstacle.map_or_else(|| trial::NONE.to_owned(), |why| why.to_string())
     })
 }
 
 pub(crate) fn facts(configuration: &str) -> Result<WatchdogFacts, String> {
     let settings = settings(configuration)?;
-    let (boot, last) = check::watchdog::last_test().map_err(|failure| failure.message)?;
+    let (boot, last) = trial::last_test().map_err(|failure| failure.message)?;
     let test = last.map_or(Test::Missing, |last| match last.says(&settings) {
         Tested::Not => Test::Missing,
         Tested::Failed => Test::Failed,
@@ -103,7 +104,7 @@ pub(crate) fn running_guests() -> Result<Vec<String>, String> {
 }
 
 pub(crate) fn test(configuration: &str) -> Result<(), String> {
-    check::watchdog::test(Some(&settings(configuration)?), true).map(drop).map_err(|failure| failure.message)
+    trial::test(Some(&settings(configuration)?), true).map(drop).map_err(|failure| failure.message)
 }
 
 fn settings(configuration: &str) -> Result<Watchdog, String> {

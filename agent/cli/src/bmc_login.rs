@@ -1,6 +1,6 @@
 //! Logging in to the BMC of each host, over the network as the agents will. Reads, and switches nothing.
 
-pub(super) mod redfish;
+pub(crate) mod redfish;
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -13,12 +13,12 @@ use palisade_ladder::{Failure as DeviceFailure, Identity, Response};
 use palisade_os::secret;
 use zeroize::Zeroizing;
 
-use super::draft::{self, Bmc, Draft, DraftHost, Login};
 use crate::command::{Failure, print};
-use crate::commands::import::BmcLogin;
+use crate::draft::{self, Bmc, Draft, DraftHost, Login};
 use crate::facts::HostFacts;
 use crate::fence_paths::hint;
 use crate::hosts::{Host, Hosts, together};
+use crate::pacemaker::import::BmcLogin;
 use crate::this_host::{BMC_PORT, PORT};
 use crate::{tasks, terminal};
 
@@ -30,7 +30,7 @@ const TRIES: usize = 3;
 /// `--bmc HOST=USER@ADDRESS`, or `--bmc HOST=USER@https://ADDRESS`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Given {
-    pub(super) host: String,
+    pub(crate) host: String,
     user: String,
     place: BmcEndpoint,
     password: Option<KnownPassword>,
@@ -48,7 +48,7 @@ impl std::fmt::Debug for KnownPassword {
 
 impl Given {
     /// The login that Pacemaker uses.
-    pub(super) fn imported(host: &str, bmc: &BmcLogin, address: SocketAddr) -> Self {
+    pub(crate) fn imported(host: &str, bmc: &BmcLogin, address: SocketAddr) -> Self {
         let place = if bmc.is_redfish { BmcEndpoint::Redfish(address) } else { BmcEndpoint::Ipmi(address) };
         Self {
             host: host.to_owned(),
@@ -159,7 +159,7 @@ pub(crate) struct Target<'a> {
 }
 
 /// For each host how the others log in to its BMC; `None`: it has none.
-pub(super) fn log_in(
+pub(crate) fn log_in(
     hosts: &Hosts,
     given: &[Given],
     known: &[(&str, &HostFacts)],

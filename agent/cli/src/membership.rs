@@ -1,28 +1,36 @@
-//! The steps that the commands share that change the hosts of a cluster.
+//! The steps that commands share when they start a cluster, or add, replace or remove its hosts.
+
+pub(crate) mod removal;
 
 use std::path::Path;
+use std::time::Duration;
 
 use palisade_client::status::HostState;
 use palisade_client::{SOCKET, Status, is_absent};
 use palisade_core::config::{Cluster, MachineId};
+use palisade_os::wait::{Poll, Unreached, until};
 
+use crate::bmc_login::Given;
 use crate::command::{Failure, print};
-use crate::commands::init::Given;
-use crate::commands::start::{QUORUM_LIMIT, wait};
 use crate::facts::HostFacts;
 use crate::files::CONFIG;
 use crate::generated_config::is_free;
 use crate::hosts::{Host, Hosts};
 use crate::{socket, tasks};
 
+/// After this time a command gives up, and names what is missing.
+pub(crate) const QUORUM_LIMIT: Duration = Duration::from_secs(90);
+/// The time between two readings of the status.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
 /// `--bmc USER@ADDRESS`, or `--bmc HOST=USER@ADDRESS` as `palisade init` takes it.
-pub(super) fn given_bmc(host: &str, text: Option<&str>) -> Result<Option<Given>, Failure> {
+pub(crate) fn given_bmc(host: &str, text: Option<&str>) -> Result<Option<Given>, Failure> {
     let whole = |text: &str| if text.contains('=') { text.to_owned() } else { format!("{host}={text}") };
     text.map(|text| whole(text).parse().map_err(Failure::usage)).transpose()
 }
 
 /// Why a machine must not get the configuration of this cluster: it has that of another one.
-pub(super) fn obstacle(cluster: &Cluster, name: &str, seen: &HostFacts) -> Option<String> {
+pub(crate) fn obstacle(cluster: &Cluster, name: &str, seen: &HostFacts) -> Option<String> {
     let theirs = seen.configuration.as_deref().and_then(|text| Cluster::parse(text, "").ok());
     let own = MachineId::parse(&seen.machine);
     let others = |theirs: &Cluster| {
@@ -38,7 +46,7 @@ pub(super) fn obstacle(cluster: &Cluster, name: &str, seen: &HostFacts) -> Optio
 }
 
 /// Why this host cannot log in to the BMC of the host `name`, which stands at `site`.
-pub(super) fn far_bmc(cluster: &Cluster, name: &str, site: Option<&str>) -> Option<String> {
+pub(crate) fn far_bmc(cluster: &Cluster, name: &str, site: Option<&str>) -> Option<String> {
     let me = palisade_agent::identity::host_in(cluster)?;
     let site =
         cluster.site_named(site?).filter(|site| cluster.fencing.power_from_own_site && !site.has(me.id))?;
@@ -53,12 +61,12 @@ pub(super) fn far_bmc(cluster: &Cluster, name: &str, site: Option<&str>) -> Opti
 }
 
 /// A fault of this program: each host was asked.
-pub(super) fn unseen(name: &str) -> Failure {
+pub(crate) fn unseen(name: &str) -> Failure {
     Failure::failed(format!("internal error: {name} has not answered. Run the same command again"))
 }
 
 /// The state of the cluster, if it runs. Fails if it runs without the agent of this host, which then cannot tell.
-pub(super) fn status(seen: &[HostFacts]) -> Result<Option<Status>, Failure> {
+pub(crate) fn status(seen: &[HostFacts]) -> Result<Option<Status>, Failure> {
     if !is_absent(Path::new(SOCKET)) {
         return socket::status(Path::new(SOCKET)).map(Some);
     }
@@ -72,7 +80,7 @@ pub(super) fn status(seen: &[HostFacts]) -> Result<Option<Status>, Failure> {
 }
 
 /// Starts the agent of a host that has its configuration, waits until the host is a member, and checks that the others can fence it.
-pub(super) fn join(hosts: &Hosts, host: &Host, name: &str) -> Result<(), Failure> {
+pub(crate) fn join(hosts: &Hosts, host: &Host, name: &str) -> Result<(), Failure> {
     let failed = |why: String| Failure::failed(format!("{name}: {why}"));
     hosts.ask(host, &tasks::release())?;
     hosts.run(host, &["systemctl", "enable", "--quiet", "--now", "palisade"], b"").map_err(|why| {
@@ -101,6 +109,19 @@ pub(super) fn join(hosts: &Hosts, host: &Host, name: &str) -> Result<(), Failure
         "{}\npalisade: {name} is a member, but these hosts cannot fence it. Correct the causes, then run `palisade check fences` on every host",
         gaps.join("\npalisade: ")
     )))
+}
+
+/// Asks this host's agent until it is so, also while the agent restarts. The error is the last state.
+pub(crate) fn wait(limit: Duration, is_so: impl Fn(&Status) -> bool) -> Result<(), String> {
+    let read = || match socket::status(Path::new(palisade_client::SOCKET)) {
+        Ok(status) if is_so(&status) => Poll::Done(()),
+        Ok(status) => {
+            let hosts = status.hosts.iter().map(|host| format!("{} is {}", host.name, host.state));
+            Poll::Pending(hosts.collect::<Vec<_>>().join(", "))
+        }
+        Err(failure) => Poll::Pending(failure.message),
+    };
+    until(limit, POLL_INTERVAL, read).map_err(|(Unreached::Failed(state) | Unreached::Late(state))| state)
 }
 
 #[cfg(test)]

@@ -1,0 +1,135 @@
+//! Exports a part of the audit log as a fence certificate, for an incident or a drill.
+
+use std::ops::ControlFlow;
+use std::path::Path;
+use std::process::ExitCode;
+use std::time::SystemTime;
+
+use palisade_core::config::Operator;
+use palisade_core::record;
+use palisade_journal::certificate::{self, BYTES_MAX};
+use palisade_journal::{self as journal, Line, LineHash, incident};
+use palisade_os::config_file::accepted::load_usable;
+
+use crate::command::{Ended, Failure, print, write_new};
+use crate::files::{CONFIG, JOURNAL};
+
+/// The most records of a certificate; what is newer is named by its number alone.
+pub(crate) const RECORDS_MAX: usize = 20_000;
+
+/// The records of a journal that a certificate must have.
+pub(crate) struct Part<'a> {
+    /// The host, or the note of the drill.
+    pub(crate) about: &'a str,
+    pub(crate) journal_of: &'a str,
+    pub(crate) headline: &'a str,
+    pub(crate) first: u64,
+    pub(crate) last: u64,
+}
+
+/// Writes the certificate of the drill whose note has this name.
+pub(crate) fn export_drill(note: &str, out: &Path) -> Ended {
+    let (journal, mut first, mut end) = (Path::new(JOURNAL), None, None);
+    let scanned = journal::scan_kind(journal, "job", |line| {
+        if let Some(job) = job_of(&line).filter(|job| job.note == note) {
+            first.get_or_insert(line.n);
+            end = job.report.map(|_| (line.n, line.host, job.text)).or(end.take());
+        }
+    });
+    scanned.map_err(|error| Failure::failed(format!("{JOURNAL}: {error}")))?;
+    let (first, (last, host, headline)) = first.zip(end).ok_or_else(|| {
+        Failure::failed("this host's audit log does not have the end of the drill. Run this command on a host that was a member then")
+    })?;
+    certify(
+        &Part { about: note, journal_of: &host, headline: &headline, first, last },
+        journal,
+        Path::new(CONFIG),
+        Some(out),
+    )
+}
+
+/// Makes and verifies the certificate for `part`, and writes it to `out` or prints it.
+pub(crate) fn certify(part: &Part<'_>, journal: &Path, config: &Path, out: Option<&Path>) -> Ended {
+    let Part { about, journal_of, headline, first, last } = *part;
+    let copied = copy(journal, first)?;
+    let held_until = copied.newest.0.min(first + copied.lines.len() as u64 - 1);
+    if held_until < last {
+        return Err(Failure::failed(format!(
+            "the incident is too long for a fence certificate, which holds at most {RECORDS_MAX} records and {BYTES_MAX} bytes. Copy \
+             the audit log directory {} instead",
+            journal.display()
+        )));
+    }
+    let made = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
+    let bytes = certificate::make(about, journal_of, headline, &copied.lines, first, copied.newest, &made)
+        .map_err(|error| Failure::failed(error.to_string()))?;
+    // A certificate that would not pass the verification is not handed out.
+    if let Err(flaw) = certificate::check(&bytes, &operators_here(config)) {
+        return Err(Failure::failed(format!(
+            "no fence certificate was made, because the audit log was changed or damaged. Record {}: {flaw}. To check the whole audit log, run \
+             `palisade audit verify {}`",
+            first + flaw.line.saturating_sub(2),
+            journal.display()
+        )));
+    }
+    match out {
+        None => print(&String::from_utf8_lossy(&bytes)),
+        Some(path) => {
+            write_new(path, &bytes)?;
+            print(&format!(
+                "{headline}\nWrote the audit records {first} to {held_until} of host {journal_of} to {}. To check this file, run `palisade audit verify {}`\n",
+                path.display(),
+                path.display()
+            ));
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// The job record in a line of the audit log, if the line has one.
+pub(crate) fn job_of(line: &Line) -> Option<record::Job> {
+    incident::event(line)?.of_kind::<record::Job>().cloned()
+}
+
+/// Those of a configuration that may not be there.
+pub(crate) fn operators_here(config: &Path) -> Vec<Operator> {
+    load_usable(config).map_or_else(|_| Vec::new(), |usable| usable.written.cluster().operators.clone())
+}
+
+struct Copied {
+    lines: Vec<Vec<u8>>,
+    newest: (u64, LineHash),
+}
+
+/// The journal's lines from `first` on, as they lie there.
+fn copy(journal: &Path, first: u64) -> Result<Copied, Failure> {
+    let mut copied = Copied { lines: Vec::new(), newest: (0, LineHash::NONE) };
+    let mut bytes = 0;
+    let failed = |error: std::io::Error| Failure::failed(format!("{}: {error}", journal.display()));
+    let mut is_cut = false;
+    let scanned = journal::scan_raw(journal, first, |raw, hash, n| {
+        copied.newest = (n, hash);
+        // SAFE-12: a certificate is held in memory.
+        let fits = copied.lines.len() < RECORDS_MAX && bytes + raw.len() < BYTES_MAX - (1 << 20);
+        is_cut = !fits || n > first + copied.lines.len() as u64;
+        if is_cut {
+            return ControlFlow::Break(());
+        }
+        if n == first + copied.lines.len() as u64 {
+            bytes += raw.len() + 1;
+            copied.lines.push(raw.to_vec());
+        }
+        ControlFlow::Continue(())
+    });
+    scanned.map_err(failed)?;
+    if is_cut {
+        let last = journal::page(journal, None, 1).map_err(failed)?.entries.pop();
+        let scanned =
+            journal::scan_raw(journal, last.map_or(copied.newest.0, |line| line.n), |_, hash, n| {
+                copied.newest = (n, hash);
+                ControlFlow::Continue(())
+            });
+        scanned.map_err(failed)?;
+    }
+    Ok(copied)
+}

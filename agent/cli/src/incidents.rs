@@ -1,0 +1,200 @@
+//! Reads audit logs, and finds the incident that concerns a host, a workload, a site or a record.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use palisade_core::config::Workload;
+use palisade_journal::Line;
+use palisade_journal::excerpt::{NEWEST_FOR_NAME, NEWEST_RECORDS, Source as _, excerpt};
+use palisade_journal::incident::story::Story;
+use palisade_journal::incident::{self, Account, Moment, Names, Needs};
+use palisade_os::config_file::accepted::load_usable;
+
+use crate::command::Failure;
+
+/// The subject of the question.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum About<'a> {
+    Everything,
+    /// By its name, or a workload or a site.
+    Host(&'a str),
+    /// A record's number, and whose journal.
+    Record(u64, Option<&'a str>),
+}
+
+impl<'a> About<'a> {
+    /// The name of the host or workload.
+    pub(crate) fn name(&self) -> &str {
+        match self {
+            Self::Host(name) => name,
+            Self::Everything | Self::Record(..) => "",
+        }
+    }
+
+    /// `b`, `17`, `b:17`. A host may be named by digits alone.
+    fn parse(word: Option<&'a str>, hosts: &[String]) -> Self {
+        let Some(word) = word else { return Self::Everything };
+        let known = |name: &str| hosts.iter().any(|host| host == name);
+        let split = word.rsplit_once(':').and_then(|(host, n)| Some((host, n.parse().ok()?)));
+        match (word.parse(), split) {
+            (Ok(n), _) if !known(word) => Self::Record(n, None),
+            (Err(_), Some((host, n))) if !known(word) => Self::Record(n, Some(host)),
+            _ => Self::Host(word),
+        }
+    }
+}
+
+/// The records of every journal named, and how many older ones were not looked at.
+pub(crate) struct Records {
+    pub(crate) moments: Vec<Moment>,
+    pub(crate) left_out: u64,
+}
+
+/// The incident that is asked about, of one journal, and that journal's records.
+pub(crate) fn account(journal: &Path, config: &Path, about: &str) -> Result<(Account, Vec<Line>), Failure> {
+    let names = names(config);
+    let (records, about) = read_about(&[journal.to_owned()], &names, Some(about))?;
+    let account = find(&records, &names, &about)?;
+    Ok((account, records.moments.into_iter().map(|moment| moment.entry).collect()))
+}
+
+fn hosts(records: &Records, names: &Names) -> Vec<String> {
+    let mut hosts = names.hosts.clone();
+    hosts.extend(incident::hosts(&records.moments));
+    hosts.sort();
+    hosts.dedup();
+    hosts
+}
+
+/// Explains the incident that `about` selects among `records`.
+pub(crate) fn find(records: &Records, names: &Names, about: &About<'_>) -> Result<Account, Failure> {
+    let known = hosts(records, names);
+    match about {
+        About::Host(host) if known.iter().any(|known| known == host) => {
+            Ok(incident::of_host(&records.moments, host, names))
+        }
+        About::Host(name) => incident::of_workload(&records.moments, name, names)
+            .or_else(|| incident::of_site(&records.moments, name, names))
+            .ok_or_else(|| {
+                let mut workloads = incident::workloads(&records.moments);
+                workloads.extend(names.workloads.keys().cloned());
+                Failure::failed(unknown_name(name, &known, &workloads))
+            }),
+        About::Record(n, writer) => incident::of_record(&records.moments, *n, *writer, names)
+            .ok_or_else(|| Failure::failed(unknown_record(*n))),
+        About::Everything => Err(Failure::usage("give the name of a host or the number of an audit record")),
+    }
+}
+
+/// The records that tell of the subject `word`, or else of the newest incidents.
+pub(crate) fn read_about<'a>(
+    journals: &[PathBuf],
+    names: &Names,
+    word: Option<&'a str>,
+) -> Result<(Records, About<'a>), Failure> {
+    // A number may be the name of a host that only the records know.
+    let is_name = matches!(About::parse(word, &names.hosts), About::Host(_) | About::Everything);
+    let records = read(journals, |dir| {
+        let newest =
+            dir.page(None, if is_name && word.is_some() { NEWEST_FOR_NAME } else { NEWEST_RECORDS })?;
+        if is_name { excerpt(dir, newest, word, names) } else { Ok(newest) }
+    })?;
+    let about = About::parse(word, &hosts(&records, names));
+    match about {
+        About::Record(n, _) if !records.moments.iter().any(|moment| moment.entry.n == n) => {
+            let before = n.saturating_add(NEWEST_RECORDS as u64 / 2 + 1);
+            Ok((read(journals, |dir| dir.page(Some(before), NEWEST_RECORDS))?, about))
+        }
+        About::Host(name) if !is_name => {
+            let read_one = |dir: &Path| excerpt(dir, dir.page(None, NEWEST_FOR_NAME)?, Some(name), names);
+            Ok((read(journals, read_one)?, about))
+        }
+        About::Record(..) | About::Host(_) | About::Everything => Ok((records, about)),
+    }
+}
+
+/// Reads each audit log with `read_one`, and merges their records.
+pub(crate) fn read(
+    journals: &[PathBuf],
+    read_one: impl Fn(&Path) -> io::Result<Story>,
+) -> Result<Records, Failure> {
+    let (mut all, mut left_out) = (Vec::new(), 0);
+    for dir in journals {
+        let story = read_one(dir).map_err(|error| Failure::failed(unreadable(dir, &error)))?;
+        left_out = story.left_out.saturating_add(left_out);
+        all.push(story.entries);
+    }
+    Ok(Records { moments: incident::merge(all), left_out })
+}
+
+/// Which host each device fences and what each workload needs, if the configuration can be read. The journal can be explained without it.
+pub(crate) fn names(config: &Path) -> Names {
+    let Ok(usable) = load_usable(config) else { return Names::default() };
+    let cluster = usable.written.cluster();
+    let host = |device: &palisade_core::config::Device| {
+        Some((device.name.clone(), cluster.host(device.fences)?.name.clone()))
+    };
+    let workload = |workload: &Workload| {
+        let hosts = workload.hosts.iter().filter_map(|id| Some(cluster.host(*id)?.name.clone()));
+        let earlier = workload.start_after.iter().filter_map(|id| Some(cluster.workload(*id)?.name.clone()));
+        let needs = Needs {
+            hosts: hosts.collect(),
+            storages: workload.storage.clone(),
+            workloads: earlier.collect(),
+        };
+        (workload.name.clone(), needs)
+    };
+    Names {
+        devices: cluster.devices.iter().filter_map(host).collect(),
+        hosts: cluster.hosts.iter().map(|host| host.name.clone()).collect(),
+        sites: cluster
+            .hosts
+            .iter()
+            .filter_map(|host| Some((host.name.clone(), host.site.clone()?)))
+            .collect(),
+        workloads: cluster.workloads.iter().map(workload).collect(),
+    }
+}
+
+fn unknown_name(name: &str, hosts: &[String], workloads: &BTreeSet<String>) -> String {
+    let list = |names: Vec<&str>| if names.is_empty() { "none".to_owned() } else { names.join(", ") };
+    let hosts = list(hosts.iter().map(String::as_str).collect());
+    let workloads = list(workloads.iter().map(String::as_str).collect());
+    format!(
+        "there is no host and no workload `{name}`. Hosts: {hosts}. Workloads: {workloads}. To see a single record, give its number"
+    )
+}
+
+fn unknown_record(n: u64) -> String {
+    format!("there is no record with the number {n}. To list the incidents, run `palisade why`")
+}
+
+fn unreadable(dir: &Path, error: &std::io::Error) -> String {
+    let way_out = if error.kind() == std::io::ErrorKind::PermissionDenied {
+        "only root may read the audit log: try sudo"
+    } else {
+        "the agent on this host writes its audit log into this directory. To read a copy of another host's audit log, use --journal DIR"
+    };
+    format!("{}: {error}; {way_out}", dir.display())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_asked_about_is_a_host_or_a_record() {
+        let hosts = ["b".to_owned(), "7".to_owned()];
+        for (word, about) in [
+            (None, About::Everything),
+            (Some("b"), About::Host("b")),
+            (Some("7"), About::Host("7")),
+            (Some("17"), About::Record(17, None)),
+            (Some("b:17"), About::Record(17, Some("b"))),
+            (Some("b:x"), About::Host("b:x")),
+        ] {
+            assert_eq!(About::parse(word, &hosts), about);
+        }
+    }
+}

@@ -1,0 +1,60 @@
+//! Creates and removes the files of cluster keys, witness keys and other generated secrets.
+
+use std::fs::{File, OpenOptions};
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+
+use palisade_os::destroy::{self, Content, Made, Owner as _};
+use palisade_os::secret::{self, KEY_BYTES};
+use ring::digest::{SHA256, digest};
+use ring::rand::{SecureRandom, SystemRandom};
+use zeroize::Zeroizing;
+
+use crate::command::Failure;
+
+/// Writes a new random key to `path`. Fails if the file exists.
+pub(crate) fn make(path: &Path) -> io::Result<()> {
+    write(path, fresh()?.as_bytes())
+}
+
+/// The text of a new key's file.
+pub(crate) fn fresh() -> io::Result<Zeroizing<String>> {
+    let mut key = Zeroizing::new([0; KEY_BYTES]);
+    SystemRandom::new()
+        .fill(key.as_mut())
+        .map_err(|_| io::Error::other("the kernel provides no random bytes"))?;
+    Ok(secret::key_text(*key))
+}
+
+/// Frees the name of a new file, and tells the operator.
+pub(crate) fn set_aside(path: &Path) -> Result<(), Failure> {
+    if let Some(aside) =
+        destroy::set_aside(path).map_err(|error| crate::command::failed(path.display(), &error))?
+    {
+        eprintln!("note: {} existed already, and is kept as {}", path.display(), aside.display());
+    }
+    Ok(())
+}
+
+/// Never over a file that is there, never readable by others, and on the disk before we say so.
+pub(crate) fn write(path: &Path, text: &[u8]) -> io::Result<()> {
+    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
+    let made = Made::at(path)?;
+    let written = file.write_all(text).and_then(|()| file.sync_all());
+    if let Err(error) = written {
+        // An incomplete key is useless.
+        drop(made.remove(path));
+        return Err(error);
+    }
+    let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
+    File::open(parent.unwrap_or(Path::new(".")))?.sync_all()
+}
+
+/// Removes the previous key. False: the file has another content, and stays.
+pub(crate) fn remove_key(path: &Path, sha256: &[u8]) -> Result<bool, String> {
+    let Ok(key) = Content(|key: &[u8]| digest(&SHA256, key).as_ref() == sha256).claim(path) else {
+        return Ok(false);
+    };
+    key.remove().map(|()| true).map_err(palisade_os::file::at(path))
+}

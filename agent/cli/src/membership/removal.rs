@@ -1,0 +1,294 @@
+//! Removes a host or a whole site: moves the workloads away, and takes the hosts out of the cluster.
+
+use std::path::Path;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use palisade_client::forecast::{Going, predict};
+use palisade_client::status::{Concern, Departure, HostStatus, Prediction, WorkloadStatus};
+use palisade_client::{OrderBody, SOCKET, Status};
+use palisade_core::config::{Cluster, Host as ConfiguredHost, Site, Verb, Written};
+use palisade_os::config_file::accepted;
+use palisade_proto::HostId;
+
+use super::wait;
+use crate::command::{Ended, Failure, print};
+use crate::config_change::{agree, edited, outdated, push_with};
+use crate::facts::look_at;
+use crate::hosts::root_keys::{self, Revocation};
+use crate::hosts::{Host, Hosts, of_cluster, together};
+use crate::{orders, parcel, socket, tasks};
+
+/// For the journal.
+const REASON: &str = "the host is removed from the cluster";
+/// The workloads may have long stop time-outs, or move with their memory.
+const MOVE_LIMIT: Duration = Duration::from_secs(600);
+/// How soon the others hear that a host has left, once its agent has stopped.
+const LEAVE_LIMIT: Duration = Duration::from_secs(30);
+
+/// Removes the hosts `gone`, which are one host or a whole site. With the last host of a site, the cluster has no sites any more.
+pub(crate) fn remove(before: &Written, going: Going<'_>, gone: &[&ConfiguredHost], yes: bool) -> Ended {
+    let cluster = before.cluster();
+    let names: Vec<&str> = gone.iter().map(|host| host.name.as_str()).collect();
+    let (leaving, others): (Vec<Host>, Vec<Host>) =
+        of_cluster(cluster)?.into_iter().partition(|host| names.contains(&host.name.as_str()));
+    if let Some(own) = leaving.iter().find(|host| host.at.is_none()) {
+        return Err(Failure::usage(format!(
+            "{} is this host. Run the same command on another host of the cluster, which stays",
+            own.name
+        )));
+    }
+    needed(cluster, gone)?;
+    let hosts = Hosts::reach_living(others)?;
+    let status = super::status(&look_at(&hosts, [])?)?;
+    let see = |host: Host| {
+        let state =
+            status.as_ref().map(|status| may_go(status, &host.name)).transpose()?.unwrap_or(State::Out);
+        match (state, hosts.connect(&host, &["true"]).err()) {
+            (State::Member, Some(why)) => Err(Failure::failed(format!("{}: {why}", host.name))),
+            (state, unreached) => Ok(Leaving { host, state, unreached }),
+        }
+    };
+    let leaving = leaving.into_iter().map(see).collect::<Result<Vec<_>, _>>()?;
+    let is_emptied = |site: &&Site| cluster.hosts_at(site).all(|host| names.contains(&host.name.as_str()));
+    let emptied = cluster.sites.iter().find(is_emptied);
+    let changed = edited(before, |edit| {
+        edit.remove_hosts(&names);
+        emptied.iter().for_each(|site| edit.remove_sites(&site.name));
+    })?;
+    let has_member = leaving.iter().any(|one| one.state == State::Member);
+    let mut effects = if has_member { moving(going)? } else { Vec::new() };
+    effects
+        .extend(emptied.map(|site| {
+            format!("Site {} has no host then, so the cluster has no sites any more", site.name)
+        }));
+    let reason = format!("{} was removed", in_words(going));
+    let text = changed.written.text().as_bytes();
+    let reached = || leaving.iter().filter(|one| one.unreached.is_none());
+    push_with(&hosts, changed.written.cluster(), text, &[], Some(&reason), &|reports| {
+        agree(before, &changed.lines, &effects, reports, yes)?;
+        if let Some(status) = &status {
+            drain(&leaving)?;
+            reached().try_for_each(|one| stop_agent(&hosts, &one.host))?;
+            leaving.iter().try_for_each(|one| forget_orders(status, &one.host.name, one.state))?;
+        }
+        leaving.iter().try_for_each(|one| one.lock_out(&hosts))
+    })?;
+    // This comes last, because a repeated command has to log in to these hosts.
+    let logins = root_keys::of_all(&hosts, Some(cluster))?;
+    for one in reached() {
+        if let Err(failure) = hosts.ask(&one.host, &tasks::revoke_all_root_logins(&logins)) {
+            print(&format!("warning: the cluster may still log in as root on {}\n", failure.message));
+        }
+    }
+    names.iter().for_each(|name| print(&format!("{name} is no longer in the cluster\n")));
+    let mut left: Vec<String> = leaving.iter().flat_map(Leaving::left_to_do).collect();
+    let unused = unused(cluster, changed.written.cluster());
+    if !unused.is_empty() {
+        left.push(format!("the other hosts no longer need {}. You can delete this there", unused.join(", ")));
+    }
+    left.iter().for_each(|left| print(&format!("note: {left}\n")));
+    outdated::tell(&hosts);
+    Ok(ExitCode::SUCCESS)
+}
+
+fn in_words(going: Going<'_>) -> String {
+    match going {
+        Going::Host(name) => format!("host {name}"),
+        Going::Site(name) => format!("site {name}"),
+    }
+}
+
+/// Fails if a workload can run only on these hosts.
+fn needed(cluster: &Cluster, gone: &[&ConfiguredHost]) -> Result<(), Failure> {
+    let goes = |id: &HostId| gone.iter().any(|host| host.id == *id);
+    let only = cluster.workloads.iter().filter(|workload| workload.hosts.iter().all(goes));
+    let only: Vec<&str> = only.map(|workload| workload.name.as_str()).collect();
+    if cluster.hosts.len() == 1 {
+        return Err(Failure::usage(
+            "this is the only host of the cluster. To end the cluster, run `palisade destroy`",
+        ));
+    }
+    if only.is_empty() {
+        return Ok(());
+    }
+    Err(Failure::failed(format!(
+        "these workloads may run only on {}: {}. Add another host to their `hosts` in cluster.toml, or stop and remove them, and run `palisade push`. Then run the same command again",
+        gone.iter().map(|host| host.name.as_str()).collect::<Vec<_>>().join(", "),
+        only.join(", ")
+    )))
+}
+
+/// A host that is being removed.
+struct Leaving {
+    host: Host,
+    state: State,
+    /// Why ssh does not reach it.
+    unreached: Option<String>,
+}
+
+impl Leaving {
+    /// Takes the host's root login away, and deletes the copy with which it could start after a mistake in its `cluster.toml`.
+    fn lock_out(&self, hosts: &Hosts) -> Result<(), Failure> {
+        let mut revocation = Revocation { host: self.host.name.clone(), ..Revocation::default() };
+        if self.unreached.is_none() {
+            // The host may have another release or a broken disk, which must not keep it in the cluster.
+            let asked = hosts
+                .ask(&self.host, &tasks::delete_accepted_configuration())
+                .and_then(|()| hosts.ask(&self.host, &tasks::root_public_key()));
+            match asked {
+                Ok(key) => revocation.public_key = key,
+                Err(failure) => {
+                    print(&format!("warning: {}. Delete {} there\n", failure.message, accepted::PATH))
+                }
+            }
+        }
+        root_keys::revoke(hosts, &revocation)
+    }
+
+    /// The work that this command leaves to the operator.
+    fn left_to_do(&self) -> Vec<String> {
+        let name = &self.host.name;
+        let unreached = self.unreached.iter().map(|why| {
+            format!(
+                "{name} was not changed, because it cannot be reached: {why}. Its agent still has the old configuration. Unplug its network before you boot it, then run `systemctl disable palisade` there"
+            )
+        });
+        let always = [
+            format!(
+                "{name} still has the keys and passwords of the cluster. To delete them, run `palisade destroy --local` or `apt purge palisade` on {name}"
+            ),
+            format!(
+                "the services of the workloads stay disabled on {name}, because they run on the other hosts"
+            ),
+        ];
+        unreached.chain(always).collect()
+    }
+}
+
+/// Whether a host still takes part.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum State {
+    Member,
+    /// It has left, or is confirmed off.
+    Out,
+}
+
+/// Fails if the host may still run workloads unseen, or if the others would have no quorum without it.
+fn may_go(status: &Status, name: &str) -> Result<State, Failure> {
+    if status.host_named(name).is_none_or(HostStatus::is_out) {
+        return Ok(State::Out);
+    }
+    let prediction = forecast(Going::Host(name), Departure::Leave)?;
+    let mut told: Vec<String> = prediction.quorum_objection().into_iter().collect();
+    let unseen = prediction.concerns_in_words(|concern| matches!(concern, Concern::NotMember(_)));
+    told.extend(unseen.map(|why| {
+        format!("{why}. Remove the host when its state is `member`, `left` or `dead`. If you have checked that it is off, first run `palisade confirm`")
+    }));
+    if told.is_empty() { Ok(State::Member) } else { Err(together(&told)) }
+}
+
+/// The workloads that members give away. Fails if no other host can take one of them now.
+fn moving(going: Going<'_>) -> Result<Vec<String>, Failure> {
+    let prediction = forecast(going, Departure::Drain)?;
+    let staying = prediction.workload_objections();
+    if !staying.is_empty() {
+        return Err(together(&staying));
+    }
+    let there: Vec<&str> = prediction.workloads.iter().map(|workload| workload.name.as_str()).collect();
+    let (Going::Host(name) | Going::Site(name)) = going;
+    let moved = format!("These workloads move from {name} to other hosts: {}", there.join(", "));
+    Ok(Some(moved).filter(|_| !there.is_empty()).into_iter().collect())
+}
+
+fn forecast(going: Going<'_>, departure: Departure) -> Result<Prediction, Failure> {
+    predict(Path::new(SOCKET), going, departure).map_err(Failure::failed)
+}
+
+fn order(verb: Verb, name: &str) -> Result<String, Failure> {
+    socket::give(Path::new(SOCKET), verb, &OrderBody::new(name, REASON), orders::unknown)
+}
+
+/// Moves the workloads away from the members.
+fn drain(leaving: &[Leaving]) -> Result<(), Failure> {
+    let members = leaving.iter().filter(|one| one.state == State::Member);
+    let names: Vec<&String> = members.map(|one| &one.host.name).collect();
+    let order_all = |verb| names.iter().try_for_each(|name| order(verb, name).map(drop));
+    order_all(Verb::Drain)?;
+    for name in &names {
+        let runs = |workload: &WorkloadStatus| workload.on.contains(name);
+        if wait(MOVE_LIMIT, |status| !status.workloads.iter().any(runs)).is_err() {
+            order_all(Verb::Undrain)?;
+            return Err(Failure::failed(format!(
+                "{name}: its workloads have not moved away. `palisade status` shows why they stay"
+            )));
+        }
+        print(&format!("{name} runs no workloads any more\n"));
+    }
+    Ok(())
+}
+
+/// Ends the part that the host takes in the cluster.
+fn stop_agent(hosts: &Hosts, host: &Host) -> Result<(), Failure> {
+    let name = host.name.as_str();
+    let failed = |why: String| Failure::failed(format!("{name}: {why}"));
+    hosts.run(host, &["systemctl", "disable", "--quiet", "--now", "palisade"], b"").map_err(failed)?;
+    let is_out = |status: &Status| {
+        let mut hosts = status.hosts.iter().filter(|host| host.name == name);
+        hosts.any(|host| host.is_out())
+    };
+    wait(LEAVE_LIMIT, is_out).map_err(|states| {
+        failed(format!("its agent has stopped, but the other hosts have not heard this: {states}"))
+    })
+}
+
+/// Ends the drain and the maintenance of the host, since the agents would remember them for its id.
+fn forget_orders(status: &Status, name: &str, state: State) -> Result<(), Failure> {
+    let Some(host) = status.hosts.iter().find(|host| host.name == name) else { return Ok(()) };
+    if state == State::Member || host.drained {
+        order(Verb::Undrain, name)?;
+    }
+    if host.maintenance_ms.is_some() {
+        order(Verb::MaintenanceOff, name)?;
+    }
+    Ok(())
+}
+
+/// The files that only the removed host's devices needed.
+fn unused(before: &Cluster, after: &Cluster) -> Vec<String> {
+    let needed = parcel::files(after);
+    let files = parcel::files(before).into_iter().filter(|file| !needed.contains(file));
+    files.map(|(path, _)| path.display().to_string()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_workload_is_left_without_a_host() {
+        let host = |id: u8, name: &str| {
+            format!(
+                "[[host]]\nid = {id}\nname = \"{name}\"\nmachine = \"0000000{id}-0000-0000-0000-000000000001\"\nlinks = [\"10.0.0.{id}:7411\"]\n"
+            )
+        };
+        let head = "[cluster]\nname = \"x\"\nkeys = [ { id = 1, file = \"/k\" } ]\n";
+        let workload = |hosts: &str| {
+            format!(
+                "[[workload]]\nid = 1\nname = \"db\"\nhosts = [{hosts}]\nsystemd = {{ unit = \"db.service\" }}\n"
+            )
+        };
+        for (hosts, workload, told) in [
+            (host(1, "a") + &host(2, "b"), workload("\"a\", \"b\""), None),
+            (host(1, "a") + &host(2, "b"), workload("\"b\""), Some("only on b: db")),
+            (host(2, "b"), String::new(), Some("the only host")),
+        ] {
+            let cluster = Cluster::parse(&format!("{head}{hosts}{workload}"), "x")
+                .unwrap_or_else(|error| panic!("{error}"));
+            let answer =
+                needed(&cluster, &[cluster.host_named("b").unwrap()]).err().map(|failure| failure.message);
+            assert_eq!(answer.is_some(), told.is_some(), "{answer:?}");
+            assert!(answer.unwrap_or_default().contains(told.unwrap_or_default()));
+        }
+    }
+}

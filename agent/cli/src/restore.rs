@@ -1,0 +1,244 @@
+//! Restores data from a backup: the options and the work of `palisade restore` and `palisade backup restore`.
+
+mod devices;
+mod live;
+mod replicated;
+mod unmounts;
+mod volumes;
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::sync::mpsc;
+
+use clap::Args;
+use live::LiveWorkload;
+use palisade_client::jobs::JobFiles;
+use palisade_client::time;
+use palisade_jobs::Run;
+use palisade_jobs::backup::restore::{RESTORE, Restore, Wanted};
+use palisade_jobs::backup::{BackupHere, Fetched, Snapshot};
+
+use crate::backups::choice::Choice;
+use crate::backups::{Backups, by_operator, show_progress};
+use crate::command::{Ended, Failure, failed, print};
+use crate::files::JOURNAL;
+use crate::terminal;
+
+/// Restore data from a backup. The command shows what it will do, and asks before it changes anything.
+///
+/// Existing data is never overwritten. With --replace, the workload is stopped, its data is renamed and stays on the same disk until you delete
+/// it, and the workload is started with the restored data. If it does not start or answer, the previous data comes back. The
+/// previous content of a guest's block device is kept in a file.
+#[derive(Debug, Args)]
+#[command(after_help = examples!("restore shop --as /srv/restored", "restore shop --at '2h ago' --replace"))]
+pub(crate) struct Options {
+    /// The backup's name in the configuration.
+    name: String,
+    #[command(flatten)]
+    choice: Choice,
+    /// Restore only this file or directory of the backup.
+    #[arg(long, value_name = "PATH")]
+    only: Option<PathBuf>,
+    /// Restore into this directory, and leave the present files alone. A virtual machine that restic has saved becomes a second guest.
+    #[arg(long = "as", value_name = "DIR", conflicts_with = "replace")]
+    other: Option<PathBuf>,
+    /// Put the restored files in the place of the present ones, which are renamed.
+    #[arg(long)]
+    replace: bool,
+    /// With --replace of a guest on block devices: the directory for the restored images, and for the previous content of the devices.
+    #[arg(long, value_name = "DIR", default_value = "/var/lib/libvirt/images")]
+    images: PathBuf,
+    /// Restore what a damaged repository still has, and say what is missing: with restic all sound data, with pgbackrest all before a gap.
+    #[arg(long)]
+    salvage: bool,
+    /// With virtnbdbackup: use the paths and the definition in the backup, although no present key of this cluster has sealed them.
+    #[arg(long, conflicts_with = "other")]
+    trust_backup: bool,
+    /// Leave the workload stopped afterwards.
+    #[arg(long, conflicts_with = "other")]
+    no_start: bool,
+    /// The reason, for the audit log.
+    #[arg(long, value_name = "TEXT")]
+    reason: Option<String>,
+    /// Do not ask for confirmation.
+    #[arg(long)]
+    yes: bool,
+}
+
+impl Options {
+    fn wanted<'a>(&'a self, backup: &'a BackupHere, below: Option<&'a Path>) -> Result<Wanted<'a>, Failure> {
+        let (at, which) = self.choice.of(backup)?;
+        Ok(Wanted {
+            at,
+            only: self.only.as_deref(),
+            below,
+            images: Some(&self.images),
+            salvages: self.salvage,
+            trusts_backup: self.trust_backup,
+            which,
+        })
+    }
+}
+
+pub(crate) fn run(options: &Options) -> Ended {
+    let backups = Backups::of_this_host()?;
+    let backup = backups.named(&options.name)?;
+    let live = if options.other.is_none() {
+        LiveWorkload::of(&backups, &backup, options.reason.as_deref())?
+    } else {
+        None
+    };
+    let run = Run::begin(RESTORE).map_err(Failure::failed)?;
+    let run = run.ok_or_else(|| Failure::failed("another restore is under way on this host"))?;
+    run.clean_up_earlier().map_err(Failure::failed)?.iter().for_each(|left| eprintln!("warning: {left}"));
+    let ended = restore(options, &backup, live.as_ref(), backups.status.is_some(), &run);
+    match run.clean_up() {
+        Ok(_) => ended,
+        Err(why) => Err(Failure::failed(
+            ended.map_or_else(|failure| format!("{}. {why}", failure.message), |_| why.clone()),
+        )),
+    }
+}
+
+/// Tries the repositories in turn.
+fn restore(
+    options: &Options,
+    backup: &BackupHere,
+    live: Option<&LiveWorkload<'_>>,
+    has_agent: bool,
+    run: &Run<'_>,
+) -> Ended {
+    let other = options
+        .other
+        .as_deref()
+        .map(std::path::absolute)
+        .transpose()
+        .map_err(|error| failed("--as", &error))?;
+    let wanted = options.wanted(backup, other.as_deref())?;
+    let (mut last, mut of_first) = (String::new(), String::new());
+    for (tried, restore) in Restore::of_each(backup, wanted, run).enumerate() {
+        if tried > 0 {
+            eprintln!("warning: {last}. Trying the second repository");
+            of_first = format!(". With the first repository: {last}");
+            run.clean_up().map_err(Failure::failed)?;
+        }
+        let restore = match restore {
+            Ok(restore) => restore,
+            Err(why) => {
+                last = why.to_string();
+                continue;
+            }
+        };
+        if has_agent
+            && options.replace
+            && restore.paths.iter().any(|place| Path::new(JOURNAL).starts_with(&place.target))
+        {
+            return Err(Failure::failed(format!(
+                "the agent is writing to {JOURNAL}. Restore other files with --only, or all of them with --as DIR, or stop the agent first"
+            )));
+        }
+        agree(options, &restore, live)?;
+        let record = |text: String| {
+            let (Snapshot { repository, .. }, id) = (&restore.snapshot, restore.snapshot.short_id());
+            let into =
+                other.as_ref().map_or_else(|| "its place".to_owned(), |folder| folder.display().to_string());
+            let text = format!(
+                "the restore of backup {} (snapshot {id} in {repository}) into {into} {text}",
+                options.name
+            );
+            backup
+                .record(&text)
+                .unwrap_or_else(|why| eprintln!("warning: this restore is not in the audit log: {why}"));
+        };
+        record(format!("has begun, {}", by_operator(options.reason.as_deref())));
+        match with_progress(|| restore.fetch(run)) {
+            Ok(fetched) => {
+                let placed = put_in_place(options, &restore, &fetched, live, run);
+                record(match &placed {
+                    Ok(_) => format!("has brought back the data of {}", time::shown(fetched.reached)),
+                    Err(failure) => format!("has failed: {}", failure.message),
+                });
+                return placed;
+            }
+            Err(why) => last = why.to_string(),
+        }
+        record(format!("has failed: {last}"));
+    }
+    Err(Failure::failed(format!("nothing was restored: {last}{of_first}")))
+}
+
+fn put_in_place(
+    options: &Options,
+    restore: &Restore<'_>,
+    fetched: &Fetched,
+    live: Option<&LiveWorkload<'_>>,
+    run: &Run<'_>,
+) -> Ended {
+    terminal::accept(fetched.gap.as_ref().map(ToString::to_string).as_slice(), options.yes)?;
+    match live {
+        Some(live) => live.replace(restore, !options.no_start, run)?,
+        None => drop(restore.put_in_place(run, || Ok(())).map_err(Failure::failed)?),
+    }
+    print(&format!("restored the data of {}\n", time::shown(fetched.reached)));
+    for place in restore.paths.iter().filter(|_| options.other.is_some()) {
+        print(&format!("the copy of {} is {}\n", place.saved.display(), place.target.display()));
+    }
+    let of_copy =
+        restore.use_copy(run).map_err(|why| Failure::failed(format!("the files are restored, but {why}")))?;
+    fetched.advice.iter().chain(&of_copy).for_each(|advice| print(&format!("{advice}\n")));
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Says what will happen, and asks.
+fn agree(options: &Options, restore: &Restore<'_>, live: Option<&LiveWorkload<'_>>) -> Result<(), Failure> {
+    let time = time::shown(restore.snapshot.time);
+    if let Some(there) = restore.paths.iter().find(|place| place.kept.is_some()).filter(|_| !options.replace)
+    {
+        let there = there.target.display();
+        return Err(Failure::failed(match options.other {
+            Some(_) => format!("{there} exists, and was not changed. Choose an empty directory"),
+            None => format!(
+                "{there} exists, and was not changed. To put the backup of {time} in its place, add --replace. To restore to another place, add --as DIR"
+            ),
+        }));
+    }
+    devices::check(restore, options.replace, live.is_some() && !options.no_start)?;
+    live.and_then(|live| live.lost.as_ref()).map_or(Ok(()), |lost| lost.check(restore))?;
+    live.map_or(Ok(()), |live| live.check_mounts(restore, !options.no_start))?;
+    match &restore.obstacle {
+        Some(why) if live.is_some() && !options.no_start => {
+            return Err(Failure::failed(format!(
+                "nothing was restored, because the guest of this backup could not start here: {why}. To restore it all the same, add --no-start. To keep the present definition, restore each disk with --only"
+            )));
+        }
+        Some(why) => eprintln!("warning: the guest of this backup cannot start here: {why}"),
+        None => {}
+    }
+    let plan = restore.plan();
+    print(&format!("{}:\n", plan.headline()));
+    print(&devices::in_words(restore, &options.images));
+    for place in restore.paths.iter().filter(|place| !place.is_for_device) {
+        let kept = place.kept.as_deref().map(Path::display);
+        let kept = kept.map(|kept| format!("\n    The present files are kept as {kept}"));
+        print(&format!("  {}{}\n", place.target.display(), kept.unwrap_or_default()));
+    }
+    print(plan.tested());
+    print(if plan.proven { "\n" } else { " For the newest one that has, add --proven\n" });
+    restore.remarks.iter().for_each(|remark| print(&format!("{remark}\n")));
+    live.iter().flat_map(|live| &live.lost).for_each(|lost| print(&lost.in_words()));
+    live.iter().for_each(|live| print(&live.in_words(restore, !options.no_start)));
+    if !options.yes && !terminal::agrees("Type yes to continue: ")? {
+        return Err(Failure::failed("nothing was restored, because you did not answer yes"));
+    }
+    Ok(())
+}
+
+fn with_progress<T>(work: impl FnOnce() -> T) -> T {
+    let (ended, end) = mpsc::channel::<()>();
+    std::thread::scope(|scope| {
+        scope.spawn(move || show_progress(&JobFiles(RESTORE), &end));
+        let done = work();
+        drop(ended);
+        done
+    })
+}

@@ -1,0 +1,83 @@
+//! Stops the services of workloads on this host, and keeps them from starting by themselves, so that only the cluster starts them.
+
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use palisade_core::config::part::{HandOver, Libvirt, Systemd};
+use palisade_core::config::{Cluster, PartKind};
+use palisade_libvirt::{DomainRef, LIST_ALL};
+use palisade_os::program::{self, TimeLimit};
+use palisade_os::wait::{self, Poll, Unreached};
+
+use crate::containers;
+use crate::files::CONFIG;
+use crate::staged::is_missing_unit;
+use crate::this_host::{self, unit_property};
+
+/// How long a guest may take for its shutdown, as under libvirt-guests.
+const SHUTDOWN: Duration = Duration::from_secs(300);
+
+/// Stops and disables the services of one workload that this configuration adds.
+pub(crate) fn release_workload(configuration: &str, name: &str) -> Result<(), String> {
+    let mut cluster = Cluster::parse(configuration, CONFIG).map_err(|error| error.to_string())?;
+    cluster.workloads.retain(|workload| workload.name == name);
+    release(&cluster)
+}
+
+/// Stops and disables the units, containers and guests of all workloads in `cluster`.
+pub(crate) fn release(cluster: &Cluster) -> Result<(), String> {
+    for part in cluster.workloads.iter().flat_map(|workload| &workload.parts) {
+        if let PartKind::Systemd(Systemd { unit }) = &part.kind {
+            release_unit(unit)?;
+            continue;
+        }
+        if let Some(set) = part.kind.containers() {
+            for unit in containers::note_wrapping_units(&set)? {
+                release_unit(&unit)?;
+            }
+            containers::take_over(set)?;
+            continue;
+        }
+        // If libvirt does not answer, the agent reports the setting.
+        if let PartKind::Libvirt(Libvirt { domain, .. }) = &part.kind
+            && let Ok(all) = program::stdout(&mut program::command("virsh", &LIST_ALL), TimeLimit::QUESTION)
+            && let Some(domain) = DomainRef::in_list(&all, domain)
+        {
+            quietly("virsh", &domain.command(&["autostart", "--disable"]));
+        }
+        let Some(running) = part.kind.hand_over() else { continue };
+        if !this_host::runs(&running)? {
+            continue;
+        }
+        quietly("sh", &["-c", &running.end]);
+        let HandOver { what, end, .. } = &running;
+        let read = || match this_host::runs(&running) {
+            Ok(false) => Poll::Done(()),
+            Ok(true) => Poll::Pending(format!(
+                "{what} is still running after `{end}`. Stop it, then run the same command again"
+            )),
+            Err(why) => Poll::Pending(why),
+        };
+        wait::until(SHUTDOWN, Duration::from_millis(500), read)
+            .map_err(|(Unreached::Failed(why) | Unreached::Late(why))| why)?;
+    }
+    Ok(())
+}
+
+fn release_unit(unit: &str) -> Result<(), String> {
+    // A socket or a timer would start it again.
+    let triggers = unit_property(unit, "TriggeredBy")?.unwrap_or_default();
+    let units: Vec<&str> = triggers.split_whitespace().chain([unit]).collect();
+    // A unit without an [Install] section cannot be disabled and need not be. The agent reports what still starts it.
+    quietly("systemctl", &[&["disable"][..], &units].concat());
+    if !is_missing_unit(unit)? && !quietly("systemctl", &[&["stop"][..], &units].concat()) {
+        return Err(format!("{unit} cannot be stopped. `systemctl status {unit}` shows why"));
+    }
+    Ok(())
+}
+
+fn quietly(program: &str, arguments: &[&str]) -> bool {
+    let mut command = Command::new(program);
+    command.args(arguments).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+    command.status().is_ok_and(|status| status.success())
+}

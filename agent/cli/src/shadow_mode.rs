@@ -1,0 +1,27 @@
+//! Ends shadow mode, in which fences are only recorded.
+
+use palisade_client::all_of;
+use palisade_core::config::Written;
+
+use crate::command::{Failure, print};
+use crate::config_change::push;
+use crate::fence_paths;
+use crate::hosts::Hosts;
+
+/// Pushes the configuration with fencing enforced, and reports the hosts that no fence device can power off.
+pub(crate) fn enforce(hosts: &Hosts, written: &Written, reason: &str, yes: bool) -> Result<(), Failure> {
+    push(hosts, written.cluster(), written.enforcing().as_bytes(), Some(reason), yes)?;
+    let cluster = written.cluster();
+    let (unprovable, unfenced) = (fence_paths::unprovable(cluster), fence_paths::unfenced(cluster));
+    if !unprovable.is_empty() {
+        return Err(Failure::failed(format!(
+            "shadow mode has ended, but no fence device can power {} off. Add a [[device]] for each host, or run `palisade watchdog setup`",
+            all_of(&unprovable)
+        )));
+    }
+    print(&match unfenced.is_empty() {
+        true => "fencing is enforced. From now on, a lost host is powered off\n".to_owned(),
+        false => format!("fencing is enforced. Only the watchdog can reset {}\n", all_of(&unfenced)),
+    });
+    Ok(())
+}

@@ -1,0 +1,49 @@
+//! The table of sites in the status.
+
+use palisade_client::status::{SiteStatus, Status};
+use serde::Serialize;
+
+use crate::command::table;
+
+/// A site with its hosts, its members and its workloads.
+#[derive(Serialize)]
+pub(crate) struct Shown<'a> {
+    #[serde(flatten)]
+    site: &'a SiteStatus,
+    hosts: Vec<&'a str>,
+    members: Vec<&'a str>,
+    workloads: Vec<&'a str>,
+}
+
+impl<'a> Shown<'a> {
+    pub(crate) fn new(status: &'a Status, site: &'a SiteStatus) -> Self {
+        let hosts = || status.hosts_at(&site.name).map(|host| &host.name);
+        Self {
+            site,
+            hosts: hosts().map(String::as_str).collect(),
+            members: hosts().filter(|host| status.view.contains(host)).map(String::as_str).collect(),
+            workloads: status.workloads_at(&site.name).map(|workload| workload.name.as_str()).collect(),
+        }
+    }
+}
+
+/// The sites as a table. Empty if there are none.
+pub(crate) fn lines(status: &Status) -> String {
+    if status.sites.is_empty() {
+        return String::new();
+    }
+    let row = |site: &SiteStatus| {
+        let Shown { hosts, members, .. } = Shown::new(status, site);
+        let runs: Vec<String> =
+            status.workloads_at(&site.name).map(|one| one.with_home_unless(&site.name)).collect();
+        vec![
+            format!("{}{}", site.name, if site.preferred { " (preferred)" } else { "" }),
+            site.state.name().to_owned(),
+            hosts.join(", "),
+            format!("{} of {}", members.len(), hosts.len()),
+            if runs.is_empty() { "nothing".to_owned() } else { runs.join(", ") },
+        ]
+    };
+    let head = ["SITE", "STATE", "HOSTS", "CONNECTED", "RUNS"].map(str::to_owned).to_vec();
+    format!("{}\n", table(&[head].into_iter().chain(status.sites.iter().map(row)).collect::<Vec<_>>()))
+}
