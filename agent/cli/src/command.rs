@@ -10,6 +10,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 pub(crate) use palisade_client::span;
+use palisade_os::file::ReadError;
 
 /// Lists the commands of a group in the order of their help. `Start(start)` is the command `start` of the file `start.rs`: `Options` are its
 /// options, whose comment is its help, and `run` is its work.
@@ -78,6 +79,19 @@ impl Failure {
             self.message = format!("{}. {way_out}", self.message);
         }
         self
+    }
+}
+
+/// A plain message reports work that has failed, with exit status 1. Wrong usage and an invalid configuration need [`Failure::usage`].
+impl From<String> for Failure {
+    fn from(message: String) -> Self {
+        Self::failed(message)
+    }
+}
+
+impl From<ReadError> for Failure {
+    fn from(error: ReadError) -> Self {
+        Self::failed(error)
     }
 }
 

@@ -68,7 +68,7 @@ use clap::{CommandFactory, FromArgMatches};
 pub fn main() -> ExitCode {
     palisade_os::keep_memory_to_ourselves();
     let kept = keepers::run(&std::env::args_os().skip(1).collect::<Vec<_>>());
-    kept.map_or_else(run_command, |kept| kept.map_err(command::Failure::failed)).unwrap_or_else(|failure| {
+    kept.map_or_else(run_command, |kept| Ok(kept?)).unwrap_or_else(|failure| {
         // Nobody may be left to read it, as when the agent that started this program has ended.
         drop(writeln!(std::io::stderr(), "palisade: {}", failure.message));
         ExitCode::from(failure.status)

@@ -23,7 +23,7 @@ pub(crate) const RESUME: &str = "crm_attribute --name stop-all-resources --delet
 
 pub(crate) fn workloads() -> Result<Option<String>, Failure> {
     let path = Path::new(WORKLOADS);
-    if !file::exists(path).map_err(Failure::failed)? {
+    if !file::exists(path)? {
         return Ok(None);
     }
     config_file::read(path).map(Some).map_err(Failure::usage)
@@ -49,14 +49,14 @@ pub(crate) fn manages(address: IpAddr) -> Result<bool, String> {
 
 /// SAFE-1: fails if a configuration has workloads that Pacemaker may still run. Only `palisade start` takes them over.
 pub(crate) fn refuse_shared(hosts: &Hosts, cluster: &Cluster) -> Result<(), Failure> {
-    if cluster.workloads.is_empty() || !runs().map_err(Failure::failed)? {
+    if cluster.workloads.is_empty() || !runs()? {
         return Ok(());
     }
     let mut may_share = workloads()?.is_some() || hosts.ask_all(&tasks::has_import())?.contains(&true);
     for address in cluster.workloads.iter().flat_map(Workload::addresses) {
-        may_share |= manages(address).map_err(Failure::failed)?;
+        may_share |= manages(address)?;
     }
-    if may_share && !active().map_err(Failure::failed)?.is_empty() {
+    if may_share && !active()?.is_empty() {
         return Err(Failure::failed(format!(
             "Pacemaker still runs its resources, so a workload could run twice. Move the workloads from cluster.toml to {WORKLOADS}, and let `palisade start` take them over"
         )));

@@ -88,9 +88,9 @@ pub(crate) fn run(options: &Options) -> Ended {
     } else {
         None
     };
-    let run = Run::begin(RESTORE).map_err(Failure::failed)?;
+    let run = Run::begin(RESTORE)?;
     let run = run.ok_or_else(|| Failure::failed("another restore is under way on this host"))?;
-    run.clean_up_earlier().map_err(Failure::failed)?.iter().for_each(|left| eprintln!("warning: {left}"));
+    run.clean_up_earlier()?.iter().for_each(|left| eprintln!("warning: {left}"));
     let ended = restore(options, &backup, live.as_ref(), backups.status.is_some(), &run);
     match run.clean_up() {
         Ok(_) => ended,
@@ -120,7 +120,7 @@ fn restore(
         if tried > 0 {
             eprintln!("warning: {last}. Trying the second repository");
             of_first = format!(". With the first repository: {last}");
-            run.clean_up().map_err(Failure::failed)?;
+            run.clean_up()?;
         }
         let restore = match restore {
             Ok(restore) => restore,

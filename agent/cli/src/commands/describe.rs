@@ -64,7 +64,7 @@ fn make_login(
             "`{name}` is not a valid host name. Choose another name with --name NAME"
         )));
     }
-    let password = bmc::make_account().map_err(Failure::failed)?;
+    let password = bmc::make_account()?;
     let file = PathBuf::from(draft::password_file(name));
     replace(&file, password.as_bytes())?;
     let Some(lan) = lan else { return Ok(String::new()) };

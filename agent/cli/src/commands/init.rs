@@ -195,7 +195,7 @@ pub(crate) fn run(options: &Options) -> Ended {
         }
     }
     if let Some(board) = &board {
-        made.extend(board.broker.files(&board.password).map_err(Failure::failed)?);
+        made.extend(board.broker.files(&board.password)?);
     }
     let mut given = options.bmc.clone();
     if let Some(import) = &import {

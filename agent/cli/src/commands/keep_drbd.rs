@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 
-use crate::command::{Ended, Failure};
+use crate::command::Ended;
 
 #[derive(Debug, Args)]
 #[command(hide = true)]
@@ -18,6 +18,6 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> Ended {
-    palisade_copies::keep_drbd(&options.socket, options.background).map_err(Failure::failed)?;
+    palisade_copies::keep_drbd(&options.socket, options.background)?;
     Ok(ExitCode::SUCCESS)
 }

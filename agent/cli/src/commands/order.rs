@@ -214,7 +214,7 @@ fn send(file: &Path, config: &Path, wait: Duration) -> Ended {
             broker: telemetry.broker.clone(),
             // Not by the order: who sends it again must not be thrown out by a session that is still ending.
             client_id: format!("palisade-{}-order-{}", cluster.name, random()?),
-            access: telemetry_access(&cluster).map_err(Failure::failed)?,
+            access: telemetry_access(&cluster)?,
             keep_alive: KEEP_ALIVE,
             last_will: None,
             queue: 4,

@@ -124,7 +124,7 @@ fn take_step(step: &Step) -> Ended {
             print(&json(&losses::not_armed(&configuration(Path::new(CONFIG))?))?);
         }
         Step::CatchUp => print(&format!("{}\n", outdated::catch_up()?)),
-        Step::Login => print(&bmc::make_account().map_err(Failure::failed)?),
+        Step::Login => print(&bmc::make_account()?),
         Step::Unable => {
             let text = std::io::read_to_string(std::io::stdin())
                 .map_err(|error| failed("standard input", &error))?;
@@ -145,7 +145,7 @@ fn take_step(step: &Step) -> Ended {
             let parcel = arrived_parcel()?;
             let files: Vec<_> =
                 unpacked(&parcel)?.iter().map(|file| (file.path, file.mode, file.content)).collect();
-            palisade_copies::setup::receive(cluster, &files).map_err(Failure::failed)?;
+            palisade_copies::setup::receive(cluster, &files)?;
         }
         Step::Running => print(&json(&running(&configuration(Path::new(CONFIG))?)?)?),
         Step::Returned => {
@@ -153,10 +153,10 @@ fn take_step(step: &Step) -> Ended {
             let me = identity::host_in(&cluster);
             print(&me.map(|me| hand_back::text(&this_host::parts_here(&cluster), me)).unwrap_or_default());
             if palisade_client::is_absent(Path::new(palisade_client::SOCKET)) {
-                palisade_copies::end_keepers().map_err(Failure::failed)?;
+                palisade_copies::end_keepers()?;
             }
         }
-        Step::Task { name } => print(&tasks::carry_out(name, &arrived_parcel()?).map_err(Failure::failed)?),
+        Step::Task { name } => print(&tasks::carry_out(name, &arrived_parcel()?)?),
         Step::Report => {
             let files = crate::report::collect();
             std::io::stdout()
@@ -172,8 +172,7 @@ fn take_step(step: &Step) -> Ended {
         Step::InUse => print(&palisade_agent::run::in_force().map(String::from).unwrap_or_default()),
         Step::Release => {
             if palisade_client::is_absent(Path::new(palisade_client::SOCKET)) {
-                release(&this_host::parts_here(&configuration(Path::new(CONFIG))?))
-                    .map_err(Failure::failed)?;
+                release(&this_host::parts_here(&configuration(Path::new(CONFIG))?))?;
             }
         }
     }
@@ -187,7 +186,7 @@ fn follow_configuration() -> Result<(), Failure> {
     if palisade_client::is_absent(Path::new(palisade_client::SOCKET)) {
         drop(accepted::save(written.text()));
     }
-    root_keys::local::follow(&written).map_err(Failure::failed)
+    Ok(root_keys::local::follow(&written)?)
 }
 
 fn with_each(paths: &[PathBuf], step: fn(&StagedFile) -> std::io::Result<()>) -> Result<(), Failure> {
@@ -245,12 +244,10 @@ fn look(units: &[String]) -> Result<HostFacts, Failure> {
         ..HostFacts::default()
     };
     for unit in units {
-        let state = unit_property(unit, "ActiveState").map_err(Failure::failed)?;
+        let state = unit_property(unit, "ActiveState")?;
         facts.running.extend((state.as_deref() == Some("active")).then(|| unit.clone()));
-        facts.missing.extend(is_missing_unit(unit).map_err(Failure::failed)?.then(|| unit.clone()));
-        facts
-            .own_data
-            .extend(own_data::folder(unit).map_err(Failure::failed)?.map(|folder| (unit.clone(), folder)));
+        facts.missing.extend(is_missing_unit(unit)?.then(|| unit.clone()));
+        facts.own_data.extend(own_data::folder(unit)?.map(|folder| (unit.clone(), folder)));
     }
     Ok(facts)
 }
@@ -267,7 +264,7 @@ fn running(cluster: &Cluster) -> Result<Vec<String>, Failure> {
         return Ok(Vec::new());
     }
     let cluster = this_host::parts_here(cluster);
-    let running = this_host::running(&cluster).map_err(Failure::failed)?;
+    let running = this_host::running(&cluster)?;
     Ok(running.iter().map(|(workload, _)| workload.name.clone()).collect())
 }
 

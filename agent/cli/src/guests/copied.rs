@@ -191,7 +191,7 @@ impl<'a> Copied<'a> {
         disk: &str,
         agree: impl FnOnce() -> Result<(), Failure>,
     ) -> Result<String, Failure> {
-        print(&room(&self.layout, self.facts()).map_err(Failure::failed)?);
+        print(&room(&self.layout, self.facts())?);
         agree()?;
         make_volumes(hosts, self.on, &self.layout)?;
         hosts.ask(self.on, &tasks::zero_new_blocks(&self.layout, disk))?;

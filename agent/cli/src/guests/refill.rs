@@ -85,7 +85,7 @@ impl<'a> Refill<'a> {
                 .on_new_disks(name, &facts, group)
                 .map_err(|why| Failure::failed(format!("{why}. Or name an empty disk with --disk")))?;
             for side in new.sides.iter().filter(|side| side.host == *name) {
-                let (needed, free) = new.room(side, &facts).map_err(Failure::failed)?;
+                let (needed, free) = new.room(side, &facts)?;
                 if needed > free {
                     let (guest, group) = (&new.name, &side.group);
                     return Err(Failure::failed(format!(

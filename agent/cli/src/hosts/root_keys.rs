@@ -35,7 +35,7 @@ pub(crate) fn offer(hosts: &Hosts, seen: &[HostFacts], yes: bool) -> Result<(), 
         "With ssh keys for root, later commands need no passwords, and VMs can migrate live.\nType yes to let root log in between {}: ",
         all_of(&names)
     );
-    if !terminal::takes_offer(&question).map_err(Failure::failed)? {
+    if !terminal::takes_offer(&question)? {
         return Ok(());
     }
     exchange(hosts, seen)?;
@@ -98,7 +98,7 @@ pub(crate) fn of_all(hosts: &Hosts, cluster: Option<&Cluster>) -> Result<Vec<Rev
 
 /// Has `hosts`, which were off during a `palisade host replace`, drop the keys that this host no longer has.
 pub(crate) fn catch_up(hosts: &Hosts) -> Result<(), Failure> {
-    let current = local::current_keys().map_err(Failure::failed)?;
+    let current = local::current_keys()?;
     // The agents pass on only the steps of a push.
     if current.is_empty() || hosts.uses_agents() {
         return Ok(());

@@ -202,7 +202,7 @@ fn moving(going: Going<'_>) -> Result<Vec<String>, Failure> {
 }
 
 fn forecast(going: Going<'_>, departure: Departure) -> Result<Prediction, Failure> {
-    predict(Path::new(SOCKET), going, departure).map_err(Failure::failed)
+    Ok(predict(Path::new(SOCKET), going, departure)?)
 }
 
 fn order(verb: Verb, name: &str) -> Result<String, Failure> {

@@ -130,10 +130,10 @@ impl<'a> LiveWorkload<'a> {
             ));
         }
         if self.goes_on(restore, starts) {
-            return restore.add().map_err(Failure::failed);
+            return Ok(restore.add()?);
         }
         let lost = lost_volumes(self.backups, self.workload, self.is_origin)?;
-        restore.note_stopped(true, run).map_err(Failure::failed)?;
+        restore.note_stopped(true, run)?;
         run.step("stopping the workload, and exchanging its data");
         let make_volumes =
             |()| lost.map_or(Ok(()), |lost| lost.make(&self.backups.host, &self.workload.name));
@@ -158,14 +158,14 @@ impl<'a> LiveWorkload<'a> {
         let mut devices = None;
         let answered = replaced.as_ref().map_or(Ok(()), |_| {
             generation.map_or(Ok(()), NewGeneration::await_stored)?;
-            let devices = devices.insert(Devices::use_next(restore, self.workload).map_err(Failure::failed)?);
+            let devices = devices.insert(Devices::use_next(restore, self.workload)?);
             if self.keep_start_here()? || (devices.has_disks() && resource_of(self.workload).is_none()) {
                 self.await_only_here();
             }
             if starts {
                 run.step("starting the workload");
                 self.start_and_ask(restore)?;
-                restore.is_visible().and_then(|()| devices.keep_content()).map_err(Failure::failed)?;
+                restore.is_visible().and_then(|()| devices.keep_content())?;
             }
             Ok::<_, Failure>(())
         });
@@ -174,7 +174,7 @@ impl<'a> LiveWorkload<'a> {
                 if starts {
                     self.free_start();
                 }
-                restore.note_stopped(false, run).map_err(Failure::failed)?;
+                restore.note_stopped(false, run)?;
                 devices.map_or(Ok(()), |devices| devices.overwrite(&self.backups.host))?;
                 return self.save_anew(starts, run);
             }
@@ -268,7 +268,8 @@ impl<'a> LiveWorkload<'a> {
         let is_service = state.guest.is_none() && state.copies.is_none();
         let is_preferred = is_first && is_healthy && !self.workload.spreads;
         if is_service && !is_preferred && able.contains(here) {
-            return first_start::set(&self.workload.name, true).map(|()| true).map_err(Failure::failed);
+            first_start::set(&self.workload.name, true)?;
+            return Ok(true);
         }
         if is_service && !able.is_empty() && !able.contains(here) {
             eprintln!(
@@ -376,7 +377,7 @@ impl<'a> LiveWorkload<'a> {
     fn save_anew(&self, runs: bool, run: &Run<'_>) -> Result<(), Failure> {
         if runs && self.backup.settings.archives() {
             // From now on, PostgreSQL archives its log again.
-            run.clean_up().map_err(Failure::failed)?;
+            run.clean_up()?;
             let job = BackupTask::Save.job(&self.backup.settings.name);
             match JobFiles(&job).ask() {
                 Ok(()) => print("a new backup begins now. `palisade backup list` shows its result\n"),

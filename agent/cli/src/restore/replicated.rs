@@ -43,7 +43,7 @@ impl<'a> ReplicatedData<'a> {
 
     /// Call this before the exchange. A restored database gets Palisade's file in its stage, and DRBD keeps it outside of the data.
     pub(super) fn save_copy_file(&self) -> Result<Option<SavedCopyFile>, Failure> {
-        self.folder().map(SavedCopyFile::read).transpose().map_err(Failure::failed)
+        Ok(self.folder().map(SavedCopyFile::read).transpose()?)
     }
 
     /// Lets the restored data count as this host's replica. `is_origin`: no host had a usable replica before.

@@ -33,7 +33,7 @@ impl LostVolumes {
         })?;
         let [first, second] = layout.sides.each_ref().map(|side| read(&side.host));
         let facts = [first?, second?];
-        let room = copied::room(&layout, facts.each_ref()).map_err(Failure::failed)?;
+        let room = copied::room(&layout, facts.each_ref())?;
         for side in &layout.sides {
             if !hosts
                 .ask(copied::host(&hosts, &side.host)?, &tasks::are_volumes_unused(&layout, &side.group))?

@@ -36,7 +36,7 @@ pub(crate) fn run(Options { name, reason, yes }: &Options) -> Ended {
         if !yes && !terminal::agrees("Type yes to continue: ")? {
             return Err(Failure::failed("nothing was accepted, because you did not answer yes"));
         }
-        backup.accept_size(&size, &by_operator(reason.as_deref())).map_err(Failure::failed)?;
+        backup.accept_size(&size, &by_operator(reason.as_deref()))?;
         print("the size is accepted. The next backup deletes the old ones\n");
     }
     Ok(ExitCode::SUCCESS)

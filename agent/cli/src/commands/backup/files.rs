@@ -43,12 +43,14 @@ fn absolute(path: &str) -> Result<String, String> {
 
 pub(crate) fn run(options: &Options) -> Ended {
     let backup = Backups::of_this_host()?.named(&options.name)?;
-    let run = Run::begin(RESTORE).map_err(Failure::failed)?;
+    let run = Run::begin(RESTORE)?;
     let run = run.ok_or_else(|| Failure::failed("another restore is under way on this host"))?;
-    run.clean_up_earlier().map_err(Failure::failed)?.iter().for_each(|left| eprintln!("warning: {left}"));
+    run.clean_up_earlier()?.iter().for_each(|left| eprintln!("warning: {left}"));
     let ended = read(options, &backup, &run);
-    let cleaned = run.clean_up().map_err(Failure::failed);
-    ended.and(cleaned).map(|_| ExitCode::SUCCESS)
+    let cleaned = run.clean_up();
+    ended?;
+    cleaned?;
+    Ok(ExitCode::SUCCESS)
 }
 
 fn read(

@@ -58,7 +58,7 @@ pub(crate) fn run(options: &Options) -> Ended {
         };
         return Err(Failure::failed(why));
     }
-    palisade_copies::declare_origin(part.kind.name(), &data(&part.kind), me.id).map_err(Failure::failed)?;
+    palisade_copies::declare_origin(part.kind.name(), &data(&part.kind), me.id)?;
     generation::await_origin(name, &me.name, copies.generation)?;
     print(&format!(
         "{} has the first copy of the data of {name}. The other hosts replicate it when the workload runs\n",

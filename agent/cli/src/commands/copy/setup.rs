@@ -96,7 +96,7 @@ pub(crate) fn run(options: &Options) -> Ended {
         .iter()
         .map(|host| Ok((*host, hosts.ask(host, &tasks::database_facts(&plan.database))?)));
     let seen = InitialState {
-        own: DatabaseFacts::of(&plan.database).map_err(Failure::failed)?,
+        own: DatabaseFacts::of(&plan.database)?,
         others: others.collect::<Result<_, Failure>>()?,
     };
     let origin = checks::check(&copies, &plan, &seen)?;

@@ -42,17 +42,12 @@ pub(crate) fn run(options: &Options) -> Ended {
         .transpose()?
         .map_or(0, |length_ms| now_ms().saturating_sub(length_ms));
     let status = socket::status(Path::new(SOCKET))?;
-    let mut numbers: Vec<u32> =
-        notes::heads().map_err(Failure::failed)?.iter().filter_map(NoteHead::drill).collect();
+    let mut numbers: Vec<u32> = notes::heads()?.iter().filter_map(NoteHead::drill).collect();
     numbers.retain(|one| number.is_none_or(|number| number == *one));
     numbers.sort_unstable();
     let mut all: Vec<Drill> = Vec::new();
     for one in numbers {
-        all.extend(
-            notes::read::<Drill>(&drill::note(one))
-                .map_err(Failure::failed)?
-                .filter(|drill| drill.began_ms >= from_ms),
-        );
+        all.extend(notes::read::<Drill>(&drill::note(one))?.filter(|drill| drill.began_ms >= from_ms));
     }
     if let (Some(number), []) = (number, all.as_slice()) {
         return Err(Failure::usage(format!(

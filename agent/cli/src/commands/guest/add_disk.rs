@@ -44,7 +44,7 @@ pub(crate) fn run(options: &Options) -> Ended {
     let mut layout = copied.layout.clone();
     match layout.volumes.iter_mut().find(|volume| volume.disk == disk) {
         Some(volume) => volume.bytes = volume.bytes.max(*bytes),
-        None => layout.add(&disk, *bytes, copied.facts()).map_err(Failure::failed)?,
+        None => layout.add(&disk, *bytes, copied.facts())?,
     }
     layout.unused = Some(disk.clone());
     let bytes = layout.volumes.last().map_or(*bytes, |volume| volume.bytes);

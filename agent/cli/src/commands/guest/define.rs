@@ -40,7 +40,7 @@ pub(crate) fn run(options: &Options) -> Ended {
             "workload {name} may be running. Run `palisade workload stop {name}` first"
         )));
     }
-    palisade_guests::adoption::define(&status.host, &guest, options.trust).map_err(Failure::failed)?;
+    palisade_guests::adoption::define(&status.host, &guest, options.trust)?;
     print(&format!(
         "guest {} is defined on {}. Edit it with virsh or virt-manager, then run `palisade workload start {name}`\n",
         guest.domain, status.host

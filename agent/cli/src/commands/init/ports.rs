@@ -92,10 +92,7 @@ fn check(
             print("Also add these rules to the file that is loaded at boot, such as /etc/nftables.conf\n");
             return Ok(());
         }
-        if yes
-            || !terminal::takes_offer(&format!("Type yes to run this on {name}: "))
-                .map_err(Failure::failed)?
-        {
+        if yes || !terminal::takes_offer(&format!("Type yes to run this on {name}: "))? {
             return Ok(());
         }
         shell(&command)?;

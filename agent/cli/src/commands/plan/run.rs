@@ -51,7 +51,7 @@ pub(crate) fn run(Options { name, reason, choice, yes, join, following }: &Optio
     }
     if *join && plan.steps.first() == Some(&Step::PowerOff) {
         let reason = one_line(reason).map_err(Failure::usage)?;
-        print(&format!("{}\n", for_empty_ups(&cluster, &reason).map_err(Failure::failed)?));
+        print(&format!("{}\n", for_empty_ups(&cluster, &reason)?));
         return Ok(ExitCode::SUCCESS);
     }
     let is_running = || {

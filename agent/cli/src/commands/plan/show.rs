@@ -8,7 +8,7 @@ use palisade_client::plans::{PlanRun, PlanText};
 use palisade_client::time::{now_ms, shown_ms};
 use palisade_jobs::{notes, plan};
 
-use crate::command::{Ended, Failure, print, write_new};
+use crate::command::{Ended, print, write_new};
 use crate::plans;
 
 /// Show the steps of a plan with the commands that do them by hand, and its last run.
@@ -35,7 +35,7 @@ pub(crate) fn run(Options { name, json, html }: &Options) -> Ended {
     let run = notes::read::<PlanRun>(&plan::note(name));
     if *json {
         let question = run.as_ref().ok().and_then(|run| run.as_ref()?.question());
-        let all = serde_json::json!({ "name": text.name, "about": text.about, "steps": text.steps, "asks_time": text.asks_time, "question": question, "last_run": run.map_err(Failure::failed)? });
+        let all = serde_json::json!({ "name": text.name, "about": text.about, "steps": text.steps, "asks_time": text.asks_time, "question": question, "last_run": run? });
         print(&format!("{all}\n"));
         return Ok(ExitCode::SUCCESS);
     }

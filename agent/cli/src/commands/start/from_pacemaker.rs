@@ -57,14 +57,14 @@ fn switch(hosts: &Hosts, before: &Written, workloads: &str, yes: bool) -> Result
     let has_stopped = Cell::new(false);
     // SAFE-1: every host has accepted the workloads by now, and no agent knows them before Pacemaker has stopped them.
     let stop = |reports: &Reports| {
-        if !pacemaker::runs().map_err(Failure::failed)? {
+        if !pacemaker::runs()? {
             return Err(Failure::failed(
                 "Pacemaker does not run on this host, so it cannot tell that its resources are stopped. Start it",
             ));
         }
         hosts.ask_all(&tasks::fences(None))?;
         hosts.ask_all(&tasks::check_armed(&text))?;
-        let active = pacemaker::active().map_err(Failure::failed)?;
+        let active = pacemaker::active()?;
         print(&effects(&active, workloads, &cluster, &reports.losses));
         if let Some(Active { id, .. }) = active.iter().find(|resource| yes && !resource.is_in(workloads)) {
             return Err(Failure::failed(format!(
@@ -75,7 +75,7 @@ fn switch(hosts: &Hosts, before: &Written, workloads: &str, yes: bool) -> Result
             return Err(Failure::failed("you did not answer yes"));
         }
         has_stopped.set(true);
-        stop_resources().map_err(Failure::failed)
+        Ok(stop_resources()?)
     };
     let pushed = push_with(hosts, &cluster, text.as_bytes(), &[], Some("taken over from Pacemaker"), &stop);
     pushed.map_err(|failure| match has_stopped.get() {

@@ -28,7 +28,7 @@ impl Folder {
         if !geteuid().is_root() {
             return Err(Failure::failed("only root may set up the web UI and its tokens. Use sudo"));
         }
-        let user = palisade_web::user().map_err(Failure::failed)?;
+        let user = palisade_web::user()?;
         let open = || -> io::Result<File> {
             fs::create_dir_all(FOLDER)?;
             let folder = File::open(FOLDER)?;
@@ -40,7 +40,7 @@ impl Folder {
     }
 
     pub(super) fn tokens(&self) -> Result<Tokens, Failure> {
-        Tokens::read(Path::new(tokens::FILE)).map_err(Failure::failed)
+        Ok(Tokens::read(Path::new(tokens::FILE))?)
     }
 
     pub(super) fn write_tokens(&self, tokens: &Tokens) -> Result<(), Failure> {

@@ -80,7 +80,7 @@ fn local_data(file: &Written, workload: &Workload, origin: &str, me: &str) -> Re
         .iter()
         .any(|part| matches!(part.kind, PartKind::Systemd(_)) || part.kind.containers().is_some());
     if origin == me || !may_have_data {
-        return own_data::of_workload(workload).map_err(Failure::failed);
+        return Ok(own_data::of_workload(workload)?);
     }
     let remedy = format!("Run this command on {origin}, which needs no ssh");
     let hosts =

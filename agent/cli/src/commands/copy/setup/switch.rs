@@ -42,7 +42,7 @@ pub(super) fn switch(
     let stage = std::cell::Cell::new(Stage::Preparing);
     let prepared = discard_replicas(copies, plan, seen).and_then(|()| prepare(copies, plan, needs));
     let switched = prepared.and_then(|()| {
-        setup::set_autostart(&plan.database, false).map_err(Failure::failed)?;
+        setup::set_autostart(&plan.database, false)?;
         push(copies, &plan.new, &|reports| {
             reports.losses.iter().for_each(|loss| print(&format!("warning: {loss}\n")));
             stage.set(Stage::Stopping);
@@ -83,7 +83,7 @@ fn id_of(plan: &Plan, host: &Host) -> Result<HostId, Failure> {
 
 /// Gives the other hosts the configuration of PostgreSQL. Their data follows when the agents run.
 fn prepare(copies: &Copies<'_>, plan: &Plan, needs: &Needs) -> Result<(), Failure> {
-    let files = setup::configuration(&plan.database).map_err(Failure::failed)?;
+    let files = setup::configuration(&plan.database)?;
     let packed: Vec<Packed<'_>> =
         files.iter().map(|(path, mode, content)| Packed { path, mode: *mode, content }).collect();
     for host in &copies.others {
@@ -114,9 +114,9 @@ fn release(plan: &Plan, here: &Host) -> Result<(), Failure> {
         stop(plan)?;
     }
     if plan.is_live {
-        setup::stop(&plan.database).map_err(Failure::failed)?;
+        setup::stop(&plan.database)?;
     }
-    palisade_copies::declare_origin("postgres", &plan.database.to_string(), id).map_err(Failure::failed)
+    Ok(palisade_copies::declare_origin("postgres", &plan.database.to_string(), id)?)
 }
 
 fn stop(plan: &Plan) -> Result<(), Failure> {

@@ -67,7 +67,7 @@ impl Database {
 
     /// The upgrade that was prepared last.
     pub(super) fn prepared(&self) -> Result<Option<Record>, Failure> {
-        Record::read(&self.workload.name).map_err(Failure::failed)
+        Ok(Record::read(&self.workload.name)?)
     }
 
     /// The upgrade that was prepared last, if the configuration names one of its two clusters.

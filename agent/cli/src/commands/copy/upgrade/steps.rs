@@ -105,7 +105,7 @@ impl Database {
         let Some(backup) = self.backup() else { return Ok(format!("{name} has no backup by pgBackRest")) };
         self.require_running_here()?;
         let here = BackupHere::new(self.configuration.cluster(), backup, &self.here.name);
-        here.upgrade_stanzas().map_err(Failure::failed)?;
+        here.upgrade_stanzas()?;
         Ok(format!("the stanza {} takes the WAL of PostgreSQL {}", backup.name, self.configured))
     }
 

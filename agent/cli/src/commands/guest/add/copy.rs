@@ -119,7 +119,7 @@ fn examine<'a>(
             .and_then(|first| Layout::new(name, &guest, [first, side(other, &facts[1])?], facts.each_ref())),
     };
     let processor = compare(hosts, on, std::slice::from_ref(domain), other)?;
-    let copy = Copy { on, guest, layout: layout.map_err(Failure::failed)?, facts, processor };
+    let copy = Copy { on, guest, layout: layout?, facts, processor };
     if copy.facts[1].layout.as_ref().is_some_and(|there| *there != copy.layout) {
         return Err(Failure::failed(format!(
             "{} has another /etc/drbd.d/{name}.res, from an earlier command. Run `drbdadm down {name}` there, and remove the file",
@@ -145,7 +145,7 @@ impl<'a> Copy<'a> {
 
     fn in_words(&self) -> Result<String, Failure> {
         let Layout { name, port, sides: [_, other], .. } = &self.layout;
-        let room = copied::room(&self.layout, self.facts.each_ref()).map_err(Failure::failed)?;
+        let room = copied::room(&self.layout, self.facts.each_ref())?;
         let disks = self.guest.disks.iter().zip(self.layout.disks());
         let disks = disks.map(|(disk, volume)| {
             format!(
@@ -231,9 +231,7 @@ impl<'a> Copy<'a> {
             layout.disks().iter().map(|volume| (volume.disk.clone(), volume.device())).collect();
         copied::move_disks(hosts, on, layout.domain(), &places)?;
         // A disk may have been attached meanwhile.
-        layout
-            .still_fits(&hosts.ask(on, &tasks::guest_facts(layout.domain()))?, &on.name)
-            .map_err(Failure::failed)?;
+        layout.still_fits(&hosts.ask(on, &tasks::guest_facts(layout.domain()))?, &on.name)?;
         let new = self.with_guest(&written()?)?;
         let saved = hosts.ask(
             on,

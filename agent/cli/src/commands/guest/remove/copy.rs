@@ -53,7 +53,8 @@ impl<'a> Leaving<'a> {
         let Copied { on, layout, status, .. } = &self.copied;
         copied::move_disks(hosts, on, layout.domain(), &self.places)?;
         let stop = [PALISADE, "workload", "stop", &status.name, "--reason", super::REASON];
-        hosts.run(on, &stop, &[]).map(drop).map_err(Failure::failed)
+        hosts.run(on, &stop, &[])?;
+        Ok(())
     }
 
     pub(super) fn start(&self, hosts: &Hosts) -> Result<(), Failure> {
