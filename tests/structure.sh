@@ -44,7 +44,7 @@ rule "the name of a time says what it is" 'const (LOOK|AGAIN|BEGINS|SETTLES|STAY
 # The witness and the lab do not link agent/os, and have one lock function each.
 unconverted='agent/(cli|health)/'
 rule "only palisade_os::sync handles a poisoned lock" 'PoisonError|\|[a-z_]+\| [a-z_]+\.into_inner\(\)' \
-    "agent/os/src/sync\.rs|witness/mqtt/src/names\.rs|tests/src/lab/mod\.rs|$unconverted" agent fencing witness tests/src
+    "agent/os/src/sync\.rs|witness/mqtt/src/names\.rs|tests/src/lab/mod\.rs" agent fencing witness tests/src
 rule "only palisade_os::time converts Unix timestamps" 'UNIX_EPOCH *([-+]|\.(elapsed|checked_))|duration_since\([A-Za-z:]*UNIX_EPOCH' \
     "agent/os/src/time\.rs|$tests|$unconverted" agent fencing
 rule "only palisade_os::time converts a duration to milliseconds" 'as_millis\(\).*unwrap_or\(u64::MAX\)' \

@@ -15,7 +15,7 @@ use std::net::ToSocketAddrs;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use login::{Account, Login, Sudo};
 use palisade_agent::identity;
@@ -24,6 +24,7 @@ use palisade_client::SOCKET;
 use palisade_client::status::HostStatus;
 use palisade_core::config::Cluster;
 use palisade_os::destroy::{Owner as _, Private};
+use palisade_os::sync;
 
 use crate::command::{Failure, print};
 use crate::tasks::Task;
@@ -226,7 +227,7 @@ impl Hosts {
     fn first_output(&self, host: &Host, words: &[&str]) -> Result<Output, String> {
         let at = host.destination();
         let login = self.log_in(at)?;
-        self.logins.lock().unwrap_or_else(PoisonError::into_inner).insert(at.to_owned(), login.clone());
+        sync::lock(&self.logins).insert(at.to_owned(), login.clone());
         fed(self.ssh(&login, at, words), &login.input(b""))
     }
 
@@ -302,7 +303,7 @@ impl Hosts {
 
     /// The login that [`Self::connect`] has found, or else that of root.
     fn login(&self, at: &str) -> Login {
-        self.logins.lock().unwrap_or_else(PoisonError::into_inner).get(at).cloned().unwrap_or_default()
+        sync::lock(&self.logins).get(at).cloned().unwrap_or_default()
     }
 
     fn ssh(&self, login: &Login, at: &str, words: &[&str]) -> Command {

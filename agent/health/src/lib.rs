@@ -22,7 +22,7 @@ use std::os::fd::AsFd as _;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, SystemTime};
 
@@ -31,6 +31,7 @@ use palisade_client::jobs::ms;
 use palisade_core::config::Level;
 use palisade_os::file::{self, ReadError};
 use palisade_os::program::{self, TimeLimit};
+use palisade_os::sync;
 
 /// A tool that takes longer is ended.
 const TOOL_TIMEOUT: TimeLimit = TimeLimit::Of(Duration::from_secs(40));
@@ -133,7 +134,7 @@ pub fn run() -> Result<(), String> {
     let send = |mut line: Vec<u8>| {
         line.push(b'\n');
         // An agent that has ended needs no answer.
-        drop(agent.lock().unwrap_or_else(PoisonError::into_inner).write_all(&line));
+        drop(sync::lock(&agent).write_all(&line));
     };
     send(Vec::new());
     thread::scope(|scope| {
@@ -141,8 +142,8 @@ pub fn run() -> Result<(), String> {
             scope.spawn(|| host.run(check).and_then(|result| serde_json::to_vec(&result).ok()).map(send));
         }
     });
-    drop(agent.into_inner().unwrap_or_else(PoisonError::into_inner).shutdown(std::net::Shutdown::Write));
-    for straggler in host.stragglers.into_inner().unwrap_or_else(PoisonError::into_inner) {
+    drop(sync::into_inner(agent).shutdown(std::net::Shutdown::Write));
+    for straggler in sync::into_inner(host.stragglers) {
         drop(straggler.join());
     }
     Ok(())

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{PoisonError, mpsc};
+use std::sync::mpsc;
 use std::time::{Duration, Instant};
 use std::{fs, io, thread};
 
 use nix::sys::statvfs::statvfs;
 use palisade_client::size;
 use palisade_os::host::{self, Mount};
+use palisade_os::sync;
 
 use super::{Group, Host, Item, Reading, SpaceLimits, State, Turn, with_fill};
 
@@ -56,7 +57,7 @@ pub(super) fn read(host: &Host) -> Reading {
             points.into_iter().for_each(|(at, point)| drop(sender.send((at, usage(&point)))));
             drop(lock);
         });
-        host.stragglers.lock().unwrap_or_else(PoisonError::into_inner).push(reader);
+        sync::lock(&host.stragglers).push(reader);
     }
     drop(sender);
     let end = Instant::now() + ANSWER_TIMEOUT;
