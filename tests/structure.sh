@@ -54,7 +54,7 @@ rule "only palisade_client::duration prints fractions of a second" 'ms(\.unsigne
     "agent/client/src/duration\.rs|agent/core/|$tests|$unconverted" agent fencing
 # agent/config is pure, and only describes commands. The tests of the agent's D-Bus code check it against systemctl.
 rule "only palisade_os::systemd names systemctl" '"systemctl"' \
-    "agent/os/src/systemd\.rs|agent/config/|daemon/src/systemd\.rs|/on_systemd|$tests|$unconverted" agent fencing
+    "agent/os/src/systemd\.rs|agent/config/|daemon/src/systemd\.rs|/on_systemd|$tests" agent fencing
 # Bytes with separators, as in a MAC address or a fingerprint, are not plain hexadecimal.
 rule "the crate hex encodes and decodes bytes" \
     '\{[a-z]*:02x\}"\)\)(\.collect(::<String>)?\(\)|$)|u8::from_str_radix\(&?[a-z]+(\[|\.get\().*, 16\)|to_digit\(16\)' \

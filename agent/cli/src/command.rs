@@ -11,6 +11,7 @@ use std::process::ExitCode;
 
 pub(crate) use palisade_client::span;
 use palisade_os::file::ReadError;
+use palisade_os::program;
 
 /// Lists the commands of a group in the order of their help. `Start(start)` is the command `start` of the file `start.rs`: `Options` are its
 /// options, whose comment is its help, and `run` is its work.
@@ -91,6 +92,12 @@ impl From<String> for Failure {
 
 impl From<ReadError> for Failure {
     fn from(error: ReadError) -> Self {
+        Self::failed(error)
+    }
+}
+
+impl From<program::Error> for Failure {
+    fn from(error: program::Error) -> Self {
         Self::failed(error)
     }
 }

@@ -10,11 +10,11 @@ use palisade_agent::run::RUN_DIR;
 use palisade_agent::workload::Options;
 use palisade_agent::workload::container::{self, OriginalSettings, compose_words};
 use palisade_core::config::part::ContainerSet;
-
-pub(crate) use survey::{Finding, Presence, Subject, Survey, WrapperUnit, survey};
+use palisade_os::systemd::unit_property;
 
 use crate::hand_back::word;
-use crate::this_host::unit_property;
+
+pub(crate) use survey::{Finding, Presence, Subject, Survey, WrapperUnit, survey};
 
 /// The units that start these containers on this host. The enabled ones are noted, so that they can be handed back.
 pub(crate) fn note_wrapping_units(set: &ContainerSet) -> Result<Vec<String>, String> {

@@ -8,10 +8,10 @@ use palisade_agent::watchdog::{self, Tested};
 use palisade_core::config::{Cluster, Watchdog};
 use palisade_os::file::{self, Access, Survives};
 use palisade_os::program::{self, TimeLimit};
+use palisade_os::systemd::unit_property;
 use serde::{Deserialize, Serialize};
 
 use crate::files::CONFIG;
-use crate::this_host::unit_property;
 
 /// The unit in which a host goes on with the command of another one.
 pub(crate) const UNIT: &str = "palisade-watchdog-setup";

@@ -8,6 +8,7 @@ use std::time::Duration;
 use palisade_client::status::HostState;
 use palisade_client::{SOCKET, Status, is_absent};
 use palisade_core::config::{Cluster, MachineId};
+use palisade_os::systemd::systemctl_argv;
 use palisade_os::wait::{Poll, Unreached, until};
 
 use crate::bmc_login::Given;
@@ -83,7 +84,7 @@ pub(crate) fn status(seen: &[HostFacts]) -> Result<Option<Status>, Failure> {
 pub(crate) fn join(hosts: &Hosts, host: &Host, name: &str) -> Result<(), Failure> {
     let failed = |why: String| Failure::failed(format!("{name}: {why}"));
     hosts.ask(host, &tasks::release())?;
-    hosts.run(host, &["systemctl", "enable", "--quiet", "--now", "palisade"], b"").map_err(|why| {
+    hosts.run(host, &systemctl_argv(&["enable", "--quiet", "--now", "palisade"]), b"").map_err(|why| {
         failed(format!("the agent did not start: {why}. `journalctl -u palisade` on {name} shows the reason"))
     })?;
     let is_in = |status: &Status| {

@@ -7,9 +7,9 @@ use palisade_core::config::part::{ContainerSet, Systemd};
 use palisade_core::config::{PartKind, Workload};
 use palisade_os::file::{self, ReadError};
 use palisade_os::host;
+use palisade_os::systemd::unit_property;
 
 use crate::containers::{Subject, survey};
-use crate::this_host::unit_property;
 
 /// The place of the data behind a unit that starts containers.
 pub(crate) const UNKNOWN_VOLUMES: &str = "any local volumes of its containers";

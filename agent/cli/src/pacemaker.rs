@@ -7,6 +7,7 @@ use std::path::Path;
 
 use palisade_core::config::{Cluster, Workload};
 use palisade_os::program::{self, TimeLimit};
+use palisade_os::systemd::unit_property;
 use palisade_os::{config_file, file};
 use zeroize::Zeroizing;
 
@@ -14,7 +15,6 @@ use self::import::Active;
 use crate::command::Failure;
 use crate::hosts::Hosts;
 use crate::tasks;
-use crate::this_host::unit_property;
 
 /// The imported workloads, from `palisade init` until `palisade start` has taken them over.
 pub(crate) const WORKLOADS: &str = "/etc/palisade/from-pacemaker.toml";

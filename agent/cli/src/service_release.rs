@@ -7,12 +7,12 @@ use palisade_core::config::part::{HandOver, Libvirt, Systemd};
 use palisade_core::config::{Cluster, PartKind};
 use palisade_libvirt::{DomainRef, LIST_ALL};
 use palisade_os::program::{self, TimeLimit};
+use palisade_os::systemd::{SYSTEMCTL, unit_property};
 use palisade_os::wait::{self, Poll, Unreached};
 
-use crate::containers;
 use crate::files::CONFIG;
 use crate::staged::is_missing_unit;
-use crate::this_host::{self, unit_property};
+use crate::{containers, this_host};
 
 /// How long a guest may take for its shutdown, as under libvirt-guests.
 const SHUTDOWN: Duration = Duration::from_secs(300);
@@ -69,8 +69,8 @@ fn release_unit(unit: &str) -> Result<(), String> {
     let triggers = unit_property(unit, "TriggeredBy")?.unwrap_or_default();
     let units: Vec<&str> = triggers.split_whitespace().chain([unit]).collect();
     // A unit without an [Install] section cannot be disabled and need not be. The agent reports what still starts it.
-    quietly("systemctl", &[&["disable"][..], &units].concat());
-    if !is_missing_unit(unit)? && !quietly("systemctl", &[&["stop"][..], &units].concat()) {
+    quietly(SYSTEMCTL, &[&["disable"][..], &units].concat());
+    if !is_missing_unit(unit)? && !quietly(SYSTEMCTL, &[&["stop"][..], &units].concat()) {
         return Err(format!("{unit} cannot be stopped. `systemctl status {unit}` shows why"));
     }
     Ok(())

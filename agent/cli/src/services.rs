@@ -7,12 +7,12 @@ use palisade_agent::workload::container::{OriginalSettings, wrapping_units};
 use palisade_core::config::part::Systemd;
 use palisade_core::config::{Cluster, PartKind, Workload};
 use palisade_os::program::{self, TimeLimit};
+use palisade_os::systemd::{systemctl, unit_property};
 use palisade_os::wait;
 use serde::{Deserialize, Serialize};
 
 use crate::files::CONFIG;
-use crate::this_host::{self, unit_property};
-use crate::{containers, hand_back, own_data};
+use crate::{containers, hand_back, own_data, this_host};
 
 /// systemd and the container engines have limits of their own. This one only ends a command that hangs.
 const START_TIMEOUT: Duration = Duration::from_secs(600);
@@ -83,12 +83,12 @@ impl ServiceStates {
     pub(crate) fn apply(&self, configuration: &str, name: &str) -> Result<(), String> {
         let workload = workload_in(configuration, name)?;
         for unit in &self.enabled_units {
-            run(Command::new("systemctl").args(["enable", "--", unit]))?;
+            run(&mut systemctl(&["enable", "--", unit]))?;
         }
         for unit in &self.active_units {
             // Failed starts during a trial may have used up the unit's start limit. This fails for a unit that is not loaded.
-            drop(run(Command::new("systemctl").args(["reset-failed", "--", unit])));
-            run(Command::new("systemctl").args(["start", "--", unit]))?;
+            drop(run(&mut systemctl(&["reset-failed", "--", unit])));
+            run(&mut systemctl(&["start", "--", unit]))?;
         }
         self.check_units_stay_active()?;
         for part in self.running_parts.iter().filter_map(|position| workload.parts.get(*position)) {

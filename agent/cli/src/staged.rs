@@ -14,6 +14,7 @@ use palisade_jobs::secrets::SecretFiles;
 use palisade_os::destroy::{Made, Owner as _, free_name};
 use palisade_os::file::{self, Access, Survives};
 use palisade_os::staged::StagedFile;
+use palisade_os::systemd::unit_property;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
@@ -22,7 +23,7 @@ use crate::guests::copied::status_of;
 use crate::losses::Losses;
 use crate::objections::{self, Judged};
 use crate::parcel::{self, Packed};
-use crate::this_host::{self, unit_property};
+use crate::this_host;
 
 /// The answer of a host to files that have arrived.
 #[derive(Debug, Serialize, Deserialize)]

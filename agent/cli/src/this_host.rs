@@ -12,6 +12,7 @@ use palisade_core::config::part::HandOver;
 use palisade_core::config::{Cluster, Workload};
 use palisade_os::config_file;
 use palisade_os::program::{self, ErrorKind, Output, TimeLimit};
+use palisade_os::systemd::{self, SYSTEMCTL};
 
 use super::command::Failure;
 
@@ -75,18 +76,6 @@ fn ask(program: &str, arguments: &[&str]) -> Result<Option<Output>, String> {
     }
 }
 
-/// A property of a unit, such as `ActiveState`. `None`: systemd does not run on this host.
-pub(crate) fn unit_property(unit: &str, property: &str) -> Result<Option<String>, String> {
-    program::stdout(Command::new("systemctl").args(["show", "-P", property, "--", unit]), TimeLimit::QUESTION)
-        .map(|value| Some(value.trim().to_owned()))
-        .or_else(|why| if has_systemd() { Err(why.into()) } else { Ok(None) })
-}
-
-/// `sd_booted(3)`.
-fn has_systemd() -> bool {
-    Path::new("/run/systemd/system").is_dir()
-}
-
 /// The configuration without the parts of workloads that exist only at the other site.
 pub(crate) fn parts_here(cluster: &Cluster) -> Arc<Cluster> {
     let whole = Arc::new(cluster.clone());
@@ -114,7 +103,7 @@ pub(crate) fn runs(HandOver { what, ask: question, runs, file, .. }: &HandOver) 
     let Some(output) = ask(program, arguments).map_err(unknown)? else { return Ok(false) };
     // `systemctl is-active` also fails for a unit that does not run, but then prints its state.
     let has_failed = match *program {
-        "systemctl" => output.stdout.trim().is_empty() && has_systemd(),
+        SYSTEMCTL => output.stdout.trim().is_empty() && systemd::is_booted(),
         "podman" => !output.status.success(),
         _ => false,
     };

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use palisade_client::jobs::has_scheduler;
 use palisade_client::processes::has_units;
-use palisade_os::{file, host, program};
+use palisade_os::{file, host, program, systemd};
 
 use super::{Group, Host, Item, Reading, State, TOOL_TIMEOUT, Unread, attribute};
 
@@ -81,7 +81,7 @@ fn libvirt_runs() -> Result<bool, Unread> {
 
 /// One line for each unit.
 fn unit_states(units: &[&str]) -> Result<String, Unread> {
-    let ended = program::output(program::command("systemctl", &["is-active"]).args(units), TOOL_TIMEOUT)?;
+    let ended = program::output(systemd::systemctl(&["is-active"]).args(units), TOOL_TIMEOUT)?;
     match ended.stdout.is_empty() {
         true => Err(format!("systemctl: {}", ended.stderr).into()),
         false => Ok(ended.stdout),

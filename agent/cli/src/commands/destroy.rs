@@ -13,6 +13,7 @@ use palisade_agent::identity;
 use palisade_client::{OrderBody, SOCKET, Status, all_of, is_absent};
 use palisade_core::config::{Cluster, MachineId, Verb, Workload};
 use palisade_os::config_file::accepted;
+use palisade_os::systemd::systemctl_argv;
 use witness::WitnessHost;
 
 use crate::command::{Ended, Failure, print};
@@ -198,7 +199,7 @@ fn stop_workloads(status: &Status) -> Result<(), Failure> {
 fn stop_agents(hosts: &Hosts, facts: &[HostFacts]) -> Result<(), Failure> {
     for action in ["disable", "stop"] {
         for (host, _) in hosts.all().iter().zip(facts).filter(|(_, facts)| facts.unit || facts.agent) {
-            let done = hosts.run(host, &["systemctl", action, "--quiet", "palisade"], b"");
+            let done = hosts.run(host, &systemctl_argv(&[action, "--quiet", "palisade"]), b"");
             done.map_err(|why| Failure::failed(format!("{}: cannot {action} the agent: {why}", host.name)))?;
         }
     }

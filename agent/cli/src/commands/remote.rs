@@ -10,6 +10,7 @@ use palisade_agent::{identity, watchdog};
 use palisade_core::config::Cluster;
 use palisade_os::config_file::accepted;
 use palisade_os::staged::StagedFile;
+use palisade_os::systemd::unit_property;
 use serde::Serialize;
 use zeroize::Zeroizing;
 
@@ -22,8 +23,7 @@ use crate::parcel::{self, Packed};
 use crate::service_release::release;
 use crate::socket::reload;
 use crate::staged::{self, Staged, arrived, is_missing_unit, stage};
-use crate::this_host::{self, unit_property};
-use crate::{fence_paths, hand_back, losses, own_data, tasks, witness_host};
+use crate::{fence_paths, hand_back, losses, own_data, tasks, this_host, witness_host};
 
 /// More than a configuration and its secrets ever have.
 const PARCEL_MAX: u64 = 16 << 20;

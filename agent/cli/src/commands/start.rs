@@ -15,6 +15,7 @@ use palisade_client::status::HostState;
 use palisade_client::verdict::{Condition, Judged, Problem};
 use palisade_core::config::{FencingMode, Written};
 use palisade_core::record::AlarmCode;
+use palisade_os::systemd::systemctl_argv;
 use palisade_os::wait::{Poll, Unreached, until};
 
 use crate::command::{Ended, Failure, print};
@@ -141,7 +142,7 @@ fn objection(is_promised: bool) -> Option<String> {
 fn take_over(hosts: &Hosts, written: &Written, names: &[&str]) -> Result<(), Failure> {
     hosts.ask_all(&tasks::release())?;
     crate::hosts::all_succeed(
-        hosts.each(hosts.all(), &["systemctl", "enable", "--quiet", "--now", "palisade"]),
+        hosts.each(hosts.all(), &systemctl_argv(&["enable", "--quiet", "--now", "palisade"])),
     )
     .map_err(|failure| Failure {
         message: format!(

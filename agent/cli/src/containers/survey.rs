@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use palisade_agent::workload::container::{self, DEFAULT_FILES, Wrapped, has_default_name};
 use palisade_core::config::part::{Compose, ContainerEngine, ContainerSet};
 use palisade_os::file;
-use palisade_os::program::{self, TimeLimit};
+use palisade_os::systemd::unit_text;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -94,11 +94,6 @@ pub(crate) fn survey(subjects: &[Subject], units: &[String]) -> Result<Survey, S
         }
     }
     Ok(survey)
-}
-
-/// The text of a unit with its drop-ins. It is empty for a unit that does not exist, which another check reports.
-fn unit_text(unit: &str) -> Result<String, String> {
-    Ok(program::output(&mut program::command("systemctl", &["cat", "--", unit]), TimeLimit::QUESTION)?.stdout)
 }
 
 /// Fails if a unit gives Compose a setting that the agent would not.

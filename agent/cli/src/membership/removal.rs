@@ -9,6 +9,7 @@ use palisade_client::status::{Concern, Departure, HostStatus, Prediction, Worklo
 use palisade_client::{OrderBody, SOCKET, Status};
 use palisade_core::config::{Cluster, Host as ConfiguredHost, Site, Verb, Written};
 use palisade_os::config_file::accepted;
+use palisade_os::systemd::systemctl_argv;
 use palisade_proto::HostId;
 
 use super::wait;
@@ -232,7 +233,7 @@ fn drain(leaving: &[Leaving]) -> Result<(), Failure> {
 fn stop_agent(hosts: &Hosts, host: &Host) -> Result<(), Failure> {
     let name = host.name.as_str();
     let failed = |why: String| Failure::failed(format!("{name}: {why}"));
-    hosts.run(host, &["systemctl", "disable", "--quiet", "--now", "palisade"], b"").map_err(failed)?;
+    hosts.run(host, &systemctl_argv(&["disable", "--quiet", "--now", "palisade"]), b"").map_err(failed)?;
     let is_out = |status: &Status| {
         let mut hosts = status.hosts.iter().filter(|host| host.name == name);
         hosts.any(|host| host.is_out())

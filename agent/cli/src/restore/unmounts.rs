@@ -1,10 +1,10 @@
 //! The file systems that a workload unmounts when it stops, as far as its parts tell. What a script does is seen only after the stop.
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use palisade_core::config::{PartKind, Workload};
 use palisade_os::program::{self, TimeLimit};
+use palisade_os::systemd::systemctl;
 
 /// By these, systemd stops a mount unit together with another unit (systemd.unit(5)).
 const STOPS_WITH: [&str; 4] = ["PartOf", "BindsTo", "Requires", "StopPropagatedFrom"];
@@ -53,8 +53,8 @@ fn after_umount(command: &[String]) -> Vec<PathBuf> {
 
 /// Of a mount unit, by its name or its mount point. Empty if systemd does not tell.
 fn properties(unit: &Path) -> String {
-    let mut show = Command::new("systemctl");
-    show.arg("show").arg(format!(
+    let mut show = systemctl(&["show"]);
+    show.arg(format!(
         "--property=Id,Where,StopWhenUnneeded,{},{}",
         STOPS_WITH.join(","),
         NEEDED_BY.join(",")

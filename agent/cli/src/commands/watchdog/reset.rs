@@ -8,6 +8,7 @@ use palisade_client::forecast::{Going, predict};
 use palisade_client::status::Departure;
 use palisade_client::verdict::Reboot;
 use palisade_core::config::Verb;
+use palisade_os::systemd::systemctl_argv;
 use palisade_os::wait::{Poll, Unreached, until};
 
 use crate::command::{Failure, print};
@@ -113,7 +114,7 @@ impl Reset<'_> {
 
     fn agent(&self, verb: &str) -> Result<(), Failure> {
         self.hosts
-            .run(self.host, &["systemctl", verb, "palisade"], b"")
+            .run(self.host, &systemctl_argv(&[verb, "palisade"]), b"")
             .map(drop)
             .map_err(|why| self.failed(&why))
     }

@@ -9,13 +9,12 @@ use std::process::Command;
 use nix::unistd::{User, geteuid};
 use palisade_client::tokens::{self, Tokens};
 use palisade_os::file::{self, Access, Survives};
+use palisade_os::systemd::{self, SYSTEMCTL};
 
 use crate::command::{Failure, failed};
 
 const FOLDER: &str = "/etc/palisade/web";
 const UNIT: &str = "palisade-web.service";
-/// Whether systemd runs this machine (sd_booted(3)).
-const SYSTEMD: &str = "/run/systemd/system";
 
 /// The folder. It is locked, so that two commands do not lose each other's changes.
 pub(super) struct Folder {
@@ -67,11 +66,11 @@ impl Folder {
 
 /// Runs `systemctl` for the page's unit. False: this machine has no systemd.
 pub(super) fn systemctl(arguments: &[&str]) -> Result<bool, Failure> {
-    if !Path::new(SYSTEMD).exists() {
+    if !systemd::is_booted() {
         return Ok(false);
     }
-    let status = Command::new("systemctl").arg("--quiet").args(arguments).arg(UNIT).status();
-    if status.map_err(|error| failed("systemctl", &error))?.success() {
+    let status = systemd::systemctl(&["--quiet"]).args(arguments).arg(UNIT).status();
+    if status.map_err(|error| failed(SYSTEMCTL, &error))?.success() {
         return Ok(true);
     }
     Err(Failure::failed(format!(
