@@ -46,12 +46,12 @@ unconverted='agent/(cli|health)/'
 rule "only palisade_os::sync handles a poisoned lock" 'PoisonError|\|[a-z_]+\| [a-z_]+\.into_inner\(\)' \
     "agent/os/src/sync\.rs|witness/mqtt/src/names\.rs|tests/src/lab/mod\.rs" agent fencing witness tests/src
 rule "only palisade_os::time converts Unix timestamps" 'UNIX_EPOCH *([-+]|\.(elapsed|checked_))|duration_since\([A-Za-z:]*UNIX_EPOCH' \
-    "agent/os/src/time\.rs|$tests|$unconverted" agent fencing
+    "agent/os/src/time\.rs|$tests" agent fencing
 rule "only palisade_os::time converts a duration to milliseconds" 'as_millis\(\).*unwrap_or\(u64::MAX\)' \
-    "agent/os/src/time\.rs|$tests|$unconverted" agent fencing
+    "agent/os/src/time\.rs|$tests" agent fencing
 # agent/core lies below agent/client.
 rule "only palisade_client::duration prints fractions of a second" 'ms(\.unsigned_abs\(\))? % 1_?000\b' \
-    "agent/client/src/duration\.rs|agent/core/|$tests|$unconverted" agent fencing
+    "agent/client/src/duration\.rs|agent/core/|$tests" agent fencing
 # agent/config is pure, and only describes commands. The tests of the agent's D-Bus code check it against systemctl.
 rule "only palisade_os::systemd names systemctl" '"systemctl"' \
     "agent/os/src/systemd\.rs|agent/config/|daemon/src/systemd\.rs|/on_systemd|$tests" agent fencing

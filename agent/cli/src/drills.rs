@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use palisade_client::drills::{Drill, DrillEvent, DrillKind, DrillVerdict, Fault};
+use palisade_client::duration::seconds_with_tenths;
 use palisade_client::notes::NoteHead;
 use palisade_client::time::shown_ms;
 use palisade_client::{OrderBody, SOCKET};
@@ -127,7 +128,7 @@ pub(crate) fn report(drill: &Drill) -> String {
 
 fn step(drill: &Drill, event: &DrillEvent) -> String {
     let after_ms = event.time_ms.saturating_sub(drill.began_ms);
-    format!("{:>5}.{} s  {}\n", after_ms / 1000, after_ms % 1000 / 100, event.text)
+    format!("{:>9}  {}\n", seconds_with_tenths(after_ms), event.text)
 }
 
 fn measured(drill: &Drill) -> String {

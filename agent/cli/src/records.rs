@@ -1,5 +1,6 @@
 //! Records as they are, one line each, with the time between them.
 
+use palisade_client::duration::decimal_seconds;
 use palisade_journal::Line;
 use palisade_journal::incident::story::Story;
 
@@ -31,7 +32,7 @@ pub(crate) fn render(story: &Story) -> String {
         start = Some(first);
         last = Some(entry);
         let since = entry.boot_ms.saturating_sub(first.boot_ms);
-        let at = format!("+{}.{:03} s", since / 1000, since % 1000);
+        let at = format!("+{} s", decimal_seconds(since));
         text.push_str(&format!("{at:>12}  {}\n", entry.sentence()));
     }
     text

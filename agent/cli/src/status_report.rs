@@ -324,7 +324,7 @@ mod tests {
             "alarm_codes": [{ "code": "runs_nowhere", "about": { "workload": "vm" } },
                 { "code": "host_drained", "about": { "host": "d" }, "for_ms": 180_000_000 }],
         }));
-        let now = SystemTime::UNIX_EPOCH + Duration::from_secs(1_796_000_000);
+        let now = palisade_os::time::from_unix_seconds(1_796_000_000);
         assert_eq!(
             render(&status, &Verdict::of(&status), now),
             "\

@@ -27,11 +27,11 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, SystemTime};
 
 use palisade_client::health::{self, CheckResult, Group, Item, MeasureKind, Round, SpaceLimits, State};
-use palisade_client::jobs::ms;
 use palisade_core::config::Level;
 use palisade_os::file::{self, ReadError};
 use palisade_os::program::{self, TimeLimit};
 use palisade_os::sync;
+use palisade_os::time::ms;
 
 /// A tool that takes longer is ended.
 const TOOL_TIMEOUT: TimeLimit = TimeLimit::Of(Duration::from_secs(40));

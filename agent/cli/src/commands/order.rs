@@ -18,6 +18,7 @@ use palisade_client::order::signed::{COUNTS_MAX, OrderAnswer, PURPOSE, Written, 
 use palisade_client::plans::Question;
 use palisade_core::config::Verb;
 use palisade_core::config::order::Reach;
+use palisade_os::time::truncate_to_seconds;
 use ring::rand::{SecureRandom as _, SystemRandom};
 use rumqttc::{AsyncClient, Publish, QoS};
 use tokio::sync::mpsc;
@@ -138,7 +139,7 @@ fn make(options: &MakeOptions) -> Ended {
     };
     let Wanted { name: about, at, reason, .. } = wanted.checked().map_err(Failure::usage)?;
     let nonce = random()?;
-    let made = whole_seconds(SystemTime::now());
+    let made = truncate_to_seconds(SystemTime::now());
     let written = Written {
         cluster: cluster.clone(),
         to: to.clone(),
@@ -309,11 +310,6 @@ fn verb(name: &str) -> Result<Verb, Failure> {
     found.map(|(_, verb)| verb).ok_or_else(|| {
         Failure::usage(format!("`{name}` cannot be sent as a signed command. Valid commands: {}", known()))
     })
-}
-
-fn whole_seconds(time: SystemTime) -> SystemTime {
-    let since = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    SystemTime::UNIX_EPOCH + Duration::from_secs(since.as_secs())
 }
 
 /// One order on its way, and its answer.

@@ -8,6 +8,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use palisade_client::SOCKET;
+use palisade_client::duration::decimal_seconds;
 use palisade_journal::Line;
 use palisade_journal::excerpt::{INCIDENTS_MAX, NEWEST_RECORDS, Source as _};
 use palisade_journal::incident::story::Story;
@@ -227,11 +228,7 @@ fn weightiest(steps: &[Step], room: usize) -> Vec<&Step> {
 fn seconds(ms: i64) -> String {
     let sign = if ms < 0 { "-" } else { "" };
     let size = ms.unsigned_abs();
-    if size < 1_000_000 {
-        format!("{sign}{}.{:03}", size / 1000, size % 1000)
-    } else {
-        format!("{sign}{} min", size / 60_000)
-    }
+    if size < 1_000_000 { decimal_seconds(ms) } else { format!("{sign}{} min", size / 60_000) }
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use palisade_agent::identity;
 use palisade_agent::watchdog::{self, Trial, Watchdog};
 use palisade_client::format::WATCHDOG_TEST;
 use palisade_os::destroy::{Owner as _, Private};
-use palisade_os::wait;
+use palisade_os::{time, wait};
 
 use crate::command::{Ended, Failure, failed, print};
 use crate::terminal;
@@ -56,7 +56,8 @@ pub(crate) fn test(configured: Option<&palisade_core::config::Watchdog>, yes: bo
     if !yes && !terminal::agrees(&question)? {
         return Err(Failure::failed("nothing was done"));
     }
-    let (hardware, timeout_ms, margin_ms) = (Trial::hardware_of(&device), millis(timeout), millis(margin));
+    let (hardware, timeout_ms, margin_ms) =
+        (Trial::hardware_of(&device), time::ms(timeout), time::ms(margin));
     let has_failed = last.as_ref().is_some_and(|last| last.has_failed_on(&hardware, margin_ms, &boot));
     let others_failed =
         last.as_ref().map(|last| last.failed_beside(&hardware, margin_ms, &boot)).unwrap_or_default();
@@ -85,7 +86,7 @@ fn bite(test: &mut Trial, long: Duration, last: Option<&Trial>) -> Ended {
     let mut timeout = Duration::from_millis(test.timeout_ms);
     let watchdog = Watchdog::open(&test.device, timeout).or_else(|error| {
         let (refused, watchdog) = (timeout.as_secs(), Watchdog::open(&test.device, long)?);
-        (timeout, test.timeout_ms) = (long, millis(long));
+        (timeout, test.timeout_ms) = (long, time::ms(long));
         print(&format!(
             "{error}. So this test uses {} s. For a quicker recovery, raise `device_timeout` under [watchdog] above {refused} s, and test again\n",
             long.as_secs()
@@ -104,7 +105,7 @@ fn bite(test: &mut Trial, long: Duration, last: Option<&Trial>) -> Ended {
     );
     while start.elapsed() < limit {
         wait::pause(Duration::from_millis(Trial::INTERVAL_MS));
-        test.ran_ms = millis(start.elapsed());
+        test.ran_ms = time::ms(start.elapsed());
         note(test)?;
     }
     // SAFE-4: the agent reads this. If it cannot be written, the last record shows the failure too.
@@ -125,8 +126,4 @@ fn bite(test: &mut Trial, long: Duration, last: Option<&Trial>) -> Ended {
 /// Stores the record of a test, so that it survives the reset.
 pub(crate) fn note(test: &Trial) -> Result<(), Failure> {
     test.store().map_err(|error| failed(NOTE, &error))
-}
-
-fn millis(length: Duration) -> u64 {
-    u64::try_from(length.as_millis()).unwrap_or(u64::MAX)
 }

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeSet;
 use std::process::ExitCode;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use clap::Args;
 use palisade_client::jobs::{JobFiles, JobStatus, has_scheduler};
 use palisade_client::{size, time};
 use palisade_core::config::{Backup, BackupTask, READY_FOR_BACKUPS};
 use palisade_jobs::backup::{BackupHere, Owner, Snapshot};
+use palisade_os::time::from_unix_ms;
 use serde::Serialize;
 
 use crate::backups::{Backups, bar};
@@ -109,7 +110,7 @@ fn stored(backup: &BackupHere, cluster: Option<&str>, json: bool) -> Result<Stri
     backup.catch_up();
     let proofs = JobFiles(&BackupTask::Prove.job(name)).record().unwrap_or_default().memory.proofs;
     if !proofs.is_empty() {
-        let time = |ms| time::shown(SystemTime::UNIX_EPOCH + Duration::from_millis(ms));
+        let time = |ms| time::shown(from_unix_ms(ms));
         let rows = proofs
             .into_iter()
             .map(|one| vec![time(one.time_ms), one.snapshot, span(one.recovery_ms), span(one.loss_ms)]);

@@ -5,6 +5,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use palisade_agent::watchdog::{Reset, Trial};
+use palisade_client::duration::seconds_with_tenths;
 
 use crate::command::{Ended, Failure, print};
 use crate::files::{CONFIG, Checked, checked_configuration};
@@ -42,7 +43,8 @@ pub(crate) fn run(options: &Options) -> Ended {
 
 /// The result of a test, which is read after the reset.
 fn result(test: &Trial) -> Result<String, Failure> {
-    let (device, ran, timeout) = (test.device.display(), seconds(test.ran_ms), seconds(test.timeout_ms));
+    let (device, ran, timeout) =
+        (test.device.display(), seconds_with_tenths(test.ran_ms), seconds_with_tenths(test.timeout_ms));
     match test.reset(test.margin_ms) {
         Reset::InTime => Ok(format!(
             "{device} works: it reset this host {ran} after its last feed, with a time-out of {timeout}"
@@ -55,10 +57,6 @@ fn result(test: &Trial) -> Result<String, Failure> {
              Write `margin = \"{margin}s\"` under [watchdog], and run `palisade push`. Until then, the agent does not arm this watchdog"
         ))),
     }
-}
-
-fn seconds(ms: u64) -> String {
-    format!("{}.{} s", ms / 1000, ms % 1000 / 100)
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@ use std::time::Instant;
 use clap::Args;
 use palisade_client::{SOCKET, is_absent, size};
 use palisade_copies::setup::{DatabaseFacts, Origin};
+use palisade_os::time;
 use plan::Plan;
 
 use crate::command::{Ended, Failure, print, span};
@@ -129,7 +130,7 @@ fn bytes_per_second(hosts: &Hosts, host: &Host) -> Result<u64, Failure> {
     let begun = Instant::now();
     let sent = hosts.run(host, &["sh", "-c", "cat >/dev/null"], &vec![0; SAMPLE]);
     sent.map_err(|why| Failure::failed(format!("{}: {why}", host.name)))?;
-    let ms = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX).max(1);
+    let ms = time::ms(begun.elapsed()).max(1);
     Ok((SAMPLE as u64 * 1000 / ms).max(1))
 }
 

@@ -1,9 +1,9 @@
 //! A replay for people, and for programs.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, UNIX_EPOCH};
 
 use palisade_agent::recording::{Ending, Head};
+use palisade_client::duration::decimal_seconds;
 use palisade_client::plain;
 use palisade_core::Input;
 use palisade_core::config::Override;
@@ -11,6 +11,7 @@ use palisade_core::record::Event;
 use palisade_core::replay::{self, Decision, Parting};
 use palisade_journal::Line;
 use palisade_journal::incident::story::Story;
+use palisade_os::time::from_unix_ms;
 use palisade_proto::Time;
 use serde_json::{Value, json};
 
@@ -249,13 +250,10 @@ fn describe(input: &Input) -> String {
 
 fn time(head: &Head, at: Time) -> String {
     let ms = head.unix_ms.saturating_add(at.0.saturating_sub(head.at_ms));
-    UNIX_EPOCH.checked_add(Duration::from_millis(ms)).map_or_else(
-        || "(invalid time)".to_owned(),
-        |time| humantime::format_rfc3339_millis(time).to_string(),
-    )
+    humantime::format_rfc3339_millis(from_unix_ms(ms)).to_string()
 }
 
 fn since(head: &Head, at: Time) -> String {
     let ms = at.0.saturating_sub(head.at_ms);
-    format!("+{}.{:03} s", ms / 1000, ms % 1000)
+    format!("+{} s", decimal_seconds(ms))
 }

@@ -15,6 +15,7 @@ use nix::sys::termios::{LocalFlags, SetArg, SpecialCharacterIndices, Termios, tc
 use palisade_client::status::{Status, WitnessStatus};
 use palisade_client::verdict::Judged;
 use palisade_client::{plain, routes};
+use palisade_os::time::ms;
 use palisade_os::wait;
 
 use crate::command::{Ended, Failure, ago, span, table};
@@ -238,10 +239,6 @@ impl Watch {
     }
 }
 
-fn ms(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
-}
-
 /// `14:03:22`.
 fn time(at: SystemTime) -> String {
     let text = humantime::format_rfc3339_seconds(at).to_string();
@@ -344,6 +341,7 @@ fn paths(status: &Status) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use palisade_os::time::from_unix_ms;
 
     fn watch(hosts: usize, alarms: usize) -> Watch {
         let names: Vec<String> = (0..hosts).map(|at| format!("hypervisor-{at}")).collect();
@@ -416,7 +414,7 @@ mod tests {
         let began = Instant::now();
         let at = |seconds| {
             let since = Duration::from_secs(seconds);
-            (began + since, SystemTime::UNIX_EPOCH + since)
+            (began + since, from_unix_ms(ms(since)))
         };
         let take = |watch: &mut Watch, asked, (now, wall)| watch.take(asked, now, wall);
         let frame = |watch: &Watch, (now, wall)| watch.frame((80, 24), now, wall).join("\n");

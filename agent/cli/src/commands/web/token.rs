@@ -1,11 +1,11 @@
 //! `palisade web token`.
 
 use std::process::ExitCode;
-use std::time::SystemTime;
 
 use clap::Args;
 use palisade_client::order::is_name;
 use palisade_client::tokens::{Role, TOKENS_MAX, Token, hash, new_secret};
+use palisade_os::time::unix_now;
 
 use super::files::Folder;
 use crate::command::{Ended, Failure, print};
@@ -37,7 +37,7 @@ pub(super) fn make(folder: &Folder, name: &str, role: Role, valid: &str) -> Resu
             "the name of a token must be 1 to 64 letters, digits, dots, underscores and hyphens",
         ));
     }
-    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    let now = unix_now();
     let expires_s = now.as_secs().saturating_add(milliseconds(valid)?.div_ceil(1000));
     let mut all = folder.tokens()?;
     // Two operators must be two people, so `anna` and `Anna` are one.

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use palisade_agent::fences::access;
 use palisade_agent::journal::{Durable, Journal, JournalHealth, Options};
+use palisade_client::duration::decimal_seconds;
 use palisade_client::plain;
 use palisade_core::config::{Cluster, Device, Host};
 use palisade_core::record::{
@@ -19,6 +20,7 @@ use palisade_ladder::{
     After, Command, DeviceId, Effect, Evidence, Failure as DeviceFailure, Fence, Level, OffReading, Opening,
     Order, Outcome, Plan, Proof, Reading, Response,
 };
+use palisade_os::time;
 use palisade_proto::{HostId, Incarnation, Time};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -262,7 +264,7 @@ impl<'a> Direct<'a> {
         let Ok(Answered { order, answer, took }) = answered else { return };
         let (device, words) = (device_name(self.cluster, order.device), in_words(&answer));
         self.say(&format!("{device}: {words}"));
-        let took_ms = u64::try_from(took.as_millis()).unwrap_or(u64::MAX);
+        let took_ms = time::ms(took);
         let (victim, command) = (self.who.clone(), order.command);
         let code = Some((&answer).into());
         self.record(record::OrderAnswered { victim, device, command, answer: words, took_ms, code });
@@ -324,12 +326,12 @@ impl<'a> Direct<'a> {
 
     /// Milliseconds since this fence began.
     fn now(&self) -> Time {
-        Time(u64::try_from(self.begun.elapsed().as_millis()).unwrap_or(u64::MAX))
+        Time(time::ms(self.begun.elapsed()))
     }
 
     fn say(&self, text: &str) {
         let ms = self.now().0;
-        print(&format!("{:>5}.{:03} s  {}\n", ms / 1000, ms % 1000, plain(text)));
+        print(&format!("{:>9} s  {}\n", decimal_seconds(ms), plain(text)));
     }
 
     /// Writes a record that nothing waits for. It reaches the disk when the journal is closed, at the latest.
