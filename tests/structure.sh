@@ -42,7 +42,6 @@ rule "a comment is clear without the one before it" '^\s*//[/!]? The same' '^$' 
 rule "a type is named after what it holds" '\b(struct|enum) (Told|Said|Kept|Seen)\b' "$tests" agent
 rule "the name of a time says what it is" 'const (LOOK|AGAIN|BEGINS|SETTLES|STAYS):' "$tests" agent
 # The witness and the lab do not link agent/os, and have one lock function each.
-unconverted='agent/(cli|health)/'
 rule "only palisade_os::sync handles a poisoned lock" 'PoisonError|\|[a-z_]+\| [a-z_]+\.into_inner\(\)' \
     "agent/os/src/sync\.rs|witness/mqtt/src/names\.rs|tests/src/lab/mod\.rs" agent fencing witness tests/src
 rule "only palisade_os::time converts Unix timestamps" 'UNIX_EPOCH *([-+]|\.(elapsed|checked_))|duration_since\([A-Za-z:]*UNIX_EPOCH' \

@@ -32,7 +32,9 @@ pub(crate) fn is_free(configuration: Option<&str>) -> bool {
 
 fn digest(text: &str) -> String {
     let digest = ring::digest::digest(&ring::digest::SHA256, text.as_bytes());
-    digest.as_ref().iter().take(8).map(|byte| format!("{byte:02x}")).collect()
+    let mut digits = hex::encode(digest);
+    digits.truncate(16);
+    digits
 }
 
 #[cfg(test)]

@@ -100,11 +100,11 @@ impl Redaction {
 /// The bytes of a key that is written in hexadecimal digits.
 fn key_bytes(text: &[u8]) -> Option<Vec<u8>> {
     let digits = std::str::from_utf8(text).ok().filter(|digits| digits.len() >= 32)?;
-    (0..digits.len()).step_by(2).map(|at| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok()).collect()
+    hex::decode(digits).ok()
 }
 
 fn encodings(bytes: &[u8]) -> Vec<String> {
-    let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+    let hex = hex::encode(bytes);
     let in_url = |byte: &u8| match byte.is_ascii_alphanumeric() || b"-._~".contains(byte) {
         true => char::from(*byte).to_string(),
         false => format!("%{byte:02X}"),

@@ -113,7 +113,7 @@ fn runs_unguarded(cluster: &Cluster) -> Vec<String> {
 }
 
 fn summary(cluster: &Cluster) -> String {
-    let digest: String = cluster.digest().iter().map(|byte| format!("{byte:02x}")).collect();
+    let digest = hex::encode(cluster.digest());
     let count = |number: usize, what: &str| format!("{number} {what}{}", if number == 1 { "" } else { "s" });
     let mut text = format!(
         "cluster `{}`: {}, {}, {}, {}; digest {digest}\n\n",
