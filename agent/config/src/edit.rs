@@ -12,6 +12,8 @@ use core::ops::Range;
 use toml::Spanned;
 use toml::de::{DeArray, DeTable, DeValue};
 
+use crate::quote_toml;
+
 /// The comment that keeps the id of a removed host from being given to another one begins with this.
 const RETIRED: &str = "# The id ";
 
@@ -62,7 +64,7 @@ impl<'a> Edit<'a> {
     /// Lets a workload run on this host too, which becomes the last choice.
     pub fn allow(&mut self, workload: &str, host: &str) {
         let hosts = self.named("workload", workload).and_then(|workload| field(workload, "hosts"));
-        let change = hosts.map(|hosts| self.with_item(hosts, &quoted(host))).unwrap_or_default();
+        let change = hosts.map(|hosts| self.with_item(hosts, &quote_toml(host))).unwrap_or_default();
         self.changes.extend(change);
     }
 
@@ -434,9 +436,4 @@ fn end_of(value: &Value<'_>) -> usize {
         | DeValue::Datetime(_) => None,
     };
     value.span().end.max(inner.unwrap_or(0))
-}
-
-/// A text as TOML has it. Names and paths have no characters that need more.
-fn quoted(name: &str) -> String {
-    format!("{name:?}")
 }

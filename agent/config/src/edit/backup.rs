@@ -1,6 +1,7 @@
 //! Adds the backup of all virtual machines.
 
-use super::{Edit, end_of, quoted};
+use super::{Edit, end_of};
+use crate::quote_toml;
 
 impl Edit<'_> {
     /// Adds a `[[backup]]` with `guests = true`, which runs each night. `password` and `environment` are paths.
@@ -15,14 +16,15 @@ impl Edit<'_> {
         if !except.is_empty() {
             table += &format!(
                 "except = [{}]\n",
-                except.iter().map(|name| quoted(name)).collect::<Vec<_>>().join(", ")
+                except.iter().map(|name| quote_toml(name)).collect::<Vec<_>>().join(", ")
             );
         }
-        let environment = environment.map(|file| format!(", environment = {{ file = {} }}", quoted(file)));
+        let environment =
+            environment.map(|file| format!(", environment = {{ file = {} }}", quote_toml(file)));
         table += &format!(
             "restic = {{ repository = {}, password = {{ file = {} }}{} }}\n",
-            quoted(repository),
-            quoted(password),
+            quote_toml(repository),
+            quote_toml(password),
             environment.unwrap_or_default()
         );
         table += "at = \"02:00\"\nkeep = { daily = 7, weekly = 4, monthly = 6 }\n";

@@ -1,6 +1,7 @@
 //! Changes the PostgreSQL cluster of a workload.
 
-use super::{Edit, field, quoted};
+use super::{Edit, field};
+use crate::quote_toml;
 
 impl Edit<'_> {
     /// Lets the part `postgres` of a workload name another cluster, such as `17/main`. Its other settings stay.
@@ -9,7 +10,7 @@ impl Edit<'_> {
         let parts = field(table, "parts").and_then(|parts| parts.get_ref().as_array());
         let part = parts.into_iter().flatten().chain([table]).find_map(|part| field(part, "postgres"));
         let place = part.map(|part| field(part, "cluster").unwrap_or(part).span());
-        self.changes.extend(place.map(|place| (place, quoted(cluster))));
+        self.changes.extend(place.map(|place| (place, quote_toml(cluster))));
     }
 }
 
