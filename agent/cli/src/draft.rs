@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 use std::net::{Ipv4Addr, SocketAddr};
 
+use palisade_core::config::quote_toml;
 use palisade_ladder::{Failure as DeviceFailure, Identity};
 
 use crate::bmc_login::Found;
@@ -100,7 +101,7 @@ impl Draft {
                 "# The site that goes on if only the link between the sites breaks.\npreferred_site = {}\n\
                  # If a round trip between the sites, or to the witness, takes more than 40 ms, remove the # and run `palisade push`.\n\
                  #profile = \"wan\"\n",
-                quoted(site)
+                quote_toml(site)
             )
         });
         let mut text = format!(
@@ -109,7 +110,7 @@ impl Draft {
              [cluster]\nname = {}\nkeys = [ {{ id = 1, file = \"/etc/palisade/cluster.key\" }} ]\n{}\n\
              # \"shadow\": fences are only recorded, and no host is switched off. `palisade start` changes this to \"enforce\".\n\
              [fencing]\nmode = \"shadow\"\n",
-            quoted(&self.cluster),
+            quote_toml(&self.cluster),
             sites.unwrap_or_default()
         );
         if self.power_from_site {
@@ -143,9 +144,9 @@ impl Draft {
                  [[workload]]\nid = {}\nname = {}\nhosts = [{}]\nsystemd = {{ unit = {} }}\n",
                 plain(&workload.unit),
                 index + 1,
-                quoted(&workload.name),
+                quote_toml(&workload.name),
                 list(&workload.hosts),
-                quoted(&workload.unit)
+                quote_toml(&workload.unit)
             );
         }
         marked(&text)
@@ -172,10 +173,10 @@ impl DraftHost {
             "# Host {0}: a permanent id, the UUID of the machine, and the addresses at which the other hosts reach the agent of {0}.\n\
              [[host]]\nid = {id}\nname = {1}\nmachine = {2}\nlinks = [{3}]\n{4}",
             plain(&self.name),
-            quoted(&self.name),
-            quoted(&self.machine),
+            quote_toml(&self.name),
+            quote_toml(&self.machine),
             list(&links),
-            self.site.as_deref().map(|site| format!("site = {}\n", quoted(site))).unwrap_or_default()
+            self.site.as_deref().map(|site| format!("site = {}\n", quote_toml(site))).unwrap_or_default()
         )
     }
 
@@ -185,10 +186,10 @@ impl DraftHost {
             format!(
                 "[[device]]\nname = {}\nkind = \"{kind}\"\nfences = {}\naddress = \"{address}\"\nuser = {}\n\
                  password = {{ file = {} }}\n",
-                quoted(&format!("bmc-{}", self.name)),
-                quoted(&self.name),
-                quoted(user),
-                quoted(&password_file(&self.name)),
+                quote_toml(&format!("bmc-{}", self.name)),
+                quote_toml(&self.name),
+                quote_toml(user),
+                quote_toml(&password_file(&self.name)),
             )
         };
         match &self.bmc {
@@ -210,7 +211,7 @@ impl DraftHost {
                  ca = {2}\n",
                 plain(&self.name),
                 device("redfish", bmc.address, &bmc.user),
-                quoted(&certificate_file(&self.name)),
+                quote_toml(&certificate_file(&self.name)),
             ),
             None => format!(
                 "# Host {} has no BMC. A failover needs another [[device]] for it, or `palisade watchdog setup`.\n",
@@ -220,13 +221,8 @@ impl DraftHost {
     }
 }
 
-/// A string of JSON is one of TOML: what the user typed stays text, and the configuration's own check judges it.
-pub(crate) fn quoted(text: &str) -> String {
-    serde_json::Value::from(text).to_string()
-}
-
 fn list(texts: &[String]) -> String {
-    texts.iter().map(|text| quoted(text)).collect::<Vec<_>>().join(", ")
+    texts.iter().map(|text| quote_toml(text)).collect::<Vec<_>>().join(", ")
 }
 
 /// The typed text without control characters, so that it cannot end a comment.

@@ -11,6 +11,7 @@ use clap::Args;
 use palisade_agent::health::bmc::{self, Lan};
 use palisade_agent::identity;
 use palisade_client::order::is_name;
+use palisade_core::config::quote_toml;
 use palisade_ladder::{Failure as DeviceFailure, Identity};
 
 use crate::command::{Ended, Failure, print};
@@ -121,11 +122,10 @@ fn tables(
     let links = links.iter().filter(|link| seen.insert(**link));
     let links: Vec<String> = links.map(|link| format!("\"{}\"", SocketAddr::new(*link, PORT))).collect();
     // A string of JSON is one of TOML: the name stays text, and `palisade check config` judges it.
-    let quoted = |text: String| serde_json::Value::from(text);
     let mut text = format!(
         "[[host]]\nid = {id}                               # a different number for each host. Never change it\nname = {}\n\
          machine = \"{machine}\"\nlinks = [{}]\n",
-        quoted(name.to_owned()),
+        quote_toml(name),
         links.join(", ")
     );
     let Some(lan) = lan else {
@@ -140,10 +140,10 @@ fn tables(
         "\n[[device]]\nname = {}\nkind = \"ipmi\"\nfences = {}\naddress = \"{}:{BMC_PORT}\"\n\
          user = \"palisade\"                    # an account of the BMC with operator privilege\n\
          password = {{ file = {} }}\n",
-        quoted(format!("bmc-{name}")),
-        quoted(name.to_owned()),
+        quote_toml(&format!("bmc-{name}")),
+        quote_toml(name),
         lan.address,
-        quoted(draft::password_file(name))
+        quote_toml(&draft::password_file(name))
     );
     match guid {
         Some(Identity(guid)) => drop(writeln!(text, "guid = \"{guid}\"")),

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
-use palisade_core::config::{Cluster, KeyRef, SecretRef};
+use palisade_core::config::{Cluster, KeyRef, SecretRef, quote_toml};
 use palisade_os::destroy::{Content, Owner as _};
 
 use crate::command::{Ended, Failure, print};
@@ -213,7 +213,7 @@ fn advice(kind: Kind, path: &Path, listed: &[KeyRef]) -> String {
 /// The line of the configuration that has the key at `path` beside those that are `listed`. An id is never used again: hosts that have
 /// not read the new list would take one key for the other, and not hear whoever has.
 fn with_new(listed: &[KeyRef], path: &Path) -> String {
-    let line = |id: u8, kind: &str, place: &str| format!("{{ id = {id}, {kind} = {place:?} }}");
+    let line = |id: u8, kind: &str, place: &str| format!("{{ id = {id}, {kind} = {} }}", quote_toml(place));
     let mut keys: Vec<String> = listed
         .iter()
         .map(|key| match &key.secret {

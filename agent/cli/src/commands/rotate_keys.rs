@@ -8,13 +8,12 @@ use std::process::ExitCode;
 
 use clap::Args;
 use palisade_client::order::one_line;
-use palisade_core::config::{KeyRef, SecretRef, Written};
+use palisade_core::config::{KeyRef, SecretRef, Written, quote_toml};
 use ring::digest::{SHA256, digest};
 use zeroize::Zeroizing;
 
 use crate::command::{Ended, Failure, NO_REASON, failed, print};
 use crate::config_change::{edited_with_advice, outdated, push};
-use crate::draft::quoted;
 use crate::files::{CONFIG, written};
 use crate::{keys, tasks, witness_host};
 
@@ -118,7 +117,7 @@ fn with_keys(before: &Written, table: &str, keys: &Keys) -> Result<Written, Fail
     let advice = "Change the keys by hand, as /usr/share/doc/palisade/manual/how-to/change-keys.md describes";
     let entries: Vec<String> = keys
         .iter()
-        .map(|(id, path)| format!("{{ id = {id}, file = {} }}", quoted(&path.display().to_string())))
+        .map(|(id, path)| format!("{{ id = {id}, file = {} }}", quote_toml(&path.display().to_string())))
         .collect();
     let list = format!("[ {} ]", entries.join(", "));
     Ok(edited_with_advice(before, advice, |edit| edit.set_keys(table, &list))?.written)

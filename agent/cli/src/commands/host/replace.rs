@@ -4,12 +4,14 @@ use std::process::ExitCode;
 
 use clap::Args;
 use palisade_client::Status;
-use palisade_core::config::{Device, DeviceKind, Host as ConfiguredHost, MachineId, SecretRef, Written};
+use palisade_core::config::{
+    Device, DeviceKind, Host as ConfiguredHost, MachineId, SecretRef, Written, quote_toml,
+};
 
 use crate::bmc_login::{Given, Target, misnamed};
 use crate::command::{Ended, Failure, print};
 use crate::config_change::{agree, edited, outdated, push_with};
-use crate::draft::{Bmc, DraftHost, certificate_file, password_file, quoted};
+use crate::draft::{Bmc, DraftHost, certificate_file, password_file};
 use crate::facts::{HostFacts, have_units, look_at};
 use crate::fence_paths::gaps_of;
 use crate::files::written;
@@ -81,7 +83,7 @@ pub(crate) fn run(options: &Options) -> Ended {
     }
 
     let refill = Refill::read(&hosts, before.cluster(), host, options.disk.as_deref())?;
-    let machine = (MachineId::parse(&facts.machine) != Some(old.machine)).then(|| quoted(&facts.machine));
+    let machine = (MachineId::parse(&facts.machine) != Some(old.machine)).then(|| quote_toml(&facts.machine));
     let new = edited(&before, |edit| {
         machine.iter().for_each(|machine| edit.set("host", name, "machine", machine));
     })?;
@@ -222,18 +224,18 @@ impl Exchanged<'_> {
             (Some(Bmc::Ipmi(login)), DeviceKind::Ipmi(ipmi)) => {
                 let suite = Some(login.suite).filter(|suite| *suite != ipmi.cipher_suite.number());
                 [
-                    ("address", quoted(&login.address.to_string())),
-                    ("user", quoted(&login.user)),
-                    ("guid", quoted(&login.guid)),
+                    ("address", quote_toml(&login.address.to_string())),
+                    ("user", quote_toml(&login.user)),
+                    ("guid", quote_toml(&login.guid)),
                 ]
                 .into_iter()
                 .chain(suite.map(|suite| ("cipher_suite", suite.to_string())))
                 .collect()
             }
             (Some(Bmc::Redfish(service)), DeviceKind::Redfish(_)) => vec![
-                ("address", quoted(&service.address.to_string())),
-                ("user", quoted(&service.user)),
-                ("ca", quoted(&certificate_file(name))),
+                ("address", quote_toml(&service.address.to_string())),
+                ("user", quote_toml(&service.user)),
+                ("ca", quote_toml(&certificate_file(name))),
             ],
             (Some(_), _) => {
                 return Err(Failure::failed(format!(

@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream, ToSocketAddrs};
 use std::time::Duration;
 
 use palisade_broker::{Access, Settings};
+use palisade_core::config::quote_toml;
 use palisade_core::config::{self, Cluster, SecretRef};
 use palisade_os::secret;
 use rumqttc::{ConnectReturnCode, ConnectionError, TlsError};
@@ -182,14 +183,16 @@ fn listener(config: &str) -> Option<(u16, String)> {
 /// Lines of `[witness]`.
 pub(super) fn lines(url: &str, has_ca: bool, user: Option<&str>) -> String {
     // A string of JSON is one of TOML.
-    let quoted = |text: &str| serde_json::Value::from(text).to_string();
-    let mut lines = format!("broker = {}\n", quoted(url));
+    let mut lines = format!("broker = {}\n", quote_toml(url));
     if has_ca {
-        lines += &format!("ca = {}\n", quoted(BROKER_CA));
+        lines += &format!("ca = {}\n", quote_toml(BROKER_CA));
     }
     if let Some(user) = user {
-        lines +=
-            &format!("username = {}\npassword = {{ file = {} }}\n", quoted(user), quoted(BROKER_PASSWORD));
+        lines += &format!(
+            "username = {}\npassword = {{ file = {} }}\n",
+            quote_toml(user),
+            quote_toml(BROKER_PASSWORD)
+        );
     }
     lines
 }

@@ -6,12 +6,11 @@ use std::process::ExitCode;
 
 use clap::Args;
 use palisade_client::all_of;
-use palisade_core::config::{Cluster, Edit, FencingMode, Written};
+use palisade_core::config::{Cluster, Edit, FencingMode, Written, quote_toml};
 
 use super::reset::Reset;
 use crate::command::{Ended, Failure, print, span, table};
 use crate::config_change::push;
-use crate::draft::quoted;
 use crate::facts::{HostFacts, have_configuration, look_at};
 use crate::files::{CONFIG, written};
 use crate::host_watchdog::{PARAMETER, Test, UNIT, WatchdogFacts};
@@ -132,7 +131,7 @@ fn watchdog_table(device: &Path, never_paused: bool) -> String {
     format!(
         "\n# The watchdog resets a host that hangs or has lost its quorum. Run `palisade watchdog setup` again for each new host or mainboard.\n\
          [watchdog]\ndevice = {}\nruns_while_frozen = true\nrequire_test = true\n{}",
-        quoted(&device.display().to_string()),
+        quote_toml(&device.display().to_string()),
         if never_paused { "never_paused = true\n" } else { "" }
     )
 }

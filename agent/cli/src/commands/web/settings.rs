@@ -1,5 +1,7 @@
 //! Changes `web.toml` line by line, so that comments and other settings stay.
 
+use palisade_core::config::quote_toml;
+
 use super::{BROKER_CA, BROKER_PASSWORD, Options};
 
 const LISTEN: &str = "0.0.0.0:9754";
@@ -8,14 +10,13 @@ const TELEMETRY: &str = "[telemetry]";
 /// The text of the settings, with the lines of the old one that no option replaces.
 pub(super) fn changed(before: Option<&str>, options: &Options) -> String {
     // A JSON string is a TOML string too.
-    let quoted = |text: &str| serde_json::Value::from(text).to_string();
     let mut lines: Vec<String> = before.unwrap_or_default().lines().map(str::to_owned).collect();
     let listen = options
         .listen
         .map(|address| address.to_string())
         .or_else(|| before.is_none().then(|| LISTEN.to_owned()));
     if let Some(listen) = listen {
-        set(&mut lines, 0, "listen", &quoted(&listen));
+        set(&mut lines, 0, "listen", &quote_toml(&listen));
     }
     if let Some(broker) = &options.broker {
         let is_head = |line: &String| line.replace([' ', '\t'], "").starts_with(TELEMETRY);
@@ -25,10 +26,10 @@ pub(super) fn changed(before: Option<&str>, options: &Options) -> String {
         });
         let user = options.broker_user.as_deref();
         for (key, value) in [
-            ("password", user.map(|_| format!("{{ file = {} }}", quoted(BROKER_PASSWORD)))),
-            ("username", user.map(quoted)),
-            ("ca", options.broker_ca.as_ref().map(|_| quoted(BROKER_CA))),
-            ("broker", Some(quoted(broker))),
+            ("password", user.map(|_| format!("{{ file = {} }}", quote_toml(BROKER_PASSWORD)))),
+            ("username", user.map(quote_toml)),
+            ("ca", options.broker_ca.as_ref().map(|_| quote_toml(BROKER_CA))),
+            ("broker", Some(quote_toml(broker))),
         ] {
             value.iter().for_each(|value| set(&mut lines, head + 1, key, value));
         }

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
+use palisade_core::config::quote_toml;
 use zeroize::Zeroizing;
 
 use super::cib::{Cib, Primitive};
@@ -15,7 +16,7 @@ use super::parts::is_secret;
 use super::settings::Settings;
 use super::topology::Topology;
 use super::values::names;
-use super::written::{label, quoted, table};
+use super::written::{label, table};
 use crate::draft::password_file;
 
 /// `fence_ipmilan` and its other names.
@@ -169,7 +170,7 @@ impl Devices<'_> {
 
     fn secret(&mut self, device: &str, what: &str, file: &str) -> String {
         self.messages.detail(Weight::Step, SECRET, file, &format!("{what} of {device}"));
-        format!("{{ file = {} }}", quoted(file))
+        format!("{{ file = {} }}", quote_toml(file))
     }
 
     fn address(
@@ -184,13 +185,13 @@ impl Devices<'_> {
         let address =
             written.parse::<SocketAddr>().ok().or_else(|| Some(SocketAddr::new(written.parse().ok()?, port)));
         if let Some(address) = address {
-            return ("address", quoted(&address.to_string()), "");
+            return ("address", quote_toml(&address.to_string()), "");
         }
         self.messages.detail(Weight::Step, NO_ADDRESS, device, written);
         let last = u8::try_from(number + 101).unwrap_or(u8::MAX);
         (
             "address",
-            quoted(&SocketAddr::new(IpAddr::from([192, 0, 2, last]), port).to_string()),
+            quote_toml(&SocketAddr::new(IpAddr::from([192, 0, 2, last]), port).to_string()),
             "EXAMPLE: the address of the BMC",
         )
     }
@@ -208,7 +209,7 @@ impl Devices<'_> {
             self.address(device, number, options, 623),
             (
                 "user",
-                quoted(user.unwrap_or("palisade")),
+                quote_toml(user.unwrap_or("palisade")),
                 if user.is_some() { "" } else { "EXAMPLE: the account in the BMC" },
             ),
             ("password", self.secret(device, "the password", &password_file(&label(host))), ""),
@@ -223,11 +224,11 @@ impl Devices<'_> {
         }
         // The agent logs in as an administrator, unless told otherwise.
         if options.either(&["privlvl"]).unwrap_or("administrator") == "administrator" {
-            settings.push(("privilege", quoted("administrator"), ""));
+            settings.push(("privilege", quote_toml("administrator"), ""));
         }
         settings.push((
             "guid",
-            quoted(&format!("{:032x}", number + 10)),
+            quote_toml(&format!("{:032x}", number + 10)),
             "EXAMPLE: `palisade check fences` shows the real one",
         ));
         settings
@@ -247,7 +248,7 @@ impl Devices<'_> {
             self.address(device, number, options, if is_plain { 80 } else { 443 }),
             (
                 "user",
-                quoted(user.unwrap_or("palisade")),
+                quote_toml(user.unwrap_or("palisade")),
                 if user.is_some() { "" } else { "EXAMPLE: the account in the BMC" },
             ),
             ("password", self.secret(device, "the password", &password_file(&label(host))), ""),
@@ -257,10 +258,10 @@ impl Devices<'_> {
         } else {
             let file = format!("/etc/palisade/bmc-{}.pem", label(host));
             self.messages.detail(Weight::Step, CERTIFICATE, device, &file);
-            settings.push(("ca", quoted(&file), ""));
+            settings.push(("ca", quote_toml(&file), ""));
         }
         if let Some(system) = options.either(&["systems_uri", "systems-uri"]) {
-            settings.push(("system", quoted(system), ""));
+            settings.push(("system", quote_toml(system), ""));
         }
         settings
     }
@@ -281,14 +282,14 @@ impl Devices<'_> {
                 secrets.push((name, self.secret(id, &format!("option {name}"), &file)));
                 self.secrets.extend(known_secret(value).map(|secret| (file, secret)));
             } else {
-                told.insert(name, quoted(value));
+                told.insert(name, quote_toml(value));
             }
         }
         let selects = ["plug", "port", argument].iter().any(|name| told.contains_key(*name));
         if argument != "none" && !selects {
-            told.insert(argument, quoted(plug));
+            told.insert(argument, quote_toml(plug));
         }
-        let mut settings = vec![("agent", quoted(agent), "")];
+        let mut settings = vec![("agent", quote_toml(agent), "")];
         if !told.is_empty() {
             settings.push(("options", table(&told.into_iter().collect::<Vec<_>>()), ""));
         }

@@ -2,9 +2,11 @@
 
 use std::fmt::Write as _;
 
+use palisade_core::config::quote_toml;
+
 use super::devices::{Device, Secrets};
 use super::workloads::Workload;
-use super::written::{label, list, plain, quoted};
+use super::written::{label, list, plain};
 use crate::generated_config::timing_table;
 use crate::this_host::PORT;
 
@@ -53,7 +55,7 @@ impl Draft<'_> {
              [cluster]\nname = {}\nkeys = [ {{ id = 1, file = \"/etc/palisade/cluster.key\" }} ]   # `palisade keygen` makes this file\n\n\
              # Fences are only recorded, and no host is switched off, until you run `palisade enforce`.\n\
              [fencing]\nmode = \"shadow\"\n",
-            quoted(if name.is_empty() { "imported" } else { &name })
+            quote_toml(if name.is_empty() { "imported" } else { &name })
         );
         text.push_str(&timing_table(false));
         if self.uses_watchdog {
@@ -70,7 +72,7 @@ impl Draft<'_> {
             let ids: Vec<&str> = sources.get(setting).into_iter().flatten().map(String::as_str).collect();
             if ids.is_empty() { String::new() } else { format!("   # {}", plain(&ids.join(", "))) }
         };
-        let (id, name, hosts) = (index + 1, quoted(name), list(hosts));
+        let (id, name, hosts) = (index + 1, quote_toml(name), list(hosts));
         let mut table =
             format!("[[workload]]\nid = {id}\nname = {name}\nhosts = {hosts}{}\n", source("hosts"));
         let first = workload.start_after.iter().filter_map(|first| self.workloads.get(*first));
@@ -84,7 +86,7 @@ impl Draft<'_> {
             }
         }
         if let Some(group) = anti_affinity {
-            let _ = writeln!(table, "anti_affinity = {}{}", quoted(group), source("anti_affinity"));
+            let _ = writeln!(table, "anti_affinity = {}{}", quote_toml(group), source("anti_affinity"));
         }
         if *priority != 0 {
             let _ = writeln!(table, "priority = {priority}");
@@ -106,7 +108,7 @@ fn written_host(id: usize, name: &str) -> String {
     format!(
         "\n[[host]]\nid = {id}\nname = {}\nmachine = \"00000000-0000-4000-8000-{:012x}\"   # EXAMPLE\n\
          links = [\"192.0.2.{}:{PORT}\"]   # EXAMPLE\n",
-        quoted(name),
+        quote_toml(name),
         id + 1,
         id + 1
     )
@@ -117,7 +119,7 @@ pub(super) fn written_device(device: &Device) -> String {
     let source = if source == name { String::new() } else { format!("   # {}", plain(source)) };
     let constraint =
         if constraint.is_empty() { String::new() } else { format!("   # {}", plain(constraint)) };
-    let (name, fences) = (quoted(name), quoted(fences));
+    let (name, fences) = (quote_toml(name), quote_toml(fences));
     let mut table =
         format!("[[device]]\nname = {name}{source}\nkind = \"{kind}\"\nfences = {fences}{constraint}\n");
     if *level != 1 {

@@ -5,12 +5,12 @@
 
 use std::net::IpAddr;
 
-use palisade_core::config::{is_secret_option, names_secret};
+use palisade_core::config::{is_secret_option, names_secret, quote_toml};
 
 use super::cib::Primitive;
 use super::messages::Weight;
 use super::values::is_true;
-use super::written::{quoted, table, time};
+use super::written::{table, time};
 
 /// Options that only say which address it is, how it is announced, or how it is labelled.
 pub(super) const ANNOUNCING: [&str; 11] = [
@@ -83,7 +83,7 @@ pub(super) fn part(primitive: &Primitive<'_>) -> Part {
     let kind = match (primitive.class, primitive.provider, *agent) {
         ("systemd" | "service", _, name) if !name.starts_with('/') => part.unit(name),
         ("lsb" | "service", _, path) if path.starts_with('/') => {
-            let command = |action: &str| format!("[{}, {}]", quoted(path), quoted(action));
+            let command = |action: &str| format!("[{}, {}]", quote_toml(path), quote_toml(action));
             let actions = ["start", "stop", "status"].map(|action| (action, command(action)));
             Some(vec![("command", table(&actions))])
         }
@@ -107,7 +107,7 @@ pub(super) fn part(primitive: &Primitive<'_>) -> Part {
             {
                 primitive.meta.get(name);
             }
-            primitive.options.get("drbd_resource").map(|resource| vec![("drbd", quoted(resource))])
+            primitive.options.get("drbd_resource").map(|resource| vec![("drbd", quote_toml(resource))])
         }
         ("ocf", _, _) => Some(part.ocf(primitive)),
         ("", _, _) => {
@@ -143,13 +143,13 @@ impl Part {
             return None;
         }
         let end = if agent.ends_with(".service") { "" } else { ".service" };
-        Some(vec![("systemd", quoted(&format!("{agent}{end}")))])
+        Some(vec![("systemd", quote_toml(&format!("{agent}{end}")))])
     }
 
     /// The resource agent with all options that it may have.
     fn ocf(&mut self, primitive: &Primitive<'_>) -> Settings {
         let Primitive { provider, agent, options, .. } = primitive;
-        let mut settings = vec![("ocf", quoted(&format!("{provider}:{agent}")))];
+        let mut settings = vec![("ocf", quote_toml(&format!("{provider}:{agent}")))];
         let options = self.options(options);
         if !options.is_empty() {
             settings.push(("options", table(&options)));
@@ -168,7 +168,7 @@ impl Part {
             } else if is_secret(name, value) {
                 self.faults.push((SECRET, name.to_owned()));
             } else {
-                written.push((name, quoted(value)));
+                written.push((name, quote_toml(value)));
             }
         }
         written
@@ -189,8 +189,8 @@ fn address(primitive: &Primitive<'_>) -> Option<Settings> {
     if prefix == 0 || prefix > bits || (prefix == bits && nic.is_none()) {
         return None;
     }
-    let mut settings = vec![("address", quoted(&format!("{ip}/{prefix}")))];
-    settings.extend(nic.map(|nic| ("interface", quoted(nic))));
+    let mut settings = vec![("address", quote_toml(&format!("{ip}/{prefix}")))];
+    settings.extend(nic.map(|nic| ("interface", quote_toml(nic))));
     Some(settings)
 }
 
@@ -203,7 +203,7 @@ fn domain(primitive: &Primitive<'_>) -> Option<Settings> {
     }
     let file = options.get("config").filter(|file| file.starts_with('/'))?;
     let name = std::path::Path::new(file).file_stem()?.to_str()?;
-    let mut settings = vec![("domain", quoted(name)), ("xml", quoted(file))];
+    let mut settings = vec![("domain", quote_toml(name)), ("xml", quote_toml(file))];
     if is_true(primitive.meta.get("allow-migrate")) {
         settings.push(("migrate", "true".to_owned()));
     }

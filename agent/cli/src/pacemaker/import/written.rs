@@ -1,13 +1,9 @@
 //! Values as `cluster.toml` has them. Pure.
 
-/// Text stays text, whatever it contains.
-pub(super) fn quoted(text: &str) -> String {
-    // A string of JSON is one of TOML, but for this letter.
-    serde_json::Value::from(text).to_string().replace('\u{7f}', "\\u007f")
-}
+use palisade_core::config::quote_toml;
 
 pub(super) fn list(texts: &[String]) -> String {
-    format!("[{}]", texts.iter().map(|text| quoted(text)).collect::<Vec<_>>().join(", "))
+    format!("[{}]", texts.iter().map(|text| quote_toml(text)).collect::<Vec<_>>().join(", "))
 }
 
 /// A table on one line, of values that are written already.
@@ -16,7 +12,7 @@ pub(super) fn table(settings: &[(&str, String)]) -> String {
         !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte))
     };
     let setting = |(name, value): &(&str, String)| {
-        if bare(name) { format!("{name} = {value}") } else { format!("{} = {value}", quoted(name)) }
+        if bare(name) { format!("{name} = {value}") } else { format!("{} = {value}", quote_toml(name)) }
     };
     format!("{{ {} }}", settings.iter().map(setting).collect::<Vec<_>>().join(", "))
 }
@@ -31,7 +27,7 @@ pub(super) fn time(ms: u64) -> Option<String> {
         _ if ms.is_multiple_of(1000) => format!("{}s", ms / 1000),
         _ => format!("{ms}ms"),
     };
-    Some(quoted(&text))
+    Some(quote_toml(&text))
 }
 
 /// A name with the letters that names in `cluster.toml` may have.

@@ -7,10 +7,10 @@ use std::process::ExitCode;
 
 use palisade_client::guests::Guest;
 use palisade_client::size;
-use palisade_core::config::{PartKind, Written};
+use palisade_core::config::{PartKind, Written, quote_toml};
 use palisade_guests::copying::{GuestFacts, HostFacts, Layout, Side};
 
-use super::plan::{FITS_NOWHERE, Plan, TIED, quoted};
+use super::plan::{FITS_NOWHERE, Plan, TIED};
 use super::{Added, Options, await_protection, compare, push};
 use crate::command::{Ended, Failure, print};
 use crate::config_change::changed;
@@ -178,7 +178,7 @@ impl<'a> Copy<'a> {
             return Ok(before.clone());
         }
         let (name, [first, second]) =
-            (quoted(&self.layout.name), self.layout.sides.each_ref().map(|side| quoted(&side.host)));
+            (quote_toml(&self.layout.name), self.layout.sides.each_ref().map(|side| quote_toml(&side.host)));
         let lines =
             format!("name = {name}\nhosts = [{first}, {second}]\nparts = [\n  {{ drbd = {name} }},\n]\n");
         valid(changed(before, |edit| edit.add_workload(&lines)))
@@ -189,8 +189,8 @@ impl<'a> Copy<'a> {
         let migrate = if self.restart_cause().is_some() { "" } else { ", migrate = true" };
         let part = format!(
             "libvirt = {{ domain = {}{migrate}, state = {} }}",
-            quoted(self.layout.domain()),
-            quoted(&state.to_string_lossy())
+            quote_toml(self.layout.domain()),
+            quote_toml(&state.to_string_lossy())
         );
         let mut is_added = false;
         let changed = changed(before, |edit| is_added = edit.add_part(name, "drbd", &part));

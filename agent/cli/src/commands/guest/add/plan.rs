@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use palisade_client::guests::Guest;
-use palisade_core::config::Written;
+use palisade_core::config::{Written, quote_toml};
 use palisade_guests::adoption::{Candidate, Fitness, Found};
 
 use crate::command::Failure;
@@ -97,10 +97,13 @@ impl<'a> SurveyedGuest<'a> {
             .chain(self.sharing())
             .map(|host| &host.name)
             .chain(&self.absent)
-            .map(|name| quoted(name))
+            .map(|name| quote_toml(name))
             .collect();
-        let state =
-            self.guest.state.iter().map(|folder| format!(", state = {}", quoted(&folder.to_string_lossy())));
+        let state = self
+            .guest
+            .state
+            .iter()
+            .map(|folder| format!(", state = {}", quote_toml(&folder.to_string_lossy())));
         let options: String = self
             .restart_cause()
             .is_none()
@@ -108,7 +111,7 @@ impl<'a> SurveyedGuest<'a> {
             .into_iter()
             .chain(state)
             .collect();
-        let [name, domain] = [&self.guest.workload, &self.guest.domain].map(|name| quoted(name));
+        let [name, domain] = [&self.guest.workload, &self.guest.domain].map(|name| quote_toml(name));
         let spread = if may_spread && hosts.len() > 2 { "spread = true\n" } else { "" };
         format!(
             "name = {name}\nhosts = [{}]\n{spread}libvirt = {{ domain = {domain}{options} }}\n",
@@ -123,11 +126,6 @@ fn workload_name(domain: &str) -> String {
     let name: String =
         words.filter(|word| !word.is_empty()).collect::<Vec<_>>().join("-").chars().take(64).collect();
     if name.is_empty() { "guest".to_owned() } else { name }
-}
-
-/// A string of JSON is a string of TOML.
-pub(super) fn quoted(text: &str) -> String {
-    serde_json::Value::from(text).to_string()
 }
 
 pub(super) struct Plan<'a> {

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use palisade_client::all_of;
 use palisade_core::config::part::ContainerEngine;
+use palisade_core::config::quote_toml;
 
 use crate::containers::{Finding, Subject, Survey};
-use crate::draft::quoted;
 
 /// The surveys of the hosts that may run the workload, by the names of the hosts.
 pub(super) type Surveys<'a> = [(&'a str, &'a Survey)];
@@ -68,11 +68,11 @@ impl<'a> ContainerPart<'a> {
     pub(super) fn entry(&self) -> String {
         let engine = self.engine.command();
         match &self.subject {
-            Subject::Container(name) => format!("{engine} = {}", quoted(name)),
+            Subject::Container(name) => format!("{engine} = {}", quote_toml(name)),
             Subject::ComposeFile(file) => format!(
                 "compose = {{ file = {}, project = {}, engine = \"{engine}\" }}",
-                quoted(&file.to_string_lossy()),
-                quoted(self.project())
+                quote_toml(&file.to_string_lossy()),
+                quote_toml(self.project())
             ),
         }
     }

@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
 use palisade_client::all_of;
-use palisade_core::config::{Cluster, ConfigError, Workload, Written};
+use palisade_core::config::{Cluster, ConfigError, Workload, Written, quote_toml};
 
 use super::containers::{ContainerPart, Surveys};
 use super::{Options, refuse_if_any};
@@ -12,7 +12,6 @@ use crate::command::Failure;
 use crate::config_change::{Changed, EditError, apply_edit};
 use crate::containers::WrapperUnit;
 use crate::database_unit::is_database;
-use crate::draft::quoted;
 use crate::facts::HostFacts;
 use crate::files::CONFIG;
 use crate::orders;
@@ -169,18 +168,22 @@ fn hosts(options: &Options, cluster: &Cluster, facts: &Facts<'_>) -> Result<Vec<
 
 /// The lines of the `[[workload]]` after its id.
 fn table(options: &Options, hosts: &[String], containers: &[ContainerPart<'_>]) -> String {
-    let hosts: Vec<String> = hosts.iter().map(|host| quoted(host)).collect();
+    let hosts: Vec<String> = hosts.iter().map(|host| quote_toml(host)).collect();
     let check = match &options.check {
-        Some(Check::Http(url)) => format!("check = {{ http = {} }}\n", quoted(url)),
+        Some(Check::Http(url)) => format!("check = {{ http = {} }}\n", quote_toml(url)),
         Some(Check::Tcp(address)) => format!("check = {{ tcp = \"{address}\" }}\n"),
         None => String::new(),
     };
     let mut parts = String::new();
     for (kind, values) in [("address", &options.address), ("systemd", &options.unit)] {
-        parts.extend(values.iter().map(|value| format!("  {{ {kind} = {} }},\n", quoted(value))));
+        parts.extend(values.iter().map(|value| format!("  {{ {kind} = {} }},\n", quote_toml(value))));
     }
     parts.extend(containers.iter().map(|part| format!("  {{ {} }},\n", part.entry())));
-    format!("name = {}\nhosts = [{}]\n{check}parts = [\n{parts}]\n", quoted(&options.name), hosts.join(", "))
+    format!(
+        "name = {}\nhosts = [{}]\n{check}parts = [\n{parts}]\n",
+        quote_toml(&options.name),
+        hosts.join(", ")
+    )
 }
 
 /// The configuration knows only the addresses of the hosts' links.
