@@ -24,7 +24,7 @@ pub(crate) const TABLE: Table = Table::new(
                 .means("how often a host sends a heartbeat"),
             Setting::new("lease", "time", "1s (fast: 250ms, wan: 2s)", "\"1s\"")
                 .means("how long a vote counts towards a host's quorum. Change this setting only while all agents are stopped"),
-            Setting::new("suspect", "time", "1.02 times `lease`", "\"1500ms\"")
+            Setting::new("suspect", "time", "1.02 times `lease`, or more with a large `drift` (fast, if neither is set: 260ms)", "\"1500ms\"")
                 .means("how long a host may be unreachable before it counts as lost"),
             Setting::new("fence_delay", "time", "0s (`palisade init` writes 10s)", "\"10s\"").means(
                 "how long a lost host may take to return before it is powered off or isolated. A host that is off fails over at once. After a time without a quorum, the delay is six times as long. This setting also changes the defaults of `grace` and `on_quorum_loss`",

@@ -44,7 +44,7 @@ pub(crate) const SETTINGS: &[Setting] = &[
         .means("how many failures in a row make a probe fail"),
     Setting::new("back", "1 to 100", "as [health] says", "3")
         .means("how many successful checks in a row make a failed probe healthy again"),
-    Setting::new("on_failure", "report, drain or fence", "as [health] says", "\"drain\"").means(
+    Setting::new("on_failure", "report, drain or fence", "as [health] says, but report for the kinds bmc, job, fit, quorum, fence-paths, witness and configuration", "\"drain\"").means(
         "report raises an alarm, drain also moves the workloads away, and fence also reboots the \
             host at once",
     ),
