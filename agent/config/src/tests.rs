@@ -2,6 +2,7 @@
 
 mod backups;
 mod checks;
+mod defaults;
 mod devices;
 mod edit;
 mod grades;

@@ -75,7 +75,7 @@ fn merge(file: &mut Table, example: Table) {
 }
 
 /// As `palisade check config` judges it.
-fn load(file: &Table) -> Result<Cluster, String> {
+pub(super) fn load(file: &Table) -> Result<Cluster, String> {
     let cluster = Cluster::parse(&settings(file).join("\n"), "").map_err(|error| error.to_string())?;
     let hazard = cluster.hazards.first().map(|hazard| hazard.error().to_string());
     hazard.map_or(Ok(cluster), Err)
@@ -95,7 +95,7 @@ fn written(value: &Value) -> String {
     }
 }
 
-fn with(file: &Table, example: &str) -> Table {
+pub(super) fn with(file: &Table, example: &str) -> Table {
     let mut file = file.clone();
     merge(&mut file, example.parse().unwrap_or_else(|error| panic!("{example}: {error}")));
     file
