@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use palisade_core::config::BrokerTls;
 use palisade_os::secret;
-use palisade_proto::broker::client_trouble;
+use palisade_proto::broker::explain_client_cert_error;
 use ring::digest;
 use rustls::client::WantsClientCert;
 use rustls::pki_types::pem::PemObject as _;
@@ -89,7 +89,7 @@ pub fn load(tls: &BrokerTls, print: &mut digest::Context) -> Result<Arc<ClientCo
         .map_err(|_| bad("the file has no private key in PEM format".to_owned()))?;
     let config = builder.with_client_auth_cert(chain, key).map_err(|error| {
         let error = error.to_string();
-        bad(client_trouble(&error).map_or(error, str::to_owned))
+        bad(explain_client_cert_error(&error).map_or(error, str::to_owned))
     });
     config.map(Arc::new)
 }

@@ -17,7 +17,7 @@ use palisade_core::config::{Cluster, Device, PartKind, SecretRef};
 use palisade_jobs::secrets::SecretFiles;
 use palisade_os::program::{self, TimeLimit};
 use palisade_os::secret;
-use palisade_proto::broker::special_space;
+use palisade_proto::broker::find_unicode_space;
 use zeroize::Zeroizing;
 
 use super::parcel;
@@ -189,7 +189,7 @@ fn misspelt(password: &[u8]) -> Option<&'static str> {
             "the file has several lines, which all count as the password. Leave only the line with the password",
         );
     }
-    if text.char_indices().any(|(at, _)| special_space(text, at).is_some()) {
+    if text.char_indices().any(|(at, _)| find_unicode_space(text, at).is_some()) {
         return Some(
             "the password contains a special space, which looks like an ordinary one. Type the password again",
         );

@@ -2,7 +2,7 @@
 
 use palisade_core::config::Cluster;
 use palisade_os::secret;
-use palisade_proto::Drift;
+use palisade_proto::ClockDrift;
 use zeroize::Zeroizing;
 
 use crate::command::Failure;
@@ -66,7 +66,7 @@ pub(crate) fn board_text(cluster: &Cluster) -> Result<Zeroizing<String>, secret:
 }
 
 /// `1%`, `0.5%`.
-fn percent(drift: Drift) -> String {
+fn percent(drift: ClockDrift) -> String {
     let text = format!("{}.{:04}", drift.ppm / 10_000, drift.ppm % 10_000);
     format!("{}%", text.trim_end_matches('0').trim_end_matches('.'))
 }
@@ -78,7 +78,7 @@ mod tests {
     #[test]
     fn a_drift_is_written_as_it_is_read() {
         for ppm in [0, 1, 5000, 10_000, 12_300, 200_000] {
-            assert_eq!(percent(Drift { ppm }).parse(), Ok(Drift { ppm }));
+            assert_eq!(percent(ClockDrift { ppm }).parse(), Ok(ClockDrift { ppm }));
         }
     }
 }

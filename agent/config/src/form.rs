@@ -1,6 +1,6 @@
 //! The form of a value: text, number, list and so on, and how a value is written in the form that its setting needs.
 
-use palisade_proto::broker::special_space;
+use palisade_proto::broker::find_unicode_space;
 use toml::de::DeValue;
 
 use crate::exposed::{may_hold_secret, names_secret};
@@ -67,7 +67,7 @@ impl Form {
 
 /// What separates the words of a line, also the spaces that pages and mails have.
 pub(crate) fn is_space(char: char) -> bool {
-    char.is_whitespace() || special_space(char.encode_utf8(&mut [0; 4]), 0).is_some()
+    char.is_whitespace() || find_unicode_space(char.encode_utf8(&mut [0; 4]), 0).is_some()
 }
 
 /// How to write a setting whose value has a wrong form, or is not valid TOML, after an example from the reference.

@@ -49,7 +49,7 @@ impl Cluster {
         if device.effect == Effect::Network
             && workload.has_address()
             && !self.keeps_clients_out(host)
-            && !mutant::on(Mutant::WallFreesAddress)
+            && !mutant::is_active(Mutant::WallFreesAddress)
         {
             return Some(IsolationObstacle::ClientsReachHost);
         }

@@ -82,7 +82,7 @@ pub(crate) fn harms(
     let suspect = ("timing.suspect", timing.suspect);
     let join = ("timing.lease*(1+drift) + 2*timing.heartbeat", timing.vote_renewal());
     if kills && with_witness && hosts > 1 {
-        let late = timing.witness_delay(has_sites && !mutant::on(Mutant::SiteSuspectTooLong)).0;
+        let late = timing.witness_delay(has_sites && !mutant::is_active(Mutant::SiteSuspectTooLong)).0;
         let (by_grace, by_watchdog) = match has_sites {
             true => (
                 "timing.lease + timing.grace - 3*timing.heartbeat - 2*timing.broker_round_trip",

@@ -54,7 +54,7 @@ impl Cluster {
     /// How many hosts can fail at once and leave the others a quorum.
     fn may_fail(&self) -> usize {
         let needed = self.needed(self.hosts.iter().map(|host| host.id));
-        self.hosts.len().saturating_sub(needed.least(self.witness.is_some()))
+        self.hosts.len().saturating_sub(needed.min_votes(self.witness.is_some()))
     }
 
     fn no_longer_fenced(&self, new: &Self, host: &Host) -> Option<String> {

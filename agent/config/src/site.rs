@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use palisade_proto::{HostId, Needed};
+use palisade_proto::{HostId, QuorumThreshold};
 use serde::{Deserialize, Serialize};
 use toml::Spanned;
 
@@ -43,7 +43,7 @@ pub struct SiteLayout([u32; 2]);
 
 impl SiteLayout {
     /// How many votes are a quorum if these hosts are the voters.
-    pub fn needed(self, voters: impl IntoIterator<Item = HostId>) -> Needed {
+    pub fn needed(self, voters: impl IntoIterator<Item = HostId>) -> QuorumThreshold {
         let Self([one, other]) = self;
         let (mut at_one, mut at_other, mut unknown) = (0, 0, 0);
         for host in voters {
@@ -53,7 +53,11 @@ impl SiteLayout {
                 () => unknown += 1,
             }
         }
-        if one == 0 { Needed::of_hosts(unknown) } else { Needed::of_sites([at_one, at_other], unknown) }
+        if one == 0 {
+            QuorumThreshold::for_hosts(unknown)
+        } else {
+            QuorumThreshold::for_sites([at_one, at_other], unknown)
+        }
     }
 
     /// Whether the two count the hosts that both have in different ways.
@@ -158,7 +162,7 @@ impl Cluster {
     }
 
     /// How many votes are a quorum if these hosts are the voters.
-    pub fn needed(&self, voters: impl IntoIterator<Item = HostId>) -> Needed {
+    pub fn needed(&self, voters: impl IntoIterator<Item = HostId>) -> QuorumThreshold {
         self.site_layout().needed(voters)
     }
 
@@ -185,7 +189,7 @@ impl Cluster {
         let timing = &self.timing;
         let times = [
             self.watchdog.as_ref()?.bound(timing.drift),
-            timing.drift.stretch(timing.patience()),
+            timing.drift.add_margin(timing.patience()),
             timing.suspect,
         ];
         let bound = times.iter().fold(0_u64, |sum, time| sum.saturating_add(time.0));

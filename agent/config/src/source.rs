@@ -5,8 +5,8 @@ use core::ops::{Range, RangeInclusive};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use palisade_proto::Drift;
-use palisade_proto::broker::special_space;
+use palisade_proto::ClockDrift;
+use palisade_proto::broker::find_unicode_space;
 use toml::Spanned;
 
 use crate::error::{ConfigError, Excerpt, Mistake};
@@ -106,7 +106,7 @@ impl Source<'_> {
         error
     }
 
-    pub(crate) fn drift(&self, text: &Text) -> Result<Drift, ConfigError> {
+    pub(crate) fn drift(&self, text: &Text) -> Result<ClockDrift, ConfigError> {
         drift(text.get_ref()).filter(|drift| drift.ppm <= DRIFT_MAX_PPM).ok_or_else(|| {
             let what = format!("`{}` is not a valid clock drift", shown(text.get_ref()));
             self.error(
@@ -318,7 +318,7 @@ pub(crate) fn shown(text: &str) -> String {
 pub(crate) fn printable(text: &str, max: usize) -> String {
     let mut shown = String::new();
     for char in text.chars().take(max) {
-        match special_space(char.encode_utf8(&mut [0; 4]), 0) {
+        match find_unicode_space(char.encode_utf8(&mut [0; 4]), 0) {
             // It looks like an ordinary space, or like nothing.
             Some(space) => shown.push_str(&format!("<U+{:04X}>", u32::from(space))),
             None => shown.push(if char.is_control() { '?' } else { char }),
@@ -331,7 +331,7 @@ pub(crate) fn printable(text: &str, max: usize) -> String {
 }
 
 /// A percentage with at most four digits after the point, so that it is a whole number of ppm.
-fn drift(text: &str) -> Option<Drift> {
+fn drift(text: &str) -> Option<ClockDrift> {
     let number = text.strip_suffix('%')?;
     let (whole, part) = number.split_once('.').unwrap_or((number, "0"));
     let digits = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
@@ -340,7 +340,7 @@ fn drift(text: &str) -> Option<Drift> {
     }
     let part = format!("{part:0<4}").parse::<u32>().ok()?;
     let ppm = whole.parse::<u32>().ok()?.checked_mul(10_000)?.checked_add(part)?;
-    Some(Drift { ppm })
+    Some(ClockDrift { ppm })
 }
 
 #[cfg(test)]
@@ -350,7 +350,7 @@ mod tests {
     #[test]
     fn a_drift_is_a_percentage() {
         for (text, ppm) in [("1%", 10_000), ("0.5%", 5_000), ("0%", 0), ("0.0001%", 1), ("5.25%", 52_500)] {
-            assert_eq!(drift(text), Some(Drift { ppm }), "{text}");
+            assert_eq!(drift(text), Some(ClockDrift { ppm }), "{text}");
         }
         for text in ["", "1", "%", ".5%", "1.%", "0.00001%", "-1%", "1e3%"] {
             assert_eq!(drift(text), None, "{text}");

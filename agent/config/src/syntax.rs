@@ -3,7 +3,7 @@
 
 use std::ops::Range;
 
-use palisade_proto::broker::special_space;
+use palisade_proto::broker::find_unicode_space;
 
 use crate::error::ConfigError;
 use crate::form::{Form, is_space, rewritten};
@@ -33,7 +33,7 @@ impl Source<'_> {
     /// What is wrong with a line, and how it should be.
     fn fault(&self, start: usize, line: &str) -> (String, String) {
         let code = without_comment(line).trim();
-        let space = line.char_indices().find_map(|(at, _)| special_space(line, at));
+        let space = line.char_indices().find_map(|(at, _)| find_unicode_space(line, at));
         if [";", "//", "/*", "--"].iter().any(|mark| code.starts_with(mark)) {
             return ("this is not a comment in TOML".to_owned(), "begin the comment with `#`".to_owned());
         }

@@ -18,7 +18,7 @@ mod slips;
 mod timing;
 
 use palisade_ladder::Effect;
-use palisade_proto::{Drift, Duration, HostId, WorkloadId};
+use palisade_proto::{ClockDrift, Duration, HostId, WorkloadId};
 use proptest::prelude::*;
 
 use super::*;
@@ -158,7 +158,7 @@ fn a_sound_file_gives_what_it_says() {
     assert_eq!((device.deadline, device.retries, device.level), (Duration::secs(4), 3, 1));
     assert_eq!(cluster.fencing.budget, 2);
     assert_eq!(
-        cluster.watchdog.as_ref().map(|watchdog| watchdog.bound(Drift { ppm: 10_000 })),
+        cluster.watchdog.as_ref().map(|watchdog| watchdog.bound(ClockDrift { ppm: 10_000 })),
         Some(Duration::ms(32_300))
     );
     assert_eq!(

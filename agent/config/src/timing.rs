@@ -4,8 +4,8 @@ use core::ops::Range;
 use std::collections::BTreeMap;
 
 use palisade_proto::mutant::{self, Mutant};
-use palisade_proto::time::voter_length;
-use palisade_proto::{Drift, Duration};
+use palisade_proto::time::voter_lease;
+use palisade_proto::{ClockDrift, Duration};
 use serde::Deserialize;
 
 use crate::canonical::Canonical;
@@ -86,7 +86,7 @@ pub struct Timing {
     /// How long a lost host that does not read off may take to return.
     pub fence_delay: Duration,
     /// The bound on the ratio of two clock rates.
-    pub drift: Drift,
+    pub drift: ClockDrift,
     /// How long a host may be without quorum before it kills its workloads.
     pub grace: Duration,
     /// How long a new incarnation is heard steadily before it may join.
@@ -118,7 +118,7 @@ impl Timing {
             heartbeat: Duration::ms(heartbeat),
             lease: Duration::ms(lease),
             suspect: Duration::ms(suspect),
-            drift: Drift { ppm: 10_000 },
+            drift: ClockDrift { ppm: 10_000 },
             fence_delay: Duration(0),
             grace: GRACE,
             rejoin_hold: Duration::secs(10),
@@ -134,7 +134,7 @@ impl Timing {
     /// vls: how long a voter keeps one; also its silent period after a start.
     #[must_use]
     pub fn voter_lease(&self) -> Duration {
-        if mutant::on(Mutant::NoDrift) { self.lease } else { voter_length(self.lease, self.drift) }
+        if mutant::is_active(Mutant::NoDrift) { self.lease } else { voter_lease(self.lease, self.drift) }
     }
 
     /// `fence_delay` after a time without a quorum.
@@ -287,7 +287,7 @@ impl Source<'_> {
         if raw.suspect.is_none() && (raw.lease.is_some() || raw.drift.is_some()) {
             // PROTOCOL, Views: 1.02*Ls by default, never below vls.
             let usual = Duration(timing.lease.0.saturating_mul(102).div_ceil(100));
-            timing.suspect = usual.max(voter_length(timing.lease, timing.drift));
+            timing.suspect = usual.max(voter_lease(timing.lease, timing.drift));
         }
         let delay = raw.fence_delay.as_ref().filter(|text| duration(text.get_ref()) != Some(Duration(0)));
         timing.fence_delay = self.duration_or(delay, Duration(0))?;

@@ -85,7 +85,7 @@ impl Cluster {
         let spared = if has_sites { self.gives_way_after().0 + timing.lease.0 } else { 0 };
         let read = FIRST_READING.0 + FLICKER.0 + SECOND_READING.0;
         let in_all = |proof: u64| {
-            let time = timing.drift.stretch(Duration(proof.saturating_add(quorate + placed)));
+            let time = timing.drift.add_margin(Duration(proof.saturating_add(quorate + placed)));
             Duration::secs(time.0.div_ceil(1000))
         };
         let proves = self
@@ -95,7 +95,7 @@ impl Cluster {
         Some(Recovery {
             by_power: in_all(timing.fence_delay.0.max(spared).saturating_add(read)),
             by_watchdog: proves.map(|it| {
-                in_all(it.bound(timing.drift).0.saturating_add(timing.drift.stretch(timing.patience()).0))
+                in_all(it.bound(timing.drift).0.saturating_add(timing.drift.add_margin(timing.patience()).0))
             }),
         })
     }

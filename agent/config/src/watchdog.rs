@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use palisade_proto::mutant::{self, Mutant};
-use palisade_proto::{Drift, Duration};
+use palisade_proto::{ClockDrift, Duration};
 use serde::Deserialize;
 
 use crate::canonical::Canonical;
@@ -59,8 +59,8 @@ impl Watchdog {
     /// After how much silence the host is dead: `3*T*(1+drift) + margin`. Three, because a freeze between the check and
     /// the feed can delay one feed by T, and the kernel pings once when a dead process's device is closed.
     #[must_use]
-    pub fn bound(&self, drift: Drift) -> Duration {
-        Duration(drift.stretch(self.timeout.times(3)).0.saturating_add(self.margin.0))
+    pub fn bound(&self, drift: ClockDrift) -> Duration {
+        Duration(drift.add_margin(self.timeout.times(3)).0.saturating_add(self.margin.0))
     }
 
     /// The time-out that the device gets on a host on which it is proven. `None`: it would not shorten a proof.
@@ -92,10 +92,15 @@ impl Watchdog {
     /// [`Self::bound`] with a `short` time-out: `(hold + 3*t)*(1+drift) + margin`.
     #[must_use]
     pub fn short_bound(&self, short: Duration, timing: &Timing) -> Duration {
-        let hold = if mutant::on(Mutant::WatchdogBoundWithoutHold) { 0 } else { self.hold(short, timing).0 };
-        let timeouts = short.times(if mutant::on(Mutant::WatchdogBoundWithoutClose) { 2 } else { 3 });
+        let hold =
+            if mutant::is_active(Mutant::WatchdogBoundWithoutHold) { 0 } else { self.hold(short, timing).0 };
+        let timeouts = short.times(if mutant::is_active(Mutant::WatchdogBoundWithoutClose) { 2 } else { 3 });
         Duration(
-            timing.drift.stretch(Duration(hold.saturating_add(timeouts.0))).0.saturating_add(self.margin.0),
+            timing
+                .drift
+                .add_margin(Duration(hold.saturating_add(timeouts.0)))
+                .0
+                .saturating_add(self.margin.0),
         )
     }
 

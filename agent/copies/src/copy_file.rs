@@ -9,7 +9,7 @@ use palisade_client::format::COPY_FILE;
 use palisade_core::action::CopyReport;
 use palisade_os::destroy::Owner;
 use palisade_proto::HostId;
-use palisade_proto::copies::{CopyState, SyncSet};
+use palisade_proto::replication::{ReplicaState, SyncSet};
 use serde::{Deserialize, Serialize};
 
 use crate::files::{at, sync_folder, write_if_changed};
@@ -19,7 +19,7 @@ use crate::files::{at, sync_folder, write_if_changed};
 pub(crate) struct CopyFile {
     /// The host that has written the file. A copy that was just made still has the file of the host that it was made from.
     pub(crate) host: HostId,
-    pub(crate) state: CopyState,
+    pub(crate) state: ReplicaState,
     /// The files are complete, so the data program can start and read the rest of its log. A copy that is being made is not.
     pub(crate) is_made: bool,
     #[serde(rename = "register")]
@@ -39,20 +39,20 @@ impl Owner for OwnCopyFile {
 }
 
 impl CopyFile {
-    pub(crate) fn new(host: HostId, state: CopyState, sync_set: SyncSet) -> Self {
-        Self { host, state, is_made: state == CopyState::Usable, sync_set, keep_as: None }
+    pub(crate) fn new(host: HostId, state: ReplicaState, sync_set: SyncSet) -> Self {
+        Self { host, state, is_made: state == ReplicaState::Usable, sync_set, keep_as: None }
     }
 
     /// The data on this host is the origin of all copies.
     pub(crate) fn origin(host: HostId) -> Self {
-        Self::new(host, CopyState::Usable, SyncSet::origin(host))
+        Self::new(host, ReplicaState::Usable, SyncSet::for_origin(host))
     }
 
     /// An operator has given this data up. It never starts again, and is set aside when the copy is made anew.
     pub(crate) fn discarded(host: HostId) -> Self {
         Self {
             keep_as: Some("discarded".to_owned()),
-            ..Self::new(host, CopyState::Partial, SyncSet::default())
+            ..Self::new(host, ReplicaState::Partial, SyncSet::default())
         }
     }
 
@@ -67,9 +67,9 @@ impl CopyFile {
         let read = Self::find(folder)?;
         let unknown = |state| Self::new(me, state, SyncSet::default());
         if !has_data {
-            return Ok(unknown(CopyState::Absent));
+            return Ok(unknown(ReplicaState::Absent));
         }
-        Ok(read.filter(|read| read.host == me).unwrap_or_else(|| unknown(CopyState::Partial)))
+        Ok(read.filter(|read| read.host == me).unwrap_or_else(|| unknown(ReplicaState::Partial)))
     }
 
     pub(crate) fn write(&self, folder: &Path) -> Result<(), String> {
@@ -110,7 +110,7 @@ mod tests {
         assert_eq!(CopyFile::read(folder.path(), HostId::new(1).unwrap(), true), Ok(origin.clone()));
         // The copy of another host still has that host's file.
         let copied = CopyFile::read(folder.path(), HostId::new(2).unwrap(), true).unwrap();
-        assert_eq!((copied.state, copied.is_made), (CopyState::Partial, false));
+        assert_eq!((copied.state, copied.is_made), (ReplicaState::Partial, false));
 
         let newer = with_successors.replace(r#""format":1"#, r#""format":2"#);
         fs::write(folder.path().join(FILE), &newer).unwrap();

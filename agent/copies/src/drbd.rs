@@ -291,10 +291,10 @@ impl Store for Drbd {
         match order {
             CopyOrder::Store(sync_set) => {
                 let file = self.file()?;
-                let is_new = |loss| !file.sync_set.losses.contains(loss);
-                if sync_set.by.is_some_and(|by| by.host == file.host) {
+                let is_new = |loss| !file.sync_set.generations.contains(loss);
+                if sync_set.written_by.is_some_and(|by| by.host == file.host) {
                     // A generation may be stored before the takeover that starts it.
-                    self.accepts_loss |= sync_set.losses.iter().any(is_new);
+                    self.accepts_loss |= sync_set.generations.iter().any(is_new);
                     self.forget_following()?;
                 }
                 self.write(&CopyFile { sync_set: sync_set.clone(), ..file })?;

@@ -17,7 +17,7 @@ use palisade_core::config::part::OwnCopy;
 use palisade_os::program::Running;
 use palisade_os::time;
 use palisade_proto::HostId;
-use palisade_proto::copies::{CopyState, SyncSet};
+use palisade_proto::replication::{ReplicaState, SyncSet};
 use program::Environment;
 
 use crate::copy_file::CopyFile;
@@ -153,8 +153,8 @@ impl ScriptedCopy {
     fn start_follow(&mut self, primary: HostId, agent: &Agent) -> Result<(), String> {
         self.next_follow = Instant::now() + RETRY_DELAY;
         let file = self.file()?;
-        let was_primary = file.sync_set.by.is_some_and(|by| by.host == file.host);
-        if !self.may_replace && (was_primary || file.state != CopyState::Usable) {
+        let was_primary = file.sync_set.written_by.is_some_and(|by| by.host == file.host);
+        if !self.may_replace && (was_primary || file.state != ReplicaState::Usable) {
             // It may have writes that the new primary lacks, or have nothing to do with that primary's data.
             "waits until the data on this host may be replaced".clone_into(&mut self.details.does);
             self.ask_to_reinitialise(agent);
@@ -201,8 +201,8 @@ impl ScriptedCopy {
                 // Without `every`, the copy goes on by itself. A look once a year does no harm.
                 self.next_follow = begun + every.unwrap_or(Duration::from_secs(365 * 24 * 3600));
                 (self.may_replace, self.keeps_old, self.failure) = (false, false, None);
-                if self.file()?.state != CopyState::Usable {
-                    self.write(&CopyFile::new(me, CopyState::Usable, SyncSet::default()), agent)?;
+                if self.file()?.state != ReplicaState::Usable {
+                    self.write(&CopyFile::new(me, ReplicaState::Usable, SyncSet::default()), agent)?;
                 }
                 if reports_age && every.is_some() {
                     self.report_age(time::ms(begun.elapsed()), agent);
@@ -249,7 +249,8 @@ impl ScriptedCopy {
             format!("{program}: {behind:?} after {BEHIND} is not a whole number of milliseconds")
         })?;
         // An unfinished copy is as old as it likes.
-        if self.settings()?.reports_age && self.follow.is_none() && self.file()?.state == CopyState::Usable {
+        if self.settings()?.reports_age && self.follow.is_none() && self.file()?.state == ReplicaState::Usable
+        {
             self.report_age(ms, agent);
         }
         Ok(())
@@ -351,7 +352,7 @@ impl Store for ScriptedCopy {
                 // The sync set stays until the copy is complete: it tells that this host has writes of its own, also after a restart.
                 let file = self.file()?;
                 if self.has_folder()? {
-                    self.write(&CopyFile { state: CopyState::Partial, is_made: false, ..file }, agent)?;
+                    self.write(&CopyFile { state: ReplicaState::Partial, is_made: false, ..file }, agent)?;
                 }
                 (self.may_replace, self.keeps_old) = (true, keeps_old);
                 self.next_follow = Instant::now();

@@ -51,7 +51,7 @@ use palisade_client::copies::{CopyDetails, CopySettings};
 use palisade_core::action::CopyOrder;
 use palisade_postgres::files::CORRUPT_FILE;
 use palisade_proto::HostId;
-use palisade_proto::copies::SyncSet;
+use palisade_proto::replication::SyncSet;
 use positions::PositionsFile;
 use primary::PrimaryWatch;
 use problems::Problems;

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use palisade_proto::message::{AdminOrders, MAX_UNMANAGED, Maintenance, Unmanaged};
+use palisade_proto::message::{AdminOrders, HostMaintenance, MAX_UNMANAGED, UnmanagedWorkload};
 use palisade_proto::wire::{MAINTENANCE_VERSION, UNMANAGED_VERSION};
 use palisade_proto::{Duration, HostId, Time, WorkloadId};
 use serde::{Deserialize, Serialize};
@@ -81,41 +81,45 @@ impl AdminState {
     }
 
     pub(crate) fn told(&self, now: Time) -> AdminOrders {
-        let maintenance =
-            self.maintenance.iter().map(|(host, until)| Maintenance { host: *host, left: left(*until, now) });
-        let unmanaged = self.unmanaged.iter().map(|(workload, until)| Unmanaged {
+        let maintenance = self
+            .maintenance
+            .iter()
+            .map(|(host, until)| HostMaintenance { host: *host, remaining: left(*until, now) });
+        let unmanaged = self.unmanaged.iter().map(|(workload, until)| UnmanagedWorkload {
             workload: *workload,
-            left_s: u32::try_from(left(*until, now).0.div_ceil(1000)).unwrap_or(u32::MAX),
+            remaining_secs: u32::try_from(left(*until, now).0.div_ceil(1000)).unwrap_or(u32::MAX),
         });
         AdminOrders {
             version: self.version,
-            drained: self.drained,
-            disarmed: self.disarmed_left(now),
+            drained_hosts_mask: self.drained,
+            disarmed_for: self.disarmed_left(now),
             maintenance: maintenance.collect(),
             unmanaged: unmanaged.take(MAX_UNMANAGED).collect(),
-            is_acknowledged: false,
+            is_disarm_acknowledged: false,
         }
     }
 
     /// Takes in what a peer tells, who reads wire version `speaks`. Whether it is news.
     pub(crate) fn merge(&mut self, theirs: &AdminOrders, speaks: u8, now: Time) -> bool {
-        let disarmed = theirs.disarmed.min(DISARM_MAX);
+        let disarmed = theirs.disarmed_for.min(DISARM_MAX);
         let disarmed_until = (disarmed.0 > 0).then(|| now.after(disarmed));
         let maintenance: BTreeMap<HostId, Time> = if speaks < MAINTENANCE_VERSION {
             self.maintenance.clone()
         } else {
             let told = theirs.maintenance.iter();
-            told.map(|one| (one.host, now.after(one.left.min(MAINTENANCE_MAX)))).collect()
+            told.map(|one| (one.host, now.after(one.remaining.min(MAINTENANCE_MAX)))).collect()
         };
         let unmanaged: BTreeMap<WorkloadId, Time> = if speaks < UNMANAGED_VERSION {
             self.unmanaged.clone()
         } else {
-            let until = |one: &Unmanaged| now.after(Duration::secs(one.left_s.into()).min(MAINTENANCE_MAX));
+            let until = |one: &UnmanagedWorkload| {
+                now.after(Duration::secs(one.remaining_secs.into()).min(MAINTENANCE_MAX))
+            };
             theirs.unmanaged.iter().map(|one| (one.workload, until(one))).collect()
         };
         if theirs.version > self.version {
             self.version = theirs.version;
-            self.drained = theirs.drained;
+            self.drained = theirs.drained_hosts_mask;
             self.disarmed_until = disarmed_until;
             // It may be a host's that has booted since, and does not know for how much longer.
             self.disarm_unknown = disarmed.0 == 0;
@@ -133,10 +137,10 @@ impl AdminState {
         let longer = is_longer(disarmed, self.disarmed_left(now));
         let differs =
             !self.maintenance.keys().eq(maintenance.keys()) || !self.unmanaged.keys().eq(unmanaged.keys());
-        if theirs.drained != self.drained || longer || differs {
+        if theirs.drained_hosts_mask != self.drained || longer || differs {
             // Two operators spoke at once, on two hosts: what keeps most from being done is done, and has a version of its own.
             self.version = self.version.saturating_add(1);
-            self.drained |= theirs.drained;
+            self.drained |= theirs.drained_hosts_mask;
             self.disarmed_until = if longer { disarmed_until } else { self.disarmed_until };
             unite(&mut self.maintenance, maintenance);
             unite(&mut self.unmanaged, unmanaged);

@@ -67,14 +67,16 @@ impl Electorate {
     }
 
     pub(crate) fn is_dead(&self, who: Incarnation) -> bool {
-        let of_host = |death: &SavedDeath| mutant::on(Mutant::LivesAreOne) && death.who.host == who.host;
+        let of_host =
+            |death: &SavedDeath| mutant::is_active(Mutant::LivesAreOne) && death.who.host == who.host;
         self.dead.iter().any(|death| death.who == who || of_host(death))
     }
 
     /// Whether a vote of `who` may still count on some host: it lives, or its death was learned less than a voter's lease ago.
     pub(crate) fn may_count(&self, who: Incarnation, voter_lease: Duration, now: Time) -> bool {
         let death = self.dead.iter().find(|death| death.who == who);
-        let learned = death.map(|death| death.learned).filter(|_| !mutant::on(Mutant::NewcomerSkipsDead));
+        let learned =
+            death.map(|death| death.learned).filter(|_| !mutant::is_active(Mutant::NewcomerSkipsDead));
         !self.is_dead(who) || learned.is_some_and(|learned| now < learned.after(voter_lease))
     }
 
@@ -128,7 +130,7 @@ impl Electorate {
             return false;
         }
         self.dead.push(SavedDeath { who, learned: now, fenced: fenced || proof.spent_budget() });
-        if mutant::on(Mutant::DeathsForgotten) {
+        if mutant::is_active(Mutant::DeathsForgotten) {
             self.trim();
         }
         true
@@ -143,7 +145,7 @@ impl Electorate {
     /// PROTOCOL, "Death and shrinking": "x leaves E only vls after h learned it: votes x cast just before it died may still
     /// be counted elsewhere." Returns who left E.
     pub(crate) fn forget(&mut self, voter_lease: Duration, now: Time) -> Vec<Incarnation> {
-        let voter_lease = if mutant::on(Mutant::DeadLeaveAtOnce) { Duration(0) } else { voter_lease };
+        let voter_lease = if mutant::is_active(Mutant::DeadLeaveAtOnce) { Duration(0) } else { voter_lease };
         let gone: Vec<Incarnation> = self
             .dead
             .iter()
@@ -172,7 +174,7 @@ impl Electorate {
     fn trim(&mut self) {
         let (counted, dead) = (&self.counted, &self.dead);
         let newest = dead.last().copied();
-        let kept = if mutant::on(Mutant::DeathsKeptInEOnly) { 0 } else { DEATHS_KEPT };
+        let kept = if mutant::is_active(Mutant::DeathsKeptInEOnly) { 0 } else { DEATHS_KEPT };
         let keep: Vec<SavedDeath> = dead
             .iter()
             .enumerate()
@@ -181,7 +183,7 @@ impl Electorate {
                 let newer = later
                     .filter(|other| other.who.host == death.who.host && !counted.contains(&other.who))
                     .count();
-                if mutant::on(Mutant::DeathsForgotten) {
+                if mutant::is_active(Mutant::DeathsForgotten) {
                     return Some(**death) == newest;
                 }
                 counted.contains(&death.who) || newer < kept

@@ -174,7 +174,7 @@ impl HostLife {
     /// `incarnation`, with the host's configured name.
     #[must_use]
     pub fn new(host: &str, incarnation: Incarnation) -> Self {
-        Self { host: host.to_owned(), life: incarnation.life.to_string() }
+        Self { host: host.to_owned(), life: incarnation.id.to_string() }
     }
 }
 

@@ -19,7 +19,7 @@ mod untested;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use palisade_proto::{Duration, Needed};
+use palisade_proto::{Duration, QuorumThreshold};
 use serde::{Deserialize, Serialize};
 
 use crate::config::{Level, Policy};
@@ -169,10 +169,10 @@ impl Status {
     }
 
     /// How many votes are a quorum if these hosts are the voters.
-    pub fn needed<'a>(&self, voters: impl Iterator<Item = &'a String> + Clone) -> Needed {
-        let [one, other] = self.sites.as_slice() else { return Needed::of_hosts(voters.count()) };
+    pub fn needed<'a>(&self, voters: impl Iterator<Item = &'a String> + Clone) -> QuorumThreshold {
+        let [one, other] = self.sites.as_slice() else { return QuorumThreshold::for_hosts(voters.count()) };
         let at = |site: Option<&str>| voters.clone().filter(|name| self.site_of(name) == site).count();
-        Needed::of_sites([at(Some(&one.name)), at(Some(&other.name))], at(None))
+        QuorumThreshold::for_sites([at(Some(&one.name)), at(Some(&other.name))], at(None))
     }
 
     /// The host of this name.
@@ -200,8 +200,8 @@ impl Status {
 }
 
 /// How many of the hosts that `stand` together can fall silent before the rest has no quorum.
-pub(crate) fn quorum_margin(needed: Needed, stand: usize, witness_answers: bool) -> i64 {
-    let needed = needed.least(witness_answers);
+pub(crate) fn quorum_margin(needed: QuorumThreshold, stand: usize, witness_answers: bool) -> i64 {
+    let needed = needed.min_votes(witness_answers);
     let stand = i64::try_from(stand).unwrap_or(i64::MAX);
     stand.saturating_sub(i64::try_from(needed).unwrap_or(i64::MAX))
 }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use palisade_proto::mutant::{self, Mutant};
-use palisade_proto::{Duration, Incarnation, Needed, Seq, Time};
+use palisade_proto::{Duration, Incarnation, QuorumThreshold, Seq, Time};
 
 /// Asks whose answer can still count: a lease's worth at one ask each 10 ms, with a margin for the fast profile.
 const MAX_ASKS: usize = 256;
@@ -79,7 +79,7 @@ impl Support {
         else {
             return;
         };
-        if mutant::on(Mutant::LeaseFromReceipt) {
+        if mutant::is_active(Mutant::LeaseFromReceipt) {
             expires = now.after(self.lease);
         }
         let held = self.grants.entry(voter).or_insert(expires);
@@ -106,7 +106,7 @@ impl Support {
     /// of V' is from now on one for V'; every other one is void for good, also if V returns later."
     /// Grants and unanswered requests are always for the present view, so `grows` (old view within the new) decides for all.
     pub(crate) fn view_changed(&mut self, grows: bool) {
-        if !grows && !mutant::on(Mutant::ViewsReturnWithGrants) {
+        if !grows && !mutant::is_active(Mutant::ViewsReturnWithGrants) {
             self.void();
         }
     }
@@ -131,7 +131,12 @@ impl Support {
     }
 
     /// PROTOCOL, "Quorum": the votes that run, and whether they are enough.
-    pub(crate) fn tally(&self, electorate: &BTreeSet<Incarnation>, needed: Needed, now: Time) -> Tally {
+    pub(crate) fn tally(
+        &self,
+        electorate: &BTreeSet<Incarnation>,
+        needed: QuorumThreshold,
+        now: Time,
+    ) -> Tally {
         let running = self.grants.iter().filter(|(voter, until)| now < **until && electorate.contains(voter));
         let (votes, mut expiries): (Vec<Incarnation>, Vec<Time>) =
             running.map(|(voter, until)| (*voter, *until)).unzip();
@@ -140,7 +145,7 @@ impl Support {
         let witness_until = self.witness_until.filter(|until| now < *until);
         // The quorum lasts as long as the last-but-(k-1) of its k votes.
         let last_of = |votes: usize| expiries.get(votes.saturating_sub(1)).copied();
-        let by_hosts = last_of(needed.alone);
+        let by_hosts = last_of(needed.without_witness);
         let with_witness = needed.with_witness.and_then(last_of).zip(witness_until);
         let by_witness = with_witness.map(|(hosts, witness)| hosts.min(witness));
         Tally { votes, witness: witness_until.is_some(), counted, until: by_hosts.max(by_witness) }
@@ -161,7 +166,7 @@ mod tests {
     }
 
     fn tally(support: &Support, electorate: &BTreeSet<Incarnation>, now: Time) -> Tally {
-        support.tally(electorate, Needed::of_hosts(electorate.len()), now)
+        support.tally(electorate, QuorumThreshold::for_hosts(electorate.len()), now)
     }
 
     #[test]

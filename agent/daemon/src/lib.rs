@@ -44,7 +44,7 @@ use std::process::ExitCode;
 
 // The rules of a release cannot be broken.
 const _: () = assert!(
-    cfg!(debug_assertions) || !palisade_proto::mutant::MUTABLE,
+    cfg!(debug_assertions) || !palisade_proto::mutant::MUTANTS_ENABLED,
     "build palisade-proto without debug assertions"
 );
 

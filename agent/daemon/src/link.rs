@@ -17,7 +17,7 @@ use nix::ifaddrs::InterfaceAddress;
 use nix::net::if_::InterfaceFlags;
 use palisade_core::config::{Cluster, Host};
 use palisade_core::record::AlarmCode;
-use palisade_proto::seal::{Keyring, KeyringError, Kind, OpenError, Opener, Sealer, Sender};
+use palisade_proto::seal::{Keyring, KeyringError, MessageKind, MessageSender, OpenError, Opener, Sealer};
 use palisade_proto::wire::{self, MAX_DATAGRAM, MAX_MESSAGE};
 use palisade_proto::{Heartbeat, HostId, Incarnation, MAX_HOSTS, Seq};
 use tokio::io::ReadBuf;
@@ -72,7 +72,7 @@ impl Links {
         keyring: Keyring,
         counters: Arc<Counters>,
     ) -> Result<Self, KeyringError> {
-        let sealer = Sealer::new(&keyring, Kind::Heartbeat, Sender::Host(me.host), me.life)?;
+        let sealer = Sealer::new(&keyring, MessageKind::Heartbeat, MessageSender::Host(me.host), me.id)?;
         let mut links = Self {
             me,
             machine: cluster.host(me.host).map_or([0; 16], |host| host.machine.bytes()),
@@ -80,7 +80,7 @@ impl Links {
             peers: Vec::new(),
             sealer,
             last_seq: None,
-            opener: Box::new(Opener::new(keyring, Kind::Heartbeat)),
+            opener: Box::new(Opener::new(keyring, MessageKind::Heartbeat)),
             recent: Recent::default(),
             counters,
             datagram: Box::new([0; MAX_DATAGRAM + 1]),
@@ -93,8 +93,9 @@ impl Links {
 
     /// Takes another configuration: links that stay keep their sockets, so nothing is interrupted.
     pub(crate) fn reload(&mut self, cluster: &Cluster, keyring: Keyring) -> Result<(), KeyringError> {
-        self.sealer = Sealer::new(&keyring, Kind::Heartbeat, Sender::Host(self.me.host), self.me.life)?;
-        *self.opener = Opener::new(keyring, Kind::Heartbeat);
+        self.sealer =
+            Sealer::new(&keyring, MessageKind::Heartbeat, MessageSender::Host(self.me.host), self.me.id)?;
+        *self.opener = Opener::new(keyring, MessageKind::Heartbeat);
         self.arrange(cluster);
         Ok(())
     }
@@ -210,17 +211,17 @@ impl Links {
     fn read(&mut self, link: usize, len: usize) -> Result<Arc<Heartbeat>, Dropped> {
         let datagram = self.datagram.get(..len).filter(|_| len <= MAX_DATAGRAM).ok_or(Dropped::Size)?;
         let opened = self.opener.open(datagram, &mut self.message[..]).map_err(reason)?;
-        let Sender::Host(host) = opened.sender else {
+        let MessageSender::Host(host) = opened.sender else {
             return Err(Dropped::Undecodable);
         };
-        let from = Incarnation { host, life: opened.life };
+        let from = Incarnation { host, id: opened.incarnation };
         if from == self.me {
             return Err(Dropped::OwnEcho);
         }
         if host == self.me.host {
             // An earlier life of this machine, replayed, says nothing; another machine under this name is the engine's alarm.
             return match wire::decode_heartbeat(from, opened.seq, opened.message) {
-                Ok(heartbeat) if heartbeat.machine != self.machine => Ok(Arc::new(heartbeat)),
+                Ok(heartbeat) if heartbeat.machine_id != self.machine => Ok(Arc::new(heartbeat)),
                 Ok(_) => Err(Dropped::OldLife),
                 Err(_) => Err(Dropped::Undecodable),
             };
@@ -345,10 +346,10 @@ fn reason(error: OpenError) -> Dropped {
         OpenError::TooShort | OpenError::TooLong => Dropped::Size,
         OpenError::WrongVersion(_) => Dropped::Version,
         OpenError::UnknownKey(_) => Dropped::UnknownKey,
-        OpenError::UnknownKind(_) | OpenError::OtherKind(_) | OpenError::UnknownSender(_) => {
+        OpenError::UnknownKind(_) | OpenError::UnexpectedKind(_) | OpenError::UnknownSender(_) => {
             Dropped::Undecodable
         }
-        OpenError::Forged => Dropped::Forged,
+        OpenError::AuthenticationFailed => Dropped::Forged,
     }
 }
 

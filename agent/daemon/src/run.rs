@@ -121,7 +121,7 @@ fn begin(config: &Path, stored: Option<std::os::fd::OwnedFd>) -> Result<ExitCode
     let before = accepted.load().map_or_else(|| setup.cluster.clone(), |before| before.cluster().clone());
     let watchdog = WatchdogHandle::new(&before, &setup.cluster, stored, &mut saved).map_err(failed)?;
     let (way, counters) = (Arc::new(Transport::default()), Arc::new(Counters::default()));
-    let options = Options::new(start::JOURNAL_DIR.into(), setup.name(), me.life.0);
+    let options = Options::new(start::JOURNAL_DIR.into(), setup.name(), me.id.0);
     let (journal, durable) = Journal::open(options).map_err(|error| failed(error.to_string()))?;
     let recorder = Recorder::open(recording::Options::new(Path::new(start::JOURNAL_DIR)), counters.clone());
     let recorder = recorder.map_err(|error| failed(error.to_string()))?;

@@ -12,9 +12,9 @@ use palisade_broker::{Session, Settings, Talk};
 use palisade_core::Input;
 use palisade_core::config::Cluster;
 use palisade_core::record::AlarmCode;
-use palisade_proto::seal::{Keyring, KeyringError, Kind, Opener, Sealer, Sender};
+use palisade_proto::seal::{Keyring, KeyringError, MessageKind, MessageSender, Opener, Sealer};
 use palisade_proto::wire::{self, MAX_DATAGRAM, MAX_MESSAGE};
-use palisade_proto::{Ask, Incarnation, Seq, WitnessAnswer};
+use palisade_proto::{Incarnation, Seq, WitnessAnswer, WitnessRequest};
 use rumqttc::{AsyncClient, Publish, QoS};
 use tokio::sync::mpsc;
 
@@ -97,7 +97,7 @@ pub(crate) struct Access {
 /// What the engine sends to the witness's broker.
 pub(crate) enum Out {
     /// For the witness.
-    Ask(Box<Ask>),
+    Ask(Box<WitnessRequest>),
     /// For the other hosts: this life has left.
     Left(Seq),
 }
@@ -127,8 +127,13 @@ pub(crate) async fn run(
     let talk = Asking {
         ask_topic: format!("palisade/{}/witness/ask/{}", cluster.name, me.host),
         answer_topic: format!("palisade/{}/witness/answer/{}", cluster.name, me.host),
-        sealer: Sealer::new(&access.keyring, Kind::Ask, Sender::Host(me.host), me.life)?,
-        opener: Opener::new(access.keyring, Kind::Answer),
+        sealer: Sealer::new(
+            &access.keyring,
+            MessageKind::WitnessRequest,
+            MessageSender::Host(me.host),
+            me.id,
+        )?,
+        opener: Opener::new(access.keyring, MessageKind::WitnessAnswer),
         unanswered: VecDeque::with_capacity(UNANSWERED_MAX),
         relay: access.of_cluster.map(|keyring| Relay::new(&cluster.name, me, keyring)).transpose()?,
         way: way.clone(),
@@ -152,10 +157,10 @@ struct Asking {
 }
 
 impl Asking {
-    fn seal(&mut self, ask: &Ask) -> Result<Vec<u8>, String> {
+    fn seal(&mut self, ask: &WitnessRequest) -> Result<Vec<u8>, String> {
         let mut message = [0; MAX_MESSAGE];
         let mut datagram = [0; MAX_DATAGRAM];
-        let len = wire::encode_ask(ask, &mut message).map_err(|error| error.to_string())?;
+        let len = wire::encode_request(ask, &mut message).map_err(|error| error.to_string())?;
         let message = message.get(..len).unwrap_or_default();
         let len = self.sealer.seal(ask.seq, message, &mut datagram).map_err(|error| error.to_string())?;
         Ok(datagram.get(..len).unwrap_or_default().to_vec())
@@ -165,7 +170,7 @@ impl Asking {
     fn open(&mut self, payload: &[u8]) -> Option<WitnessAnswer> {
         let mut message = [0; MAX_DATAGRAM];
         let opened = self.opener.open(payload, &mut message).ok()?;
-        wire::decode_answer(opened.life.0, opened.seq, opened.message).ok()
+        wire::decode_answer(opened.incarnation.0, opened.seq, opened.message).ok()
     }
 }
 
@@ -219,7 +224,7 @@ impl Talk for Asking {
             return self.counters.witness_dropped.count();
         };
         self.counters.witness_answered.count();
-        if let Some(at) = self.unanswered.iter().position(|(seq, _)| *seq == answer.ask)
+        if let Some(at) = self.unanswered.iter().position(|(seq, _)| *seq == answer.request_seq)
             && let Some((_, asked)) = self.unanswered.drain(..=at).next_back()
         {
             self.way.measured(asked.elapsed());

@@ -10,7 +10,7 @@
 use std::path::Path;
 use std::time::SystemTime;
 
-use palisade_proto::fuzz::{Bytes, check_words};
+use palisade_proto::fuzz::{FuzzInput, assert_printable};
 use serde_json::Value;
 
 use crate::line::{Draft, LineHash, check, encode};
@@ -23,10 +23,10 @@ pub use crate::certificate::fuzz::fence_certificate;
 const LINES_MAX: usize = 12;
 
 /// A journal of some lines whose events the bytes tell: arbitrary JSON, or a string.
-pub fn journal(bytes: &mut Bytes<'_>) -> Vec<u8> {
+pub fn journal(bytes: &mut FuzzInput<'_>) -> Vec<u8> {
     let (mut out, mut prev) = (Vec::new(), LineHash::NONE);
-    for n in 1..=1 + bytes.below(LINES_MAX) as u64 {
-        let part = bytes.part();
+    for n in 1..=1 + bytes.read_below(LINES_MAX) as u64 {
+        let part = bytes.read_chunk();
         let event = match serde_json::from_slice::<Value>(part) {
             Ok(event) => event,
             Err(_) => Value::from(String::from_utf8_lossy(part)),
@@ -49,12 +49,12 @@ pub fn journal(bytes: &mut Bytes<'_>) -> Vec<u8> {
 
 /// The lines of a journal, for other targets that fuzz what is made of one.
 pub(crate) fn lines(bytes: &[u8]) -> Vec<u8> {
-    journal(&mut Bytes::new(bytes))
+    journal(&mut FuzzInput::new(bytes))
 }
 
 /// A sound journal of two lines.
 pub fn sample() -> Vec<u8> {
-    journal(&mut Bytes::new(b"\x01\x12\x00{\"kind\":\"founded\"}\x02\x00{}"))
+    journal(&mut FuzzInput::new(b"\x01\x12\x00{\"kind\":\"founded\"}\x02\x00{}"))
 }
 
 fn has_fraction(event: &Value) -> bool {
@@ -78,15 +78,15 @@ pub fn verified(file: &[u8]) -> Result<Summary, ChainError> {
 /// # Panics
 /// If not.
 pub fn journal_line(bytes: &[u8]) {
-    let mut bytes = Bytes::new(bytes);
-    if bytes.byte().is_multiple_of(4) {
+    let mut bytes = FuzzInput::new(bytes);
+    if bytes.read_u8().is_multiple_of(4) {
         return line(bytes.rest());
     }
     let sound = journal(&mut bytes);
     let summary = verified(&sound).expect("the check rejects an unchanged journal");
     assert_eq!((summary.first_n, summary.unfinished_bytes), (1, 0));
     let mut damaged = sound.clone();
-    for _ in 0..1 + bytes.below(4) {
+    for _ in 0..1 + bytes.read_below(4) {
         damage(&mut damaged, &mut bytes);
     }
     match verified(&damaged) {
@@ -95,7 +95,7 @@ pub fn journal_line(bytes: &[u8]) {
             assert!(sound.starts_with(&damaged[..good]), "the check accepts a changed journal");
             assert!(good == 0 || damaged[good - 1] == b'\n');
         }
-        Err(error) => check_words(&error),
+        Err(error) => assert_printable(&error),
     }
 }
 
@@ -113,20 +113,20 @@ fn line(bytes: &[u8]) {
 }
 
 /// One change, as a disk, a crash or a hand makes it.
-pub fn damage(file: &mut Vec<u8>, bytes: &mut Bytes<'_>) {
+pub fn damage(file: &mut Vec<u8>, bytes: &mut FuzzInput<'_>) {
     if file.is_empty() {
         return;
     }
-    let at = usize::from(bytes.short()) % file.len();
-    match bytes.byte() % 6 {
-        0 => file[at] ^= bytes.byte().max(1),
+    let at = usize::from(bytes.read_u16()) % file.len();
+    match bytes.read_u8() % 6 {
+        0 => file[at] ^= bytes.read_u8().max(1),
         1 => file.truncate(at),
-        2 => drop(file.splice(at..at, bytes.part().iter().copied())),
-        3 => drop(file.drain(at..(at + 1 + usize::from(bytes.byte())).min(file.len()))),
+        2 => drop(file.splice(at..at, bytes.read_chunk().iter().copied())),
+        3 => drop(file.drain(at..(at + 1 + usize::from(bytes.read_u8())).min(file.len()))),
         4 => {
             let part = file[at..].to_vec();
             file.extend(part);
         }
-        _ => file[at..].fill(bytes.byte()),
+        _ => file[at..].fill(bytes.read_u8()),
     }
 }

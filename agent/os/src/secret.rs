@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use nix::libc::{O_CLOEXEC, O_NONBLOCK};
 use palisade_config::SecretRef;
-use palisade_proto::seal::secret_text;
+use palisade_proto::seal::trim_secret;
 use zeroize::{Zeroize, Zeroizing};
 
 /// The longest secret: keys and passwords are far shorter, certificates are no secrets of ours.
@@ -215,7 +215,7 @@ fn read(path: &Path) -> Result<Zeroizing<Vec<u8>>, SecretError> {
     if bytes.starts_with(b"\xff\xfe") || bytes.starts_with(b"\xfe\xff") {
         return Err(SecretError::Utf16 { path: path.to_owned() });
     }
-    let text = secret_text(&bytes);
+    let text = trim_secret(&bytes);
     if text.is_empty() || bytes.len() > SECRET_MAX {
         return Err(SecretError::Length { path: path.to_owned(), bytes: text.len() });
     }

@@ -231,7 +231,7 @@ impl DeviceAttempt {
     /// How long the device may take from an order to the new state.
     fn switch_takes(&self) -> Duration {
         let is_slow =
-            self.device.power_timeout > self.device.deadline && !mutant::on(Mutant::PowerHasDeadline);
+            self.device.power_timeout > self.device.deadline && !mutant::is_active(Mutant::PowerHasDeadline);
         match self.goal {
             Goal::Off(_) if is_slow => self.device.power_timeout,
             Goal::On if is_slow => self.device.power_timeout.times(ON_IS_SLOWER),
@@ -418,7 +418,7 @@ impl DeviceAttempt {
         let looks_again = match self.goal {
             // One wrong reading must not cost a host its power.
             Goal::Off(Opening::OnlyIfOff) => {
-                !self.device.has_read_off && !mutant::on(Mutant::OneLookFindsOff)
+                !self.device.has_read_off && !mutant::is_active(Mutant::OneLookFindsOff)
             }
             // A host that was off before the order stays off, and spends no budget.
             Goal::Off(Opening::LookFirst | Opening::OnlyIfRead) => !self.device.has_read_off,
@@ -462,7 +462,7 @@ impl DeviceAttempt {
             // SAFE-4: the outlet may have been on since its last reading, so its time begins anew.
             self.off_since = None;
         }
-        if mutant::on(Mutant::ProofWithoutReading) {
+        if mutant::is_active(Mutant::ProofWithoutReading) {
             return self.reach(already, now, now);
         }
         let (until, was_on) = (now.after(self.switch_takes()), self.last_reading == Some(Reading::On));
@@ -529,12 +529,12 @@ impl DeviceAttempt {
     fn off_must_last(&self, is_unseen: bool) -> Duration {
         let outlasts_wrong_readings = if self.device.doubted {
             SECOND_READING
-        } else if is_unseen && !mutant::on(Mutant::OffNeedNotLast) {
+        } else if is_unseen && !mutant::is_active(Mutant::OffNeedNotLast) {
             FLICKER
         } else {
             Duration(0)
         };
-        if mutant::on(Mutant::OutletOffCountsAtOnce) {
+        if mutant::is_active(Mutant::OutletOffCountsAtOnce) {
             return outlasts_wrong_readings;
         }
         outlasts_wrong_readings.max(self.device.min_off_time)
@@ -550,7 +550,7 @@ impl DeviceAttempt {
         let (since, lasts) = *self.off_since.get_or_insert((now, lasts));
         let is_second = before == Some(Reading::Off)
             || (before.is_none() && self.device.verifies)
-            || mutant::on(Mutant::OneReadingProves);
+            || mutant::is_active(Mutant::OneReadingProves);
         let end = since.after(lasts);
         let pause = if self.is_power() { Duration(lasts.0 / 4) } else { lasts };
         // A reading that is asked before the end and answered after it proves nothing, and holds up the one that does.
@@ -593,7 +593,7 @@ impl DeviceAttempt {
 
     /// The driver has never sent the switch of this attempt. It can report that only at the deadline, when the attempt may be over.
     pub(crate) fn forget_unsent_switch(&mut self, attempt: u32) {
-        if self.unanswered_switch == Some(attempt) && !mutant::on(Mutant::UnsentOrderCounts) {
+        if self.unanswered_switch == Some(attempt) && !mutant::is_active(Mutant::UnsentOrderCounts) {
             self.unanswered_switch = None;
         }
     }

@@ -1,7 +1,7 @@
 //! The cluster's configuration: any text is a cluster or a message that an operator can use.
 
 use palisade_core::config::Cluster;
-use palisade_proto::fuzz::check_words;
+use palisade_proto::fuzz::assert_printable;
 use palisade_proto::{MAX_HOSTS, MAX_WORKLOADS};
 
 /// A cluster that is in itself consistent, or an error with a place in the text, short and harmless to a terminal.
@@ -12,7 +12,7 @@ pub(crate) fn target(bytes: &[u8]) {
     let cluster = match read {
         Ok(cluster) => cluster,
         Err(error) => {
-            check_words(&error);
+            assert_printable(&error);
             assert!(!error.what().is_empty());
             if let Some((line, column)) = error.line_column() {
                 let longest = text.split('\n').map(|line| line.chars().count()).max().unwrap_or(0);
@@ -37,5 +37,5 @@ pub(crate) fn target(bytes: &[u8]) {
     let timing = &cluster.timing;
     assert!(timing.heartbeat < timing.suspect && timing.lease <= timing.voter_lease());
     assert_eq!(cluster.digest(), cluster.digest());
-    cluster.warnings().iter().for_each(check_words);
+    cluster.warnings().iter().for_each(assert_printable);
 }

@@ -7,8 +7,8 @@ use palisade_core::action::{Request, RunState, StorageHealth, WorkloadReport};
 use palisade_core::config::ProbeId;
 use palisade_core::health::{UnhealthyProbe, Verdict as Health};
 use palisade_ladder::{DeviceId, Failure, Identity, Proven, Reading, Response};
-use palisade_proto::fuzz::Bytes;
-use palisade_proto::message::{HealthClass, Verdict};
+use palisade_proto::fuzz::FuzzInput;
+use palisade_proto::message::{HealthClass, WitnessVerdict};
 use palisade_proto::wire::decode_heartbeat;
 use palisade_proto::{HostId, WitnessAnswer, WorkloadId};
 
@@ -24,7 +24,7 @@ const FROZEN_MS: u64 = 60_000;
 /// Whatever is said: every input ends in a bounded number of actions, time goes on, what is sent fits a packet, and nothing
 /// acts before its intent is durable or without a quorum (see [`Bench::drain`]).
 pub(crate) fn target(bytes: &[u8]) {
-    let mut bytes = Bytes::new(bytes);
+    let mut bytes = FuzzInput::new(bytes);
     let mut bench = Bench::new(&mut bytes);
     for _ in 0..INPUTS_MAX {
         if bytes.is_empty() || bench.is_over() {
@@ -36,15 +36,15 @@ pub(crate) fn target(bytes: &[u8]) {
     bench.check_readers();
 }
 
-fn input(bench: &mut Bench, bytes: &mut Bytes<'_>) {
-    match bytes.byte() % 18 {
-        0..=3 => match STEPS_MS.get(bytes.below(STEPS_MS.len() + 1)) {
+fn input(bench: &mut Bench, bytes: &mut FuzzInput<'_>) {
+    match bytes.read_u8() % 18 {
+        0..=3 => match STEPS_MS.get(bytes.read_below(STEPS_MS.len() + 1)) {
             Some(step_ms) => bench.wait(*step_ms),
             None => bench.freeze(FROZEN_MS),
         },
         4 => {
             let from = words::life(bytes);
-            let (seq, message) = (bytes.word(), bytes.part());
+            let (seq, message) = (bytes.read_u64(), bytes.read_chunk());
             if let Ok(heartbeat) = decode_heartbeat(from, seq, message) {
                 bench.hear(heartbeat);
             }
@@ -55,47 +55,51 @@ fn input(bench: &mut Bench, bytes: &mut Bytes<'_>) {
         }
         9 => answer_ask(bench, bytes),
         10 => answer_order(bench, bytes),
-        11 => bench.durable(bytes.below(4)),
+        11 => bench.durable(bytes.read_below(4)),
         12 => {
-            let report = workload_report(bytes.byte());
-            bench.engine.handle_workload(WorkloadId(bytes.byte() % 3), report, bench.now());
+            let report = workload_report(bytes.read_u8());
+            bench.engine.handle_workload(WorkloadId(bytes.read_u8() % 3), report, bench.now());
         }
         13 => {
-            let health = match bytes.byte() % 3 {
+            let health = match bytes.read_u8() % 3 {
                 0 => StorageHealth::Healthy,
                 1 => StorageHealth::Failed("no".to_owned()),
                 _ => StorageHealth::Unknown,
             };
-            bench.engine.handle_storage(bytes.below(2), health, bench.now());
+            bench.engine.handle_storage(bytes.read_below(2), health, bench.now());
         }
         14 => request(bench, bytes),
         15 => own_state(bench, bytes),
-        16 => bench.disk_hangs = bytes.byte() % 2 == 1,
-        _ => ending(bench, bytes.byte()),
+        16 => bench.disk_hangs = bytes.read_u8() % 2 == 1,
+        _ => ending(bench, bytes.read_u8()),
     }
 }
 
-fn answer_ask(bench: &mut Bench, bytes: &mut Bytes<'_>) {
+fn answer_ask(bench: &mut Bench, bytes: &mut FuzzInput<'_>) {
     let verdicts = [
-        Verdict::Granted,
-        Verdict::Noted,
-        Verdict::Silent,
-        Verdict::IncumbentsOnly,
-        Verdict::Conflict,
-        Verdict::ElectorateLives,
-        Verdict::OtherTiming,
-        Verdict::Full,
+        WitnessVerdict::Granted,
+        WitnessVerdict::BeaconNoted,
+        WitnessVerdict::SilentPeriod,
+        WitnessVerdict::IncumbentsOnly,
+        WitnessVerdict::ConflictingView,
+        WitnessVerdict::ElectorateMayBeAlive,
+        WitnessVerdict::TimingMismatch,
+        WitnessVerdict::CapacityExceeded,
     ];
-    let verdict = verdicts.get(bytes.below(verdicts.len())).copied().unwrap_or(Verdict::Full);
-    let back = bytes.below(3);
-    let ask = bench.asks.iter().rev().nth(back).map_or(bytes.word(), |ask| ask.seq);
-    let to = if bytes.byte() == 255 { words::life(bytes) } else { bench.engine.me() };
-    bench.engine.handle_answer(&WitnessAnswer { start: [1; 8], seq: ask, to, ask, verdict }, bench.now());
+    let verdict =
+        verdicts.get(bytes.read_below(verdicts.len())).copied().unwrap_or(WitnessVerdict::CapacityExceeded);
+    let back = bytes.read_below(3);
+    let ask = bench.asks.iter().rev().nth(back).map_or(bytes.read_u64(), |ask| ask.seq);
+    let to = if bytes.read_u8() == 255 { words::life(bytes) } else { bench.engine.me() };
+    bench.engine.handle_answer(
+        &WitnessAnswer { witness_start_id: [1; 8], seq: ask, requester: to, request_seq: ask, verdict },
+        bench.now(),
+    );
 }
 
-fn answer_order(bench: &mut Bench, bytes: &mut Bytes<'_>) {
+fn answer_order(bench: &mut Bench, bytes: &mut FuzzInput<'_>) {
     let proven = |reads, may_fence| Proven { identity: Identity("1".repeat(32)), may_fence, reads };
-    let answer = match bytes.byte() % 10 {
+    let answer = match bytes.read_u8() % 10 {
         0 => Ok(Response::Acknowledged),
         1 => Ok(Response::AlreadySo),
         2 | 3 => Ok(Response::Reads(Reading::Off)),
@@ -106,15 +110,15 @@ fn answer_order(bench: &mut Bench, bytes: &mut Bytes<'_>) {
         8 => Err(Failure::NoAnswer { waited_ms: 1000 }),
         _ => Err(Failure::Refused { code: "0xc1".to_owned() }),
     };
-    if bytes.byte().is_multiple_of(8) {
+    if bytes.read_u8().is_multiple_of(8) {
         let path = if answer.is_ok() {
-            Ok(proven(Reading::On, bytes.byte().is_multiple_of(2)))
+            Ok(proven(Reading::On, bytes.read_u8().is_multiple_of(2)))
         } else {
             Err(Failure::Cancelled)
         };
-        return bench.engine.handle_fence_path(DeviceId(bytes.byte().into()), path, bench.now());
+        return bench.engine.handle_fence_path(DeviceId(bytes.read_u8().into()), path, bench.now());
     }
-    if let Some(order) = bench.take_order(bytes.below(3)) {
+    if let Some(order) = bench.take_order(bytes.read_below(3)) {
         bench.engine.handle_device(order.id, answer, bench.now());
     }
 }
@@ -132,30 +136,30 @@ fn workload_report(kind: u8) -> WorkloadReport {
     }
 }
 
-fn request(bench: &mut Bench, bytes: &mut Bytes<'_>) {
+fn request(bench: &mut Bench, bytes: &mut FuzzInput<'_>) {
     let (reason, by) = ("seen".to_owned(), "root".to_owned());
-    let host = HostId::new(bytes.byte() % 5).unwrap_or(bench.engine.me().host);
-    let request = match bytes.byte() % 3 {
+    let host = HostId::new(bytes.read_u8() % 5).unwrap_or(bench.engine.me().host);
+    let request = match bytes.read_u8() % 3 {
         0 => Request::Fence { host, reason, by },
         1 => Request::Confirm { host, reason, by, statement: Ok(None) },
         _ => {
-            let (workload, run) = (WorkloadId(bytes.byte() % 3), bytes.byte().is_multiple_of(2));
+            let (workload, run) = (WorkloadId(bytes.read_u8() % 3), bytes.read_u8().is_multiple_of(2));
             Request::Desire { workload, run, reason, by }
         }
     };
     let told = bench.engine.handle_request(request, bench.now());
     let words = told.unwrap_or_else(|refused| refused.to_string());
-    palisade_proto::fuzz::check_words(&words);
+    palisade_proto::fuzz::assert_printable(&words);
 }
 
-fn own_state(bench: &mut Bench, bytes: &mut Bytes<'_>) {
+fn own_state(bench: &mut Bench, bytes: &mut FuzzInput<'_>) {
     let now = bench.now();
-    let bad = (bytes.byte() % 2 == 1).then(|| "no".to_owned());
-    match bytes.byte() % 6 {
+    let bad = (bytes.read_u8() % 2 == 1).then(|| "no".to_owned());
+    match bytes.read_u8() % 6 {
         5 => {
             let verdicts = [Health::Healthy, Health::Degraded, Health::Failed, Health::Unknown];
-            let unhealthy_probes = (0..bytes.below(3)).map(|_| {
-                let (verdict, last) = (verdicts[bytes.below(4)], verdicts[bytes.below(4)]);
+            let unhealthy_probes = (0..bytes.read_below(3)).map(|_| {
+                let (verdict, last) = (verdicts[bytes.read_below(4)], verdicts[bytes.read_below(4)]);
                 UnhealthyProbe {
                     probe: ProbeId(bench.probe(bytes)),
                     verdict,

@@ -1,8 +1,10 @@
 //! One cluster as the witness knows it: its keys, its arbiter, and the way from a sealed ask to a sealed answer.
 
-use palisade_proto::seal::{Keyring, KeyringError, Kind, Opener, Sealer, Sender};
+use palisade_proto::seal::{Keyring, KeyringError, MessageKind, MessageSender, Opener, Sealer};
 use palisade_proto::wire::{self, MAX_DATAGRAM, MAX_MESSAGE};
-use palisade_proto::{Arbiter, Drift, Duration, HostId, Incarnation, LifeName, Seq, Time, WitnessAnswer};
+use palisade_proto::{
+    Arbiter, ClockDrift, Duration, HostId, Incarnation, IncarnationId, Seq, Time, WitnessAnswer,
+};
 
 use crate::config::ClusterConfig;
 use crate::dropped::DropReason;
@@ -41,18 +43,18 @@ pub(crate) trait Cluster {
 pub(crate) struct FixedCluster<const HOSTS: usize, const LIVES: usize> {
     name: Box<str>,
     lease: Duration,
-    drift: Drift,
-    start: LifeName,
+    drift: ClockDrift,
+    start: IncarnationId,
     opener: Opener<HOSTS>,
     sealer: Sealer,
     arbiter: Arbiter<HOSTS, LIVES>,
 }
 
 impl<const HOSTS: usize, const LIVES: usize> FixedCluster<HOSTS, LIVES> {
-    pub(crate) fn new(config: ClusterConfig, start: LifeName, now: Time) -> Result<Self, KeyringError> {
+    pub(crate) fn new(config: ClusterConfig, start: IncarnationId, now: Time) -> Result<Self, KeyringError> {
         let ClusterConfig { name, keyring, lease, drift, hosts: _ } = config;
         let sealer = answers(&keyring, start)?;
-        let opener = Opener::new(keyring, Kind::Ask);
+        let opener = Opener::new(keyring, MessageKind::WitnessRequest);
         Ok(Self { name, lease, drift, start, opener, sealer, arbiter: Arbiter::new(now, lease, drift) })
     }
 
@@ -65,8 +67,8 @@ impl<const HOSTS: usize, const LIVES: usize> FixedCluster<HOSTS, LIVES> {
     }
 }
 
-fn answers(keyring: &Keyring, start: LifeName) -> Result<Sealer, KeyringError> {
-    Sealer::new(keyring, Kind::Answer, Sender::Witness, start)
+fn answers(keyring: &Keyring, start: IncarnationId) -> Result<Sealer, KeyringError> {
+    Sealer::new(keyring, MessageKind::WitnessAnswer, MessageSender::Witness, start)
 }
 
 impl<const HOSTS: usize, const LIVES: usize> Cluster for FixedCluster<HOSTS, LIVES> {
@@ -85,15 +87,21 @@ impl<const HOSTS: usize, const LIVES: usize> Cluster for FixedCluster<HOSTS, LIV
         let mut message = [0; MAX_DATAGRAM];
         // SAFE-7: authentic, for this cluster, and an ask.
         let opened = self.opener.open(sealed, &mut message).map_err(DropReason::Sealed)?;
-        if opened.sender != Sender::Host(host) {
+        if opened.sender != MessageSender::Host(host) {
             return Err(DropReason::OtherSender);
         }
-        let from = Incarnation { host, life: opened.life };
-        let ask = wire::decode_ask(from, opened.seq, opened.message).map_err(DropReason::Undecodable)?;
+        let from = Incarnation { host, id: opened.incarnation };
+        let ask = wire::decode_request(from, opened.seq, opened.message).map_err(DropReason::Undecodable)?;
         // SAFE-7: fresh; the arbiter ignores what is not.
         let verdict = self.arbiter.handle(&ask, now).map_err(DropReason::Ignored)?;
 
-        let answer = WitnessAnswer { start: self.start.0, seq, to: from, ask: ask.seq, verdict };
+        let answer = WitnessAnswer {
+            witness_start_id: self.start.0,
+            seq,
+            requester: from,
+            request_seq: ask.seq,
+            verdict,
+        };
         let mut message = [0; MAX_MESSAGE];
         let len = wire::encode_answer(&answer, &mut message).map_err(|_| DropReason::NotSealed)?;
         let message = message.get(..len).ok_or(DropReason::NotSealed)?;
@@ -108,11 +116,11 @@ impl<const HOSTS: usize, const LIVES: usize> Cluster for FixedCluster<HOSTS, LIV
     }
 
     fn was_deaf(&mut self, now: Time) {
-        self.arbiter.was_deaf(now);
+        self.arbiter.note_reconnect(now);
     }
 
     fn binds_until(&self, now: Time) -> Time {
-        self.arbiter.binds_until(now)
+        self.arbiter.grants_expire_at(now)
     }
 
     fn stay_silent_until(&mut self, until: Time) {

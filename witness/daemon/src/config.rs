@@ -9,7 +9,7 @@ mod tls;
 use std::fmt;
 use std::path::Path;
 
-use palisade_proto::seal::secret_text;
+use palisade_proto::seal::trim_secret;
 use serde::Deserialize;
 use zeroize::Zeroizing;
 
@@ -161,7 +161,7 @@ fn login(
     let span = password.span();
     let wrong = |what: String| source.error(span.clone(), what);
     let bytes = password.into_inner().place().and_then(|place| read(&place)).map_err(wrong)?;
-    let text = std::str::from_utf8(secret_text(&bytes));
+    let text = std::str::from_utf8(trim_secret(&bytes));
     let text =
         text.map_err(|_| wrong("the password is not UTF-8. Save the password file as UTF-8".to_owned()))?;
     let password = Zeroizing::new(text.to_owned());

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 
 use palisade_mqtt::TooLarge;
-use palisade_proto::Ignored;
+use palisade_proto::IgnoreReason;
 use palisade_proto::seal::OpenError;
 use palisade_proto::wire::DecodeError;
 
@@ -27,7 +27,7 @@ pub(crate) enum DropReason {
     /// It is authentic and makes no sense.
     Undecodable(DecodeError),
     /// The arbiter ignores it.
-    Ignored(Ignored),
+    Ignored(IgnoreReason),
     /// The answer could not be sealed.
     NotSealed,
     /// It is larger than any ask.
@@ -55,8 +55,8 @@ impl DropReason {
             Self::Retained => 2,
             Self::OtherSender => 3,
             Self::Undecodable(_) => 4,
-            Self::Ignored(Ignored::OldSeq) => 5,
-            Self::Ignored(Ignored::NotInOwnView) => 6,
+            Self::Ignored(IgnoreReason::OldSeq) => 5,
+            Self::Ignored(IgnoreReason::SenderNotInView) => 6,
             Self::NotSealed => 7,
             Self::TooLarge => 8,
             Self::Sealed(error) => OWN_REASONS.len() + error.index(),
@@ -131,8 +131,8 @@ mod tests {
     fn what_is_dropped_is_counted_by_its_reason_and_logged_when_it_changes() {
         let mut dropped = Dropped::new();
         dropped.count(DropReason::UnknownTopic);
-        dropped.count(DropReason::Sealed(OpenError::Forged));
-        dropped.count(DropReason::Sealed(OpenError::Forged));
+        dropped.count(DropReason::Sealed(OpenError::AuthenticationFailed));
+        dropped.count(DropReason::Sealed(OpenError::AuthenticationFailed));
         assert_eq!(dropped.changed(), " unknown_topic=1 forged=2");
         dropped.log_when_due();
         assert_eq!(dropped.changed(), "");

@@ -43,7 +43,7 @@ const EXIT_USAGE: u8 = 2;
 
 // The rules of a release cannot be broken.
 const _: () = assert!(
-    cfg!(debug_assertions) || !palisade_proto::mutant::MUTABLE,
+    cfg!(debug_assertions) || !palisade_proto::mutant::MUTANTS_ENABLED,
     "build palisade-proto without debug assertions"
 );
 

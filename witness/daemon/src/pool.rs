@@ -3,7 +3,7 @@
 use std::fmt;
 
 use palisade_proto::seal::KeyringError;
-use palisade_proto::{LifeName, Time};
+use palisade_proto::{IncarnationId, Time};
 
 use crate::cluster::{Cluster, FixedCluster};
 use crate::config::ClusterConfig;
@@ -29,7 +29,7 @@ pub(crate) struct Pool {
 impl Pool {
     pub(crate) fn new(
         clusters: Vec<ClusterConfig>,
-        start: LifeName,
+        start: IncarnationId,
         now: Time,
     ) -> Result<Self, KeyringError> {
         let count = |class| clusters.iter().filter(|cluster| class_of(cluster) == class).count();
@@ -136,15 +136,17 @@ fn take_over<const HOSTS: usize, const LIVES: usize>(
 
 #[cfg(test)]
 mod tests {
-    use palisade_proto::seal::{Keyring, Kind, Opener, RootKey, Sealer, Sender};
-    use palisade_proto::time::voter_length;
+    use palisade_proto::seal::{Keyring, MessageKind, MessageSender, Opener, RootKey, Sealer};
+    use palisade_proto::time::voter_lease;
     use palisade_proto::wire::{self, MAX_DATAGRAM, MAX_MESSAGE};
-    use palisade_proto::{Ask, AskKind, Drift, Duration, HostId, Incarnation, Verdict};
+    use palisade_proto::{
+        ClockDrift, Duration, HostId, Incarnation, WitnessRequest, WitnessRequestKind, WitnessVerdict,
+    };
 
     use super::*;
 
-    const START: LifeName = LifeName([9; 8]);
-    const DRIFT: Drift = Drift { ppm: 10_000 };
+    const START: IncarnationId = IncarnationId([9; 8]);
+    const DRIFT: ClockDrift = ClockDrift { ppm: 10_000 };
 
     fn pool(lease: Duration, hosts: usize, now: Time) -> Pool {
         let config = ClusterConfig { name: "a".into(), keyring: keyring(), lease, drift: DRIFT, hosts };
@@ -156,19 +158,25 @@ mod tests {
     }
 
     /// What an incumbent is told.
-    fn asked(pool: &mut Pool, lease: Duration, seq: u64, now: Time) -> Verdict {
+    fn asked(pool: &mut Pool, lease: Duration, seq: u64, now: Time) -> WitnessVerdict {
         let from = Incarnation::new(HostId::new(0).unwrap(), [1; 8]);
         let view = [from].into_iter().collect();
-        let kind = AskKind::Ordinary { incumbent: true };
+        let kind = WitnessRequestKind::QuorumVote { is_incumbent: true };
         let (mut message, mut sealed, mut answer) = ([0; MAX_MESSAGE], [0; MAX_DATAGRAM], [0; MAX_DATAGRAM]);
-        let len =
-            wire::encode_ask(&Ask { from, seq, kind, view, lease, drift: DRIFT }, &mut message).unwrap();
-        let mut sealer = Sealer::new(&keyring(), Kind::Ask, Sender::Host(from.host), from.life).unwrap();
+        let len = wire::encode_request(
+            &WitnessRequest { from, seq, kind, view, lease, drift: DRIFT },
+            &mut message,
+        )
+        .unwrap();
+        let mut sealer =
+            Sealer::new(&keyring(), MessageKind::WitnessRequest, MessageSender::Host(from.host), from.id)
+                .unwrap();
         let len = sealer.seal(seq, &message[..len], &mut sealed).unwrap();
         let len = pool.find("a").unwrap().answer(from.host, &sealed[..len], now, seq, &mut answer).unwrap();
         let mut text = [0; MAX_DATAGRAM];
-        let opened = Opener::<2>::new(keyring(), Kind::Answer).open(&answer[..len], &mut text).unwrap();
-        wire::decode_answer(opened.life.0, opened.seq, opened.message).unwrap().verdict
+        let opened =
+            Opener::<2>::new(keyring(), MessageKind::WitnessAnswer).open(&answer[..len], &mut text).unwrap();
+        wire::decode_answer(opened.incarnation.0, opened.seq, opened.message).unwrap().verdict
     }
 
     /// SAFE-1
@@ -178,14 +186,18 @@ mod tests {
         // The last has more hosts as well, and with them another size.
         for (before, after, hosts) in [(short, long, 4), (long, short, 4), (long, short, 5)] {
             let mut old = pool(before, 4, Time(0));
-            assert_eq!(asked(&mut old, before, 1, reload), Verdict::Granted);
+            assert_eq!(asked(&mut old, before, 1, reload), WitnessVerdict::Granted);
             let mut new = pool(after, hosts, reload);
             new.take_over(&mut old, reload);
             // A sleep shortens nothing.
             new.iter_mut().for_each(|cluster| cluster.start(reload));
-            let over = reload.after(voter_length(long, DRIFT));
+            let over = reload.after(voter_lease(long, DRIFT));
             let verdicts = [Time(over.0 - 1), over].map(|now| asked(&mut new, after, now.0, now));
-            assert_eq!(verdicts, [Verdict::Silent, Verdict::Granted], "{before:?} {after:?} {hosts}");
+            assert_eq!(
+                verdicts,
+                [WitnessVerdict::SilentPeriod, WitnessVerdict::Granted],
+                "{before:?} {after:?} {hosts}"
+            );
         }
     }
 }

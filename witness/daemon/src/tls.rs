@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use palisade_mqtt::Connection;
-use palisade_proto::broker::client_trouble;
+use palisade_proto::broker::explain_client_cert_error;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::time_provider::TimeProvider;
@@ -64,7 +64,7 @@ impl Tls {
         let config = builder.with_client_auth_cert(chain, key);
         let config = config.map_err(|error| {
             let error = error.to_string();
-            (TlsPart::Key, client_trouble(&error).map_or(error, str::to_owned))
+            (TlsPart::Key, explain_client_cert_error(&error).map_or(error, str::to_owned))
         });
         Ok(Self(Arc::new(config?)))
     }

@@ -5,7 +5,7 @@ use std::fmt;
 use palisade_mqtt::TooLarge;
 use palisade_proto::seal::KeyringError;
 use palisade_proto::wire::MAX_DATAGRAM;
-use palisade_proto::{HostId, LifeName, Seq};
+use palisade_proto::{HostId, IncarnationId, Seq};
 use ring::rand::{SecureRandom as _, SystemRandom};
 
 use crate::clock::Clock;
@@ -18,7 +18,7 @@ use crate::pool::Pool;
 pub(crate) struct Witness {
     clusters: Pool,
     clock: Clock,
-    start: LifeName,
+    start: IncarnationId,
     /// One counter for all clusters; a seq never repeats within a start.
     seq: Seq,
     dropped: Dropped,
@@ -62,7 +62,7 @@ impl Witness {
     pub(crate) fn start(clusters: Vec<ClusterConfig>) -> Result<Self, StartError> {
         let clock = Clock::start().map_err(StartError::Clock)?;
         // Names this start and, as part of every key, keeps nonces from repeating after a restart.
-        let mut start = LifeName([0; 8]);
+        let mut start = IncarnationId([0; 8]);
         SystemRandom::new().fill(&mut start.0).map_err(|_| StartError::Random)?;
         let clusters = Pool::new(clusters, start, clock.now())?;
         tracing::info!("started ({start}): {clusters}");
@@ -82,7 +82,7 @@ impl Witness {
     }
 
     /// The id of this start.
-    pub(crate) const fn start_id(&self) -> LifeName {
+    pub(crate) const fn start_id(&self) -> IncarnationId {
         self.start
     }
 

@@ -9,9 +9,12 @@ use heapless::Vec;
 use serde::Serialize;
 
 use crate::mutant::{self, Mutant};
-use crate::time::voter_length;
-use crate::voter::{Refusal, Voter};
-use crate::{Ask, AskKind, Drift, Duration, Incarnation, Seq, Time, Verdict, Votes};
+use crate::time::voter_lease;
+use crate::voter::{VoteRefusal, Voter};
+use crate::{
+    ClockDrift, Duration, Incarnation, Seq, Time, VoteHistory, WitnessRequest, WitnessRequestKind,
+    WitnessVerdict,
+};
 
 /// PROTOCOL, "Witness": "has heard no beacon and no ordinary ask for, `beacon_ttl` (15 s). Every quorate host sends a beacon
 /// each 5 s."
@@ -24,12 +27,12 @@ pub type SmallArbiter = Arbiter<4, 6>;
 #[derive(Clone, Debug, Serialize)]
 pub struct Arbiter<const HOSTS: usize, const LIVES: usize> {
     lease: Duration,
-    drift: Drift,
+    drift: ClockDrift,
     voter: Voter<LIVES, HOSTS>,
     heard: Vec<Heard, LIVES, u8>,
     /// Since when no beacon and no ordinary ask has said that an electorate lives, as far as this process could hear.
     quiet_since: Time,
-    votes: Votes<HOSTS>,
+    votes: VoteHistory<HOSTS>,
 }
 
 /// The last that an incarnation asked.
@@ -42,20 +45,20 @@ struct Heard {
 
 /// Why an ask gets no answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ignored {
+pub enum IgnoreReason {
     /// Its seq is not above the last one of its sender: reordered, doubled or replayed.
     OldSeq,
     /// It asks for a view without its sender.
-    NotInOwnView,
+    SenderNotInView,
 }
 
-impl fmt::Display for Ignored {
+impl fmt::Display for IgnoreReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::OldSeq => {
                 "the sequence number of the request is not higher than that of the previous request"
             }
-            Self::NotInOwnView => "the list of members in the request does not contain the sender",
+            Self::SenderNotInView => "the list of members in the request does not contain the sender",
         })
     }
 }
@@ -63,14 +66,14 @@ impl fmt::Display for Ignored {
 impl<const HOSTS: usize, const LIVES: usize> Arbiter<HOSTS, LIVES> {
     /// The arbiter of a witness process that started at `started`, for a cluster with this lease length and drift bound.
     #[must_use]
-    pub const fn new(started: Time, lease: Duration, drift: Drift) -> Self {
+    pub const fn new(started: Time, lease: Duration, drift: ClockDrift) -> Self {
         Self {
             lease,
             drift,
-            voter: Voter::new(started, voter_length(lease, drift)),
+            voter: Voter::new(started, voter_lease(lease, drift)),
             heard: Vec::new(),
             quiet_since: started,
-            votes: Votes::new(started),
+            votes: VoteHistory::new(started),
         }
     }
 
@@ -78,48 +81,52 @@ impl<const HOSTS: usize, const LIVES: usize> Arbiter<HOSTS, LIVES> {
     ///
     /// # Errors
     /// Why it says nothing; nothing has changed then.
-    pub fn handle(&mut self, ask: &Ask, now: Time) -> Result<Verdict, Ignored> {
-        if !matches!(ask.kind, AskKind::Beacon | AskKind::Votes) && !ask.view.contains(ask.from) {
-            return Err(Ignored::NotInOwnView);
+    pub fn handle(&mut self, ask: &WitnessRequest, now: Time) -> Result<WitnessVerdict, IgnoreReason> {
+        if !matches!(ask.kind, WitnessRequestKind::Beacon | WitnessRequestKind::VoteHistoryQuery)
+            && !ask.view.contains(ask.from)
+        {
+            return Err(IgnoreReason::SenderNotInView);
         }
-        if mutant::on(Mutant::WitnessSkipsSilence) {
+        if mutant::is_active(Mutant::WitnessSkipsSilence) {
             self.voter.end_silence();
         }
         let has_room = self.note_seq(ask, now)?;
-        if ask.kind != AskKind::Cold {
+        if ask.kind != WitnessRequestKind::ColdStartConsent {
             self.quiet_since = now;
         }
         if !has_room {
-            return Ok(Verdict::Full);
+            return Ok(WitnessVerdict::CapacityExceeded);
         }
         // PROTOCOL, "Grant rule": "3. Ls and drift equal v's".
         if ask.lease != self.lease || ask.drift != self.drift {
-            return Ok(Verdict::OtherTiming);
+            return Ok(WitnessVerdict::TimingMismatch);
         }
         Ok(match ask.kind {
             // "W answers each beacon."
-            AskKind::Beacon => Verdict::Noted,
-            AskKind::Votes => {
-                let voted = now.since(self.votes.left_out_at(ask.from.host));
-                Verdict::Voted(u32::try_from(voted.0).unwrap_or(u32::MAX))
+            WitnessRequestKind::Beacon => WitnessVerdict::BeaconNoted,
+            WitnessRequestKind::VoteHistoryQuery => {
+                let voted = now.since(self.votes.last_excluded_at(ask.from.host));
+                WitnessVerdict::NotExcludedForMs(u32::try_from(voted.0).unwrap_or(u32::MAX))
             }
-            AskKind::Ordinary { incumbent } => {
+            WitnessRequestKind::QuorumVote { is_incumbent: incumbent } => {
                 // "during the Ls after its silent period it grants only asks marked incumbent. (Else a witness restart can
                 // hand a running split to the loser, and both fence.)"
                 if !incumbent && !self.voter.is_silent(now) && self.serves_incumbents_only(now) {
-                    Verdict::IncumbentsOnly
+                    WitnessVerdict::IncumbentsOnly
                 } else {
                     self.grant(ask, now)
                 }
             }
-            AskKind::Cold if self.electorate_may_live(now) => Verdict::ElectorateLives,
+            WitnessRequestKind::ColdStartConsent if self.electorate_may_live(now) => {
+                WitnessVerdict::ElectorateMayBeAlive
+            }
             // A cold grant is a lease like any other: conflicting cold asks exclude each other.
-            AskKind::Cold => self.grant(ask, now),
+            WitnessRequestKind::ColdStartConsent => self.grant(ask, now),
         })
     }
 
     /// The way to the hosts was interrupted until now: beacons may have been missed. Having heard none counts from here.
-    pub const fn was_deaf(&mut self, now: Time) {
+    pub const fn note_reconnect(&mut self, now: Time) {
         self.quiet_since = now;
     }
 
@@ -131,8 +138,8 @@ impl<const HOSTS: usize, const LIVES: usize> Arbiter<HOSTS, LIVES> {
 
     /// When nothing binds any more that was granted until `now`, by this arbiter or before it.
     #[must_use]
-    pub fn binds_until(&self, now: Time) -> Time {
-        now.after(voter_length(self.lease, self.drift)).max(self.voter.silent_until())
+    pub fn grants_expire_at(&self, now: Time) -> Time {
+        now.after(voter_lease(self.lease, self.drift)).max(self.voter.silent_until())
     }
 
     /// Grants nothing before `until`: what an arbiter before this one has granted may bind for longer than a lease of this one.
@@ -146,35 +153,37 @@ impl<const HOSTS: usize, const LIVES: usize> Arbiter<HOSTS, LIVES> {
         self.voter.leases(now).next().is_none()
     }
 
-    fn grant(&mut self, ask: &Ask, now: Time) -> Verdict {
+    fn grant(&mut self, ask: &WitnessRequest, now: Time) -> WitnessVerdict {
         match self.voter.grant(ask.from, ask.view.as_slice(), now) {
             Ok(()) => {
-                self.votes.note(ask.view.as_slice(), now);
-                Verdict::Granted
+                self.votes.record(ask.view.as_slice(), now);
+                WitnessVerdict::Granted
             }
-            Err(Refusal::SilentPeriod) => Verdict::Silent,
-            Err(Refusal::Conflict { .. }) => Verdict::Conflict,
+            Err(VoteRefusal::SilentPeriod) => WitnessVerdict::SilentPeriod,
+            Err(VoteRefusal::ConflictingLease { .. }) => WitnessVerdict::ConflictingView,
             // handle() has checked the view against its sender; the rest is a lack of room.
-            Err(Refusal::NotInOwnView | Refusal::ViewTooLarge | Refusal::TableFull) => Verdict::Full,
+            Err(VoteRefusal::SenderNotInView | VoteRefusal::ViewTooLarge | VoteRefusal::TableFull) => {
+                WitnessVerdict::CapacityExceeded
+            }
         }
     }
 
     fn serves_incumbents_only(&self, now: Time) -> bool {
-        now < self.voter.silent_until().after(voter_length(self.lease, self.drift))
-            && !mutant::on(Mutant::WitnessServesAnyone)
+        now < self.voter.silent_until().after(voter_lease(self.lease, self.drift))
+            && !mutant::is_active(Mutant::WitnessServesAnyone)
     }
 
     /// "cold asks: only if it has been up for, and has heard no beacon and no ordinary ask for, `beacon_ttl` (15 s)."
     fn electorate_may_live(&self, now: Time) -> bool {
-        now.since(self.quiet_since) < BEACON_TTL && !mutant::on(Mutant::ConsentWhileAlive)
+        now.since(self.quiet_since) < BEACON_TTL && !mutant::is_active(Mutant::ConsentWhileAlive)
     }
 
     /// Notes the ask's seq, whatever becomes of the ask. False: there is no room to.
-    fn note_seq(&mut self, ask: &Ask, now: Time) -> Result<bool, Ignored> {
+    fn note_seq(&mut self, ask: &WitnessRequest, now: Time) -> Result<bool, IgnoreReason> {
         if let Some(heard) = self.heard.iter_mut().find(|heard| heard.from == ask.from) {
             // SAFE-7: "Older seq: ignored." (An old ask must not replace a newer lease.)
-            if ask.seq <= heard.seq && !mutant::on(Mutant::WitnessTakesOldAsks) {
-                return Err(Ignored::OldSeq);
+            if ask.seq <= heard.seq && !mutant::is_active(Mutant::WitnessTakesOldAsks) {
+                return Err(IgnoreReason::OldSeq);
             }
             (heard.seq, heard.at) = (ask.seq, now);
             return Ok(true);

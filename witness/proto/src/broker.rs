@@ -1,10 +1,10 @@
 //! Words that agent and witness share: what helps when TLS with a broker fails, and what makes a file unreadable that looks right.
 
-mod dated;
+mod certificate_validity;
 
 use core::fmt;
 
-pub use dated::Dated;
+pub use certificate_validity::CertificateValidityError;
 
 const UNSIGNED: &str = "the broker's certificate is not signed by any certificate in `ca`";
 
@@ -38,7 +38,7 @@ pub struct BrokerError<'a>(pub &'a str);
 impl fmt::Display for BrokerError<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self(error) = self;
-        if let Some(dated) = Dated::read(error) {
+        if let Some(dated) = CertificateValidityError::parse(error) {
             return dated.fmt(f);
         }
         f.write_str(error)?;
@@ -49,7 +49,7 @@ impl fmt::Display for BrokerError<'_> {
 
 /// What is wrong with the client certificate and its key, in place of what rustls says of them.
 #[must_use]
-pub fn client_trouble(error: &str) -> Option<&'static str> {
+pub fn explain_client_cert_error(error: &str) -> Option<&'static str> {
     if error.contains("UnsupportedCertVersion") {
         return Some(
             "`certificate` is X.509 version 1, which is not supported. Make a new certificate as manual/how-to/broker-with-tls.md shows",
@@ -61,7 +61,7 @@ pub fn client_trouble(error: &str) -> Option<&'static str> {
 /// The special space at a place of a text, or right before it: pages and mails have them between words, and TOML knows only the ordinary
 /// one and the tab.
 #[must_use]
-pub fn special_space(text: &str, at: usize) -> Option<char> {
+pub fn find_unicode_space(text: &str, at: usize) -> Option<char> {
     let (before, after) = text.split_at_checked(at)?;
     // Those without a width are not white space to Unicode.
     let narrow = ['\u{ad}', '\u{200b}', '\u{200c}', '\u{200d}', '\u{2060}', '\u{feff}'];

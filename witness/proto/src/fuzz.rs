@@ -9,9 +9,9 @@ const WORDS_MAX: usize = 4096;
 
 /// Bytes read from the front; past their end there are zeros.
 #[derive(Clone, Copy, Debug)]
-pub struct Bytes<'a>(&'a [u8]);
+pub struct FuzzInput<'a>(&'a [u8]);
 
-impl<'a> Bytes<'a> {
+impl<'a> FuzzInput<'a> {
     /// Reads from these.
     #[must_use]
     pub const fn new(bytes: &'a [u8]) -> Self {
@@ -25,28 +25,28 @@ impl<'a> Bytes<'a> {
     }
 
     /// The next byte.
-    pub fn byte(&mut self) -> u8 {
-        let [byte] = self.array();
+    pub fn read_u8(&mut self) -> u8 {
+        let [byte] = self.read_array();
         byte
     }
 
     /// The next two bytes, little endian.
-    pub fn short(&mut self) -> u16 {
-        u16::from_le_bytes(self.array())
+    pub fn read_u16(&mut self) -> u16 {
+        u16::from_le_bytes(self.read_array())
     }
 
     /// The next eight bytes, little endian.
-    pub fn word(&mut self) -> u64 {
-        u64::from_le_bytes(self.array())
+    pub fn read_u64(&mut self) -> u64 {
+        u64::from_le_bytes(self.read_array())
     }
 
     /// A number below `end` (0 if that is 0), out of one byte.
-    pub fn below(&mut self, end: usize) -> usize {
-        usize::from(self.byte()).checked_rem(end).unwrap_or(0)
+    pub fn read_below(&mut self, end: usize) -> usize {
+        usize::from(self.read_u8()).checked_rem(end).unwrap_or(0)
     }
 
     /// The next `N` bytes.
-    pub fn array<const N: usize>(&mut self) -> [u8; N] {
+    pub fn read_array<const N: usize>(&mut self) -> [u8; N] {
         let mut array = [0; N];
         let (now, rest) = self.0.split_at_checked(N).unwrap_or((self.0, &[]));
         array.iter_mut().zip(now).for_each(|(to, from)| *to = *from);
@@ -55,8 +55,8 @@ impl<'a> Bytes<'a> {
     }
 
     /// As many bytes as the next two say, and no more than there are.
-    pub fn part(&mut self) -> &'a [u8] {
-        let len = usize::from(self.short()).min(self.0.len());
+    pub fn read_chunk(&mut self) -> &'a [u8] {
+        let len = usize::from(self.read_u16()).min(self.0.len());
         let (part, rest) = self.0.split_at_checked(len).unwrap_or((self.0, &[]));
         self.0 = rest;
         part
@@ -73,7 +73,7 @@ impl<'a> Bytes<'a> {
 ///
 /// # Panics
 /// If it is empty, longer than a screen, or holds a character that a terminal would obey.
-pub fn check_words(words: &impl fmt::Display) {
+pub fn assert_printable(words: &impl fmt::Display) {
     let mut seen = Seen::default();
     let written = write!(seen, "{words}");
     assert!(written.is_ok() && seen.len > 0, "the error message is empty");

@@ -70,28 +70,29 @@ pub struct Incarnation {
     /// The host that lives.
     pub host: HostId,
     /// Which of its lives.
-    pub life: LifeName,
+    #[serde(rename = "life")]
+    pub id: IncarnationId,
 }
 
 /// The 64-bit name of a life; eight raw bytes on the wire.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct LifeName(pub [u8; 8]);
+pub struct IncarnationId(pub [u8; 8]);
 
 impl Incarnation {
     /// The incarnation of `host` whose life has this name.
     #[must_use]
     pub const fn new(host: HostId, life: [u8; 8]) -> Self {
-        Self { host, life: LifeName(life) }
+        Self { host, id: IncarnationId(life) }
     }
 }
 
-impl fmt::Display for LifeName {
+impl fmt::Display for IncarnationId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
     }
 }
 
-impl fmt::Debug for LifeName {
+impl fmt::Debug for IncarnationId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
     }
@@ -100,7 +101,7 @@ impl fmt::Debug for LifeName {
 /// `3/0123456789abcdef`: the host's id, then the life's name in hexadecimal.
 impl fmt::Display for Incarnation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.host, self.life)
+        write!(f, "{}/{}", self.host, self.id)
     }
 }
 

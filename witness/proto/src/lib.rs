@@ -7,24 +7,27 @@
 
 pub mod arbiter;
 pub mod broker;
-pub mod copies;
 #[cfg(feature = "fuzz")]
 pub mod fuzz;
 pub mod ids;
 pub mod message;
 pub mod mutant;
 pub mod quorum;
+pub mod replication;
 #[cfg(feature = "seal")]
 pub mod seal;
 pub mod time;
+pub mod vote_history;
 pub mod voter;
-pub mod votes;
 pub mod wire;
 
-pub use arbiter::{Arbiter, Ignored};
-pub use ids::{HostId, Incarnation, LifeName, MAX_HOSTS, MAX_WORKLOADS, WorkloadId, WorkloadSet};
-pub use message::{Ask, AskKind, Founding, Heartbeat, Names, Seq, Verdict, WitnessAnswer};
-pub use quorum::Needed;
-pub use time::{Drift, Duration, Time};
-pub use voter::{Refusal, Voter};
-pub use votes::Votes;
+pub use arbiter::{Arbiter, IgnoreReason};
+pub use ids::{HostId, Incarnation, IncarnationId, MAX_HOSTS, MAX_WORKLOADS, WorkloadId, WorkloadSet};
+pub use message::{
+    ColdStartId, Heartbeat, IncarnationSet, Seq, WitnessAnswer, WitnessRequest, WitnessRequestKind,
+    WitnessVerdict,
+};
+pub use quorum::QuorumThreshold;
+pub use time::{ClockDrift, Duration, Time};
+pub use vote_history::VoteHistory;
+pub use voter::{VoteRefusal, Voter};

@@ -26,73 +26,71 @@ mod opener;
 mod sealer;
 
 pub use error::{KeyringError, OpenError, RootKeyError, SealError};
-pub use exchange::{ExchangeKeys, OPENING_LEN, OneTimeKey, Opening, RANDOM_LEN, SEAL_LEN};
-pub use keys::{Keyring, MAX_KEYS, RootKey, secret_text};
-pub use opener::{Opened, Opener};
+pub use exchange::{ExchangeHello, ExchangeKeys, HELLO_LEN, OneTimeKey, RANDOM_LEN, SEAL_OVERHEAD};
+pub use keys::{Keyring, MAX_KEYS, RootKey, trim_secret};
+pub use opener::{OpenedMessage, Opener};
 pub use sealer::Sealer;
 
-use crate::wire::{HEADER_LEN, VERSION};
-use crate::{HostId, LifeName, Seq};
+use crate::wire::{BASE_VERSION, HEADER_LEN};
+use crate::{HostId, IncarnationId, Seq};
 
 /// The longest cluster name, in bytes.
 pub const MAX_CLUSTER_NAME: usize = 32;
 
 /// Which message is sealed: the direction is part of the key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum MessageKind {
     /// Host to host.
     Heartbeat,
     /// Host to witness.
-    Ask,
+    WitnessRequest,
     /// Witness to host.
-    Answer,
+    WitnessAnswer,
     /// Host to host through the witness's broker: the life in the header has left. It has no message.
-    Left,
+    LeaveNotice,
 }
 
-impl Kind {
+impl MessageKind {
     const fn code(self) -> u8 {
         match self {
             Self::Heartbeat => 1,
-            Self::Ask => 2,
-            Self::Answer => 3,
-            Self::Left => 4,
+            Self::WitnessRequest => 2,
+            Self::WitnessAnswer => 3,
+            Self::LeaveNotice => 4,
         }
     }
 
     const fn from_code(code: u8) -> Option<Self> {
         match code {
             1 => Some(Self::Heartbeat),
-            2 => Some(Self::Ask),
-            3 => Some(Self::Answer),
-            4 => Some(Self::Left),
+            2 => Some(Self::WitnessRequest),
+            3 => Some(Self::WitnessAnswer),
+            4 => Some(Self::LeaveNotice),
             _ => None,
         }
     }
 
     /// Whether this is what such a sender says.
-    const fn is_said_by(self, sender: Sender) -> bool {
+    const fn is_sent_by(self, sender: MessageSender) -> bool {
         match (self, sender) {
-            (Self::Heartbeat | Self::Ask | Self::Left, Sender::Host(_)) | (Self::Answer, Sender::Witness) => {
-                true
-            }
-            (Self::Heartbeat | Self::Ask | Self::Left, Sender::Witness) | (Self::Answer, Sender::Host(_)) => {
-                false
-            }
+            (Self::Heartbeat | Self::WitnessRequest | Self::LeaveNotice, MessageSender::Host(_))
+            | (Self::WitnessAnswer, MessageSender::Witness) => true,
+            (Self::Heartbeat | Self::WitnessRequest | Self::LeaveNotice, MessageSender::Witness)
+            | (Self::WitnessAnswer, MessageSender::Host(_)) => false,
         }
     }
 }
 
 /// Who sealed it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Sender {
+pub enum MessageSender {
     /// A host.
     Host(HostId),
     /// The witness.
     Witness,
 }
 
-impl Sender {
+impl MessageSender {
     const WITNESS: u8 = 0xFF;
 
     const fn code(self) -> u8 {
@@ -115,18 +113,18 @@ impl Sender {
 
 /// The header apart from its seq: what one key belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Origin {
-    kind: Kind,
+struct MessageOrigin {
+    kind: MessageKind,
     key_id: u8,
-    sender: Sender,
-    life: LifeName,
+    sender: MessageSender,
+    incarnation: IncarnationId,
 }
 
-impl Origin {
+impl MessageOrigin {
     fn header(&self, seq: Seq) -> [u8; HEADER_LEN] {
         let mut header = [0; HEADER_LEN];
-        let fixed = [VERSION, self.kind.code(), self.key_id, self.sender.code()];
-        let fields = fixed.into_iter().chain(self.life.0).chain(seq.to_le_bytes());
+        let fixed = [BASE_VERSION, self.kind.code(), self.key_id, self.sender.code()];
+        let fields = fixed.into_iter().chain(self.incarnation.0).chain(seq.to_le_bytes());
         for (to, from) in header.iter_mut().zip(fields) {
             *to = from;
         }

@@ -2,7 +2,7 @@
 //!
 //! Rounding is one-sided, so that a millisecond's truncation can never lengthen a right: a shell truncates its clock;
 //! a holder adds [`Duration`]s as they are to a send time read before the packet was built; a voter's lengths go through
-//! [`voter_length`], which rounds up and adds the millisecond that truncation may have taken.
+//! [`voter_lease`], which rounds up and adds the millisecond that truncation may have taken.
 
 use core::fmt;
 
@@ -93,15 +93,15 @@ impl fmt::Display for Duration {
 
 /// The bound on the ratio of two clock rates, in parts per million (1 % = 10,000).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Drift {
+pub struct ClockDrift {
     /// Parts per million.
     pub ppm: u32,
 }
 
-impl Drift {
+impl ClockDrift {
     /// `length * (1 + drift)`, rounded up.
     #[must_use]
-    pub const fn stretch(self, length: Duration) -> Duration {
+    pub const fn add_margin(self, length: Duration) -> Duration {
         let scaled = length.0 as u128 * (1_000_000 + self.ppm as u128);
         let ms = scaled.div_ceil(1_000_000);
         Duration(if ms > u64::MAX as u128 { u64::MAX } else { ms as u64 })
@@ -109,7 +109,7 @@ impl Drift {
 }
 
 /// `1%`, `0.5%`: a percentage with at most four digits after the point, so that it is a whole number of ppm.
-impl core::str::FromStr for Drift {
+impl core::str::FromStr for ClockDrift {
     type Err = NotADrift;
 
     fn from_str(text: &str) -> Result<Self, NotADrift> {
@@ -140,8 +140,8 @@ impl fmt::Display for NotADrift {
 /// A voter's length for a holder's `lease` (PROTOCOL: vls = Ls*(1+drift), rounded up): one more ms covers the truncation
 /// of the voter's clock.
 #[must_use]
-pub const fn voter_length(lease: Duration, drift: Drift) -> Duration {
-    Duration(drift.stretch(lease).0.saturating_add(1))
+pub const fn voter_lease(lease: Duration, drift: ClockDrift) -> Duration {
+    Duration(drift.add_margin(lease).0.saturating_add(1))
 }
 
 #[cfg(test)]
@@ -150,11 +150,11 @@ mod tests {
 
     #[test]
     fn a_voters_length_rounds_up_and_covers_truncation() {
-        let one_percent = Drift { ppm: 10_000 };
-        assert_eq!(voter_length(Duration::ms(1000), one_percent), Duration::ms(1011));
-        assert_eq!(voter_length(Duration::ms(250), one_percent), Duration::ms(254));
-        assert_eq!(voter_length(Duration::ms(1000), Drift { ppm: 0 }), Duration::ms(1001));
-        assert_eq!(Drift { ppm: u32::MAX }.stretch(Duration(u64::MAX)), Duration(u64::MAX));
+        let one_percent = ClockDrift { ppm: 10_000 };
+        assert_eq!(voter_lease(Duration::ms(1000), one_percent), Duration::ms(1011));
+        assert_eq!(voter_lease(Duration::ms(250), one_percent), Duration::ms(254));
+        assert_eq!(voter_lease(Duration::ms(1000), ClockDrift { ppm: 0 }), Duration::ms(1001));
+        assert_eq!(ClockDrift { ppm: u32::MAX }.add_margin(Duration(u64::MAX)), Duration(u64::MAX));
     }
 
     #[test]
@@ -180,10 +180,10 @@ mod tests {
             assert_eq!(text.parse::<Duration>(), Err(NotADuration), "{text}");
         }
         for (text, ppm) in [("1%", 10_000), ("0.5%", 5000), ("0.0001%", 1), ("20%", 200_000)] {
-            assert_eq!(text.parse(), Ok(Drift { ppm }), "{text}");
+            assert_eq!(text.parse(), Ok(ClockDrift { ppm }), "{text}");
         }
         for text in ["", "%", "1", ".5%", "1.%", "0.00001%", "-1%", "1e2%", "999999%"] {
-            assert_eq!(text.parse::<Drift>(), Err(NotADrift), "{text}");
+            assert_eq!(text.parse::<ClockDrift>(), Err(NotADrift), "{text}");
         }
     }
 }

@@ -25,45 +25,45 @@ pub struct Lease<const VIEW: usize> {
 impl<const VIEW: usize> Lease<VIEW> {
     /// PROTOCOL, "Grant rule": a lease (g, Wg) conflicts with an ask (h, V) iff g != h and (g not in V or h not in Wg).
     fn conflicts(&self, asker: Incarnation, view: &[Incarnation]) -> bool {
-        let same = if mutant::on(Mutant::WitnessLeasesByHost) {
+        let same = if mutant::is_active(Mutant::WitnessLeasesByHost) {
             self.holder.host == asker.host
         } else {
             self.holder == asker
         };
-        let names_asker = self.view.contains(&asker) || mutant::on(Mutant::OneSidedConflict);
+        let names_asker = self.view.contains(&asker) || mutant::is_active(Mutant::OneSidedConflict);
         !(same || view.contains(&self.holder) && names_asker)
     }
 }
 
 /// Why a voter did not grant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Refusal {
+pub enum VoteRefusal {
     /// The voter's process has not yet run for a lease's length: it may have granted in an earlier life.
     SilentPeriod,
     /// An unexpired lease excludes this view.
-    Conflict {
+    ConflictingLease {
         /// Who holds it.
         with: Incarnation,
     },
     /// The ask does not name its own sender in its view.
-    NotInOwnView,
+    SenderNotInView,
     /// The view has more members than this voter has room for.
     ViewTooLarge,
     /// Every lease of the fixed table binds; none is evicted.
     TableFull,
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for VoteRefusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::SilentPeriod => f.write_str("the host or witness has just started, and does not vote yet"),
-            Self::Conflict { with } => {
+            Self::ConflictingLease { with } => {
                 write!(
                     f,
                     "the host or witness has already voted for {with}, which has no two-way connection with the requesting host"
                 )
             }
-            Self::NotInOwnView => {
+            Self::SenderNotInView => {
                 f.write_str("the list of members in the request does not contain the sender")
             }
             Self::ViewTooLarge => {
@@ -83,7 +83,7 @@ pub struct Voter<const LEASES: usize, const VIEW: usize> {
 }
 
 impl<const LEASES: usize, const VIEW: usize> Voter<LEASES, VIEW> {
-    /// A voter whose process started at `started` and whose leases last `length` (see [`crate::time::voter_length`]).
+    /// A voter whose process started at `started` and whose leases last `length` (see [`crate::time::voter_lease`]).
     #[must_use]
     pub const fn new(started: Time, length: Duration) -> Self {
         Self { leases: Vec::new(), may_grant_from: started.after(length), length }
@@ -110,25 +110,25 @@ impl<const LEASES: usize, const VIEW: usize> Voter<LEASES, VIEW> {
     ///
     /// # Errors
     /// Why nothing was granted; the leases are then as they were.
-    pub fn grant(&mut self, asker: Incarnation, view: &[Incarnation], now: Time) -> Result<(), Refusal> {
+    pub fn grant(&mut self, asker: Incarnation, view: &[Incarnation], now: Time) -> Result<(), VoteRefusal> {
         if self.is_silent(now) {
-            return Err(Refusal::SilentPeriod);
+            return Err(VoteRefusal::SilentPeriod);
         }
         if !view.contains(&asker) {
-            return Err(Refusal::NotInOwnView);
+            return Err(VoteRefusal::SenderNotInView);
         }
         self.forget_expired(now);
         if let Some(lease) = self.leases.iter().find(|lease| lease.conflicts(asker, view)) {
-            return Err(Refusal::Conflict { with: lease.holder });
+            return Err(VoteRefusal::ConflictingLease { with: lease.holder });
         }
         let granted = Lease {
             holder: asker,
-            view: Vec::from_slice(view).map_err(|_| Refusal::ViewTooLarge)?,
+            view: Vec::from_slice(view).map_err(|_| VoteRefusal::ViewTooLarge)?,
             expires: now.after(self.length),
         };
         match self.leases.iter_mut().find(|lease| lease.holder == asker) {
             Some(lease) => *lease = granted,
-            None => self.leases.push(granted).map_err(|_| Refusal::TableFull)?,
+            None => self.leases.push(granted).map_err(|_| VoteRefusal::TableFull)?,
         }
         Ok(())
     }
@@ -182,7 +182,7 @@ mod tests {
     #[test]
     fn a_voter_grants_nothing_in_its_silent_period() {
         let (a, b) = (host(0), host(1));
-        assert_eq!(voter().grant(a, &[a, b], Time(1010)), Err(Refusal::SilentPeriod));
+        assert_eq!(voter().grant(a, &[a, b], Time(1010)), Err(VoteRefusal::SilentPeriod));
         assert_eq!(voter().grant(a, &[a, b], Time(1011)), Ok(()));
     }
 
@@ -202,7 +202,8 @@ mod tests {
         for (holder, lease_view, asker, view, conflict) in table {
             let mut voter = voter();
             voter.grant(holder, lease_view, LATER).unwrap();
-            let expected = if conflict { Err(Refusal::Conflict { with: holder }) } else { Ok(()) };
+            let expected =
+                if conflict { Err(VoteRefusal::ConflictingLease { with: holder }) } else { Ok(()) };
             assert_eq!(
                 voter.grant(asker, view, LATER),
                 expected,
@@ -226,7 +227,7 @@ mod tests {
         let new = Incarnation::new(old.host, [9; 8]);
         let mut voter = voter();
         voter.grant(old, &[old], LATER).unwrap();
-        assert_eq!(voter.grant(new, &[new], LATER), Err(Refusal::Conflict { with: old }));
+        assert_eq!(voter.grant(new, &[new], LATER), Err(VoteRefusal::ConflictingLease { with: old }));
     }
 
     #[test]
@@ -236,7 +237,7 @@ mod tests {
         for asker in everyone.iter().take(4) {
             voter.grant(*asker, &everyone, LATER).unwrap();
         }
-        assert_eq!(voter.grant(host(4), &everyone, LATER), Err(Refusal::TableFull));
+        assert_eq!(voter.grant(host(4), &everyone, LATER), Err(VoteRefusal::TableFull));
         assert_eq!(voter.leases(LATER).count(), 4);
     }
 }

@@ -9,7 +9,7 @@ use std::time::Instant;
 use palisade_drbd::{Disk, State};
 use palisade_os::destroy::{Owner as _, Private, rename};
 use palisade_os::file;
-use palisade_proto::copies::{CopyState, SyncSet};
+use palisade_proto::replication::{ReplicaState, SyncSet};
 
 use super::{Drbd, TRY_AGAIN};
 use crate::copy_file::CopyFile;
@@ -45,7 +45,7 @@ impl Drbd {
         let me = self.settings()?.me;
         match &self.folder {
             Some(folder) => CopyFile::read(folder, me, true),
-            None => Ok(CopyFile::new(me, CopyState::Absent, SyncSet::default())),
+            None => Ok(CopyFile::new(me, ReplicaState::Absent, SyncSet::default())),
         }
     }
 
@@ -56,8 +56,8 @@ impl Drbd {
     /// Reports what the disk is worth, if that has changed.
     pub(super) fn report_disk(&mut self, disk: Disk, agent: &Agent) -> Result<(), String> {
         let mut file = self.file()?;
-        if file.state == CopyState::Usable && disk <= Disk::Inconsistent {
-            file.state = CopyState::Partial;
+        if file.state == ReplicaState::Usable && disk <= Disk::Inconsistent {
+            file.state = ReplicaState::Partial;
         }
         let found = file.report();
         if self.found.as_ref() != Some(&found) {
@@ -115,7 +115,7 @@ impl Drbd {
             self.disk_problem = None;
             if state.is_primary && state.is_complete() {
                 // An administrator may have attached the disk again.
-                self.write_state(CopyState::Partial, CopyState::Usable)?;
+                self.write_state(ReplicaState::Partial, ReplicaState::Usable)?;
             }
             return Ok(());
         }
@@ -129,9 +129,13 @@ impl Drbd {
         self.report_disk(state.disk, agent)?;
         // Without the other disk no write succeeds. Then this disk lacks nothing if it comes back.
         let was_copied =
-            before.map_or(self.file()?.sync_set.complete.len() > 1, |before| before.peer_has_all());
+            before.map_or(self.file()?.sync_set.complete_replicas.len() > 1, |before| before.peer_has_all());
         self.has_missed_writes |= state.peer_has_all() || was_copied;
-        if self.has_missed_writes { self.write_state(CopyState::Usable, CopyState::Partial) } else { Ok(()) }
+        if self.has_missed_writes {
+            self.write_state(ReplicaState::Usable, ReplicaState::Partial)
+        } else {
+            Ok(())
+        }
     }
 
     /// A failed disk does not tell its name. The folder that was written last is that of the disk under which this host became the primary.
@@ -148,7 +152,7 @@ impl Drbd {
             .map(|entry| entry.path())
     }
 
-    fn write_state(&self, from: CopyState, to: CopyState) -> Result<(), String> {
+    fn write_state(&self, from: ReplicaState, to: ReplicaState) -> Result<(), String> {
         let file = self.file()?;
         if file.state == from { self.write(&CopyFile::new(file.host, to, file.sync_set)) } else { Ok(()) }
     }
@@ -156,8 +160,8 @@ impl Drbd {
     /// This standby has all data of the primary.
     pub(super) fn note_following(&self) -> Result<(), String> {
         let file = self.file()?;
-        if file.state == CopyState::Partial {
-            self.write(&CopyFile::new(file.host, CopyState::Usable, SyncSet::default()))?;
+        if file.state == ReplicaState::Partial {
+            self.write(&CopyFile::new(file.host, ReplicaState::Usable, SyncSet::default()))?;
         }
         write_if_changed(&self.attached_folder()?.join(HAS_FOLLOWED), "", 0o600)
     }

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use palisade_core::action::CopyReport;
 use palisade_drbd::{Connection, Disk, State};
-use palisade_proto::copies::{CopyState, SyncSet};
+use palisade_proto::replication::{ReplicaState, SyncSet};
 
 use super::discard::Discardable;
 use super::{Drbd, TRY_AGAIN};
@@ -93,7 +93,7 @@ impl Drbd {
         }
         self.is_remade = true;
         let me = self.settings()?.me;
-        self.write(&CopyFile::new(me, CopyState::Partial, SyncSet::default()))?;
+        self.write(&CopyFile::new(me, ReplicaState::Partial, SyncSet::default()))?;
         writes.discard(&self.resource, std::mem::take(&mut self.is_rebuilt))
     }
 }

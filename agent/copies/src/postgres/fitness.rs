@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use palisade_os::time::checked_unix_ms;
 use palisade_postgres::files::{LOST_WRITES_FILE, OTHER_COLLATIONS_FILE};
-use palisade_proto::copies::CopyState;
+use palisade_proto::replication::ReplicaState;
 
 use super::lineage::Lineage;
 use super::problems::Problem;
@@ -36,7 +36,8 @@ impl Keeper {
             return Ok(());
         }
         let is_by_hand = matches!(reading, StandbyReading::Unexpected(WaitsFor::NotPromoted));
-        let is_rolled_back = file.state == CopyState::Partial && file.is_made && file.sync_set.by.is_some();
+        let is_rolled_back =
+            file.state == ReplicaState::Partial && file.is_made && file.sync_set.written_by.is_some();
         let is_held = matches!(reading, StandbyReading::Stopped { data: Data::Recovery, .. });
         for (kind, is_so, what) in [
             (Problem::PromotedByHand, is_by_hand, IS_PROMOTED_BY_HAND),

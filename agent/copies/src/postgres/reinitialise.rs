@@ -10,7 +10,7 @@ use palisade_os::file;
 use palisade_os::program::{self, Group, Stream, TimeLimit};
 use palisade_postgres::Lsn;
 use palisade_proto::HostId;
-use palisade_proto::copies::{CopyState, SyncSet};
+use palisade_proto::replication::{ReplicaState, SyncSet};
 
 use super::data_format::DataFormat;
 use super::full_copy::{self, copy_all, make_aside};
@@ -87,11 +87,11 @@ pub(super) fn reinitialise(
     primary: HostId,
     old: Old,
 ) -> Result<(Done, Source), String> {
-    let file = CopyFile::new(settings.me, CopyState::Partial, SyncSet::default());
+    let file = CopyFile::new(settings.me, ReplicaState::Partial, SyncSet::default());
     let control = server.data.join("global/pg_control");
     let before = CopyFile::read(&server.data, settings.me, file::exists(&control)?)?;
     full_copy::check_marks(server)?;
-    if old == Old::Rewind && before.state == CopyState::Partial && before.is_made {
+    if old == Old::Rewind && before.state == ReplicaState::Partial && before.is_made {
         // The last copy has never become whole: it has changes that its log lacks, which `pg_rewind` would not take back.
         full_copy::begin_to_mix(server)?;
     }

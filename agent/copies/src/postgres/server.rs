@@ -16,7 +16,7 @@ use palisade_os::file;
 use palisade_postgres::files::{Generated, ServerMarks};
 use palisade_postgres::{Cluster, Error, Postmaster, Running, State};
 use palisade_proto::HostId;
-use palisade_proto::copies::SyncSet;
+use palisade_proto::replication::SyncSet;
 
 use super::settings::Wanted;
 use crate::files::{at, sync_folder};

@@ -7,7 +7,7 @@ use nix::unistd::Pid;
 use palisade_core::action::CopyReport;
 use palisade_postgres::Lsn;
 use palisade_postgres::files::{CORRUPT_FILE, LOST_WRITES_FILE};
-use palisade_proto::copies::CopyState;
+use palisade_proto::replication::ReplicaState;
 
 use super::client::{Failure, takes_connections};
 use super::guard::Guard;
@@ -229,7 +229,7 @@ impl Keeper {
                 self.details.does = self.server.with_last_error("PostgreSQL is starting");
                 // A new replica answers only when it has read the WAL that was written while it was made.
                 let error = self.server.cluster.last_error(&self.server.data);
-                if file.state == CopyState::Partial
+                if file.state == ReplicaState::Partial
                     && error.is_some_and(|one| one.contains("has already been removed"))
                 {
                     return StandbyReading::LacksWal;

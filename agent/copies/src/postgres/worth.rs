@@ -2,7 +2,7 @@
 
 use palisade_client::copies::COPY_FILE;
 use palisade_os::file;
-use palisade_proto::copies::{CopyState, SyncSet};
+use palisade_proto::replication::{ReplicaState, SyncSet};
 
 use super::Keeper;
 use super::problems::Problem;
@@ -19,18 +19,18 @@ impl Keeper {
         self.problems.set(Problem::Format, read.as_ref().err().cloned());
         let mut read = read?;
         let is_rebuilding = matches!(self.replica.role, Role::Rebuilding(_));
-        if read == CopyFile::new(me, CopyState::Partial, SyncSet::default())
+        if read == CopyFile::new(me, ReplicaState::Partial, SyncSet::default())
             && !is_rebuilding
             && self.server.awaits_recovery()
         {
             // The administrator's backup may be from the time when another host was the primary.
-            read = CopyFile::new(me, CopyState::Usable, SyncSet::default());
+            read = CopyFile::new(me, ReplicaState::Usable, SyncSet::default());
         }
         let pid = self.server.pid().filter(|_| !is_rebuilding);
         let is_edited = |(of, before): &(_, CopyFile)| {
             Some(*of) == pid
-                && before.state == CopyState::Usable
-                && read.state != CopyState::Absent
+                && before.state == ReplicaState::Usable
+                && read.state != ReplicaState::Absent
                 && *before != read
         };
         let Some((_, before)) = self.remembered.clone().filter(is_edited) else {

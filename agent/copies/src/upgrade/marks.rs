@@ -4,7 +4,7 @@ use std::path::Path;
 
 use palisade_os::file::exists;
 use palisade_proto::HostId;
-use palisade_proto::copies::CopyState;
+use palisade_proto::replication::ReplicaState;
 
 use crate::copy_file::CopyFile;
 
@@ -15,13 +15,13 @@ fn read(data: &Path, host: HostId) -> Result<CopyFile, String> {
 /// Marks the empty data in `new` as a partial copy. With its sync set, the host counts as one that has kept its disk, so the upgraded copy
 /// can also start after a reboot.
 pub(super) fn mark_empty(old: &Path, new: &Path, host: HostId) -> Result<(), String> {
-    CopyFile::new(host, CopyState::Partial, read(old, host)?.sync_set).write(new)
+    CopyFile::new(host, ReplicaState::Partial, read(old, host)?.sync_set).write(new)
 }
 
 /// Lets the upgraded data in `new` count as the data in `old` did.
 pub(super) fn mark_upgraded(old: &Path, new: &Path, host: HostId) -> Result<(), String> {
     let file = read(old, host)?;
-    if file.state != CopyState::Usable || file.sync_set.by.is_none_or(|by| by.host != host) {
+    if file.state != ReplicaState::Usable || file.sync_set.written_by.is_none_or(|by| by.host != host) {
         return Err(format!("{} is not the data of the last primary", old.display()));
     }
     file.write(new)
@@ -29,7 +29,7 @@ pub(super) fn mark_upgraded(old: &Path, new: &Path, host: HostId) -> Result<(), 
 
 /// Whether a host could start this data.
 pub(super) fn is_usable(data: &Path, host: HostId) -> Result<bool, String> {
-    Ok(read(data, host)?.state == CopyState::Usable)
+    Ok(read(data, host)?.state == ReplicaState::Usable)
 }
 
 /// Whether the data in `new` may have writes that `old` lacks. A sync set with a new term is on the disk before each start.
@@ -39,7 +39,7 @@ pub(super) fn may_have_writes(old: &Path, new: &Path, host: HostId) -> Result<bo
 
 #[cfg(test)]
 mod tests {
-    use palisade_proto::copies::SyncSet;
+    use palisade_proto::replication::SyncSet;
 
     use super::*;
 
@@ -47,10 +47,12 @@ mod tests {
     fn safe_13_new_data_has_writes_once_it_has_been_started() {
         let host = HostId::new(0).unwrap();
         let file = |state, term| CopyFile::new(host, state, SyncSet { term, ..SyncSet::default() });
-        for (state, term, has_writes) in
-            [(CopyState::Partial, 4, false), (CopyState::Usable, 3, false), (CopyState::Usable, 4, true)]
-        {
-            let [old, new] = [file(CopyState::Usable, 3), file(state, term)].map(|file| {
+        for (state, term, has_writes) in [
+            (ReplicaState::Partial, 4, false),
+            (ReplicaState::Usable, 3, false),
+            (ReplicaState::Usable, 4, true),
+        ] {
+            let [old, new] = [file(ReplicaState::Usable, 3), file(state, term)].map(|file| {
                 let data = tempfile::tempdir().unwrap();
                 std::fs::write(data.path().join("PG_VERSION"), "").unwrap();
                 file.write(data.path()).map(|()| data).unwrap()

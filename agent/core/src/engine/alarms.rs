@@ -157,7 +157,7 @@ impl Alarms {
         };
         FOLLOW_A_LOST_SITE.contains(&code)
             && host.is_some_and(|host| self.is_site_lost(host))
-            && !mutant::on(Mutant::SiteAlarmsEach)
+            && !mutant::is_active(Mutant::SiteAlarmsEach)
     }
 
     /// Whether the alarm about the site of this host stands.

@@ -1,7 +1,7 @@
 //! The codes in the records of proofs and orders, which programs compare.
 
 use palisade_ladder::{Evidence, Proof};
-use palisade_proto::message::{HealthClass, Presence};
+use palisade_proto::message::{HealthClass, MemberPresence};
 use palisade_proto::{HostId, Incarnation, WorkloadId};
 
 use crate::action::Request;
@@ -57,12 +57,12 @@ impl Engine {
                 let silent_ms = self.now.since(accepted.at).0;
                 (format!("unreachable for {silent_ms} ms"), FenceReason::Unreachable { silent_ms })
             }
-            Some(accepted) if accepted.heartbeat.presence == Presence::Joining => {
+            Some(accepted) if accepted.heartbeat.presence == MemberPresence::Joining => {
                 let within = self.timing().join_timeout;
                 let why = format!("the host did not join the cluster within {within}");
                 (why, FenceReason::NotAdmitted { within_ms: within.0 })
             }
-            Some(accepted) if accepted.heartbeat.presence == Presence::Away => {
+            Some(accepted) if accepted.heartbeat.presence == MemberPresence::AgentRestarting => {
                 let within = self.timing().restart_hold;
                 let why = format!(
                     "the host announced a restart of its agent, and has not returned within {within}"

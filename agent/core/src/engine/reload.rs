@@ -38,7 +38,7 @@ impl Engine {
         let digest = file.digest();
         self.cluster.differs_only_in_watchdog(file)
             && digest != self.digest
-            && self.heard().any(|accepted| accepted.heartbeat.digest == digest)
+            && self.heard().any(|accepted| accepted.heartbeat.config_digest == digest)
     }
 
     fn take_cluster(&mut self, new: Arc<Cluster>) -> Result<(), String> {
@@ -142,7 +142,8 @@ impl Engine {
         };
         old.workloads.iter().filter(is_taken).find_map(|workload| {
             let mut others = self.electorate.living().filter(|who| *who != self.me);
-            let runs = |who: &Incarnation| self.heartbeat_of(*who).is_some_and(|said| said.runs(workload.id));
+            let runs =
+                |who: &Incarnation| self.heartbeat_of(*who).is_some_and(|said| said.is_running(workload.id));
             let here = self.running_here().contains(workload.id).then_some(self.me);
             Some((workload.id, self.name(here.or_else(|| others.find(runs))?.host)))
         })

@@ -1,7 +1,7 @@
 //! The reports of the engine: status, alarms about peers, evidence in words.
 
 use palisade_ladder::{Evidence, Proof};
-use palisade_proto::message::{HealthClass, Presence};
+use palisade_proto::message::{HealthClass, MemberPresence};
 use palisade_proto::{Duration, HostId, Incarnation, Time};
 
 use crate::action::Answering;
@@ -50,7 +50,7 @@ impl Engine {
                     ))
                 }
                 Some(said) => {
-                    let since = self.peers.differs(id, said.digest != self.digest, self.now);
+                    let since = self.peers.differs(id, said.config_digest != self.digest, self.now);
                     let until = since.map(|since| since.after(PUSH_TAKES));
                     if let Some(until) = until.filter(|until| self.now < *until) {
                         self.wake_at(until);
@@ -100,8 +100,10 @@ impl Engine {
             );
         }
         // A cluster that runs waits only for the hosts of its view.
-        let member =
-            self.heard().map(|accepted| &accepted.heartbeat).find(|said| said.presence == Presence::Admitted);
+        let member = self
+            .heard()
+            .map(|accepted| &accepted.heartbeat)
+            .find(|said| said.presence == MemberPresence::Admitted);
         let missing: Vec<&str> = self
             .cluster
             .hosts
@@ -129,8 +131,10 @@ impl Engine {
             let said = self.heard().map(|accepted| &accepted.heartbeat).filter(|said| is_so(said));
             said.map(|said| self.name(said.from.host)).collect::<Vec<_>>().join(", ")
         };
-        let (others, deaf) =
-            (names(&|said| said.digest != self.digest), names(&|said| !said.heard.contains(self.me)));
+        let (others, deaf) = (
+            names(&|said| said.config_digest != self.digest),
+            names(&|said| !said.recently_heard.contains(self.me)),
+        );
         if !others.is_empty() {
             return format!(
                 "{name} has not joined the cluster, because its configuration differs from that of {others}: run `palisade push` on the host that has the right cluster.toml"
@@ -186,7 +190,7 @@ impl Engine {
             },
             Evidence::Reborn { by } => format!(
                 "the agent of the same machine has started again with a new identity (`life` {})",
-                by.life
+                by.id
             ),
             Evidence::WatchdogExpired { silent, bound } => {
                 format!("the host was unreachable for {silent}, and its watchdog resets it within {bound}")
@@ -222,7 +226,7 @@ impl Engine {
         Status {
             cluster: self.cluster.name.clone(),
             host: self.name(self.me.host).to_owned(),
-            incarnation: self.me.life.to_string(),
+            incarnation: self.me.id.to_string(),
             admitted: self.is_admitted(),
             quorate,
             no_quorum_for_ms: self.quorum.lost_since().filter(|_| !quorate).map(|since| now.since(since).0),
@@ -345,10 +349,10 @@ impl Engine {
                 HostState::Fencing
             }
             (_, Some(who)) if heard.is_some() && self.is_fenced_by_hand(who) => HostState::Fencing,
-            (Some(Presence::Left), _) => HostState::Left,
-            (Some(Presence::Away), _) => HostState::Away,
-            (Some(Presence::Joining), _) => HostState::Joining,
-            (Some(Presence::Admitted), _)
+            (Some(MemberPresence::Left), _) => HostState::Left,
+            (Some(MemberPresence::AgentRestarting), _) => HostState::Away,
+            (Some(MemberPresence::Joining), _) => HostState::Joining,
+            (Some(MemberPresence::Admitted), _)
                 if mine
                     || !self.is_admitted()
                     || life.is_some_and(|who| self.quorum.view().contains(&who)) =>
@@ -358,7 +362,7 @@ impl Engine {
             (_, Some(who)) if self.electorate.is_cut(who) => HostState::Isolated,
             (_, Some(who)) if self.is_fencing(who) => HostState::Fencing,
             (_, Some(_)) => HostState::Suspect,
-            (Some(Presence::Admitted), None) => HostState::Suspect,
+            (Some(MemberPresence::Admitted), None) => HostState::Suspect,
             (None, None) if counted.is_some() || self.is_known_dead(id) => HostState::Dead,
             (None, None) => HostState::Unheard,
         };
@@ -390,14 +394,15 @@ impl Engine {
                 .and_then(|who| self.watchdog_runs_since(who))
                 .map(|(from, bound)| in_ms(from.after(bound))),
             watchdog_bound_ms: bound.map(|bound| bound.0).filter(|ms| *ms > 0),
-            incarnation: life.map(|who| who.life.to_string()),
+            incarnation: life.map(|who| who.id.to_string()),
             heard_ms: accepted.map(|accepted| now.since(accepted.at).0),
             last_ran: self
                 .cluster
                 .workloads
                 .iter()
                 .filter(|workload| {
-                    let said = accepted.is_some_and(|last| last.heartbeat.busy.contains(workload.id));
+                    let said =
+                        accepted.is_some_and(|last| last.heartbeat.busy_workloads.contains(workload.id));
                     if mine { self.workloads.here().contains_key(&workload.id) } else { said }
                 })
                 .map(|workload| workload.name.clone())
@@ -407,7 +412,11 @@ impl Engine {
                 HealthClass::Degraded => HostHealth::Degraded,
                 HealthClass::Failed => HostHealth::Failed,
             }),
-            same_configuration: if mine { Some(true) } else { heard.map(|said| said.digest == self.digest) },
+            same_configuration: if mine {
+                Some(true)
+            } else {
+                heard.map(|said| said.config_digest == self.digest)
+            },
             needs_attention: if mine {
                 self.needs_attention()
             } else {
@@ -427,12 +436,12 @@ impl Engine {
         let said = self.cluster.hosts.iter().filter_map(|host| self.accepted(host.id));
         let peers = said.map(|accepted| &accepted.heartbeat).filter(|said| {
             let is_there = self.hears(said.from).is_some() || self.is_briefly_away(said.from.host);
-            is_there && said.busy.contains(id)
+            is_there && said.busy_workloads.contains(id)
         });
-        let peers = peers.map(|said| match said.runs(id) {
+        let peers = peers.map(|said| match said.is_running(id) {
             true => (said.from, Busy::Runs),
             // A host refuses the workloads that it gives away.
-            false if is_stopped || said.refused.contains(id) => (said.from, Busy::Otherwise),
+            false if is_stopped || said.refused_workloads.contains(id) => (said.from, Busy::Otherwise),
             false => (said.from, Busy::Starts),
         });
         let guest = self.guest_status(workload);
@@ -464,7 +473,7 @@ impl Engine {
         }
         // A lost host has not heard that the workload is to stop.
         let may_have_it = |host: &HostId| {
-            !is_stopped || self.accepted(*host).is_some_and(|last| last.heartbeat.busy.contains(id))
+            !is_stopped || self.accepted(*host).is_some_and(|last| last.heartbeat.busy_workloads.contains(id))
         };
         waits_for.retain(may_have_it);
         may_run_on.retain(may_have_it);

@@ -31,7 +31,7 @@ impl Engine {
 
     /// PROTOCOL, "Sites", rule 13: the home of a workload that may not start on this host without an operator's order.
     pub(super) fn kept_home(&self, workload: &Workload, host: HostId) -> Option<&Site> {
-        let stays = workload.stays_at_home && !mutant::on(Mutant::SiteLeftUnordered);
+        let stays = workload.stays_at_home && !mutant::is_active(Mutant::SiteLeftUnordered);
         self.cluster.home_of(workload).filter(|home| stays && !home.has(host) && !self.is_away(home))
     }
 

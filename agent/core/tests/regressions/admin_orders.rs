@@ -7,9 +7,11 @@ use palisade_core::admin::AdminState;
 use palisade_core::persisted::{Saved, SavedState};
 use palisade_core::record::Event;
 use palisade_ladder::{Command, Reading, Response};
-use palisade_proto::message::{AdminOrders, Maintenance, Presence};
+use palisade_proto::message::{AdminOrders, HostMaintenance, MemberPresence};
 use palisade_proto::wire::UNMANAGED_VERSION;
-use palisade_proto::{Duration, Founding, Heartbeat, HostId, Incarnation, Names, Time, WorkloadId};
+use palisade_proto::{
+    ColdStartId, Duration, Heartbeat, HostId, Incarnation, IncarnationSet, Time, WorkloadId,
+};
 
 use crate::common::{BEGIN, Bench, cluster, life};
 
@@ -22,7 +24,7 @@ fn b_and_c() -> [Incarnation; 2] {
 /// a is a member that runs workload 0, and coordinates b and c.
 fn runs(change: impl Fn(&mut Saved)) -> Bench {
     let mut saved = Saved::new(0);
-    (saved.admitted, saved.found) = (true, Some(Founding { decider: life(9, 9), epoch: 1 }));
+    (saved.admitted, saved.found) = (true, Some(ColdStartId { decider: life(9, 9), epoch: 1 }));
     let me = Bench::start(cluster(3, ""), SavedState::Found(Box::new(saved.clone())), BEGIN).me();
     saved.electorate = b_and_c().into_iter().chain([me]).collect();
     saved.claims = vec![WorkloadId(0)];
@@ -41,10 +43,11 @@ impl Bench {
             self.wait(50);
             for member in members {
                 let mut word = self.word(*member, self.now * 1000, members);
-                word.speaks = 4;
-                word.grants = [palisade_proto::message::Grant { to: self.me(), seq: self.last_seq() }]
-                    .into_iter()
-                    .collect();
+                word.max_wire_version = 4;
+                word.grants =
+                    [palisade_proto::message::VoteGrant { grantee: self.me(), seq: self.last_seq() }]
+                        .into_iter()
+                        .collect();
                 change(&mut word);
                 self.hear(word);
             }
@@ -81,8 +84,11 @@ fn a_drained_host_gives_its_workloads_away_and_stays_a_member() {
     assert_eq!(bench.acts, [(WorkloadId(0), WorkloadAction::Stop)]);
     bench.report(WorkloadReport::Stopped);
     bench.live_new(300, &b_and_c(), |_| ());
-    assert!(bench.told().place.iter().all(|place| place.on == life(1, 1)) && !bench.told().place.is_empty());
-    assert_eq!((bench.told().admin_orders.version, bench.told().admin_orders.drained), (1, 1));
+    assert!(
+        bench.told().placements.iter().all(|place| place.target == life(1, 1))
+            && !bench.told().placements.is_empty()
+    );
+    assert_eq!((bench.told().admin_orders.version, bench.told().admin_orders.drained_hosts_mask), (1, 1));
     assert!(bench.engine.is_quorate(Time(bench.now)) && bench.has_alarm("a is drained by an operator"));
     // A host never fences itself because of an operator's order, even if the stop fails.
     bench.drain_host(0, false).unwrap();
@@ -155,17 +161,25 @@ fn an_operator_may_fence_while_nobody_else_does() {
 #[test]
 fn the_higher_version_holds_everywhere_and_is_told_on() {
     let mut bench = runs(|_| ());
-    let admin_orders =
-        AdminOrders { version: 7, drained: 1, disarmed: Duration::secs(5), ..AdminOrders::default() };
+    let admin_orders = AdminOrders {
+        version: 7,
+        drained_hosts_mask: 1,
+        disarmed_for: Duration::secs(5),
+        ..AdminOrders::default()
+    };
     bench.live_new(100, &b_and_c(), |word| word.admin_orders = admin_orders.clone());
     let told = bench.told().admin_orders.clone();
-    assert!(told.version == 7 && told.drained == 1 && (4_000..=5_000).contains(&told.disarmed.0), "{told:?}");
+    assert!(
+        told.version == 7 && told.drained_hosts_mask == 1 && (4_000..=5_000).contains(&told.disarmed_for.0),
+        "{told:?}"
+    );
     // What is older, and what is the same, changes nothing: no clock is set back by it.
-    let older = AdminOrders { version: 6, drained: 0, disarmed: HOUR, ..AdminOrders::default() };
+    let older =
+        AdminOrders { version: 6, drained_hosts_mask: 0, disarmed_for: HOUR, ..AdminOrders::default() };
     bench.live_new(1_000, &b_and_c(), |word| word.admin_orders = older.clone());
-    let same = AdminOrders { disarmed: Duration::secs(9), ..admin_orders };
+    let same = AdminOrders { disarmed_for: Duration::secs(9), ..admin_orders };
     bench.live_new(1_000, &b_and_c(), |word| word.admin_orders = same.clone());
-    assert!(bench.told().admin_orders.disarmed.0 < 4_000);
+    assert!(bench.told().admin_orders.disarmed_for.0 < 4_000);
     assert_eq!(bench.recorded(|event| matches!(event, Event::AdminChange { .. })), 1);
     assert_eq!(
         (bench.saved.admin_state.version, bench.saved.admin_state.drained),
@@ -181,11 +195,11 @@ fn a_new_boot_asks_a_peer_for_how_much_longer() {
         (saved.admin_state.version, saved.admin_state.disarm_unknown) = (3, true);
     };
     let mut bench = runs(journal);
-    assert_eq!(bench.told().admin_orders.disarmed, Duration(0));
+    assert_eq!(bench.told().admin_orders.disarmed_for, Duration(0));
     bench.live_new(100, &b_and_c(), |word| {
-        word.admin_orders = AdminOrders { version: 3, disarmed: HOUR, ..AdminOrders::default() };
+        word.admin_orders = AdminOrders { version: 3, disarmed_for: HOUR, ..AdminOrders::default() };
     });
-    assert!(bench.told().admin_orders.disarmed.0 > 3_000_000);
+    assert!(bench.told().admin_orders.disarmed_for.0 > 3_000_000);
 }
 
 /// Two operators at once, on two hosts: neither's word is lost, and both hosts end with the same.
@@ -194,19 +208,20 @@ fn two_orders_of_one_version_both_hold() {
     let mut bench = runs(|_| ());
     bench.disarm(HOUR).unwrap();
     bench.live_new(100, &b_and_c(), |word| {
-        word.admin_orders = AdminOrders { version: 1, drained: 4, ..AdminOrders::default() };
+        word.admin_orders = AdminOrders { version: 1, drained_hosts_mask: 4, ..AdminOrders::default() };
     });
     let told = bench.told().admin_orders.clone();
-    assert!(told.version == 2 && told.drained == 4 && told.disarmed.0 > 3_000_000, "{told:?}");
+    assert!(told.version == 2 && told.drained_hosts_mask == 4 && told.disarmed_for.0 > 3_000_000, "{told:?}");
     bench.live_new(500, &b_and_c(), |word| word.admin_orders = told.clone());
     assert_eq!(bench.told().admin_orders.version, 2, "they agree");
     // One disarmed where the other armed: the longer time holds on both.
     bench.disarm(Duration(0)).unwrap();
     bench.live_new(100, &b_and_c(), |word| {
-        word.admin_orders = AdminOrders { version: 3, drained: 4, disarmed: HOUR, ..AdminOrders::default() };
+        word.admin_orders =
+            AdminOrders { version: 3, drained_hosts_mask: 4, disarmed_for: HOUR, ..AdminOrders::default() };
     });
     let told = &bench.told().admin_orders;
-    assert!(told.version == 4 && told.disarmed.0 > 3_000_000, "{told:?}");
+    assert!(told.version == 4 && told.disarmed_for.0 > 3_000_000, "{told:?}");
 }
 
 #[test]
@@ -216,7 +231,7 @@ fn what_cannot_be_told_to_all_or_for_ever_is_refused() {
         bench.disarm(Duration::secs(25 * 3600)).unwrap_err(),
         RequestRefused::TooLong { most: Duration::secs(86_400) }
     );
-    bench.live_new(100, &b_and_c(), |word| word.speaks = 2);
+    bench.live_new(100, &b_and_c(), |word| word.max_wire_version = 2);
     assert_eq!(bench.drain_host(1, true), Err(RequestRefused::OlderAgents));
     bench.wait(2_000);
     assert_eq!(bench.disarm(HOUR), Err(RequestRefused::NotQuorate));
@@ -239,7 +254,7 @@ impl Bench {
 }
 
 fn maintained(host: u8, left: Duration) -> AdminOrders {
-    let one = Maintenance { host: HostId::new(host).unwrap(), left };
+    let one = HostMaintenance { host: HostId::new(host).unwrap(), remaining: left };
     AdminOrders { version: 1, maintenance: [one].into_iter().collect(), ..AdminOrders::default() }
 }
 
@@ -250,16 +265,16 @@ fn a_host_in_maintenance_leaves_and_says_so_until_it_is_let_back() {
     bench.maintain(0, Some(HOUR)).unwrap();
     bench.settle_admin_orders();
     assert_eq!(bench.acts, [(WorkloadId(0), WorkloadAction::Stop)]);
-    assert_eq!(bench.told().presence, Presence::Admitted, "not before what it runs is stopped");
+    assert_eq!(bench.told().presence, MemberPresence::Admitted, "not before what it runs is stopped");
     bench.report(WorkloadReport::Stopped);
     bench.live_new(1_000, &b_and_c(), |word| word.admin_orders = maintained(0, HOUR));
     let told = bench.told().clone();
-    assert_eq!(told.presence, Presence::Left);
+    assert_eq!(told.presence, MemberPresence::Left);
     assert!(bench.saved.left && bench.exits().is_empty(), "the process stays");
     bench.live_new(20_000, &b_and_c(), |word| word.admin_orders = maintained(0, HOUR));
-    let said = bench.sent.iter().filter(|word| word.presence == Presence::Left).count();
+    let said = bench.sent.iter().filter(|word| word.presence == MemberPresence::Left).count();
     assert!(said >= 100 && bench.told().seq > told.seq && bench.offs().is_empty(), "{said}");
-    let of_b = bench.told().echo_of(HostId::new(1).unwrap()).map(|echo| echo.of);
+    let of_b = bench.told().echo_of(HostId::new(1).unwrap()).map(|echo| echo.sender);
     assert_eq!(of_b, Some(life(1, 1)), "a cold start waits for its echo");
     assert!(bench.has_alarm("a is in maintenance: it runs no workloads"));
     bench.maintain(0, None).unwrap();
@@ -280,8 +295,8 @@ fn a_new_life_in_maintenance_looks_first_and_joins_nobody() {
     assert_eq!(bench.acts, [(WorkloadId(0), WorkloadAction::Kill)]);
     bench.report(WorkloadReport::Stopped);
     bench.wait(30_000);
-    assert!(bench.sent.len() > 100 && bench.sent.iter().all(|word| word.presence == Presence::Left));
-    assert!(bench.sent.iter().all(|word| word.lock.is_none()) && bench.exits().is_empty());
+    assert!(bench.sent.len() > 100 && bench.sent.iter().all(|word| word.presence == MemberPresence::Left));
+    assert!(bench.sent.iter().all(|word| word.cold_start_lock.is_none()) && bench.exits().is_empty());
     assert!(!bench.has_alarm("has not joined"), "that is what was wanted");
 }
 
@@ -314,7 +329,7 @@ fn nothing_fences_a_host_in_maintenance_or_takes_it_in() {
     bench.live_new(100, &b_and_c(), |word| {
         word.admin_orders = admin_orders.clone();
         if word.from == life(2, 1) {
-            word.presence = Presence::Left;
+            word.presence = MemberPresence::Left;
         }
     });
     bench.live_new(20_000, &b_and_c()[..1], |word| word.admin_orders = admin_orders.clone());
@@ -336,8 +351,8 @@ fn nothing_fences_a_host_in_maintenance_or_takes_it_in() {
         }
         bench.live_new(15_000, &[life(1, 1), life(2, 2)], |word| {
             if word.from == life(2, 2) {
-                (word.presence, word.found) = (Presence::Joining, None);
-                (word.electorate, word.view) = (Names::new(), Names::new());
+                (word.presence, word.lineage) = (MemberPresence::Joining, None);
+                (word.electorate, word.view) = (IncarnationSet::new(), IncarnationSet::new());
             } else {
                 word.electorate = word.electorate.iter().filter(|who| *who != life(2, 2)).collect();
             }
@@ -381,7 +396,7 @@ fn a_maintenance_that_lasts_too_long_is_told_and_goes_on() {
     assert!(bench.has_alarm("b is in maintenance for longer than planned"));
     assert_eq!(
         bench.told().admin_orders.maintenance,
-        [Maintenance { host: HostId::new(1).unwrap(), left: Duration(0) }]
+        [HostMaintenance { host: HostId::new(1).unwrap(), remaining: Duration(0) }]
     );
     bench.maintain(1, None).unwrap();
     bench.live_new(100, &b_and_c(), |_| ());
@@ -395,14 +410,14 @@ fn an_older_agent_that_returns_does_not_keep_a_workload_unmanaged() {
         saved.admin_state.unmanaged.insert(WorkloadId(0), Time(BEGIN).after(HOUR));
         saved.admin_state.maintenance.insert(life(2, 1).host, Time(BEGIN).after(HOUR));
     });
-    bench.live_new(500, &b_and_c(), |word| word.speaks = UNMANAGED_VERSION - 1);
+    bench.live_new(500, &b_and_c(), |word| word.max_wire_version = UNMANAGED_VERSION - 1);
     assert_eq!(bench.told().admin_orders, AdminOrders::default());
     assert_eq!(bench.maintain(2, None), Err(RequestRefused::OlderAgents));
 
     let (reason, by) = ("test".to_owned(), "root".to_owned());
     bench.asks(Request::Unmanage { workload: WorkloadId(0), length: None, reason, by }).unwrap();
     bench.maintain(2, None).unwrap();
-    bench.live_new(500, &b_and_c(), |word| word.speaks = UNMANAGED_VERSION - 1);
+    bench.live_new(500, &b_and_c(), |word| word.max_wire_version = UNMANAGED_VERSION - 1);
     assert_eq!(bench.told().admin_orders, AdminOrders { version: 3, ..AdminOrders::default() });
 }
 
@@ -414,7 +429,7 @@ fn somebody_is_left_and_can_read_it() {
     bench.maintain(1, Some(HOUR)).unwrap();
     bench.maintain(2, Some(HOUR)).unwrap();
     assert_eq!(bench.maintain(0, Some(HOUR)), Err(RequestRefused::LastHost));
-    bench.live_new(500, &b_and_c(), |word| word.speaks = 3);
+    bench.live_new(500, &b_and_c(), |word| word.max_wire_version = 3);
     assert_eq!(
         bench.told().admin_orders,
         AdminOrders::default(),
@@ -427,8 +442,8 @@ fn somebody_is_left_and_can_read_it() {
     assert_eq!(bench.maintain(1, None), Err(RequestRefused::OlderAgents));
     // And takes nothing away by a newer order of its own.
     bench.live_new(100, &b_and_c()[..1], |word| {
-        word.speaks = 3;
-        word.admin_orders = AdminOrders { version: 9, drained: 4, ..AdminOrders::default() };
+        word.max_wire_version = 3;
+        word.admin_orders = AdminOrders { version: 9, drained_hosts_mask: 4, ..AdminOrders::default() };
     });
     let admin_state = &bench.saved.admin_state;
     assert!(

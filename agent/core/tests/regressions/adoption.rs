@@ -2,7 +2,7 @@
 
 use palisade_core::action::{CopyReport, Request, RunState};
 use palisade_core::record::AlarmCode;
-use palisade_proto::copies::{CopyState, SyncSet};
+use palisade_proto::replication::{ReplicaState, SyncSet};
 use palisade_proto::{Duration, WorkloadId};
 
 use crate::cluster::{World, config};
@@ -184,7 +184,7 @@ fn safe_13_an_adopted_workload_takes_over_its_replica() {
     unmanage(&mut world);
     world.crash(A);
     world.boot(A);
-    world.report_all_copies(A, &CopyReport::Found { state: CopyState::Usable, sync_set: before.clone() });
+    world.report_all_copies(A, &CopyReport::Found { state: ReplicaState::Usable, sync_set: before.clone() });
     world.until(60_000, "all quorate", World::all_quorate);
     world.run(2_000);
     start_and_look(&mut world, A);

@@ -5,8 +5,8 @@ use palisade_core::persisted::{Saved, SavedState};
 use palisade_core::record::{self, AlarmCode, Event};
 use palisade_core::status::{Since, Status};
 use palisade_ladder::{DeviceId, Failure, Identity, Proven, Reading, Response};
-use palisade_proto::message::Grant;
-use palisade_proto::{Duration, Founding, Incarnation, Time, WorkloadId};
+use palisade_proto::message::VoteGrant;
+use palisade_proto::{ColdStartId, Duration, Incarnation, Time, WorkloadId};
 
 use crate::budget::join;
 use crate::common::{BEGIN, Bench, WITNESS, answer_readings, life, parsed, text, unadmitted_host};
@@ -45,11 +45,11 @@ impl Bench {
             }
             for member in speakers {
                 let mut word = self.word(*member, self.now * 1000, speakers);
-                word.speaks = palisade_proto::wire::HEARTBEAT_VERSION;
-                word.grants = [Grant { to: self.me(), seq: self.last_seq() }].into_iter().collect();
+                word.max_wire_version = palisade_proto::wire::HEARTBEAT_VERSION;
+                word.grants = [VoteGrant { grantee: self.me(), seq: self.last_seq() }].into_iter().collect();
                 word.watchdog_bound = bound;
                 if *member == life(1, 1) {
-                    word.busy.insert(W);
+                    word.busy_workloads.insert(W);
                 }
                 self.hear(word);
             }
@@ -89,7 +89,7 @@ fn a_workload_that_waits_for_a_proof_is_one_alarm_with_its_reason() {
         let extra = if case == "shadow" { "[fencing]\nmode = \"shadow\"\n" } else { "" };
         let cluster = parsed(&text(3, extra, &[0]).replace("[\"a\", \"b\"]", "[\"a\", \"b\", \"c\"]"));
         let mut saved = Saved::new(0);
-        (saved.admitted, saved.found) = (true, Some(Founding { decider: life(9, 9), epoch: 1 }));
+        (saved.admitted, saved.found) = (true, Some(ColdStartId { decider: life(9, 9), epoch: 1 }));
         let me = Bench::start(cluster.clone(), SavedState::Found(Box::new(saved.clone())), BEGIN).me();
         saved.electorate = vec![me, b, c];
         if case.starts_with("budget") {
@@ -141,7 +141,7 @@ fn a_workload_that_waits_for_a_proof_is_one_alarm_with_its_reason() {
         assert!(bench.has_alarm("workload w0 runs nowhere yet"), "{case}");
         if case == "journal" {
             let mut word = bench.word(c, bench.now * 1000 + 1, &[c]);
-            word.busy.insert(W);
+            word.busy_workloads.insert(W);
             bench.hear(word);
         } else {
             bench.report(WorkloadReport::Started);
@@ -226,18 +226,18 @@ fn alarms_about_a_lost_host_end_when_it_is_back() {
     let other = |bench: &mut Bench, presence| {
         bench.wait(1);
         let mut word = bench.word(c, bench.now * 1000 + 1, &[b, c]);
-        (word.digest, word.presence) = ([9; 8], presence);
+        (word.config_digest, word.presence) = ([9; 8], presence);
         bench.hear(word);
     };
     let differs = "c and this host have different configurations: run `palisade push`";
-    other(&mut bench, palisade_proto::message::Presence::Admitted);
+    other(&mut bench, palisade_proto::message::MemberPresence::Admitted);
     assert!(!bench.has_alarm(differs), "`palisade push` reloads one host after the other");
     for _ in 0..110 {
         bench.live(100, &[b]);
-        other(&mut bench, palisade_proto::message::Presence::Admitted);
+        other(&mut bench, palisade_proto::message::MemberPresence::Admitted);
     }
     assert!(bench.has_alarm(differs));
-    other(&mut bench, palisade_proto::message::Presence::Left);
+    other(&mut bench, palisade_proto::message::MemberPresence::Left);
     bench.live(3_000, &[b]);
     assert_eq!(bench.status().alarms, [""; 0]);
 }
@@ -258,10 +258,10 @@ fn a_host_that_hears_all_others_is_told_what_keeps_it_out() {
                 let mut word = bench.word(member, bench.now * 1000, &[b, c]);
                 word.electorate = [b, c].into_iter().collect();
                 if !same {
-                    word.digest = [9; 8];
+                    word.config_digest = [9; 8];
                 }
                 if !hears {
-                    word.heard = [b, c].into_iter().collect();
+                    word.recently_heard = [b, c].into_iter().collect();
                 }
                 bench.hear(word);
             }
@@ -375,7 +375,7 @@ fn alarms_drains_and_outages_tell_when_they_began() {
     let (b, c) = (life(1, 1), life(2, 1));
     let cluster = parsed(&text(3, "", &[0]).replace("[\"a\", \"b\"]", "[\"b\", \"c\"]"));
     let mut saved = Saved::new(0);
-    (saved.admitted, saved.found) = (true, Some(Founding { decider: life(9, 9), epoch: 1 }));
+    (saved.admitted, saved.found) = (true, Some(ColdStartId { decider: life(9, 9), epoch: 1 }));
     let me = Bench::start(cluster.clone(), SavedState::Found(Box::new(saved.clone())), BEGIN).me();
     saved.electorate = vec![me, b, c];
     let mut bench = Bench::start(cluster, SavedState::Found(Box::new(saved)), BEGIN);

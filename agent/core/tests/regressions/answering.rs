@@ -2,7 +2,7 @@
 
 use palisade_core::action::{Answering, WorkloadAction, WorkloadReport};
 use palisade_core::record::{self, Event, WorkloadReason, WorkloadState};
-use palisade_proto::message::{Grant, Placement};
+use palisade_proto::message::{Placement, VoteGrant};
 use palisade_proto::wire::HEARTBEAT_VERSION;
 use palisade_proto::{Time, WorkloadId};
 
@@ -41,9 +41,9 @@ fn lives_beside(bench: &mut Bench, ms: u64, version: u8) {
         bench.wait(250);
         for member in [life(1, 1), life(2, 1)] {
             let mut word = bench.word(member, bench.now * 1000, &[life(1, 1), life(2, 1)]);
-            word.grants = [Grant { to: bench.me(), seq: bench.last_seq() }].into_iter().collect();
-            word.refused.insert(W);
-            word.speaks = version;
+            word.grants = [VoteGrant { grantee: bench.me(), seq: bench.last_seq() }].into_iter().collect();
+            word.refused_workloads.insert(W);
+            word.max_wire_version = version;
             bench.hear(word);
         }
     }
@@ -55,8 +55,8 @@ fn hangs(bench: &mut Bench, answered: bool) {
 }
 
 fn elsewhere(bench: &Bench) -> bool {
-    let other = Placement { workload: W, on: life(1, 1) };
-    bench.told().refused.contains(W) && bench.told().place.contains(&other)
+    let other = Placement { workload: W, target: life(1, 1) };
+    bench.told().refused_workloads.contains(W) && bench.told().placements.contains(&other)
 }
 
 #[test]
@@ -68,7 +68,7 @@ fn a_service_that_hangs_starts_again_in_place_and_the_third_time_elsewhere() {
         let status = bench.engine.status(Time(bench.now)).workloads.remove(0);
         assert_eq!(status.last_failure, Some(format!("the http check failed: no answer (failure {time})")));
         started(&mut bench);
-        assert!(bench.told().runs(W));
+        assert!(bench.told().is_running(W));
     }
     hangs(&mut bench, true);
     assert_eq!(bench.acts[2..], [(W, WorkloadAction::Stop)]);

@@ -5,7 +5,7 @@ use palisade_core::persisted::SavedState;
 use palisade_core::record::{AlarmCode, Event};
 use palisade_ladder::{Command, Reading, Response};
 use palisade_proto::Time;
-use palisade_proto::message::{Names, Presence};
+use palisade_proto::message::{IncarnationSet, MemberPresence};
 
 use crate::common::{Bench, life};
 
@@ -45,7 +45,7 @@ fn a_fence_that_is_heard_of_after_its_victim_counts() {
     bench.live(2_500, &[b, c]);
     bench.live(1_300, &[b]);
     let mut reborn = bench.word(again, 5, &[]);
-    reborn.presence = Presence::Joining;
+    reborn.presence = MemberPresence::Joining;
     bench.hear(reborn);
     assert!(bench.is_dead(c));
     let says_fenced = |bench: &Bench| bench.sent.last().unwrap().fenced.contains(c);
@@ -90,8 +90,8 @@ fn the_age_of_a_fence_goes_from_host_to_host() {
         bench.wait(50);
         let mut word = bench.word(b, bench.now * 1000 + 1, &[b]);
         word.dead = [c].into_iter().collect();
-        (word.fenced, word.fenced_ago) = (word.dead.clone(), ago.iter().copied().collect());
-        word.speaks = speaks;
+        (word.fenced, word.fenced_secs_ago) = (word.dead.clone(), ago.iter().copied().collect());
+        word.max_wire_version = speaks;
         bench.hear(word);
     };
     let told = |bench: &mut Bench, speaks: u8| {
@@ -99,8 +99,8 @@ fn the_age_of_a_fence_goes_from_host_to_host() {
         for _ in 0..40 {
             say(bench, &[], speaks);
         }
-        let said = bench.sent[from..].iter().filter(|said| !said.fenced_ago.is_empty());
-        said.map(|said| said.fenced_ago[0]).collect::<Vec<u32>>()
+        let said = bench.sent[from..].iter().filter(|said| !said.fenced_secs_ago.is_empty());
+        said.map(|said| said.fenced_secs_ago[0]).collect::<Vec<u32>>()
     };
     say(&mut bench, &[], 6);
     let young = told(&mut bench, 6);
@@ -173,7 +173,7 @@ fn a_fence_that_cut_is_counted_although_another_proof_came_first() {
     }
     assert_eq!(bench.offs(), [2]);
     let mut word = bench.word(reborn, 5, &[]);
-    word.presence = Presence::Joining;
+    word.presence = MemberPresence::Joining;
     bench.hear(word);
     bench.live(300, &[b]);
     assert!(bench.is_dead(c));
@@ -226,7 +226,7 @@ fn fences_are_forgotten_when_their_window_is_over() {
         bench.hear(word);
         bench.wait(1);
         let mut word = bench.word(b, bench.now * 1000 + 1, &[b]);
-        word.dead = [dead].into_iter().collect::<Names>();
+        word.dead = [dead].into_iter().collect::<IncarnationSet>();
         word.fenced = word.dead.clone();
         bench.hear(word);
         assert!(bench.is_dead(dead));
@@ -291,11 +291,11 @@ pub(super) fn join(
     for _ in 0..ms / 50 {
         bench.live(50, &[b]);
         let mut word = bench.word(who, bench.now * 1000 + 1, &[]);
-        word.presence = Presence::Joining;
-        word.heard = [bench.me(), b].into_iter().collect();
+        word.presence = MemberPresence::Joining;
+        word.recently_heard = [bench.me(), b].into_iter().collect();
         bench.hear(word);
         let mut word = bench.word(b, bench.now * 1000 + 2, &[b]);
-        word.heard = [bench.me(), who].into_iter().collect();
+        word.recently_heard = [bench.me(), who].into_iter().collect();
         bench.hear(word);
     }
 }
@@ -385,7 +385,7 @@ fn nobody_is_quarantined_while_it_stands() {
     bench.now += 30 * 86_400_000;
     bench.live(2_500, &[b, c]);
     let mut word = bench.word(c, bench.now * 1000 + 1, &[b]);
-    word.presence = Presence::Left;
+    word.presence = MemberPresence::Left;
     bench.hear(word);
     bench.live(1_500, &[b]);
     join(&mut bench, b, life(2, 2), 15_000);

@@ -4,8 +4,8 @@ use palisade_core::action::{DeviceOrder, RunState, WorkloadAction, WorkloadRepor
 use palisade_core::persisted::SavedState;
 use palisade_core::record::{self, Event};
 use palisade_ladder::{Command, Reading, Response};
-use palisade_proto::message::{Names, Verdict};
-use palisade_proto::{Ask, AskKind, Incarnation, Time, WorkloadId};
+use palisade_proto::message::{IncarnationSet, WitnessVerdict};
+use palisade_proto::{Incarnation, Time, WitnessRequest, WitnessRequestKind, WorkloadId};
 
 use crate::common::{BEGIN, Bench, WITNESS, answer_readings, cluster_of, life, unadmitted, unadmitted_host};
 
@@ -38,8 +38,8 @@ fn soon() -> String {
     format!("[timing]\ncold_off_wait = \"60s\"\n{WITNESS}")
 }
 
-fn cold_asks(bench: &Bench) -> Vec<Ask> {
-    bench.asks.iter().filter(|ask| ask.kind == AskKind::Cold).cloned().collect()
+fn cold_asks(bench: &Bench) -> Vec<WitnessRequest> {
+    bench.asks.iter().filter(|ask| ask.kind == WitnessRequestKind::ColdStartConsent).cloned().collect()
 }
 
 /// One of two hosts was removed from the file. The other one boots with the consent of the witness alone, which would know if the removed
@@ -55,11 +55,11 @@ fn a_host_alone_founds_by_itself_or_by_the_word_of_the_witness() {
     bench.wait(70_000);
     assert!(!bench.engine.admitted() && bench.has_alarm("it is the only host"));
     let ask = bench.asks.last().unwrap().clone();
-    assert_eq!(ask.kind, AskKind::Cold);
+    assert_eq!(ask.kind, WitnessRequestKind::ColdStartConsent);
     bench.consent(&ask);
     bench.wait(1_000);
     assert!(bench.engine.is_quorate(Time(bench.now)));
-    assert!(bench.asks.iter().any(|ask| ask.kind == AskKind::Beacon));
+    assert!(bench.asks.iter().any(|ask| ask.kind == WitnessRequestKind::Beacon));
 }
 
 /// The consent used to end as soon as it arrived, before the locked host had confirmed its lock.
@@ -98,7 +98,7 @@ fn an_operators_word_goes_to_the_decider_and_its_alarm_ends() {
     let (a, b, c) = (life(0, 1), life(1, 1), life(2, 1));
     let mut bench = Bench::start_on(1, cluster_of(3, "", &[]), SavedState::Absent, BEGIN);
     bench.wait(300);
-    let on_a = Some(palisade_proto::Founding { decider: a, epoch: 1 });
+    let on_a = Some(palisade_proto::ColdStartId { decider: a, epoch: 1 });
     for _ in 0..20 {
         bench.wait(100);
         let word = unadmitted_host(&bench, a, on_a);
@@ -126,9 +126,9 @@ fn a_lock_on_an_id_of_before_holds_nobody_back() {
         let mut decider = first.me();
         decider.host = palisade_proto::HostId::new(7).unwrap();
         if !own {
-            decider.life.0 = [9; 8];
+            decider.id.0 = [9; 8];
         }
-        saved.lock = Some(palisade_proto::Founding { decider, epoch: 5 });
+        saved.lock = Some(palisade_proto::ColdStartId { decider, epoch: 5 });
         let mut bench = Bench::start(cluster_of(3, "", &[]), SavedState::Found(Box::new(saved)), BEGIN);
         bench.wait(400);
         for from in [b, c] {
@@ -144,23 +144,29 @@ fn a_lock_on_an_id_of_before_holds_nobody_back() {
 #[test]
 fn ce27_an_operators_word_without_a_quorum_waits_for_the_witness() {
     let b = life(1, 1);
-    let consents = |bench: &Bench, ask: &Ask, verdict| {
+    let consents = |bench: &Bench, ask: &WitnessRequest, verdict| {
         let (start, to) = ([1; 8], bench.me());
-        palisade_proto::WitnessAnswer { start, seq: ask.seq, to, ask: ask.seq, verdict }
+        palisade_proto::WitnessAnswer {
+            witness_start_id: start,
+            seq: ask.seq,
+            requester: to,
+            request_seq: ask.seq,
+            verdict,
+        }
     };
     // In a cold start, and as a member that has lost its quorum: how long the statement waits by what the witness says.
     for members in [vec![], vec![b]] {
         for (verdict, most) in [
-            (Some(Verdict::ElectorateLives), None),
-            (Some(Verdict::Conflict), None),
-            (Some(Verdict::Full), Some(23)),
-            (Some(Verdict::Granted), Some(3)),
+            (Some(WitnessVerdict::ElectorateMayBeAlive), None),
+            (Some(WitnessVerdict::ConflictingView), None),
+            (Some(WitnessVerdict::CapacityExceeded), Some(23)),
+            (Some(WitnessVerdict::Granted), Some(3)),
             (None, Some(23)),
         ] {
             let mut bench = Bench::new(2, WITNESS, &members);
             bench.live(if members.is_empty() { 0 } else { 2_500 }, &members);
             let mut asked = 0;
-            let mut run = |bench: &mut Bench, verdict: Option<Verdict>, ms: u64| {
+            let mut run = |bench: &mut Bench, verdict: Option<WitnessVerdict>, ms: u64| {
                 for _ in 0..ms / 100 {
                     bench.wait(100);
                     for ask in bench.asks.split_off(asked.min(bench.asks.len())) {
@@ -173,7 +179,7 @@ fn ce27_an_operators_word_without_a_quorum_waits_for_the_witness() {
                 }
             };
             // Nobody votes for this host, or a member would have its quorum before anybody says anything.
-            run(&mut bench, Some(Verdict::Conflict), 5_000);
+            run(&mut bench, Some(WitnessVerdict::ConflictingView), 5_000);
             assert!(!bench.engine.is_quorate(Time(bench.now)));
             bench.confirm(1).unwrap();
             let told = Time(bench.now);
@@ -266,10 +272,10 @@ fn a_reading_from_before_the_point_counts_for_nothing() {
     bench.hear(word.clone());
     let before = *bench.orders.last().expect("c is read");
     // b goes and comes back at once: another point.
-    word.heard = Names::new();
+    word.recently_heard = IncarnationSet::new();
     word.seq += 1;
     bench.hear(word.clone());
-    word.heard = [bench.me()].into_iter().collect();
+    word.recently_heard = [bench.me()].into_iter().collect();
     word.seq += 1;
     bench.hear(word);
     let after = *bench.orders.last().unwrap();
@@ -387,7 +393,7 @@ fn a_clone_is_one_alarm_until_it_is_gone() {
     for _ in 0..20 {
         bench.live(200, &[b, c]);
         let mut clone = bench.word(life(1, 2), bench.now * 1000, &[]);
-        clone.machine = [9; 16];
+        clone.machine_id = [9; 16];
         bench.hear(clone);
     }
     let about_clone = |what: &str| what.contains("another machine");
@@ -430,9 +436,9 @@ fn a_disarmed_cold_start_switches_nobody_off() {
         let mut word = unadmitted_host(&bench, b, bench.engine.lock());
         let length = palisade_proto::Duration::secs(if disarmed { 120 } else { 0 });
         word.seq += 1;
-        word.speaks = 3;
+        word.max_wire_version = 3;
         word.admin_orders =
-            palisade_proto::message::AdminOrders { version: 1, disarmed: length, ..Default::default() };
+            palisade_proto::message::AdminOrders { version: 1, disarmed_for: length, ..Default::default() };
         bench.hear(word);
         pass_with_consent(&mut bench, 100_000, &[b]);
         assert_eq!(bench.offs().is_empty(), disarmed);
@@ -450,8 +456,8 @@ fn a_cold_start_switches_off_nobody_in_maintenance() {
         pass(&mut bench, 1_000, &[b], Some(Reading::On));
         let mut word = unadmitted_host(&bench, b, bench.engine.lock());
         let left = palisade_proto::Duration::secs(3600);
-        let c = palisade_proto::message::Maintenance { host: life(2, 1).host, left };
-        (word.seq, word.speaks, word.admin_orders.version) = (word.seq + 1, 4, 1);
+        let c = palisade_proto::message::HostMaintenance { host: life(2, 1).host, remaining: left };
+        (word.seq, word.max_wire_version, word.admin_orders.version) = (word.seq + 1, 4, 1);
         word.admin_orders.maintenance = [c].into_iter().filter(|_| maintenance).collect();
         bench.hear(word);
         pass_with_consent(&mut bench, 120_000, &[b]);

@@ -7,10 +7,12 @@ use palisade_core::action::{
 };
 use palisade_core::persisted::{Saved, SavedState};
 use palisade_core::record::Event;
-use palisade_proto::copies::{CopyMigration, CopyNotice, CopyState, NoticeAge, Successors, SyncSet};
-use palisade_proto::message::{Grant, HealthClass, Presence};
+use palisade_proto::message::{HealthClass, MemberPresence, VoteGrant};
+use palisade_proto::replication::{
+    NoticeAge, ReplicaMigration, ReplicaNotice, ReplicaState, SuccessorSet, SyncSet,
+};
 use palisade_proto::wire::{HEARTBEAT_VERSION, MACS_VERSION, encode_heartbeat};
-use palisade_proto::{Founding, HostId, Incarnation, Time, WorkloadId};
+use palisade_proto::{ColdStartId, HostId, Incarnation, Time, WorkloadId};
 
 use crate::cluster::{World, config};
 use crate::common::{BEGIN, Bench, life, parsed, text};
@@ -29,7 +31,7 @@ fn bench_of(parts: &str, admitted: bool) -> Bench {
     let me = Bench::start(Arc::clone(&cluster), SavedState::Found(Box::new(saved.clone())), BEGIN).me();
     saved.admitted = admitted;
     if admitted {
-        saved.found = Some(Founding { decider: life(9, 9), epoch: 1 });
+        saved.found = Some(ColdStartId { decider: life(9, 9), epoch: 1 });
         saved.electorate = vec![me, life(1, 1), life(2, 1)];
     }
     Bench::start(cluster, SavedState::Found(Box::new(saved)), BEGIN)
@@ -37,7 +39,7 @@ fn bench_of(parts: &str, admitted: bool) -> Bench {
 
 fn sync_set(term: u64, version: u64, by: Incarnation, complete: &[Incarnation]) -> SyncSet {
     let complete = complete.iter().copied().collect();
-    SyncSet { term, version, by: Some(by), complete, ..SyncSet::default() }
+    SyncSet { term, version, written_by: Some(by), complete_replicas: complete, ..SyncSet::default() }
 }
 
 fn report(bench: &mut Bench, report: CopyReport) {
@@ -46,7 +48,7 @@ fn report(bench: &mut Bench, report: CopyReport) {
 }
 
 fn found(bench: &mut Bench, sync_set: &SyncSet) {
-    report(bench, CopyReport::Found { state: CopyState::Usable, sync_set: sync_set.clone() });
+    report(bench, CopyReport::Found { state: ReplicaState::Usable, sync_set: sync_set.clone() });
 }
 
 /// Host b tells this sync set for a while, and runs the workload under it or not. Host c has no copy.
@@ -59,34 +61,35 @@ fn live_without_b(bench: &mut Bench, ms: u64) {
     live_with(bench, ms, &[life(2, 1)], None);
 }
 
-fn live_with(bench: &mut Bench, ms: u64, members: &[Incarnation], told_by_b: Option<&CopyNotice>) {
+fn live_with(bench: &mut Bench, ms: u64, members: &[Incarnation], told_by_b: Option<&ReplicaNotice>) {
     for _ in 0..ms / 50 {
         bench.wait(50);
         for from in members.iter().copied() {
             let mut word = bench.word(from, bench.now * 1000, members);
-            word.speaks = HEARTBEAT_VERSION;
-            word.grants = [Grant { to: bench.me(), seq: bench.last_seq() }].into_iter().collect();
+            word.max_wire_version = HEARTBEAT_VERSION;
+            word.grants = [VoteGrant { grantee: bench.me(), seq: bench.last_seq() }].into_iter().collect();
             if let Some(notice) = told_by_b.filter(|_| from == life(1, 1)) {
-                word.copies = [notice.clone()].into_iter().collect();
+                word.replica_notices = [notice.clone()].into_iter().collect();
                 // It may lack what this host has written after its own loss.
-                word.refused = [SHOP].into_iter().filter(|_| !notice.sync_set.losses.is_empty()).collect();
-                word.busy = [SHOP].into_iter().filter(|_| notice.in_force).collect();
+                word.refused_workloads =
+                    [SHOP].into_iter().filter(|_| !notice.sync_set.generations.is_empty()).collect();
+                word.busy_workloads = [SHOP].into_iter().filter(|_| notice.is_in_force).collect();
             }
             bench.hear(word);
         }
     }
 }
 
-fn notice(sync_set: &SyncSet, in_force: bool) -> CopyNotice {
-    let state = CopyState::Usable;
-    CopyNotice {
+fn notice(sync_set: &SyncSet, in_force: bool) -> ReplicaNotice {
+    let state = ReplicaState::Usable;
+    ReplicaNotice {
         workload: SHOP,
         sync_set: sync_set.clone(),
         state,
-        behind: None,
-        in_force,
-        migration: CopyMigration::None,
-        is_unread: false,
+        max_lag: None,
+        is_in_force: in_force,
+        migration: ReplicaMigration::None,
+        is_disk_unread: false,
         standby_timeout: None,
     }
 }
@@ -103,7 +106,7 @@ fn accept_loss(bench: &mut Bench) {
 }
 
 fn told(bench: &Bench) -> SyncSet {
-    bench.told().copies.first().expect("a notice").sync_set.clone()
+    bench.told().replica_notices.first().expect("a notice").sync_set.clone()
 }
 
 fn orders(bench: &Bench, is_wanted: fn(&CopyOrder) -> bool) -> usize {
@@ -130,7 +133,7 @@ pub(crate) fn safe_13_a_takeover_is_stored_only_once_the_other_copy_knows_it() {
     found(&mut bench, &before);
     live(&mut bench, 3000, &before, false);
     let proposed = told(&bench);
-    assert_eq!((proposed.term, proposed.version, proposed.by), (4, 0, Some(me)));
+    assert_eq!((proposed.term, proposed.version, proposed.written_by), (4, 0, Some(me)));
     assert_eq!(stores(&bench), 0, "b does not know the register yet");
     live(&mut bench, 200, &proposed, false);
     assert_eq!(stores(&bench), 1);
@@ -144,20 +147,26 @@ pub(crate) fn safe_13_a_notice_that_has_changed_since_decides_nothing() {
     let before = sync_set(3, 7, b, &[life(0, 9), b]);
     found(&mut bench, &before);
     let mut seq = 0;
-    let mut live = |bench: &mut Bench, sent: Option<CopyNotice>, age| {
+    let mut live = |bench: &mut Bench, sent: Option<ReplicaNotice>, age| {
         for _ in 0..60 {
             bench.wait(50);
             seq += 1;
             for from in [b, c] {
                 let mut word = bench.word(from, seq, &[b, c]);
-                word.speaks = HEARTBEAT_VERSION;
-                word.grants = [Grant { to: bench.me(), seq: bench.last_seq() }].into_iter().collect();
+                word.max_wire_version = HEARTBEAT_VERSION;
+                word.grants =
+                    [VoteGrant { grantee: bench.me(), seq: bench.last_seq() }].into_iter().collect();
                 if from == b {
-                    word.busy =
-                        sent.iter().filter(|notice| notice.in_force).map(|notice| notice.workload).collect();
-                    word.refused = [SHOP].into_iter().filter(|id| !word.busy.contains(*id)).collect();
-                    word.copies = sent.iter().cloned().collect();
-                    word.notice_ages = [NoticeAge { workload: SHOP, age }].into_iter().collect();
+                    word.busy_workloads = sent
+                        .iter()
+                        .filter(|notice| notice.is_in_force)
+                        .map(|notice| notice.workload)
+                        .collect();
+                    word.refused_workloads =
+                        [SHOP].into_iter().filter(|id| !word.busy_workloads.contains(*id)).collect();
+                    word.replica_notices = sent.iter().cloned().collect();
+                    word.notice_ages =
+                        [NoticeAge { workload: SHOP, unchanged_heartbeats: age }].into_iter().collect();
                 }
                 bench.hear(word);
             }
@@ -168,7 +177,7 @@ pub(crate) fn safe_13_a_notice_that_has_changed_since_decides_nothing() {
     assert_eq!(told(&bench), before);
     live(&mut bench, Some(notice(&before, false)), 1);
     let proposed = told(&bench);
-    assert_eq!((proposed.by, stores(&bench)), (Some(bench.me()), 0));
+    assert_eq!((proposed.written_by, stores(&bench)), (Some(bench.me()), 0));
 }
 
 /// Host b goes on alone as soon as this host repeats its sync set. By then, no guest may arrive here any more.
@@ -185,7 +194,7 @@ pub(crate) fn safe_13_an_open_copy_is_closed_before_it_is_left_out() {
     found(&mut bench, &both);
     live(&mut bench, 2_500, &both, true);
     tell(&mut bench, WorkloadReport::Seen(RunState::Stopped));
-    let invites = CopyNotice { migration: CopyMigration::Invites, ..notice(&both, true) };
+    let invites = ReplicaNotice { migration: ReplicaMigration::InvitesTarget, ..notice(&both, true) };
     live_with(&mut bench, 500, &[b, c], Some(&invites));
     assert_eq!(orders(&bench, |order| *order == CopyOrder::Open), 1);
     live(&mut bench, 500, &alone, true);
@@ -228,7 +237,7 @@ pub(crate) fn safe_13_a_primary_goes_on_without_a_copy_and_counts_it_again_step_
     report(&mut bench, CopyReport::Lags(b.host));
     live(&mut bench, 200, &both, false);
     let alone = told(&bench);
-    assert_eq!((alone.term, alone.version, alone.complete.len()), (both.term, both.version + 1, 1));
+    assert_eq!((alone.term, alone.version, alone.complete_replicas.len()), (both.term, both.version + 1, 1));
     assert_eq!((stores(&bench), waits_for(&bench)), (stored, (hosts, number)), "b does not know it yet");
     live(&mut bench, 200, &alone, false);
     assert_eq!((stores(&bench), waits_for(&bench).1), (stored + 1, number), "it is not on the disk yet");
@@ -254,7 +263,7 @@ pub(crate) fn safe_13_a_primary_goes_on_without_a_copy_and_counts_it_again_step_
     report(&mut bench, CopyReport::CaughtUp { host: b.host, order });
     live(&mut bench, 100, &alone, false);
     assert_eq!((stores(&bench), told(&bench)), (stored + 2, alone.clone()), "b learns it only from the disk");
-    let again = sync_set(alone.term, alone.version + 1, me, &both.complete);
+    let again = sync_set(alone.term, alone.version + 1, me, &both.complete_replicas);
     report(&mut bench, CopyReport::Stored(again.clone()));
     live(&mut bench, 100, &alone, false);
     assert_eq!(told(&bench), again);
@@ -291,7 +300,7 @@ pub(crate) fn safe_13_a_restarted_agent_knows_that_its_copy_was_left_out() {
     // An operator accepts the loss.
     accept_loss(&mut bench);
     live_without_b(&mut bench, 500);
-    assert_eq!((told(&bench).losses.len(), told(&bench).term), (1, 4));
+    assert_eq!((told(&bench).generations.len(), told(&bench).term), (1, 4));
 }
 
 /// All hosts have lost their power, and this one returns in a new life.
@@ -300,8 +309,8 @@ pub(crate) fn safe_13_after_a_power_failure_only_the_newest_sync_set_counts() {
     let (old, b) = (life(0, 9), life(1, 1));
     let (own, both) = (sync_set(3, 0, old, &[old]), sync_set(3, 0, old, &[old, life(1, 9)]));
     let newer = sync_set(4, 0, life(1, 9), &[life(1, 9)]);
-    let disk = |sync_set: &SyncSet, state| Some(CopyNotice { state, ..notice(sync_set, false) });
-    let with_successor = SyncSet { successors: Successors(0b11), ..own.clone() };
+    let disk = |sync_set: &SyncSet, state| Some(ReplicaNotice { state, ..notice(sync_set, false) });
+    let with_successor = SyncSet { successors: SuccessorSet(0b11), ..own.clone() };
     for (why, extra, stored, other, may_start) in [
         ("only this copy counted", "", &own, None, true),
         ("b may have gone on", "", &both, None, false),
@@ -309,17 +318,17 @@ pub(crate) fn safe_13_after_a_power_failure_only_the_newest_sync_set_counts() {
             "b may have gone on, and lost its disk",
             "",
             &both,
-            disk(&SyncSet::default(), CopyState::Absent),
+            disk(&SyncSet::default(), ReplicaState::Absent),
             false,
         ),
         (
             "this copy was made anew, so a newer register than that of b may be forgotten",
             "",
             &SyncSet::default(),
-            disk(&both, CopyState::Usable),
+            disk(&both, ReplicaState::Usable),
             false,
         ),
-        ("b has gone on", "", &own, disk(&newer, CopyState::Usable), false),
+        ("b has gone on", "", &own, disk(&newer, ReplicaState::Usable), false),
         ("b may have taken over with a loss", "max_loss = \"1min\"\n", &own, None, false),
         ("the same, and `max_loss` was removed since", "", &with_successor, None, false),
     ] {
@@ -330,7 +339,7 @@ pub(crate) fn safe_13_after_a_power_failure_only_the_newest_sync_set_counts() {
             bench.confirm(1).unwrap();
         }
         live_with(&mut bench, 3000, &members, other.as_ref());
-        assert_eq!(told(&bench).by == Some(bench.me()), may_start, "{why}");
+        assert_eq!(told(&bench).written_by == Some(bench.me()), may_start, "{why}");
     }
 }
 
@@ -342,7 +351,7 @@ pub(crate) fn safe_13_the_configuration_accepts_the_loss_of_the_last_writes_only
     {
         let mut bench = bench("max_loss = \"1min\"\n", true);
         let b = life(1, 1);
-        let alone = SyncSet { successors: Successors(successors), ..sync_set(3, 1, b, &[b]) };
+        let alone = SyncSet { successors: SuccessorSet(successors), ..sync_set(3, 1, b, &[b]) };
         found(&mut bench, &sync_set(2, 0, b, &[b]));
         live(&mut bench, 500, &alone, true);
         report(&mut bench, CopyReport::Behind { ms: behind });
@@ -351,7 +360,7 @@ pub(crate) fn safe_13_the_configuration_accepts_the_loss_of_the_last_writes_only
         bench.wait(3000);
         bench.confirm(1).unwrap();
         live_without_b(&mut bench, 3000);
-        let losses = told(&bench).losses.len();
+        let losses = told(&bench).generations.len();
         assert_eq!((told(&bench).term, losses), if may_start { (4, 1) } else { (3, 0) }, "{behind} ms");
         // The copy was 10 s behind 3.5 s before the proof.
         let is_told = |event: &Event| {
@@ -367,8 +376,8 @@ pub(crate) fn safe_13_the_configuration_accepts_the_loss_of_the_last_writes_only
 pub(crate) fn safe_13_a_host_that_has_booted_alone_accepts_no_loss() {
     let shop = "[[workload]]\nid = 0\nname = \"shop\"\nhosts = [\"a\", \"b\"]\npostgres = \"15/main\"\nmax_loss = \"1min\"\n";
     let (mut world, b) = (World::new(&(config(2, 0) + shop), 1), life(1, 1));
-    let sync_set = SyncSet { successors: Successors(0b11), ..sync_set(3, 1, b, &[b]) };
-    world.report_all_copies(0, &CopyReport::Found { state: CopyState::Usable, sync_set });
+    let sync_set = SyncSet { successors: SuccessorSet(0b11), ..sync_set(3, 1, b, &[b]) };
+    world.report_all_copies(0, &CopyReport::Found { state: ReplicaState::Usable, sync_set });
     world.report_all_copies(0, &CopyReport::Behind { ms: 1_000 });
     world.until(10_000, "a is quorate", World::all_quorate);
     world.run(2_000);
@@ -382,12 +391,12 @@ pub(crate) fn safe_13_a_successor_is_removed_only_when_it_is_heard() {
     let (me, b) = (before.me(), life(1, 1));
     let saved = SavedState::Found(Box::new(before.saved.clone()));
     let mut bench = Bench::start_unseen(Arc::clone(&before.cluster), saved, before.now);
-    let with_c = SyncSet { successors: Successors(0b111), ..sync_set(3, 1, me, &[me]) };
+    let with_c = SyncSet { successors: SuccessorSet(0b111), ..sync_set(3, 1, me, &[me]) };
     found(&mut bench, &with_c);
     bench.report(WorkloadReport::Seen(RunState::Running));
     live_with(&mut bench, 1500, &[b], Some(&notice(&with_c, false)));
     let without_c = told(&bench);
-    assert_eq!(without_c.successors, Successors(0b11));
+    assert_eq!(without_c.successors, SuccessorSet(0b11));
     live_with(&mut bench, 200, &[b], Some(&notice(&without_c, false)));
     assert_eq!(stores(&bench), 0, "c may still have its copy");
     live(&mut bench, 200, &without_c, false);
@@ -403,14 +412,14 @@ pub(crate) fn safe_13_a_delayed_word_of_a_dead_host_changes_no_sync_set() {
     found(&mut bench, &before);
     live(&mut bench, 1000, &before, true);
     let mut late = bench.word(b, (bench.now + 10) * 1000, &[b, life(2, 1)]);
-    late.copies = [notice(&sync_set(3, 1, b, &[b]), true)].into_iter().collect();
-    late.speaks = HEARTBEAT_VERSION;
+    late.replica_notices = [notice(&sync_set(3, 1, b, &[b]), true)].into_iter().collect();
+    late.max_wire_version = HEARTBEAT_VERSION;
     bench.wait(3000);
     bench.confirm(1).unwrap();
     bench.hear(late);
     live_without_b(&mut bench, 500);
-    assert_eq!(told(&bench).losses.len(), 0);
-    assert!(told(&bench).complete.contains(&me), "{:?}", told(&bench));
+    assert_eq!(told(&bench).generations.len(), 0);
+    assert!(told(&bench).complete_replicas.contains(&me), "{:?}", told(&bench));
 }
 
 /// The members do not wait for the word of a host that joins, so it must not pass a sync set on.
@@ -424,14 +433,14 @@ pub(crate) fn safe_13_a_host_that_joins_takes_no_sync_set() {
     for _ in 0..5 {
         bench.wait(50);
         let mut word = bench.word(b, bench.now * 1000, &[]);
-        word.speaks = HEARTBEAT_VERSION;
+        word.max_wire_version = HEARTBEAT_VERSION;
         word.view = [b].into_iter().collect();
         word.electorate = [me, b, life(2, 1)].into_iter().collect();
-        word.copies = [notice(&sync_set(3, 1, b, &[b]), true)].into_iter().collect();
+        word.replica_notices = [notice(&sync_set(3, 1, b, &[b]), true)].into_iter().collect();
         bench.hear(word);
     }
-    assert_eq!(bench.told().presence, Presence::Joining);
-    assert_eq!(bench.told().found, Some(Founding { decider: life(9, 9), epoch: 1 }));
+    assert_eq!(bench.told().presence, MemberPresence::Joining);
+    assert_eq!(bench.told().lineage, Some(ColdStartId { decider: life(9, 9), epoch: 1 }));
     assert_eq!(told(&bench), old);
 }
 
@@ -457,16 +466,17 @@ pub(crate) fn safe_13_a_copy_that_counts_is_not_made_anew() {
 fn safe_13_after_two_accepted_losses_an_operator_chooses() {
     let mut bench = bench("", true);
     let (me, b) = (bench.me(), life(1, 1));
-    let after = |loss: u64, by| SyncSet { losses: [loss].into_iter().collect(), ..sync_set(4, 0, by, &[by]) };
+    let after =
+        |loss: u64, by| SyncSet { generations: [loss].into_iter().collect(), ..sync_set(4, 0, by, &[by]) };
     let (own, other) = (after(1 << 32 | 7, me), after(1 << 32 | 8, b));
     found(&mut bench, &own);
     live(&mut bench, 3000, &other, false);
     assert_eq!(told(&bench), own);
-    assert!(bench.told().refused.contains(SHOP));
+    assert!(bench.told().refused_workloads.contains(SHOP));
     accept_loss(&mut bench);
     live(&mut bench, 3000, &other, false);
     assert_eq!(
-        (told(&bench).losses.len(), told(&bench).is_newer(&own), told(&bench).is_newer(&other)),
+        (told(&bench).generations.len(), told(&bench).is_newer(&own), told(&bench).is_newer(&other)),
         (3, true, true)
     );
 }
@@ -479,7 +489,7 @@ fn without_copies_a_heartbeat_is_that_of_the_release_before() {
     plain.live(2000, &[b]);
     let mut bytes = [0; 1400];
     for heartbeat in &plain.sent {
-        assert_eq!((heartbeat.speaks, heartbeat.copies.len()), (HEARTBEAT_VERSION, 0));
+        assert_eq!((heartbeat.max_wire_version, heartbeat.replica_notices.len()), (HEARTBEAT_VERSION, 0));
         let length = encode_heartbeat(heartbeat, &mut bytes).unwrap();
         assert!(length > 0 && bytes[0] <= MACS_VERSION);
     }
@@ -488,7 +498,7 @@ fn without_copies_a_heartbeat_is_that_of_the_release_before() {
     let before = sync_set(3, 0, b, &[copied.me(), b]);
     found(&mut copied, &before);
     copied.live(3000, &[b, life(2, 1)]);
-    assert_eq!((copied.told().speaks, copied.told().copies.len()), (HEARTBEAT_VERSION, 0));
+    assert_eq!((copied.told().max_wire_version, copied.told().replica_notices.len()), (HEARTBEAT_VERSION, 0));
     assert!(!starts(&copied));
     copied.report(WorkloadReport::Seen(RunState::Stopped));
 }
@@ -535,12 +545,12 @@ pub(crate) fn safe_13_the_copy_of_a_workload_that_has_run_twice_follows_nobody()
     live(&mut bench, 200, &proposed, false);
     bench.report(WorkloadReport::Started);
     live(&mut bench, 200, &proposed, false);
-    assert!(bench.told().runs(SHOP));
+    assert!(bench.told().is_running(SHOP));
 
     let theirs = sync_set(9, 0, b, &[b]);
     let mut word = bench.word(b, bench.now * 1000 + 1, &[]);
-    (word.found, word.copies) =
-        (Some(Founding { decider: b, epoch: 1 }), [notice(&theirs, true)].into_iter().collect());
+    (word.lineage, word.replica_notices) =
+        (Some(ColdStartId { decider: b, epoch: 1 }), [notice(&theirs, true)].into_iter().collect());
     crate::split_brain::runs_too(&mut word);
     bench.hear(word);
     bench.report(WorkloadReport::Stopped);
@@ -569,7 +579,7 @@ fn safe_13_a_split_brain_that_a_reboot_has_ended_is_found_by_the_sync_sets() {
     let (mut bench, b, before) = (bench("", true), life(1, 1), life(0, 9));
     found(
         &mut bench,
-        &SyncSet { losses: [1 << 32].into_iter().collect(), ..sync_set(4, 0, before, &[before]) },
+        &SyncSet { generations: [1 << 32].into_iter().collect(), ..sync_set(4, 0, before, &[before]) },
     );
     live(&mut bench, 3000, &sync_set(3, 9, b, &[b]), true);
     assert_eq!(
@@ -616,7 +626,8 @@ fn a_takeover_is_said_to_wait_while_the_agent_of_the_primary_restarts() {
     };
     assert_eq!(wait_ms(&bench), None);
     let mut word = bench.word(b, bench.now * 1000 + 1, &[]);
-    (word.presence, word.view, word.heard) = (Presence::Away, Default::default(), Default::default());
+    (word.presence, word.view, word.recently_heard) =
+        (MemberPresence::AgentRestarting, Default::default(), Default::default());
     bench.hear(word);
     live_without_b(&mut bench, 500);
     assert_eq!(wait_ms(&bench), Some(bench.cluster.timing.restart_hold.0 - 500));
@@ -631,9 +642,9 @@ fn a_stopped_database_starts_on_its_last_primary_although_that_is_degraded() {
     live(&mut bench, 3_000, &both, true);
     crate::orders_under_way::live(&mut bench, 1_000, &[b, c], palisade_ladder::Reading::On, |word| {
         if word.from == b {
-            word.copies = [notice(&both, false)].into_iter().collect();
+            word.replica_notices = [notice(&both, false)].into_iter().collect();
             word.health = HealthClass::Degraded;
         }
     });
-    assert_eq!(bench.told().place.iter().map(|place| place.on).collect::<Vec<_>>(), [b]);
+    assert_eq!(bench.told().placements.iter().map(|place| place.target).collect::<Vec<_>>(), [b]);
 }

@@ -3,7 +3,7 @@
 use palisade_core::action::{CopyReport, Request};
 use palisade_core::record::{AlarmCode, CopyChange};
 use palisade_core::status::CopiesStatus;
-use palisade_proto::copies::{CopyState, SyncSet};
+use palisade_proto::replication::{ReplicaState, SyncSet};
 use palisade_proto::{Duration, Incarnation, Time};
 
 use crate::common::life;
@@ -14,7 +14,7 @@ fn safe_13_a_host_says_which_copy_it_waits_for_until_an_operator_accepts_the_los
     let mut shop = Shop::new(SyncSet::default());
     let a = shop.0.me();
     let runs = |version, complete: &[Incarnation]| {
-        notice(sync_set(&[], version, b(), complete), CopyState::Usable, true)
+        notice(sync_set(&[], version, b(), complete), ReplicaState::Usable, true)
     };
     shop.live(2_500, Some(&runs(0, &[a, b()])));
     let copies = shop.copies();
@@ -112,7 +112,7 @@ fn an_operator_has_a_standby_made_anew_on_its_own_host() {
     let mut shop = Shop::new(SyncSet::default());
     let a = shop.0.me();
     let runs = |version, complete: &[Incarnation]| {
-        notice(sync_set(&[], version, b(), complete), CopyState::Usable, true)
+        notice(sync_set(&[], version, b(), complete), ReplicaState::Usable, true)
     };
     shop.live(2_500, Some(&runs(0, &[a, b()])));
     let (reason, by) = ("no room".to_owned(), "root".to_owned());
@@ -141,7 +141,7 @@ fn an_operator_has_a_standby_made_anew_on_its_own_host() {
 #[test]
 fn after_two_accepted_losses_an_operator_chooses_the_data() {
     let mut shop = Shop::new(sync_set(&[1], 0, life(0, 8), &[life(0, 8)]));
-    let of_b = notice(sync_set(&[2], 0, life(1, 8), &[life(1, 8)]), CopyState::Usable, false);
+    let of_b = notice(sync_set(&[2], 0, life(1, 8), &[life(1, 8)]), ReplicaState::Usable, false);
     shop.live(15_000, Some(&of_b));
     let words =
         "the replicas of shop have different writes, because two hosts have written without each other";
@@ -159,8 +159,8 @@ fn a_host_without_a_copy_asks_for_the_host_that_was_taken_out() {
     let only_b = sync_set(&[], 1, life(1, 8), &[life(1, 8)]);
     for (hosts, way_out) in [("\"b\"", "Start b"), ("\"c\"", "Add b there again")] {
         let mut shop = Shop::of(&WORKLOAD.replace("\"b\"", hosts), only_b.clone());
-        shop.report(CopyReport::Found { state: CopyState::Partial, sync_set: SyncSet::default() });
-        shop.live(15_000, Some(&notice(only_b.clone(), CopyState::Usable, false)));
+        shop.report(CopyReport::Found { state: ReplicaState::Partial, sync_set: SyncSet::default() });
+        shop.live(15_000, Some(&notice(only_b.clone(), ReplicaState::Usable, false)));
         let waits = shop.copies().waits.unwrap();
         assert!(waits.contains(way_out), "{waits}");
     }
@@ -170,11 +170,12 @@ fn a_host_without_a_copy_asks_for_the_host_that_was_taken_out() {
 #[test]
 fn a_host_whose_copy_has_given_way_says_where_to_accept_the_loss() {
     let only_a = sync_set(&[], 1, life(0, 8), &[life(0, 8)]);
-    for (of_b, way_out) in
-        [(CopyState::Usable, "--accept-loss` on b"), (CopyState::Absent, "`palisade replica setup shop`")]
-    {
+    for (of_b, way_out) in [
+        (ReplicaState::Usable, "--accept-loss` on b"),
+        (ReplicaState::Absent, "`palisade replica setup shop`"),
+    ] {
         let mut shop = Shop::new(only_a.clone());
-        shop.report(CopyReport::Found { state: CopyState::Partial, sync_set: only_a.clone() });
+        shop.report(CopyReport::Found { state: ReplicaState::Partial, sync_set: only_a.clone() });
         shop.live(15_000, Some(&notice(only_a.clone(), of_b, false)));
         let waits = shop.copies().waits.unwrap();
         assert!(waits.ends_with(way_out), "{waits}");

@@ -18,8 +18,8 @@ use common::{BEGIN, Bench, WITNESS, answer_readings, cluster, life, unadmitted};
 use palisade_core::action::{WorkloadAction, WorkloadReport};
 use palisade_core::persisted::{Saved, SavedState};
 use palisade_ladder::{Reading, Response};
-use palisade_proto::message::{Echo, Grant, Placement, Presence};
-use palisade_proto::{AskKind, Duration, Founding, Time, WorkloadId};
+use palisade_proto::message::{HeartbeatEcho, MemberPresence, Placement, VoteGrant};
+use palisade_proto::{ColdStartId, Duration, Time, WitnessRequestKind, WorkloadId};
 
 #[test]
 fn ce02_a_reordered_old_ask_does_not_replace_a_newer_lease() {
@@ -42,7 +42,7 @@ fn ce04_a_delayed_packet_of_a_dead_boot_proves_nothing() {
     let mut delayed = bench.word(old, bench.now * 1000, &[c]);
     bench.live(2_000, &[new, c]);
     // It echoes what it had heard before the new boot spoke.
-    delayed.echo = [Echo { of: bench.me(), seq: bench.sent[0].seq }].into_iter().collect();
+    delayed.echoes = [HeartbeatEcho { sender: bench.me(), seq: bench.sent[0].seq }].into_iter().collect();
     bench.hear(delayed);
     assert!(!bench.is_dead(new));
     // And the packet of a new boot that echoes a fresh one does prove the old one dead.
@@ -68,7 +68,7 @@ fn ce05_a_slow_answer_is_about_the_life_that_was_fenced() {
     // Meanwhile the host has come back, and is heard.
     let reborn = life(2, 2);
     let mut word = bench.word(reborn, 5, &[]);
-    word.presence = Presence::Joining;
+    word.presence = MemberPresence::Joining;
     bench.hear(word);
     assert!(bench.is_dead(c) && !bench.is_dead(reborn));
     bench.engine.handle_device(off.id, Ok(Response::Acknowledged), Time(bench.now));
@@ -116,7 +116,7 @@ fn ce07_an_agent_restart_forgets_neither_electorate_nor_deaths() {
     let mut bench = Bench::new(3, "", &[b, c]);
     bench.live(2_500, &[b, c]);
     let mut parting = bench.word(c, bench.now * 1000 + 1, &[]);
-    parting.presence = Presence::Left;
+    parting.presence = MemberPresence::Left;
     bench.hear(parting);
     bench.wait(20);
     assert!(bench.is_dead(c) && bench.engine.counted().contains(&c));
@@ -174,7 +174,7 @@ fn ce10_a_commit_waits_until_every_locked_host_has_confirmed() {
     assert!(lock.is_some());
     // It locks, but has not heard what was said since.
     let mut word = unadmitted(&bench, lock);
-    word.echo = [Echo { of: bench.me(), seq: bench.last_seq() }].into_iter().collect();
+    word.echoes = [HeartbeatEcho { sender: bench.me(), seq: bench.last_seq() }].into_iter().collect();
     bench.hear(word.clone());
     bench.wait(600);
     word.seq += 1;
@@ -190,7 +190,7 @@ fn ce10_a_commit_waits_until_every_locked_host_has_confirmed() {
 fn ce11_a_locked_host_follows_its_lock_alone() {
     // b and c are the members of a dead lineage that counted this host; d (host 3) decides a cold start.
     let (b, c) = (life(1, 1), life(2, 1));
-    let lock = Founding { decider: b, epoch: 50 };
+    let lock = ColdStartId { decider: b, epoch: 50 };
     let mut saved = Saved::new(0);
     saved.lock = Some(lock);
     let mut bench = Bench::start(cluster(4, ""), SavedState::Found(Box::new(saved)), BEGIN);
@@ -231,20 +231,20 @@ fn ce12_a_start_waits_for_everyones_word_on_the_claim() {
         bench.wait(50);
         for from in [b, c] {
             let mut word = bench.word(from, bench.now * 1000, &[b, c]);
-            word.grants = [Grant { to: bench.me(), seq: bench.last_seq() }].into_iter().collect();
+            word.grants = [VoteGrant { grantee: bench.me(), seq: bench.last_seq() }].into_iter().collect();
             if from == c {
-                word.echo = [Echo { of: bench.me(), seq: stale }].into_iter().collect();
+                word.echoes = [HeartbeatEcho { sender: bench.me(), seq: stale }].into_iter().collect();
                 word.grants = Default::default();
             }
             bench.hear(word);
         }
     }
-    assert!(bench.sent.last().unwrap().busy.contains(WorkloadId(0)), "claimed");
+    assert!(bench.sent.last().unwrap().busy_workloads.contains(WorkloadId(0)), "claimed");
     assert_eq!(bench.acts, [], "c has not spoken since the claim");
     // c says that it is busy with it: the claim is withdrawn.
     bench.wait(50);
     let mut word = bench.word(c, bench.now * 1000, &[b, c]);
-    word.busy.insert(WorkloadId(0));
+    word.busy_workloads.insert(WorkloadId(0));
     bench.hear(word);
     assert_eq!(bench.acts, []);
     // And once it is free everywhere, it starts.
@@ -258,7 +258,7 @@ fn only_the_coordinators_placements_count() {
     let mut bench = Bench::new(3, "", &[b, c]);
     bench.live(2_000, &[b, c]);
     let mut word = bench.word(b, bench.now * 1000 + 1, &[b, c]);
-    word.place = [Placement { workload: WorkloadId(0), on: b }].into_iter().collect();
+    word.placements = [Placement { workload: WorkloadId(0), target: b }].into_iter().collect();
     bench.hear(word);
     assert_eq!(bench.acts, [(WorkloadId(0), WorkloadAction::Start)], "a coordinates, not b");
 }
@@ -270,14 +270,17 @@ fn ce14_a_silent_member_makes_the_other_ask_the_witness() {
     bench.live(2_000, &[b]);
     bench.asks.clear();
     bench.live(1_000, &[b]);
-    assert!(bench.asks.iter().all(|ask| ask.kind == AskKind::Beacon), "both can vote");
+    assert!(bench.asks.iter().all(|ask| ask.kind == WitnessRequestKind::Beacon), "both can vote");
     for _ in 0..10 {
         bench.wait(50);
         let mut word = bench.word(b, bench.now * 1000, &[]);
-        word.silent = true;
+        word.in_silent_period = true;
         bench.hear(word);
     }
-    assert!(bench.asks.iter().any(|ask| matches!(ask.kind, AskKind::Ordinary { .. })), "b cannot vote");
+    assert!(
+        bench.asks.iter().any(|ask| matches!(ask.kind, WitnessRequestKind::QuorumVote { .. })),
+        "b cannot vote"
+    );
 }
 
 #[test]
@@ -285,7 +288,7 @@ fn ce15_left_ends_one_life_and_that_life_grants_nothing() {
     let (old, new, c) = (life(1, 1), life(1, 2), life(2, 1));
     let mut bench = Bench::new(3, "", &[new, c]);
     let mut delayed = bench.word(old, bench.now * 1000, &[]);
-    delayed.presence = Presence::Left;
+    delayed.presence = MemberPresence::Left;
     bench.live(2_000, &[new, c]);
     bench.engine.handle_workload(WorkloadId(0), WorkloadReport::Started, Time(bench.now));
     bench.hear(delayed);
@@ -296,14 +299,14 @@ fn ce15_left_ends_one_life_and_that_life_grants_nothing() {
     assert_eq!(bench.acts.last(), Some(&(WorkloadId(0), WorkloadAction::Stop)));
     bench.wait(300);
     assert!(
-        !bench.saved.left && bench.sent.last().unwrap().presence == Presence::Admitted,
+        !bench.saved.left && bench.sent.last().unwrap().presence == MemberPresence::Admitted,
         "its workload still runs"
     );
     bench.engine.handle_workload(WorkloadId(0), WorkloadReport::Stopped, Time(bench.now));
     bench.drain();
     assert!(bench.saved.left);
     let parting = bench.sent.last().unwrap();
-    assert!(parting.presence == Presence::Left && parting.grants.is_empty() && parting.view.is_empty());
+    assert!(parting.presence == MemberPresence::Left && parting.grants.is_empty() && parting.view.is_empty());
     assert_eq!(bench.engine.leases().count(), 0);
 }
 
@@ -314,7 +317,7 @@ fn ce16_away_drops_the_lease_and_holds_the_fence_until_back_or_overdue() {
     bench.live(2_500, &[b, c]);
     assert!(bench.lease_of(c).is_some());
     let mut away = bench.word(c, bench.now * 1000 + 1, &[]);
-    away.presence = Presence::Away;
+    away.presence = MemberPresence::AgentRestarting;
     bench.hear(away);
     assert!(bench.lease_of(c).is_none() && !bench.engine.view().contains(&c));
     bench.live(4_500, &[b]);
@@ -330,7 +333,7 @@ fn ce16_away_drops_the_lease_and_holds_the_fence_until_back_or_overdue() {
     let mut bench = Bench::new(3, "", &[b, c]);
     bench.live(2_500, &[b, c]);
     let mut away = bench.word(c, bench.now * 1000 + 1, &[]);
-    away.presence = Presence::Away;
+    away.presence = MemberPresence::AgentRestarting;
     bench.hear(away);
     bench.live(5_500, &[b]);
     assert!(!bench.orders.is_empty(), "overdue");
@@ -342,7 +345,7 @@ fn another_machine_under_a_hosts_name_is_an_alarm_and_never_a_proof() {
     let mut bench = Bench::new(3, "", &[b, c]);
     bench.live(2_000, &[b, c]);
     let mut clone = bench.word(life(1, 2), 5, &[]);
-    clone.machine = [9; 16];
+    clone.machine_id = [9; 16];
     bench.hear(clone);
     assert!(!bench.is_dead(b));
     assert!(

@@ -4,7 +4,7 @@ use palisade_core::action::{Action, Answering, Request, RunState, WorkloadAction
 use palisade_core::persisted::SavedState;
 use palisade_core::record::{AlarmCode, Event};
 use palisade_ladder::{Reading, Response};
-use palisade_proto::message::Verdict;
+use palisade_proto::message::WitnessVerdict;
 use palisade_proto::{Duration, Heartbeat, Incarnation, Time, WitnessAnswer, WorkloadId};
 
 use crate::common::{Bench, WATCHDOG, WITNESS, life};
@@ -54,7 +54,8 @@ fn order(bench: &mut Bench, request: impl FnOnce(String, String) -> Request) -> 
 fn ce62_a_host_that_returns_in_time_leaves_one_record_and_its_workload_is_not_placed() {
     let [b, c] = peers();
     let mut bench = Bench::new(3, DELAY, &peers());
-    let runs_on_b = |word: &mut Heartbeat| word.busy = (word.from == b).then_some(W0).into_iter().collect();
+    let runs_on_b =
+        |word: &mut Heartbeat| word.busy_workloads = (word.from == b).then_some(W0).into_iter().collect();
     live(&mut bench, 3_000, &[b, c], Reading::On, runs_on_b);
     bench.done.clear();
     live(&mut bench, 10_000, &[c], Reading::On, runs_on_b);
@@ -72,7 +73,7 @@ pub(crate) fn ce63_only_a_host_that_is_not_off_is_waited_for() {
         let lost = bench.now;
         while bench.offs().is_empty() {
             live(&mut bench, 50, &peers()[..1], reads, |word| {
-                word.heard = word.heard.iter().chain(peers()).collect();
+                word.recently_heard = word.recently_heard.iter().chain(peers()).collect();
             });
         }
         bench.now - lost
@@ -141,7 +142,7 @@ pub(crate) fn ce65_a_bound_from_before_this_process_proves_nothing() {
         bench.wait(1_500);
         old.watchdog_bound = Duration::secs(20);
         if !is_delayed {
-            old.echo = bench.word(c, 1, &[]).echo;
+            old.echoes = bench.word(c, 1, &[]).echoes;
         }
         bench.hear(old);
         bench.live_in_view(200, &[b], &[b, c]);
@@ -159,7 +160,11 @@ fn ce66_a_watchdog_is_stopped_only_when_all_members_have_heard_that_it_proves_no
     pass(&mut bench, 500, &peers()[..1]);
     assert!(bench.told().watchdog_bound.0 == 0 && !is_stopped(&bench) && awaited(&bench) == ["a", "b", "c"]);
     pass(&mut bench, 500, &peers());
-    assert!(is_stopped(&bench) && bench.told().admin_orders.is_acknowledged && awaited(&bench) == ["b", "c"]);
+    assert!(
+        is_stopped(&bench)
+            && bench.told().admin_orders.is_disarm_acknowledged
+            && awaited(&bench) == ["b", "c"]
+    );
     pass(&mut bench, 90_000, &[]);
     bench.done.clear();
     pass(&mut bench, 10_000, &peers());
@@ -191,10 +196,19 @@ pub(crate) fn ce68_a_confirmation_that_the_witness_has_refuted_never_counts() {
         bench.confirm(1).unwrap();
         for passed in (0..40_000).step_by(100) {
             bench.wait(100);
-            let verdict = if passed < refused_for { Verdict::ElectorateLives } else { Verdict::Granted };
+            let verdict = if passed < refused_for {
+                WitnessVerdict::ElectorateMayBeAlive
+            } else {
+                WitnessVerdict::Granted
+            };
             for ask in std::mem::take(&mut bench.asks) {
-                let answer =
-                    WitnessAnswer { start: [1; 8], seq: ask.seq, to: bench.me(), ask: ask.seq, verdict };
+                let answer = WitnessAnswer {
+                    witness_start_id: [1; 8],
+                    seq: ask.seq,
+                    requester: bench.me(),
+                    request_seq: ask.seq,
+                    verdict,
+                };
                 bench.engine.handle_answer(&answer, Time(bench.now));
             }
             bench.drain();
@@ -224,7 +238,11 @@ pub(crate) fn an_unmanaged_workload_is_left_alone_until_it_is_managed_again() {
     assert!(stands(&bench, AlarmCode::WorkloadUnmanaged));
     pass(&mut bench, 11_000, &peers());
     assert!(stands(&bench, AlarmCode::UnmanagedOverdue) && !stands(&bench, AlarmCode::WorkloadUnmanaged));
-    assert!(bench.acts.is_empty() && bench.told().runs(W0) && bench.told().admin_orders.unmanaged.len() == 1);
+    assert!(
+        bench.acts.is_empty()
+            && bench.told().is_running(W0)
+            && bench.told().admin_orders.unmanaged.len() == 1
+    );
     assert!(order(&mut bench, unmanage(None)));
     bench.report(WorkloadReport::Seen(RunState::Stopped));
     pass(&mut bench, 2_000, &peers());
@@ -237,7 +255,7 @@ fn a_stopped_workload_waits_for_the_lost_host_that_ran_it() {
     for (lost, waits_for) in [(b, vec!["b"]), (c, vec![])] {
         let mut bench = Bench::new(3, DELAY, &peers());
         let runs_on_b =
-            |word: &mut Heartbeat| word.busy = (word.from == b).then_some(W0).into_iter().collect();
+            |word: &mut Heartbeat| word.busy_workloads = (word.from == b).then_some(W0).into_iter().collect();
         live(&mut bench, 3_000, &[b, c], Reading::On, runs_on_b);
         pass(&mut bench, 3_000, &[if lost == b { c } else { b }]);
         assert!(order(&mut bench, |reason, by| Request::Desire { workload: W0, run: false, reason, by }));

@@ -2,7 +2,7 @@
 
 use palisade_core::action::Request;
 use palisade_core::persisted::{Saved, SavedState};
-use palisade_proto::{Duration, Founding, HostId, Time, WorkloadId};
+use palisade_proto::{ColdStartId, Duration, HostId, Time, WorkloadId};
 
 use crate::common::{BEGIN, Bench, cluster, life};
 
@@ -31,7 +31,7 @@ fn an_order_goes_to_the_host_that_can_carry_it_out() {
     // c is a member, and a coordinates.
     let members = [life(0, 1), life(1, 1)];
     let mut saved = Saved::new(0);
-    (saved.admitted, saved.found) = (true, Some(Founding { decider: life(9, 9), epoch: 1 }));
+    (saved.admitted, saved.found) = (true, Some(ColdStartId { decider: life(9, 9), epoch: 1 }));
     let start =
         |saved: &Saved| Bench::start_on(2, cluster(3, ""), SavedState::Found(Box::new(saved.clone())), BEGIN);
     saved.electorate = members.into_iter().chain([start(&saved).me()]).collect();

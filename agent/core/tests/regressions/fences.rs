@@ -4,7 +4,7 @@ use palisade_core::action::{Request, RequestRefused, Statement};
 use palisade_core::record::{self, Event, Hindrance};
 use palisade_ladder::{Command, Reading, Response};
 use palisade_proto::Time;
-use palisade_proto::message::{Names, Presence};
+use palisade_proto::message::{IncarnationSet, MemberPresence};
 
 use crate::common::{Bench, WITNESS, life};
 
@@ -76,7 +76,7 @@ pub(crate) fn a_member_that_may_be_restarting_is_not_fenced() {
     bench.live(2_500, &[b]);
     assert!(bench.engine.is_coordinator(Time(bench.now)));
     let mut word = bench.word(c, bench.now * 1000 + 1, &[c]);
-    word.heard = Names::new();
+    word.recently_heard = IncarnationSet::new();
     bench.hear(word);
     bench.live(500, &[b]);
     assert_eq!(bench.looks(2), 0);
@@ -152,7 +152,7 @@ fn whoever_is_only_just_heard_again_is_not_fenced_at_once() {
     let heals = |bench: &mut Bench| {
         // It has not heard us yet.
         let mut word = bench.word(b, bench.now * 1000, &[b]);
-        word.heard = Names::new();
+        word.recently_heard = IncarnationSet::new();
         word.view = [b].into_iter().collect();
         bench.hear(word);
         for ask in std::mem::take(&mut bench.asks) {
@@ -211,7 +211,7 @@ fn a_deaf_host_that_is_heard_now_and_then_is_fenced() {
         bench.live(50, &[b]);
         if n.is_multiple_of(22) && !off {
             let mut word = bench.word(c, bench.now * 1000 + 1, &[]);
-            word.heard = Names::new();
+            word.recently_heard = IncarnationSet::new();
             word.view = [c].into_iter().collect();
             bench.hear(word);
         }
@@ -241,7 +241,7 @@ fn whoever_a_new_process_has_yet_to_hear_is_not_fenced() {
         let mut bench = Bench::new(5, "", &all);
         bench.live(2_500, &all);
         let mut word = bench.word(b, bench.now * 1000 + 1, &[]);
-        (word.presence, word.view) = (Presence::Away, Names::new());
+        (word.presence, word.view) = (MemberPresence::AgentRestarting, IncarnationSet::new());
         bench.hear(word);
         bench.live(300, &all[1..]);
         assert!(!bench.engine.view().contains(&b));
@@ -250,13 +250,14 @@ fn whoever_a_new_process_has_yet_to_hear_is_not_fenced() {
             for member in all {
                 let (b_is_new, seq) = (at < new_for, bench.now * 1000 + 2);
                 let mut word = bench.word(member, seq, &all);
-                word.grants = [palisade_proto::message::Grant { to: bench.me(), seq: bench.last_seq() }]
-                    .into_iter()
-                    .collect();
-                word.silent = b_is_new && member == b;
+                word.grants =
+                    [palisade_proto::message::VoteGrant { grantee: bench.me(), seq: bench.last_seq() }]
+                        .into_iter()
+                        .collect();
+                word.in_silent_period = b_is_new && member == b;
                 if b_is_new && (member == b || member == e) {
                     let lacks = if member == b { e } else { b };
-                    word.heard = word.heard.iter().filter(|who| *who != lacks).collect();
+                    word.recently_heard = word.recently_heard.iter().filter(|who| *who != lacks).collect();
                 }
                 bench.hear(word);
             }

@@ -2,7 +2,7 @@
 
 use palisade_core::action::{CopyReport, Request, RequestRefused};
 use palisade_core::record::{AlarmCode, CopyChange};
-use palisade_proto::copies::{CopyNotice, CopyState, SyncSet};
+use palisade_proto::replication::{ReplicaNotice, ReplicaState, SyncSet};
 
 use crate::common::life;
 use crate::shop::{SHOP, Shop, b, notice, origin, sync_set};
@@ -19,7 +19,7 @@ impl Shop {
     }
 
     fn reported(&self) -> SyncSet {
-        self.0.sent.last().unwrap().copies[0].sync_set.clone()
+        self.0.sent.last().unwrap().replica_notices[0].sync_set.clone()
     }
 }
 
@@ -32,10 +32,10 @@ fn safe_13_a_restore_is_stored_when_the_standby_knows_that_it_is_superseded() {
     shop.follow(1_000);
     let before = shop.reported();
     shop.begin_generation().unwrap();
-    shop.live(1_000, Some(&notice(before.clone(), CopyState::Usable, false)));
+    shop.live(1_000, Some(&notice(before.clone(), ReplicaState::Usable, false)));
     let copies = shop.copies();
     assert_eq!((copies.unaware_of_generation, copies.hosts[0].generation), (vec!["b".to_owned()], None));
-    assert_eq!(shop.reported().complete.as_slice(), [shop.0.me()]);
+    assert_eq!(shop.reported().complete_replicas.as_slice(), [shop.0.me()]);
 
     shop.follow(1_000);
     let copies = shop.copies();
@@ -46,7 +46,7 @@ fn safe_13_a_restore_is_stored_when_the_standby_knows_that_it_is_superseded() {
     assert_eq!(shop.changes().last(), Some(&(CopyChange::NewGeneration, "a".to_owned())));
 
     // A rollback brings the previous file back together with the previous data.
-    shop.report(CopyReport::Found { state: CopyState::Usable, sync_set: before });
+    shop.report(CopyReport::Found { state: ReplicaState::Usable, sync_set: before });
     shop.follow(200);
     assert_eq!(shop.copies().hosts[0].generation, copies.generation);
 }
@@ -68,13 +68,16 @@ fn safe_13_no_generation_begins_while_a_member_is_silent() {
 pub(crate) fn safe_13_a_life_of_an_older_generation_does_not_take_over() {
     let mut shop = Shop::new(SyncSet::default());
     let a = shop.0.me();
-    shop.live(2_500, Some(&notice(sync_set(&[], 0, b(), &[a, b()]), CopyState::Usable, true)));
+    shop.live(2_500, Some(&notice(sync_set(&[], 0, b(), &[a, b()]), ReplicaState::Usable, true)));
     // An earlier life of b has written the newer generation, so a does not learn it as long as b is busy.
     let newer = sync_set(&[FIRST], 0, life(1, 0), &[life(1, 0)]);
-    let mut stopping = notice(newer, CopyState::Usable, true);
+    let mut stopping = notice(newer, ReplicaState::Usable, true);
     shop.live(500, Some(&stopping));
-    assert!(shop.0.sent.last().unwrap().refused.contains(SHOP), "a would start as soon as b has stopped");
-    stopping.in_force = false;
+    assert!(
+        shop.0.sent.last().unwrap().refused_workloads.contains(SHOP),
+        "a would start as soon as b has stopped"
+    );
+    stopping.is_in_force = false;
     shop.live(5_000, Some(&stopping));
     assert!(!shop.is_primary());
     // It remembers that when b is gone.
@@ -87,7 +90,8 @@ pub(crate) fn safe_13_a_life_of_an_older_generation_does_not_take_over() {
 #[test]
 fn safe_13_a_host_that_has_booted_waits_for_the_first_report_of_each_keeper() {
     let mut shop = Shop::new(origin());
-    let unread = CopyNotice { is_unread: true, ..notice(SyncSet::default(), CopyState::Absent, false) };
+    let unread =
+        ReplicaNotice { is_disk_unread: true, ..notice(SyncSet::default(), ReplicaState::Absent, false) };
     shop.live(20_000, Some(&unread));
     assert!(!shop.is_primary());
     assert_eq!(shop.alarm(AlarmCode::RunsNowhere), None, "a keeper may take its time");
@@ -102,9 +106,9 @@ fn safe_13_a_host_that_has_booted_waits_for_the_first_report_of_each_keeper() {
 fn safe_13_an_origin_supersedes_what_agents_remember_but_no_usable_copy() {
     let remembered = sync_set(&[FIRST], 7, b(), &[b()]);
     for (state, supersedes) in
-        [(CopyState::Absent, true), (CopyState::Partial, true), (CopyState::Usable, false)]
+        [(ReplicaState::Absent, true), (ReplicaState::Partial, true), (ReplicaState::Usable, false)]
     {
-        let mut shop = Shop::new(SyncSet::origin(life(0, 0).host));
+        let mut shop = Shop::new(SyncSet::for_origin(life(0, 0).host));
         shop.live(3_000, Some(&notice(remembered.clone(), state, false)));
         assert_eq!(shop.reported().is_newer(&remembered), supersedes, "{state:?}");
         assert!(!shop.is_primary(), "b has not confirmed anything");
@@ -121,17 +125,20 @@ fn safe_13_a_recovery_by_an_administrator_starts_in_a_new_generation() {
     shop.follow(3_000);
     assert!(shop.is_primary());
     let sync_set = shop.reported();
-    assert_eq!((sync_set.losses.len(), sync_set.complete.as_slice()), (1, [shop.0.me()].as_slice()));
+    assert_eq!(
+        (sync_set.generations.len(), sync_set.complete_replicas.as_slice()),
+        (1, [shop.0.me()].as_slice())
+    );
 }
 
 #[test]
 fn an_operator_can_return_to_superseded_data_when_the_new_data_does_not_start() {
     let mut shop = Shop::new(sync_set(&[], 0, b(), &[b()]));
     let recovered = sync_set(&[FIRST], 0, b(), &[b()]);
-    shop.live(2_500, Some(&notice(recovered.clone(), CopyState::Usable, true)));
+    shop.live(2_500, Some(&notice(recovered.clone(), ReplicaState::Usable, true)));
     let refused = shop.accept_loss().unwrap_err().to_string();
     assert!(refused.starts_with("shop is not stopped"), "{refused}");
-    shop.live(2_500, Some(&notice(recovered.clone(), CopyState::Usable, false)));
+    shop.live(2_500, Some(&notice(recovered.clone(), ReplicaState::Usable, false)));
     shop.accept_loss().unwrap();
     shop.follow(3_000);
     assert!(shop.is_primary() && shop.reported().is_newer(&recovered));

@@ -3,8 +3,8 @@
 use palisade_core::persisted::{Saved, SavedState};
 use palisade_core::record::Event;
 use palisade_ladder::Reading;
-use palisade_proto::message::{Echo, Names, Presence};
-use palisade_proto::{Founding, Incarnation};
+use palisade_proto::message::{HeartbeatEcho, IncarnationSet, MemberPresence};
+use palisade_proto::{ColdStartId, Incarnation};
 
 use crate::common::{BEGIN, Bench, answer_readings, cluster, life, unadmitted_host};
 
@@ -13,26 +13,26 @@ use crate::common::{BEGIN, Bench, answer_readings, cluster, life, unadmitted_hos
 #[test]
 fn a_locked_host_is_not_admitted_into_a_lineage_it_was_joining() {
     let (b, c, d) = (life(1, 1), life(2, 1), life(3, 1));
-    let dead_lineage = Founding { decider: c, epoch: 7 };
+    let dead_lineage = ColdStartId { decider: c, epoch: 7 };
     let me = Bench::new(4, "", &[]).me();
     let mut saved = Saved::new(0);
     saved.found = Some(dead_lineage);
     saved.electorate = vec![me, c, d];
-    let delayed_words = |lock: Option<Founding>| {
+    let delayed_words = |lock: Option<ColdStartId>| {
         let mut saved = saved.clone();
         saved.lock = lock;
         let mut bench = Bench::start(cluster(4, ""), SavedState::Found(Box::new(saved)), BEGIN);
         bench.wait(400);
         for from in [c, d] {
             let mut word = bench.word(from, bench.now * 1000, &[c, d]);
-            (word.found, word.electorate) = (Some(dead_lineage), [c, d, me].into_iter().collect());
+            (word.lineage, word.electorate) = (Some(dead_lineage), [c, d, me].into_iter().collect());
             bench.hear(word);
         }
         bench.wait(50);
         bench
     };
     assert!(delayed_words(None).engine.admitted());
-    let lock = Some(Founding { decider: b, epoch: 50 });
+    let lock = Some(ColdStartId { decider: b, epoch: 50 });
     let bench = delayed_words(lock);
     assert!(!bench.engine.admitted() && bench.engine.lock() == lock);
 }
@@ -44,7 +44,7 @@ fn a_locked_host_is_not_admitted_into_a_lineage_it_was_joining() {
 fn a_counted_newcomer_turns_to_another_lineage_only_on_a_fresh_word() {
     let (b, c) = (life(1, 1), life(2, 1));
     let me = Bench::new(3, "", &[]).me();
-    let (dead, newer) = (Founding { decider: b, epoch: 7 }, Founding { decider: c, epoch: 9 });
+    let (dead, newer) = (ColdStartId { decider: b, epoch: 7 }, ColdStartId { decider: c, epoch: 9 });
     let mut saved = Saved::new(0);
     saved.found = Some(newer);
     saved.electorate = vec![me, life(1, 2), c];
@@ -53,13 +53,13 @@ fn a_counted_newcomer_turns_to_another_lineage_only_on_a_fresh_word() {
     let begun = bench.sent.first().unwrap().seq;
     let word = |bench: &Bench, echoed: Option<u64>| {
         let mut word = bench.word(b, bench.now * 1000, &[b]);
-        (word.found, word.electorate) = (Some(dead), [b, me].into_iter().collect());
-        word.echo = echoed.map(|seq| Echo { of: me, seq }).into_iter().collect();
+        (word.lineage, word.electorate) = (Some(dead), [b, me].into_iter().collect());
+        word.echoes = echoed.map(|seq| HeartbeatEcho { sender: me, seq }).into_iter().collect();
         word
     };
     // The life that is dead now was the last that was heard of its host.
     let mut earlier = word(&bench, Some(begun));
-    (earlier.presence, earlier.electorate) = (Presence::Joining, Names::new());
+    (earlier.presence, earlier.electorate) = (MemberPresence::Joining, IncarnationSet::new());
     bench.hear(earlier);
     for echoed in [None, Some(begun - 1)] {
         bench.wait(50);
@@ -159,7 +159,7 @@ fn each_fresh_word_proves_the_other_lives_of_its_host_dead() {
     bench.wait(250);
     // A packet that may be from before the old one was counted proves nothing.
     let mut word = joins(&bench);
-    word.echo = [Echo { of: bench.me(), seq: heard }].into_iter().collect();
+    word.echoes = [HeartbeatEcho { sender: bench.me(), seq: heard }].into_iter().collect();
     bench.hear(word);
     assert!(!bench.is_dead(old));
     bench.wait(250);
@@ -172,20 +172,20 @@ fn each_fresh_word_proves_the_other_lives_of_its_host_dead() {
 #[test]
 fn a_host_that_is_bound_by_a_lock_is_not_counted() {
     let (b, c, d) = (life(1, 1), life(2, 1), life(3, 1));
-    let lock = Some(Founding { decider: c, epoch: 5 });
+    let lock = Some(ColdStartId { decider: c, epoch: 5 });
     let mut bench = Bench::new(4, "", &[b]);
     let run = |bench: &mut Bench, ms: u64, joining: &[Incarnation]| {
         for _ in 0..ms / 50 {
             bench.live(50, &[b]);
-            let heard: Names = joining.iter().copied().chain([bench.me(), b]).collect();
+            let heard: IncarnationSet = joining.iter().copied().chain([bench.me(), b]).collect();
             // b hears d alone: c itself is linked with nobody but us.
             let mut word = bench.word(b, bench.now * 1000 + 1, &[b]);
-            word.heard = [bench.me(), d].into_iter().collect();
+            word.recently_heard = [bench.me(), d].into_iter().collect();
             bench.hear(word);
             for from in joining {
                 let mut word = unadmitted_host(bench, *from, lock);
-                word.heard = heard.clone();
-                assert_eq!(word.presence, Presence::Joining);
+                word.recently_heard = heard.clone();
+                assert_eq!(word.presence, MemberPresence::Joining);
                 bench.hear(word);
             }
         }

@@ -8,7 +8,7 @@ use palisade_core::health::{UnhealthyProbe, Verdict};
 use palisade_core::persisted::{Saved, SavedState};
 use palisade_core::record::{self, Event};
 use palisade_proto::message::HealthClass;
-use palisade_proto::{Founding, Heartbeat, Time, WorkloadId};
+use palisade_proto::{ColdStartId, Heartbeat, Time, WorkloadId};
 
 use crate::common::{BEGIN, Bench, life, parsed, text};
 
@@ -39,7 +39,7 @@ fn runs(extra: &str) -> Bench {
 fn runs_from(cluster: Arc<Cluster>, change: impl Fn(&mut Saved)) -> Bench {
     let (b, c) = (life(1, 1), life(2, 1));
     let mut saved = Saved::new(0);
-    (saved.admitted, saved.found) = (true, Some(Founding { decider: life(9, 9), epoch: 1 }));
+    (saved.admitted, saved.found) = (true, Some(ColdStartId { decider: life(9, 9), epoch: 1 }));
     let me = Bench::start(Arc::clone(&cluster), SavedState::Found(Box::new(saved.clone())), BEGIN).me();
     saved.electorate = vec![me, b, c];
     saved.claims = vec![WorkloadId(0)];
@@ -76,10 +76,11 @@ impl Bench {
             self.wait(50);
             for member in [b, c] {
                 let mut word = self.word(member, self.now * 1000, &[b, c]);
-                word.speaks = 3;
-                word.grants = [palisade_proto::message::Grant { to: self.me(), seq: self.last_seq() }]
-                    .into_iter()
-                    .collect();
+                word.max_wire_version = 3;
+                word.grants =
+                    [palisade_proto::message::VoteGrant { grantee: self.me(), seq: self.last_seq() }]
+                        .into_iter()
+                        .collect();
                 if member == b {
                     change(&mut word);
                 }
@@ -115,16 +116,23 @@ fn a_host_that_cannot_serve_gives_its_workloads_away() {
     );
     bench.live_with(100, &[]);
     assert_eq!(bench.acts, [(WorkloadId(0), WorkloadAction::Stop)]);
-    assert!(bench.told().health == HealthClass::Failed && bench.told().refused.contains(WorkloadId(0)));
+    assert!(
+        bench.told().health == HealthClass::Failed && bench.told().refused_workloads.contains(WorkloadId(0))
+    );
     bench.report(WorkloadReport::Stopped);
     bench.live_with(500, &[]);
-    assert!(!bench.told().place.is_empty() && bench.told().place.iter().all(|place| place.on == life(1, 1)));
+    assert!(
+        !bench.told().placements.is_empty()
+            && bench.told().placements.iter().all(|place| place.target == life(1, 1))
+    );
     assert!(!bench.reboots() && bench.has_alarm("probe gate has failed on a: no answer"));
     bench.unhealthy(&[]);
     bench.live_with(100, &[]);
     assert_eq!(bench.told().health, HealthClass::Healthy);
     assert!(
-        !bench.has_alarm("gate") && bench.told().failed_probes.is_empty() && bench.told().refused.is_empty()
+        !bench.has_alarm("gate")
+            && bench.told().failed_probes.is_empty()
+            && bench.told().refused_workloads.is_empty()
     );
 }
 
@@ -236,9 +244,9 @@ fn safe_8_who_cannot_say_is_not_taken_for_well() {
         let mut bench = runs("");
         bench.fails("core");
         bench.live_changed(5_000, |word| match untold {
-            "another configuration" => word.digest = [0; 8],
+            "another configuration" => word.config_digest = [0; 8],
             "no room" => word.failed_probes = (1..=8).collect(),
-            _ => word.speaks = 2,
+            _ => word.max_wire_version = 2,
         });
         assert!(bench.acts.is_empty() && !bench.reboots(), "{untold}");
         bench.live_with(300, &[]);
@@ -309,7 +317,7 @@ fn nothing_is_given_to_where_its_neighbour_runs() {
                      start = [\"/s\"]\nstop = [\"/s\"]\nstatus = [\"/s\"]\n";
     let mut bench = runs_from(parsed(&format!("{text}{neighbour}")), |_| ());
     let busy = |word: &mut Heartbeat| {
-        word.busy.insert(WorkloadId(1));
+        word.busy_workloads.insert(WorkloadId(1));
     };
     bench.fails("gate");
     bench.live_changed(3_000, busy);
@@ -332,7 +340,7 @@ fn who_leaves_ill_is_recorded_with_what_ailed_it() {
         let mut bench = runs("");
         let c = life(2, 1);
         let mut word = bench.word(c, bench.now * 1000 + 1, &[life(1, 1), c]);
-        word.presence = palisade_proto::message::Presence::Left;
+        word.presence = palisade_proto::message::MemberPresence::Left;
         word.health = health;
         word.failed_probes.push(ProbeId::of("core").0).unwrap();
         bench.hear(word);
@@ -349,17 +357,18 @@ fn a_host_whom_the_others_need_for_their_quorum_does_not_fence_itself() {
     bench.live_changed(1_500, |_| ());
     // c leaves by its own word: a and b are two, without a witness.
     let mut word = bench.word(c, bench.now * 1000 + 1, &[life(1, 1), c]);
-    word.speaks = 3;
-    word.presence = palisade_proto::message::Presence::Left;
+    word.max_wire_version = 3;
+    word.presence = palisade_proto::message::MemberPresence::Left;
     bench.hear(word);
     bench.fails("core");
     for _ in 0..60 {
         bench.wait(50);
         let b = life(1, 1);
         let mut word = bench.word(b, bench.now * 1000, &[b]);
-        (word.speaks, word.dead) = (3, [c].into_iter().collect());
-        word.grants =
-            [palisade_proto::message::Grant { to: bench.me(), seq: bench.last_seq() }].into_iter().collect();
+        (word.max_wire_version, word.dead) = (3, [c].into_iter().collect());
+        word.grants = [palisade_proto::message::VoteGrant { grantee: bench.me(), seq: bench.last_seq() }]
+            .into_iter()
+            .collect();
         bench.hear(word);
     }
     assert!(bench.engine.is_quorate(Time(bench.now)) && !bench.reboots());
@@ -372,11 +381,11 @@ fn what_may_have_to_be_given_away_is_not_taken() {
     let mut bench = runs("");
     bench.unhealthy(&[("core", Verdict::Unknown, Verdict::Failed)]);
     bench.live_with(300, &[]);
-    assert!(bench.told().refused.contains(WorkloadId(0)) && bench.acts.is_empty());
+    assert!(bench.told().refused_workloads.contains(WorkloadId(0)) && bench.acts.is_empty());
     // A missing tool is no reason.
     bench.unhealthy(&[("core", Verdict::Unknown, Verdict::Unknown)]);
     bench.live_with(300, &[]);
-    assert!(bench.told().refused.is_empty(), "{:?}", bench.told().refused);
+    assert!(bench.told().refused_workloads.is_empty(), "{:?}", bench.told().refused_workloads);
     assert!(
         bench.has_alarm("probe core has no result on a"),
         "{:?}",
@@ -393,7 +402,7 @@ fn what_nobody_else_can_run_stays() {
             bench.live_changed(3_000, |word| match name {
                 "failed" => word.health = HealthClass::Failed,
                 _ => {
-                    word.refused.insert(WorkloadId(0));
+                    word.refused_workloads.insert(WorkloadId(0));
                 }
             });
             assert!(bench.acts.is_empty() && !bench.reboots(), "{name} {probe}");
@@ -438,7 +447,8 @@ fn what_stays_and_ends_by_itself_is_started_again() {
         bench.live_with(500, &[]);
         assert_eq!(bench.acts.len(), 2);
         assert!(
-            bench.told().place.iter().all(|place| place.on == life(1, 1)) && !bench.told().place.is_empty()
+            bench.told().placements.iter().all(|place| place.target == life(1, 1))
+                && !bench.told().placements.is_empty()
         );
         assert!(!bench.has_alarm("should leave a"));
     }
@@ -452,15 +462,15 @@ fn what_stays_on_another_host_is_placed_there() {
     let mut bench = runs_from(parsed(&format!("{}{only_there}", text_of_cluster(""))), |_| ());
     bench.live_changed(12_000, |word| {
         word.health = HealthClass::Failed;
-        word.refused.insert(WorkloadId(1));
+        word.refused_workloads.insert(WorkloadId(1));
     });
-    assert!(bench.told().place.is_empty() && bench.has_alarm("workload w1 runs nowhere"));
+    assert!(bench.told().placements.is_empty() && bench.has_alarm("workload w1 runs nowhere"));
     bench.live_changed(200, |word| word.health = HealthClass::Failed);
-    let place = bench.told().place.first().copied().expect("it is placed");
-    assert_eq!((place.workload, place.on), (WorkloadId(1), life(1, 1)));
+    let place = bench.told().placements.first().copied().expect("it is placed");
+    assert_eq!((place.workload, place.target), (WorkloadId(1), life(1, 1)));
     bench.live_changed(200, |word| {
         word.health = HealthClass::Failed;
-        word.busy.insert(WorkloadId(1));
+        word.busy_workloads.insert(WorkloadId(1));
     });
     assert!(!bench.has_alarm("workload w1 runs nowhere"));
 }
@@ -475,7 +485,7 @@ fn safe_2_without_a_quorum_nothing_is_given_away() {
             bench.wait(50);
             for member in [b, c] {
                 let mut word = bench.word(member, bench.now * 1000, &[b, c]);
-                word.speaks = 3;
+                word.max_wire_version = 3;
                 bench.hear(word);
             }
             if round == 40 {

@@ -7,8 +7,8 @@ use palisade_core::config::Cluster;
 use palisade_core::persisted::{Saved, SavedState};
 use palisade_core::record::{self, Event};
 use palisade_ladder::{Command, DeviceId, Failure, Identity, Proven, Reading, Response};
-use palisade_proto::message::Presence;
-use palisade_proto::{Founding, Incarnation, Time, WorkloadId};
+use palisade_proto::message::MemberPresence;
+use palisade_proto::{ColdStartId, Incarnation, Time, WorkloadId};
 
 use crate::common::{BEGIN, Bench, life, parsed, text};
 use crate::orders_under_way::live;
@@ -49,7 +49,7 @@ fn lost(san: &str) -> Bench {
 fn lost_with(cluster: Arc<Cluster>) -> Bench {
     let (b, c) = (life(1, 1), life(2, 1));
     let mut saved = Saved::new(0);
-    (saved.admitted, saved.found) = (true, Some(Founding { decider: life(9, 9), epoch: 1 }));
+    (saved.admitted, saved.found) = (true, Some(ColdStartId { decider: life(9, 9), epoch: 1 }));
     let me = Bench::start(Arc::clone(&cluster), SavedState::Found(Box::new(saved.clone())), BEGIN).me();
     saved.electorate = vec![me, b, c];
     let mut bench = Bench::start(cluster, SavedState::Found(Box::new(saved)), BEGIN);
@@ -71,7 +71,7 @@ impl Bench {
         for _ in 0..ms / 50 {
             self.live(50, &[b, c]);
             let mut word = self.word(c, self.now * 1000 + 1, &[b, c]);
-            word.busy = (0..3).map(WorkloadId).collect();
+            word.busy_workloads = (0..3).map(WorkloadId).collect();
             self.hear(word);
         }
     }
@@ -106,7 +106,7 @@ impl Bench {
     }
 
     fn is_cut(&self, who: Incarnation) -> bool {
-        self.sent.last().unwrap().cut.contains(who)
+        self.sent.last().unwrap().isolated.contains(who)
     }
 
     fn state_of(&self, host: usize) -> String {
@@ -150,11 +150,11 @@ fn storage_is_taken_when_power_cannot_be_and_frees_what_lies_there_alone() {
         for _ in 0..ms / 50 {
             bench.live(50, &[b]);
             let mut word = bench.word(again, bench.now * 1000 + 1, &[]);
-            word.presence = Presence::Joining;
-            word.heard = [bench.me(), b].into_iter().collect();
+            word.presence = MemberPresence::Joining;
+            word.recently_heard = [bench.me(), b].into_iter().collect();
             bench.hear(word);
             let mut word = bench.word(b, bench.now * 1000 + 2, &[b]);
-            word.heard = [bench.me(), again].into_iter().collect();
+            word.recently_heard = [bench.me(), again].into_iter().collect();
             bench.hear(word);
         }
     };
@@ -208,15 +208,15 @@ fn a_life_that_hears_that_it_is_cut_off_ends_and_others_are_cut_only_by_the_same
         bench.live(2_500, &[b, c]);
         bench.report(WorkloadReport::Started);
         let mut word = bench.word(b, bench.now * 1000 + 1, &[b, c]);
-        word.cut = [c].into_iter().collect();
+        word.isolated = [c].into_iter().collect();
         if !same_digest {
-            word.digest = [0; 8];
+            word.config_digest = [0; 8];
         }
         bench.hear(word.clone());
         bench.live(300, &[b, c]);
         assert_eq!(bench.is_cut(c), same_digest);
         word.seq = bench.now * 1000 + 1;
-        word.cut = [bench.me()].into_iter().collect();
+        word.isolated = [bench.me()].into_iter().collect();
         bench.hear(word);
         assert_eq!(
             bench.acts.last(),
@@ -277,7 +277,7 @@ fn alone(host: &str) -> Bench {
     );
     let cluster = parsed(&text(3, "", &[0]).replacen("[[workload]]", &net, 1));
     let mut saved = Saved::new(0);
-    (saved.admitted, saved.found) = (true, Some(Founding { decider: life(9, 9), epoch: 1 }));
+    (saved.admitted, saved.found) = (true, Some(ColdStartId { decider: life(9, 9), epoch: 1 }));
     let me = Bench::start(Arc::clone(&cluster), SavedState::Found(Box::new(saved.clone())), BEGIN).me();
     saved.electorate = vec![me];
     Bench::start(cluster, SavedState::Found(Box::new(saved)), BEGIN)
@@ -290,8 +290,8 @@ fn joining(bench: &mut Bench, ms: u64, who: &[Incarnation], mut answer: impl FnM
         bench.wait(50);
         for x in who {
             let mut word = bench.word(*x, bench.now * 1000 + 1, &[]);
-            word.presence = Presence::Joining;
-            word.heard = [bench.me()].into_iter().collect();
+            word.presence = MemberPresence::Joining;
+            word.recently_heard = [bench.me()].into_iter().collect();
             bench.hear(word);
         }
         while let Some(order) = bench.orders.get(told).copied() {
@@ -369,7 +369,7 @@ fn alarms_about_a_life_end_with_it() {
     for _ in 0..100 {
         bench.live(50, &[b]);
         let mut word = bench.word(again, bench.now * 1000 + 1, &[]);
-        word.presence = Presence::Joining;
+        word.presence = MemberPresence::Joining;
         bench.hear(word);
     }
     assert!(bench.is_dead(c));
@@ -430,7 +430,7 @@ fn a_cut_life_is_told_after_a_restart_and_after_a_reload() {
                 }
             }
         }
-        assert!(after.sent[told..].iter().any(|word| word.cut.contains(c)), "reload: {reload}");
+        assert!(after.sent[told..].iter().any(|word| word.isolated.contains(c)), "reload: {reload}");
         assert!(!after.engine.view().contains(&c), "it stands with nobody before it has ended");
     }
 }
@@ -452,7 +452,7 @@ fn a_workload_of_a_host_that_was_cut_before_a_reload_is_no_split_brain() {
             }
         });
         assert_eq!(outcome(&bench), (0, false), "{members:?}");
-        assert!(!bench.sent.last().unwrap().heard.contains(c), "{members:?}");
+        assert!(!bench.sent.last().unwrap().recently_heard.contains(c), "{members:?}");
     }
 }
 
@@ -468,7 +468,7 @@ fn a_life_that_is_shunned_by_the_host_of_its_workload_ends() {
     let start = |saved| Bench::start_unseen(Arc::clone(&cluster), SavedState::Found(Box::new(saved)), BEGIN);
     for receives in [true, false] {
         let electorate = vec![start(Saved::new(0)).me(), b, c];
-        let (found, claims) = (Some(Founding { decider: life(9, 9), epoch: 5 }), vec![WorkloadId(0)]);
+        let (found, claims) = (Some(ColdStartId { decider: life(9, 9), epoch: 5 }), vec![WorkloadId(0)]);
         let mut bench = start(Saved { admitted: true, found, electorate, claims, ..Saved::new(0) });
         bench.engine.handle_storage(0, StorageHealth::Healthy, Time(bench.now));
         bench.report(WorkloadReport::Seen(palisade_core::action::RunState::Running));
@@ -482,8 +482,8 @@ fn a_life_that_is_shunned_by_the_host_of_its_workload_ends() {
         live(&mut bench, 300, &[b, c], Reading::On, |word| {
             if word.from == b {
                 runs_too(word);
-                (word.heard, word.view) = ([c].into_iter().collect(), [b, c].into_iter().collect());
-                word.echo.iter_mut().filter(|_| !receives).for_each(|echo| echo.seq = 1);
+                (word.recently_heard, word.view) = ([c].into_iter().collect(), [b, c].into_iter().collect());
+                word.echoes.iter_mut().filter(|_| !receives).for_each(|echo| echo.seq = 1);
             }
         });
         assert_eq!(outcome(&bench), (1, receives));
@@ -599,7 +599,7 @@ fn a_life_opens_its_own_paths_before_it_is_taken_in_and_never_again() {
     assert_eq!(opened, again);
     // An agent that restarts in an admitted life does not either.
     let mut saved = Saved::new(0);
-    (saved.admitted, saved.found) = (true, Some(Founding { decider: life(9, 9), epoch: 1 }));
+    (saved.admitted, saved.found) = (true, Some(ColdStartId { decider: life(9, 9), epoch: 1 }));
     saved.electorate = vec![bench.me(), b, c];
     let mut restarted = Bench::start(reserved(), SavedState::Found(Box::new(saved)), BEGIN);
     restarted.live(2_000, &[b, c]);
@@ -621,7 +621,7 @@ fn keys_are_taken_only_from_a_life_that_said_that_it_was_admitted() {
     assert!(bench.is_cut(life(2, 1)));
     // This process has heard c never: it may still be registering.
     let mut saved = Saved::new(0);
-    (saved.admitted, saved.found) = (true, Some(Founding { decider: life(9, 9), epoch: 1 }));
+    (saved.admitted, saved.found) = (true, Some(ColdStartId { decider: life(9, 9), epoch: 1 }));
     saved.electorate = vec![bench.me(), b, life(2, 1)];
     let mut deaf = Bench::start(reserved(), SavedState::Found(Box::new(saved)), BEGIN);
     deaf.live(2_000, &[b]);
@@ -634,7 +634,7 @@ fn keys_are_taken_only_from_a_life_that_said_that_it_was_admitted() {
 fn member_with_reservations() -> Bench {
     let (b, c) = (life(1, 1), life(2, 1));
     let mut saved = Saved::new(0);
-    (saved.admitted, saved.found) = (true, Some(Founding { decider: life(9, 9), epoch: 1 }));
+    (saved.admitted, saved.found) = (true, Some(ColdStartId { decider: life(9, 9), epoch: 1 }));
     let me = Bench::start(reserved(), SavedState::Found(Box::new(saved.clone())), BEGIN).me();
     saved.electorate = vec![me, b, c];
     let mut bench = Bench::start(reserved(), SavedState::Found(Box::new(saved)), BEGIN);
@@ -688,12 +688,12 @@ fn a_reservation_waits_for_a_host_that_joins_and_not_for_one_that_is_isolated() 
     assert_eq!(Bench::start(reserved(), SavedState::Absent, BEGIN).engine.writers(), []);
     let mut bench = member_with_reservations();
     let mut word = bench.word(b, bench.now * 1000 + 1, &[b, c]);
-    word.cut = [c].into_iter().collect();
+    word.isolated = [c].into_iter().collect();
     bench.hear(word);
     assert_eq!(bench.engine.writers(), [bench.me(), b]);
     bench.live(50, &[b]);
     let mut word = bench.word(again, bench.now * 1000 + 1, &[]);
-    word.presence = Presence::Joining;
+    word.presence = MemberPresence::Joining;
     bench.hear(word);
     assert_eq!(bench.engine.writers(), [bench.me(), b, again]);
 }

@@ -93,8 +93,8 @@ pub(crate) fn safe_1_a_workload_that_stopped_before_the_loss_waits_for_the_lost_
 pub(crate) fn safe_1_a_workload_waits_for_a_lost_host_that_has_claimed_it() {
     let mut bench = running_on_a();
     let mut claim = bench.word(host_b(), bench.now * 1000 + 1, &[host_b(), host_c()]);
-    claim.busy.insert(W0);
-    claim.place.push(Placement { workload: W0, on: host_b() }).unwrap();
+    claim.busy_workloads.insert(W0);
+    claim.placements.push(Placement { workload: W0, target: host_b() }).unwrap();
     bench.hear(claim);
     pass(&mut bench, LOSS_MS, &[host_c()]);
     stop(&mut bench);
@@ -141,7 +141,7 @@ pub(crate) fn safe_1_a_guest_that_was_migrated_away_waits_for_the_lost_host() {
 pub(crate) fn the_coordinator_places_a_workload_where_it_last_ran_while_a_host_is_lost() {
     let runs_on_b = |said: &mut Heartbeat| {
         if said.from == host_b() {
-            said.busy.insert(W0);
+            said.busy_workloads.insert(W0);
         }
     };
     let mut bench = Bench::new(3, "", &[host_b(), host_c()]);
@@ -151,7 +151,7 @@ pub(crate) fn the_coordinator_places_a_workload_where_it_last_ran_while_a_host_i
     pass(&mut bench, 1_000, &[host_b()]);
     desire(&mut bench, W0, true);
     pass(&mut bench, 1_000, &[host_b()]);
-    assert_eq!(bench.told().place.as_slice(), [Placement { workload: W0, on: host_b() }]);
+    assert_eq!(bench.told().placements.as_slice(), [Placement { workload: W0, target: host_b() }]);
     assert!(waits_for(&bench).is_empty() && !has_started(&bench, W0));
 }
 
@@ -175,8 +175,8 @@ fn a_workload_that_another_host_has_claimed_waits_for_the_lost_host() {
     pass(&mut bench, LOSS_MS, &[host_c()]);
     stop(&mut bench);
     let claims = |heartbeat: &mut Heartbeat| {
-        heartbeat.busy.insert(W0);
-        heartbeat.place.push(Placement { workload: W0, on: heartbeat.from }).unwrap();
+        heartbeat.busy_workloads.insert(W0);
+        heartbeat.placements.push(Placement { workload: W0, target: heartbeat.from }).unwrap();
     };
     live(&mut bench, 500, &[host_c()], Reading::Unknown, claims);
     desire(&mut bench, W0, true);

@@ -4,7 +4,7 @@ use palisade_core::action::{Action, ExitKind, RunState, WorkloadAction, Workload
 use palisade_core::persisted::SavedState;
 use palisade_ladder::{Reading, Response};
 use palisade_proto::WorkloadId;
-use palisade_proto::message::{Grant, Names, Presence};
+use palisade_proto::message::{IncarnationSet, MemberPresence, VoteGrant};
 
 use crate::common::{BEGIN, Bench, cluster, life, unadmitted_host};
 
@@ -15,7 +15,7 @@ fn hear_busily(bench: &mut Bench, ms: u64) {
         bench.wait(5);
         for member in members {
             let mut word = bench.word(member, bench.now * 1000, &members);
-            word.awaits = [bench.me()].into_iter().collect();
+            word.awaited_claim_echoes = [bench.me()].into_iter().collect();
             bench.hear(word);
         }
     }
@@ -40,7 +40,7 @@ fn a_life_that_has_not_looked_at_its_workloads_leaves_without_a_word() {
     bench.wait(500);
     bench.engine.handle_leave("test", palisade_proto::Time(bench.now));
     bench.drain();
-    assert_eq!(bench.sent.last().unwrap().presence, Presence::Left);
+    assert_eq!(bench.sent.last().unwrap().presence, MemberPresence::Left);
 }
 
 /// PROTOCOL, "Leaving and restarting": "says `away` one to three times with V empty, sends and grants nothing more, and exits".
@@ -55,11 +55,9 @@ fn a_restart_says_away_at_most_three_times_and_nothing_else() {
     hear_busily(&mut bench, 500);
     let words = &bench.sent[before..];
     assert!((1..=3).contains(&words.len()), "{} words", words.len());
-    assert!(
-        words.iter().all(|word| {
-            word.presence == Presence::Away && word.view.is_empty() && word.grants.is_empty()
-        })
-    );
+    assert!(words.iter().all(|word| {
+        word.presence == MemberPresence::AgentRestarting && word.view.is_empty() && word.grants.is_empty()
+    }));
     assert_eq!(bench.exits(), [ExitKind::Restart]);
     assert!(nothing_follows_the_exit(&bench));
 }
@@ -75,12 +73,15 @@ fn a_restart_waits_for_the_disk_as_a_member() {
         bench.engine.handle_restart(palisade_proto::Time(bench.now));
         bench.live(8_000, &[b, c]);
         assert!(bench.engine.is_quorate(palisade_proto::Time(bench.now)) && bench.exits().is_empty());
-        assert_eq!(bench.told().presence, Presence::Admitted);
+        assert_eq!(bench.told().presence, MemberPresence::Admitted);
         if answers {
             bench.release_disk();
         }
         bench.live(if answers { 100 } else { 2_500 }, &[b, c]);
-        assert_eq!((bench.told().presence, bench.exits()), (Presence::Away, vec![ExitKind::Restart]));
+        assert_eq!(
+            (bench.told().presence, bench.exits()),
+            (MemberPresence::AgentRestarting, vec![ExitKind::Restart])
+        );
     }
 }
 
@@ -95,7 +96,7 @@ fn nothing_is_sent_after_the_last_left() {
     hear_busily(&mut bench, 1_000);
     let words = &bench.sent[before..];
     assert!((2..=5).contains(&words.len()), "at once and a few times more: {}", words.len());
-    assert!(words.iter().all(|word| word.presence == Presence::Left && word.grants.is_empty()));
+    assert!(words.iter().all(|word| word.presence == MemberPresence::Left && word.grants.is_empty()));
     assert_eq!(bench.exits(), [ExitKind::Left]);
     assert!(nothing_follows_the_exit(&bench));
 }
@@ -124,7 +125,7 @@ fn a_life_that_is_over_neither_speaks_nor_grants_nor_fences() {
     for _ in 0..60 {
         bench.wait(50);
         let mut word = bench.word(b, bench.now * 1000, &[b]);
-        word.grants = [Grant { to: bench.me(), seq: bench.last_seq() }].into_iter().collect();
+        word.grants = [VoteGrant { grantee: bench.me(), seq: bench.last_seq() }].into_iter().collect();
         bench.hear(word);
     }
     assert_eq!((bench.sent.len(), bench.orders.len()), (sent, orders));
@@ -140,7 +141,7 @@ fn an_unadmitted_life_that_is_named_dead_ends() {
     let mut bench = Bench::new(3, "", &[]);
     bench.wait(400);
     let mut word = names_us_dead(&bench);
-    word.electorate = [life(1, 1), life(2, 1)].into_iter().collect::<Names>();
+    word.electorate = [life(1, 1), life(2, 1)].into_iter().collect::<IncarnationSet>();
     bench.hear(word);
     bench.wait(1_000);
     assert!(bench.saved.left && bench.exits() == [ExitKind::Reborn]);
@@ -158,7 +159,7 @@ fn a_look_does_not_end_a_stop() {
     bench.drain();
     bench.report(WorkloadReport::Seen(RunState::Stopped));
     bench.live(500, &[b, c]);
-    assert!(!bench.saved.left && bench.sent.last().unwrap().busy.contains(WorkloadId(0)));
+    assert!(!bench.saved.left && bench.sent.last().unwrap().busy_workloads.contains(WorkloadId(0)));
     // A stop that failed becomes a kill, and a kill that failed is over once a look finds nothing.
     bench.report(WorkloadReport::StopFailed("it hangs".to_owned()));
     assert_eq!(bench.acts.last(), Some(&(WorkloadId(0), WorkloadAction::Kill)));
@@ -178,16 +179,16 @@ fn a_restart_before_the_admission_costs_no_power() {
         for _ in 0..ms / 50 {
             bench.live(50, &[b]);
             let mut word = bench.word(b, bench.now * 1000 + 1, &[b]);
-            word.heard = [bench.me(), c].into_iter().collect();
+            word.recently_heard = [bench.me(), c].into_iter().collect();
             bench.hear(word);
             let mut word = unadmitted_host(bench, c, None);
-            word.heard = [bench.me(), b].into_iter().collect();
+            word.recently_heard = [bench.me(), b].into_iter().collect();
             bench.hear(word);
         }
     };
     let restarts = |bench: &mut Bench| {
         let mut word = unadmitted_host(bench, c, None);
-        (word.seq, word.heard) = (word.seq + 2, Names::new());
+        (word.seq, word.recently_heard) = (word.seq + 2, IncarnationSet::new());
         bench.hear(word);
     };
     // Before it is counted.
@@ -215,10 +216,11 @@ fn whoever_is_away_is_not_said_to_be_heard() {
     let (b, c) = (life(1, 1), life(2, 1));
     let mut bench = Bench::new(3, "", &[b, c]);
     bench.live(2_500, &[b, c]);
-    let says_heard = |bench: &Bench| bench.sent.last().unwrap().heard.contains(c);
+    let says_heard = |bench: &Bench| bench.sent.last().unwrap().recently_heard.contains(c);
     assert!(says_heard(&bench));
     let mut word = bench.word(c, bench.now * 1000 + 1, &[]);
-    (word.presence, word.view, word.heard) = (Presence::Away, Names::new(), Names::new());
+    (word.presence, word.view, word.recently_heard) =
+        (MemberPresence::AgentRestarting, IncarnationSet::new(), IncarnationSet::new());
     bench.hear(word);
     bench.live(150, &[b]);
     assert!(bench.cluster.timing.suspect.0 > 150 && !says_heard(&bench));

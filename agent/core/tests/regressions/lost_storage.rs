@@ -3,8 +3,8 @@
 use palisade_core::action::{Action, Answering, RunState, WorkloadAction, WorkloadReport};
 use palisade_core::guest::{GuestReading, GuestReport, Impact, StorageFault};
 use palisade_core::record::AlarmCode;
-use palisade_proto::message::Grant;
-use palisade_proto::wire::{HEARTBEAT_VERSION, OFFS_VERSION};
+use palisade_proto::message::VoteGrant;
+use palisade_proto::wire::{HEARTBEAT_VERSION, POWER_OFFS_VERSION};
 use palisade_proto::{Time, WorkloadId};
 
 use crate::common::{Bench, life};
@@ -41,8 +41,10 @@ impl Host {
             bench.wait(100);
             for from in [b, c] {
                 let mut word = bench.word(from, bench.now * 1000, &[b, c]);
-                (word.speaks, word.refused) = (self.b_speaks, self.b_refuses.iter().copied().collect());
-                word.grants = [Grant { to: bench.me(), seq: bench.last_seq() }].into_iter().collect();
+                (word.max_wire_version, word.refused_workloads) =
+                    (self.b_speaks, self.b_refuses.iter().copied().collect());
+                word.grants =
+                    [VoteGrant { grantee: bench.me(), seq: bench.last_seq() }].into_iter().collect();
                 bench.hear(word);
             }
         }
@@ -88,7 +90,7 @@ fn a_guest_whose_disk_fails_on_this_host_alone_is_killed_and_refused() {
     assert_eq!(host.live(2), [(ERP, WorkloadAction::Kill)]);
     host.report(ERP, WorkloadReport::Stopped);
     assert_eq!(host.live(60), []);
-    assert!(host.bench.told().refused.contains(ERP) && !host.has_rebooted());
+    assert!(host.bench.told().refused_workloads.contains(ERP) && !host.has_rebooted());
 }
 
 #[test]
@@ -99,7 +101,7 @@ fn nothing_is_killed_for_a_storage_that_stalls_returns_or_is_lost_everywhere() {
         (Impact::Stalls, vec![], HEARTBEAT_VERSION),
         (Impact::Fails, vec![ERP, MAIL], HEARTBEAT_VERSION),
         (Impact::Hangs, vec![ERP, MAIL], HEARTBEAT_VERSION),
-        (Impact::Fails, vec![], OFFS_VERSION),
+        (Impact::Fails, vec![], POWER_OFFS_VERSION),
     ] {
         let mut host = Host { b_refuses, b_speaks, ..Host::new() };
         [ERP, MAIL].into_iter().for_each(|id| host.reads(id, lost(impact)));
@@ -141,7 +143,9 @@ fn safe_1_a_host_whose_storage_hangs_gives_the_rest_away_and_reboots() {
     assert_eq!(host.live(14), []);
     assert_eq!(host.live(2), [(SERVICE, WorkloadAction::Stop), (MAIL, WorkloadAction::Stop)]);
     host.report(SERVICE, WorkloadReport::Stopped);
-    assert!(host.live(5).is_empty() && !host.has_rebooted() && host.bench.told().busy.contains(ERP));
+    assert!(
+        host.live(5).is_empty() && !host.has_rebooted() && host.bench.told().busy_workloads.contains(ERP)
+    );
     host.report(MAIL, WorkloadReport::Stopped);
     assert!(host.has_rebooted());
 }

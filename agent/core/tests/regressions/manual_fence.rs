@@ -3,7 +3,7 @@
 use palisade_core::action::Request;
 use palisade_core::status::ManualFenceState;
 use palisade_ladder::Reading;
-use palisade_proto::message::Presence;
+use palisade_proto::message::MemberPresence;
 use palisade_proto::{Incarnation, Time};
 
 use crate::common::{BEGIN, Bench, answer_readings, life};
@@ -68,7 +68,7 @@ fn a_fence_whose_bmc_is_silent_has_failed_until_the_bmc_reads_off() {
 fn a_fence_that_ends_without_a_reading_does_not_say_off() {
     let (mut bench, b, c) = fencing();
     let mut word = bench.word(c, bench.now * 1000 + 1, &[]);
-    word.presence = Presence::Left;
+    word.presence = MemberPresence::Left;
     bench.hear(word);
     bench.live(100, &[b]);
     assert_eq!(state(&bench), Some(ManualFenceState::Superseded));
@@ -104,7 +104,7 @@ fn the_fence_of_a_host_that_has_left_has_a_result_of_its_own() {
         let mut bench = Bench::new(3, "", &[b, c]);
         bench.live(2_500, &[b, c]);
         let mut word = bench.word(c, bench.now * 1000 + 1, &[]);
-        word.presence = Presence::Left;
+        word.presence = MemberPresence::Left;
         bench.hear(word);
         bench.live(2_000, &[b]);
         fence_c(&mut bench);

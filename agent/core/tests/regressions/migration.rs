@@ -2,7 +2,7 @@
 
 use palisade_core::action::{Request, RunState, WorkloadAction, WorkloadReport};
 use palisade_core::guest::{Condition, GuestReport};
-use palisade_proto::message::{Grant, Placement};
+use palisade_proto::message::{Placement, VoteGrant};
 use palisade_proto::{Heartbeat, HostId, Time, WorkloadId};
 
 use crate::common::{Bench, life};
@@ -15,7 +15,7 @@ const GUEST: &str = "[[workload]]\nid = 1\nname = \"vm\"\nhosts = [\"a\", \"b\"]
 fn live(bench: &mut Bench, ms: u64, b_runs: bool) {
     live_beside(bench, ms, |word| {
         if b_runs {
-            word.busy.insert(VM);
+            word.busy_workloads.insert(VM);
         }
     });
 }
@@ -27,8 +27,8 @@ fn live_beside(bench: &mut Bench, ms: u64, b_says: impl Fn(&mut Heartbeat)) {
         bench.wait(50);
         for from in [b, c] {
             let mut word = bench.word(from, bench.now * 1000, &[b, c]);
-            word.speaks = 6;
-            word.grants = [Grant { to: bench.me(), seq: bench.last_seq() }].into_iter().collect();
+            word.max_wire_version = 6;
+            word.grants = [VoteGrant { grantee: bench.me(), seq: bench.last_seq() }].into_iter().collect();
             if from == b {
                 b_says(&mut word);
             }
@@ -71,7 +71,7 @@ fn a_guest_that_stays_off_is_adopted_in_each_phase_of_a_start_by_hand() {
         sees(&mut bench, seen);
         live(&mut bench, 500, false);
         assert_eq!(asked(&mut bench), []);
-        assert!(bench.told().runs(VM));
+        assert!(bench.told().is_running(VM));
     }
 }
 
@@ -97,7 +97,7 @@ fn a_stopped_guest_goes_on_after_a_start_by_hand_that_began_like_an_arrival() {
         report(&mut bench, WorkloadReport::Seen(seen));
     }
     assert_eq!(asked(&mut bench), []);
-    assert!(bench.told().runs(VM));
+    assert!(bench.told().is_running(VM));
 }
 
 #[test]
@@ -113,11 +113,14 @@ fn safe_1_a_guest_that_is_gone_elsewhere_is_looked_for_here_and_adopted() {
         assert_eq!(asked(&mut bench), []);
         live(&mut bench, 500, false);
         assert_eq!(asked(&mut bench), [WorkloadAction::Look]);
-        assert!(bench.told().busy.contains(VM) && !bench.told().runs(VM), "nobody starts it before that");
+        assert!(
+            bench.told().busy_workloads.contains(VM) && !bench.told().is_running(VM),
+            "nobody starts it before that"
+        );
         sees(&mut bench, if arrives { RunState::Running } else { RunState::Stopped });
         live(&mut bench, 500, false);
         assert_eq!(asked(&mut bench), if arrives { vec![] } else { vec![WorkloadAction::Start] });
-        assert_eq!(bench.told().runs(VM), arrives);
+        assert_eq!(bench.told().is_running(VM), arrives);
         assert!(!bench.has_alarm("vm"));
     }
 }
@@ -149,10 +152,10 @@ fn a_guest_that_moves_to_and_fro_is_no_failure() {
         live(&mut bench, 300, false);
         sees(&mut bench, RunState::Running);
         live(&mut bench, 300, false);
-        assert!(bench.told().runs(VM));
+        assert!(bench.told().is_running(VM));
         sees(&mut bench, RunState::Stopped);
         live(&mut bench, 300, true);
-        assert!(!bench.told().busy.contains(VM) && !bench.told().refused.contains(VM));
+        assert!(!bench.told().busy_workloads.contains(VM) && !bench.told().refused_workloads.contains(VM));
     }
     assert!(!bench.has_alarm("failed"));
 }
@@ -200,8 +203,8 @@ fn safe_1_a_host_that_has_moved_a_guest_away_does_not_start_it_before_the_other_
     bench.engine.handle_request(order, Time(bench.now)).unwrap();
     bench.drain();
     live_beside(&mut bench, 300, |word| {
-        word.busy.insert(VM);
-        word.place.push(Placement { workload: VM, on: life(1, 1) }).unwrap();
+        word.busy_workloads.insert(VM);
+        word.placements.push(Placement { workload: VM, target: life(1, 1) }).unwrap();
     });
     assert_eq!(asked(&mut bench), []);
     live(&mut bench, 300, false);
@@ -209,8 +212,8 @@ fn safe_1_a_host_that_has_moved_a_guest_away_does_not_start_it_before_the_other_
     bench.engine.handle_workload(VM, WorkloadReport::Stopped, Time(bench.now));
     bench.drain();
     live(&mut bench, 1_000, false);
-    assert!(bench.told().busy.contains(VM));
+    assert!(bench.told().busy_workloads.contains(VM));
     live(&mut bench, 300, true);
     assert_eq!(asked(&mut bench), []);
-    assert!(!bench.told().busy.contains(VM));
+    assert!(!bench.told().busy_workloads.contains(VM));
 }

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use palisade_core::action::{Request, RequestRefused, RunState, WorkloadAction, WorkloadReport};
 use palisade_core::config::Cluster;
 use palisade_core::persisted::{Saved, SavedState};
-use palisade_proto::message::{Grant, HealthClass, Placement};
-use palisade_proto::{Founding, Heartbeat, HostId, Incarnation, Time, WorkloadId};
+use palisade_proto::message::{HealthClass, Placement, VoteGrant};
+use palisade_proto::{ColdStartId, Heartbeat, HostId, Incarnation, Time, WorkloadId};
 
 use crate::common::{BEGIN, Bench, life, parsed, text};
 
@@ -43,7 +43,7 @@ fn runs(cluster: &Arc<Cluster>, claims: &[WorkloadId]) -> Bench {
 /// a runs these workloads, and coordinates b and c, which say so much more.
 fn runs_beside(cluster: &Arc<Cluster>, claims: &[WorkloadId], change: impl Fn(&mut Heartbeat)) -> Bench {
     let mut saved = Saved::new(0);
-    (saved.admitted, saved.found) = (true, Some(Founding { decider: life(9, 9), epoch: 1 }));
+    (saved.admitted, saved.found) = (true, Some(ColdStartId { decider: life(9, 9), epoch: 1 }));
     let me = Bench::start_unseen(cluster.clone(), SavedState::Found(Box::new(saved.clone())), BEGIN).me();
     saved.electorate = b_and_c().into_iter().chain([me]).collect();
     saved.claims = claims.to_vec();
@@ -75,7 +75,7 @@ impl Bench {
             self.wait(50);
             for member in b_and_c() {
                 let mut word = self.word(member, self.now * 1000, &b_and_c());
-                word.grants = [Grant { to: self.me(), seq: self.last_seq() }].into_iter().collect();
+                word.grants = [VoteGrant { grantee: self.me(), seq: self.last_seq() }].into_iter().collect();
                 change(&mut word);
                 self.hear(word);
             }
@@ -91,15 +91,16 @@ impl Bench {
     fn placed(&self) -> Vec<Incarnation> {
         let told = self.told();
         // Its own workloads that do not run yet stand there, too, and are not orders.
-        let orders = told.place.iter().filter(|place| place.workload == W && !told.busy.contains(W));
-        orders.map(|place| place.on).collect()
+        let orders =
+            told.placements.iter().filter(|place| place.workload == W && !told.busy_workloads.contains(W));
+        orders.map(|place| place.target).collect()
     }
 }
 
 fn busy_on(host: u8) -> impl Fn(&mut Heartbeat) {
     move |word| {
         if word.from == life(host, 1) {
-            word.busy.insert(W);
+            word.busy_workloads.insert(W);
         }
     }
 }
@@ -114,12 +115,12 @@ fn a_move_is_a_stop_here_and_a_start_there() {
     bench.report(WorkloadReport::Stopped);
     bench.live(300, &b_and_c());
     assert_eq!(bench.placed(), [life(2, 1)], "not b, which is named first");
-    assert!(bench.told().refused.contains(W));
+    assert!(bench.told().refused_workloads.contains(W));
     bench.live_saying(300, busy_on(2));
-    assert!(bench.placed().is_empty() && !bench.told().refused.contains(W), "it is over");
+    assert!(bench.placed().is_empty() && !bench.told().refused_workloads.contains(W), "it is over");
     // Should c be lost, a may run it again.
     bench.live(300, &b_and_c());
-    assert!(bench.told().busy.contains(W));
+    assert!(bench.told().busy_workloads.contains(W));
 }
 
 #[test]
@@ -135,7 +136,7 @@ fn without_a_name_it_goes_where_it_would_be_placed() {
 fn a_host_that_is_about_to_fail_comes_after_one_that_is_degraded() {
     let mut bench = runs(&anywhere(), &[W]);
     bench.engine.handle_about_to_fail(true, Time(bench.now));
-    bench.live_saying(300, |word| word.speaks = u8::MAX);
+    bench.live_saying(300, |word| word.max_wire_version = u8::MAX);
     let sign = bench.told().failed_probes.clone();
     bench.moves(None).unwrap();
     let ail = |word: &mut Heartbeat| {
@@ -157,14 +158,14 @@ fn a_coordinator_follows_only_the_request_of_the_host_that_gives_a_workload_away
         assert!(bench.placed().is_empty());
         bench.live_saying(100, |word| {
             if word.from == life(1, 1) {
-                let _ = word.place.push(Placement { workload: W, on: life(2, 1) });
+                let _ = word.placements.push(Placement { workload: W, target: life(2, 1) });
                 if refuses {
-                    word.refused.insert(W);
+                    word.refused_workloads.insert(W);
                 }
             }
         });
         let placed = if refuses { vec![life(2, 1)] } else { vec![] };
-        assert_eq!((bench.placed(), bench.told().busy.contains(W)), (placed, !refuses));
+        assert_eq!((bench.placed(), bench.told().busy_workloads.contains(W)), (placed, !refuses));
     }
 }
 
@@ -183,7 +184,7 @@ fn nothing_is_stopped_that_nobody_can_take() {
     let refuses = |host: u8| {
         move |word: &mut Heartbeat| {
             if host == 9 || word.from == life(host, 1) {
-                word.refused.insert(W);
+                word.refused_workloads.insert(W);
             }
         }
     };
@@ -196,7 +197,7 @@ fn nothing_is_stopped_that_nobody_can_take() {
         None,
         &format!("{}; {c}", c.replace("c reports", "b reports").replace("on c", "on b")),
     );
-    let failed = |word: &mut Heartbeat| (word.speaks, word.health) = (u8::MAX, HealthClass::Failed);
+    let failed = |word: &mut Heartbeat| (word.max_wire_version, word.health) = (u8::MAX, HealthClass::Failed);
     bench.live_saying(100, failed);
     not_moved(&mut bench, Some(1), "a health probe fails on b: see `palisade status` on b");
     bench.drain_host(2, true).unwrap();
@@ -215,9 +216,9 @@ fn what_nobody_has_taken_in_time_may_run_here_again() {
     bench.moves(Some(2)).unwrap();
     bench.report(WorkloadReport::Stopped);
     bench.live(99_000, &b_and_c());
-    assert_eq!((bench.placed(), bench.told().refused.contains(W)), (vec![life(2, 1)], true));
-    bench.live_saying(2_000, |word| word.refused = [W].into_iter().collect());
-    assert!(bench.told().busy.contains(W));
+    assert_eq!((bench.placed(), bench.told().refused_workloads.contains(W)), (vec![life(2, 1)], true));
+    bench.live_saying(2_000, |word| word.refused_workloads = [W].into_iter().collect());
+    assert!(bench.told().busy_workloads.contains(W));
 }
 
 const ROOMY: &str = "[[workload]]\nid = 0\nname = \"db\"\nhosts = [\"a\", \"b\", \"c\"]\nmemory = \"6GiB\"\nCOMMAND\
@@ -235,13 +236,13 @@ fn what_is_placed_goes_where_there_is_room() {
         bench.moves(None).unwrap();
         bench.live_saying(100, |word| {
             if word.from == life(1, 1) {
-                word.busy.insert(WorkloadId(2));
+                word.busy_workloads.insert(WorkloadId(2));
             }
         });
         bench.report(WorkloadReport::Stopped);
         bench.live_saying(300, |word| {
             if word.from == life(1, 1) {
-                word.busy.insert(WorkloadId(2));
+                word.busy_workloads.insert(WorkloadId(2));
             }
         });
         assert_eq!(bench.placed(), [expected], "{memory}");
@@ -256,7 +257,7 @@ fn what_nobody_could_take_is_told_before_it_happens() {
         let mut bench = runs(&cluster(memory, ROOMY), &claims);
         bench.live_saying(100, |word| {
             if word.from == life(mail_on, 1) {
-                word.busy.insert(WorkloadId(2));
+                word.busy_workloads.insert(WorkloadId(2));
             }
         });
         bench.engine.status(Time(bench.now)).stranded

@@ -2,18 +2,21 @@
 
 use palisade_core::action::{RunState, WorkloadReport};
 use palisade_core::persisted::SavedState;
-use palisade_proto::message::{Neighbour, Presence};
-use palisade_proto::wire::{AGO_VERSION, HEARTBEAT_VERSION};
+use palisade_proto::message::{MemberPresence, NeighbourInfo};
+use palisade_proto::wire::{FENCE_AGES_VERSION, HEARTBEAT_VERSION};
 use palisade_proto::{Time, WorkloadId, WorkloadSet};
 
 use crate::common::{Bench, life};
 
-fn neighbour(last: u8, holds: &[u8]) -> Neighbour {
+fn neighbour(last: u8, holds: &[u8]) -> NeighbourInfo {
     let mac = [2, 0, 0, 0, 0, last].into_iter().collect();
-    Neighbour { macs: [mac].into_iter().collect(), holds: holds.iter().copied().map(WorkloadId).collect() }
+    NeighbourInfo {
+        macs: [mac].into_iter().collect(),
+        conflicting_addresses: holds.iter().copied().map(WorkloadId).collect(),
+    }
 }
 
-fn known(bench: &Bench) -> Vec<(String, Neighbour)> {
+fn known(bench: &Bench) -> Vec<(String, NeighbourInfo)> {
     bench.engine.neighbours().map(|(name, said, _)| (name.to_owned(), said)).collect()
 }
 
@@ -25,7 +28,7 @@ pub(crate) fn the_mac_addresses_of_a_dead_host_are_remembered() {
     bench.live(2_500, &[b]);
     bench.wait(50);
     let mut word = bench.word(b, bench.now * 1000, &[b]);
-    word.neighbour = neighbour(2, &[0]);
+    word.neighbour_info = neighbour(2, &[0]);
     bench.hear(word);
     // What is not told every time still holds.
     bench.live(500, &[b]);
@@ -53,14 +56,14 @@ fn a_host_that_has_left_keeps_the_addresses_that_are_its_own() {
     bench.live(2_500, &[b]);
     bench.wait(50);
     let mut word = bench.word(b, bench.now * 1000, &[b]);
-    (word.neighbour, word.presence) = (neighbour(2, &[0]), Presence::Left);
+    (word.neighbour_info, word.presence) = (neighbour(2, &[0]), MemberPresence::Left);
     bench.hear(word);
     assert!(bench.is_dead(b));
     assert_eq!(known(&bench), [("b".to_owned(), neighbour(2, &[0]))]);
     // SAFE-1: it has booted and is not a member yet, so no host counts it.
     bench.wait(50);
     let mut word = bench.word(life(1, 2), bench.now * 1000, &[b]);
-    (word.neighbour, word.presence) = (neighbour(2, &[0]), Presence::Joining);
+    (word.neighbour_info, word.presence) = (neighbour(2, &[0]), MemberPresence::Joining);
     bench.hear(word);
     assert_eq!(known(&bench), [("b".to_owned(), neighbour(2, &[0]))]);
 }
@@ -78,7 +81,7 @@ fn mac_addresses_are_told_now_and_then_and_to_no_older_agent() {
         bench.engine.handle_neighbour(neighbour(1, holds), Time(bench.now));
         bench.drain();
         bench.wait(10);
-        assert_eq!(bench.told().neighbour == neighbour(1, holds), at_once, "{holds:?}");
+        assert_eq!(bench.told().neighbour_info == neighbour(1, holds), at_once, "{holds:?}");
     }
     bench.wait(500);
     let told = |bench: &mut Bench, speaks: u8| {
@@ -86,14 +89,14 @@ fn mac_addresses_are_told_now_and_then_and_to_no_older_agent() {
         for _ in 0..60 {
             bench.wait(50);
             let mut word = bench.word(b, bench.now * 1000, &[b]);
-            word.speaks = speaks;
+            word.max_wire_version = speaks;
             bench.hear(word);
         }
         let said = &bench.sent[from..];
-        assert!(said.iter().all(|said| said.neighbour.holds == WorkloadSet::EMPTY));
-        (said.iter().filter(|said| said.neighbour == neighbour(1, &[])).count(), said.len())
+        assert!(said.iter().all(|said| said.neighbour_info.conflicting_addresses == WorkloadSet::EMPTY));
+        (said.iter().filter(|said| said.neighbour_info == neighbour(1, &[])).count(), said.len())
     };
     let (times, of) = told(&mut bench, HEARTBEAT_VERSION);
     assert!(times > 0 && times <= of / 4, "{times} of {of}");
-    assert_eq!(told(&mut bench, AGO_VERSION).0, 0);
+    assert_eq!(told(&mut bench, FENCE_AGES_VERSION).0, 0);
 }

@@ -4,9 +4,11 @@ use palisade_core::action::{ExitKind, WorkloadAction, WorkloadReport};
 use palisade_core::persisted::SavedState;
 use palisade_core::status::HostState;
 use palisade_ladder::{Command, Reading, Response};
-use palisade_proto::message::{Grant, Offs, Presence};
+use palisade_proto::message::{MemberPresence, PendingPowerOffs, VoteGrant};
 use palisade_proto::wire::HEARTBEAT_VERSION;
-use palisade_proto::{AskKind, Heartbeat, HostId, Incarnation, Time, Verdict, WitnessAnswer, WorkloadId};
+use palisade_proto::{
+    Heartbeat, HostId, Incarnation, Time, WitnessAnswer, WitnessRequestKind, WitnessVerdict, WorkloadId,
+};
 
 use crate::common::{BEGIN, Bench, WITNESS, cluster, life, unadmitted_host};
 
@@ -22,8 +24,8 @@ pub(crate) fn live(
         bench.wait(50);
         for from in members {
             let mut word = bench.word(*from, bench.now * 1000, members);
-            word.speaks = HEARTBEAT_VERSION;
-            word.grants = [Grant { to: bench.me(), seq: bench.last_seq() }].into_iter().collect();
+            word.max_wire_version = HEARTBEAT_VERSION;
+            word.grants = [VoteGrant { grantee: bench.me(), seq: bench.last_seq() }].into_iter().collect();
             says(&mut word);
             bench.hear(word);
         }
@@ -62,17 +64,19 @@ pub(crate) fn ce57_an_order_is_told_until_it_cannot_take_effect_any_more_also_by
     let mut bench =
         Bench::start(bench.cluster.clone(), SavedState::Found(Box::new(bench.saved.clone())), bench.now + 50);
     live(&mut bench, 1_000, &[b, c], Reading::On, |_| ());
-    assert!(bench.told().offs.expects(c.host));
+    assert!(bench.told().pending_power_offs.is_expected(c.host));
     assert_eq!(bench.engine.status(Time(bench.now)).host_named("c").unwrap().state, HostState::Fencing);
     live(&mut bench, 30_000, &[b, c], Reading::On, |_| ());
-    assert_eq!(bench.told().offs, Offs::default());
+    assert_eq!(bench.told().pending_power_offs, PendingPowerOffs::default());
 }
 
 #[test]
 fn an_order_is_not_told_in_a_version_that_a_member_cannot_read() {
     let (mut bench, b, _) = ordered_off();
-    live(&mut bench, 500, &[b], Reading::On, |word| word.speaks = palisade_proto::wire::OFFS_VERSION - 1);
-    assert_eq!(bench.told().offs, Offs::default());
+    live(&mut bench, 500, &[b], Reading::On, |word| {
+        word.max_wire_version = palisade_proto::wire::POWER_OFFS_VERSION - 1
+    });
+    assert_eq!(bench.told().pending_power_offs, PendingPowerOffs::default());
 }
 
 #[test]
@@ -81,14 +85,16 @@ pub(crate) fn ce57_a_host_that_is_told_kills_its_workloads_and_leaves() {
     let mut bench = Bench::new(3, "", &members);
     live(&mut bench, 2_500, &members, Reading::On, |_| ());
     bench.report(WorkloadReport::Started);
-    let tells = |word: &mut Heartbeat| word.offs.expected = u32::from(word.from.host.number() == 1);
+    let tells = |word: &mut Heartbeat| {
+        word.pending_power_offs.expected_off_mask = u32::from(word.from.host.number() == 1)
+    };
     live(&mut bench, 100, &members, Reading::On, tells);
     assert_eq!(bench.acts.last(), Some(&(WorkloadId(0), WorkloadAction::Kill)));
     bench.report(WorkloadReport::Stopped);
     live(&mut bench, 5_000, &members, Reading::On, tells);
     assert_eq!(
         (bench.told().presence, bench.exits()),
-        (Presence::Left, vec![]),
+        (MemberPresence::Left, vec![]),
         "no new life while the order stands"
     );
     live(&mut bench, 2_000, &members, Reading::On, |_| ());
@@ -102,11 +108,12 @@ pub(crate) fn ce57_a_host_that_is_about_to_lose_its_power_is_not_admitted() {
         let mut bench = Bench::new(3, "", &[b]);
         for _ in 0..300 {
             live(&mut bench, 50, &[b], Reading::On, |word| {
-                word.offs.expected = expected;
-                word.heard = word.heard.iter().chain([c]).collect();
+                word.pending_power_offs.expected_off_mask = expected;
+                word.recently_heard = word.recently_heard.iter().chain([c]).collect();
             });
             let mut word = unadmitted_host(&bench, c, None);
-            (word.speaks, word.heard) = (HEARTBEAT_VERSION, [bench.me(), b, c].into_iter().collect());
+            (word.max_wire_version, word.recently_heard) =
+                (HEARTBEAT_VERSION, [bench.me(), b, c].into_iter().collect());
             bench.hear(word);
         }
         assert_eq!(bench.engine.counted().contains(&c), expected == 0);
@@ -114,12 +121,19 @@ pub(crate) fn ce57_a_host_that_is_about_to_lose_its_power_is_not_admitted() {
 }
 
 /// Host a of two. The witness answers each question so, and b is silent.
-fn alone(bench: &mut Bench, ms: u64, verdict: Verdict, reads: Reading) {
+fn alone(bench: &mut Bench, ms: u64, verdict: WitnessVerdict, reads: Reading) {
     for _ in 0..ms / 50 {
         live(bench, 50, &[], reads, |_| ());
         for ask in std::mem::take(&mut bench.asks) {
-            let verdict = if ask.kind == AskKind::Beacon { Verdict::Noted } else { verdict };
-            let answer = WitnessAnswer { start: [1; 8], seq: ask.seq, to: bench.me(), ask: ask.seq, verdict };
+            let verdict =
+                if ask.kind == WitnessRequestKind::Beacon { WitnessVerdict::BeaconNoted } else { verdict };
+            let answer = WitnessAnswer {
+                witness_start_id: [1; 8],
+                seq: ask.seq,
+                requester: bench.me(),
+                request_seq: ask.seq,
+                verdict,
+            };
             bench.engine.handle_answer(&answer, Time(bench.now));
             bench.drain();
         }
@@ -132,16 +146,16 @@ pub(crate) fn ce58_after_a_time_without_a_quorum_a_host_only_looks_until_an_orde
     let b = life(1, 1);
     let mut bench = Bench::new(2, WITNESS, &[b]);
     live(&mut bench, 2_500, &[b], Reading::On, |_| ());
-    alone(&mut bench, 2_500, Verdict::Conflict, Reading::On);
-    alone(&mut bench, 5_000, Verdict::Granted, Reading::On);
+    alone(&mut bench, 2_500, WitnessVerdict::ConflictingView, Reading::On);
+    alone(&mut bench, 5_000, WitnessVerdict::Granted, Reading::On);
     // One wrong reading must not count as an off that needs no order.
     let looks = bench.looks(1);
     while bench.looks(1) == looks {
-        alone(&mut bench, 50, Verdict::Granted, Reading::Off);
+        alone(&mut bench, 50, WitnessVerdict::Granted, Reading::Off);
     }
-    alone(&mut bench, 20_000, Verdict::Granted, Reading::On);
+    alone(&mut bench, 20_000, WitnessVerdict::Granted, Reading::On);
     assert!(bench.engine.is_quorate(Time(bench.now)) && bench.offs().is_empty());
-    alone(&mut bench, 6_000, Verdict::Granted, Reading::On);
+    alone(&mut bench, 6_000, WitnessVerdict::Granted, Reading::On);
     assert_eq!(bench.offs(), [1]);
 }
 
@@ -156,17 +170,17 @@ fn booted() -> Bench {
 #[test]
 pub(crate) fn ce56_a_cold_start_needs_two_readings_the_witness_and_an_order() {
     let mut bench = booted();
-    alone(&mut bench, 5_000, Verdict::Granted, Reading::On);
+    alone(&mut bench, 5_000, WitnessVerdict::Granted, Reading::On);
     let looks = bench.looks(1);
     while bench.looks(1) == looks {
-        alone(&mut bench, 50, Verdict::Granted, Reading::Off);
+        alone(&mut bench, 50, WitnessVerdict::Granted, Reading::Off);
     }
-    alone(&mut bench, 500, Verdict::Granted, Reading::On);
-    alone(&mut bench, 1_500, Verdict::ElectorateLives, Reading::On);
-    alone(&mut bench, 40_000, Verdict::ElectorateLives, Reading::Off);
+    alone(&mut bench, 500, WitnessVerdict::Granted, Reading::On);
+    alone(&mut bench, 1_500, WitnessVerdict::ElectorateMayBeAlive, Reading::On);
+    alone(&mut bench, 40_000, WitnessVerdict::ElectorateMayBeAlive, Reading::Off);
     assert!(!bench.engine.admitted() && bench.offs().is_empty());
     assert!(bench.has_alarm("the witness hears a running cluster"));
-    alone(&mut bench, 4_000, Verdict::Granted, Reading::Off);
+    alone(&mut bench, 4_000, WitnessVerdict::Granted, Reading::Off);
     assert!(bench.engine.admitted() && bench.offs() == [1]);
     assert!(!bench.engine.counted().iter().any(|who| who.host == HostId::new(1).unwrap()));
 }
@@ -174,9 +188,9 @@ pub(crate) fn ce56_a_cold_start_needs_two_readings_the_witness_and_an_order() {
 #[test]
 pub(crate) fn ce58_a_cold_start_holds_the_consent_for_a_while_before_it_powers_a_host_off() {
     let mut bench = booted();
-    alone(&mut bench, 85_000, Verdict::Granted, Reading::On);
+    alone(&mut bench, 85_000, WitnessVerdict::Granted, Reading::On);
     assert!(bench.offs().is_empty());
-    alone(&mut bench, 10_000, Verdict::Granted, Reading::On);
+    alone(&mut bench, 10_000, WitnessVerdict::Granted, Reading::On);
     assert_eq!(bench.offs(), [1]);
 }
 
@@ -188,8 +202,8 @@ fn ce55_a_host_that_reads_off_before_the_order_must_have_done_so_for_a_while() {
         let mut bench = Bench::new(3, "", &[b, c]);
         live(&mut bench, 2_500, &[b, c], Reading::On, |_| ());
         live(&mut bench, 1_000, &[b], before, |word| {
-            word.heard = [word.electorate.iter().next().unwrap(), b, c].into_iter().collect();
-            word.view = word.heard.clone();
+            word.recently_heard = [word.electorate.iter().next().unwrap(), b, c].into_iter().collect();
+            word.view = word.recently_heard.clone();
         });
         live(&mut bench, 350, &[b], Reading::Off, |_| ());
         assert_eq!(bench.is_dead(c), is_dead);

@@ -4,7 +4,7 @@ use palisade_core::action::{RunState, WorkloadAction, WorkloadReport};
 use palisade_core::guest::{Condition, GuestReport};
 use palisade_core::persisted::SavedState;
 use palisade_ladder::Reading;
-use palisade_proto::message::Presence;
+use palisade_proto::message::MemberPresence;
 use palisade_proto::{Heartbeat, Incarnation, Time, WorkloadId};
 
 use crate::common::{BEGIN, Bench, cluster_of, life, parsed, text};
@@ -41,9 +41,9 @@ pub(crate) fn ce60_a_removed_workload_stays_claimed_until_no_member_has_it() {
         let old = bench.cluster.digest();
         let saved = palisade_core::persisted::SavedState::Found(Box::new(bench.saved.clone()));
         let mut bench = Bench::start(cluster_of(3, "", &[0]), saved, BEGIN + 3_000);
-        let keeps_old = |word: &mut Heartbeat| word.digest = old;
+        let keeps_old = |word: &mut Heartbeat| word.config_digest = old;
         live(&mut bench, 3_000, &others(), Reading::On, keeps_old);
-        assert!(bench.told().busy.contains(VM));
+        assert!(bench.told().busy_workloads.contains(VM));
         if others_follow {
             live(&mut bench, 500, &others(), Reading::On, |_| ());
         }
@@ -53,9 +53,9 @@ pub(crate) fn ce60_a_removed_workload_stays_claimed_until_no_member_has_it() {
             bench.report(WorkloadReport::Stopped);
         }
         let left = bench.told();
-        assert_eq!(left.presence, Presence::Left);
+        assert_eq!(left.presence, MemberPresence::Left);
         assert_eq!(
-            (left.busy.contains(VM), left.desired.stopped.contains(VM)),
+            (left.busy_workloads.contains(VM), left.desired_workloads.stopped.contains(VM)),
             (!others_follow, !others_follow)
         );
     }
@@ -68,13 +68,13 @@ fn ce60_what_a_host_leaves_behind_is_not_started() {
     let says = |presence| {
         move |word: &mut Heartbeat| {
             if word.from == b {
-                (word.presence, word.digest) = (presence, parsed(&text(3, "", &[0])).digest());
-                word.busy.insert(VM);
+                (word.presence, word.config_digest) = (presence, parsed(&text(3, "", &[0])).digest());
+                word.busy_workloads.insert(VM);
             }
         }
     };
-    live(&mut bench, 2_500, &[b, c], Reading::On, says(Presence::Admitted));
-    live(&mut bench, 100, &[b, c], Reading::On, says(Presence::Left));
+    live(&mut bench, 2_500, &[b, c], Reading::On, says(MemberPresence::Admitted));
+    live(&mut bench, 100, &[b, c], Reading::On, says(MemberPresence::Left));
     live(&mut bench, 5_000, &[c], Reading::On, |_| ());
     assert!(bench.is_dead(b) && !bench.acts.contains(&(VM, WorkloadAction::Start)));
     assert!(bench.has_alarm("workload vm may still run on b"));
@@ -89,12 +89,15 @@ pub(crate) fn ce61_a_guest_that_was_migrated_away_starts_nowhere_until_it_is_bac
     };
     sees(&mut bench, Condition::MigratedAway, RunState::Stopped);
     live(&mut bench, 10_000, &others(), Reading::On, |_| ());
-    assert!(bench.told().busy.contains(VM));
+    assert!(bench.told().busy_workloads.contains(VM));
     live(&mut bench, 20_000, &others(), Reading::On, |_| ());
-    assert!(bench.told().desired.stopped.contains(VM) && bench.has_alarm("to a host outside the cluster"));
+    assert!(
+        bench.told().desired_workloads.stopped.contains(VM)
+            && bench.has_alarm("to a host outside the cluster")
+    );
     sees(&mut bench, Condition::Arrived, RunState::Running);
     live(&mut bench, 1_000, &others(), Reading::On, |_| ());
-    assert!(bench.told().runs(VM) && !bench.has_alarm("outside the cluster"));
+    assert!(bench.told().is_running(VM) && !bench.has_alarm("outside the cluster"));
     assert!(bench.acts.iter().all(|(id, act)| *id != VM || *act == WorkloadAction::Look), "{:?}", bench.acts);
 }
 
@@ -106,11 +109,11 @@ fn a_host_that_is_not_meant_for_a_guest_looks_when_another_host_reports_it() {
     report(&mut bench, WorkloadReport::Guest(GuestReport::Condition(Condition::Arrived)));
     report(&mut bench, WorkloadReport::Seen(RunState::Running));
     live(&mut bench, 500, &others(), Reading::On, |_| ());
-    assert!(bench.told().runs(VM));
+    assert!(bench.told().is_running(VM));
     bench.acts.clear();
     live(&mut bench, 500, &others(), Reading::On, |word| {
         if word.from == others()[0] {
-            word.busy.insert(VM);
+            word.busy_workloads.insert(VM);
         }
     });
     assert_eq!(bench.acts, [(VM, WorkloadAction::Look)]);
@@ -125,7 +128,7 @@ fn a_migration_before_the_boot_does_not_keep_a_guest_stopped() {
     report(&mut bench, WorkloadReport::Guest(GuestReport::Condition(Condition::MigratedAway)));
     report(&mut bench, WorkloadReport::Stopped);
     bench.wait(1_000);
-    assert!(!bench.told().busy.contains(VM));
+    assert!(!bench.told().busy_workloads.contains(VM));
 }
 
 /// The host would wait for ever until the other one is no longer busy with the guest.
@@ -137,7 +140,7 @@ fn a_host_leaves_although_a_person_has_just_migrated_its_guest() {
     bench.engine.handle_leave("stopped", Time(bench.now));
     live(&mut bench, 500, &others(), Reading::On, |word| {
         if word.from == others()[0] {
-            word.busy.insert(VM);
+            word.busy_workloads.insert(VM);
         }
     });
     assert!(bench.acts.contains(&(VM, WorkloadAction::Kill)), "{:?}", bench.acts);
@@ -155,13 +158,13 @@ fn ce61_a_stop_that_finds_the_guest_migrated_leaves_it_marked_unless_a_member_ru
         live(&mut bench, 5_000, &others(), Reading::On, |_| ());
         live(&mut bench, 11_000, &others(), Reading::On, |word| {
             if is_found && word.from == others()[0] {
-                word.busy.insert(VM);
+                word.busy_workloads.insert(VM);
             }
         });
         let left = bench.told();
         assert_eq!(
-            (left.presence, left.busy.contains(VM), left.desired.stopped.contains(VM)),
-            (Presence::Left, !is_found, !is_found)
+            (left.presence, left.busy_workloads.contains(VM), left.desired_workloads.stopped.contains(VM)),
+            (MemberPresence::Left, !is_found, !is_found)
         );
     }
 }

@@ -7,9 +7,9 @@ use palisade_core::owed_power;
 use palisade_core::persisted::SavedState;
 use palisade_core::record::Event;
 use palisade_ladder::{Command, Failure, Reading, Response};
-use palisade_proto::message::{Grant, Presence};
+use palisade_proto::message::{MemberPresence, VoteGrant};
 use palisade_proto::wire::HEARTBEAT_VERSION;
-use palisade_proto::{Heartbeat, HostId, Incarnation, Time, Verdict};
+use palisade_proto::{Heartbeat, HostId, Incarnation, Time, WitnessVerdict};
 
 use crate::common::{Bench, WITNESS, life};
 use crate::orders_under_way::{live, ordered_off};
@@ -24,7 +24,7 @@ pub(crate) fn fence(bench: &mut Bench, host: HostId) -> Result<String, RequestRe
 
 fn leaves(bench: &mut Bench, who: Incarnation, says: impl Fn(&mut Heartbeat)) {
     let mut word = bench.word(who, bench.now * 1000 + 1, &[]);
-    (word.presence, word.speaks) = (Presence::Left, HEARTBEAT_VERSION);
+    (word.presence, word.max_wire_version) = (MemberPresence::Left, HEARTBEAT_VERSION);
     says(&mut word);
     bench.hear(word);
 }
@@ -62,9 +62,11 @@ pub(crate) fn ce69_a_host_that_leaves_before_it_goes_off_is_powered_on() {
 #[test]
 fn a_host_that_answers_after_a_reading_of_off_is_powered_on() {
     let (b, c) = (life(1, 1), life(2, 1));
-    for (is_current, presence, is_owed) in
-        [(true, Presence::Admitted, true), (false, Presence::Admitted, false), (false, Presence::Left, false)]
-    {
+    for (is_current, presence, is_owed) in [
+        (true, MemberPresence::Admitted, true),
+        (false, MemberPresence::Admitted, false),
+        (false, MemberPresence::Left, false),
+    ] {
         let mut bench = Bench::new(3, "", &[b, c]);
         live(&mut bench, 2_500, &[b, c], Reading::On, |_| ());
         let delayed = bench.word(c, bench.now * 1000 + 1, &[b, c]);
@@ -76,10 +78,10 @@ fn a_host_that_answers_after_a_reading_of_off_is_powered_on() {
             }
         }
         let mut of_b = bench.word(b, bench.now * 1000 + 1, &[b, c]);
-        of_b.grants = [Grant { to: bench.me(), seq: bench.last_seq() }].into_iter().collect();
+        of_b.grants = [VoteGrant { grantee: bench.me(), seq: bench.last_seq() }].into_iter().collect();
         bench.hear(of_b);
         let word = if is_current { bench.word(c, bench.now * 1000 + 1, &[b, c]) } else { delayed };
-        bench.hear(Heartbeat { presence, speaks: HEARTBEAT_VERSION, ..word });
+        bench.hear(Heartbeat { presence, max_wire_version: HEARTBEAT_VERSION, ..word });
         live(&mut bench, 120_000, &[b], Reading::Off, |_| ());
         assert_eq!(!bench.ons().is_empty(), is_owed, "current: {is_current}, {presence:?}");
     }
@@ -140,17 +142,17 @@ pub(crate) fn ce69_the_power_is_still_owed_after_a_restart_of_the_agent_or_the_h
 #[test]
 pub(crate) fn ce69_the_other_members_take_over_what_a_dead_one_owed() {
     let (mut bench, b, c) = ordered_off();
-    assert_eq!(bench.told().offs.owed, 0b100);
+    assert_eq!(bench.told().pending_power_offs.power_on_owed_mask, 0b100);
 
     let d = life(3, 1);
     bench = Bench::new(4, "", &[b, c, d]);
     live(&mut bench, 2_500, &[b, c, d], Reading::On, |_| ());
     live(&mut bench, 3_000, &[b, d], Reading::Off, |word| {
         word.dead = [c].into_iter().collect();
-        word.offs.owed = if word.from == b { 0b100 } else { 0 };
+        word.pending_power_offs.power_on_owed_mask = if word.from == b { 0b100 } else { 0 };
     });
     assert!(bench.ons().is_empty());
-    leaves(&mut bench, b, |word| word.offs.owed = 0b100);
+    leaves(&mut bench, b, |word| word.pending_power_offs.power_on_owed_mask = 0b100);
     live(&mut bench, 3_000, &[d], Reading::Off, |_| ());
     assert_eq!(bench.ons(), [2]);
 }
@@ -160,7 +162,8 @@ fn only_an_operators_word_cancels_the_debt_of_another_member() {
     for (confirmed, speaks, ons) in [(0, HEARTBEAT_VERSION, 1), (0b100, HEARTBEAT_VERSION, 0), (0, 12, 0)] {
         let (mut bench, b, c) = ordered_off();
         live(&mut bench, 40_000, &[b], Reading::Unknown, |word| {
-            (word.dead, word.offs.confirmed, word.speaks) = ([c].into_iter().collect(), confirmed, speaks);
+            (word.dead, word.pending_power_offs.confirmed_off_mask, word.max_wire_version) =
+                ([c].into_iter().collect(), confirmed, speaks);
         });
         assert_eq!(bench.ons().len(), ons, "{confirmed} in version {speaks}");
     }
@@ -214,7 +217,7 @@ fn power_is_given_back_without_a_quorum() {
     live(&mut bench, 500, &[b], Reading::On, |_| ());
     let saved = SavedState::Found(Box::new(bench.saved.clone()));
     let mut bench = Bench::start(bench.cluster.clone(), saved, bench.now + 50);
-    live_with_witness(&mut bench, 35_000, Verdict::Conflict);
+    live_with_witness(&mut bench, 35_000, WitnessVerdict::ConflictingView);
     assert_eq!((bench.offs(), bench.ons()), (vec![], vec![1]));
 }
 
@@ -278,7 +281,9 @@ fn a_confirmation_here_or_elsewhere_ends_the_debt_to_a_dead_host() {
         bench.live(40_000, &[b]);
         match is_here {
             true => drop(bench.confirm(2).unwrap()),
-            false => live(&mut bench, 50, &[b], Reading::Unknown, |word| word.offs.confirmed = 0b100),
+            false => live(&mut bench, 50, &[b], Reading::Unknown, |word| {
+                word.pending_power_offs.confirmed_off_mask = 0b100
+            }),
         }
         let sent = bench.ons().len();
         bench.orders.clear();
@@ -292,11 +297,11 @@ fn a_confirmation_here_or_elsewhere_ends_the_debt_to_a_dead_host() {
 fn each_new_debt_of_another_member_can_be_ended_by_a_confirmation() {
     let (mut bench, b, _) = after_a_leave();
     for _ in 0..2 {
-        live(&mut bench, 500, &[b], Reading::Off, |word| word.offs.owed = 0b100);
-        assert_eq!(bench.told().offs.confirmed, 0);
+        live(&mut bench, 500, &[b], Reading::Off, |word| word.pending_power_offs.power_on_owed_mask = 0b100);
+        assert_eq!(bench.told().pending_power_offs.confirmed_off_mask, 0);
         bench.confirm(2).unwrap();
         live(&mut bench, 500, &[b], Reading::Off, |_| ());
-        assert_eq!(bench.told().offs.confirmed, 0b100);
+        assert_eq!(bench.told().pending_power_offs.confirmed_off_mask, 0b100);
     }
 }
 
@@ -308,7 +313,7 @@ fn a_debt_for_an_order_that_may_never_have_arrived_ends_with_an_alarm() {
     live(&mut bench, 2_500, &[b, c], Reading::On, |_| ());
     bench.live(5_000, &[b]);
     let mut word = bench.word(b, bench.now * 1000 + 1, &[]);
-    (word.dead, word.speaks) = ([c].into_iter().collect(), HEARTBEAT_VERSION);
+    (word.dead, word.max_wire_version) = ([c].into_iter().collect(), HEARTBEAT_VERSION);
     bench.hear(word);
     bench.live(100_000, &[b]);
     assert!(!bench.ons().is_empty() && !bench.has_alarm("power it on"));

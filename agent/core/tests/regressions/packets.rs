@@ -13,12 +13,12 @@ fn a_replayed_packet_of_a_dead_life_takes_no_grant_from_the_living_one() {
     for seq in 1..40 {
         bench.live(50, &[b, c]);
         let mut replayed = bench.word(dead, seq, &[]);
-        replayed.echo = Default::default();
+        replayed.echoes = Default::default();
         bench.hear(replayed);
     }
     bench.wait(250);
     let said = bench.sent.last().unwrap();
-    assert!(said.grant_to(b).is_some(), "{:?}", said.echo);
+    assert!(said.grant_to(b).is_some(), "{:?}", said.echoes);
     assert!(!bench.is_dead(b));
 }
 
@@ -33,7 +33,7 @@ fn a_sleep_drops_all_grants_and_starts_a_silent_period() {
     assert!(!bench.engine.is_quorate(Time(bench.now)));
     assert_eq!(bench.engine.leases().count(), 0);
     bench.live(500, &[b, c]);
-    assert!(bench.sent.last().unwrap().silent && bench.engine.leases().count() == 0);
+    assert!(bench.sent.last().unwrap().in_silent_period && bench.engine.leases().count() == 0);
     bench.live(1_000, &[b, c]);
     assert!(bench.engine.is_quorate(Time(bench.now)) && bench.engine.leases().count() > 0);
 }

@@ -15,7 +15,7 @@ fn running() -> Bench {
     lives(&mut bench, 2_500);
     bench.report(WorkloadReport::Started);
     lives(&mut bench, 500);
-    assert!(bench.told().runs(W) && bench.acts == [(W, WorkloadAction::Start)]);
+    assert!(bench.told().is_running(W) && bench.acts == [(W, WorkloadAction::Start)]);
     bench
 }
 
@@ -41,7 +41,10 @@ fn a_part_that_ends_starts_again_in_place() {
         assert_eq!(bench.acts[failure..], [(W, WorkloadAction::Start)]);
         assert_eq!(intents(&bench), 1 + failure, "SAFE-5: recorded before");
         lives(&mut bench, 500);
-        assert!(bench.told().busy.contains(W) && !bench.told().runs(W), "it stays here, and does not serve");
+        assert!(
+            bench.told().busy_workloads.contains(W) && !bench.told().is_running(W),
+            "it stays here, and does not serve"
+        );
         let part = "part 2 (systemd db.service)".to_owned();
         bench.report(WorkloadReport::Starting(part.clone()));
         assert_eq!(bench.engine.status(Time(bench.now)).workloads.remove(0).part, Some(part.clone()));
@@ -49,7 +52,7 @@ fn a_part_that_ends_starts_again_in_place() {
         assert_eq!(bench.recorded(told), failure);
         bench.report(WorkloadReport::Started);
         lives(&mut bench, 500);
-        assert!(bench.told().runs(W) && bench.acts.len() == 1 + failure);
+        assert!(bench.told().is_running(W) && bench.acts.len() == 1 + failure);
         let status = bench.engine.status(Time(bench.now)).workloads.remove(0);
         let expected = format!("part 2 (systemd db.service) has stopped (failure {failure})");
         assert_eq!((status.last_failure, status.part), (Some(expected), None));
@@ -61,8 +64,8 @@ fn a_part_that_ends_starts_again_in_place() {
     let killed = bench.engine.status(Time(bench.now)).workloads.remove(0).last_failure.unwrap();
     assert!(killed.ends_with("could not be stopped: part 1: exit status 1"), "{killed}");
     lives(&mut bench, 500);
-    let elsewhere = Placement { workload: W, on: life(1, 1) };
-    assert!(bench.told().refused.contains(W) && bench.told().place.contains(&elsewhere));
+    let elsewhere = Placement { workload: W, target: life(1, 1) };
+    assert!(bench.told().refused_workloads.contains(W) && bench.told().placements.contains(&elsewhere));
     assert_eq!(
         bench.recorded(|event| matches!(
             event,
@@ -118,7 +121,7 @@ fn a_failed_start_that_cannot_be_ended_is_said_to_be_unknown() {
         .report(WorkloadReport::Seen(RunState::Unknown("it has not been stopped completely yet".to_owned())));
     assert_eq!(bench.engine.status(Time(bench.now)).workloads.remove(0).here.name(), "unknown");
     lives(&mut bench, 500);
-    assert!(bench.told().busy.contains(W), "SAFE-1");
+    assert!(bench.told().busy_workloads.contains(W), "SAFE-1");
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! A workload that answers on its own host, and to which other hosts cannot connect.
 
 use palisade_core::action::{Answering, PeerCheck, Request, WorkloadAction, WorkloadReport};
-use palisade_proto::message::Grant;
+use palisade_proto::message::VoteGrant;
 use palisade_proto::wire::HEARTBEAT_VERSION;
 use palisade_proto::{HostId, Time, WorkloadId};
 
@@ -29,10 +29,11 @@ fn pass(bench: &mut Bench, ms: u64, others_refuse: bool) {
         bench.wait(250);
         for member in [life(1, 1), life(2, 1)] {
             let mut heartbeat = bench.word(member, bench.now * 1000, &[life(1, 1), life(2, 1)]);
-            heartbeat.grants = [Grant { to: bench.me(), seq: bench.last_seq() }].into_iter().collect();
-            heartbeat.speaks = HEARTBEAT_VERSION;
+            heartbeat.grants =
+                [VoteGrant { grantee: bench.me(), seq: bench.last_seq() }].into_iter().collect();
+            heartbeat.max_wire_version = HEARTBEAT_VERSION;
             if others_refuse {
-                heartbeat.refused.insert(W);
+                heartbeat.refused_workloads.insert(W);
             }
             bench.hear(heartbeat);
         }

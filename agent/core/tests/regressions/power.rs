@@ -6,7 +6,7 @@ use palisade_core::health::{UnhealthyProbe, Verdict};
 use palisade_core::persisted::SavedState;
 use palisade_core::record::{self, Event, Hindrance};
 use palisade_ladder::{Command, DeviceId, Identity, Proven, Reading, Response};
-use palisade_proto::message::Presence;
+use palisade_proto::message::MemberPresence;
 use palisade_proto::{Duration, Incarnation, Time};
 
 use crate::budget::join;
@@ -16,7 +16,7 @@ use crate::common::{Bench, answer_readings, life};
 /// the host that ordered the off gives the power back, also if that life has left meanwhile.
 #[test]
 fn power_that_a_fence_cut_in_vain_comes_back() {
-    for presence in [Presence::Joining, Presence::Left] {
+    for presence in [MemberPresence::Joining, MemberPresence::Left] {
         let (b, c, reborn) = (life(1, 1), life(2, 1), life(2, 2));
         let mut bench = Bench::new(3, "", &[b, c]);
         bench.live(2_500, &[b, c]);
@@ -72,7 +72,7 @@ fn power_that_is_owed_outlasts_a_lapse_of_the_quorum() {
     let look = *bench.orders.last().unwrap();
     bench.answer(&look, Response::Reads(Reading::On));
     let mut word = bench.word(reborn, 5, &[]);
-    word.presence = Presence::Joining;
+    word.presence = MemberPresence::Joining;
     bench.hear(word);
     bench.live(31_300, &[b]);
     let ons = |bench: &Bench| bench.orders.iter().filter(|order| order.command == Command::On).count();
@@ -188,7 +188,8 @@ fn power_that_a_lost_coordinator_may_have_cut_comes_back() {
     let (a, c, d, e) = (life(0, 1), life(2, 1), life(3, 1), life(4, 1));
     let cluster = crate::common::cluster(5, "[fencing]\nbudget = 4\n");
     let mut saved = palisade_core::persisted::Saved::new(0);
-    (saved.admitted, saved.found) = (true, Some(palisade_proto::Founding { decider: life(9, 9), epoch: 1 }));
+    (saved.admitted, saved.found) =
+        (true, Some(palisade_proto::ColdStartId { decider: life(9, 9), epoch: 1 }));
     let begin = crate::common::BEGIN;
     let start = |saved: &palisade_core::persisted::Saved| {
         let saved = SavedState::Found(Box::new(saved.clone()));
@@ -254,7 +255,7 @@ fn an_operator_powers_on_a_host_that_has_left() {
 /// Says that it leaves, and is off soon.
 fn leaves(bench: &mut Bench, who: Incarnation) {
     let mut word = bench.word(who, bench.now * 1000 + 1, &[]);
-    word.presence = Presence::Left;
+    word.presence = MemberPresence::Left;
     bench.hear(word);
 }
 

@@ -3,7 +3,7 @@
 use palisade_core::action::{Action, RunState, WorkloadAction, WorkloadReport};
 use palisade_core::persisted::SavedState;
 use palisade_ladder::{Command, Reading, Response};
-use palisade_proto::message::Names;
+use palisade_proto::message::IncarnationSet;
 use palisade_proto::{Duration, Incarnation, Time, WorkloadId};
 
 use crate::common::{Bench, WATCHDOG, cluster, life};
@@ -29,7 +29,7 @@ fn disarms(bench: &Bench) -> usize {
 /// A word of `from` that links it with nobody: it is heard, and in no view.
 fn lonely(bench: &Bench, from: Incarnation, bound: Duration) -> palisade_proto::Heartbeat {
     let mut word = bench.word(from, bench.now * 1000 + 1, &[]);
-    word.heard = Names::new();
+    word.recently_heard = IncarnationSet::new();
     word.view = [from].into_iter().collect();
     word.watchdog_bound = bound;
     word
@@ -262,7 +262,7 @@ fn a_member_follows_another_host_to_a_file_only_if_nothing_but_the_watchdog_is_n
     for (file, follows) in [(added, true), (more, false)] {
         bench.wait(50);
         let mut word = bench.word(c, bench.now * 1000, &[b, c]);
-        word.digest = file.digest();
+        word.config_digest = file.digest();
         bench.hear(word);
         assert_eq!(bench.engine.is_watchdog_change_under_way(&file), follows);
     }

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use palisade_core::action::{RunState, WorkloadAction, WorkloadReport};
 use palisade_core::persisted::{Saved, SavedState};
 use palisade_ladder::{DeviceId, Failure};
-use palisade_proto::message::{Grant, Placement};
-use palisade_proto::{Founding, HostId, Time, WorkloadId};
+use palisade_proto::message::{Placement, VoteGrant};
+use palisade_proto::{ColdStartId, HostId, Time, WorkloadId};
 
 use crate::common::{BEGIN, Bench, life, parsed, text};
 
@@ -31,14 +31,14 @@ fn safe_1_a_reload_gives_no_part_that_runs_on_another_host_to_another_workload()
     let new = text(3, "", &[0, 1]).replace("[\"/s\", \"0\"]", "[\"/other\"]");
     let new = parsed(&new.replace("[\"/s\", \"1\"]", "[\"/s\", \"0\"]"));
     let mut word = bench.word(b, bench.now * 1000, &[b, c]);
-    word.busy.insert(WorkloadId(0));
+    word.busy_workloads.insert(WorkloadId(0));
     bench.hear(word.clone());
     let refused = bench.engine.handle_cluster(Arc::clone(&new), Time(bench.now)).unwrap_err();
     assert!(refused.contains("but b runs the old workload: first run `palisade workload stop`"), "{refused}");
     // After that, b looks for what the new one names, as each host does.
     bench.wait(50);
     word.seq = bench.now * 1000;
-    word.place = [Placement { workload: WorkloadId(0), on: b }].into_iter().collect();
+    word.placements = [Placement { workload: WorkloadId(0), target: b }].into_iter().collect();
     bench.hear(word);
     assert_eq!(bench.engine.handle_cluster(new, Time(bench.now)), Ok(()));
 }
@@ -79,12 +79,12 @@ fn safe_1_workloads_that_start_the_same_thing_are_held_back() {
     let cluster = parsed(&twice);
     assert!(cluster.hazards[0].error().to_string().contains("this start command is already used in line"));
     let mut saved = Saved { admitted: true, ..Saved::new(0) };
-    saved.found = Some(Founding { decider: life(9, 9), epoch: 1 });
+    saved.found = Some(ColdStartId { decider: life(9, 9), epoch: 1 });
     let me = Bench::start(Arc::clone(&cluster), SavedState::Found(Box::new(saved.clone())), BEGIN).me();
     saved.electorate = vec![me, b, c];
     let mut bench = Bench::start(cluster, SavedState::Found(Box::new(saved)), BEGIN);
     bench.live(3_000, &[b, c]);
-    assert!(bench.acts.is_empty() && bench.told().refused.contains(WorkloadId(1)));
+    assert!(bench.acts.is_empty() && bench.told().refused_workloads.contains(WorkloadId(1)));
     assert!(
         bench.has_alarm("workload w0 is not started: this start command")
             && bench.engine.is_quorate(Time(bench.now))
@@ -104,7 +104,7 @@ fn only_who_knows_a_workload_vouches_that_it_does_not_run_there() {
     bench.engine.handle_cluster(bench.cluster.clone(), Time(bench.now)).unwrap();
     bench.engine.handle_workload(added, WorkloadReport::Seen(RunState::Stopped), Time(bench.now));
     bench.drain();
-    assert!(bench.told().knows.is_empty(), "nobody else has spoken since");
+    assert!(bench.told().known_workloads.is_empty(), "nobody else has spoken since");
     // b has read the new one, c has not, and knows only what it knew.
     let mut known = [WorkloadId(0)].into_iter().collect();
     let live = |bench: &mut Bench, known, ms: u64| {
@@ -112,17 +112,18 @@ fn only_who_knows_a_workload_vouches_that_it_does_not_run_there() {
             bench.wait(50);
             for member in [b, c] {
                 let mut word = bench.word(member, bench.now * 1000, &[b, c]);
-                word.grants = [Grant { to: bench.me(), seq: bench.last_seq() }].into_iter().collect();
-                word.speaks = speaks;
+                word.grants =
+                    [VoteGrant { grantee: bench.me(), seq: bench.last_seq() }].into_iter().collect();
+                word.max_wire_version = speaks;
                 if member == c {
-                    (word.digest, word.knows) = (before, known);
+                    (word.config_digest, word.known_workloads) = (before, known);
                 }
                 bench.hear(word);
             }
         }
     };
     live(&mut bench, known, 2_000);
-    assert!(bench.told().busy.contains(added) && bench.told().knows.contains(added));
+    assert!(bench.told().busy_workloads.contains(added) && bench.told().known_workloads.contains(added));
     assert!(!bench.acts.contains(&(added, WorkloadAction::Start)), "it may run on c");
     known.insert(added);
     live(&mut bench, known, 500);
@@ -144,7 +145,7 @@ fn a_workload_that_a_reload_brings_is_busy_until_it_was_looked_at() {
     let seen = |bench: &mut Bench, seen| {
         bench.engine.handle_workload(added, WorkloadReport::Seen(seen), Time(bench.now));
         bench.live(300, &[b, c]);
-        bench.told().busy.contains(added)
+        bench.told().busy_workloads.contains(added)
     };
     assert!(seen(&mut bench, RunState::Unknown("the bus is slow".to_owned())));
     assert!(seen(&mut bench, RunState::Running), "until its kill has ended");
@@ -192,10 +193,10 @@ fn safe_1_a_part_that_is_added_starts_in_place_once_no_other_host_is_busy() {
     bench.cluster = with_address();
     bench.engine.handle_cluster(with_address(), Time(bench.now)).unwrap();
     bench.live(300, &[b, c]);
-    assert!(bench.told().runs(id));
+    assert!(bench.told().is_running(id));
     bench.wait(50);
     let mut word = bench.word(b, bench.now * 1000, &[b, c]);
-    word.busy.insert(id);
+    word.busy_workloads.insert(id);
     bench.hear(word);
     bench.report(WorkloadReport::Added { from: 1 });
     assert_eq!(bench.acts, [(id, WorkloadAction::Start)]);
@@ -204,14 +205,14 @@ fn safe_1_a_part_that_is_added_starts_in_place_once_no_other_host_is_busy() {
     bench.report(WorkloadReport::Added { from: 1 });
     bench.live(300, &[b, c]);
     assert!(
-        bench.told().runs(id),
+        bench.told().is_running(id),
         "else the other hosts of a guest look for it, and are busy at the recheck"
     );
     bench.release_disk();
     assert_eq!(bench.acts[1..], [(id, WorkloadAction::Restart { from: 1 })]);
     bench.report(WorkloadReport::NotAdded("taken".to_owned()));
     bench.live(300, &[b, c]);
-    assert!(bench.told().runs(id) && bench.has_alarm("without the parts that were added: taken"));
+    assert!(bench.told().is_running(id) && bench.has_alarm("without the parts that were added: taken"));
     bench.report(WorkloadReport::Added { from: 1 });
     bench.report(WorkloadReport::Started);
     assert!(bench.acts.len() == 3 && !bench.has_alarm("without the parts"));

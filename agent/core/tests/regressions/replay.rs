@@ -21,7 +21,7 @@ use palisade_core::record::{self, Event};
 use palisade_core::replay::{ComparedDecision, Outcome, Step, otherwise, replay};
 use palisade_core::{Engine, Input};
 use palisade_ladder::{DeviceId, Failure, Identity, Proven, Reading, Response};
-use palisade_proto::message::{Grant, HealthClass, Verdict};
+use palisade_proto::message::{HealthClass, VoteGrant, WitnessVerdict};
 use palisade_proto::{HostId, Incarnation, Time, WitnessAnswer, WorkloadId};
 
 /// An engine whose every input is kept with what came of it.
@@ -76,8 +76,9 @@ impl Flight {
             self.wait(50);
             for member in speakers {
                 let mut word = self.bench.word(*member, self.bench.now * 1000, &[life(1, 1), life(2, 1)]);
-                word.grants =
-                    [Grant { to: self.bench.me(), seq: self.bench.last_seq() }].into_iter().collect();
+                word.grants = [VoteGrant { grantee: self.bench.me(), seq: self.bench.last_seq() }]
+                    .into_iter()
+                    .collect();
                 self.take(Input::Heartbeat(Arc::new(word)));
             }
         }
@@ -228,7 +229,13 @@ fn every_input() -> Vec<Input> {
     };
     let host = HostId::new(2).unwrap();
     let proven = Proven { identity: Identity("a1".into()), may_fence: true, reads: Reading::On };
-    let answer = WitnessAnswer { start: [1; 8], seq: 3, to: life(0, 1), ask: 9, verdict: Verdict::Granted };
+    let answer = WitnessAnswer {
+        witness_start_id: [1; 8],
+        seq: 3,
+        requester: life(0, 1),
+        request_seq: 9,
+        verdict: WitnessVerdict::Granted,
+    };
     let heartbeat = flight.steps.iter().find(|step| matches!(step.input, Input::Heartbeat(_))).unwrap();
     let (reason, by) = ("seen".to_owned(), "root".to_owned());
     vec![

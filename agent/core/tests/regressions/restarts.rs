@@ -32,7 +32,7 @@ pub(crate) fn ce72_a_fence_from_before_the_boot_keeps_its_age() {
     let mut bench = Bench::new(3, "[fencing]\nbudget_window = \"1h\"\n", &[b, c, old]);
     let tells = |word: &mut Heartbeat| {
         (word.dead, word.fenced) = ([old].into_iter().collect(), [old].into_iter().collect());
-        word.fenced_ago = [3_590].into_iter().collect();
+        word.fenced_secs_ago = [3_590].into_iter().collect();
     };
     live(&mut bench, 500, &[b], Reading::On, tells);
     let mut bench = restarted(&bench);

@@ -6,10 +6,10 @@ use palisade_core::action::{
 use palisade_core::persisted::{Saved, SavedState};
 use palisade_core::record::{AlarmCode, CopyChange, Event};
 use palisade_core::status::CopiesStatus;
-use palisade_proto::copies::{CopyNotice, CopyState, SyncSet};
-use palisade_proto::message::Grant;
+use palisade_proto::message::VoteGrant;
+use palisade_proto::replication::{ReplicaNotice, ReplicaState, SyncSet};
 use palisade_proto::wire::HEARTBEAT_VERSION;
-use palisade_proto::{Duration, Founding, HostId, Incarnation, Time, WorkloadId};
+use palisade_proto::{ColdStartId, Duration, HostId, Incarnation, Time, WorkloadId};
 
 use crate::common::{BEGIN, Bench, life, parsed, text};
 
@@ -27,7 +27,14 @@ pub(crate) fn c() -> Incarnation {
 
 pub(crate) fn sync_set(losses: &[u64], version: u64, by: Incarnation, complete: &[Incarnation]) -> SyncSet {
     let (losses, complete) = (losses.iter().copied().collect(), complete.iter().copied().collect());
-    SyncSet { losses, term: 2, version, by: Some(by), complete, ..SyncSet::default() }
+    SyncSet {
+        generations: losses,
+        term: 2,
+        version,
+        written_by: Some(by),
+        complete_replicas: complete,
+        ..SyncSet::default()
+    }
 }
 
 /// Host a with a copy, in a cluster with b, which has the other copy, and c.
@@ -48,14 +55,14 @@ impl Shop {
     pub(crate) fn of(workload: &str, sync_set: SyncSet) -> Self {
         let cluster = parsed(&(text(3, "", &[]) + workload));
         let mut saved = Saved::new(0);
-        (saved.admitted, saved.found) = (true, Some(Founding { decider: life(9, 9), epoch: 1 }));
+        (saved.admitted, saved.found) = (true, Some(ColdStartId { decider: life(9, 9), epoch: 1 }));
         let me = Bench::start_unseen(cluster.clone(), SavedState::Found(Box::new(saved.clone())), BEGIN).me();
         saved.electorate = [b(), c(), me].into_iter().collect();
         let mut bench = Bench::start_unseen(cluster, SavedState::Found(Box::new(saved)), BEGIN);
         bench.report(WorkloadReport::Seen(RunState::Stopped));
         bench.engine.handle_unhealthy_probes(Vec::new(), Time(BEGIN));
         let mut shop = Self(bench, Script::default());
-        shop.report(CopyReport::Found { state: CopyState::Usable, sync_set });
+        shop.report(CopyReport::Found { state: ReplicaState::Usable, sync_set });
         shop
     }
 
@@ -77,20 +84,21 @@ impl Shop {
 
     /// Time passes while c speaks, and b too if it has a notice to give. b runs the workload if the notice is in force. All orders about the
     /// copy on a are carried out.
-    pub(crate) fn live(&mut self, ms: u64, of_b: Option<&CopyNotice>) {
+    pub(crate) fn live(&mut self, ms: u64, of_b: Option<&ReplicaNotice>) {
         let members: &[Incarnation] = if of_b.is_some() { &[b(), c()] } else { &[c()] };
         for _ in 0..ms / 50 {
             self.0.wait(50);
             for member in members {
                 let mut word = self.0.word(*member, self.0.now * 1000, members);
-                word.speaks = HEARTBEAT_VERSION;
-                word.grants = [Grant { to: self.0.me(), seq: self.0.last_seq() }].into_iter().collect();
+                word.max_wire_version = HEARTBEAT_VERSION;
+                word.grants =
+                    [VoteGrant { grantee: self.0.me(), seq: self.0.last_seq() }].into_iter().collect();
                 if let Some(notice) = of_b.filter(|_| *member == b()) {
-                    word.copies = [notice.clone()].into_iter().collect();
-                    if notice.in_force {
-                        word.busy.insert(SHOP);
+                    word.replica_notices = [notice.clone()].into_iter().collect();
+                    if notice.is_in_force {
+                        word.busy_workloads.insert(SHOP);
                     } else {
-                        word.refused.insert(SHOP);
+                        word.refused_workloads.insert(SHOP);
                     }
                 }
                 self.0.hear(word);
@@ -130,10 +138,13 @@ impl Shop {
 
     pub(crate) fn follow_behind(&mut self, ms: u64, behind: Option<Duration>) {
         for _ in 0..ms / 50 {
-            let told = self.0.sent.last().and_then(|told| told.copies.first());
+            let told = self.0.sent.last().and_then(|told| told.replica_notices.first());
             let known = told.map(|notice| notice.sync_set.clone());
-            let notice = notice(known.unwrap_or_default(), CopyState::Usable, false);
-            self.live(50, Some(&CopyNotice { behind, standby_timeout: self.1.standby_timeout, ..notice }));
+            let notice = notice(known.unwrap_or_default(), ReplicaState::Usable, false);
+            self.live(
+                50,
+                Some(&ReplicaNotice { max_lag: behind, standby_timeout: self.1.standby_timeout, ..notice }),
+            );
         }
     }
 
@@ -177,20 +188,20 @@ impl Shop {
     }
 }
 
-pub(crate) fn notice(sync_set: SyncSet, state: CopyState, in_force: bool) -> CopyNotice {
-    CopyNotice {
+pub(crate) fn notice(sync_set: SyncSet, state: ReplicaState, in_force: bool) -> ReplicaNotice {
+    ReplicaNotice {
         workload: SHOP,
         sync_set,
         state,
-        behind: None,
-        in_force,
+        max_lag: None,
+        is_in_force: in_force,
         migration: Default::default(),
-        is_unread: false,
+        is_disk_unread: false,
         standby_timeout: None,
     }
 }
 
 /// The data on a was there before it was copied.
 pub(crate) fn origin() -> SyncSet {
-    SyncSet { by: None, ..sync_set(&[], 0, life(0, 0), &[life(0, 0)]) }
+    SyncSet { written_by: None, ..sync_set(&[], 0, life(0, 0), &[life(0, 0)]) }
 }

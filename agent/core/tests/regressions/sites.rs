@@ -61,7 +61,7 @@ pub(crate) fn rule_3_a_heartbeat_from_before_the_change_shows_no_agreement() {
     (with_sites.hosts, with_sites.workloads) = (bench.cluster.hosts.clone(), bench.cluster.workloads.clone());
     for from in [b, c] {
         let mut word = bench.word(from, bench.now * 1000 + 1, &[b, c]);
-        word.digest = with_sites.digest();
+        word.config_digest = with_sites.digest();
         bench.hear(word);
     }
     bench.cluster = with_sites.into();

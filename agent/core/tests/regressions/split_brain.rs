@@ -5,7 +5,7 @@ use palisade_core::persisted::{Saved, SavedState};
 use palisade_core::record::{AlarmCode, Event};
 use palisade_ladder::Reading;
 use palisade_proto::wire::HEARTBEAT_VERSION;
-use palisade_proto::{Founding, Heartbeat, Incarnation, WorkloadId};
+use palisade_proto::{ColdStartId, Heartbeat, Incarnation, WorkloadId};
 
 use crate::common::{BEGIN, Bench, cluster, life};
 use crate::orders_under_way::live;
@@ -16,16 +16,16 @@ const DB: WorkloadId = WorkloadId(0);
 fn running(host: u8, others: &[Incarnation]) -> Bench {
     let start = |saved| Bench::start_on(host, cluster(3, ""), SavedState::Found(Box::new(saved)), BEGIN);
     let electorate = others.iter().copied().chain([start(Saved::new(0)).me()]).collect();
-    let found = Some(Founding { decider: life(9, 9), epoch: 5 });
+    let found = Some(ColdStartId { decider: life(9, 9), epoch: 5 });
     let mut bench = start(Saved { admitted: true, found, electorate, claims: vec![DB], ..Saved::new(0) });
     bench.report(WorkloadReport::Seen(palisade_core::action::RunState::Running));
     live(&mut bench, 2_500, others, Reading::On, |_| ());
-    assert!(bench.told().runs(DB));
+    assert!(bench.told().is_running(DB));
     bench
 }
 
 pub(crate) fn runs_too(word: &mut Heartbeat) {
-    word.busy.insert(DB);
+    word.busy_workloads.insert(DB);
 }
 
 pub(crate) fn outcome(bench: &Bench) -> (usize, bool) {
@@ -43,11 +43,12 @@ fn ce59_of_two_clusters_the_smaller_one_ends_and_of_equal_ones_the_higher_foundi
         (vec![], vec![b], 1, HEARTBEAT_VERSION, true),
         (vec![], vec![b], 9, HEARTBEAT_VERSION, false),
         // It does not know the rule.
-        (vec![c], vec![b], 9, palisade_proto::wire::OFFS_VERSION - 1, true),
+        (vec![c], vec![b], 9, palisade_proto::wire::POWER_OFFS_VERSION - 1, true),
     ] {
         let mut bench = running(0, &ours);
         live(&mut bench, 200, &[b], Reading::On, |word| {
-            (word.found, word.speaks) = (Some(Founding { decider: life(9, 9), epoch }), speaks);
+            (word.lineage, word.max_wire_version) =
+                (Some(ColdStartId { decider: life(9, 9), epoch }), speaks);
             word.quorate = true;
             (word.view, word.electorate) =
                 (theirs.iter().copied().collect(), theirs.iter().copied().collect());
@@ -90,7 +91,7 @@ pub(crate) fn ce73_a_side_without_a_quorum_gives_way_to_one_that_serves() {
     let (b, c) = (life(1, 1), life(2, 1));
     let rival = |epoch, quorate| {
         move |word: &mut Heartbeat| {
-            (word.found, word.quorate) = (Some(Founding { decider: life(9, 9), epoch }), quorate);
+            (word.lineage, word.quorate) = (Some(ColdStartId { decider: life(9, 9), epoch }), quorate);
             (word.view, word.electorate) = ([b].into_iter().collect(), [b].into_iter().collect());
             runs_too(word);
         }

@@ -1,7 +1,7 @@
 //! Workloads with `spread` go to the host with the most free memory.
 
 use palisade_core::status::Departure;
-use palisade_proto::message::{Grant, MEMORY_UNIT};
+use palisade_proto::message::{MEMORY_UNIT, VoteGrant};
 use palisade_proto::wire::HEARTBEAT_VERSION;
 use palisade_proto::{Time, WorkloadId};
 
@@ -20,11 +20,15 @@ fn cluster(setting: &str, [b_gib, c_gib]: [u64; 2], d_runs: bool) -> Bench {
         bench.wait(50);
         for (from, (gib, runs)) in others.into_iter().zip([(b_gib, 1..3), (c_gib, 0..0), (64, 3..7)]) {
             let mut word = bench.word(from, bench.now * 1000, &others);
-            (word.speaks, word.memory) =
+            (word.max_wire_version, word.guest_memory_units) =
                 (HEARTBEAT_VERSION, u16::try_from((gib << 30) / MEMORY_UNIT).unwrap());
-            let said = if from == others[2] && !d_runs { &mut word.refused } else { &mut word.busy };
+            let said = if from == others[2] && !d_runs {
+                &mut word.refused_workloads
+            } else {
+                &mut word.busy_workloads
+            };
             *said = runs.map(WorkloadId).collect();
-            word.grants = [Grant { to: bench.me(), seq: bench.last_seq() }].into_iter().collect();
+            word.grants = [VoteGrant { grantee: bench.me(), seq: bench.last_seq() }].into_iter().collect();
             bench.hear(word);
         }
     }
@@ -41,8 +45,8 @@ fn placement_and_forecast_spread_guests_by_free_memory() {
         ("spread = true", [0, 0], "ccbc"),
     ] {
         let bench = cluster(setting, memory, false);
-        let places = bench.told().place.iter().filter(|place| place.workload.0 > 0);
-        let placed: String = places.map(|place| char::from(b'a' + place.on.host.number())).collect();
+        let places = bench.told().placements.iter().filter(|place| place.workload.0 > 0);
+        let placed: String = places.map(|place| char::from(b'a' + place.target.host.number())).collect();
         assert_eq!(placed, expected, "{setting} {memory:?}");
         let bench = cluster(setting, memory, true);
         let reports = [bench.engine.status(Time(bench.now))];

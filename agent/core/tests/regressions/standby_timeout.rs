@@ -3,7 +3,7 @@
 use palisade_core::action::CopyReport;
 use palisade_core::record::{AlarmCode, CopyChange};
 use palisade_proto::Duration;
-use palisade_proto::copies::{CopyState, SyncSet};
+use palisade_proto::replication::{ReplicaState, SyncSet};
 
 use crate::shop::{Shop, WORKLOAD, b, notice, sync_set};
 
@@ -52,7 +52,7 @@ fn safe_13_a_standby_without_a_quorum_counts_again_only_when_it_has_heard_the_pr
         [(5_000, false, true), (11_000, false, false), (11_000, true, true)]
     {
         let mut shop = Shop::of(&workload(Some("10s")), SyncSet::default());
-        let primary = notice(sync_set(&[], 0, b(), &[shop.0.me(), b()]), CopyState::Usable, true);
+        let primary = notice(sync_set(&[], 0, b(), &[shop.0.me(), b()]), ReplicaState::Usable, true);
         shop.live(2_500, Some(&primary));
         shop.0.wait(silence_ms);
         shop.live(2_000, Some(&primary).filter(|_| hears_primary));

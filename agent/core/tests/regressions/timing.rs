@@ -2,7 +2,7 @@
 //! host here needs.
 
 use palisade_core::action::{Action, WorkloadAction, WorkloadReport};
-use palisade_proto::message::{Grant, Presence};
+use palisade_proto::message::{MemberPresence, VoteGrant};
 use palisade_proto::{Incarnation, Time, WorkloadId};
 
 use crate::common::{Bench, WITNESS, cluster, life};
@@ -21,8 +21,8 @@ fn survivor_kills(timing: &str, round_trip: u64) -> bool {
     let asked = bench.last_seq();
     bench.wait(bench.cluster.timing.heartbeat.0 - 1);
     let mut word = bench.word(b, bench.now * 1000, &[b]);
-    word.grants = [Grant { to: bench.me(), seq: asked }].into_iter().collect();
-    word.busy = [WorkloadId(1), WorkloadId(2)].into_iter().collect();
+    word.grants = [VoteGrant { grantee: bench.me(), seq: asked }].into_iter().collect();
+    word.busy_workloads = [WorkloadId(1), WorkloadId(2)].into_iter().collect();
     bench.hear(word);
     let mut answered = bench.done.len();
     for _ in 0..12_000 {
@@ -52,8 +52,8 @@ fn safe_10_a_survivor_has_the_vote_of_the_witness_before_its_grace_is_over() {
 #[test]
 fn safe_10_without_a_witness_a_restart_of_one_host_costs_the_other_no_workload() {
     for (grace, kills) in [(1412, false), (1300, true)] {
-        assert_eq!(parting_kills(grace, Presence::Away), kills, "grace = {grace} ms");
-        assert!(!parting_kills(grace, Presence::Left), "grace = {grace} ms");
+        assert_eq!(parting_kills(grace, MemberPresence::AgentRestarting), kills, "grace = {grace} ms");
+        assert!(!parting_kills(grace, MemberPresence::Left), "grace = {grace} ms");
         let cluster = cluster(2, &format!("[timing]\ngrace = \"{grace}ms\"\n"));
         assert_eq!(cluster.hazards.is_empty(), !kills, "{:?}", cluster.hazards);
     }
@@ -73,7 +73,7 @@ fn safe_10_times_that_harm_healthy_hosts_are_an_alarm() {
 }
 
 /// One of two hosts leaves, or restarts its agent, which takes no time at all.
-fn parting_kills(grace: u64, how: Presence) -> bool {
+fn parting_kills(grace: u64, how: MemberPresence) -> bool {
     let b: Incarnation = life(1, 1);
     let mut bench = Bench::new(2, &format!("[timing]\ngrace = \"{grace}ms\"\n"), &[b]);
     bench.live(2_500, &[b]);
@@ -81,15 +81,15 @@ fn parting_kills(grace: u64, how: Presence) -> bool {
     let mut word = bench.word(b, bench.now * 1000 + 1, &[]);
     word.presence = how;
     bench.hear(word);
-    if how == Presence::Left {
+    if how == MemberPresence::Left {
         bench.wait(5_000);
     } else {
         bench.wait(220);
         let silent = bench.now + bench.cluster.timing.voter_lease().0;
         for _ in 0..50 {
             let mut word = bench.word(b, bench.now * 1000, &[b]);
-            word.silent = bench.now < silent;
-            let grant = Grant { to: bench.me(), seq: bench.last_seq() };
+            word.in_silent_period = bench.now < silent;
+            let grant = VoteGrant { grantee: bench.me(), seq: bench.last_seq() };
             word.grants = [grant].into_iter().filter(|_| bench.now >= silent).collect();
             bench.hear(word);
             bench.wait(100);

@@ -3,7 +3,7 @@
 use palisade_core::action::ExitKind;
 use palisade_core::persisted::SavedState;
 use palisade_ladder::Reading;
-use palisade_proto::{AskKind, Heartbeat, Time, Verdict, WitnessAnswer};
+use palisade_proto::{Heartbeat, Time, WitnessAnswer, WitnessRequestKind, WitnessVerdict};
 
 use crate::common::{Bench, WITNESS, life};
 use crate::orders_under_way::live;
@@ -16,12 +16,18 @@ fn with_witness(bench: &mut Bench, ms: u64, voted: Option<u32>) {
         live(bench, 50, &[], Reading::On, |_| ());
         for ask in std::mem::take(&mut bench.asks) {
             let verdict = match ask.kind {
-                AskKind::Votes => voted.map(Verdict::Voted),
-                AskKind::Beacon => Some(Verdict::Noted),
-                _ => Some(Verdict::Granted),
+                WitnessRequestKind::VoteHistoryQuery => voted.map(WitnessVerdict::NotExcludedForMs),
+                WitnessRequestKind::Beacon => Some(WitnessVerdict::BeaconNoted),
+                _ => Some(WitnessVerdict::Granted),
             };
             let Some(verdict) = verdict else { continue };
-            let answer = WitnessAnswer { start: [1; 8], seq: ask.seq, to: bench.me(), ask: ask.seq, verdict };
+            let answer = WitnessAnswer {
+                witness_start_id: [1; 8],
+                seq: ask.seq,
+                requester: bench.me(),
+                request_seq: ask.seq,
+                verdict,
+            };
             bench.engine.handle_answer(&answer, Time(bench.now));
             bench.drain();
         }
@@ -62,7 +68,8 @@ fn so_does_a_host_that_has_voted_for_no_other_one() {
         live(&mut bench, 2_500, &[b, c], Reading::On, |_| ());
         live(&mut bench, 2_500, &[], Reading::On, |_| ());
         live(&mut bench, 3_000, &[b], Reading::On, |word| {
-            (word.offs.possible, word.offs.voted_ms) = (0b10, voted_ms);
+            (word.pending_power_offs.possibly_off_mask, word.pending_power_offs.no_exclusion_for_ms) =
+                (0b10, voted_ms);
         });
         assert_eq!(bench.offs() == [2], is_fenced, "{voted_ms}");
     }
@@ -73,10 +80,14 @@ fn a_host_tells_its_votes_only_while_all_of_its_view_are_in_doubt() {
     let (b, c) = (life(1, 1), life(2, 1));
     let mut bench = Bench::new(3, "", &[b, c]);
     live(&mut bench, 2_500, &[b, c], Reading::On, |_| ());
-    assert_eq!(bench.told().offs.voted_ms, 0);
+    assert_eq!(bench.told().pending_power_offs.no_exclusion_for_ms, 0);
     live(&mut bench, 2_500, &[], Reading::On, |_| ());
-    live(&mut bench, 500, &[b], Reading::On, |word| word.offs.possible = 0b10);
-    assert!(bench.told().offs.voted_ms > 5_000, "{:?}", bench.told().offs);
+    live(&mut bench, 500, &[b], Reading::On, |word| word.pending_power_offs.possibly_off_mask = 0b10);
+    assert!(
+        bench.told().pending_power_offs.no_exclusion_for_ms > 5_000,
+        "{:?}",
+        bench.told().pending_power_offs
+    );
 }
 
 /// Hosts b and c had a quorum without the witness, and c has left since.
@@ -86,7 +97,7 @@ pub(crate) fn ce70_the_voters_of_a_smaller_electorate_rule_nothing_out() {
     let mut bench = Bench::new(3, WITNESS, &[b, c]);
     live(&mut bench, 2_500, &[b, c], Reading::On, |_| ());
     live(&mut bench, 2_500, &[], Reading::On, |_| ());
-    let left = |word: &mut Heartbeat| word.presence = palisade_proto::message::Presence::Left;
+    let left = |word: &mut Heartbeat| word.presence = palisade_proto::message::MemberPresence::Left;
     live(&mut bench, 50, &[c], Reading::On, left);
     with_witness(&mut bench, 10_000, Some(FOR_LONG));
     assert!(bench.engine.is_quorate(Time(bench.now)) && bench.offs().is_empty());

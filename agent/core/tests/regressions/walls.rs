@@ -6,8 +6,8 @@ use palisade_core::action::{DeviceOrder, WorkloadReport};
 use palisade_core::config::Cluster;
 use palisade_core::persisted::{Saved, SavedState};
 use palisade_ladder::{Command, DeviceId, Failure, Reading, Response};
-use palisade_proto::message::{Grant, Presence};
-use palisade_proto::{Founding, Incarnation, Names, Time, WorkloadId};
+use palisade_proto::message::{MemberPresence, VoteGrant};
+use palisade_proto::{ColdStartId, Incarnation, IncarnationSet, Time, WorkloadId};
 
 use crate::common::{BEGIN, Bench, life, parsed, text};
 
@@ -27,7 +27,7 @@ fn text_of_cluster() -> String {
 
 fn member() -> Saved {
     let mut saved = Saved::new(0);
-    (saved.admitted, saved.found) = (true, Some(Founding { decider: life(9, 9), epoch: 1 }));
+    (saved.admitted, saved.found) = (true, Some(ColdStartId { decider: life(9, 9), epoch: 1 }));
     saved
 }
 
@@ -48,7 +48,7 @@ fn lost_of(cluster: &Arc<Cluster>) -> Bench {
     bench
 }
 
-fn names(who: &[Incarnation]) -> Names {
+fn names(who: &[Incarnation]) -> IncarnationSet {
     who.iter().copied().collect()
 }
 
@@ -76,9 +76,10 @@ impl Bench {
         let b = life(1, 1);
         self.now += 1;
         let mut word = self.word(b, self.now * 1000 + 1, &[b]);
-        (word.speaks, word.walls, word.walled) = (2, names(walled), names(walled));
-        word.grants = [Grant { to: self.me(), seq: self.last_seq() }].into_iter().collect();
-        word.echo.iter_mut().for_each(|echo| echo.seq = seq);
+        (word.max_wire_version, word.firewall_blocks, word.verified_firewall_blocks) =
+            (2, names(walled), names(walled));
+        word.grants = [VoteGrant { grantee: self.me(), seq: self.last_seq() }].into_iter().collect();
+        word.echoes.iter_mut().for_each(|echo| echo.seq = seq);
         self.hear(word);
     }
 
@@ -97,7 +98,7 @@ impl Bench {
 fn safe_4_everybody_reads_back_what_it_keeps_out_after_the_order() {
     let c = life(2, 1);
     let mut bench = lost();
-    assert!(bench.told().walls.is_empty(), "b was last heard to read version 1 alone");
+    assert!(bench.told().firewall_blocks.is_empty(), "b was last heard to read version 1 alone");
     let order = bench.wall_order().unwrap();
     assert_eq!((order.command, bench.engine.order_whom(order.id)), (Command::Off, Some(c)));
     // SAFE-2: no longer than the quorum lasts.
@@ -109,19 +110,22 @@ fn safe_4_everybody_reads_back_what_it_keeps_out_after_the_order() {
     let before = bench.last_seq();
     bench.b_walls(&[], before);
     bench.wait(200);
-    assert!(bench.told().walls.contains(c) && bench.told().walled.is_empty(), "ordered is not done");
+    assert!(
+        bench.told().firewall_blocks.contains(c) && bench.told().verified_firewall_blocks.is_empty(),
+        "ordered is not done"
+    );
     assert!(bench.saved.walls == [c], "a restart of the agent knows it");
     bench.wall_done(Command::Off, Reading::Off);
     bench.wait(20);
-    assert!(bench.told().walled.contains(c));
+    assert!(bench.told().verified_firewall_blocks.contains(c));
     // b says so, in answer to what was said before the order.
     for _ in 0..10 {
         bench.b_walls(&[c], before - 1_000_000);
         bench.wait(50);
     }
-    assert!(bench.told().cut.is_empty(), "its wall may have been up for something else, and be gone");
+    assert!(bench.told().isolated.is_empty(), "its wall may have been up for something else, and be gone");
     bench.live_walled(500, c);
-    assert!(bench.told().cut.contains(c) && !bench.is_dead(c));
+    assert!(bench.told().isolated.contains(c) && !bench.is_dead(c));
     assert_eq!(bench.acts, [(WorkloadId(0), palisade_core::action::WorkloadAction::Start)]);
 }
 
@@ -136,7 +140,7 @@ fn safe_1_a_wall_does_not_free_a_workload_with_an_address() {
     let mut bench = lost_of(&parsed(&text.replacen(program, parts, 1)));
     bench.wall_done(Command::Off, Reading::Off);
     bench.live_walled(2_000, c);
-    assert!(bench.told().cut.contains(c) && !bench.is_dead(c));
+    assert!(bench.told().isolated.contains(c) && !bench.is_dead(c));
     assert_eq!(bench.acts, [], "c may still answer clients");
     let mut word = bench.word(b, bench.now * 1000 + 2, &[b]);
     word.dead = names(&[c]);
@@ -153,16 +157,16 @@ fn a_wall_that_is_gone_is_put_up_again_while_its_life_goes_on() {
     bench.wall_done(Command::Off, Reading::Off);
     bench.live_walled(1_000, c);
     bench.report(WorkloadReport::Started);
-    assert!(bench.told().cut.contains(c));
+    assert!(bench.told().isolated.contains(c));
     bench.live_walled(1_100, c);
     bench.wall_reads(Reading::On);
     bench.live_walled(100, c);
-    assert!(!bench.told().walled.contains(c), "it is not said to stand");
+    assert!(!bench.told().verified_firewall_blocks.contains(c), "it is not said to stand");
     bench.wall_done(Command::Off, Reading::Off);
     // The order is of no matter any more: whoever has the proof may act on it.
     bench.live_walled(1_000, c);
     let mut word = bench.word(c, bench.now * 1000 + 2, &[b, c]);
-    word.busy = [WorkloadId(0)].into_iter().collect();
+    word.busy_workloads = [WorkloadId(0)].into_iter().collect();
     bench.hear(word);
     bench.live(500, &[b, c]);
     assert!(bench.orders.iter().all(|order| order.device != WALL || order.command != Command::On));
@@ -174,7 +178,8 @@ fn a_wall_that_is_gone_is_put_up_again_while_its_life_goes_on() {
             let seq = bench.last_seq();
             bench.b_walls(walls, seq);
             let mut word = bench.word(again, bench.now * 1000 + 2, &[]);
-            (word.presence, word.electorate, word.view) = (Presence::Joining, Names::new(), Names::new());
+            (word.presence, word.electorate, word.view) =
+                (MemberPresence::Joining, IncarnationSet::new(), IncarnationSet::new());
             bench.hear(word);
         }
     };
@@ -196,7 +201,7 @@ fn a_new_process_keeps_the_walls_of_the_one_before_and_no_others() {
     let mut kept = Bench::start(cluster(), SavedState::Found(Box::new(saved.clone())), BEGIN);
     kept.wall_reads(Reading::Off);
     kept.wait(300);
-    assert!(kept.told().walled.contains(c), "nobody is heard who could not read it");
+    assert!(kept.told().verified_firewall_blocks.contains(c), "nobody is heard who could not read it");
     assert!(kept.orders.iter().all(|order| order.command != Command::On));
     saved.walls = Vec::new();
     let mut other = Bench::start(cluster(), SavedState::Found(Box::new(saved)), BEGIN);
@@ -215,8 +220,8 @@ fn a_host_that_is_not_taken_in_yet_follows_the_coordinator_alone() {
         for _ in 0..6 {
             bench.wait(50);
             let mut word = bench.word(b, bench.now * 1000 + 1, &[b]);
-            (word.speaks, word.quorate, word.view) = (2, quorate, names(&[b]));
-            (word.walls, word.electorate) = (names(walls), names(counted));
+            (word.max_wire_version, word.quorate, word.view) = (2, quorate, names(&[b]));
+            (word.firewall_blocks, word.electorate) = (names(walls), names(counted));
             bench.hear(word);
         }
     };
@@ -225,7 +230,7 @@ fn a_host_that_is_not_taken_in_yet_follows_the_coordinator_alone() {
     say(&mut bench, true, &[c], &[b, c]);
     bench.wall_done(Command::Off, Reading::Off);
     say(&mut bench, true, &[c], &[b, c]);
-    assert!(bench.told().walled.contains(c) && !bench.engine.admitted());
+    assert!(bench.told().verified_firewall_blocks.contains(c) && !bench.engine.admitted());
     // The coordinator is lost, or restarts, or has somebody to talk to who reads less: none of that is a word about c.
     bench.wait(5_000);
     say(&mut bench, false, &[], &[b]);
@@ -237,13 +242,16 @@ fn a_host_that_is_not_taken_in_yet_follows_the_coordinator_alone() {
     let mut next = Bench::start(cluster(), SavedState::Found(Box::new(saved)), BEGIN);
     next.wall_reads(Reading::Off);
     next.wait(2_000);
-    assert!(next.told().walled.contains(c) && next.orders.iter().all(|order| order.command != Command::On));
+    assert!(
+        next.told().verified_firewall_blocks.contains(c)
+            && next.orders.iter().all(|order| order.command != Command::On)
+    );
     say(&mut bench, true, &[], &[b]);
     let order = bench.wall_order().unwrap();
     bench.answer(&order, Response::Reads(Reading::Off));
     bench.wall_done(Command::On, Reading::On);
     say(&mut bench, true, &[], &[b]);
-    assert!(bench.told().walls.is_empty());
+    assert!(bench.told().firewall_blocks.is_empty());
 }
 
 /// SAFE-4: whoever reads another configuration keeps out other addresses.
@@ -255,14 +263,15 @@ fn safe_4_a_peer_with_another_configuration_keeps_out_somebody_else() {
     for _ in 0..20 {
         bench.wait(50);
         let mut word = bench.word(b, bench.now * 1000 + 1, &[b]);
-        (word.speaks, word.walls, word.walled) = (2, names(&[c]), names(&[c]));
-        word.grants = [Grant { to: bench.me(), seq: bench.last_seq() }].into_iter().collect();
-        word.digest = [9; 8];
+        (word.max_wire_version, word.firewall_blocks, word.verified_firewall_blocks) =
+            (2, names(&[c]), names(&[c]));
+        word.grants = [VoteGrant { grantee: bench.me(), seq: bench.last_seq() }].into_iter().collect();
+        word.config_digest = [9; 8];
         bench.hear(word);
     }
-    assert!(bench.told().cut.is_empty());
+    assert!(bench.told().isolated.is_empty());
     bench.live_walled(2_000, c);
-    assert!(bench.told().cut.contains(c));
+    assert!(bench.told().isolated.contains(c));
 }
 
 /// A wall outlasts the fence that it was for: a life that everybody takes for a member again ends, and its next one is let through.
@@ -275,7 +284,7 @@ fn a_member_that_is_kept_out_begins_a_new_life() {
     let mut bench = Bench::start(cluster(), SavedState::Found(Box::new(saved)), BEGIN);
     bench.live(2_500, &[b, c]);
     let mut word = bench.word(b, bench.now * 1000 + 1, &[b, c]);
-    (word.walls, word.walled) = (names(&[me]), names(&[me]));
+    (word.firewall_blocks, word.verified_firewall_blocks) = (names(&[me]), names(&[me]));
     word.view = names(&[b, c]);
     bench.hear(word.clone());
     bench.live(200, &[b, c]);
@@ -299,7 +308,7 @@ fn shadow_mode_puts_nothing_up_and_lets_go() {
     bench.wall_reads(Reading::On);
     bench.live(3_000, &[b]);
     assert!(bench.orders.iter().all(|order| order.command != Command::Off), "flushed, and left so");
-    assert!(bench.told().cut.is_empty() && bench.offs().is_empty());
+    assert!(bench.told().isolated.is_empty() && bench.offs().is_empty());
     let mut word = bench.word(b, bench.now * 1000 + 1, &[b]);
     word.dead = names(&[c]);
     bench.hear(word);
@@ -329,7 +338,7 @@ fn a_firewall_that_will_not_is_asked_ever_less_often() {
         bench.live_walled(100, c);
     }
     assert!((4..=8).contains(&offs), "{offs} within a minute");
-    assert!(bench.told().cut.is_empty());
+    assert!(bench.told().isolated.is_empty());
 }
 
 /// A firewall that does not do what it is told proves nothing, and says so.
@@ -342,11 +351,11 @@ fn a_wall_that_cannot_be_put_up_is_an_alarm_and_no_proof() {
     bench.engine.handle_device(order.id, Err(failed), Time(bench.now));
     bench.live_walled(500, c);
     assert!(bench.has_alarm("this host cannot change its firewall rules for c: refused: exit status 127"));
-    assert!(bench.told().cut.is_empty() && !bench.told().walled.contains(c));
+    assert!(bench.told().isolated.is_empty() && !bench.told().verified_firewall_blocks.contains(c));
     bench.live_walled(1_000, c);
     bench.wall_reads(Reading::On);
     bench.wall_done(Command::Off, Reading::Off);
     bench.live_walled(500, c);
     assert!(!bench.has_alarm("firewall rules"));
-    assert!(bench.told().cut.contains(c));
+    assert!(bench.told().isolated.contains(c));
 }

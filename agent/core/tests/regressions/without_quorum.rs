@@ -3,7 +3,9 @@
 use palisade_core::action::{Request, WorkloadAction, WorkloadReport};
 use palisade_core::persisted::SavedState;
 use palisade_ladder::{Command, Reading, Response};
-use palisade_proto::{AskKind, Duration, Incarnation, Time, Verdict, WitnessAnswer, WorkloadId};
+use palisade_proto::{
+    Duration, Incarnation, Time, WitnessAnswer, WitnessRequestKind, WitnessVerdict, WorkloadId,
+};
 
 use crate::common::{Bench, WATCHDOG, WITNESS, life, unadmitted_host};
 use crate::orders_under_way::live;
@@ -29,11 +31,17 @@ fn has_killed(bench: &Bench) -> bool {
 }
 
 /// No host is heard, every BMC reads `off`, and the witness gives this answer.
-pub(crate) fn live_with_witness(bench: &mut Bench, ms: u64, verdict: Verdict) {
+pub(crate) fn live_with_witness(bench: &mut Bench, ms: u64, verdict: WitnessVerdict) {
     for _ in 0..ms / 50 {
         live(bench, 50, &[], Reading::Off, |_| ());
         for ask in std::mem::take(&mut bench.asks) {
-            let answer = WitnessAnswer { start: [1; 8], seq: ask.seq, to: bench.me(), ask: ask.seq, verdict };
+            let answer = WitnessAnswer {
+                witness_start_id: [1; 8],
+                seq: ask.seq,
+                requester: bench.me(),
+                request_seq: ask.seq,
+                verdict,
+            };
             bench.engine.handle_answer(&answer, Time(bench.now));
             bench.drain();
         }
@@ -74,9 +82,9 @@ pub(crate) fn ce76_nothing_is_ordered_while_one_silent_host_has_power() {
 fn a_witness_that_hears_a_running_cluster_forbids_the_confirmation() {
     let (b, c) = (life(1, 1), life(2, 1));
     let mut bench = running(&format!("{DELAY}{WITNESS}"), &[b, c]);
-    live_with_witness(&mut bench, 60_000, Verdict::ElectorateLives);
+    live_with_witness(&mut bench, 60_000, WitnessVerdict::ElectorateMayBeAlive);
     assert!(bench.offs().is_empty() && !bench.is_dead(b));
-    live_with_witness(&mut bench, 5_000, Verdict::Granted);
+    live_with_witness(&mut bench, 5_000, WitnessVerdict::Granted);
     assert!(bench.is_dead(b) && bench.is_dead(c));
 }
 
@@ -93,11 +101,14 @@ pub(crate) fn ce76_a_host_that_may_have_been_isolated_joins_anew() {
 #[test]
 pub(crate) fn ce77_the_only_member_asks_for_the_vote_of_the_witness_and_does_not_need_it() {
     let mut bench = running(WITNESS, &[life(1, 1)]);
-    live_with_witness(&mut bench, 8_000, Verdict::Granted);
+    live_with_witness(&mut bench, 8_000, WitnessVerdict::Granted);
     assert_eq!(bench.engine.counted().len(), 1);
     live(&mut bench, 1_000, &[], Reading::Off, |_| ());
-    assert!(bench.asks.iter().filter(|ask| matches!(ask.kind, AskKind::Ordinary { .. })).count() >= 4);
-    live_with_witness(&mut bench, 10_000, Verdict::Conflict);
+    assert!(
+        bench.asks.iter().filter(|ask| matches!(ask.kind, WitnessRequestKind::QuorumVote { .. })).count()
+            >= 4
+    );
+    live_with_witness(&mut bench, 10_000, WitnessVerdict::ConflictingView);
     assert!(bench.engine.is_quorate(Time(bench.now)) && !has_killed(&bench));
 }
 

@@ -3,13 +3,13 @@
 use palisade_core::action::Action;
 use palisade_core::record::Event;
 use palisade_proto::message::HealthClass;
-use palisade_proto::{AskKind, Time};
+use palisade_proto::{Time, WitnessRequestKind};
 
 use crate::common::{Bench, WITNESS, life};
 
 fn asked_at(bench: &Bench, from: u64) -> Option<u64> {
     let mut asks = bench.done.iter().filter_map(|(at, action)| match action {
-        Action::Ask(ask) if matches!(ask.kind, AskKind::Ordinary { .. }) => Some(*at),
+        Action::Ask(ask) if matches!(ask.kind, WitnessRequestKind::QuorumVote { .. }) => Some(*at),
         _ => None,
     });
     asks.find(|at| *at >= from)

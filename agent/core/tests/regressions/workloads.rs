@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use palisade_core::action::{Action, Request, RunState, StorageHealth, WorkloadAction, WorkloadReport};
 use palisade_core::persisted::{Saved, SavedState};
-use palisade_proto::message::{Echo, Grant, HealthClass, Placement};
-use palisade_proto::{Founding, Time, WorkloadId};
+use palisade_proto::message::{HealthClass, HeartbeatEcho, Placement, VoteGrant};
+use palisade_proto::{ColdStartId, Time, WorkloadId};
 
 use crate::common::{BEGIN, Bench, cluster, cluster_of, life};
 
@@ -24,7 +24,7 @@ fn claimed(extra: &str) -> Bench {
     }
     bench.wait(250);
     stale_words(&mut bench, 2_500);
-    assert!(bench.sent.last().unwrap().busy.contains(W), "claimed");
+    assert!(bench.sent.last().unwrap().busy_workloads.contains(W), "claimed");
     bench
 }
 
@@ -35,9 +35,9 @@ fn stale_words(bench: &mut Bench, ms: u64) {
         bench.wait(50);
         for from in [b, c] {
             let mut word = bench.word(from, bench.now * 1000, &[b, c]);
-            word.grants = [Grant { to: bench.me(), seq: bench.last_seq() }].into_iter().collect();
+            word.grants = [VoteGrant { grantee: bench.me(), seq: bench.last_seq() }].into_iter().collect();
             if from == c {
-                word.echo = [Echo { of: bench.me(), seq: stale }].into_iter().collect();
+                word.echoes = [HeartbeatEcho { sender: bench.me(), seq: stale }].into_iter().collect();
                 word.grants = Default::default();
             }
             bench.hear(word);
@@ -56,14 +56,14 @@ fn a_claim_that_cannot_start_here_is_given_back() {
     ];
     for (extra, id, fail) in [("", W, journal), ("", W, unfit), (STORAGE, WorkloadId(1), storage)] {
         let mut bench = claimed(extra);
-        assert!(bench.sent.last().unwrap().busy.contains(id));
+        assert!(bench.sent.last().unwrap().busy_workloads.contains(id));
         fail(&mut bench);
         bench.drain();
         stale_words(&mut bench, 100);
         let said = bench.sent.last().unwrap();
-        assert!(!said.busy.contains(id) && said.refused.contains(id));
+        assert!(!said.busy_workloads.contains(id) && said.refused_workloads.contains(id));
         assert!(
-            said.place.iter().any(|place| place.workload == id && place.on == life(1, 1)),
+            said.placements.iter().any(|place| place.workload == id && place.target == life(1, 1)),
             "b has it now"
         );
         assert!(bench.acts.is_empty());
@@ -77,11 +77,11 @@ fn a_start_that_waits_for_a_dead_disk_is_given_back() {
     let mut bench = Bench::new(3, "", &[b, c]);
     bench.disk_hangs = true;
     bench.live(2_500, &[b, c]);
-    assert!(bench.sent.last().unwrap().busy.contains(W) && bench.waiting.len() == 1);
+    assert!(bench.sent.last().unwrap().busy_workloads.contains(W) && bench.waiting.len() == 1);
     bench.engine.handle_journal(Some("the disk has not answered".to_owned()), Time(bench.now));
     bench.drain();
     bench.live(100, &[b, c]);
-    assert!(!bench.sent.last().unwrap().busy.contains(W));
+    assert!(!bench.sent.last().unwrap().busy_workloads.contains(W));
     // The disk answers late: what was given back does not start.
     bench.release_disk();
     assert_eq!(bench.acts, []);
@@ -106,26 +106,26 @@ fn failures_are_counted_within_a_window_and_forgotten_after_it_or_when_an_operat
         }
     }
     bench.live(3_000, &[b, c]);
-    assert!(bench.sent.last().unwrap().refused.contains(W) && bench.acts.len() == 3);
+    assert!(bench.sent.last().unwrap().refused_workloads.contains(W) && bench.acts.len() == 3);
     assert!(bench.has_alarm("failed 3 times"));
     bench.wait(600_000);
     bench.live(3_000, &[b, c]);
-    assert!(!bench.sent.last().unwrap().refused.contains(W));
+    assert!(!bench.sent.last().unwrap().refused_workloads.contains(W));
     assert_eq!(bench.acts.len(), 4, "tried again");
     assert!(!bench.has_alarm("failed 3 times"));
     for _ in 0..3 {
         bench.report(WorkloadReport::StartFailed("its storage is away".to_owned()));
         bench.live(500, &[b, c]);
     }
-    assert!(bench.told().refused.contains(W) && bench.has_alarm("failed 3 times"));
+    assert!(bench.told().refused_workloads.contains(W) && bench.has_alarm("failed 3 times"));
     // Mended: it was never stopped, and is to be tried again wherever it has failed.
-    let version = bench.told().desired.version;
+    let version = bench.told().desired_workloads.version;
     let (reason, by) = ("mended".to_owned(), "root".to_owned());
     let start = Request::Desire { workload: W, run: true, reason, by };
     assert!(bench.engine.handle_request(start, Time(bench.now)).is_ok());
     bench.live(500, &[b, c]);
-    assert!(!bench.told().refused.contains(W) && !bench.has_alarm("failed 3 times"));
-    assert!(bench.told().desired.version > version, "the others hear of it");
+    assert!(!bench.told().refused_workloads.contains(W) && !bench.has_alarm("failed 3 times"));
+    assert!(bench.told().desired_workloads.version > version, "the others hear of it");
 }
 
 /// A start that waits for another workload waits until that one runs, here or elsewhere: a claim serves nobody.
@@ -137,11 +137,14 @@ fn a_workload_starts_once_those_before_it_run() {
     let mut bench = Bench::new(3, LATE, &[b, c]);
     bench.live(30_000, &[b, c]);
     assert_eq!(bench.acts, [(W, WorkloadAction::Start)]);
-    assert!(bench.told().busy.contains(W) && !bench.told().runs(W), "the others wait as well");
+    assert!(
+        bench.told().busy_workloads.contains(W) && !bench.told().is_running(W),
+        "the others wait as well"
+    );
     assert!(!bench.has_alarm("late"), "a start may take its time");
     bench.report(WorkloadReport::Started);
     bench.live(500, &[b, c]);
-    assert!(bench.told().runs(W));
+    assert!(bench.told().is_running(W));
     assert_eq!(bench.acts[1..], [(late, WorkloadAction::Start)]);
 
     // Nor is it claimed while b starts it.
@@ -151,10 +154,12 @@ fn a_workload_starts_once_those_before_it_run() {
             bench.wait(50);
             for from in [b, c] {
                 let mut word = bench.word(from, bench.now * 1000, &[b, c]);
-                word.grants = [Grant { to: bench.me(), seq: bench.last_seq() }].into_iter().collect();
+                word.grants =
+                    [VoteGrant { grantee: bench.me(), seq: bench.last_seq() }].into_iter().collect();
                 if from == b {
-                    word.busy.insert(W);
-                    word.place = (!runs).then_some(Placement { workload: W, on: b }).into_iter().collect();
+                    word.busy_workloads.insert(W);
+                    word.placements =
+                        (!runs).then_some(Placement { workload: W, target: b }).into_iter().collect();
                 }
                 bench.hear(word);
             }
@@ -182,14 +187,14 @@ fn a_workload_whose_state_cannot_be_told_is_not_started_here() {
         "its status program /srv/w cannot be run".to_owned(),
     )));
     bench.live(3_000, &[b, c]);
-    assert!(bench.told().refused.contains(W) && bench.acts.is_empty());
+    assert!(bench.told().refused_workloads.contains(W) && bench.acts.is_empty());
     assert!(
         bench.has_alarm("the state of workload w0 on a is unknown: its status program /srv/w cannot be run")
     );
-    assert_eq!(bench.told().place.first().map(|place| place.on), Some(b), "b may run it as well");
+    assert_eq!(bench.told().placements.first().map(|place| place.target), Some(b), "b may run it as well");
     bench.report(WorkloadReport::Seen(RunState::Stopped));
     bench.live(500, &[b, c]);
-    assert!(!bench.told().refused.contains(W) && !bench.has_alarm("is unknown"));
+    assert!(!bench.told().refused_workloads.contains(W) && !bench.has_alarm("is unknown"));
 }
 
 /// SAFE-1: of too many alarms the last ones are dropped, and none that keeps a workload from starting.
@@ -199,7 +204,7 @@ fn safe_1_a_state_that_is_unknown_counts_however_many_alarms_there_are() {
     let all: Vec<u8> = (0..=255).collect();
     let cluster = cluster_of(3, "", &all);
     let mut saved = Saved { admitted: true, ..Saved::new(0) };
-    saved.found = Some(Founding { decider: life(9, 9), epoch: 1 });
+    saved.found = Some(ColdStartId { decider: life(9, 9), epoch: 1 });
     let me = Bench::start(Arc::clone(&cluster), SavedState::Found(Box::new(saved.clone())), BEGIN).me();
     saved.electorate = vec![me, b, c];
     let mut bench = Bench::start(cluster, SavedState::Found(Box::new(saved)), BEGIN);
@@ -210,7 +215,7 @@ fn safe_1_a_state_that_is_unknown_counts_however_many_alarms_there_are() {
     }
     bench.drain();
     bench.live(3_000, &[b, c]);
-    assert!(bench.told().refused.contains(WorkloadId(255)));
+    assert!(bench.told().refused_workloads.contains(WorkloadId(255)));
     assert_eq!(bench.acts, [(W, WorkloadAction::Kill)]);
 }
 
@@ -218,7 +223,7 @@ fn safe_1_a_state_that_is_unknown_counts_however_many_alarms_there_are() {
 #[test]
 fn a_claim_is_in_run_before_its_start() {
     let mut saved = Saved::new(0);
-    (saved.admitted, saved.found) = (true, Some(Founding { decider: life(9, 9), epoch: 1 }));
+    (saved.admitted, saved.found) = (true, Some(ColdStartId { decider: life(9, 9), epoch: 1 }));
     let me = Bench::start(cluster(2, ""), SavedState::Absent, BEGIN).me();
     saved.electorate = vec![me];
     // Alone in E: its own heartbeat makes it quorate, and nobody's word is waited for.
@@ -257,10 +262,10 @@ fn a_workload_can_be_stopped_while_it_starts() {
         }
         bench.live(500, &[b, c]);
         assert_eq!(bench.acts[1..], [(W, WorkloadAction::Stop)]);
-        assert!(bench.told().busy.contains(W), "SAFE-1: it may still run");
+        assert!(bench.told().busy_workloads.contains(W), "SAFE-1: it may still run");
         bench.report(WorkloadReport::Stopped);
         bench.live(500, &[b, c]);
-        assert!(!bench.told().busy.contains(W) && bench.acts.len() == 2);
+        assert!(!bench.told().busy_workloads.contains(W) && bench.acts.len() == 2);
     }
 }
 
@@ -288,7 +293,7 @@ fn what_an_operator_stopped_stays_stopped_until_it_is_started() {
     let mut next =
         Bench::start(std::sync::Arc::clone(&bench.cluster), SavedState::Found(Box::new(left)), bench.now);
     next.wait(700);
-    assert!(next.sent.last().unwrap().desired.stopped.contains(WorkloadId(0)));
+    assert!(next.sent.last().unwrap().desired_workloads.stopped.contains(WorkloadId(0)));
     // A peer that knows less takes it over; then it is started again.
     desire(&mut bench, true);
     bench.live(2_000, &[b, c]);

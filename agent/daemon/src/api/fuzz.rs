@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use palisade_core::config::Verb;
 use palisade_core::status::Status;
 use palisade_journal::fuzz::sample;
-use palisade_proto::fuzz::{Bytes, check_words};
+use palisade_proto::fuzz::{FuzzInput, assert_printable};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio::runtime::Runtime;
@@ -54,8 +54,8 @@ fn journal_dir() -> PathBuf {
 /// # Panics
 /// If not.
 pub fn local_api(bytes: &[u8]) {
-    let mut bytes = Bytes::new(bytes);
-    let mode = bytes.byte();
+    let mut bytes = FuzzInput::new(bytes);
+    let mode = bytes.read_u8();
     if let Some(answer) = palisade_client::parse(bytes.rest()) {
         assert!(answer.body.len() + 12 <= bytes.rest().len());
     }
@@ -87,11 +87,11 @@ pub(super) fn check(order: &Order) {
     let all = matches!(verb, Verb::Disarm | Verb::Arm);
     assert!(about.len() <= 64 && about.bytes().all(name) && all == about.is_empty());
     assert!((1..=500).contains(&reason.chars().count()) && !reason.contains(char::is_control));
-    check_words(&order.by);
+    assert_printable(&order.by);
 }
 
 /// A request for an order with any body.
-fn order(bytes: &mut Bytes<'_>) -> Vec<u8> {
+fn order(bytes: &mut FuzzInput<'_>) -> Vec<u8> {
     let paths = [
         "/v1/disarm",
         "/v1/maintenance/on",
@@ -103,11 +103,11 @@ fn order(bytes: &mut Bytes<'_>) -> Vec<u8> {
         "/v1/workload/move",
         "/v1/why?host=",
     ];
-    let (path, shape) = (paths[bytes.below(paths.len())], bytes.byte());
+    let (path, shape) = (paths[bytes.read_below(paths.len())], bytes.read_u8());
     let body = match shape % 4 {
         0 => bytes.rest().to_vec(),
         _ => {
-            let host = String::from_utf8_lossy(bytes.part()).into_owned();
+            let host = String::from_utf8_lossy(bytes.read_chunk()).into_owned();
             let reason = String::from_utf8_lossy(bytes.rest());
             let mut body = serde_json::json!({ "host": host, "reason": reason });
             if shape % 4 == 1

@@ -13,7 +13,7 @@ use palisade_journal::fuzz::{damage, journal, verified};
 use palisade_journal::line::check;
 use palisade_journal::{files, last_matching, scan, verify};
 use palisade_os::destroy::{Owner as _, Private};
-use palisade_proto::fuzz::{Bytes, check_words};
+use palisade_proto::fuzz::{FuzzInput, assert_printable};
 
 use super::file;
 
@@ -28,10 +28,10 @@ pub fn journal_file(bytes: &[u8]) {
     let dir = std::env::temp_dir().join(format!(".palisade-fuzz-journal-{}", std::process::id()));
     drop(Private.remove_all(&dir));
     fs::create_dir_all(&dir).expect("cannot make a directory for the journal");
-    let mut bytes = Bytes::new(bytes);
+    let mut bytes = FuzzInput::new(bytes);
     let sound = journal(&mut bytes);
     let mut damaged = sound.clone();
-    for _ in 0..bytes.below(4) {
+    for _ in 0..bytes.read_below(4) {
         damage(&mut damaged, &mut bytes);
     }
     let path = dir.join(files::name(1));
@@ -70,7 +70,7 @@ pub fn journal_file(bytes: &[u8]) {
     assert_eq!(last.map_or(0, |line| line.n), found.end.n, "the newest line is not the end of the chain");
     match verify(&dir) {
         Ok(summary) => assert_eq!((summary.last_n, summary.unfinished_bytes), (found.end.n, 0)),
-        Err(error) => check_words(&error.to_string().replace(&dir.display().to_string(), "")),
+        Err(error) => assert_printable(&error.to_string().replace(&dir.display().to_string(), "")),
     }
     drop(Private.remove_all(&dir));
 }

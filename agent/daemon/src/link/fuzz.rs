@@ -9,8 +9,8 @@
 
 use std::collections::BTreeMap;
 
-use palisade_proto::LifeName;
-use palisade_proto::fuzz::Bytes;
+use palisade_proto::IncarnationId;
+use palisade_proto::fuzz::FuzzInput;
 use palisade_proto::seal::RootKey;
 
 use super::*;
@@ -18,7 +18,8 @@ use super::*;
 /// Packets of one run.
 const PACKETS_MAX: usize = 64;
 /// The kinds of packet that a sealed byte run is made of; the last is no heartbeat.
-const KINDS: [Kind; 4] = [Kind::Heartbeat, Kind::Heartbeat, Kind::Heartbeat, Kind::Ask];
+const KINDS: [MessageKind; 4] =
+    [MessageKind::Heartbeat, MessageKind::Heartbeat, MessageKind::Heartbeat, MessageKind::WitnessRequest];
 
 fn ring(key: u8) -> Keyring {
     Keyring::new("t", [(1, RootKey::new([key; 32]))]).unwrap()
@@ -34,9 +35,9 @@ fn links() -> Links {
         machine: cluster.host(me.host).unwrap().machine.bytes(),
         sockets: Vec::new(),
         peers: peers.map(|host| Peer { heard: vec![None], ..Peer::new(host) }).collect(),
-        sealer: Sealer::new(&ring(1), Kind::Heartbeat, Sender::Host(me.host), me.life).unwrap(),
+        sealer: Sealer::new(&ring(1), MessageKind::Heartbeat, MessageSender::Host(me.host), me.id).unwrap(),
         last_seq: None,
-        opener: Box::new(Opener::new(ring(1), Kind::Heartbeat)),
+        opener: Box::new(Opener::new(ring(1), MessageKind::Heartbeat)),
         recent: Recent::default(),
         counters: Arc::default(),
         datagram: Box::new([0; MAX_DATAGRAM + 1]),
@@ -60,10 +61,10 @@ impl Links {
 /// If not.
 pub fn heartbeat_sealed(bytes: &[u8]) {
     let mut links = links();
-    let mut bytes = Bytes::new(bytes);
-    if bytes.byte().is_multiple_of(4) {
+    let mut bytes = FuzzInput::new(bytes);
+    if bytes.read_u8().is_multiple_of(4) {
         let dropped = links.receive(bytes.rest());
-        assert!(dropped.is_err() && links.opener.lives() == 0, "taken without a key");
+        assert!(dropped.is_err() && links.opener.cached_key_count() == 0, "taken without a key");
         return assert!(bytes.rest().len() <= MAX_DATAGRAM || dropped == Err(Dropped::Size));
     }
     let mut newest: BTreeMap<Incarnation, Seq> = BTreeMap::new();
@@ -75,17 +76,17 @@ pub fn heartbeat_sealed(bytes: &[u8]) {
     }
 }
 
-fn packet(links: &mut Links, newest: &mut BTreeMap<Incarnation, Seq>, bytes: &mut Bytes<'_>) {
+fn packet(links: &mut Links, newest: &mut BTreeMap<Incarnation, Seq>, bytes: &mut FuzzInput<'_>) {
     // Host 3 is not configured; four lives of each host are what is remembered.
-    let life = match bytes.byte() % 5 {
-        4 => links.me.life,
-        life => LifeName([life; 8]),
+    let life = match bytes.read_u8() % 5 {
+        4 => links.me.id,
+        life => IncarnationId([life; 8]),
     };
-    let from = Incarnation { host: HostId::new(bytes.byte() % 4).unwrap(), life };
-    let (kind, key) = (KINDS[bytes.below(KINDS.len())], if bytes.byte() == 0xff { 2 } else { 1 });
-    let (seq, message) = (u64::from(bytes.byte()), bytes.part());
+    let from = Incarnation { host: HostId::new(bytes.read_u8() % 4).unwrap(), id: life };
+    let (kind, key) = (KINDS[bytes.read_below(KINDS.len())], if bytes.read_u8() == 0xff { 2 } else { 1 });
+    let (seq, message) = (u64::from(bytes.read_u8()), bytes.read_chunk());
     let mut datagram = [0; MAX_DATAGRAM];
-    let mut sealer = Sealer::new(&ring(key), kind, Sender::Host(from.host), from.life).unwrap();
+    let mut sealer = Sealer::new(&ring(key), kind, MessageSender::Host(from.host), from.id).unwrap();
     let Ok(len) = sealer.seal(seq, message, &mut datagram) else {
         return assert!(
             message.len() > MAX_MESSAGE,
@@ -94,15 +95,19 @@ fn packet(links: &mut Links, newest: &mut BTreeMap<Incarnation, Seq>, bytes: &mu
         );
     };
     let datagram = &mut datagram[..len];
-    let damage = bytes.byte();
+    let damage = bytes.read_u8();
     if damage >= 0xf0 {
-        datagram[usize::from(bytes.short()) % len] ^= 1 << (damage & 7);
-        let lives = links.opener.lives();
+        datagram[usize::from(bytes.read_u16()) % len] ^= 1 << (damage & 7);
+        let lives = links.opener.cached_key_count();
         assert!(links.receive(datagram).is_err(), "damaged and taken");
-        return assert_eq!(links.opener.lives(), lives, "a damaged packet changed the list of known senders");
+        return assert_eq!(
+            links.opener.cached_key_count(),
+            lives,
+            "a damaged packet changed the list of known senders"
+        );
     }
     let heard = links.receive(datagram);
-    let own_key = key == 1 && kind == Kind::Heartbeat;
+    let own_key = key == 1 && kind == MessageKind::Heartbeat;
     let Ok(heartbeat) = heard else { return };
     assert!(own_key, "a packet with another key or of another kind was accepted");
     assert_eq!((heartbeat.from, heartbeat.seq), (from, seq), "another sender");
@@ -110,7 +115,7 @@ fn packet(links: &mut Links, newest: &mut BTreeMap<Incarnation, Seq>, bytes: &mu
     assert_ne!(from, links.me, "its own packet");
     if from.host == links.me.host {
         return assert_ne!(
-            heartbeat.machine, links.machine,
+            heartbeat.machine_id, links.machine,
             "a packet from an earlier start of this machine was accepted"
         );
     }

@@ -79,7 +79,7 @@ impl Recorded {
             program: env!("CARGO_PKG_VERSION").to_owned(),
             wire: wire::HEARTBEAT_VERSION,
             host: self.engine.cluster().host(me.host).map_or("", |host| host.name.as_str()).to_owned(),
-            life: me.life.to_string(),
+            life: me.id.to_string(),
             unix_ms: now_ms(),
             at_ms: now.0,
             configuration: self.written.text().to_owned(),

@@ -12,7 +12,7 @@ use palisade_core::replay::{Replayed, Step, replay};
 use palisade_journal::incident;
 use palisade_journal::testing::Journal;
 use palisade_proto::WorkloadId;
-use palisade_proto::copies::{CopyState, SyncSet};
+use palisade_proto::replication::{ReplicaState, SyncSet};
 
 use super::format::MAGIC;
 use super::read::ReadError;
@@ -125,8 +125,11 @@ fn writes_a_golden_segment() {
     let copied = "[[workload]]\nid = 7\nname = \"shop\"\nhosts = [\"a\", \"b\"]\npostgres = \"15/main\"\n";
     let mut flight = Flight::begin(copied, recorder(dir.path()));
     let complete = [life(0), life(1)].into_iter().collect();
-    let sync_set = SyncSet { term: 3, by: Some(life(1)), complete, ..SyncSet::default() };
-    for report in [CopyReport::Found { state: CopyState::Partial, sync_set }, CopyReport::Behind { ms: 70 }] {
+    let sync_set =
+        SyncSet { term: 3, written_by: Some(life(1)), complete_replicas: complete, ..SyncSet::default() };
+    for report in
+        [CopyReport::Found { state: ReplicaState::Partial, sync_set }, CopyReport::Behind { ms: 70 }]
+    {
         flight.take(palisade_core::Input::Copy(WorkloadId(7), report));
     }
     flight.live(1_000, &[1, 2]);

@@ -4,7 +4,7 @@
 use std::sync::OnceLock;
 
 use palisade_client::order::signed::{Written, split};
-use palisade_proto::fuzz::check_words;
+use palisade_proto::fuzz::assert_printable;
 
 use super::judge::{Judged, judge};
 use super::*;
@@ -48,7 +48,7 @@ pub fn remote_order(bytes: &[u8]) {
     let (text, _) = split(message);
     if let Ok(written) = Written::parse(text) {
         assert_eq!(written.text(), text);
-        check_words(&written.words());
+        assert_printable(&written.words());
     }
     match judge(bytes, cluster(), "h0", now) {
         Judged::NotOurs => {}
@@ -56,7 +56,7 @@ pub fn remote_order(bytes: &[u8]) {
             assert!(text == SIGNED && sound.text == message && sound.wanted.checked().is_ok());
         }
         Judged::Refused { refusal, by, text: kept, .. } => {
-            check_words(&refusal);
+            assert_printable(&refusal);
             // Nothing is kept of what nobody signed.
             assert!(kept.is_none() || (by.is_some() && text == SIGNED), "{refusal}");
         }

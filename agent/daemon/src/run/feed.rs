@@ -48,7 +48,7 @@ impl Agent {
                         self.commands.started.notify_one();
                     }
                 }
-                let is_about_neighbours = matches!(&input, palisade_core::Input::Heartbeat(said) if !said.neighbour.macs.is_empty());
+                let is_about_neighbours = matches!(&input, palisade_core::Input::Heartbeat(said) if !said.neighbour_info.macs.is_empty());
                 // `systemctl stop` cannot ask anybody.
                 if let palisade_core::Input::Leave(_) = &input {
                     self.engine.losses_of_stop().iter().for_each(|loss| tracing::warn!("{loss}"));

@@ -169,7 +169,7 @@ pub(crate) fn spawn(runtime: Runtime, start: Start) -> io::Result<(Commands, Eve
     let (lives, signs_of_life) = mpsc::channel(1);
     let (end, ended) = oneshot::channel();
     let name = start.cluster.host(start.me.host).map_or("", |host| &host.name);
-    let teller = telemetry::Teller { host: name.to_owned(), life: start.me.life.to_string() };
+    let teller = telemetry::Teller { host: name.to_owned(), life: start.me.id.to_string() };
     let (spool, seat) = telemetry::outlet(teller, start.counters.clone());
     let monitored = Arc::new(Session::default());
     let session = monitored.clone();

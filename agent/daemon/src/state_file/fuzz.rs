@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use palisade_core::Engine;
 use palisade_core::persisted::{Awakening, Birth, Saved, SavedState, awaken};
-use palisade_proto::fuzz::{Bytes, check_words};
+use palisade_proto::fuzz::{FuzzInput, assert_printable};
 use palisade_proto::{HostId, Time};
 
 use super::*;
@@ -30,8 +30,8 @@ const ACTIONS_MAX: usize = 4096;
 pub fn state_file(bytes: &[u8]) {
     let boot = crate::identity::BootId::for_fuzz();
     let file = StateFile::new(Path::new("/run/palisade/standing"), &boot);
-    let mut bytes = Bytes::new(bytes);
-    let mode = bytes.byte();
+    let mut bytes = FuzzInput::new(bytes);
+    let mode = bytes.read_u8();
     match file.content(bytes.rest()) {
         Ok(Some(content)) => assert_eq!(
             file.whole(&content),
@@ -39,12 +39,12 @@ pub fn state_file(bytes: &[u8]) {
             "the file differs from what the agent writes for this content"
         ),
         Ok(None) => assert!(bytes.rest().len() >= MAGIC.len() + BOOT_BYTES + DIGEST_BYTES),
-        Err(error) => check_words(&error),
+        Err(error) => assert_printable(&error),
     }
     if mode.is_multiple_of(4) {
         return;
     }
-    let at = usize::from(bytes.short());
+    let at = usize::from(bytes.read_u16());
     let content = bytes.rest();
     let mut whole = file.whole(content);
     assert_eq!(file.content(&whole).ok().flatten().as_deref(), Some(content));

@@ -8,9 +8,9 @@ use palisade_core::config::Written;
 use palisade_core::persisted::{Awakening, Birth, Saved, SavedState, awaken, life_name};
 use palisade_core::record::Event;
 use palisade_core::{Engine, Input};
-use palisade_proto::message::{Desired, Echo, Grant, HealthClass, Presence};
+use palisade_proto::message::{DesiredWorkloads, HealthClass, HeartbeatEcho, MemberPresence, VoteGrant};
 use palisade_proto::{
-    Drift, Duration, Founding, Heartbeat, HostId, Incarnation, Time, WorkloadId, WorkloadSet,
+    ClockDrift, ColdStartId, Duration, Heartbeat, HostId, Incarnation, Time, WorkloadId, WorkloadSet,
 };
 
 use crate::journal::{self, Journal};
@@ -37,7 +37,7 @@ pub fn text(extra: &str) -> String {
 
 /// A host in the one life that it has in these tests.
 pub fn life(host: u8) -> Incarnation {
-    Incarnation { host: HostId::new(host).unwrap(), life: life_name(BOOT, 0) }
+    Incarnation { host: HostId::new(host).unwrap(), id: life_name(BOOT, 0) }
 }
 
 /// Host a, on its way.
@@ -65,7 +65,7 @@ impl Flight {
         let cluster = written.cluster().clone();
         let mut saved = Saved::new(0);
         saved.admitted = true;
-        saved.found = Some(Founding { decider: life(0), epoch: 1 });
+        saved.found = Some(ColdStartId { decider: life(0), epoch: 1 });
         saved.electorate = (0..3).map(life).collect();
         let birth = Birth {
             host: HostId::new(0).unwrap(),
@@ -140,49 +140,49 @@ impl Flight {
         Heartbeat {
             from,
             seq: self.now * 1000,
-            machine,
-            speaks: 1,
-            presence: Presence::Admitted,
-            silent: false,
+            machine_id: machine,
+            max_wire_version: 1,
+            presence: MemberPresence::Admitted,
+            in_silent_period: false,
             quorate: true,
-            found: self.engine.found(),
-            digest: self.engine.cluster().digest(),
+            lineage: self.engine.found(),
+            config_digest: self.engine.cluster().digest(),
             lease: Duration::secs(1),
-            drift: Drift { ppm: 10_000 },
+            drift: ClockDrift { ppm: 10_000 },
             electorate: all(),
             dead: Default::default(),
             fenced: Default::default(),
-            cut: Default::default(),
+            isolated: Default::default(),
             failed_probes: Default::default(),
             admin_orders: Default::default(),
-            walls: Default::default(),
-            walled: Default::default(),
+            firewall_blocks: Default::default(),
+            verified_firewall_blocks: Default::default(),
             view: all(),
-            heard: all(),
-            echo: [Echo { of: me, seq: self.seq }].into_iter().collect(),
-            grants: [Grant { to: me, seq: self.seq }].into_iter().collect(),
-            lock: None,
-            busy: WorkloadSet::EMPTY,
-            refused: WorkloadSet::EMPTY,
-            knows: WorkloadSet::EMPTY,
-            awaits: Default::default(),
-            place: Default::default(),
-            desired: Desired::default(),
+            recently_heard: all(),
+            echoes: [HeartbeatEcho { sender: me, seq: self.seq }].into_iter().collect(),
+            grants: [VoteGrant { grantee: me, seq: self.seq }].into_iter().collect(),
+            cold_start_lock: None,
+            busy_workloads: WorkloadSet::EMPTY,
+            refused_workloads: WorkloadSet::EMPTY,
+            known_workloads: WorkloadSet::EMPTY,
+            awaited_claim_echoes: Default::default(),
+            placements: Default::default(),
+            desired_workloads: DesiredWorkloads::default(),
             health: HealthClass::Healthy,
-            memory: 0,
+            guest_memory_units: 0,
             watchdog_bound: Duration::ms(0),
-            fenced_ago: Default::default(),
-            neighbour: Default::default(),
-            copies: Default::default(),
+            fenced_secs_ago: Default::default(),
+            neighbour_info: Default::default(),
+            replica_notices: Default::default(),
             notice_ages: Default::default(),
-            offs: Default::default(),
+            pending_power_offs: Default::default(),
         }
     }
 
     /// Writes its decisions into a journal in `dir`, but for one. The records have the flight's clock, as the recording has, and never the
     /// uptime of this machine.
     pub fn write_journal(&self, dir: &Path, left_out: Option<usize>) {
-        let options = journal::Options::new(dir.to_owned(), "a", life(0).life.0);
+        let options = journal::Options::new(dir.to_owned(), "a", life(0).id.0);
         let (mut journal, _durable) = Journal::open(options).unwrap();
         for (at, (event, boot_ms)) in self.decided.iter().zip(&self.decided_ms).enumerate() {
             if Some(at) != left_out {

@@ -7,9 +7,9 @@
     reason = "a fuzz test panics when a check fails"
 )]
 
-use palisade_proto::fuzz::Bytes;
+use palisade_proto::fuzz::FuzzInput;
 use palisade_proto::seal::RootKey;
-use palisade_proto::{HostId, LifeName};
+use palisade_proto::{HostId, IncarnationId};
 
 use super::*;
 
@@ -32,16 +32,17 @@ pub fn witness_answer(bytes: &[u8]) {
     let mut talk = Asking {
         ask_topic: String::new(),
         answer_topic: TOPIC.to_owned(),
-        sealer: Sealer::new(&ring(3), Kind::Ask, Sender::Host(me.host), me.life).unwrap(),
-        opener: Opener::new(ring(3), Kind::Answer),
+        sealer: Sealer::new(&ring(3), MessageKind::WitnessRequest, MessageSender::Host(me.host), me.id)
+            .unwrap(),
+        opener: Opener::new(ring(3), MessageKind::WitnessAnswer),
         unanswered: (0..UNANSWERED_MAX as u64).map(|seq| (seq, Instant::now())).collect(),
         relay: None,
         way: Arc::default(),
         answers,
         counters: Arc::default(),
     };
-    let mut bytes = Bytes::new(bytes);
-    if bytes.byte().is_multiple_of(4) {
+    let mut bytes = FuzzInput::new(bytes);
+    if bytes.read_u8().is_multiple_of(4) {
         assert!(
             talk.open(bytes.rest()).is_none(),
             "an answer of the witness was accepted without a valid key"
@@ -55,7 +56,7 @@ pub fn witness_answer(bytes: &[u8]) {
             break;
         }
         answer(&mut talk, &mut bytes, &mut expected);
-        assert!(talk.unanswered.len() <= UNANSWERED_MAX && talk.opener.lives() <= LIVES);
+        assert!(talk.unanswered.len() <= UNANSWERED_MAX && talk.opener.cached_key_count() <= LIVES);
     }
     drop(talk);
     let mut came = Vec::new();
@@ -66,35 +67,38 @@ pub fn witness_answer(bytes: &[u8]) {
     assert_eq!(came, expected);
 }
 
-fn answer(talk: &mut Asking, bytes: &mut Bytes<'_>, expected: &mut Vec<WitnessAnswer>) {
-    let (kind, start, seq) = (bytes.byte(), LifeName([bytes.byte() % 4; 8]), u64::from(bytes.byte()));
+fn answer(talk: &mut Asking, bytes: &mut FuzzInput<'_>, expected: &mut Vec<WitnessAnswer>) {
+    let (kind, start, seq) =
+        (bytes.read_u8(), IncarnationId([bytes.read_u8() % 4; 8]), u64::from(bytes.read_u8()));
     let message = if kind & 0x10 == 0 {
         // The host, its life, the ask's seq, the verdict: as the encoder writes them.
-        let mut text = vec![wire::VERSION, bytes.byte() % 40];
+        let mut text = vec![wire::BASE_VERSION, bytes.read_u8() % 40];
         text.extend([1; 8]);
-        text.extend([bytes.byte() & 0x7f, bytes.byte() % 10]);
+        text.extend([bytes.read_u8() & 0x7f, bytes.read_u8() % 10]);
         text
     } else {
-        bytes.part().to_vec()
+        bytes.read_chunk().to_vec()
     };
     let (said, sender, key) = match kind & 0x0f {
-        0 => (Kind::Ask, Sender::Host(HostId::new(1).unwrap()), 3),
-        1 => (Kind::Answer, Sender::Witness, 4),
+        0 => (MessageKind::WitnessRequest, MessageSender::Host(HostId::new(1).unwrap()), 3),
+        1 => (MessageKind::WitnessAnswer, MessageSender::Witness, 4),
         // Sealed by a host under the key of an answer: a host holds that key, too.
-        2 => (Kind::Answer, Sender::Host(HostId::new(2).unwrap()), 3),
-        _ => (Kind::Answer, Sender::Witness, 3),
+        2 => (MessageKind::WitnessAnswer, MessageSender::Host(HostId::new(2).unwrap()), 3),
+        _ => (MessageKind::WitnessAnswer, MessageSender::Witness, 3),
     };
     let mut sealed = [0; MAX_DATAGRAM];
     let mut sealer = Sealer::new(&ring(key), said, sender, start).unwrap();
     let Ok(len) = sealer.seal(seq, &message, &mut sealed) else { return };
     let mut sealed = sealed[..len].to_vec();
-    let damage = bytes.byte();
+    let damage = bytes.read_u8();
     if damage >= 0xe0 {
-        sealed[usize::from(bytes.short()) % len] ^= 1 << (damage & 7);
+        sealed[usize::from(bytes.read_u16()) % len] ^= 1 << (damage & 7);
     }
     let mut publish = Publish::new(TOPIC, QoS::AtMostOnce, sealed);
     publish.retain = damage & 0x0f == 7;
-    let sound = (said, sender, key) == (Kind::Answer, Sender::Witness, 3) && damage < 0xe0 && !publish.retain;
+    let sound = (said, sender, key) == (MessageKind::WitnessAnswer, MessageSender::Witness, 3)
+        && damage < 0xe0
+        && !publish.retain;
     if sound && let Ok(answer) = wire::decode_answer(start.0, seq, &message) {
         expected.push(answer);
     }

@@ -1,7 +1,7 @@
 //! The word of a host that it has left, on its way through the witness's broker (PROTOCOL, "Sites", rule 11). It is sealed with the cluster
 //! key, so neither the broker nor the witness can forge it.
 
-use palisade_proto::seal::{Keyring, KeyringError, Kind, Opener, Sealer, Sender};
+use palisade_proto::seal::{Keyring, KeyringError, MessageKind, MessageSender, Opener, Sealer};
 use palisade_proto::wire::{HEADER_LEN, TAG_LEN};
 use palisade_proto::{Incarnation, Seq};
 use rumqttc::{AsyncClient, Publish, QoS};
@@ -31,8 +31,8 @@ impl Relay {
         Ok(Self {
             topics: format!("palisade/{cluster}/witness/left/"),
             me,
-            sealer: Sealer::new(&keyring, Kind::Left, Sender::Host(me.host), me.life)?,
-            opener: Opener::new(keyring, Kind::Left),
+            sealer: Sealer::new(&keyring, MessageKind::LeaveNotice, MessageSender::Host(me.host), me.id)?,
+            opener: Opener::new(keyring, MessageKind::LeaveNotice),
             has_echoed: false,
             tests: 0,
         })
@@ -79,8 +79,10 @@ impl Relay {
         let mut tag = [0; TAG_LEN];
         let opened = self.opener.open(&publish.payload, &mut tag).map_err(|_| NotSealed)?;
         match opened.sender {
-            Sender::Host(host) if !publish.retain => Ok(Some(Incarnation { host, life: opened.life })),
-            Sender::Host(_) | Sender::Witness => Err(NotSealed),
+            MessageSender::Host(host) if !publish.retain => {
+                Ok(Some(Incarnation { host, id: opened.incarnation }))
+            }
+            MessageSender::Host(_) | MessageSender::Witness => Err(NotSealed),
         }
     }
 }
@@ -103,19 +105,20 @@ mod tests {
         let mut relay = Relay::new("t", life(0), ring(1)).unwrap();
         let word = |key, kind| {
             let mut datagram = vec![0; HEADER_LEN + TAG_LEN];
-            let mut sealer = Sealer::new(&ring(key), kind, Sender::Host(life(2).host), life(2).life).unwrap();
+            let mut sealer =
+                Sealer::new(&ring(key), kind, MessageSender::Host(life(2).host), life(2).id).unwrap();
             sealer.seal(7, &[], &mut datagram).unwrap();
             Publish::new("palisade/t/witness/left/1", QoS::AtMostOnce, datagram)
         };
-        let good = word(1, Kind::Left);
+        let good = word(1, MessageKind::LeaveNotice);
         let golden = "0104010202020202020202020700000000000000b196fa15178205f9c20373843a6cb69b";
         assert_eq!(hex::encode(&good.payload), golden);
         assert_eq!(relay.hear(&good), Ok(Some(life(2))), "the seal names the life, not the topic");
         let mut other_life = good.payload.to_vec();
         other_life[4] ^= 1;
         for (bad, what) in [
-            (word(2, Kind::Left), "another key, such as the witness's"),
-            (word(1, Kind::Heartbeat), "another kind of message"),
+            (word(2, MessageKind::LeaveNotice), "another key, such as the witness's"),
+            (word(1, MessageKind::Heartbeat), "another kind of message"),
             (Publish { retain: true, ..good.clone() }, "retained"),
             (Publish { payload: other_life.into(), ..good.clone() }, "changed"),
             (Publish { payload: vec![1; 900].into(), ..good }, "too long"),

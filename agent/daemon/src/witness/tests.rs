@@ -1,8 +1,8 @@
 //! Against the broker that users run: mosquitto. A witness that answers each ask plays the other end.
 
-use palisade_proto::message::AskKind;
+use palisade_proto::message::WitnessRequestKind;
 use palisade_proto::seal::RootKey;
-use palisade_proto::{Drift, HostId, Names, Verdict};
+use palisade_proto::{ClockDrift, HostId, IncarnationSet, WitnessVerdict};
 use rumqttc::{Event, MqttOptions, Packet};
 
 use super::*;
@@ -35,8 +35,15 @@ fn me() -> Incarnation {
 }
 
 fn ask(seq: Seq) -> Out {
-    let (lease, drift) = (palisade_proto::Duration::ms(1000), Drift { ppm: 10_000 });
-    Out::Ask(Box::new(Ask { from: me(), seq, kind: AskKind::Beacon, view: Names::new(), lease, drift }))
+    let (lease, drift) = (palisade_proto::Duration::ms(1000), ClockDrift { ppm: 10_000 });
+    Out::Ask(Box::new(WitnessRequest {
+        from: me(),
+        seq,
+        kind: WitnessRequestKind::Beacon,
+        view: IncarnationSet::new(),
+        lease,
+        drift,
+    }))
 }
 
 /// Answers every ask, after a forged answer to it. The broker keeps a message for the host that is too large, and sends it to each session.
@@ -44,9 +51,9 @@ async fn witness(port: u16) {
     let mut options = MqttOptions::new("the-witness", "127.0.0.1", port);
     options.set_keep_alive(Duration::from_secs(5)).set_max_packet_size(1 << 20, 1 << 20);
     let (client, mut events) = AsyncClient::new(options, 8);
-    let mut opener: Opener<2> = Opener::new(ring(), Kind::Ask);
-    let start = palisade_proto::LifeName([8; 8]);
-    let mut sealer = Sealer::new(&ring(), Kind::Answer, Sender::Witness, start).unwrap();
+    let mut opener: Opener<2> = Opener::new(ring(), MessageKind::WitnessRequest);
+    let start = palisade_proto::IncarnationId([8; 8]);
+    let mut sealer = Sealer::new(&ring(), MessageKind::WitnessAnswer, MessageSender::Witness, start).unwrap();
     loop {
         let publish = match events.poll().await {
             Ok(Event::Incoming(Packet::ConnAck(_))) => {
@@ -66,14 +73,14 @@ async fn witness(port: u16) {
         let opened = opener.open(&publish.payload, &mut message).unwrap();
         assert_eq!(
             (opened.sender, publish.topic.as_str()),
-            (Sender::Host(me().host), "palisade/t/witness/ask/1")
+            (MessageSender::Host(me().host), "palisade/t/witness/ask/1")
         );
         let answer = WitnessAnswer {
-            start: start.0,
+            witness_start_id: start.0,
             seq: opened.seq,
-            to: me(),
-            ask: opened.seq,
-            verdict: Verdict::Noted,
+            requester: me(),
+            request_seq: opened.seq,
+            verdict: WitnessVerdict::BeaconNoted,
         };
         let (mut text, mut datagram) = ([0; MAX_MESSAGE], [0; MAX_DATAGRAM]);
         let len = wire::encode_answer(&answer, &mut text).unwrap();
@@ -122,7 +129,7 @@ fn asks_are_answered_again_after_the_broker_was_away() {
                 }
             };
             let first = answered(&mut heard).await;
-            assert_eq!((first.to, first.verdict), (me(), Verdict::Noted));
+            assert_eq!((first.requester, first.verdict), (me(), WitnessVerdict::BeaconNoted));
             assert!(way.is_connected() && way.round_trip().is_some());
             assert!(counters.witness_dropped.value() >= 1, "SAFE-7: the forged answer is dropped");
 
@@ -137,7 +144,10 @@ fn asks_are_answered_again_after_the_broker_was_away() {
 
             let _broker = Broker::start(Some(port));
             let again = answered(&mut heard).await;
-            assert!(again.ask > first.ask, "subscribed again, and nothing of the old session came late");
+            assert!(
+                again.request_seq > first.request_seq,
+                "subscribed again, and nothing of the old session came late"
+            );
             assert_eq!(way.alarm(palisade_proto::Duration::ms(60_000)), None);
             drop(asks);
         };

@@ -23,7 +23,7 @@ use async_trait::async_trait;
 use palisade_core::config::part;
 use palisade_core::status::Status;
 use palisade_os::sync::lock;
-use palisade_proto::message::Mac;
+use palisade_proto::message::MacAddress;
 use tokio::task::JoinHandle;
 
 use super::driver::{Connect, Drive, Driver, Host, Of, StartError};
@@ -302,7 +302,7 @@ pub fn foreign(address: &part::Address, run_dir: &Path) -> Result<Option<String>
 
 /// `None`: the interface has no MAC addresses, so nobody is asked or told.
 /// Opens the network of an interface. Answers about the `others` do not count.
-fn open(at: &Interface, ip: IpAddr, others: Vec<Mac>) -> std::io::Result<Option<Wire>> {
+fn open(at: &Interface, ip: IpAddr, others: Vec<MacAddress>) -> std::io::Result<Option<Wire>> {
     let Some(hardware) = at.hardware.clone() else { return Ok(None) };
     // Two interfaces of this host may be on one network, where each answers for all of its addresses.
     let own = netlink::links()?.into_iter().map(|link| link.mac);

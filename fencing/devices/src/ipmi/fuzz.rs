@@ -13,7 +13,7 @@ pub(crate) mod dialogue;
 use ipmi_rs_core::connection::IpmiCommand;
 use palisade_config::CipherSuite;
 use palisade_ladder::Reading;
-use palisade_proto::fuzz::{Bytes, check_words};
+use palisade_proto::fuzz::{FuzzInput, assert_printable};
 
 use super::crypto::{Algorithms as _, SessionKeys};
 use super::message::{self, CodeName, GetChassisStatus, GetSystemGuid, SetSessionPrivilege};
@@ -30,8 +30,8 @@ const SESSION_HEADER: [u8; 12] = [6, 0, 0xff, 7, 6, 0xc0, 4, 3, 2, 1, 5, 0];
 /// # Panics
 /// If not.
 pub fn ipmi_reply(bytes: &[u8]) {
-    let mut bytes = Bytes::new(bytes);
-    let mode = bytes.byte();
+    let mut bytes = FuzzInput::new(bytes);
+    let mode = bytes.read_u8();
     let suite = if mode & 0x80 == 0 { CipherSuite::Suite3 } else { CipherSuite::Suite17 };
     let keys = SessionKeys::derive(suite, &[0x5a; 20]);
     match mode % 5 {
@@ -118,7 +118,7 @@ fn proven(suite: CipherSuite) -> Vec<u8> {
 fn answer(bytes: &[u8]) {
     let Ok(answer) = message::decode(bytes) else { return };
     assert_eq!(answer.data.len() + 8, bytes.len());
-    check_words(&CodeName(answer.completion));
+    assert_printable(&CodeName(answer.completion));
     // Two sums cover every byte: a change of one is always seen.
     for at in 0..bytes.len().min(64) {
         let mut damaged = bytes.to_vec();
@@ -136,8 +136,8 @@ fn answer(bytes: &[u8]) {
     assert!(level.is_ok_and(|level| level < 16) || answer.data.is_empty());
 }
 
-fn sealed(keys: &SessionKeys, bytes: &mut Bytes<'_>) {
-    let (sequence, at, flip) = (bytes.word(), usize::from(bytes.short()), bytes.byte());
+fn sealed(keys: &SessionKeys, bytes: &mut FuzzInput<'_>) {
+    let (sequence, at, flip) = (bytes.read_u64(), usize::from(bytes.read_u16()), bytes.read_u8());
     let sequence = u32::from_le_bytes([sequence as u8, (sequence >> 8) as u8, (sequence >> 16) as u8, 0]);
     let text = bytes.rest();
     let mut datagram = rmcp::seal(keys, CONSOLE_SESSION, sequence, [flip; 16], text);

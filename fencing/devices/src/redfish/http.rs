@@ -14,7 +14,7 @@ use hyper::header::{
 use hyper::{Method, Request, StatusCode, Version};
 use hyper_util::rt::TokioIo;
 use palisade_ladder::Failure;
-use palisade_proto::broker::Dated;
+use palisade_proto::broker::CertificateValidityError;
 use rustls::{AlertDescription, CertificateError, PeerIncompatible};
 use tokio::task::JoinSet;
 use tokio::time::{self, Instant};
@@ -314,7 +314,7 @@ pub(super) fn tls_refused(error: std::io::Error) -> Failure {
                 NEW_CERTIFICATE,
             ),
             Some(_) | None => {
-                let words = Dated::read(&words).map_or(words, |dated| dated.to_string());
+                let words = CertificateValidityError::parse(&words).map_or(words, |dated| dated.to_string());
                 Failure::Refused { code: format!("TLS: {words}") }
             }
         }

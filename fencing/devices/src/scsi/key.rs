@@ -26,7 +26,7 @@ impl Key {
         context.update(b"palisade life\0");
         context.update(cluster.as_bytes());
         context.update(&[0, who.host.number()]);
-        context.update(&who.life.0);
+        context.update(&who.id.0);
         let digest = context.finish();
         let mut life = digest.as_ref().iter().copied();
         let mut next = || life.next().unwrap_or_default();

@@ -1,8 +1,8 @@
 //! A database that each host copies, and its clients (PROTOCOL, "Copies"). Its program answers an order at once, and copies once a step.
 
 use palisade_core::action::{CopyOrder, CopyReport};
-use palisade_proto::copies::{CopyState, SyncSet};
-use palisade_proto::{HostId, Incarnation, LifeName, WorkloadId};
+use palisade_proto::replication::{ReplicaState, SyncSet};
+use palisade_proto::{HostId, Incarnation, IncarnationId, WorkloadId};
 use serde::Serialize;
 
 use super::world::{Input, Way, World};
@@ -17,7 +17,7 @@ const MOST_WRITES: usize = 3;
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct Copy {
     pub(super) writes: Vec<u8>,
-    pub(super) state: CopyState,
+    pub(super) state: ReplicaState,
     sync_set: SyncSet,
     pub(super) waits_for: Vec<HostId>,
     /// The primary that it was told to follow.
@@ -33,11 +33,11 @@ impl Copy {
     /// Copies that have never been used: all of them count.
     pub(super) fn all(hosts: usize) -> Vec<Self> {
         let host = |id: usize| HostId::new(id as u8).expect("few hosts");
-        let complete = (0..hosts).map(|id| Incarnation { host: host(id), life: LifeName([0; 8]) });
-        let sync_set = SyncSet { term: 1, complete: complete.collect(), ..SyncSet::default() };
+        let complete = (0..hosts).map(|id| Incarnation { host: host(id), id: IncarnationId([0; 8]) });
+        let sync_set = SyncSet { term: 1, complete_replicas: complete.collect(), ..SyncSet::default() };
         let copy = Self {
             writes: Vec::new(),
-            state: CopyState::Usable,
+            state: ReplicaState::Usable,
             sync_set,
             waits_for: Vec::new(),
             follows: None,
@@ -91,7 +91,7 @@ impl World {
             }
             CopyOrder::Reinitialise { from, .. } if std::mem::take(&mut copy.asks_to_reinitialise) => {
                 copy.follows = Some(from);
-                copy.state = CopyState::Partial;
+                copy.state = ReplicaState::Partial;
                 copy.sync_set = SyncSet::default();
                 copy.writes.clear();
                 CopyReport::Found { state: copy.state, sync_set: copy.sync_set.clone() }
@@ -125,7 +125,8 @@ impl World {
         let copies = &self.body.copies;
         let has = |host: &HostId| {
             let copy = &copies[host.index()];
-            let is_same = copy.state == CopyState::Usable && copies[primary].writes.starts_with(&copy.writes);
+            let is_same =
+                copy.state == ReplicaState::Usable && copies[primary].writes.starts_with(&copy.writes);
             if is_same { copy.writes.len() } else { 0 }
         };
         let safe = copies[primary].waits_for.iter().map(has).min().unwrap_or(copies[primary].writes.len());
@@ -156,13 +157,13 @@ impl World {
         let copy = &mut self.body.copies[standby];
         let is_told = copy.follows == Some(id(primary));
         let follows =
-            is_reached && is_told && copy.state == CopyState::Usable && from.starts_with(&copy.writes);
+            is_reached && is_told && copy.state == ReplicaState::Usable && from.starts_with(&copy.writes);
         let mut report = None;
         if follows {
             copy.writes = from;
-        } else if is_reached && is_told && copy.state == CopyState::Partial && !copy.asks_to_reinitialise {
+        } else if is_reached && is_told && copy.state == ReplicaState::Partial && !copy.asks_to_reinitialise {
             copy.writes = from;
-            copy.state = CopyState::Usable;
+            copy.state = ReplicaState::Usable;
             report = Some(CopyReport::Found { state: copy.state, sync_set: copy.sync_set.clone() });
         } else if is_reached && is_told && !copy.asks_to_reinitialise {
             copy.asks_to_reinitialise = true;
@@ -201,7 +202,7 @@ impl World {
         }
         let primary = (0..all).find(|host| self.body.machines[*host].runs.contains(&DATA))?;
         let sync_set = self.engines[primary].as_ref().and_then(|engine| engine.copies_in_force(DATA));
-        let complete = sync_set.map_or(0, |sync_set| sync_set.complete.len());
+        let complete = sync_set.map_or(0, |sync_set| sync_set.complete_replicas.len());
         (complete != all).then(|| format!("only {complete} of {all} copies count"))
     }
 }

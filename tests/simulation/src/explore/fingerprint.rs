@@ -49,7 +49,7 @@ const LEFT_OUT: &[(&str, &[&str])] = &[
     ("OffsUnderWay", &["gap_start"]),
     ("QuorumGap", &["start", "voters"]),
     ("HostPower", &["last_reading"]),
-    ("Offs", &["voted_ms"]),
+    ("PendingPowerOffs", &["voted_ms"]),
     ("Reads", &["rejected", "off_since"]),
     ("Cold", &["consent_since", "asks_since"]),
     ("Running", &["setbacks"]),
@@ -60,15 +60,15 @@ const LEFT_OUT: &[(&str, &[&str])] = &[
         "Heartbeat",
         // No probe fails in a scene: what `failed_probes` says there is for people.
         &[
-            "machine",
-            "digest",
+            "machine_id",
+            "config_digest",
             "lease",
             "drift",
-            "speaks",
+            "max_wire_version",
             "quorate",
             "load",
             "failed_probes",
-            "desired",
+            "desired_workloads",
             "watchdog_bound",
         ],
     ),
@@ -348,7 +348,7 @@ impl<'w, 'a> ser::Serializer for &'w mut Writer<'a> {
         self.kind = match name {
             "Time" => Kind::Time,
             "OrderId" | "Ticket" => Kind::Counter,
-            "LifeName" => Kind::Life,
+            "IncarnationId" => Kind::Life,
             _ => Kind::Plain,
         };
         value.serialize(&mut *self)?;

@@ -1,7 +1,7 @@
 //! The workload with copies as a guest that migrates live between two hosts (PROTOCOL, "Live migration with copies").
 
 use palisade_core::action::{CopyReport, Request, RunState, WorkloadReport};
-use palisade_proto::copies::CopyState;
+use palisade_proto::replication::ReplicaState;
 use serde::Serialize;
 
 use super::copies::DATA;
@@ -31,7 +31,11 @@ impl World {
     pub(super) fn open_copy(&mut self, host: usize) {
         let (primary, copies) = (1 - host, &self.body.copies);
         let waits = copies[primary].waits_for.iter().any(|other| other.index() == host);
-        if waits && self.runs_guest(primary) && self.are_linked() && copies[host].state == CopyState::Usable {
+        if waits
+            && self.runs_guest(primary)
+            && self.are_linked()
+            && copies[host].state == ReplicaState::Usable
+        {
             self.body.copies[host].waits_for = vec![self.cluster.hosts[primary].id];
             self.body.machines[host].is_open = true;
             self.queue.push_back(Input::Copy { to: host, report: CopyReport::Opened });

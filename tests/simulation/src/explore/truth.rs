@@ -3,7 +3,7 @@
 use palisade_core::action::DeviceOrder;
 use palisade_core::persisted::Saved;
 use palisade_ladder::Command;
-use palisade_proto::{Ask, AskKind, Incarnation, Time, WorkloadId};
+use palisade_proto::{Incarnation, Time, WitnessRequest, WitnessRequestKind, WorkloadId};
 use serde::Serialize;
 
 use super::world::{World, name, names};
@@ -120,9 +120,9 @@ impl World {
     }
 
     /// I3: the witness never has two conflicting unexpired grants, restarts included.
-    pub(super) fn witness_granted(&mut self, ask: &Ask) {
+    pub(super) fn witness_granted(&mut self, ask: &WitnessRequest) {
         let now = self.body.now;
-        if ask.kind == AskKind::Beacon {
+        if ask.kind == WitnessRequestKind::Beacon {
             return;
         }
         self.body.leases.retain(|lease| lease.until > now && lease.holder != ask.from);

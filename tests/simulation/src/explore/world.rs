@@ -12,7 +12,8 @@ use palisade_core::config::{Cluster, Workload};
 use palisade_core::persisted::Saved;
 use palisade_ladder::{Command, Failure, Response};
 use palisade_proto::{
-    Arbiter, Ask, AskKind, Drift, Duration, Heartbeat, Incarnation, Time, WitnessAnswer, WorkloadId,
+    Arbiter, ClockDrift, Duration, Heartbeat, Incarnation, Time, WitnessAnswer, WitnessRequest,
+    WitnessRequestKind, WorkloadId,
 };
 use serde::Serialize;
 
@@ -37,7 +38,7 @@ pub(super) type Witness = Arbiter<4, 8>;
 #[derive(Clone, Debug, Serialize)]
 pub(super) enum Input {
     Packet { to: usize, heartbeat: Arc<Heartbeat> },
-    Ask(Arc<Ask>),
+    Ask(Arc<WitnessRequest>),
     Answer { to: usize, answer: WitnessAnswer },
     Durable { to: usize, ticket: Ticket },
     Done { to: usize, id: WorkloadId, report: WorkloadReport },
@@ -397,7 +398,7 @@ impl World {
         }
     }
 
-    pub(super) fn send_ask(&mut self, from: usize, ask: Ask) {
+    pub(super) fn send_ask(&mut self, from: usize, ask: WitnessRequest) {
         let ask = Input::Ask(Arc::new(ask));
         self.through(self.body.ask_ways[from], ask);
     }
@@ -415,18 +416,18 @@ impl World {
     pub(super) fn start_witness(&mut self) {
         if self.cluster.witness.is_some() {
             let timing = &self.cluster.timing;
-            let drift: Drift = timing.drift;
+            let drift: ClockDrift = timing.drift;
             self.body.witness = Some(Witness::new(self.body.now, timing.lease, drift));
             self.tell(|| "witness: starts".to_owned());
         }
     }
 
-    fn witness_hears(&mut self, ask: &Ask) {
+    fn witness_hears(&mut self, ask: &WitnessRequest) {
         let now = self.body.now;
         let Some(witness) = &mut self.body.witness else { return };
         // This witness never forbids a cold start, which has to be safe without it. The simulation has the one that does.
-        if ask.kind == AskKind::Cold {
-            witness.was_deaf(Time(0));
+        if ask.kind == WitnessRequestKind::ColdStartConsent {
+            witness.note_reconnect(Time(0));
         }
         let Ok(verdict) = witness.handle(ask, now) else { return };
         self.tell(|| {
@@ -437,11 +438,17 @@ impl World {
                 names(ask.view.iter())
             )
         });
-        if verdict == palisade_proto::Verdict::Granted {
+        if verdict == palisade_proto::WitnessVerdict::Granted {
             self.witness_granted(ask);
         }
         // Nobody looks at the witness's life or counter.
-        let answer = WitnessAnswer { start: [0; 8], seq: 0, to: ask.from, ask: ask.seq, verdict };
+        let answer = WitnessAnswer {
+            witness_start_id: [0; 8],
+            seq: 0,
+            requester: ask.from,
+            request_seq: ask.seq,
+            verdict,
+        };
         let to = ask.from.host.index();
         self.through(self.body.answer_ways[to], Input::Answer { to, answer });
     }
@@ -449,7 +456,7 @@ impl World {
 
 /// `b/1f3a`: a host's letter and enough of its life.
 pub(super) fn name(who: Incarnation) -> String {
-    format!("{}/{:02x}{:02x}", NAMES[who.host.index() % NAMES.len()], who.life.0[0], who.life.0[1])
+    format!("{}/{:02x}{:02x}", NAMES[who.host.index() % NAMES.len()], who.id.0[0], who.id.0[1])
 }
 
 pub(super) fn names(who: impl IntoIterator<Item = Incarnation>) -> String {

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 pub use generations::Replacement;
 use palisade_core::action::{CopyOrder, CopyReport, Request};
 use palisade_core::record::AlarmCode;
-use palisade_proto::copies::{CopyState, SyncSet};
+use palisade_proto::replication::{ReplicaState, SyncSet};
 use palisade_proto::{HostId, Incarnation, WorkloadId};
 
 use super::event::Event;
@@ -28,7 +28,7 @@ const DATA: WorkloadId = WorkloadId(0);
 #[derive(Debug)]
 struct Copy {
     writes: Vec<u32>,
-    state: CopyState,
+    state: ReplicaState,
     sync_set: SyncSet,
     /// The hosts that the program on this host waits for as the primary, and the last order about them.
     waits_for: Vec<usize>,
@@ -165,10 +165,10 @@ impl Database {
         // Where data is copied now and then, only the first copy is complete.
         let complete = if setup.copied_every.is_some() { 1 } else { setup.copies as u8 };
         let lives = (0..complete).filter_map(|host| Some(Incarnation::new(HostId::new(host)?, [0; 8])));
-        let sync_set = SyncSet { term: 1, complete: lives.collect(), ..SyncSet::default() };
+        let sync_set = SyncSet { term: 1, complete_replicas: lives.collect(), ..SyncSet::default() };
         let copy = |_| Copy {
             writes: Vec::new(),
-            state: CopyState::Usable,
+            state: ReplicaState::Usable,
             sync_set: sync_set.clone(),
             waits_for: Vec::new(),
             hangs_until: 0,
@@ -298,7 +298,11 @@ impl World {
             // The agent has ended before it could write.
             CopyOrder::Store(_) if !is_alive => None,
             CopyOrder::Store(sync_set) => {
-                let left_out = copy.sync_set.complete.iter().filter(|who| !sync_set.complete.contains(who));
+                let left_out = copy
+                    .sync_set
+                    .complete_replicas
+                    .iter()
+                    .filter(|who| !sync_set.complete_replicas.contains(who));
                 database.events.left_out +=
                     left_out.filter(|who| lives.contains(&Some(**who))).count() as u64;
                 copy.sync_set = sync_set.clone();
@@ -329,7 +333,7 @@ impl World {
                 if !std::mem::take(&mut copy.asks_to_reinitialise) {
                     return None;
                 }
-                (copy.state, copy.failure, copy.is_given_up) = (CopyState::Partial, None, false);
+                (copy.state, copy.failure, copy.is_given_up) = (ReplicaState::Partial, None, false);
                 // The file beside the data is replaced with the data.
                 copy.sync_set = SyncSet::default();
                 copy.remade_by = Some(process);
@@ -364,7 +368,7 @@ impl World {
     /// A host gets an empty disk, if another host has a copy.
     pub(super) fn lose_copy(&mut self, host: usize) {
         let Some(database) = &mut self.database else { return };
-        let has_copy = |(other, copy): (usize, &Copy)| other != host && copy.state == CopyState::Usable;
+        let has_copy = |(other, copy): (usize, &Copy)| other != host && copy.state == ReplicaState::Usable;
         if database.has_lost_a_disk
             || host >= database.copies.len()
             || !database.copies.iter().enumerate().any(has_copy)
@@ -374,7 +378,7 @@ impl World {
         database.has_lost_a_disk = true;
         let copy = &mut database.copies[host];
         copy.writes.clear();
-        copy.state = CopyState::Absent;
+        copy.state = ReplicaState::Absent;
         copy.sync_set = SyncSet::default();
         self.trace(|| format!("{}: has an empty disk", NAMES[host]));
     }
@@ -384,7 +388,7 @@ impl World {
         let Some(database) = &self.database else { return };
         if let Some(primary) = (0..database.copies.len()).find(|host| self.is_primary(*host)) {
             let own = &database.copies[primary].sync_set;
-            let is_apart = |copy: &Copy| !own.knows_losses_of(&copy.sync_set);
+            let is_apart = |copy: &Copy| !own.descends_from(&copy.sync_set);
             if self.has_diverged_alarm(primary) || self.copies_that_may_run().any(|(_, copy)| is_apart(copy))
             {
                 self.operator_desires(primary, usize::from(DATA.0), false);
@@ -415,7 +419,7 @@ impl World {
     fn copies_that_may_run(&self) -> impl Iterator<Item = (usize, &Copy)> {
         let may_run = |host: usize| !self.machines[host].broken && self.setup.removed != Some(host);
         let copies = self.database.iter().flat_map(|database| database.copies.iter().enumerate());
-        copies.filter(move |(host, copy)| copy.state == CopyState::Usable && may_run(*host))
+        copies.filter(move |(host, copy)| copy.state == ReplicaState::Usable && may_run(*host))
     }
 
     fn has_diverged_alarm(&self, host: usize) -> bool {
@@ -534,9 +538,9 @@ impl World {
         let counts = |host: usize| {
             let is_this =
                 |who: &Incarnation| who.host.index() == host && self.machines[host].me == Some(*who);
-            sync_set.complete.iter().any(is_this)
+            sync_set.complete_replicas.iter().any(is_this)
         };
-        if sync_set.complete.len() > living.len() {
+        if sync_set.complete_replicas.len() > living.len() {
             return Some("a lost copy still counts".to_owned());
         }
         // A copy that is made now and then, or asynchronously, does not count, but it has to be of use when the primary is lost.
@@ -544,7 +548,7 @@ impl World {
             let (copy, writes) = (&database.copies[*host], &database.copies[primary].writes);
             let is_far = |sites: Sites| sites.is_async && sites.of(*host) != sites.of(primary);
             match self.setup.copied_every.is_some() || self.setup.sites.is_some_and(is_far) {
-                true => copy.state == CopyState::Usable && writes.starts_with(&copy.writes),
+                true => copy.state == ReplicaState::Usable && writes.starts_with(&copy.writes),
                 false => counts(*host),
             }
         };
@@ -556,8 +560,8 @@ impl World {
 fn in_words(order: &CopyOrder) -> String {
     match order {
         CopyOrder::Store(sync_set) => {
-            let by = sync_set.by.map(super::world::name).unwrap_or_default();
-            let complete = super::world::names(sync_set.complete.iter().copied());
+            let by = sync_set.written_by.map(super::world::name).unwrap_or_default();
+            let complete = super::world::names(sync_set.complete_replicas.iter().copied());
             format!("store {}.{} by {by} {complete}", sync_set.term, sync_set.version)
         }
         CopyOrder::WaitFor { hosts, .. } => {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use palisade_core::action::{DeviceOrder, OrderId, Ticket};
 use palisade_ladder::{Failure, Response};
-use palisade_proto::{Ask, Heartbeat, Incarnation, WitnessAnswer, WorkloadId};
+use palisade_proto::{Heartbeat, Incarnation, WitnessAnswer, WitnessRequest, WorkloadId};
 
 use super::Micros;
 
@@ -35,7 +35,7 @@ pub(super) enum Event {
         to: usize,
         heartbeat: Arc<Heartbeat>,
     },
-    Ask(Arc<Ask>),
+    Ask(Arc<WitnessRequest>),
     Answer {
         to: usize,
         answer: WitnessAnswer,

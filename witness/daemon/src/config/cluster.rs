@@ -5,7 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use palisade_proto::seal::{Keyring, MAX_KEYS, RootKey};
-use palisade_proto::{Drift, Duration, MAX_HOSTS};
+use palisade_proto::{ClockDrift, Duration, MAX_HOSTS};
 use serde::Deserialize;
 use toml::Spanned;
 use zeroize::Zeroizing;
@@ -23,7 +23,7 @@ pub(crate) struct ClusterConfig {
     pub(crate) name: Box<str>,
     pub(crate) keyring: Keyring,
     pub(crate) lease: Duration,
-    pub(crate) drift: Drift,
+    pub(crate) drift: ClockDrift,
     /// The most hosts it has: how much memory it gets.
     pub(crate) hosts: usize,
 }

@@ -4,7 +4,7 @@ use std::fmt;
 use std::ops::Range;
 use std::path::Path;
 
-use palisade_proto::broker::special_space;
+use palisade_proto::broker::find_unicode_space;
 
 /// The most characters of a message: room for every key that a table can have.
 const WHAT_MAX: usize = 1000;
@@ -81,7 +81,7 @@ impl Source<'_> {
         let line = self.text.get(start..).and_then(|rest| rest.lines().next()).unwrap_or_default();
         let is_end = |char: char| !char.is_ascii_alphanumeric() && !"_-".contains(char);
         let key = line.split(is_end).find(|word| !word.is_empty()).unwrap_or_default();
-        let (what, key) = if let Some(space) = special_space(self.text, span.start) {
+        let (what, key) = if let Some(space) = find_unicode_space(self.text, span.start) {
             let space = u32::from(space);
             (
                 format!(

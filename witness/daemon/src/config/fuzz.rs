@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use palisade_proto::MAX_HOSTS;
-use palisade_proto::fuzz::check_words;
+use palisade_proto::fuzz::assert_printable;
 use palisade_proto::seal::MAX_CLUSTER_NAME;
 
 use super::*;
@@ -41,12 +41,12 @@ pub fn witness_config(bytes: &[u8]) {
             );
             sound(&clusters);
         }
-        Err(error) => check_words(&error),
+        Err(error) => assert_printable(&error),
     }
     let mut clusters = Clusters::default();
     match clusters.add_text(&source, fetch) {
         Ok(()) => sound(&clusters),
-        Err(error) => check_words(&error),
+        Err(error) => assert_printable(&error),
     }
 }
 

@@ -2,7 +2,7 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 
-use palisade_proto::{Drift, Duration};
+use palisade_proto::{ClockDrift, Duration};
 
 use super::*;
 
@@ -72,9 +72,12 @@ fn a_good_file_is_read() {
     let [a, b] = clusters.as_slice() else { panic!("{clusters:?}") };
     assert_eq!(
         (&*a.name, a.lease, a.drift, a.hosts),
-        ("edge-a", Duration::ms(1000), Drift { ppm: 10_000 }, 32)
+        ("edge-a", Duration::ms(1000), ClockDrift { ppm: 10_000 }, 32)
     );
-    assert_eq!((&*b.name, b.lease, b.drift, b.hosts), ("edge-b", Duration::ms(250), Drift { ppm: 5000 }, 4));
+    assert_eq!(
+        (&*b.name, b.lease, b.drift, b.hosts),
+        ("edge-b", Duration::ms(250), ClockDrift { ppm: 5000 }, 4)
+    );
 }
 
 #[test]
@@ -228,7 +231,7 @@ fn a_cluster_may_have_a_file_of_its_own_with_its_key() {
     let [a] = clusters.as_slice() else { panic!("{clusters:?}") };
     assert_eq!(
         (&*a.name, a.lease, a.drift, a.hosts),
-        ("edge-a", Duration::ms(1000), Drift { ppm: 10_000 }, 2)
+        ("edge-a", Duration::ms(1000), ClockDrift { ppm: 10_000 }, 2)
     );
 }
 

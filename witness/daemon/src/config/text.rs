@@ -3,7 +3,7 @@
 //! All are read as texts, and checked afterwards: a type for each, with a way of its own to be read, makes the program 30 KB larger.
 
 use palisade_proto::seal::MAX_CLUSTER_NAME;
-use palisade_proto::{Drift, Duration};
+use palisade_proto::{ClockDrift, Duration};
 
 use super::Broker;
 
@@ -13,7 +13,7 @@ const MQTTS_PORT: u16 = 8883;
 const LEASE_MIN: Duration = Duration::ms(50);
 const LEASE_MAX: Duration = Duration::secs(60);
 /// Clocks further apart than this are broken, not drifting.
-const DRIFT_MAX: Drift = Drift { ppm: 200_000 };
+const DRIFT_MAX: ClockDrift = ClockDrift { ppm: 200_000 };
 
 /// A cluster's name: `[a-z0-9-]{1,32}`.
 pub(super) fn name(text: &str) -> Result<Box<str>, String> {
@@ -36,8 +36,8 @@ pub(super) fn lease(text: &str) -> Result<Duration, String> {
 }
 
 /// A drift bound.
-pub(super) fn drift(text: &str) -> Result<Drift, String> {
-    let drift: Drift = text.parse().map_err(|error| format!("\"{text}\": {error}"))?;
+pub(super) fn drift(text: &str) -> Result<ClockDrift, String> {
+    let drift: ClockDrift = text.parse().map_err(|error| format!("\"{text}\": {error}"))?;
     if drift <= DRIFT_MAX { Ok(drift) } else { Err(format!("a drift must be at most 20%, not {text}")) }
 }
 

@@ -9,7 +9,7 @@ use std::process::Command;
 
 use nix::errno::Errno;
 use nix::sys::signal::Signal;
-use palisade_proto::Verdict;
+use palisade_proto::WitnessVerdict;
 use parts::host::{Host, ORDINARY, life};
 use parts::{Directory, Process, broker, config, free_port, start, witness_command};
 
@@ -71,9 +71,9 @@ fn it_serves_from_a_read_only_root_and_writes_nothing() {
     // What its shell has done by mounting counts as its own.
     let before = written_bytes(&witness);
     let mut host = Host::new(port, "edge-a", 0, LEASE_MS);
-    host.ask_until(ORDINARY, &[life(0)], Verdict::Granted);
+    host.ask_until(ORDINARY, &[life(0)], WitnessVerdict::Granted);
     for _ in 0..ASKS {
-        assert_eq!(host.ask(ORDINARY, &[life(0)]), Verdict::Granted);
+        assert_eq!(host.ask(ORDINARY, &[life(0)]), WitnessVerdict::Granted);
     }
     assert_eq!(open_for_writing(&witness), [""; 0]);
     assert_eq!(written_bytes(&witness), before);
@@ -96,16 +96,16 @@ fn power_cuts_at_any_moment_cost_no_more_than_the_silence_after_a_start() {
             witness.wait_for("listening");
         }
         if reached > 2 {
-            assert_eq!(host.ask(ORDINARY, &[life(0)]), Verdict::Silent);
+            assert_eq!(host.ask(ORDINARY, &[life(0)]), WitnessVerdict::SilentPeriod);
         }
         if reached > 3 {
-            host.ask_until(ORDINARY, &[life(0)], Verdict::Granted);
+            host.ask_until(ORDINARY, &[life(0)], WitnessVerdict::Granted);
         }
         witness.signal(Signal::SIGKILL);
         witness.end();
     }
     let mut witness = on_a_board(&path);
     witness.wait_for("listening");
-    let before = host.ask_until(ORDINARY, &[life(0)], Verdict::Granted);
-    assert_eq!(before, [Verdict::Silent, Verdict::IncumbentsOnly]);
+    let before = host.ask_until(ORDINARY, &[life(0)], WitnessVerdict::Granted);
+    assert_eq!(before, [WitnessVerdict::SilentPeriod, WitnessVerdict::IncumbentsOnly]);
 }

@@ -6,7 +6,7 @@ use crate::parts;
 use std::time::Instant;
 
 use nix::sys::signal::Signal;
-use palisade_proto::Verdict;
+use palisade_proto::WitnessVerdict;
 use parts::host::{Host, ORDINARY, life};
 use parts::load::{Load, cluster};
 use parts::{Directory, broker, free_port, thousand, witness};
@@ -35,7 +35,7 @@ fn a_thousand_small_clusters_fit_three_megabytes_also_after_a_reload() {
         for _ in 0..3 {
             load.ask_everywhere();
         }
-        host.ask_until(ORDINARY, &[life(1)], Verdict::Granted);
+        host.ask_until(ORDINARY, &[life(1)], WitnessVerdict::Granted);
         let (rss, anonymous, file) =
             (witness.status_kib("VmRSS"), witness.status_kib("RssAnon"), witness.status_kib("RssFile"));
         println!(

@@ -6,9 +6,9 @@ use crate::parts;
 use std::os::unix::net::UnixDatagram;
 
 use nix::sys::signal::Signal;
-use palisade_proto::seal::{Kind, Sealer, Sender};
+use palisade_proto::seal::{MessageKind, MessageSender, Sealer};
 use palisade_proto::wire::MAX_DATAGRAM;
-use palisade_proto::{AskKind, Verdict};
+use palisade_proto::{WitnessRequestKind, WitnessVerdict};
 use parts::host::{Host, INCUMBENT, ORDINARY, keyring, life};
 use parts::{Directory, LIMIT, broker, cluster_file, config, free_port, start, witness, witness_command};
 
@@ -26,17 +26,17 @@ fn one_half_is_served_and_the_other_is_not() {
     let (mut a, mut b) = (Host::new(port, "edge-a", 0, LEASE_MS), Host::new(port, "edge-a", 1, LEASE_MS));
     let mut other = Host::new(port, "edge-b", 0, LEASE_MS);
 
-    a.ask_until(ORDINARY, &[life(0)], Verdict::Granted);
-    assert_eq!(b.ask(ORDINARY, &[life(1)]), Verdict::Conflict);
-    assert_eq!(b.ask(AskKind::Beacon, &[]), Verdict::Noted);
-    assert_eq!(b.ask(AskKind::Cold, &[life(1)]), Verdict::ElectorateLives);
-    assert_eq!(other.ask(ORDINARY, &[life(0)]), Verdict::Granted, "another cluster is another matter");
+    a.ask_until(ORDINARY, &[life(0)], WitnessVerdict::Granted);
+    assert_eq!(b.ask(ORDINARY, &[life(1)]), WitnessVerdict::ConflictingView);
+    assert_eq!(b.ask(WitnessRequestKind::Beacon, &[]), WitnessVerdict::BeaconNoted);
+    assert_eq!(b.ask(WitnessRequestKind::ColdStartConsent, &[life(1)]), WitnessVerdict::ElectorateMayBeAlive);
+    assert_eq!(other.ask(ORDINARY, &[life(0)]), WitnessVerdict::Granted, "another cluster is another matter");
     // a stops asking: its lease runs out.
-    let before = b.ask_until(ORDINARY, &[life(1)], Verdict::Granted);
-    assert!(before.iter().all(|verdict| *verdict == Verdict::Conflict), "{before:?}");
+    let before = b.ask_until(ORDINARY, &[life(1)], WitnessVerdict::Granted);
+    assert!(before.iter().all(|verdict| *verdict == WitnessVerdict::ConflictingView), "{before:?}");
 
     let mut slow = Host::new(port, "edge-a", 2, 1000);
-    assert_eq!(slow.ask(ORDINARY, &[life(2)]), Verdict::OtherTiming);
+    assert_eq!(slow.ask(ORDINARY, &[life(2)]), WitnessVerdict::TimingMismatch);
 }
 
 #[test]
@@ -47,15 +47,18 @@ fn a_broker_that_comes_back_is_subscribed_to_again() {
     let mut witness = witness(&config(&directory, port, &["edge-a"], LEASE));
     witness.wait_for("listening");
     let mut a = Host::new(port, "edge-a", 0, LEASE_MS);
-    a.ask_until(ORDINARY, &[life(0)], Verdict::Granted);
+    a.ask_until(ORDINARY, &[life(0)], WitnessVerdict::Granted);
 
     drop(first);
     witness.wait_for("WARN: broker");
     let _second = broker(&directory, port);
     witness.wait_for("listening");
     let mut a = Host::new(port, "edge-a", 1, LEASE_MS);
-    let before = a.ask_until(ORDINARY, &[life(1)], Verdict::Granted);
-    assert!(!before.contains(&Verdict::Silent), "the witness itself did not start anew: {before:?}");
+    let before = a.ask_until(ORDINARY, &[life(1)], WitnessVerdict::Granted);
+    assert!(
+        !before.contains(&WitnessVerdict::SilentPeriod),
+        "the witness itself did not start anew: {before:?}"
+    );
 }
 
 /// "cold asks: only if it has been up for, and has heard no beacon and no ordinary ask for, `beacon_ttl` (15 s)": without its
@@ -68,14 +71,17 @@ fn a_witness_that_was_cut_off_does_not_consent_to_a_cold_start_at_once() {
     let mut witness = witness(&config(&directory, port, &["edge-a"], LEASE));
     witness.wait_for("listening");
     let mut a = Host::new(port, "edge-a", 0, LEASE_MS);
-    assert_eq!(a.ask_until(AskKind::Cold, &[life(0)], Verdict::Granted), [Verdict::ElectorateLives]);
+    assert_eq!(
+        a.ask_until(WitnessRequestKind::ColdStartConsent, &[life(0)], WitnessVerdict::Granted),
+        [WitnessVerdict::ElectorateMayBeAlive]
+    );
 
     drop(first);
     witness.wait_for("WARN: broker");
     let _second = broker(&directory, port);
     witness.wait_for("listening");
     let mut b = Host::new(port, "edge-a", 1, LEASE_MS);
-    assert_eq!(b.ask(AskKind::Cold, &[life(1)]), Verdict::ElectorateLives);
+    assert_eq!(b.ask(WitnessRequestKind::ColdStartConsent, &[life(1)]), WitnessVerdict::ElectorateMayBeAlive);
 }
 
 #[test]
@@ -86,7 +92,10 @@ fn the_broker_may_come_after_the_witness() {
     witness.wait_for("WARN: broker");
     let _broker = broker(&directory, port);
     witness.wait_for("listening");
-    assert_eq!(Host::new(port, "edge-a", 0, LEASE_MS).ask(AskKind::Beacon, &[]), Verdict::Noted);
+    assert_eq!(
+        Host::new(port, "edge-a", 0, LEASE_MS).ask(WitnessRequestKind::Beacon, &[]),
+        WitnessVerdict::BeaconNoted
+    );
 }
 
 #[test]
@@ -99,7 +108,7 @@ fn a_reload_adds_a_cluster_and_costs_the_others_nothing() {
     let mut witness = witness(&path);
     witness.wait_for("listening");
     let mut a = Host::new(port, "edge-a", 0, LEASE_MS);
-    a.ask_until(ORDINARY, &[life(0)], Verdict::Granted);
+    a.ask_until(ORDINARY, &[life(0)], WitnessVerdict::Granted);
 
     cluster_file(&directory, "edge-b", LEASE, 2);
     witness.signal(Signal::SIGHUP);
@@ -108,12 +117,16 @@ fn a_reload_adds_a_cluster_and_costs_the_others_nothing() {
     let mut other = Host::new(port, "edge-a", 1, LEASE_MS);
     let verdict = other.ask(ORDINARY, &[life(1)]);
     assert!(
-        matches!(verdict, Verdict::Conflict | Verdict::Granted),
+        matches!(verdict, WitnessVerdict::ConflictingView | WitnessVerdict::Granted),
         "it forgot what it had granted: {verdict:?}"
     );
     let mut b = Host::new(port, "edge-b", 0, LEASE_MS);
-    let before = b.ask_until(ORDINARY, &[life(0)], Verdict::Granted);
-    assert_eq!(before, [Verdict::Silent, Verdict::IncumbentsOnly], "a new cluster finds it as after a start");
+    let before = b.ask_until(ORDINARY, &[life(0)], WitnessVerdict::Granted);
+    assert_eq!(
+        before,
+        [WitnessVerdict::SilentPeriod, WitnessVerdict::IncumbentsOnly],
+        "a new cluster finds it as after a start"
+    );
 
     // What does not check changes nothing, not even what does.
     directory.write("clusters.d/edge-a.toml", "");
@@ -121,8 +134,8 @@ fn a_reload_adds_a_cluster_and_costs_the_others_nothing() {
     witness.signal(Signal::SIGHUP);
     witness.wait_for("edge-a.toml: line 1, column 1: `name` is missing");
     witness.wait_for("still using the previous configuration");
-    assert_eq!(b.ask(ORDINARY, &[life(0)]), Verdict::Granted);
-    assert_eq!(a.ask(AskKind::Beacon, &[]), Verdict::Noted);
+    assert_eq!(b.ask(ORDINARY, &[life(0)]), WitnessVerdict::Granted);
+    assert_eq!(a.ask(WitnessRequestKind::Beacon, &[]), WitnessVerdict::BeaconNoted);
 }
 
 #[test]
@@ -139,7 +152,10 @@ fn a_damaged_file_of_one_cluster_does_not_keep_the_witness_from_the_others() {
     let mut running = witness(&path);
     running.wait_for("ERROR: ");
     running.wait_for("listening");
-    assert_eq!(Host::new(port, "edge-a", 0, LEASE_MS).ask(AskKind::Beacon, &[]), Verdict::Noted);
+    assert_eq!(
+        Host::new(port, "edge-a", 0, LEASE_MS).ask(WitnessRequestKind::Beacon, &[]),
+        WitnessVerdict::BeaconNoted
+    );
     drop(running);
     // With none left there is nothing to serve.
     directory.write("clusters.d/edge-a.toml", "");
@@ -156,24 +172,24 @@ fn a_restarted_witness_is_silent_and_then_serves_incumbents_only() {
     let mut before = witness(&path);
     before.wait_for("listening");
     let (mut a, mut b) = (Host::new(port, "edge-a", 0, 2000), Host::new(port, "edge-a", 1, 2000));
-    a.ask_until(ORDINARY, &[life(0)], Verdict::Granted);
-    assert_eq!(b.ask(ORDINARY, &[life(1)]), Verdict::Conflict);
+    a.ask_until(ORDINARY, &[life(0)], WitnessVerdict::Granted);
+    assert_eq!(b.ask(ORDINARY, &[life(1)]), WitnessVerdict::ConflictingView);
 
     before.signal(Signal::SIGKILL);
     drop(before);
     let mut after = witness(&path);
     after.wait_for("listening");
-    assert_eq!(b.ask(ORDINARY, &[life(1)]), Verdict::Silent);
-    assert_eq!(a.ask_until(INCUMBENT, &[life(0)], Verdict::Granted), [Verdict::Silent]);
+    assert_eq!(b.ask(ORDINARY, &[life(1)]), WitnessVerdict::SilentPeriod);
+    assert_eq!(a.ask_until(INCUMBENT, &[life(0)], WitnessVerdict::Granted), [WitnessVerdict::SilentPeriod]);
     // The loser comes again and again while a keeps its lease: it stays the loser.
     let end = std::time::Instant::now() + std::time::Duration::from_secs(3);
     let mut verdicts = Vec::new();
     while std::time::Instant::now() < end {
         verdicts.push(b.ask(ORDINARY, &[life(1)]));
-        assert_eq!(a.ask(INCUMBENT, &[life(0)]), Verdict::Granted);
+        assert_eq!(a.ask(INCUMBENT, &[life(0)]), WitnessVerdict::Granted);
     }
     verdicts.dedup();
-    assert_eq!(verdicts, [Verdict::IncumbentsOnly, Verdict::Conflict]);
+    assert_eq!(verdicts, [WitnessVerdict::IncumbentsOnly, WitnessVerdict::ConflictingView]);
 }
 
 /// SAFE-7: a replayed, delayed or forged message changes nothing and is counted.
@@ -186,24 +202,26 @@ fn safe_7_what_is_not_authentic_and_fresh_is_dropped_and_counted() {
     witness.wait_for("listening");
     let mut a = Host::new(port, "edge-a", 0, LEASE_MS);
     let topic = a.topic();
-    a.ask_until(ORDINARY, &[life(0)], Verdict::Granted);
+    a.ask_until(ORDINARY, &[life(0)], WitnessVerdict::Granted);
 
-    let replay = a.sealed(AskKind::Beacon, &[]);
+    let replay = a.sealed(WitnessRequestKind::Beacon, &[]);
     a.publish(&topic, false, replay.clone());
-    assert_eq!(a.next_answer().verdict, Verdict::Noted);
+    assert_eq!(a.next_answer().verdict, WitnessVerdict::BeaconNoted);
     a.publish(&topic, false, replay.clone());
 
-    let mut flipped = a.sealed(AskKind::Beacon, &[]);
+    let mut flipped = a.sealed(WitnessRequestKind::Beacon, &[]);
     *flipped.last_mut().unwrap() ^= 1;
     a.publish(&topic, false, flipped);
     let other_key = keyring("edge-a", [7; 32]);
-    let mut sealer = Sealer::new(&other_key, Kind::Ask, Sender::Host(life(0).host), life(0).life).unwrap();
+    let mut sealer =
+        Sealer::new(&other_key, MessageKind::WitnessRequest, MessageSender::Host(life(0).host), life(0).id)
+            .unwrap();
     let mut out = [0; MAX_DATAGRAM];
     let len = sealer.seal(1 << 40, b"\x01", &mut out).unwrap();
     let foreign = out[..len].to_vec();
     a.publish(&topic, false, foreign);
     // Of this cluster's key, but said in another cluster's topic, and in another host's.
-    let elsewhere = a.sealed(AskKind::Beacon, &[]);
+    let elsewhere = a.sealed(WitnessRequestKind::Beacon, &[]);
     a.publish("palisade/edge-b/witness/ask/0", false, elsewhere.clone());
     a.publish("palisade/edge-a/witness/ask/1", false, elsewhere);
     a.publish("palisade/edge-a/witness/ask/77", false, replay.clone());
@@ -211,14 +229,14 @@ fn safe_7_what_is_not_authentic_and_fresh_is_dropped_and_counted() {
     a.publish(&topic, false, Vec::new());
     a.publish(&topic, false, vec![0xff; 300]);
     a.publish(&topic, false, vec![1; 10_000]);
-    let mut unknown_key = a.sealed(AskKind::Beacon, &[]);
+    let mut unknown_key = a.sealed(WitnessRequestKind::Beacon, &[]);
     unknown_key[2] = 9;
     a.publish(&topic, false, unknown_key);
     let without_self = a.sealed(ORDINARY, &[life(1)]);
     a.publish(&topic, false, without_self);
 
     // Everything above came before this, and none of it was answered.
-    assert_eq!(a.ask(ORDINARY, &[life(0)]), Verdict::Granted);
+    assert_eq!(a.ask(ORDINARY, &[life(0)]), WitnessVerdict::Granted);
 
     witness.signal(Signal::SIGTERM);
     let (status, lines) = witness.end();
@@ -246,13 +264,17 @@ fn a_retained_ask_is_no_ask() {
     let (directory, port) = (Directory::new(), free_port());
     let _broker = broker(&directory, port);
     let mut a = Host::new(port, "edge-a", 0, LEASE_MS);
-    let (topic, kept) = (a.topic(), a.sealed(AskKind::Beacon, &[]));
+    let (topic, kept) = (a.topic(), a.sealed(WitnessRequestKind::Beacon, &[]));
     a.deliver(&topic, true, kept);
     let mut b = Host::new(port, "edge-a", 1, LEASE_MS);
     let mut witness = witness(&config(&directory, port, &["edge-a"], LEASE));
     witness.wait_for("listening");
-    assert_eq!(b.ask(AskKind::Beacon, &[]), Verdict::Noted);
-    assert_eq!(a.ask(AskKind::Beacon, &[]), Verdict::Noted, "the first answer is to this one");
+    assert_eq!(b.ask(WitnessRequestKind::Beacon, &[]), WitnessVerdict::BeaconNoted);
+    assert_eq!(
+        a.ask(WitnessRequestKind::Beacon, &[]),
+        WitnessVerdict::BeaconNoted,
+        "the first answer is to this one"
+    );
     witness.signal(Signal::SIGTERM);
     let (_, lines) = witness.end();
     assert!(lines.join("\n").contains(" retained=1"), "{lines:#?}");
@@ -270,9 +292,9 @@ fn a_message_that_is_too_large_is_dropped_counted_and_named() {
     let mut witness = witness(&config(&directory, port, &["edge-a"], LEASE));
     witness.wait_for("listening");
     let mut b = Host::new(port, "edge-a", 1, LEASE_MS);
-    assert_eq!(b.ask(AskKind::Beacon, &[]), Verdict::Noted);
+    assert_eq!(b.ask(WitnessRequestKind::Beacon, &[]), WitnessVerdict::BeaconNoted);
     a.deliver(&topic, false, vec![7; 20_000]);
-    assert_eq!(b.ask(AskKind::Beacon, &[]), Verdict::Noted);
+    assert_eq!(b.ask(WitnessRequestKind::Beacon, &[]), WitnessVerdict::BeaconNoted);
     witness.signal(Signal::SIGTERM);
     let (_, lines) = witness.end();
     let lines = lines.join("\n");

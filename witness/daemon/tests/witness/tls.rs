@@ -4,7 +4,7 @@
 
 use crate::parts;
 
-use palisade_proto::{AskKind, Verdict};
+use palisade_proto::{WitnessRequestKind, WitnessVerdict};
 use parts::ca::Ca;
 use parts::host::Host;
 use parts::{Directory, config_at, free_port, tls_broker, witness};
@@ -34,7 +34,10 @@ fn only_the_broker_of_the_ca_is_believed_and_only_a_witness_of_the_ca_is_let_in(
 
     let mut believed = reach(&directory, Some(&directory));
     believed.wait_for("listening");
-    assert_eq!(Host::new(plain, "edge-a", 0, 400).ask(AskKind::Beacon, &[]), Verdict::Noted);
+    assert_eq!(
+        Host::new(plain, "edge-a", 0, 400).ask(WitnessRequestKind::Beacon, &[]),
+        WitnessVerdict::BeaconNoted
+    );
     drop(believed);
     let stranger = reach(&others, Some(&directory)).wait_for("WARN: broker");
     assert!(stranger.contains("not signed by any certificate in `ca`"), "{stranger}");

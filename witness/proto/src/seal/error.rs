@@ -2,7 +2,7 @@
 
 use core::fmt;
 
-use super::{Kind, MAX_CLUSTER_NAME, MAX_KEYS};
+use super::{MAX_CLUSTER_NAME, MAX_KEYS, MessageKind};
 use crate::Seq;
 
 /// Why a text is no root key.
@@ -43,7 +43,7 @@ pub enum KeyringError {
     /// More keys than a ring holds.
     TooManyKeys,
     /// A key id stands twice.
-    KeyIdTwice(u8),
+    DuplicateKeyId(u8),
     /// There is no key to seal with.
     NoKey,
 }
@@ -53,7 +53,7 @@ impl fmt::Display for KeyringError {
         match self {
             Self::BadClusterName => write!(f, "a cluster's name must have 1 to {MAX_CLUSTER_NAME} bytes"),
             Self::TooManyKeys => write!(f, "a cluster can have at most {MAX_KEYS} keys"),
-            Self::KeyIdTwice(id) => write!(f, "two keys have the id {id}. Give each key its own id"),
+            Self::DuplicateKeyId(id) => write!(f, "two keys have the id {id}. Give each key its own id"),
             Self::NoKey => f.write_str("the list of keys is empty. Add a key"),
         }
     }
@@ -74,7 +74,7 @@ pub enum SealError {
     /// The datagram does not fit the buffer.
     TooLarge,
     /// The cipher refused.
-    Cipher,
+    CipherFailed,
 }
 
 impl fmt::Display for SealError {
@@ -87,7 +87,9 @@ impl fmt::Display for SealError {
                 )
             }
             Self::TooLarge => f.write_str("the packet is too large for its buffer"),
-            Self::Cipher => f.write_str("the message could not be encrypted. This is a bug in Palisade"),
+            Self::CipherFailed => {
+                f.write_str("the message could not be encrypted. This is a bug in Palisade")
+            }
         }
     }
 }
@@ -106,13 +108,13 @@ pub enum OpenError {
     /// A kind that this version does not have.
     UnknownKind(u8),
     /// A kind that does not belong here, such as an answer on a heartbeat's port.
-    OtherKind(Kind),
+    UnexpectedKind(MessageKind),
     /// A sender that there cannot be, or that does not say such a thing.
     UnknownSender(u8),
     /// No root key has this id.
     UnknownKey(u8),
     /// It was not sealed so, with this key, for this cluster.
-    Forged,
+    AuthenticationFailed,
 }
 
 impl OpenError {
@@ -138,10 +140,10 @@ impl OpenError {
             Self::TooLong => 1,
             Self::WrongVersion(_) => 2,
             Self::UnknownKind(_) => 3,
-            Self::OtherKind(_) => 4,
+            Self::UnexpectedKind(_) => 4,
             Self::UnknownSender(_) => 5,
             Self::UnknownKey(_) => 6,
-            Self::Forged => 7,
+            Self::AuthenticationFailed => 7,
         }
     }
 
@@ -161,18 +163,18 @@ impl fmt::Display for OpenError {
                 write!(
                     f,
                     "the packet has protocol version {got}, but this program supports only version {}",
-                    crate::wire::VERSION
+                    crate::wire::BASE_VERSION
                 )
             }
             Self::UnknownKind(code) => write!(f, "the packet has the unknown kind {code}"),
-            Self::OtherKind(kind) => {
+            Self::UnexpectedKind(kind) => {
                 write!(f, "the packet is of kind {kind:?}, which this receiver does not accept")
             }
             Self::UnknownSender(code) => write!(f, "the packet has the sender {code}, which is not valid"),
             Self::UnknownKey(id) => {
                 write!(f, "the packet is encrypted with key {id}, which is not configured")
             }
-            Self::Forged => {
+            Self::AuthenticationFailed => {
                 f.write_str("the packet was altered, or encrypted with another key or for another cluster")
             }
         }

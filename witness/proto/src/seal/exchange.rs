@@ -13,9 +13,9 @@ use crate::HostId;
 /// The length of each host's random number.
 pub const RANDOM_LEN: usize = 32;
 /// The length of an opening.
-pub const OPENING_LEN: usize = 4 + RANDOM_LEN;
+pub const HELLO_LEN: usize = 4 + RANDOM_LEN;
 /// How much longer a message is once it is sealed.
-pub const SEAL_LEN: usize = MAX_TAG_LEN;
+pub const SEAL_OVERHEAD: usize = MAX_TAG_LEN;
 /// The version of the exchange.
 const VERSION: u8 = 1;
 const SALT: &[u8] = b"palisade exchange v1";
@@ -26,7 +26,7 @@ const ANSWER: u8 = 2;
 
 /// The first bytes of an exchange, which are not encrypted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Opening {
+pub struct ExchangeHello {
     key_id: u8,
     /// The host that asks.
     pub from: HostId,
@@ -35,7 +35,7 @@ pub struct Opening {
     random: [u8; RANDOM_LEN],
 }
 
-impl Opening {
+impl ExchangeHello {
     /// An exchange under the first key of `keyring`. `random` must never have been used before.
     ///
     /// # Errors
@@ -46,14 +46,14 @@ impl Opening {
         to: HostId,
         random: [u8; RANDOM_LEN],
     ) -> Result<Self, KeyringError> {
-        let key_id = keyring.sealing_id().ok_or(KeyringError::NoKey)?;
+        let key_id = keyring.sealing_key_id().ok_or(KeyringError::NoKey)?;
         Ok(Self { key_id, from, to, random })
     }
 
     /// The bytes to send.
     #[must_use]
-    pub fn to_bytes(&self) -> [u8; OPENING_LEN] {
-        let mut bytes = [0; OPENING_LEN];
+    pub fn to_bytes(&self) -> [u8; HELLO_LEN] {
+        let mut bytes = [0; HELLO_LEN];
         let fixed = [VERSION, self.key_id, self.from.number(), self.to.number()];
         for (to, from) in bytes.iter_mut().zip(fixed.into_iter().chain(self.random)) {
             *to = from;
@@ -65,7 +65,7 @@ impl Opening {
     ///
     /// # Errors
     /// Another version, or the id of no host.
-    pub fn parse(bytes: &[u8; OPENING_LEN]) -> Result<Self, OpenError> {
+    pub fn parse(bytes: &[u8; HELLO_LEN]) -> Result<Self, OpenError> {
         let [version, key_id, from, to, random @ ..] = *bytes;
         if version != VERSION {
             return Err(OpenError::WrongVersion(version));
@@ -78,11 +78,15 @@ impl Opening {
     ///
     /// # Errors
     /// [`OpenError::UnknownKey`].
-    pub fn keys(&self, keyring: &Keyring, reply: &[u8; RANDOM_LEN]) -> Result<ExchangeKeys, OpenError> {
+    pub fn derive_keys(
+        &self,
+        keyring: &Keyring,
+        reply: &[u8; RANDOM_LEN],
+    ) -> Result<ExchangeKeys, OpenError> {
         let opening = self.to_bytes();
         let key = |purpose: u8| {
             // Every field but the last, the cluster's name, has one length only, so no two exchanges share an info.
-            let key = keyring.expand(self.key_id, SALT, [&[purpose], &opening, reply]);
+            let key = keyring.derive_key(self.key_id, SALT, [&[purpose], &opening, reply]);
             key.and_then(|key| key.cipher()).map(OneTimeKey).ok_or(OpenError::UnknownKey(self.key_id))
         };
         Ok(ExchangeKeys { greeting: key(GREETING)?, request: key(REQUEST)?, answer: key(ANSWER)? })
@@ -108,17 +112,17 @@ impl OneTimeKey {
     /// Encrypts `message` in its place, and returns the tag that follows it.
     ///
     /// # Errors
-    /// [`SealError::Cipher`].
-    pub fn seal(self, message: &mut [u8]) -> Result<[u8; SEAL_LEN], SealError> {
+    /// [`SealError::CipherFailed`].
+    pub fn seal(self, message: &mut [u8]) -> Result<[u8; SEAL_OVERHEAD], SealError> {
         let tag = self.0.seal_in_place_separate_tag(nonce(0), Aad::empty(), message);
-        tag.ok().and_then(|tag| tag.as_ref().try_into().ok()).ok_or(SealError::Cipher)
+        tag.ok().and_then(|tag| tag.as_ref().try_into().ok()).ok_or(SealError::CipherFailed)
     }
 
     /// Decrypts a message with its tag in its place.
     ///
     /// # Errors
-    /// [`OpenError::Forged`].
+    /// [`OpenError::AuthenticationFailed`].
     pub fn open(self, sealed: &mut [u8]) -> Result<&mut [u8], OpenError> {
-        self.0.open_in_place(nonce(0), Aad::empty(), sealed).map_err(|_| OpenError::Forged)
+        self.0.open_in_place(nonce(0), Aad::empty(), sealed).map_err(|_| OpenError::AuthenticationFailed)
     }
 }

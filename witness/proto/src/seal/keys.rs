@@ -7,7 +7,7 @@ use ring::aead::{CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use ring::hkdf;
 use zeroize::Zeroize;
 
-use super::{KeyringError, MAX_CLUSTER_NAME, Origin, RootKeyError};
+use super::{KeyringError, MAX_CLUSTER_NAME, MessageOrigin, RootKeyError};
 use crate::Seq;
 use crate::wire::HEADER_LEN;
 
@@ -27,12 +27,12 @@ impl RootKey {
         Self(bytes)
     }
 
-    /// A key file's content: 64 hexadecimal digits, as [`secret_text`] finds them.
+    /// A key file's content: 64 hexadecimal digits, as [`trim_secret`] finds them.
     ///
     /// # Errors
     /// What is wrong with it, without any of it.
     pub fn parse(text: &[u8]) -> Result<Self, RootKeyError> {
-        let digits = secret_text(text);
+        let digits = trim_secret(text);
         if digits.len() != 2 * KEY_LEN {
             return Err(RootKeyError::WrongLength { got: digits.len() });
         }
@@ -52,7 +52,7 @@ impl RootKey {
 
 /// The secret in a file as people save it, without a byte-order mark, blank lines around it, and line ends and spaces after it.
 #[must_use]
-pub fn secret_text(file: &[u8]) -> &[u8] {
+pub fn trim_secret(file: &[u8]) -> &[u8] {
     let mut text = file.strip_prefix(b"\xef\xbb\xbf").unwrap_or(file).trim_ascii_end();
     while let [b'\r' | b'\n', rest @ ..] = text {
         text = rest;
@@ -85,7 +85,7 @@ impl ClusterName {
     }
 
     /// The additional data: the header and the cluster's name.
-    pub(super) fn additional(&self, header: &[u8; HEADER_LEN]) -> Additional {
+    pub(super) fn associated_data(&self, header: &[u8; HEADER_LEN]) -> Additional {
         let mut bytes = Vec::new();
         // HEADER_LEN + MAX_CLUSTER_NAME always fit.
         let fits = bytes.extend_from_slice(header).and_then(|()| bytes.extend_from_slice(&self.0));
@@ -112,7 +112,7 @@ impl Keyring {
         let mut ring = Self { cluster: ClusterName::new(cluster)?, keys: Vec::new() };
         for (id, key) in keys {
             if ring.keys.iter().any(|(known, _)| *known == id) {
-                return Err(KeyringError::KeyIdTwice(id));
+                return Err(KeyringError::DuplicateKeyId(id));
             }
             ring.keys.push((id, key)).map_err(|_| KeyringError::TooManyKeys)?;
         }
@@ -120,19 +120,19 @@ impl Keyring {
     }
 
     /// The id of the key that seals.
-    pub(super) fn sealing_id(&self) -> Option<u8> {
+    pub(super) fn sealing_key_id(&self) -> Option<u8> {
         self.keys.first().map(|(id, _)| *id)
     }
 
     /// The key of one life of one sender in one direction. `None`: no root key has that id.
-    pub(super) fn derive(&self, origin: &Origin) -> Option<DerivedKey> {
+    pub(super) fn derive_message_key(&self, origin: &MessageOrigin) -> Option<DerivedKey> {
         // Every field but the last has one length only, so no two origins share an info.
         let fields = [origin.key_id, origin.kind.code(), origin.sender.code()];
-        self.expand(origin.key_id, SALT, [&fields, &origin.life.0, &[]])
+        self.derive_key(origin.key_id, SALT, [&fields, &origin.incarnation.0, &[]])
     }
 
     /// The key for one purpose, which `salt` names, and for `info` in this cluster. `None`: no root key has that id.
-    pub(super) fn expand(&self, key_id: u8, salt: &[u8], info: [&[u8]; 3]) -> Option<DerivedKey> {
+    pub(super) fn derive_key(&self, key_id: u8, salt: &[u8], info: [&[u8]; 3]) -> Option<DerivedKey> {
         let (_, root) = self.keys.iter().find(|(id, _)| *id == key_id)?;
         let root = hkdf::Salt::new(hkdf::HKDF_SHA256, salt).extract(&root.0);
         let [first, second, third] = info;

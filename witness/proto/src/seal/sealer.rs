@@ -3,15 +3,15 @@
 use ring::aead::Aad;
 
 use super::keys::{ClusterName, DerivedKey, nonce};
-use super::{Keyring, KeyringError, Kind, Origin, SealError, Sender};
+use super::{Keyring, KeyringError, MessageKind, MessageOrigin, MessageSender, SealError};
 use crate::wire::{HEADER_LEN, TAG_LEN};
-use crate::{LifeName, Seq};
+use crate::{IncarnationId, Seq};
 
 /// Seals the messages of one kind that one life of one sender says.
 #[derive(Debug)]
 pub struct Sealer {
     cluster: ClusterName,
-    origin: Origin,
+    origin: MessageOrigin,
     key: DerivedKey,
     last: Option<Seq>,
 }
@@ -21,10 +21,15 @@ impl Sealer {
     ///
     /// # Errors
     /// [`KeyringError::NoKey`].
-    pub fn new(keyring: &Keyring, kind: Kind, sender: Sender, life: LifeName) -> Result<Self, KeyringError> {
-        let key_id = keyring.sealing_id().ok_or(KeyringError::NoKey)?;
-        let origin = Origin { kind, key_id, sender, life };
-        let key = keyring.derive(&origin).ok_or(KeyringError::NoKey)?;
+    pub fn new(
+        keyring: &Keyring,
+        kind: MessageKind,
+        sender: MessageSender,
+        life: IncarnationId,
+    ) -> Result<Self, KeyringError> {
+        let key_id = keyring.sealing_key_id().ok_or(KeyringError::NoKey)?;
+        let origin = MessageOrigin { kind, key_id, sender, incarnation: life };
+        let key = keyring.derive_message_key(&origin).ok_or(KeyringError::NoKey)?;
         Ok(Self { cluster: keyring.cluster().clone(), origin, key, last: None })
     }
 
@@ -45,11 +50,12 @@ impl Sealer {
         let header = self.origin.header(seq);
         to_header.copy_from_slice(&header);
         text.copy_from_slice(message);
-        let additional = Aad::from(self.cluster.additional(&header));
+        let additional = Aad::from(self.cluster.associated_data(&header));
         self.last = Some(seq);
-        let cipher = self.key.cipher().ok_or(SealError::Cipher)?;
-        let tag =
-            cipher.seal_in_place_separate_tag(nonce(seq), additional, text).map_err(|_| SealError::Cipher)?;
+        let cipher = self.key.cipher().ok_or(SealError::CipherFailed)?;
+        let tag = cipher
+            .seal_in_place_separate_tag(nonce(seq), additional, text)
+            .map_err(|_| SealError::CipherFailed)?;
         to_tag.copy_from_slice(tag.as_ref());
         Ok(len)
     }

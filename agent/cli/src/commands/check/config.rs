@@ -242,7 +242,7 @@ fn timing(cluster: &Cluster) -> String {
         Some(watchdog) => {
             let patience = cluster.watchdog_patience();
             let announced =
-                |bound: Duration| Duration(bound.0.saturating_add(timing.drift.stretch(patience).0));
+                |bound: Duration| Duration(bound.0.saturating_add(timing.drift.add_margin(patience).0));
             if patience.0 > 0 {
                 row(
                     "watchdog's patience",

@@ -199,7 +199,7 @@ fn describe(input: &Input) -> String {
         Input::Heartbeat(heartbeat) => {
             format!("heartbeat {} of host id {}", heartbeat.seq, heartbeat.from.host.number())
         }
-        Input::Answer(answer) => format!("answer of the witness to request {}", answer.ask),
+        Input::Answer(answer) => format!("answer of the witness to request {}", answer.request_seq),
         Input::Left(who) => format!("word through the broker that host id {} has left", who.host.number()),
         Input::Durable(ticket) => format!("audit log write {} is on the disk", ticket.0),
         Input::Journal(None) => "the audit log can be written again".to_owned(),

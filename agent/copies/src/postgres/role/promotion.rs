@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use palisade_core::action::CopyReport;
 use palisade_core::status::{CopyStatus, WalPosition};
 use palisade_proto::HostId;
-use palisade_proto::copies::CopyState;
+use palisade_proto::replication::ReplicaState;
 
 use super::primary::could_take_over;
 use super::{Data, Found, Link, Primary, Process, Replica, Role, Standby, Start, Step};
@@ -289,7 +289,7 @@ impl Replica {
     /// A partial replica neither starts nor counts, until it has followed a primary.
     fn give_way_to_newer(&mut self, host: String, now: Instant) -> Vec<Step> {
         let Role::Promoting(promotion) = &self.role else { return Vec::new() };
-        let file = CopyFile { state: CopyState::Partial, ..promotion.file.clone() };
+        let file = CopyFile { state: ReplicaState::Partial, ..promotion.file.clone() };
         let mut steps = vec![Step::Write(file.clone())];
         steps.extend(self.report(&file));
         steps.extend(self.refuse(Refusal::RolledBack(host), now));

@@ -7,7 +7,7 @@ use palisade_core::action::CopyReport;
 use palisade_core::status::WalPosition;
 use palisade_postgres::Lsn;
 use palisade_proto::HostId;
-use palisade_proto::copies::{CopyState, SyncSet};
+use palisade_proto::replication::{ReplicaState, SyncSet};
 
 use super::{Data, Found, Process, Replica, Role, Start, Step};
 use crate::copy_file::CopyFile;
@@ -162,7 +162,7 @@ impl Standby {
             // That would empty the unlogged tables, although this host may well be the next primary.
             (Link::Unnamed, Data::StoppedPrimary(_)) => false,
             // An administrator is unpacking it.
-            (Link::Unnamed, Data::Backup) if file.state == CopyState::Usable => false,
+            (Link::Unnamed, Data::Backup) if file.state == ReplicaState::Usable => false,
             (Link::Unnamed | Link::OnTrial(_) | Link::Connected(_) | Link::Outdated(_), _) => file.is_made,
         }
     }
@@ -388,9 +388,9 @@ impl Replica {
         }
         steps.extend(standby.inquire(stream, &mut self.positions, now));
         let source = standby.link.connected().filter(|_| stream.replay.is_receiving);
-        if file.state == CopyState::Partial && source.is_some() && source == self.positions.source {
+        if file.state == ReplicaState::Partial && source.is_some() && source == self.positions.source {
             // It answers, so it has all that it needs for a start. SAFE-13: its source is on the disk before it counts.
-            let file = CopyFile::new(self.settings.me, CopyState::Usable, SyncSet::default());
+            let file = CopyFile::new(self.settings.me, ReplicaState::Usable, SyncSet::default());
             steps.extend([Step::SavePositions(Saving::AndWait), Step::Write(file.clone())]);
             steps.extend(self.report(&file));
         }
@@ -456,7 +456,7 @@ impl Replica {
             Link::Outdated(_) if was_alone || self.positions.is_ahead => Old::Keep,
             Link::Outdated(_) => Old::Rewind,
         };
-        let was_primary = found.file.state == CopyState::Usable && self.positions.source.is_none();
+        let was_primary = found.file.state == ReplicaState::Usable && self.positions.source.is_none();
         // With `max_loss`, the configuration accepts such a loss. Debian's own database on a new host has never had the workload's clients.
         let has_lost_writes =
             was_alone && found.file.is_made && old == Old::Keep && !self.settings.reports_age;
@@ -488,7 +488,7 @@ impl Replica {
 
 /// A new replica has no WAL of its own, and answers only after it has connected.
 pub(in crate::postgres) fn may_be_ahead(file: &CopyFile) -> bool {
-    file.state == CopyState::Usable || file.sync_set.by.is_some()
+    file.state == ReplicaState::Usable || file.sync_set.written_by.is_some()
 }
 
 #[cfg(test)]

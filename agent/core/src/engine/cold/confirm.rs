@@ -29,7 +29,7 @@ impl Engine {
         self.record_lost_members();
         let mut are_off = true;
         for host in hosts.iter().copied() {
-            if self.may_order_cold(host) && !mutant::on(Mutant::ColdUnordered) {
+            if self.may_order_cold(host) && !mutant::is_active(Mutant::ColdUnordered) {
                 are_off &= self.is_off_by_order(host, from);
             }
         }
@@ -40,7 +40,7 @@ impl Engine {
     pub(super) fn witness_forbids(&self) -> bool {
         self.cold.asks_since.is_none_or(|since| self.witness_may_object(since))
             && !self.is_quorate(self.now)
-            && !mutant::on(Mutant::ColdIgnoresWitness)
+            && !mutant::is_active(Mutant::ColdIgnoresWitness)
     }
 
     fn is_off_by_order(&mut self, host: HostId, from: Time) -> bool {

@@ -60,7 +60,7 @@ impl Engine {
         let is_enabled = self.cluster.fencing.mode == FencingMode::Enforce
             && !self.is_disarmed()
             && self.health.journal_failing().is_none()
-            && !mutant::on(Mutant::OffNeedsQuorum);
+            && !mutant::is_active(Mutant::OffNeedsQuorum);
         if !is_enabled || self.departure.has_begun() || self.quorum.view().first() != Some(&self.me) {
             return Vec::new();
         }
@@ -74,7 +74,7 @@ impl Engine {
         } else if !self.is_in_gap() {
             return Vec::new();
         }
-        if mutant::on(Mutant::OneOffIsEnough) {
+        if mutant::is_active(Mutant::OneOffIsEnough) {
             members.truncate(1);
         }
         // A fence that has sent its order reads the device by itself.
@@ -110,7 +110,7 @@ impl Engine {
     fn go_on_without(&mut self, members: &[Incarnation]) {
         if !self.is_quorate(self.now)
             && self.may_have_been_isolated()
-            && !mutant::on(Mutant::IsolatedSurvivorGoesOn)
+            && !mutant::is_active(Mutant::IsolatedSurvivorGoesOn)
         {
             // Only a new incarnation gets its paths back. It finds the same hosts off in its cold start.
             return self

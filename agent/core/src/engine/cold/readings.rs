@@ -23,11 +23,11 @@ impl Engine {
     /// `rejoin_hold` ago.
     pub(in crate::engine) fn has_read_off(&self, host: HostId, from: Time, times: usize) -> bool {
         let (devices, hold) = (self.first_level(host), self.timing().rejoin_hold.max(READ_REST));
-        let times = if mutant::on(Mutant::ColdReadsOnce) { 1 } else { times };
+        let times = if mutant::is_active(Mutant::ColdReadsOnce) { 1 } else { times };
         let is_off = |row: &Vec<Time>| {
             let is_fresh = row.last().is_some_and(|sent| self.now < sent.after(hold));
             (is_fresh && row.iter().filter(|sent| **sent >= from).count() >= times)
-                || mutant::on(Mutant::OldReadingCounts)
+                || mutant::is_active(Mutant::OldReadingCounts)
         };
         let row = |device| self.cold.reads.get(&host)?.row.get(device);
         // A single reading is only a hint, on which no proof rests.
@@ -39,7 +39,7 @@ impl Engine {
     /// Whether the device has reported `off` for its `min_off_time`, so that the host's power supply has run down.
     fn has_stayed_off(&self, host: HostId, device: DeviceId) -> bool {
         let Some(configured) = self.cluster.devices.get(usize::from(device.0)) else { return false };
-        if configured.min_off_time == Duration(0) || mutant::on(Mutant::OutletOffCountsAtOnce) {
+        if configured.min_off_time == Duration(0) || mutant::is_active(Mutant::OutletOffCountsAtOnce) {
             return true;
         }
         let Some(reads) = self.cold.reads.get(&host) else { return false };
@@ -52,7 +52,7 @@ impl Engine {
     /// Whether the host's power devices have read off so many `times`. It also asks for the next readings when they are due.
     pub(in crate::engine) fn reads_off(&mut self, host: HostId, from: Time, times: usize) -> bool {
         let is_off = self.has_read_off(host, from, times);
-        if is_off && mutant::on(Mutant::OldReadingCounts) {
+        if is_off && mutant::is_active(Mutant::OldReadingCounts) {
             return true;
         }
         let (now, reader, devices) = (self.now, self.reader_of(host), self.first_level(host));
@@ -131,10 +131,10 @@ impl Engine {
         }
         let mut near = self.linked_unadmitted();
         let has_our_digest =
-            |who: &&Incarnation| self.hears(**who).is_some_and(|peer| peer.digest == self.digest);
+            |who: &&Incarnation| self.hears(**who).is_some_and(|peer| peer.config_digest == self.digest);
         near.extend(self.quorum.view().iter().filter(has_our_digest));
         near.retain(|who| {
-            self.cluster.reaches_power(who.host, host) && !mutant::on(Mutant::SiteNeighbourUnasked)
+            self.cluster.reaches_power(who.host, host) && !mutant::is_active(Mutant::SiteNeighbourUnasked)
         });
         let turn = usize::try_from(self.now.0 / READER_TURN.0).unwrap_or(0).checked_rem(near.len())?;
         near.get(turn).map(|who| who.host)

@@ -3,10 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use palisade_proto::message::{HealthClass, Presence};
+use palisade_proto::message::{HealthClass, MemberPresence};
 use palisade_proto::mutant::Mutant;
-use palisade_proto::wire::KNOWN_VERSION;
-use palisade_proto::{Founding, HostId, Incarnation, Seq, Time, mutant};
+use palisade_proto::wire::KNOWN_WORKLOADS_VERSION;
+use palisade_proto::{ColdStartId, HostId, Incarnation, Seq, Time, mutant};
 
 use super::{CONFIRMING, Commit, Presented};
 use crate::engine::Engine;
@@ -21,7 +21,10 @@ impl Engine {
         if self.is_admitted() {
             return self.confirm_lost_members_off();
         }
-        if self.membership.presence() != Presence::Joining || self.departure.has_begun() || self.is_unfit() {
+        if self.membership.presence() != MemberPresence::Joining
+            || self.departure.has_begun()
+            || self.is_unfit()
+        {
             return;
         }
         self.release_lock();
@@ -53,22 +56,23 @@ impl Engine {
     }
 
     fn hears_admitted(&self) -> bool {
-        self.heard()
-            .any(|accepted| matches!(accepted.heartbeat.presence, Presence::Admitted | Presence::Away))
+        self.heard().any(|accepted| {
+            matches!(accepted.heartbeat.presence, MemberPresence::Admitted | MemberPresence::AgentRestarting)
+        })
     }
 
     /// Un-admitted hosts with the same configuration, linked with this one, by rising id.
     pub(super) fn linked_unadmitted(&self) -> Vec<Incarnation> {
         let linked = self.heard().map(|accepted| &accepted.heartbeat).filter(|heartbeat| {
-            heartbeat.presence == Presence::Joining
+            heartbeat.presence == MemberPresence::Joining
                 && heartbeat.health != HealthClass::Failed
-                && heartbeat.digest == self.digest
-                && heartbeat.heard.contains(self.me)
+                && heartbeat.config_digest == self.digest
+                && heartbeat.recently_heard.contains(self.me)
         });
         linked.map(|heartbeat| heartbeat.from).collect()
     }
 
-    fn set_lock(&mut self, lock: Option<Founding>, why: &str) {
+    fn set_lock(&mut self, lock: Option<ColdStartId>, why: &str) {
         if self.cold.lock == lock {
             return;
         }
@@ -100,7 +104,9 @@ impl Engine {
         let lower: Vec<Incarnation> =
             self.linked_unadmitted().into_iter().filter(|who| who.host < self.me.host).collect();
         let self_locked = |who: Incarnation| {
-            self.heartbeat_of(who).and_then(|heartbeat| heartbeat.lock).filter(|lock| lock.decider == who)
+            self.heartbeat_of(who)
+                .and_then(|heartbeat| heartbeat.cold_start_lock)
+                .filter(|lock| lock.decider == who)
         };
         let offered = if mine {
             lower.iter().find_map(|who| self_locked(*who))
@@ -114,7 +120,7 @@ impl Engine {
             // A host that has not listened yet cannot know that no lower host is in reach.
             None if lower.is_empty() && !mine && self.speech.last_sent().is_some() => {
                 self.set_lock(
-                    Some(Founding { decider: self.me, epoch: self.next_seq }),
+                    Some(ColdStartId { decider: self.me, epoch: self.next_seq }),
                     "this host has the lowest id of the reachable hosts",
                 );
             }
@@ -127,23 +133,22 @@ impl Engine {
     /// (2 s) and a BMC read sent then says off."
     fn release_lock(&mut self) {
         let Some(lock) = self.cold.lock.filter(|lock| lock.decider != self.me) else { return };
-        if mutant::on(Mutant::LockNeverReleased) {
+        if mutant::is_active(Mutant::LockNeverReleased) {
             return;
         }
         if let Some(why) = self.cold.decider_gone.take() {
             return self.set_lock(None, &why);
         }
         // No other host would ever release it: this host began under an id that was mistyped.
-        if lock.decider.life == self.me.life && self.cluster.host(lock.decider.host).is_none() {
+        if lock.decider.id == self.me.id && self.cluster.host(lock.decider.host).is_none() {
             return self.set_lock(None, "this host has a new `id` in the configuration");
         }
-        if let Some(heartbeat) = self
-            .heartbeat_of(lock.decider)
-            .filter(|heartbeat| heartbeat.seq >= lock.epoch || mutant::on(Mutant::LockReleasedOnOldPacket))
-        {
+        if let Some(heartbeat) = self.heartbeat_of(lock.decider).filter(|heartbeat| {
+            heartbeat.seq >= lock.epoch || mutant::is_active(Mutant::LockReleasedOnOldPacket)
+        }) {
             let moved = match heartbeat.presence {
-                Presence::Admitted | Presence::Away => heartbeat.found != Some(lock),
-                Presence::Joining | Presence::Left => heartbeat.lock != Some(lock),
+                MemberPresence::Admitted | MemberPresence::AgentRestarting => heartbeat.lineage != Some(lock),
+                MemberPresence::Joining | MemberPresence::Left => heartbeat.cold_start_lock != Some(lock),
             };
             if moved {
                 return self.set_lock(
@@ -154,7 +159,8 @@ impl Engine {
         }
         let host = lock.decider.host;
         if let Some(silent_from) = self.silent_since(host)
-            && (mutant::on(Mutant::LockReleasedOnSilence) || self.awaits_off(host, silent_from, CONFIRMING))
+            && (mutant::is_active(Mutant::LockReleasedOnSilence)
+                || self.awaits_off(host, silent_from, CONFIRMING))
         {
             self.set_lock(None, "the host that should form the cluster is confirmed off");
         }
@@ -193,7 +199,7 @@ impl Engine {
             Some(_) | None => {
                 self.dirty = true;
                 // "sent after that point": what was read or asked before counts no more.
-                if !mutant::on(Mutant::OldReadingCounts) {
+                if !mutant::is_active(Mutant::OldReadingCounts) {
                     self.cold.reads.clear();
                 }
                 Commit { point: self.next_seq, at: self.now, presentations, confirm: None }
@@ -215,7 +221,7 @@ impl Engine {
             })
             .collect();
         let confirmed = locked.iter().all(|who| self.has_echoed(*who, confirm));
-        if confirmed || mutant::on(Mutant::ColdStartUnconfirmed) {
+        if confirmed || mutant::is_active(Mutant::ColdStartUnconfirmed) {
             let silent =
                 commit.presentations.iter().filter(|(_, presented)| **presented == Presented::Silent);
             // Whom an operator confirmed dead somebody may be working on.
@@ -233,7 +239,7 @@ impl Engine {
         }
     }
 
-    fn everyone_presented(&mut self, lock: Founding) -> Option<BTreeMap<HostId, Presented>> {
+    fn everyone_presented(&mut self, lock: ColdStartId) -> Option<BTreeMap<HostId, Presented>> {
         let linked = self.linked_unadmitted();
         let hosts: Vec<HostId> =
             self.cluster.hosts.iter().map(|host| host.id).filter(|host| *host != self.me.host).collect();
@@ -243,19 +249,19 @@ impl Engine {
             let accepted = self.accepted(host).map(|accepted| {
                 (
                     Incarnation::clone(&accepted.heartbeat.from),
-                    accepted.heartbeat.lock,
+                    accepted.heartbeat.cold_start_lock,
                     accepted.heartbeat.presence,
                     accepted.at,
                 )
             });
             let presented = match accepted {
-                Some((from, theirs, Presence::Joining, _))
+                Some((from, theirs, MemberPresence::Joining, _))
                     if theirs == Some(lock) && linked.contains(&from) =>
                 {
                     Presented::Locked(from)
                 }
-                Some((from, _, Presence::Left, at))
-                    if (self.now < at.after(hold) || mutant::on(Mutant::OldLeftCounts))
+                Some((from, _, MemberPresence::Left, at))
+                    if (self.now < at.after(hold) || mutant::is_active(Mutant::OldLeftCounts))
                         && self.knows_all_workloads(from) =>
                 {
                     Presented::Left(from)
@@ -272,9 +278,12 @@ impl Engine {
 
     /// SAFE-1: a host whose configuration lacks a workload has left without stopping it.
     fn knows_all_workloads(&self, who: Incarnation) -> bool {
-        let said =
-            self.heartbeat_of(who).filter(|said| said.digest != self.digest && said.speaks >= KNOWN_VERSION);
-        said.is_none_or(|said| self.cluster.workloads.iter().all(|workload| said.knows.contains(workload.id)))
+        let said = self.heartbeat_of(who).filter(|said| {
+            said.config_digest != self.digest && said.max_wire_version >= KNOWN_WORKLOADS_VERSION
+        });
+        said.is_none_or(|said| {
+            self.cluster.workloads.iter().all(|workload| said.known_workloads.contains(workload.id))
+        })
     }
 
     fn all_answered(&mut self, commit: &Commit) -> bool {
@@ -283,9 +292,9 @@ impl Engine {
             let answered = match presented {
                 Presented::Locked(_) => true,
                 Presented::Left(who) => {
-                    self.has_echoed(*who, commit.point) || mutant::on(Mutant::OldLeftCounts)
+                    self.has_echoed(*who, commit.point) || mutant::is_active(Mutant::OldLeftCounts)
                 }
-                Presented::Silent if mutant::on(Mutant::ColdStartWithoutSilent) => true,
+                Presented::Silent if mutant::is_active(Mutant::ColdStartWithoutSilent) => true,
                 Presented::Silent => {
                     if !self.cold.confirmed.contains(host) || self.is_doubted(*host) {
                         silent.push(*host);
@@ -300,6 +309,6 @@ impl Engine {
 
     fn has_echoed(&self, who: Incarnation, seq: Seq) -> bool {
         let echo = self.heartbeat_of(who).and_then(|heartbeat| heartbeat.echo_of(self.me.host));
-        echo.is_some_and(|echo| echo.of == self.me && echo.seq >= seq)
+        echo.is_some_and(|echo| echo.sender == self.me && echo.seq >= seq)
     }
 }

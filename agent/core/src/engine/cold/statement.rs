@@ -3,7 +3,7 @@
 
 use palisade_ladder::Proof;
 use palisade_proto::mutant::{self, Mutant};
-use palisade_proto::{Duration, HostId, Incarnation, Time, Verdict};
+use palisade_proto::{Duration, HostId, Incarnation, Time, WitnessVerdict};
 use serde::{Deserialize, Serialize};
 
 use crate::config::{KILL, OnQuorumLoss};
@@ -45,7 +45,7 @@ impl Engine {
             && !self.others_may_run_on();
         !(holds && self.is_quorate(self.now))
             && self.witness_may_object(statement.at)
-            && !mutant::on(Mutant::StatementUndoubted)
+            && !mutant::is_active(Mutant::StatementUndoubted)
     }
 
     /// Whether a host without a quorum may run its workloads for longer than the witness remembers it.
@@ -54,12 +54,15 @@ impl Engine {
             || self.timing().patience().0 > 0
             || self.cluster.stops_only_for_watchdog
             || self.is_disarmed();
-        runs_on && !mutant::on(Mutant::StatementOutlives)
+        runs_on && !mutant::is_active(Mutant::StatementOutlives)
     }
 
     /// The witness has heard other hosts after the statement. If it forgets them later, that does not show that their workloads have ended.
     fn drop_refuted_statements(&mut self) {
-        let objects = matches!(self.witness.verdict(), Some(Verdict::ElectorateLives | Verdict::Conflict));
+        let objects = matches!(
+            self.witness.verdict(),
+            Some(WitnessVerdict::ElectorateMayBeAlive | WitnessVerdict::ConflictingView)
+        );
         if !self.others_may_run_on() || !(objects || self.is_quorate(self.now)) {
             return;
         }
@@ -85,7 +88,10 @@ impl Engine {
             return false;
         }
         // A witness that cannot serve this cluster answers, and knows nothing.
-        let is_blind = matches!(self.witness.verdict(), Some(Verdict::Full | Verdict::OtherTiming));
+        let is_blind = matches!(
+            self.witness.verdict(),
+            Some(WitnessVerdict::CapacityExceeded | WitnessVerdict::TimingMismatch)
+        );
         let silent = if is_blind { Some(at) } else { self.witness.awaited() };
         silent.is_none_or(|since| self.now < since.max(at).after(UNANSWERED))
     }
@@ -121,7 +127,10 @@ impl Engine {
             return;
         }
         self.drop_refuted_statements();
-        let lives = matches!(self.witness.verdict(), Some(Verdict::ElectorateLives | Verdict::Conflict));
+        let lives = matches!(
+            self.witness.verdict(),
+            Some(WitnessVerdict::ElectorateMayBeAlive | WitnessVerdict::ConflictingView)
+        );
         let why = match lives && self.witness.awaited().is_none_or(|since| self.now < since.after(UNANSWERED))
         {
             true => {

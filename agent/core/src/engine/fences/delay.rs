@@ -67,14 +67,14 @@ impl Engine {
         let (absence, timing) = (self.lost.delays.absent.get(&who)?, self.timing());
         let left = Duration(timing.fence_delay.times(DELAYS_IN_ALL).0.saturating_sub(absence.used.0));
         let delay = match () {
-            () if mutant::on(Mutant::DelayIgnored) => return None,
+            () if mutant::is_active(Mutant::DelayIgnored) => return None,
             () if absence.follows_gap
                 && !absence.was_gap_brief
-                && !mutant::on(Mutant::DelayShortAfterGap) =>
+                && !mutant::is_active(Mutant::DelayShortAfterGap) =>
             {
                 timing.outage_delay()
             }
-            () if mutant::on(Mutant::DelayForEver) => timing.fence_delay,
+            () if mutant::is_active(Mutant::DelayForEver) => timing.fence_delay,
             () => timing.fence_delay.min(left),
         };
         Some(absence.from.after(delay)).max(absence.renewed_until).filter(|end| self.now < *end)
@@ -103,7 +103,9 @@ impl Engine {
             return;
         }
         let has_returned = absence.silent_devices.remove(&device) && reading == Reading::On;
-        if has_returned && absence.renewed_until.is_none() && !mutant::on(Mutant::ReturnedDeviceFencesAtOnce)
+        if has_returned
+            && absence.renewed_until.is_none()
+            && !mutant::is_active(Mutant::ReturnedDeviceFencesAtOnce)
         {
             let who = *who;
             self.renew_delay(who);
@@ -141,7 +143,7 @@ impl Engine {
         if self.awaited_until(who).is_none() {
             return false;
         }
-        if !self.cluster.reaches_power(self.me.host, who.host) || mutant::on(Mutant::DelayForOff) {
+        if !self.cluster.reaches_power(self.me.host, who.host) || mutant::is_active(Mutant::DelayForOff) {
             return true;
         }
         let spoke = self.accepted(who.host).map_or(self.started, |last| last.at);
@@ -156,7 +158,7 @@ impl Engine {
     /// Whether the network may be the cause of a failed check or probe, so that a restart or a move would only do harm.
     pub(in crate::engine) fn is_disturbed(&self) -> bool {
         let recovers = self.lost.delays.disturbed_until.is_some_and(|until| self.now < until);
-        (recovers || self.is_disarmed()) && !mutant::on(Mutant::RemediesAtOnce)
+        (recovers || self.is_disarmed()) && !mutant::is_active(Mutant::RemediesAtOnce)
     }
 
     pub(super) fn run_delays(&mut self) {

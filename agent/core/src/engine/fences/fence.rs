@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use palisade_ladder::attempt::FLICKER;
 use palisade_ladder::{Abandoned, After, Command, DeviceId, Effect, Fence, Level, Opening, Plan};
-use palisade_proto::message::Presence;
+use palisade_proto::message::MemberPresence;
 use palisade_proto::mutant::Mutant;
 use palisade_proto::{HostId, Incarnation, Time, mutant};
 
@@ -54,7 +54,7 @@ impl Engine {
     }
 
     fn hears_joining(&self, who: Incarnation) -> bool {
-        self.hears(who).is_some_and(|heartbeat| heartbeat.presence == Presence::Joining)
+        self.hears(who).is_some_and(|heartbeat| heartbeat.presence == MemberPresence::Joining)
     }
 
     /// "The coordinator does not fence x until restart_hold [...] after it first accepted `away`". A process in whose view a
@@ -62,10 +62,11 @@ impl Engine {
     /// does, miss one another's word. So it waits as long from its own beginning on.
     pub(in crate::engine) fn hold_ends(&self, who: Incarnation) -> Option<Time> {
         let away = self.peers.get(who.host).and_then(|peer| peer.away_since);
-        let said = away.filter(|_| self.heartbeat_of(who).is_some() && !mutant::on(Mutant::HoldIgnored));
+        let said =
+            away.filter(|_| self.heartbeat_of(who).is_some() && !mutant::is_active(Mutant::HoldIgnored));
         let unknown = self.quorum.outside_since(who).is_none()
             && !self.hears_joining(who)
-            && !mutant::on(Mutant::UnknownsFenced);
+            && !mutant::is_active(Mutant::UnknownsFenced);
         let since = said.max(unknown.then(|| self.counted_since(who)));
         Some(since?.after(self.timing().restart_hold))
     }
@@ -114,7 +115,9 @@ impl Engine {
         let Some(its) = self.hears(who) else { return false };
         self.quorum.view().iter().filter(|member| **member != self.me).all(|member| {
             let Some(said) = self.hears(*member) else { return false };
-            said.silent || its.silent || (said.heard.contains(who) && its.heard.contains(*member))
+            said.in_silent_period
+                || its.in_silent_period
+                || (said.recently_heard.contains(who) && its.recently_heard.contains(*member))
         })
     }
 
@@ -181,7 +184,7 @@ impl Engine {
             && !self.departure.has_begun()
             && self.has_off_under_way(who)
             && self.electorate.is_living(who)
-            && !mutant::on(Mutant::ReadingsNeedQuorum)
+            && !mutant::is_active(Mutant::ReadingsNeedQuorum)
     }
 
     pub(super) fn is_wanted(&self, who: Incarnation, authority: &Authority) -> bool {
@@ -241,7 +244,7 @@ impl Engine {
     pub(super) fn hears_another_life(&self, who: Incarnation) -> bool {
         self.accepted(who.host).is_some_and(|last| {
             let now = last.heartbeat.from;
-            now != who && !self.electorate.is_dead(now) && last.heartbeat.presence != Presence::Left
+            now != who && !self.electorate.is_dead(now) && last.heartbeat.presence != MemberPresence::Left
         })
     }
 
@@ -278,7 +281,7 @@ impl Engine {
             return self.tell_shadows(victims, why, Hindrance::Disarmed);
         }
         victims.sort_by_key(|who| {
-            std::cmp::Reverse(self.heartbeat_of(*who).map_or(0, |heartbeat| heartbeat.busy.len()))
+            std::cmp::Reverse(self.heartbeat_of(*who).map_or(0, |heartbeat| heartbeat.busy_workloads.len()))
         });
         for who in victims {
             let links = self.links_until(who).max(self.spared_until(who)).filter(|until| self.now < *until);

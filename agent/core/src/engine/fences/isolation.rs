@@ -2,7 +2,7 @@
 //! is cut never gets its paths back in that life.
 
 use palisade_ladder::{Abandoned, Effect, Fence, Proof};
-use palisade_proto::message::Presence;
+use palisade_proto::message::MemberPresence;
 use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Heartbeat, HostId, Incarnation, WorkloadId};
 
@@ -25,7 +25,7 @@ impl Engine {
     /// PROTOCOL, "Isolation": "x's path is opened (unfence) once, by x, and has completed before x says admitted". Whether this life
     /// has still to.
     pub(in crate::engine) fn awaits_own_paths(&self) -> bool {
-        self.membership.presence() == Presence::Joining
+        self.membership.presence() == MemberPresence::Joining
             && self.cluster.fencing.mode == FencingMode::Enforce
             && self.opens_itself(self.me.host)
             && !self.fences.opened.contains(&self.me)
@@ -58,7 +58,7 @@ impl Engine {
         // "A cut of x is ordered only after its sender heard x say admitted", since x opens its paths until then. What the coordinator
         // opens, it opened before it counted x, and x is counted.
         let said = self.heartbeat_of(who).map(|heartbeat| heartbeat.presence);
-        let may_open = !matches!(said, Some(Presence::Admitted | Presence::Away));
+        let may_open = !matches!(said, Some(MemberPresence::Admitted | MemberPresence::AgentRestarting));
         if may_open && self.opens_itself(who.host) {
             return;
         }
@@ -92,7 +92,9 @@ impl Engine {
             self.record(event);
             self.dirty = true;
         }
-        if let Some(effect) = self.isolation_of(victim.host).filter(|_| mutant::on(Mutant::CutOpenedAgain)) {
+        if let Some(effect) =
+            self.isolation_of(victim.host).filter(|_| mutant::is_active(Mutant::CutOpenedAgain))
+        {
             self.begin_restore(victim.host, effect, victim);
         }
     }
@@ -102,19 +104,19 @@ impl Engine {
     pub(in crate::engine) fn learn_cuts(&mut self, heartbeat: &Heartbeat) {
         // "It is never opened again for that incarnation: an x that hears x in C stops its workloads, leaves, and rejoins as a new
         // life", whatever it believes to be cut from.
-        if heartbeat.cut.contains(self.me) && !mutant::on(Mutant::CutLifeGoesOn) {
+        if heartbeat.isolated.contains(self.me) && !mutant::is_active(Mutant::CutLifeGoesOn) {
             let why = format!("{} has isolated this host", self.name(heartbeat.from.host));
             return self.end_this_life(&why);
         }
-        if heartbeat.digest != self.digest {
+        if heartbeat.config_digest != self.digest {
             return;
         }
         // A wall stays until its life is dead, also when the fence that it was for has ended otherwise.
-        if heartbeat.walled.contains(self.me) && heartbeat.view.contains(self.me) {
+        if heartbeat.verified_firewall_blocks.contains(self.me) && heartbeat.view.contains(self.me) {
             let why = format!("{} still blocks this host with its firewall", self.name(heartbeat.from.host));
             return self.end_this_life(&why);
         }
-        for who in heartbeat.cut.iter() {
+        for who in heartbeat.isolated.iter() {
             if !self.electorate.learn_cut(who, self.digest) {
                 continue;
             }
@@ -141,7 +143,7 @@ impl Engine {
     /// Whether cutting this host off, in the way that its devices can, frees a workload: whichever level proved it.
     pub(in crate::engine) fn isolation_frees(&self, host: HostId, id: WorkloadId) -> bool {
         let Some(workload) = self.cluster.workload(id) else { return false };
-        if mutant::on(Mutant::CutFreesAll) {
+        if mutant::is_active(Mutant::CutFreesAll) {
             return self.isolation_of(host).is_some();
         }
         self.cluster.isolation_frees(host, workload)

@@ -18,7 +18,7 @@ mod unproven;
 use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_ladder::{Command, DeviceId, Effect, Failure, Fence, Opening, Order, Reading, Response};
-use palisade_proto::{Duration, HostId, Incarnation, MAX_HOSTS, Seq, Time, Votes};
+use palisade_proto::{Duration, HostId, Incarnation, MAX_HOSTS, Seq, Time, VoteHistory};
 use serde::{Deserialize, Serialize};
 
 use crate::action::{OrderId, Ticket};
@@ -60,7 +60,7 @@ pub(crate) struct Fences {
     recorded: BTreeMap<DeviceId, Reading>,
     /// The votes of this process for other hosts.
     #[serde(default)]
-    votes: Votes<MAX_HOSTS>,
+    votes: VoteHistory<MAX_HOSTS>,
     /// The last question for the votes of the witness that was answered, when, and for how long they had named this host.
     #[serde(default)]
     witness_voted: Option<(Seq, Time, Duration)>,
@@ -73,7 +73,7 @@ pub(crate) struct Fences {
 
 impl Fences {
     pub(crate) fn restore(saved: &Saved, now: Time) -> Self {
-        Self { power: PowerStates::restore(saved), votes: Votes::new(now), ..Self::default() }
+        Self { power: PowerStates::restore(saved), votes: VoteHistory::new(now), ..Self::default() }
     }
 
     pub(super) fn restore_power_states(&mut self, saved: &Saved) {
@@ -81,7 +81,7 @@ impl Fences {
     }
 
     pub(crate) fn note_vote(&mut self, view: &[Incarnation], now: Time) {
-        self.votes.note(view, now);
+        self.votes.record(view, now);
     }
 
     pub(crate) fn note_witness_voted(&mut self, ask: Seq, now: Time, voted: Duration) {
@@ -245,7 +245,7 @@ impl PeerFirewall {
 
     /// Whether it has a life to name.
     fn is_named(&self) -> bool {
-        self.against.life.0 != [0; 8]
+        self.against.id.0 != [0; 8]
     }
 
     fn stands(&self, now: Time) -> bool {

@@ -1,7 +1,7 @@
 //! How an order reaches a device: intent on the disk, the quorum checked, then sent; and what comes back.
 
 use palisade_ladder::{Command, DeviceId, Effect, Failure, Order, Proven, Reading, Response};
-use palisade_proto::message::Presence;
+use palisade_proto::message::MemberPresence;
 use palisade_proto::mutant::Mutant;
 use palisade_proto::{HostId, Incarnation, Time, mutant};
 
@@ -31,7 +31,7 @@ impl Engine {
                 self.fences.intended.retain(|_, intended| {
                     intended.purpose != purpose || intended.order.device != order.device
                 });
-                if mutant::on(Mutant::OrderUnintended) {
+                if mutant::is_active(Mutant::OrderUnintended) {
                     return self.send_order(purpose, order);
                 }
                 self.fences.intended.insert(ticket, Intended { purpose, order });
@@ -100,7 +100,7 @@ impl Engine {
     fn send_order(&mut self, purpose: Purpose, order: Order) {
         // SAFE-2: the quorum is checked immediately before each device command.
         let allowed = match purpose {
-            Purpose::Fence(victim) if mutant::on(Mutant::StaleQuorum) => {
+            Purpose::Fence(victim) if mutant::is_active(Mutant::StaleQuorum) => {
                 self.fences.running.contains_key(&victim)
             }
             Purpose::Fence(_) | Purpose::Restore(..) | Purpose::Cold(_) | Purpose::PeerFirewall(_) => {
@@ -209,7 +209,10 @@ impl Engine {
     pub fn has_members_beside_us(&self) -> bool {
         self.peers.all().filter_map(|peer| peer.accepted.as_ref()).any(|last| {
             last.heartbeat.from.host != self.me.host
-                && matches!(last.heartbeat.presence, Presence::Admitted | Presence::Away)
+                && matches!(
+                    last.heartbeat.presence,
+                    MemberPresence::Admitted | MemberPresence::AgentRestarting
+                )
         })
     }
 

@@ -19,7 +19,7 @@ impl Engine {
         match outcome {
             Outcome::Proven(proof) => {
                 self.alarms.clear(&mut self.actions, key);
-                if mutant::on(Mutant::ProofNamesTheLiving) {
+                if mutant::is_active(Mutant::ProofNamesTheLiving) {
                     let now_there: Vec<Incarnation> = self.electorate.of_host(who.host).collect();
                     now_there.into_iter().for_each(|life| {
                         self.bury(palisade_ladder::Proof::gossiped(life, who, false, now));

@@ -7,9 +7,9 @@
 use std::collections::BTreeSet;
 
 use palisade_ladder::{Command, DeviceId, Failure, Order, Reading, Response};
-use palisade_proto::message::{Names, Presence};
+use palisade_proto::message::{IncarnationSet, MemberPresence};
 use palisade_proto::mutant::Mutant;
-use palisade_proto::wire::WALLS_VERSION;
+use palisade_proto::wire::PEER_FIREWALL_VERSION;
 use palisade_proto::{Duration, Heartbeat, HostId, Incarnation, Time, mutant};
 
 use super::outcomes::answer_in_words;
@@ -59,8 +59,8 @@ impl Engine {
     }
 
     /// The walls for the heartbeat. Empty while a host is heard that could not read them.
-    pub(in crate::engine) fn told_walls(&self) -> (Names, Names) {
-        let old = self.heard().any(|accepted| accepted.heartbeat.speaks < WALLS_VERSION);
+    pub(in crate::engine) fn told_walls(&self) -> (IncarnationSet, IncarnationSet) {
+        let old = self.heard().any(|accepted| accepted.heartbeat.max_wire_version < PEER_FIREWALL_VERSION);
         let walls = || self.fences.walls.values().filter(|wall| !old && wall.is_named());
         let walled = walls().filter(|wall| wall.stands(self.now)).map(|wall| wall.against).collect();
         (walls().map(|wall| wall.against).collect(), walled)
@@ -69,19 +69,19 @@ impl Engine {
     /// SAFE-2: an order counts if it is the coordinator's, of a view in which this host stands and with a quorum of its own. A host
     /// that is not taken in yet has neither, and follows whoever coordinates.
     pub(in crate::engine) fn follow_walls(&mut self, heartbeat: &Heartbeat) {
-        if heartbeat.walls.is_empty()
-            || heartbeat.digest != self.digest
-            || heartbeat.presence != Presence::Admitted
+        if heartbeat.firewall_blocks.is_empty()
+            || heartbeat.config_digest != self.digest
+            || heartbeat.presence != MemberPresence::Admitted
             || self.shadows()
             || self.departure.has_begun()
         {
             return;
         }
-        let joins = self.membership.presence() == Presence::Joining;
+        let joins = self.membership.presence() == MemberPresence::Joining;
         let coordinates = match joins {
             false => {
                 self.quorum.view().first() == Some(&heartbeat.from)
-                    && heartbeat.found == self.membership.found()
+                    && heartbeat.lineage == self.membership.found()
                     && self.is_quorate(self.now)
             }
             true => is_coordinators(heartbeat),
@@ -89,7 +89,8 @@ impl Engine {
         if !coordinates {
             return;
         }
-        for who in heartbeat.walls.iter().filter(|who| who.host != self.me.host).collect::<Vec<_>>() {
+        for who in heartbeat.firewall_blocks.iter().filter(|who| who.host != self.me.host).collect::<Vec<_>>()
+        {
             // A member fences nobody whom it would not fence itself: what is said may be a wall that only still stands.
             let lost = match joins {
                 true => !heartbeat.view.contains(who) && !heartbeat.dead.contains(who),
@@ -133,26 +134,30 @@ impl Engine {
 
     /// Whether the life that a wall is against is over.
     fn is_wall_over(&self, who: Incarnation) -> bool {
-        let said =
-            || self.heard().map(|accepted| &*accepted.heartbeat).filter(|said| said.digest == self.digest);
+        let said = || {
+            self.heard().map(|accepted| &*accepted.heartbeat).filter(|said| said.config_digest == self.digest)
+        };
         let mut coordinators = said().filter(|said| is_coordinators(said));
         match self.membership.presence() {
             // Nobody heard is no word that it is dead; and one that is counted by now is as good as a member.
-            Presence::Joining => {
+            MemberPresence::Joining => {
                 let over = |said: &Heartbeat| {
-                    said.dead.contains(who) || !(said.walls.contains(who) || said.electorate.contains(who))
+                    said.dead.contains(who)
+                        || !(said.firewall_blocks.contains(who) || said.electorate.contains(who))
                 };
                 !self.electorate.is_living(who) && coordinators.any(over)
             }
-            Presence::Admitted | Presence::Away if mutant::on(Mutant::WallFallsWithOrder) => {
-                let ordered = coordinators.any(|said| said.walls.contains(who))
+            MemberPresence::Admitted | MemberPresence::AgentRestarting
+                if mutant::is_active(Mutant::WallFallsWithOrder) =>
+            {
+                let ordered = coordinators.any(|said| said.firewall_blocks.contains(who))
                     || self.fences.running.contains_key(&who)
                     || self.electorate.is_cut(who);
                 !self.electorate.is_living(who) || !ordered
             }
-            Presence::Admitted | Presence::Away => !self.electorate.is_living(who),
+            MemberPresence::Admitted | MemberPresence::AgentRestarting => !self.electorate.is_living(who),
             // The next life keeps it until it has heard.
-            Presence::Left => false,
+            MemberPresence::Left => false,
         }
     }
 
@@ -165,7 +170,7 @@ impl Engine {
         let cut =
             self.electorate.cut().filter(|who| who.host != self.me.host && self.electorate.is_living(*who));
         let cut: Vec<Incarnation> =
-            cut.filter(|_| self.membership.presence() != Presence::Left && !self.shadows()).collect();
+            cut.filter(|_| self.membership.presence() != MemberPresence::Left && !self.shadows()).collect();
         cut.into_iter().for_each(|who| self.raise_wall(who));
         self.lower_walls();
         let hosts: Vec<HostId> = self.fences.walls.keys().copied().collect();
@@ -207,8 +212,8 @@ impl Engine {
             Command::Off => self.may_wall(against),
             // Of what an earlier life has left nobody here knows more than those who are members.
             Command::On => {
-                against.life.0 != [0; 8]
-                    || self.membership.presence() != Presence::Joining
+                against.id.0 != [0; 8]
+                    || self.membership.presence() != MemberPresence::Joining
                     || self.hears_coordinator()
             }
             Command::Read | Command::Prove => true,
@@ -239,16 +244,16 @@ impl Engine {
 
     fn hears_coordinator(&self) -> bool {
         let mut said = self.heard().map(|accepted| &accepted.heartbeat);
-        said.any(|said| is_coordinators(said) && said.digest == self.digest)
+        said.any(|said| is_coordinators(said) && said.config_digest == self.digest)
     }
 
     /// SAFE-2: whether this host may put up the wall now: while it takes the life for lost and has a quorum, or once that life is cut
     /// for good. Whoever is not a member yet follows the coordinator that it hears.
     fn may_wall(&self, who: Incarnation) -> bool {
-        if self.membership.presence() == Presence::Joining || self.shadows() {
+        if self.membership.presence() == MemberPresence::Joining || self.shadows() {
             return !self.shadows();
         }
-        let quorate = self.is_quorate(self.now) || mutant::on(Mutant::WallUnasked);
+        let quorate = self.is_quorate(self.now) || mutant::is_active(Mutant::WallUnasked);
         let lost = quorate && !self.quorum.view().contains(&who);
         self.electorate.is_living(who) && (lost || self.electorate.is_cut(who))
     }
@@ -266,7 +271,7 @@ impl Engine {
     pub(super) fn wall_stands_until(&self, who: Incarnation, command: Command) -> Option<Time> {
         match command {
             Command::Off
-                if self.membership.presence() != Presence::Joining && !self.electorate.is_cut(who) =>
+                if self.membership.presence() != MemberPresence::Joining && !self.electorate.is_cut(who) =>
             {
                 self.quorum.until()
             }
@@ -384,21 +389,21 @@ impl Engine {
 
     /// Who has not said since the order that it keeps this life out: members, and whoever else is heard.
     pub(super) fn walls_lack(&self, victim: Incarnation) -> Vec<HostId> {
-        if mutant::on(Mutant::WallOfOneProves) {
+        if mutant::is_active(Mutant::WallOfOneProves) {
             return Vec::new();
         }
         let ordered = self.fences.wall_orders.get(&victim.host);
         let says = |heartbeat: &Heartbeat| {
-            let echo = heartbeat.echo_of(self.me.host).filter(|echo| echo.of == self.me);
+            let echo = heartbeat.echo_of(self.me.host).filter(|echo| echo.sender == self.me);
             let knows = echo.is_some_and(|echo| ordered.is_some_and(|ordered| echo.seq >= *ordered));
             // A peer that reads another configuration keeps out other addresses.
-            let alike = heartbeat.digest == self.digest;
-            knows && alike && heartbeat.walled.contains(victim)
+            let alike = heartbeat.config_digest == self.digest;
+            knows && alike && heartbeat.verified_firewall_blocks.contains(victim)
         };
         let members = self.electorate.living().filter(|who| *who != self.me && who.host != victim.host);
         let silent = members.filter(|who| !self.hears(*who).is_some_and(says)).map(|who| who.host);
         let others = self.heard().map(|accepted| &accepted.heartbeat).filter(|other| {
-            other.presence != Presence::Left && other.from.host != victim.host && !says(other)
+            other.presence != MemberPresence::Left && other.from.host != victim.host && !says(other)
         });
         let lack: BTreeSet<HostId> = silent.chain(others.map(|other| other.from.host)).collect();
         lack.into_iter().collect()
@@ -412,10 +417,10 @@ impl Engine {
         }
         let ordered = self.fences.wall_orders.get(&host);
         let open = |heartbeat: &Heartbeat| {
-            let echo = heartbeat.echo_of(self.me.host).filter(|echo| echo.of == self.me);
+            let echo = heartbeat.echo_of(self.me.host).filter(|echo| echo.sender == self.me);
             echo.is_some_and(|echo| ordered.is_some_and(|ordered| echo.seq >= *ordered))
-                && heartbeat.digest == self.digest
-                && heartbeat.walls.iter().all(|who| who.host != host)
+                && heartbeat.config_digest == self.digest
+                && heartbeat.firewall_blocks.iter().all(|who| who.host != host)
         };
         let mut members = self.electorate.living().filter(|who| *who != self.me && who.host != host);
         match members.all(|who| self.heartbeat_of(who).is_some_and(open)) {
@@ -437,7 +442,7 @@ impl Engine {
 
 /// Whether the host that sent it calls itself the coordinator of a quorate view.
 fn is_coordinators(heartbeat: &Heartbeat) -> bool {
-    heartbeat.presence == Presence::Admitted
+    heartbeat.presence == MemberPresence::Admitted
         && heartbeat.quorate
         && heartbeat.view.iter().next() == Some(heartbeat.from)
 }

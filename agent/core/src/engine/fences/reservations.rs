@@ -6,7 +6,7 @@
 use palisade_ladder::attempt::SETTLE_DEADLINES;
 use palisade_ladder::{Command, DeviceId, Effect, Order};
 use palisade_proto::Incarnation;
-use palisade_proto::message::Presence;
+use palisade_proto::message::MemberPresence;
 
 use super::Purpose;
 use crate::config::FencingMode;
@@ -43,13 +43,13 @@ impl Engine {
     /// host is a member.
     #[must_use]
     pub fn writers(&self) -> Vec<Incarnation> {
-        if self.membership.presence() == Presence::Joining {
+        if self.membership.presence() == MemberPresence::Joining {
             return Vec::new();
         }
         let members = self.electorate.living().filter(|who| !self.electorate.is_cut(*who));
         let known = self.peers.all().filter_map(|peer| Some(peer.accepted.as_ref()?.heartbeat.from));
         let joining =
-            known.filter(|who| self.hears(*who).is_some_and(|said| said.presence == Presence::Joining));
+            known.filter(|who| self.hears(*who).is_some_and(|said| said.presence == MemberPresence::Joining));
         let mut writers: Vec<Incarnation> = members.chain(joining).chain([self.me]).collect();
         writers.sort_unstable();
         writers.dedup();

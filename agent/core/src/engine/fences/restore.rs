@@ -89,7 +89,7 @@ impl Engine {
                 self.is_coordinator(self.now)
                     && self.cluster.fencing.mode == FencingMode::Enforce
                     && (self.electorate.of_host(host).all(|who| self.electorate.is_dead(who))
-                        || mutant::on(Mutant::CutOpenedAgain))
+                        || mutant::is_active(Mutant::CutOpenedAgain))
             }
         }
     }

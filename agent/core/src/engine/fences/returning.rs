@@ -1,7 +1,7 @@
 //! Hosts that are expected to join the cluster again: after a fence, after a power failure, or because an operator lets them return.
 
 use palisade_ladder::{Effect, Reading};
-use palisade_proto::message::Presence;
+use palisade_proto::message::MemberPresence;
 use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Duration, HostId, Incarnation};
 
@@ -42,7 +42,7 @@ impl Engine {
             Reading::Off if may_still_boot && self.is_out(host) => {
                 self.fences.power.owe_power(host, self.now)
             }
-            Reading::On if !mutant::on(Mutant::StaysOffForEver) => {
+            Reading::On if !mutant::is_active(Mutant::StaysOffForEver) => {
                 self.alarms.clear(&mut self.actions, power_alarm(host))
             }
             Reading::On | Reading::Off | Reading::Unknown => {}
@@ -125,11 +125,13 @@ impl Engine {
     /// Whether the host has left by its own will, and not because of an order to power it off.
     pub(in crate::engine) fn has_left(&self, host: HostId) -> bool {
         let heartbeat = self.accepted(host).map(|last| &last.heartbeat);
-        heartbeat.is_some_and(|last| last.presence == Presence::Left && !last.offs.expects(host))
+        heartbeat.is_some_and(|last| {
+            last.presence == MemberPresence::Left && !last.pending_power_offs.is_expected(host)
+        })
     }
 
     /// Whether the host has announced just now that it leaves.
     pub(in crate::engine) fn is_leaving_now(&self, host: HostId) -> bool {
-        self.current_heartbeat(host).is_some_and(|heartbeat| heartbeat.presence == Presence::Left)
+        self.current_heartbeat(host).is_some_and(|heartbeat| heartbeat.presence == MemberPresence::Left)
     }
 }

@@ -24,7 +24,7 @@ impl Engine {
     /// Whether this host is that member, and may act.
     pub(in crate::engine) fn switches(&self, host: HostId) -> bool {
         let is_any =
-            mutant::on(Mutant::SiteEveryHostFences) && self.cluster.reaches_power(self.me.host, host);
+            mutant::is_active(Mutant::SiteEveryHostFences) && self.cluster.reaches_power(self.me.host, host);
         self.is_quorate(self.now)
             && !self.is_about_to_leave()
             && (self.switcher_of(host) == Some(self.me) || is_any)
@@ -67,7 +67,8 @@ impl Engine {
         let site = self.cluster.site_of(who.host).filter(|site| !site.has(self.me.host))?;
         let beside = self.quorum.view().iter().filter(|member| site.has(member.host));
         let mut said = beside.filter_map(|member| self.heartbeat_of(*member));
-        if said.any(|said| !said.silent && !said.heard.contains(who)) || mutant::on(Mutant::SiteFencedAtOnce)
+        if said.any(|said| !said.in_silent_period && !said.recently_heard.contains(who))
+            || mutant::is_active(Mutant::SiteFencedAtOnce)
         {
             return None;
         }
@@ -87,7 +88,7 @@ impl Engine {
 
     /// Whether this life is one of several that count as one in the budget.
     pub(super) fn shares_a_fence(&self, who: Incarnation) -> bool {
-        self.is_at_lost_site(who.host) && !mutant::on(Mutant::SiteSpendsAll)
+        self.is_at_lost_site(who.host) && !mutant::is_active(Mutant::SiteSpendsAll)
     }
 
     /// SAFE-8: the lost hosts whose power another member switches. They count as fences under way.

@@ -1,6 +1,6 @@
 //! Whether a copy of a workload's data could take over after the hosts have gone (PROTOCOL, "Copies").
 
-use palisade_proto::copies::{CopyNotice, CopyState};
+use palisade_proto::replication::{ReplicaNotice, ReplicaState};
 use palisade_proto::{Duration, HostId, Incarnation};
 
 use super::Forecast;
@@ -21,8 +21,8 @@ impl Forecast<'_> {
         let Some(copies) = self.engine.copies_status(workload) else { return Ok(false) };
         let notice = self.notice(workload, on).ok_or(Obstacle::Unreported)?;
         let is_complete =
-            !lacks_writes && self.is_complete(&copies, on) && notice.sync_set.complete.contains(&on);
-        let catches_up = self.catches_up(workload, on.host) && notice.state == CopyState::Usable;
+            !lacks_writes && self.is_complete(&copies, on) && notice.sync_set.complete_replicas.contains(&on);
+        let catches_up = self.catches_up(workload, on.host) && notice.state == ReplicaState::Usable;
         let loses_writes = !is_complete && !catches_up;
         if loses_writes {
             self.within_max_loss(workload, &copies, on, &notice, delay)?;
@@ -71,7 +71,7 @@ impl Forecast<'_> {
                 };
                 // PROTOCOL, "Copies", rule 9.
                 let lacks_disk = |who: &Incarnation| {
-                    self.notice(workload, *who).is_some_and(|notice| notice.state == CopyState::Partial)
+                    self.notice(workload, *who).is_some_and(|notice| notice.state == ReplicaState::Partial)
                 };
                 if self.survivors.iter().any(|who| runs(who) && lacks_disk(who)) {
                     concerns.push(Concern::NeedsDisk(name.clone()));
@@ -90,17 +90,17 @@ impl Forecast<'_> {
         workload: &Workload,
         copies: &CopiesStatus,
         on: Incarnation,
-        notice: &CopyNotice,
+        notice: &ReplicaNotice,
         delay: Duration,
     ) -> Result<(), Obstacle> {
         let is_allowed = workload.max_loss > Duration(0)
             && self.departure != Departure::Drain
-            && notice.state == CopyState::Usable
+            && notice.state == ReplicaState::Usable
             && notice.sync_set.successors.contains(on.host)
-            && notice.sync_set.by.is_some_and(|by| self.lives.contains(&by))
+            && notice.sync_set.written_by.is_some_and(|by| self.lives.contains(&by))
             && !self.survivors.iter().any(|who| self.is_complete(copies, *who));
         let behind =
-            notice.behind.filter(|_| is_allowed).ok_or(Obstacle::Refuses(StartRefusal::LacksWrites))?;
+            notice.max_lag.filter(|_| is_allowed).ok_or(Obstacle::Refuses(StartRefusal::LacksWrites))?;
         let lost = behind.0.saturating_add(delay.0);
         if lost <= workload.max_loss.0 { Ok(()) } else { Err(Obstacle::BeyondMaxLoss(lost)) }
     }
@@ -110,7 +110,7 @@ impl Forecast<'_> {
     }
 
     /// What a member says about its copy in its heartbeats.
-    fn notice(&self, workload: &Workload, who: Incarnation) -> Option<CopyNotice> {
+    fn notice(&self, workload: &Workload, who: Incarnation) -> Option<ReplicaNotice> {
         if who == self.engine.me {
             return self.engine.own_notices().find(|notice| notice.workload == workload.id);
         }

@@ -100,7 +100,7 @@ impl Forecast<'_> {
 
     fn broken_path(&self, by: Incarnation, device: &Device) -> Option<FenceObstacle> {
         let mut paths = self.reports.into_iter().flatten().flat_map(|report| &report.fence_paths);
-        if mutant::on(Mutant::ForecastAnyPath)
+        if mutant::is_active(Mutant::ForecastAnyPath)
             && paths.any(|path| path.device == device.name && path.is_sound())
         {
             return None;

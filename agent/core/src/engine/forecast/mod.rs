@@ -129,7 +129,7 @@ impl Forecast<'_> {
         if view
             .iter()
             .filter_map(|who| engine.heartbeat_of(*who))
-            .any(|heartbeat| heartbeat.digest != engine.digest)
+            .any(|heartbeat| heartbeat.config_digest != engine.digest)
         {
             concerns.push(Concern::ConfigurationsDiffer);
         }
@@ -190,7 +190,7 @@ impl Forecast<'_> {
 
     /// The status of exactly this life.
     fn report(&self, who: Incarnation) -> Option<&Status> {
-        let (host, life) = (self.engine.name(who.host), who.life.to_string());
+        let (host, life) = (self.engine.name(who.host), who.id.to_string());
         self.reports?.iter().find(|report| report.host == host && report.incarnation == life)
     }
 

@@ -1,8 +1,8 @@
 //! Whether the hosts that stay have a quorum.
 
-use palisade_proto::message::Presence;
+use palisade_proto::message::MemberPresence;
 use palisade_proto::mutant::{self, Mutant};
-use palisade_proto::{HostId, Incarnation, Needed};
+use palisade_proto::{HostId, Incarnation, QuorumThreshold};
 
 use super::Forecast;
 use crate::config::OnQuorumLoss;
@@ -37,7 +37,11 @@ impl Forecast<'_> {
         let (failing, unreported) = (hosts_with(Some(false)), hosts_with(None));
         let is_configured = engine.cluster.witness.is_some();
         let has_witness = is_configured && failing.is_empty() && unreported.is_empty();
-        let least = electorates.iter().map(|needed: &Needed| needed.least(is_configured)).max().unwrap_or(1);
+        let least = electorates
+            .iter()
+            .map(|needed: &QuorumThreshold| needed.min_votes(is_configured))
+            .max()
+            .unwrap_or(1);
         // Each host needs the vote of the witness for itself. A host without it kills its workloads.
         let votes = match () {
             () if margin(false) >= 0 => Votes::Enough,
@@ -62,7 +66,9 @@ impl Forecast<'_> {
         let bearable = by_watchdog.unwrap_or(u64::MAX).min(timing.grace.0);
         let gap = match self.departure {
             // A host that has left is still counted for a lease.
-            Departure::Leave if self.survivors.len() < self.engine.needed().alone => timing.vote_renewal().0,
+            Departure::Leave if self.survivors.len() < self.engine.needed().without_witness => {
+                timing.vote_renewal().0
+            }
             Departure::Crash | Departure::Drill | Departure::Outage if quorum.votes == Votes::WithWitness => {
                 (timing.suspect.0 + timing.witness_delay(!cluster.sites.is_empty()).0)
                     .saturating_sub(timing.lease.0)
@@ -80,8 +86,9 @@ impl Forecast<'_> {
     /// The hosts that are heard, and are not counted yet.
     fn joining(&self) -> impl Iterator<Item = HostId> {
         let heard = self.engine.heard().map(|accepted| &accepted.heartbeat);
-        let joining =
-            heard.filter(|heartbeat| heartbeat.presence == Presence::Joining).map(|heartbeat| heartbeat.from);
+        let joining = heard
+            .filter(|heartbeat| heartbeat.presence == MemberPresence::Joining)
+            .map(|heartbeat| heartbeat.from);
         joining.filter(|who| !self.engine.electorate.counts(*who)).map(|who| who.host)
     }
 
@@ -89,7 +96,7 @@ impl Forecast<'_> {
     fn witness_answers(&self, who: Incarnation) -> Option<bool> {
         let engine = self.engine;
         let lease = engine.timing().lease;
-        if self.reports.is_none() || mutant::on(Mutant::ForecastOwnWitness) {
+        if self.reports.is_none() || mutant::is_active(Mutant::ForecastOwnWitness) {
             return Some(engine.witness_status(self.now).can_vote(lease));
         }
         let report = self.report(who)?;

@@ -177,7 +177,7 @@ impl<'a> Forecast<'a> {
             return Err(Obstacle::Refuses(StartRefusal::Probe));
         }
         let passes = |refusal: &StartRefusal| match refusal {
-            _ if is_drained && mutant::on(Mutant::ForecastDrainedAble) => true,
+            _ if is_drained && mutant::is_active(Mutant::ForecastDrainedAble) => true,
             // The copy is judged below, as it will be after the loss.
             StartRefusal::Drained | StartRefusal::LacksWrites => true,
             StartRefusal::LacksDataToRead => {

@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use heapless::Vec as Few;
 use palisade_proto::message::{FailedProbeId, HealthClass, MAX_FAILED_PROBES};
 use palisade_proto::mutant::Mutant;
-use palisade_proto::wire::CARE_VERSION;
+use palisade_proto::wire::PROBES_AND_ADMIN_VERSION;
 use palisade_proto::{Duration, Incarnation, Time, WorkloadId, mutant};
 
 use super::ProbeState;
@@ -144,7 +144,7 @@ impl Engine {
 
     /// The failures that the heartbeat names. Empty while a host is reachable whose version cannot read them.
     pub(in crate::engine) fn failed_probes_to_send(&self) -> Few<FailedProbeId, MAX_FAILED_PROBES> {
-        if self.speaks_to_older(CARE_VERSION) {
+        if self.speaks_to_older(PROBES_AND_ADMIN_VERSION) {
             return Few::new();
         }
         let mut ailing: Vec<(Reverse<Policy>, FailedProbeId)> = self
@@ -197,7 +197,7 @@ impl Engine {
 
     /// Whether a host is reachable that cannot read this wire version.
     pub(in crate::engine) fn speaks_to_older(&self, version: u8) -> bool {
-        self.heard().any(|accepted| accepted.heartbeat.speaks < version)
+        self.heard().any(|accepted| accepted.heartbeat.max_wire_version < version)
     }
 
     /// The probes that look at the same thing as this one, itself among them.
@@ -210,7 +210,7 @@ impl Engine {
     /// reachable hosts that run the probe, this one among them. One host alone shares no failure. Hosts report a first failure, but act only
     /// on a verdict: so a common failure shows on each host before one of them has a verdict.
     pub(super) fn common(&self, probe: &Probe) -> Option<(usize, usize)> {
-        if mutant::on(Mutant::CommonCauseDrains) {
+        if mutant::is_active(Mutant::CommonCauseDrains) {
             return None;
         }
         let (mut looking, mut failing) = (1, 1);
@@ -219,7 +219,7 @@ impl Engine {
             if self.of_cause(probe).any(|other| other.is_on(said.from.host)) {
                 looking += 1;
                 // A host with another configuration may not run this probe. A host whose list of failures is full may have left it out.
-                let untold = said.digest != self.digest || said.failed_probes.is_full();
+                let untold = said.config_digest != self.digest || said.failed_probes.is_full();
                 failing += usize::from(untold || said.failed_probes.contains(&probe.told_as.0));
             }
         }

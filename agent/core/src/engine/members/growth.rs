@@ -1,6 +1,6 @@
 //! How the electorate grows: one new incarnation at a time, admitted only once everybody counts it.
 
-use palisade_proto::message::{HealthClass, MAX_NAMES, Presence};
+use palisade_proto::message::{HealthClass, MAX_INCARNATIONS, MemberPresence};
 use palisade_proto::mutant::Mutant;
 use palisade_proto::{Heartbeat, Incarnation, mutant};
 
@@ -8,7 +8,7 @@ use crate::engine::Engine;
 use crate::record;
 
 /// E may not outgrow what a heartbeat can name, dead members included.
-const MAX_COUNTED: usize = MAX_NAMES * 3 / 4;
+const MAX_COUNTED: usize = MAX_INCARNATIONS * 3 / 4;
 
 impl Engine {
     /// Growing 1 and 3, and the time limit of 3.
@@ -16,7 +16,7 @@ impl Engine {
         let (now, join_timeout) = (self.now, self.timing().join_timeout);
         let electorate = &self.electorate;
         self.peers.joining.retain(|who, _| electorate.counts(*who));
-        if mutant::on(Mutant::AdmissionTakenBack) && self.is_admitted() {
+        if mutant::is_active(Mutant::AdmissionTakenBack) && self.is_admitted() {
             let late = self.peers.joining.iter().filter(|(_, since)| now >= since.after(join_timeout));
             let late: Vec<_> =
                 late.map(|(who, _)| *who).filter(|who| !self.quorum.view().contains(who)).collect();
@@ -40,13 +40,14 @@ impl Engine {
     /// "1. The coordinator of a quorate view with V == E adds x to its E, when no incarnation of that host is in E, and x is
     /// un-admitted, heard steadily for `rejoin_hold` and linked with every member."
     fn take_in(&mut self) {
-        let all = self.quorum.view() == self.electorate.counted() || mutant::on(Mutant::TakenInWithoutAll);
+        let all =
+            self.quorum.view() == self.electorate.counted() || mutant::is_active(Mutant::TakenInWithoutAll);
         if !self.is_coordinator(self.now) || !all || self.departure.leaving.is_some() {
             return;
         }
         // PROTOCOL, "Sites", rule 3: each member must count the new host at the same site.
         let agrees =
-            |who: &Incarnation| self.heartbeat_of(*who).is_none_or(|said| said.digest == self.digest);
+            |who: &Incarnation| self.heartbeat_of(*who).is_none_or(|said| said.config_digest == self.digest);
         let differ = !self.cluster.sites.is_empty() && !self.quorum.view().iter().all(agrees);
         if differ || !self.quorum.site_change().former().is_empty() {
             return;
@@ -57,11 +58,12 @@ impl Engine {
         for accepted in self.heard() {
             let x = &accepted.heartbeat;
             // Locked on another's cold start it may not join this one; its decider, once it hears us, gives that up.
-            let bound =
-                x.lock.is_some_and(|lock| lock.decider != x.from && self.hears(lock.decider).is_some());
-            let fit = x.presence == Presence::Joining
+            let bound = x
+                .cold_start_lock
+                .is_some_and(|lock| lock.decider != x.from && self.hears(lock.decider).is_some());
+            let fit = x.presence == MemberPresence::Joining
                 && !bound
-                && x.digest == self.digest
+                && x.config_digest == self.digest
                 && x.lease == self.timing().lease
                 && x.drift == self.timing().drift
                 && x.health != HealthClass::Failed
@@ -69,7 +71,7 @@ impl Engine {
                 && !self.electorate.is_dead(x.from)
                 && !self.is_quarantined(x.from.host)
                 && !self.is_in_maintenance(x.from.host)
-                && (!self.expects_off(x.from.host) || mutant::on(Mutant::OffAdmitted))
+                && (!self.expects_off(x.from.host) || mutant::is_active(Mutant::OffAdmitted))
                 && self.is_linked_with_all(x);
             if !fit {
                 continue;
@@ -97,16 +99,16 @@ impl Engine {
             let hears = if *member == self.me {
                 self.hears(x.from).is_some()
             } else {
-                self.heartbeat_of(*member).is_some_and(|heartbeat| heartbeat.heard.contains(x.from))
+                self.heartbeat_of(*member).is_some_and(|heartbeat| heartbeat.recently_heard.contains(x.from))
             };
-            hears && x.heard.contains(*member)
+            hears && x.recently_heard.contains(*member)
         })
     }
 
     /// "2. x (un-admitted), on a heartbeat from an admitted p with x in E(p): if found differs, found(x) = found(p), E(x) = {}.
     /// Then D(x) |= D(p), E(x) |= E(p), without those whose death x learned a voter's lease ago."
     pub(super) fn learn_electorate(&mut self, heartbeat: &Heartbeat) {
-        if !matches!(heartbeat.presence, Presence::Admitted | Presence::Away) {
+        if !matches!(heartbeat.presence, MemberPresence::Admitted | MemberPresence::AgentRestarting) {
             return;
         }
         self.cold.gossiped_deaths(&heartbeat.dead);
@@ -117,23 +119,23 @@ impl Engine {
             );
             return self.end_this_life(&why);
         }
-        if self.departure.leaving.is_some() || heartbeat.digest != self.digest || self.is_unfit() {
+        if self.departure.leaving.is_some() || heartbeat.config_digest != self.digest || self.is_unfit() {
             return;
         }
-        if !heartbeat.electorate.contains(self.me) || heartbeat.found.is_none() {
+        if !heartbeat.electorate.contains(self.me) || heartbeat.lineage.is_none() {
             return;
         }
-        if self.membership.found != heartbeat.found && !self.may_follow_elsewhere(heartbeat) {
+        if self.membership.found != heartbeat.lineage && !self.may_follow_elsewhere(heartbeat) {
             return;
         }
         // "3. While locked on (d, epoch), h joins [...] no found other than (d, epoch). A self-locked host may join anything; it
         // drops its lock first."
-        if !self.cold.may_join(self.me, heartbeat.found) {
+        if !self.cold.may_join(self.me, heartbeat.lineage) {
             return;
         }
         let before = (self.electorate.counted().len(), self.electorate.deaths().len());
-        if self.membership.found != heartbeat.found {
-            self.membership.found = heartbeat.found;
+        if self.membership.found != heartbeat.lineage {
+            self.membership.found = heartbeat.lineage;
             self.membership.found_from = self.next_seq;
             self.electorate.clear_counted();
             self.dirty = true;
@@ -170,7 +172,7 @@ impl Engine {
     fn may_follow_elsewhere(&self, heartbeat: &Heartbeat) -> bool {
         let echo = heartbeat.echo_of(self.me.host);
         let answers = echo.is_some_and(|echo| {
-            echo.of == self.me && echo.seq >= self.membership.found_from && echo.seq < self.next_seq
+            echo.sender == self.me && echo.seq >= self.membership.found_from && echo.seq < self.next_seq
         });
         self.membership.found.is_none() || answers
     }
@@ -181,7 +183,7 @@ impl Engine {
         let Some(found) = self.membership.found else { return };
         // Cold start 3: while locked on another's cold start, a delayed packet of a dead lineage admits nobody.
         let locked_elsewhere = self.cold.lock().is_some_and(|lock| lock.decider != self.me && lock != found);
-        if locked_elsewhere && !mutant::on(Mutant::LockedJoinsAnyone) {
+        if locked_elsewhere && !mutant::is_active(Mutant::LockedJoinsAnyone) {
             return;
         }
         if !self.electorate.is_living(self.me)
@@ -195,13 +197,13 @@ impl Engine {
         let mut missing = 0;
         for member in self.electorate.counted().iter().filter(|who| **who != self.me) {
             let said = self.heartbeat_of(*member).is_some_and(|heartbeat| {
-                let says = heartbeat.found == Some(found) && heartbeat.electorate.contains(self.me);
-                one_admitted |= says && heartbeat.presence == Presence::Admitted;
+                let says = heartbeat.lineage == Some(found) && heartbeat.electorate.contains(self.me);
+                one_admitted |= says && heartbeat.presence == MemberPresence::Admitted;
                 says
             });
             missing += usize::from(!said);
         }
-        let most = mutant::on(Mutant::AdmittedByMost) && missing * 2 < self.electorate.counted().len();
+        let most = mutant::is_active(Mutant::AdmittedByMost) && missing * 2 < self.electorate.counted().len();
         if one_admitted && (missing == 0 || most) {
             self.admit();
         }
@@ -209,7 +211,7 @@ impl Engine {
 
     /// This life is counted by everybody it counts: from here on it may ask, grant and run.
     pub(in crate::engine) fn admit(&mut self) {
-        self.membership.presence = Presence::Admitted;
+        self.membership.presence = MemberPresence::Admitted;
         self.membership.found_from = self.next_seq;
         self.drop_debts_taken_over_by_cluster();
         self.note_off_at_this_site();

@@ -1,6 +1,6 @@
 //! The end of a life, and the planned restart of an agent.
 
-use palisade_proto::message::Presence;
+use palisade_proto::message::MemberPresence;
 use palisade_proto::mutant::Mutant;
 use palisade_proto::{Duration, Time, WorkloadId, mutant};
 
@@ -37,7 +37,7 @@ impl Engine {
         let (how, next) = (ExitKind::Left, self.now);
         self.departure.leaving = Some(Leaving { how, why: why.to_owned(), said: 0, next, stays });
         self.record(record::Left { why: why.to_owned() });
-        if mutant::on(Mutant::LeftLifeGrants) {
+        if mutant::is_active(Mutant::LeftLifeGrants) {
             self.voter.clear();
         }
     }
@@ -74,7 +74,7 @@ impl Engine {
 
     /// This life has left for maintenance, and its process goes on.
     pub(in crate::engine) fn stays_out(&self) -> bool {
-        self.membership.presence == Presence::Left
+        self.membership.presence == MemberPresence::Left
             && self.departure.leaving.as_ref().is_some_and(|leaving| leaving.stays)
     }
 
@@ -113,16 +113,16 @@ impl Engine {
         if self.departure.leaving.is_none() {
             let (how, why, next) = (ExitKind::Restart, "restart".to_owned(), self.now);
             self.departure.leaving = Some(Leaving { how, why, said: 0, next, stays: false });
-            if !mutant::on(Mutant::AwayKeepsGrants) {
+            if !mutant::is_active(Mutant::AwayKeepsGrants) {
                 self.support.void();
             }
             if self.is_admitted() {
-                if self.is_undisputed() && !mutant::on(Mutant::RestartAlwaysDoubts) {
+                if self.is_undisputed() && !mutant::is_active(Mutant::RestartAlwaysDoubts) {
                     self.departure.awaited_echo = Some((self.now, self.next_seq));
                 }
                 self.begin_gap(self.quorum.lost_since().unwrap_or(self.now));
                 self.save();
-                self.membership.presence = Presence::Away;
+                self.membership.presence = MemberPresence::AgentRestarting;
                 self.quorum.leave_view();
             }
         }
@@ -131,7 +131,7 @@ impl Engine {
     /// Nothing is said any more but parting words.
     pub(in crate::engine) fn is_parting(&self) -> bool {
         self.departure.leaving.as_ref().is_some_and(|leaving| {
-            leaving.how == ExitKind::Restart || self.membership.presence == Presence::Left
+            leaving.how == ExitKind::Restart || self.membership.presence == MemberPresence::Left
         })
     }
 
@@ -151,7 +151,7 @@ impl Engine {
 
     /// This life is dead in the eyes of its peers, or cut off from its storage: nothing of it may go on.
     pub(in crate::engine) fn end_this_life(&mut self, why: &str) {
-        if self.is_ending() || self.membership.presence == Presence::Left {
+        if self.is_ending() || self.membership.presence == MemberPresence::Left {
             return;
         }
         let (how, next) = (ExitKind::Reborn, self.now);
@@ -162,7 +162,7 @@ impl Engine {
 
     pub(in crate::engine) fn run_leave(&mut self) {
         let Some(leaving) = self.departure.leaving.clone() else { return };
-        if leaving.stays && self.membership.presence == Presence::Joining {
+        if leaving.stays && self.membership.presence == MemberPresence::Joining {
             // It stays for long enough to look at its workloads and to listen.
             if !self.workloads.unseen().is_empty() {
                 return;
@@ -175,9 +175,9 @@ impl Engine {
         // it does not know.
         let unheard = !self.workloads.unseen().is_empty()
             || (self.speech.last_sent().is_none()
-                && self.membership.presence == Presence::Joining
+                && self.membership.presence == MemberPresence::Joining
                 && !leaving.stays);
-        if leaving.how != ExitKind::Restart && self.membership.presence != Presence::Left {
+        if leaving.how != ExitKind::Restart && self.membership.presence != MemberPresence::Left {
             let running: Vec<WorkloadId> = self.workloads.here().keys().copied().collect();
             running.into_iter().for_each(|id| self.give_away(id, WorkloadReason::HostLeaves));
             if self.awaits_arrivals() || self.awaits_migrated() || !self.workloads.here().is_empty() {
@@ -186,7 +186,7 @@ impl Engine {
             self.stop_outside_workloads();
             // "... drops claims, grants and lock, writes `left`, stops its watchdog, then says `left`". That life never again
             // asks, grants, claims, locks or runs.
-            self.membership.presence = Presence::Left;
+            self.membership.presence = MemberPresence::Left;
             self.support.void();
             self.voter.clear();
             self.peers.known.values_mut().for_each(|peer| peer.granted = None);
@@ -229,7 +229,7 @@ impl Engine {
             leaving.said += 1;
             leaving.next = self.now.after(gap);
             self.say();
-            if self.membership.presence == Presence::Left {
+            if self.membership.presence == MemberPresence::Left {
                 self.relay_left();
             }
         }
@@ -241,7 +241,7 @@ impl Engine {
         let has_echoed =
             |who| self.heartbeat_of(who).is_some_and(|heartbeat| echoes(heartbeat, self.me, seq));
         if self.electorate.living().filter(|who| *who != self.me).all(has_echoed)
-            || mutant::on(Mutant::RestartUnheardHolds)
+            || mutant::is_active(Mutant::RestartUnheardHolds)
         {
             self.start_gap_after_restart_hold(announced);
             return false;

@@ -10,9 +10,9 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Values;
 use std::sync::Arc;
 
-use palisade_proto::message::{Echo, Grant, Presence};
+use palisade_proto::message::{HeartbeatEcho, MemberPresence, VoteGrant};
 use palisade_proto::mutant::{self, Mutant};
-use palisade_proto::{Duration, Founding, Heartbeat, HostId, Incarnation, Seq, Time};
+use palisade_proto::{ColdStartId, Duration, Heartbeat, HostId, Incarnation, Seq, Time};
 use serde::{Deserialize, Serialize};
 
 use crate::action::{ExitKind, Ticket};
@@ -22,7 +22,7 @@ use crate::config::Cluster;
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Peer {
     /// The last packet received, accepted or not: goes back as the echo.
-    pub(crate) last_seen: Option<Echo>,
+    pub(crate) last_seen: Option<HeartbeatEcho>,
     /// The last packet accepted.
     pub(crate) accepted: Option<Accepted>,
     /// An incarnation not known must echo at least this seq of ours.
@@ -32,7 +32,7 @@ pub(crate) struct Peer {
     /// Since when this incarnation has said that it is admitted and that its watchdog is armed.
     pub(crate) armed_since: Option<Time>,
     /// The last ask of its that was granted.
-    pub(crate) granted: Option<Grant>,
+    pub(crate) granted: Option<VoteGrant>,
     /// Since when it has had another configuration than this host.
     #[serde(default)]
     differs_since: Option<Time>,
@@ -59,28 +59,28 @@ pub(crate) struct Accepted {
 /// Whether this life is a member, and of which electorate.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Membership {
-    presence: Presence,
-    found: Option<Founding>,
+    presence: MemberPresence,
+    found: Option<ColdStartId>,
     /// A heartbeat that echoes at least this seq was built after `found` became what it is, and after this life was admitted, if it is.
     found_from: Seq,
 }
 
 impl Membership {
-    pub(crate) fn new(presence: Presence, found: Option<Founding>, first_seq: Seq) -> Self {
+    pub(crate) fn new(presence: MemberPresence, found: Option<ColdStartId>, first_seq: Seq) -> Self {
         Self { presence, found, found_from: first_seq }
     }
 
-    pub(crate) fn presence(&self) -> Presence {
+    pub(crate) fn presence(&self) -> MemberPresence {
         self.presence
     }
 
     /// Which cold start the electorate stems from.
-    pub(crate) fn found(&self) -> Option<Founding> {
+    pub(crate) fn found(&self) -> Option<ColdStartId> {
         self.found
     }
 
     /// This life has founded an electorate.
-    pub(crate) fn found_by(&mut self, founding: Founding) {
+    pub(crate) fn found_by(&mut self, founding: ColdStartId) {
         self.found = Some(founding);
     }
 }
@@ -115,7 +115,7 @@ impl Peers {
 
     /// Takes the limits that the previous process had heard. They count from `now`.
     pub(crate) fn remember_watchdogs(&mut self, bounds: &[(Incarnation, Duration)], now: Time) {
-        for (who, bound) in bounds.iter().filter(|_| !mutant::on(Mutant::WatchdogBoundUnwritten)) {
+        for (who, bound) in bounds.iter().filter(|_| !mutant::is_active(Mutant::WatchdogBoundUnwritten)) {
             if let Some(peer) = self.known.get_mut(&who.host) {
                 (peer.watchdog_bound, peer.armed_since) = (Some((*who, *bound)), Some(now));
             }

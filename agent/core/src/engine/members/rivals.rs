@@ -5,9 +5,9 @@
 use std::cmp::Reverse;
 
 use palisade_proto::Heartbeat;
-use palisade_proto::message::Presence;
+use palisade_proto::message::MemberPresence;
 use palisade_proto::mutant::{self, Mutant};
-use palisade_proto::wire::{OFFS_VERSION, OWED_VERSION};
+use palisade_proto::wire::{POWER_DEBT_VERSION, POWER_OFFS_VERSION};
 
 use crate::engine::Engine;
 use crate::engine::workloads::echoes;
@@ -17,12 +17,12 @@ impl Engine {
     pub(super) fn look_for_rival(&mut self, said: &Heartbeat) {
         // By the echo, both hosts have been members at the same time.
         let are_members = self.is_admitted()
-            && said.presence == Presence::Admitted
+            && said.presence == MemberPresence::Admitted
             && echoes(said, self.me, self.membership.found_from);
-        let is_of_our_founding = said.found == self.membership.found;
+        let is_of_our_founding = said.lineage == self.membership.found;
         let counts_us =
             is_of_our_founding && said.electorate.contains(self.me) && !said.dead.contains(self.me);
-        if !are_members || counts_us || self.is_ending() || mutant::on(Mutant::RivalsGoOn) {
+        if !are_members || counts_us || self.is_ending() || mutant::is_active(Mutant::RivalsGoOn) {
             return;
         }
         if is_of_our_founding && self.electorate.is_living(said.from) {
@@ -52,7 +52,10 @@ impl Engine {
         }
         let (here, there) = (self.name(self.me.host).to_owned(), self.name(said.from.host).to_owned());
         let had_workloads = !self.workloads.here().is_empty() || self.quorum.has_killed_writers();
-        if !self.tell_what_runs_twice(said, &here) && had_workloads && !mutant::on(Mutant::DeadRunsUntold) {
+        if !self.tell_what_runs_twice(said, &here)
+            && had_workloads
+            && !mutant::is_active(Mutant::DeadRunsUntold)
+        {
             let names: Vec<String> =
                 self.workloads.here().keys().map(|id| self.named_workload(*id).name).collect();
             let which = if names.is_empty() { String::new() } else { format!(" ({})", names.join(", ")) };
@@ -70,9 +73,10 @@ impl Engine {
     /// `None`: this host has lost its quorum only just now, as in each change of its view.
     fn gives_way_to(&self, said: &Heartbeat) -> Option<bool> {
         // An older agent does not know these rules, or the one about the quorum.
-        let asks_quorum = said.speaks >= OWED_VERSION && !mutant::on(Mutant::RivalWithoutQuorumWins);
+        let asks_quorum =
+            said.max_wire_version >= POWER_DEBT_VERSION && !mutant::is_active(Mutant::RivalWithoutQuorumWins);
         match (self.is_quorate(self.now), said.quorate) {
-            _ if said.speaks < OFFS_VERSION => Some(true),
+            _ if said.max_wire_version < POWER_OFFS_VERSION => Some(true),
             (true, false) if asks_quorum => Some(false),
             (false, true) if asks_quorum => self.is_in_gap().then_some(true),
             _ => Some(!self.outranks(said)),
@@ -83,6 +87,6 @@ impl Engine {
     fn outranks(&self, said: &Heartbeat) -> bool {
         let view = self.quorum.view();
         let ours = (Reverse(view.len()), self.membership.found, view.first().copied());
-        ours < (Reverse(said.view.len()), said.found, said.view.iter().next())
+        ours < (Reverse(said.view.len()), said.lineage, said.view.iter().next())
     }
 }

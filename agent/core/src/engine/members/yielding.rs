@@ -4,7 +4,7 @@
 
 use palisade_ladder::Proof;
 use palisade_proto::mutant::{self, Mutant};
-use palisade_proto::{Duration, Incarnation, Time, Verdict};
+use palisade_proto::{Duration, Incarnation, Time, WitnessVerdict};
 
 use crate::action::Action;
 use crate::engine::Engine;
@@ -19,7 +19,7 @@ impl Engine {
     pub fn handle_left(&mut self, who: Incarnation, now: Time) {
         self.begin(now);
         if !self.exited && self.is_admitted() && who.host != self.me.host {
-            if mutant::on(Mutant::SiteLeftByHost) {
+            if mutant::is_active(Mutant::SiteLeftByHost) {
                 self.bury_host(who.host);
             }
             self.bury(Proof::left(who, self.now));
@@ -34,10 +34,10 @@ impl Engine {
             return;
         }
         let is_recent = self.witness.answered().is_some_and(|at| self.now < at.after(self.timing().lease));
-        if !is_recent || self.witness.verdict() != Some(Verdict::Conflict) {
+        if !is_recent || self.witness.verdict() != Some(WitnessVerdict::ConflictingView) {
             return;
         }
-        if mutant::on(Mutant::SiteLeftWhileRunning) {
+        if mutant::is_active(Mutant::SiteLeftWhileRunning) {
             self.relay_left();
         }
         let why = "this host has no quorum, and the witness votes for other hosts";
@@ -58,7 +58,7 @@ impl Engine {
         let refused = self.witness.refused_since().filter(|refused| *refused >= lost)?;
         let follows_gap = refused >= lost.after(timing.suspect.times(ASKED_WITHIN));
         Some(match () {
-            () if mutant::on(Mutant::SiteYieldsAtOnce) => refused,
+            () if mutant::is_active(Mutant::SiteYieldsAtOnce) => refused,
             () if follows_gap => refused.after(timing.outage_delay()),
             () => refused.after(timing.fence_delay),
         })

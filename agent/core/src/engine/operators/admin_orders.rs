@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use palisade_proto::message::{AdminOrders, Presence};
+use palisade_proto::message::{AdminOrders, MemberPresence};
 use palisade_proto::mutant::Mutant;
-use palisade_proto::wire::{CARE_VERSION, MAINTENANCE_VERSION, UNMANAGED_VERSION};
+use palisade_proto::wire::{MAINTENANCE_VERSION, PROBES_AND_ADMIN_VERSION, UNMANAGED_VERSION};
 use palisade_proto::{Duration, Heartbeat, HostId, Incarnation, Time, mutant};
 
 use crate::action::RequestRefused;
@@ -71,7 +71,7 @@ impl Engine {
                 false => format!("no host of site {name} is a member yet: see `palisade site status`"),
             });
         }
-        let in_part = away && mutant::on(Mutant::SiteAwayInPart);
+        let in_part = away && mutant::is_active(Mutant::SiteAwayInPart);
         let hosts = if in_part { site.hosts & site.hosts.wrapping_neg() } else { site.hosts };
         let before = self.admin.admin_state.drained;
         self.admin.admin_state.drained = if away { before | hosts } else { before & !hosts };
@@ -110,7 +110,7 @@ impl Engine {
         let has_acknowledged = |who: Incarnation| match who == self.me {
             true => self.has_acknowledged_disarm(),
             false => self.heartbeat_of(who).is_some_and(|said| {
-                said.admin_orders.is_acknowledged
+                said.admin_orders.is_disarm_acknowledged
                     && said.admin_orders.version >= self.admin.admin_state.version
             }),
         };
@@ -217,7 +217,7 @@ impl Engine {
             return AdminOrders::default();
         }
         let is_acknowledged = self.has_acknowledged_disarm() && !self.knows_older_agent(UNMANAGED_VERSION);
-        AdminOrders { is_acknowledged, ..self.admin.admin_state.told(self.now) }
+        AdminOrders { is_disarm_acknowledged: is_acknowledged, ..self.admin.admin_state.told(self.now) }
     }
 
     /// The wire version that tells all of the operators' present orders.
@@ -227,7 +227,7 @@ impl Engine {
     }
 
     pub(in crate::engine) fn merge_admin_orders(&mut self, heartbeat: &Heartbeat) {
-        if self.admin.admin_state.merge(&heartbeat.admin_orders, heartbeat.speaks, self.now) {
+        if self.admin.admin_state.merge(&heartbeat.admin_orders, heartbeat.max_wire_version, self.now) {
             self.dirty = true;
             self.record_admin_orders(format!("host {}", self.name(heartbeat.from.host)));
         }
@@ -307,13 +307,13 @@ impl Engine {
     /// PROTOCOL, "Leaving and restarting", calls such a host `left`, and no host fences it. A host that an operator keeps out is kept out
     /// even before it has received that order itself.
     pub(in crate::engine) fn keeps_out(&self, host: HostId) -> bool {
-        self.is_in_maintenance(host) && !mutant::on(Mutant::MaintenanceForgotten)
+        self.is_in_maintenance(host) && !mutant::is_active(Mutant::MaintenanceForgotten)
     }
 
     /// Whether the last life of that host has reported its own end, or no life of it is a member.
     pub(in crate::engine) fn is_out(&self, host: HostId) -> bool {
         if host == self.me.host {
-            return self.membership.presence() == Presence::Left;
+            return self.membership.presence() == MemberPresence::Left;
         }
         !self.electorate.of_host(host).any(|who| self.electorate.is_living(who))
     }
@@ -324,6 +324,6 @@ pub(super) fn version_that_tells(has_unmanaged: bool, has_maintenance: bool) -> 
     match () {
         () if has_unmanaged => UNMANAGED_VERSION,
         () if has_maintenance => MAINTENANCE_VERSION,
-        () => CARE_VERSION,
+        () => PROBES_AND_ADMIN_VERSION,
     }
 }

@@ -49,14 +49,14 @@ impl Engine {
     /// Whether a fence of this life belongs to a drill.
     pub(in crate::engine) fn is_exempt(&self, who: Incarnation) -> bool {
         let stands = |(exempt, until): (Incarnation, Time)| exempt == who && self.now < until;
-        self.admin.exempt.is_some_and(stands) && !mutant::on(Mutant::DrillCounts)
+        self.admin.exempt.is_some_and(stands) && !mutant::is_active(Mutant::DrillCounts)
     }
 
     pub(in crate::engine) fn exempt_status(&self, now: Time) -> Option<Exempt> {
         let (who, until) = self.admin.exempt.filter(|(_, until)| now < *until)?;
         Some(Exempt {
             host: self.name(who.host).to_owned(),
-            incarnation: who.life.to_string(),
+            incarnation: who.id.to_string(),
             left_ms: until.since(now).0,
         })
     }

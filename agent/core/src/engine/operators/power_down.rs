@@ -50,7 +50,7 @@ impl Engine {
         let now = self.now;
         self.admin.power_down.take_if(|order| {
             order.ready_since.is_some_and(|since| now >= since.after(LINGER))
-                && !mutant::on(Mutant::PowerDownLasts)
+                && !mutant::is_active(Mutant::PowerDownLasts)
         });
         let Some(PowerDown { since, deadline, .. }) = self.admin.power_down else {
             if self.alarms.any() {
@@ -67,7 +67,7 @@ impl Engine {
         if now < stops_from {
             return;
         }
-        let is_late = now >= deadline && !mutant::on(Mutant::PowerDownUnlimited);
+        let is_late = now >= deadline && !mutant::is_active(Mutant::PowerDownUnlimited);
         for (id, here) in self.workloads.here().clone() {
             if is_late && !matches!(here, LocalWorkload::Stopping { kill: true, .. }) {
                 self.kill_late(id);
@@ -100,14 +100,14 @@ impl Engine {
             other.start_after.contains(&id)
                 && (self.workloads.here().contains_key(&other.id) || self.stops_elsewhere(other.id))
         };
-        (self.cluster.workloads.iter().any(has_to_stop) && !mutant::on(Mutant::PowerDownUnordered))
+        (self.cluster.workloads.iter().any(has_to_stop) && !mutant::is_active(Mutant::PowerDownUnordered))
             || self.awaits_far_copy(id)
     }
 
     /// Whether another member has the workload and refuses it, as a host does that shuts down.
     fn stops_elsewhere(&self, id: WorkloadId) -> bool {
         let mut others = self.quorum.view().iter().filter_map(|who| self.heartbeat_of(*who));
-        others.any(|said| said.busy.contains(id) && said.refused.contains(id))
+        others.any(|said| said.busy_workloads.contains(id) && said.refused_workloads.contains(id))
     }
 
     pub(in crate::engine) fn power_down_status(&self, now: Time) -> Option<PowerDownStatus> {

@@ -130,8 +130,9 @@ impl Engine {
         let Some(gone) = self.unmanaged().iter().find(|id| self.cluster.workload(*id).is_none()) else {
             return;
         };
-        let agrees =
-            |who| who == self.me || self.heartbeat_of(who).is_some_and(|said| said.digest == self.digest);
+        let agrees = |who| {
+            who == self.me || self.heartbeat_of(who).is_some_and(|said| said.config_digest == self.digest)
+        };
         if self.is_coordinator(self.now) && self.electorate.living().all(agrees) {
             self.admin.admin_state.unmanaged.remove(&gone);
             self.change_admin_state(

@@ -11,7 +11,7 @@ mod witness;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use palisade_proto::{Duration, Incarnation, Seq, Time, Verdict};
+use palisade_proto::{Duration, Incarnation, Seq, Time, WitnessVerdict};
 use serde::{Deserialize, Serialize};
 
 use crate::electorate::Electorate;
@@ -140,7 +140,7 @@ pub(crate) struct WitnessLink {
     answered: Option<Time>,
     /// Since when nothing that the witness was asked has been answered.
     awaited: Option<Time>,
-    verdict: Option<Verdict>,
+    verdict: Option<WitnessVerdict>,
     next_beacon: Time,
     next_ask: Time,
     pending: BTreeMap<Seq, Time>,
@@ -184,7 +184,7 @@ impl WitnessLink {
     }
 
     /// Its last verdict, except for a mere confirmation.
-    pub(crate) fn verdict(&self) -> Option<Verdict> {
+    pub(crate) fn verdict(&self) -> Option<WitnessVerdict> {
         self.verdict
     }
 }

@@ -87,7 +87,7 @@ impl Engine {
             who == self.me || self.heartbeat_of(who).is_some_and(|said| echoes(said, self.me, seq))
         };
         self.is_admitted()
-            && (self.electorate.living().all(has_heard) || mutant::on(Mutant::WatchdogChangesUnheard))
+            && (self.electorate.living().all(has_heard) || mutant::is_active(Mutant::WatchdogChangesUnheard))
     }
 
     /// Stops the device. A new process must not announce a bound for it, so that is saved first.

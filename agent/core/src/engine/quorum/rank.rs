@@ -16,7 +16,7 @@ impl Engine {
     pub(in crate::engine) fn ranks_above(&self, group: &[Incarnation], others: &[Incarnation]) -> bool {
         let (ours, theirs) = (self.only_runs_in(group, others), self.only_runs_in(others, group));
         let has_only_copy = ours.iter().chain(&theirs).any(|workload| workload.copies_data());
-        if has_only_copy && ours.len() != theirs.len() && !mutant::on(Mutant::SiteDataIgnored) {
+        if has_only_copy && ours.len() != theirs.len() && !mutant::is_active(Mutant::SiteDataIgnored) {
             return ours.len() > theirs.len();
         }
         self.rank_of(group) < self.rank_of(others)
@@ -43,7 +43,7 @@ impl Engine {
         for who in group {
             // A site that an operator has ordered away must not take the workloads back.
             if let Some(site) = self.cluster.site_of(who.host).filter(|_| !self.is_drained(who.host)) {
-                preferred += usize::from(site.is_preferred && !mutant::on(Mutant::SiteNotPreferred));
+                preferred += usize::from(site.is_preferred && !mutant::is_active(Mutant::SiteNotPreferred));
                 working += 1;
             }
             lowest = lowest.min(who.host.number());
@@ -52,7 +52,7 @@ impl Engine {
                 running += self.busy().len();
             } else if let Some(heartbeat) = self.heartbeat_of(*who) {
                 health += weight(heartbeat.health);
-                running += heartbeat.busy.len();
+                running += heartbeat.busy_workloads.len();
             }
         }
         (Reverse(preferred), Reverse(working), health, Reverse(running), lowest)

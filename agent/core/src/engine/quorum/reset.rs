@@ -34,13 +34,13 @@ impl Engine {
         if self.hears(who).is_some() {
             return None;
         }
-        let assumed = mutant::on(Mutant::WatchdogNeverArmed).then_some(since);
+        let assumed = mutant::is_active(Mutant::WatchdogNeverArmed).then_some(since);
         let armed = self.peers.get(who.host).and_then(|peer| peer.armed_since).or(assumed)?;
         let outside = self.quorum.outside_since.get(&who).copied().unwrap_or(self.started);
         let spoke = self.accepted(who.host).map_or(armed, |last| last.at);
         let from = since.max(outside).max(armed).max(spoke);
         let bound = match &self.cluster.watchdog {
-            Some(watchdog) if mutant::on(Mutant::WatchdogBoundOnce) => watchdog.timeout,
+            Some(watchdog) if mutant::is_active(Mutant::WatchdogBoundOnce) => watchdog.timeout,
             Some(_) | None => bound,
         };
         Some((from, bound))
@@ -50,7 +50,10 @@ impl Engine {
     pub(in crate::engine) fn watchdog_bound_after(&self, said: &Heartbeat) -> Option<Duration> {
         let bound = Some(said.watchdog_bound).filter(|bound| bound.0 > 0)?;
         let first_seq = self.watchdog.first_seq;
-        if first_seq == 0 || echoes(said, self.me, first_seq) || mutant::on(Mutant::WatchdogOldBoundCounts) {
+        if first_seq == 0
+            || echoes(said, self.me, first_seq)
+            || mutant::is_active(Mutant::WatchdogOldBoundCounts)
+        {
             return Some(bound);
         }
         // The heartbeat may be a delayed one, and an earlier process of this host may have echoed another limit since.
@@ -60,7 +63,8 @@ impl Engine {
 
     /// The bound for a host that has never reported a watchdog. Only a broken rule assumes one like ours.
     fn unsaid_bound(&self) -> Option<palisade_proto::Duration> {
-        let ours = self.cluster.watchdog.as_ref().filter(|_| mutant::on(Mutant::WatchdogNeverArmed))?;
+        let ours =
+            self.cluster.watchdog.as_ref().filter(|_| mutant::is_active(Mutant::WatchdogNeverArmed))?;
         Some(ours.bound(self.timing().drift))
     }
 }

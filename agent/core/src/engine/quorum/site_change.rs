@@ -3,7 +3,7 @@
 //! Hosts with other sites count a quorum in another way. So a host needs the votes of both ways, until all members have its configuration.
 
 use palisade_proto::mutant::{self, Mutant};
-use palisade_proto::{Incarnation, Needed, Seq, Time};
+use palisade_proto::{Incarnation, QuorumThreshold, Seq, Time};
 use serde::{Deserialize, Serialize};
 
 use crate::config::{Cluster, SiteLayout};
@@ -27,8 +27,11 @@ pub(crate) struct SiteChange {
 impl SiteChange {
     /// A new process may have read another configuration than the one before it.
     pub(crate) fn restore(cluster: &Cluster, saved: &Saved, first_seq: Seq) -> Self {
-        let former =
-            if mutant::on(Mutant::SiteChangeUnwritten) { Vec::new() } else { saved.former_sites.clone() };
+        let former = if mutant::is_active(Mutant::SiteChangeUnwritten) {
+            Vec::new()
+        } else {
+            saved.former_sites.clone()
+        };
         let mut change = Self { former, from: first_seq, agreed_since: None };
         saved.sites.into_iter().for_each(|before| change.note(before, cluster.site_layout(), first_seq));
         change
@@ -39,7 +42,7 @@ impl SiteChange {
     }
 
     fn note(&mut self, before: SiteLayout, now: SiteLayout, next_seq: Seq) {
-        if before.differs_from(now) && !mutant::on(Mutant::SiteChangesLive) {
+        if before.differs_from(now) && !mutant::is_active(Mutant::SiteChangesLive) {
             self.former.retain(|other| *other != before);
             self.former.push(before);
             (self.from, self.agreed_since) = (next_seq, None);
@@ -49,10 +52,10 @@ impl SiteChange {
 
 impl Engine {
     /// How many votes are a quorum now.
-    pub(in crate::engine) fn needed(&self) -> Needed {
+    pub(in crate::engine) fn needed(&self) -> QuorumThreshold {
         let voters = || self.electorate.counted().iter().map(|who| who.host);
         let former = self.quorum.site_change.former.iter().map(|layout| layout.needed(voters()));
-        former.fold(self.cluster.needed(voters()), Needed::and)
+        former.fold(self.cluster.needed(voters()), QuorumThreshold::combine)
     }
 
     /// The last condition of a reload: it changes the engine if it succeeds.
@@ -74,7 +77,8 @@ impl Engine {
         let agrees = |who: Incarnation| {
             self.heartbeat_of(who).is_some_and(|said| {
                 let is_fresh = echoes(said, self.me, self.quorum.site_change.from);
-                said.digest == self.digest && (is_fresh || mutant::on(Mutant::SiteChangeOldWord))
+                said.config_digest == self.digest
+                    && (is_fresh || mutant::is_active(Mutant::SiteChangeOldWord))
             })
         };
         let all_agree =

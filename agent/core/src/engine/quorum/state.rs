@@ -1,6 +1,6 @@
 //! Whether this host has a quorum, and what it does when it loses it.
 
-use palisade_proto::message::Presence;
+use palisade_proto::message::MemberPresence;
 use palisade_proto::mutant::Mutant;
 use palisade_proto::{Time, mutant};
 
@@ -18,7 +18,7 @@ impl Engine {
     /// Whether this life has left, or has not joined yet. Its heartbeats then tell the other hosts that nothing runs on this host.
     #[must_use]
     pub fn is_outside(&self) -> bool {
-        matches!(self.membership.presence(), Presence::Left | Presence::Joining)
+        matches!(self.membership.presence(), MemberPresence::Left | MemberPresence::Joining)
     }
 
     /// Recounts the quorum after any change.
@@ -63,7 +63,7 @@ impl Engine {
         let patience = Some(self.watchdog.patience).filter(|patience| patience.0 > 0);
         self.watchdog.feeds_until = patience.map(|patience| ended.after(patience));
         self.quorum.lost_since = Some(at);
-        if !mutant::on(Mutant::WatchdogGapForgotten) {
+        if !mutant::is_active(Mutant::WatchdogGapForgotten) {
             self.quorum.since = None;
         }
     }
@@ -102,17 +102,17 @@ impl Engine {
 
     /// When `grace` begins for a host that has `lost` its quorum at that time. `None`: the host keeps its workloads.
     fn grace_start(&self, lost: Time) -> Option<Time> {
-        let is_set_to_keep =
-            self.cluster.on_quorum_loss == OnQuorumLoss::Keep && !mutant::on(Mutant::DelayedStillKills);
-        if is_set_to_keep || mutant::on(Mutant::LoserRunsOn) {
+        let is_set_to_keep = self.cluster.on_quorum_loss == OnQuorumLoss::Keep
+            && !mutant::is_active(Mutant::DelayedStillKills);
+        if is_set_to_keep || mutant::is_active(Mutant::LoserRunsOn) {
             return None;
         }
         let disarm_end = self.quorum.disarm_end.filter(|end| *end > lost && !self.watchdog.armed);
         match disarm_end {
             None => Some(lost),
-            Some(_) if mutant::on(Mutant::DisarmedKills) => Some(lost),
+            Some(_) if mutant::is_active(Mutant::DisarmedKills) => Some(lost),
             Some(end) if self.now < end => None,
-            Some(_) if mutant::on(Mutant::DisarmEndKills) => Some(lost),
+            Some(_) if mutant::is_active(Mutant::DisarmEndKills) => Some(lost),
             // The watchdog is armed again only with a quorum. Until then, no other host can count on it.
             Some(_) if self.cluster.stops_only_for_watchdog => None,
             Some(end) => Some(end),

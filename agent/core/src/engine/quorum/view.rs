@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use palisade_proto::message::{HealthClass, Presence};
+use palisade_proto::message::{HealthClass, MemberPresence};
 use palisade_proto::{Heartbeat, Incarnation, MAX_HOSTS, Time};
 
 use crate::engine::Engine;
@@ -77,7 +77,7 @@ impl Engine {
         for accepted in self.heard() {
             let (heartbeat, silence) = (&*accepted.heartbeat, accepted.at.after(suspect));
             next_silence = Some(next_silence.map_or(silence, |earlier| earlier.min(silence)));
-            if heartbeat.presence == Presence::Admitted
+            if heartbeat.presence == MemberPresence::Admitted
                 && self.electorate.is_living(heartbeat.from)
                 && heartbeat.electorate.contains(me)
             {
@@ -89,8 +89,9 @@ impl Engine {
         let cut = &self.electorate;
         let whole = |heartbeat: &&Heartbeat| !cut.is_cut(heartbeat.from);
         let others_suffice =
-            members.iter().filter(|heartbeat| whole(heartbeat)).count() + 1 >= self.needed().alone;
-        let is_replaced = |heartbeat: &Heartbeat| self.running_here().iter().any(|id| heartbeat.runs(id));
+            members.iter().filter(|heartbeat| whole(heartbeat)).count() + 1 >= self.needed().without_witness;
+        let is_replaced =
+            |heartbeat: &Heartbeat| self.running_here().iter().any(|id| heartbeat.is_running(id));
         members.retain(|heartbeat| {
             !cut.is_cut_under(heartbeat.from, self.digest)
                 && (whole(heartbeat) || !(others_suffice || is_replaced(heartbeat)))
@@ -140,7 +141,10 @@ fn links(me: Incarnation, others: &[&Heartbeat]) -> [u32; MAX_HOSTS] {
     };
     note(me, others.iter().fold(0, |mask, heartbeat| mask | bit(heartbeat.from)));
     for heartbeat in others {
-        note(heartbeat.from, heartbeat.heard.iter().filter(is_known).fold(0, |mask, who| mask | bit(who)));
+        note(
+            heartbeat.from,
+            heartbeat.recently_heard.iter().filter(is_known).fold(0, |mask, who| mask | bit(who)),
+        );
     }
     let mut links = [0; MAX_HOSTS];
     for (index, link) in links.iter_mut().enumerate() {

@@ -40,8 +40,9 @@ impl Engine {
         let due = self.now >= self.watchdog.next_feed;
         let is_patient = self.quorum.lost_since.is_some_and(|lost| self.now < self.patience_ends(lost))
             && !self.is_ending()
-            && !mutant::on(Mutant::WatchdogImpatient);
-        let may_feed = self.is_quorate(self.now) || is_patient || mutant::on(Mutant::WatchdogFedUnasked);
+            && !mutant::is_active(Mutant::WatchdogImpatient);
+        let may_feed =
+            self.is_quorate(self.now) || is_patient || mutant::is_active(Mutant::WatchdogFedUnasked);
         if self.watchdog.armed && due && may_feed {
             self.actions.push_back(Action::FeedWatchdog);
             self.watchdog.next_feed = self.now.after(interval);
@@ -55,11 +56,14 @@ impl Engine {
             return;
         };
         let is_idle = self.quorum.self_fenced && self.busy().is_empty();
-        if !is_idle || !self.watchdog.armed || self.departure.has_begun() || mutant::on(Mutant::IdleHostReset)
+        if !is_idle
+            || !self.watchdog.armed
+            || self.departure.has_begun()
+            || mutant::is_active(Mutant::IdleHostReset)
         {
             return;
         }
-        if self.quorum.may_write && !mutant::on(Mutant::LeavesUnflushed) {
+        if self.quorum.may_write && !mutant::is_active(Mutant::LeavesUnflushed) {
             if self.quorum.flush_asked.is_none() {
                 self.quorum.flush_asked = Some(self.now);
                 self.actions.push_back(Action::Flush(self.now));
@@ -144,13 +148,13 @@ impl Engine {
                     && !self.is_disarmed() =>
             {
                 let assumed =
-                    watchdog.short_timeout().filter(|_| mutant::on(Mutant::WatchdogBoundUnshortened));
+                    watchdog.short_timeout().filter(|_| mutant::is_active(Mutant::WatchdogBoundUnshortened));
                 let unfed = match self.watchdog.short.or(assumed) {
                     Some(short) => watchdog.short_bound(short, self.timing()),
                     None => watchdog.bound(self.timing().drift),
                 };
-                let fed = self.timing().drift.stretch(self.timing().patience());
-                Duration(unfed.0.saturating_add(if mutant::on(Mutant::WatchdogBoundWithoutPatience) {
+                let fed = self.timing().drift.add_margin(self.timing().patience());
+                Duration(unfed.0.saturating_add(if mutant::is_active(Mutant::WatchdogBoundWithoutPatience) {
                     0
                 } else {
                     fed.0

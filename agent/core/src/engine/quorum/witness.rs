@@ -1,8 +1,10 @@
 //! The witness: when this host asks for its vote, and what an answer says.
 
-use palisade_proto::message::{Names, Presence, Verdict};
+use palisade_proto::message::{IncarnationSet, MemberPresence, WitnessVerdict};
 use palisade_proto::mutant::Mutant;
-use palisade_proto::{Ask, AskKind, Duration, Incarnation, Seq, Time, WitnessAnswer, mutant};
+use palisade_proto::{
+    Duration, Incarnation, Seq, Time, WitnessAnswer, WitnessRequest, WitnessRequestKind, mutant,
+};
 
 use crate::action::Action;
 use crate::engine::Engine;
@@ -17,7 +19,7 @@ impl Engine {
     /// An authentic answer of the witness arrived.
     pub fn handle_answer(&mut self, answer: &WitnessAnswer, now: Time) {
         self.begin(now);
-        if answer.to == self.me && !self.exited {
+        if answer.requester == self.me && !self.exited {
             self.take_answer(answer);
         }
         self.settle();
@@ -25,12 +27,13 @@ impl Engine {
 
     fn take_answer(&mut self, answer: &WitnessAnswer) {
         // Only an answer to an ask of this process says that the witness is there now.
-        let Some(asked) = self.witness.pending.remove(&answer.ask) else { return };
+        let Some(asked) = self.witness.pending.remove(&answer.request_seq) else { return };
         self.witness.answered = self.witness.answered.max(Some(asked));
-        if let Verdict::Voted(ms) = answer.verdict {
-            return self.fences.note_witness_voted(answer.ask, self.now, Duration(ms.into()));
+        if let WitnessVerdict::NotExcludedForMs(ms) = answer.verdict {
+            return self.fences.note_witness_voted(answer.request_seq, self.now, Duration(ms.into()));
         }
-        self.witness.rejects = matches!(answer.verdict, Verdict::OtherTiming | Verdict::Full);
+        self.witness.rejects =
+            matches!(answer.verdict, WitnessVerdict::TimingMismatch | WitnessVerdict::CapacityExceeded);
         let awaited = self.witness.awaited.take();
         if awaited.is_some_and(|since| self.now >= since.after(self.timing().suspect)) {
             self.note_witness_again();
@@ -40,22 +43,22 @@ impl Engine {
             .refused_since
             .filter(|since| self.quorum.lost_since.is_some_and(|lost| *since >= lost));
         self.witness.refused_since =
-            (answer.verdict == Verdict::Conflict).then(|| refused.unwrap_or(self.now));
+            (answer.verdict == WitnessVerdict::ConflictingView).then(|| refused.unwrap_or(self.now));
         match answer.verdict {
-            Verdict::Granted => {
-                self.support.witness_granted(answer.ask);
-                self.cold.consented(answer.ask, self.now);
+            WitnessVerdict::Granted => {
+                self.support.witness_granted(answer.request_seq);
+                self.cold.consented(answer.request_seq, self.now);
             }
-            Verdict::Noted
-            | Verdict::Silent
-            | Verdict::IncumbentsOnly
-            | Verdict::Conflict
-            | Verdict::ElectorateLives
-            | Verdict::OtherTiming
-            | Verdict::Full
-            | Verdict::Voted(_) => {}
+            WitnessVerdict::BeaconNoted
+            | WitnessVerdict::SilentPeriod
+            | WitnessVerdict::IncumbentsOnly
+            | WitnessVerdict::ConflictingView
+            | WitnessVerdict::ElectorateMayBeAlive
+            | WitnessVerdict::TimingMismatch
+            | WitnessVerdict::CapacityExceeded
+            | WitnessVerdict::NotExcludedForMs(_) => {}
         }
-        if self.witness.verdict != Some(answer.verdict) && answer.verdict != Verdict::Noted {
+        if self.witness.verdict != Some(answer.verdict) && answer.verdict != WitnessVerdict::BeaconNoted {
             self.witness.verdict = Some(answer.verdict);
             let verdict = verdict_in_words(answer.verdict).to_owned();
             self.record(record::Witness { verdict });
@@ -73,7 +76,7 @@ impl Engine {
         }
         if self.is_quorate(self.now) && self.now >= self.witness.next_beacon {
             self.witness.next_beacon = self.now.after(BEACON_INTERVAL);
-            self.ask(AskKind::Beacon, Names::new());
+            self.ask(WitnessRequestKind::Beacon, IncarnationSet::new());
         }
     }
 
@@ -81,14 +84,14 @@ impl Engine {
     fn ask_for_support(&mut self) {
         if self.is_admitted() && self.may_ask_witness() {
             if self.wants_witness_votes() {
-                self.ask(AskKind::Votes, Names::new());
+                self.ask(WitnessRequestKind::VoteHistoryQuery, IncarnationSet::new());
             }
             let view = self.quorum.view.iter().copied().collect();
-            let kind = AskKind::Ordinary { incumbent: self.support.is_incumbent(self.now) };
+            let kind = WitnessRequestKind::QuorumVote { is_incumbent: self.support.is_incumbent(self.now) };
             let seq = self.ask(kind, view);
             self.support.asked_witness(seq, self.now);
         } else if let Some(present) = self.cold.ask().cloned() {
-            let seq = self.ask(AskKind::Cold, present.into_iter().collect());
+            let seq = self.ask(WitnessRequestKind::ColdStartConsent, present.into_iter().collect());
             let until = self.now.after(self.timing().lease);
             self.cold.asked_consent(seq, until);
         } else {
@@ -98,7 +101,7 @@ impl Engine {
         self.wake_at(self.witness.next_ask);
     }
 
-    pub(in crate::engine) fn ask(&mut self, kind: AskKind, view: Names) -> Seq {
+    pub(in crate::engine) fn ask(&mut self, kind: WitnessRequestKind, view: IncarnationSet) -> Seq {
         let seq = self.take_seq();
         while self.witness.pending.len() >= MAX_PENDING_ASKS {
             self.witness.pending.pop_first();
@@ -106,18 +109,27 @@ impl Engine {
         self.witness.pending.insert(seq, self.now);
         self.witness.awaited.get_or_insert(self.now);
         let (lease, drift) = (self.timing().lease, self.timing().drift);
-        self.actions.push_back(Action::Ask(Box::new(Ask { from: self.me, seq, kind, view, lease, drift })));
+        self.actions.push_back(Action::Ask(Box::new(WitnessRequest {
+            from: self.me,
+            seq,
+            kind,
+            view,
+            lease,
+            drift,
+        })));
         seq
     }
 
     /// PROTOCOL, "Witness": the group that ranks lower waits before it first asks for a view, unless all others have announced a restart.
     fn may_ask_witness(&mut self) -> bool {
         // The only member needs no vote. It holds the witness's vote so that a host which was wrongly confirmed off cannot get it.
-        if self.electorate.living().all(|who| who == self.me) && !mutant::on(Mutant::SurvivorLeavesVote) {
+        if self.electorate.living().all(|who| who == self.me)
+            && !mutant::is_active(Mutant::SurvivorLeavesVote)
+        {
             return true;
         }
         let can_vote = self.quorum.view.iter().filter(|who| self.can_vote(**who)).count();
-        if !self.needed().witness_decides(can_vote) {
+        if !self.needed().is_witness_decisive(can_vote) {
             return false;
         }
         let others: Vec<Incarnation> =
@@ -145,35 +157,39 @@ impl Engine {
     fn may_be_losing_a_site(&self) -> bool {
         let mut far = self.quorum.view.iter().filter(|who| self.cluster.are_apart(self.me.host, who.host));
         far.any(|who| self.accepted(who.host).is_none_or(|last| last.at < self.quorum.view_since))
-            && !mutant::on(Mutant::SiteSpanAsksAtOnce)
+            && !mutant::is_active(Mutant::SiteSpanAsksAtOnce)
     }
 
     fn can_vote(&self, who: Incarnation) -> bool {
         if who == self.me {
-            !self.voter.is_silent(self.now) || mutant::on(Mutant::SilentCountAsVoters)
+            !self.voter.is_silent(self.now) || mutant::is_active(Mutant::SilentCountAsVoters)
         } else {
             self.heartbeat_of(who).is_some_and(|heartbeat| {
-                heartbeat.presence == Presence::Admitted
-                    && (!heartbeat.silent || mutant::on(Mutant::SilentCountAsVoters))
+                heartbeat.presence == MemberPresence::Admitted
+                    && (!heartbeat.in_silent_period || mutant::is_active(Mutant::SilentCountAsVoters))
             })
         }
     }
 }
 
 /// The verdict of the witness in words.
-pub(super) fn verdict_in_words(verdict: Verdict) -> &'static str {
+pub(super) fn verdict_in_words(verdict: WitnessVerdict) -> &'static str {
     match verdict {
-        Verdict::Granted => "the witness votes for this host and for the hosts that this host can reach",
-        Verdict::Noted | Verdict::Voted(_) => "the witness has recorded that this host is running",
-        Verdict::Silent => "the witness has just started, and cannot vote yet",
-        Verdict::IncumbentsOnly => {
+        WitnessVerdict::Granted => {
+            "the witness votes for this host and for the hosts that this host can reach"
+        }
+        WitnessVerdict::BeaconNoted | WitnessVerdict::NotExcludedForMs(_) => {
+            "the witness has recorded that this host is running"
+        }
+        WitnessVerdict::SilentPeriod => "the witness has just started, and cannot vote yet",
+        WitnessVerdict::IncumbentsOnly => {
             "the witness has just started, and votes only for hosts that had its vote before"
         }
-        Verdict::Conflict => "the witness votes for another part of the cluster",
-        Verdict::ElectorateLives => {
+        WitnessVerdict::ConflictingView => "the witness votes for another part of the cluster",
+        WitnessVerdict::ElectorateMayBeAlive => {
             "the witness does not let a new cluster form, because the previous one may still be running"
         }
-        Verdict::OtherTiming => "the witness does not use the same `lease` or `drift` as this host",
-        Verdict::Full => "the witness has no room for another cluster",
+        WitnessVerdict::TimingMismatch => "the witness does not use the same `lease` or `drift` as this host",
+        WitnessVerdict::CapacityExceeded => "the witness has no room for another cluster",
     }
 }

@@ -6,7 +6,7 @@
 //! A host that is still joining adopts a workload too, but nothing fences that host. It therefore keeps the workload only while the workload
 //! is unmanaged and the host hears a member. This module never adopts what a new life finds at its first look (SAFE-9).
 
-use palisade_proto::message::Presence;
+use palisade_proto::message::MemberPresence;
 use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Duration, Heartbeat, WorkloadId, WorkloadSet};
 use serde::{Deserialize, Serialize};
@@ -49,7 +49,7 @@ impl Engine {
             RunState::Running | RunState::Paused | RunState::Partly(_) => true,
             RunState::Stopped | RunState::Unknown(_) => false,
         };
-        if !is_found || !self.may_adopt(id) || mutant::on(Mutant::UnmanagedNotAdopted) {
+        if !is_found || !self.may_adopt(id) || mutant::is_active(Mutant::UnmanagedNotAdopted) {
             return false;
         }
         self.workloads.here.insert(id, LocalWorkload::Running);
@@ -74,9 +74,9 @@ impl Engine {
             return false;
         }
         if self.is_unmanaged(id) {
-            let is_taken = self.others_last_heartbeats(id).any(|said| said.busy.contains(id));
+            let is_taken = self.others_last_heartbeats(id).any(|said| said.busy_workloads.contains(id));
             let is_in_contact = self.is_admitted() || self.has_recently_heard_member();
-            return is_in_contact && (!is_taken || mutant::on(Mutant::AdoptedBesideClaim));
+            return is_in_contact && (!is_taken || mutant::is_active(Mutant::AdoptedBesideClaim));
         }
         // The other hosts are busy too while they look, so only a host that runs the workload counts.
         let is_handed_back = state.is_some() && self.workloads.adoptions.contains(id);
@@ -102,7 +102,7 @@ impl Engine {
     }
 
     fn runs_on_another_host(&self, id: WorkloadId) -> bool {
-        self.others_last_heartbeats(id).any(|said| said.runs(id))
+        self.others_last_heartbeats(id).any(|said| said.is_running(id))
     }
 
     /// A new process gets the whole time to hear a member.
@@ -111,7 +111,9 @@ impl Engine {
             .peers
             .all()
             .filter_map(|peer| peer.accepted.as_ref())
-            .filter(|last| matches!(last.heartbeat.presence, Presence::Admitted | Presence::Away))
+            .filter(|last| {
+                matches!(last.heartbeat.presence, MemberPresence::Admitted | MemberPresence::AgentRestarting)
+            })
             .map(|last| last.at)
             .max();
         self.now < last_heard.unwrap_or(self.started).after(self.timing().short_grace())
@@ -129,7 +131,9 @@ impl Engine {
             self.look_for_handed_back(id);
         }
 
-        if self.membership.presence() == Presence::Joining && !mutant::on(Mutant::JoiningKeepsAdopted) {
+        if self.membership.presence() == MemberPresence::Joining
+            && !mutant::is_active(Mutant::JoiningKeepsAdopted)
+        {
             for id in adopted.iter() {
                 self.check_adopted_while_joining(id);
             }
@@ -142,7 +146,7 @@ impl Engine {
         if has_claim || self.runs_on_another_host(id) || !self.can_keep_adopted(id) {
             return;
         }
-        if !mutant::on(Mutant::HandedBackUnseen) {
+        if !mutant::is_active(Mutant::HandedBackUnseen) {
             self.workloads.adoptions.workloads.insert(id);
             self.look_for(id);
         }
@@ -169,7 +173,7 @@ impl Engine {
 
     /// Whether a joining host may keep this workload through its admission.
     pub(super) fn is_adopted_while_joining(&self, id: WorkloadId) -> bool {
-        self.membership.presence() == Presence::Joining
+        self.membership.presence() == MemberPresence::Joining
             && self.workloads.adoptions.contains(id)
             && self.workloads.here.get(&id) == Some(&LocalWorkload::Running)
     }
@@ -184,16 +188,16 @@ impl Engine {
     /// SAFE-1: whether a host that is still joining may run the workload. It reports that it is busy, or it has not heard yet that the
     /// workload is managed again. If it falls silent, its last heartbeat counts until it has had the time to kill the workload.
     pub(super) fn may_run_on_joining_host(&self, id: WorkloadId) -> bool {
-        if mutant::on(Mutant::JoiningHostIgnored) {
+        if mutant::is_active(Mutant::JoiningHostIgnored) {
             return false;
         }
         let silence_limit = self.timing().short_grace().times(2);
         self.peers.all().filter_map(|peer| peer.accepted.as_ref()).any(|last| {
             let said = &last.heartbeat;
-            said.presence == Presence::Joining
+            said.presence == MemberPresence::Joining
                 && !self.electorate.is_dead(said.from)
                 && self.now < last.at.after(silence_limit).after(KILL_TIME)
-                && (said.busy.contains(id)
+                && (said.busy_workloads.contains(id)
                     || said.admin_orders.unmanaged.iter().any(|one| one.workload == id))
         })
     }

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use palisade_proto::mutant::Mutant;
-use palisade_proto::wire::OWED_VERSION;
+use palisade_proto::wire::POWER_DEBT_VERSION;
 use palisade_proto::{Duration, Incarnation, Time, WorkloadId, mutant};
 use serde::{Deserialize, Serialize};
 
@@ -129,7 +129,7 @@ impl Engine {
                 && !self.recovers_from_loss(id)
                 && !self.is_disturbed();
             // SAFE-3: without a quorum nothing is started here, and no other host can be asked.
-            if runs && wanted && (self.is_quorate(self.now) || mutant::on(Mutant::HungStartsAlone)) {
+            if runs && wanted && (self.is_quorate(self.now) || mutant::is_active(Mutant::HungStartsAlone)) {
                 self.help(id, from, &why, answered);
             }
         }
@@ -167,7 +167,7 @@ impl Engine {
             && self.kept_home(workload, who.host).is_none()
             && self.copies_status(workload).is_none_or(|all| all.of(self.name(who.host)).is_some_and(|it| it.complete))
             // The recordings of earlier releases replay alike.
-            && !self.knows_older_agent(OWED_VERSION)
+            && !self.knows_older_agent(POWER_DEBT_VERSION)
     }
 
     /// SAFE-5: after the intent is on the disk.
@@ -187,7 +187,7 @@ impl Engine {
             stays.tries = stays.tries.saturating_add(1).min(DOUBLED_MAX);
             stays.next = self.now.after(Duration(TRIED_AGAIN.0 << stays.tries));
         }
-        if mutant::on(Mutant::HungStartsUnintended) {
+        if mutant::is_active(Mutant::HungStartsUnintended) {
             self.part_durable(ticket);
         }
     }
@@ -204,7 +204,7 @@ impl Engine {
 
     /// SAFE-1: what clears a start here, as for a part that has ended. Past failures of the service do not count: it runs here.
     pub(super) fn cleared_in_place(&self, workload: &Workload) -> Option<String> {
-        if mutant::on(Mutant::HungStartsAlone) {
+        if mutant::is_active(Mutant::HungStartsAlone) {
             return Some(String::new());
         }
         let wanted = !self.departure.has_begun() && !self.workloads.desired.stopped.contains(workload.id);

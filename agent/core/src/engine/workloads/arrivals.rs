@@ -40,25 +40,28 @@ impl Engine {
     pub(super) fn runner(&self, id: WorkloadId) -> Option<Incarnation> {
         let mut others = self.electorate.living().filter(|who| *who != self.me);
         others.find(|who| {
-            self.heartbeat_of(*who).is_some_and(|said| said.runs(id)) && !self.is_harmless_to(*who, id)
+            self.heartbeat_of(*who).is_some_and(|said| said.is_running(id)) && !self.is_harmless_to(*who, id)
         })
     }
 
     /// A member has spoken twice: what it ran before, and runs no more, may be here.
     pub(in crate::engine) fn look_for_arrivals(&mut self, before: &Heartbeat, now: &Heartbeat) {
-        let unchanged = before.busy == now.busy && before.place == now.place;
+        let unchanged = before.busy_workloads == now.busy_workloads && before.placements == now.placements;
         if unchanged {
             return;
         }
-        let left: Vec<WorkloadId> =
-            before.busy.iter().chain(now.busy.iter().filter(|id| !before.busy.contains(*id))).collect();
+        let left: Vec<WorkloadId> = before
+            .busy_workloads
+            .iter()
+            .chain(now.busy_workloads.iter().filter(|id| !before.busy_workloads.contains(*id)))
+            .collect();
         let left: Vec<WorkloadId> =
             left.into_iter().filter(|id| self.may_have_left(*id, before, now)).collect();
         if !self.is_admitted() || self.departure.has_begun() {
             return;
         }
         left.into_iter().for_each(|id| self.look_for(id));
-        let new = now.busy.iter().filter(|id| now.runs(*id) && !before.runs(*id));
+        let new = now.busy_workloads.iter().filter(|id| now.is_running(*id) && !before.is_running(*id));
         let new: Vec<WorkloadId> = new.filter(|id| self.takes_arrival(*id)).collect();
         for id in new {
             // Has it left this host?
@@ -85,8 +88,8 @@ impl Engine {
         }
         let is_arriving = self.guest(id).is_some_and(|guest| guest.is_arriving);
         let (not_run_by, key) = (&mut self.workloads.guests.not_run_by, (now.from.host, id));
-        match (before.busy.contains(id), now.busy.contains(id)) {
-            _ if now.runs(id) => {
+        match (before.busy_workloads.contains(id), now.busy_workloads.contains(id)) {
+            _ if now.is_running(id) => {
                 not_run_by.remove(&key);
                 false
             }
@@ -94,7 +97,7 @@ impl Engine {
                 not_run_by.insert(key);
                 false
             }
-            (true, true) => before.runs(id),
+            (true, true) => before.is_running(id),
             (true, false) => !not_run_by.remove(&key) || is_arriving,
         }
     }
@@ -190,7 +193,8 @@ impl Engine {
     /// SAFE-1: a host is dead or isolated whose last word was that a guest leaves it. The guest may have arrived here just before.
     fn look_after_losses(&mut self) {
         let is_leaving = |who: Incarnation, id| {
-            self.heartbeat_of(who).is_some_and(|said| said.busy.contains(id) && !said.runs(id))
+            self.heartbeat_of(who)
+                .is_some_and(|said| said.busy_workloads.contains(id) && !said.is_running(id))
         };
         let guests =
             self.cluster.workloads.iter().map(|workload| workload.id).filter(|id| self.may_arrive(*id));

@@ -27,8 +27,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use migration::Opening;
 pub(super) use notices::Notices;
-use palisade_proto::copies::{CopyNotice, CopyState, SyncSet};
 use palisade_proto::mutant::{self, Mutant};
+use palisade_proto::replication::{ReplicaNotice, ReplicaState, SyncSet};
 use palisade_proto::wire::SUCCESSORS_VERSION;
 use palisade_proto::{Duration, Heartbeat, HostId, Incarnation, Seq, Time, WorkloadId};
 use serde::{Deserialize, Serialize};
@@ -47,7 +47,7 @@ pub(crate) struct LocalCopy {
     known: SyncSet,
     /// The sync set beside the copy on the disk: the last one under which this host was the primary.
     stored: SyncSet,
-    state: CopyState,
+    state: ReplicaState,
     /// Whether the driver has reported what is on the disk.
     looked: bool,
     /// The sync set that is on its way to the disk.
@@ -122,10 +122,12 @@ pub(super) fn restore(cluster: &Cluster, saved: &Saved, me: HostId) -> BTreeMap<
     let copied = cluster.workloads.iter().filter(|one| one.copies_data() && one.hosts.contains(&me));
     let mut copies: BTreeMap<WorkloadId, LocalCopy> =
         copied.map(|one| (one.id, LocalCopy::default())).collect();
-    for (id, known) in saved.sync_sets.iter().filter(|_| !mutant::on(Mutant::CopyRestartForgets)) {
+    for (id, known) in saved.sync_sets.iter().filter(|_| !mutant::is_active(Mutant::CopyRestartForgets)) {
         copies.insert(*id, LocalCopy { known: known.clone(), ..LocalCopy::default() });
     }
-    for (id, saved) in saved.standby_promises.iter().filter(|_| !mutant::on(Mutant::StandbyRestartRenews)) {
+    for (id, saved) in
+        saved.standby_promises.iter().filter(|_| !mutant::is_active(Mutant::StandbyRestartRenews))
+    {
         copies.entry(*id).or_default().promise = Some(Promise::new(saved.clone()));
     }
     copies
@@ -145,13 +147,13 @@ impl LocalCopy {
 
     /// Without a sync set beside it, a copy does not say which sync sets its host has written before: its disk is another one, or it was
     /// just made anew. Then it counts as absent.
-    fn told_state(&self) -> CopyState {
-        if self.stored == SyncSet::default() { CopyState::Absent } else { self.state }
+    fn told_state(&self) -> ReplicaState {
+        if self.stored == SyncSet::default() { ReplicaState::Absent } else { self.state }
     }
 
     /// Whether a primary's copy has become unusable since its start.
     fn has_failed_disk(&self) -> bool {
-        self.state == CopyState::Partial
+        self.state == ReplicaState::Partial
     }
 
     fn behind_at(&self, now: Time) -> Option<Duration> {
@@ -177,10 +179,10 @@ impl Engine {
                 CopyReport::Found { state, sync_set } => {
                     self.dirty |= !copy.looked || copy.state != state;
                     if copy.stored != sync_set {
-                        copy.is_new_origin = sync_set == SyncSet::origin(me.host);
+                        copy.is_new_origin = sync_set == SyncSet::for_origin(me.host);
                     }
                     // SAFE-13: a generation that this life has learned before the first report must not hide an independent one.
-                    let is_hidden = !copy.looked && !copy.known.knows_losses_of(&sync_set);
+                    let is_hidden = !copy.looked && !copy.known.descends_from(&sync_set);
                     copy.looked = true;
                     copy.state = state;
                     copy.stored = sync_set;
@@ -193,7 +195,7 @@ impl Engine {
                     copy.is_new_origin = false;
                     let before = std::mem::replace(&mut copy.stored, sync_set);
                     // The other hosts learn only now which copy counts again.
-                    if copy.stored.is_newer(&copy.known) && copy.stored.by == Some(me) {
+                    if copy.stored.is_newer(&copy.known) && copy.stored.written_by == Some(me) {
                         copy.known = copy.stored.clone();
                     }
                     self.dirty = true;
@@ -231,8 +233,9 @@ impl Engine {
 
     /// SAFE-13: the workload has run on another host too, so only an operator may discard what this life has written.
     pub(super) fn dispute_copy(&mut self, id: WorkloadId) {
-        let was_primary = self.workloads.copies.get(&id).is_some_and(|copy| copy.stored.by == Some(self.me));
-        if was_primary && !mutant::on(Mutant::TwiceOverwrites) {
+        let was_primary =
+            self.workloads.copies.get(&id).is_some_and(|copy| copy.stored.written_by == Some(self.me));
+        if was_primary && !mutant::is_active(Mutant::TwiceOverwrites) {
             self.workloads.disputed.insert(id);
             self.save();
         }
@@ -243,14 +246,14 @@ impl Engine {
     fn dispute_unheard_losses(&mut self) {
         let is_unheard = |(id, copy): (&WorkloadId, &LocalCopy)| {
             let is_new = copy.looked
-                && !copy.stored.losses.is_empty()
+                && !copy.stored.generations.is_empty()
                 && !copy.stored.is_disputed()
                 && !self.workloads.disputed.contains(*id);
             let primary = is_new.then(|| self.runner(*id)).flatten()?;
             let theirs = &self.notice_in(self.heartbeat_of(primary)?, *id)?.sync_set;
-            let is_unheard = theirs.by == Some(primary)
-                && copy.stored.knows_losses_of(theirs)
-                && !theirs.knows_losses_of(&copy.stored);
+            let is_unheard = theirs.written_by == Some(primary)
+                && copy.stored.descends_from(theirs)
+                && !theirs.descends_from(&copy.stored);
             is_unheard.then_some((*id, primary))
         };
         for (id, primary) in self.workloads.copies.iter().filter_map(is_unheard).collect::<Vec<_>>() {
@@ -278,7 +281,7 @@ impl Engine {
             match self.workloads.copies.get(&id) {
                 Some(copy) if !copy.looked || copy.storing.is_some() => {}
                 Some(copy) if !copy.stored.is_disputed() => {
-                    let sync_set = copy.stored.disputed(u64::from_le_bytes(self.me.life.0));
+                    let sync_set = copy.stored.to_disputed(u64::from_le_bytes(self.me.id.0));
                     self.write_sync_set(id, sync_set.clone());
                     self.store_sync_set(id, sync_set);
                 }
@@ -298,22 +301,24 @@ impl Engine {
             let notice = self.heartbeat_of(who).and_then(|said| self.notice_in(said, id));
             notice.map(|notice| (notice.state, &notice.sync_set))
         };
-        told.is_some_and(|(state, sync_set)| state == CopyState::Usable && sync_set.complete.contains(&who))
+        told.is_some_and(|(state, sync_set)| {
+            state == ReplicaState::Usable && sync_set.complete_replicas.contains(&who)
+        })
     }
 
     /// The sync set under which this life is the primary.
     #[must_use]
     pub fn copies_in_force(&self, id: WorkloadId) -> Option<&SyncSet> {
         let copy = self.workloads.copies.get(&id)?;
-        (copy.known == copy.stored && copy.known.by == Some(self.me)).then_some(&copy.known)
+        (copy.known == copy.stored && copy.known.written_by == Some(self.me)).then_some(&copy.known)
     }
 
     /// Takes over the newer sync sets of a member that has written them, or that knows a newer generation. A delayed heartbeat of a dead host does not count. A host
     /// that is not a member yet takes over none, because the members do not wait for its word.
     pub(in crate::engine) fn merge_sync_sets(&mut self, heartbeat: &Heartbeat) {
-        let is_member = self.is_admitted() || mutant::on(Mutant::CopyNewcomerTakes);
-        let is_living = self.electorate.is_living(heartbeat.from) || mutant::on(Mutant::CopyDeadSpeak);
-        if !is_member || !is_living || heartbeat.found != self.membership.found() {
+        let is_member = self.is_admitted() || mutant::is_active(Mutant::CopyNewcomerTakes);
+        let is_living = self.electorate.is_living(heartbeat.from) || mutant::is_active(Mutant::CopyDeadSpeak);
+        if !is_member || !is_living || heartbeat.lineage != self.membership.found() {
             return;
         }
         for notice in &self.newer_notices(heartbeat) {
@@ -324,14 +329,14 @@ impl Engine {
             let Some(copy) = self.workloads.copies.get_mut(&notice.workload).filter(|_| !runs) else {
                 continue;
             };
-            if copy.opening == Opening::Closed || mutant::on(Mutant::CopyOpenLearns) {
+            if copy.opening == Opening::Closed || mutant::is_active(Mutant::CopyOpenLearns) {
                 let before = std::mem::replace(&mut copy.known, notice.sync_set.clone());
-                if !before.knows_losses_of(&copy.known) {
+                if !before.descends_from(&copy.known) {
                     // The age of the old data says nothing about the new data, which has to be copied even from the same primary.
                     (copy.behind, copy.following) = (None, None);
                 }
                 self.dirty = true;
-                if mutant::on(Mutant::CopyMembersStore) {
+                if mutant::is_active(Mutant::CopyMembersStore) {
                     let sync_set = copy.known.clone();
                     self.store_sync_set(notice.workload, sync_set);
                 }
@@ -342,11 +347,13 @@ impl Engine {
 
     /// The other living members that have a copy or should have one, each with its last notice about it. A host that a sync set names counts
     /// too, even if the configuration no longer has it. A successor counts until its heartbeat shows that it has no copy.
-    fn other_copies(&self, id: WorkloadId) -> impl Iterator<Item = (Incarnation, Option<&CopyNotice>)> {
+    fn other_copies(&self, id: WorkloadId) -> impl Iterator<Item = (Incarnation, Option<&ReplicaNotice>)> {
         let hosts = self.cluster.workload(id).map_or(&[][..], |workload| &workload.hosts);
         let copy = self.workloads.copies.get(&id);
         let is_named = move |who: &Incarnation| {
-            copy.is_some_and(|copy| copy.stored.complete.contains(who) || copy.known.complete.contains(who))
+            copy.is_some_and(|copy| {
+                copy.stored.complete_replicas.contains(who) || copy.known.complete_replicas.contains(who)
+            })
         };
         // SAFE-13: a successor without a notice may still have its copy. An agent that has restarted has no heartbeat of a host that is
         // cut off, and no host tells its copies while it hears an older agent.
@@ -354,7 +361,7 @@ impl Engine {
             let names = |sync_set: &SyncSet| sync_set.successors.contains(who.host);
             copy.is_some_and(|copy| names(&copy.stored) || names(&copy.known))
                 && (self.heartbeat_of(*who).is_none() || self.speaks_to_older(SUCCESSORS_VERSION))
-                && !mutant::on(Mutant::CopySuccessorUnheard)
+                && !mutant::is_active(Mutant::CopySuccessorUnheard)
         };
         let others = self.electorate.living().filter(|who| *who != self.me);
         others.map(move |who| (who, self.heartbeat_of(who).and_then(|said| self.notice_in(said, id)))).filter(
@@ -372,7 +379,7 @@ impl Engine {
 
     /// Whether every other living member with a copy knows exactly this sync set. Then none of them can go on from an older one.
     fn is_in_force(&self, id: WorkloadId) -> bool {
-        mutant::on(Mutant::CopyUnconfirmed) || self.unaware_members(id).next().is_none()
+        mutant::is_active(Mutant::CopyUnconfirmed) || self.unaware_members(id).next().is_none()
     }
 
     /// The other living members with a copy that do not report exactly the sync set that this life knows.

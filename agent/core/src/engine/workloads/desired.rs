@@ -34,7 +34,7 @@ impl Engine {
         let gone: Vec<WorkloadId> =
             self.workloads.desired.stopped.iter().filter(|id| self.cluster.workload(*id).is_none()).collect();
         let agree = |who: Incarnation| {
-            who == self.me || self.heartbeat_of(who).is_some_and(|said| said.digest == self.digest)
+            who == self.me || self.heartbeat_of(who).is_some_and(|said| said.config_digest == self.digest)
         };
         if gone.is_empty() || !self.electorate.living().all(agree) {
             return;
@@ -56,7 +56,7 @@ impl Engine {
     }
 
     pub(in crate::engine) fn merge_desired(&mut self, heartbeat: &Heartbeat) {
-        let (theirs, mine) = (heartbeat.desired, self.workloads.desired);
+        let (theirs, mine) = (heartbeat.desired_workloads, self.workloads.desired);
         if (theirs.version, theirs.stopped.to_bytes()) > (mine.version, mine.stopped.to_bytes()) {
             self.workloads.desired = theirs;
             self.dirty = true;

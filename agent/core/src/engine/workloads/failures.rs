@@ -94,7 +94,7 @@ impl Engine {
         if self.workloads.here.contains_key(&id) {
             return retried;
         }
-        if self.someone_busy(id) || mutant::on(Mutant::FailedStaysBarred) {
+        if self.someone_busy(id) || mutant::is_active(Mutant::FailedStaysBarred) {
             return false;
         }
         let Some(at) = self.next_try(id) else { return retried };
@@ -134,7 +134,8 @@ impl Engine {
     fn runs_on_a_drained_host(&self, id: WorkloadId) -> bool {
         let mut others = self.quorum.view().iter().filter(|on| **on != self.me && self.is_drained(on.host));
         others.any(|on| {
-            self.heartbeat_of(*on).is_some_and(|said| said.runs(id) && said.health != HealthClass::Failed)
+            self.heartbeat_of(*on)
+                .is_some_and(|said| said.is_running(id) && said.health != HealthClass::Failed)
         })
     }
 

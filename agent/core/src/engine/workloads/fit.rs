@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use palisade_proto::message::{HealthClass, MEMORY_UNIT};
-use palisade_proto::wire::OWED_VERSION;
+use palisade_proto::wire::POWER_DEBT_VERSION;
 use palisade_proto::{HostId, Incarnation, WorkloadId};
 
 use crate::config::Workload;
@@ -33,8 +33,12 @@ impl Engine {
     /// The memory for the guests of a member. One that has not told it counts as the largest host.
     fn memory_of_host(&self, on: Incarnation) -> u64 {
         let known = |who: &Incarnation| {
-            let said = self.heartbeat_of(*who).filter(|said| said.speaks >= OWED_VERSION);
-            let units = if *who == self.me { Some(self.told_memory()) } else { said.map(|said| said.memory) };
+            let said = self.heartbeat_of(*who).filter(|said| said.max_wire_version >= POWER_DEBT_VERSION);
+            let units = if *who == self.me {
+                Some(self.told_memory())
+            } else {
+                said.map(|said| said.guest_memory_units)
+            };
             let told = units.filter(|units| *units > 0).map(|units| u64::from(units) * MEMORY_UNIT);
             self.cluster.host(who.host)?.memory.or(told)
         };
@@ -73,7 +77,7 @@ impl Engine {
         if on == self.me {
             self.workloads.here.contains_key(&id) || self.holds(id)
         } else {
-            self.heartbeat_of(on).is_some_and(|heartbeat| heartbeat.busy.contains(id))
+            self.heartbeat_of(on).is_some_and(|heartbeat| heartbeat.busy_workloads.contains(id))
         }
     }
 

@@ -35,7 +35,8 @@ impl Engine {
     pub(super) fn track_last_runs(&mut self) {
         let quorum_since = self.quorum.since();
         let mut hosts = std::mem::take(&mut self.workloads.last_runs.hosts);
-        if quorum_since != self.workloads.last_runs.quorum_since && !mutant::on(Mutant::LastRunOutlivesQuorum)
+        if quorum_since != self.workloads.last_runs.quorum_since
+            && !mutant::is_active(Mutant::LastRunOutlivesQuorum)
         {
             hosts.clear();
         }
@@ -46,7 +47,7 @@ impl Engine {
                 }
             }
             for said in self.quorum.view().iter().filter_map(|member| self.heartbeat_of(*member)) {
-                for id in said.busy.iter().filter(|id| said.runs(*id)) {
+                for id in said.busy_workloads.iter().filter(|id| said.is_running(*id)) {
                     hosts.insert(id, said.from);
                 }
             }
@@ -58,7 +59,7 @@ impl Engine {
     /// A live migration starts a guest on another host without a claim, and so without a quorum there.
     fn may_have_migrated_away(&self, id: WorkloadId) -> bool {
         let is_migrating = self.guest(id).is_some_and(|guest| guest.migration.is_some());
-        (is_migrating || self.holds(id)) && !mutant::on(Mutant::LastRunOutlivesMigration)
+        (is_migrating || self.holds(id)) && !mutant::is_active(Mutant::LastRunOutlivesMigration)
     }
 
     fn last_ran_on(&self, id: WorkloadId) -> Option<Incarnation> {
@@ -77,7 +78,7 @@ impl Engine {
     /// Whether a member is outside the view, and has neither a claim to the workload nor a replica of its data.
     fn is_absent_and_idle(&self, member: Incarnation, id: WorkloadId) -> bool {
         // This host may have answered that claim already, and the member would use the answer as soon as it has a quorum again.
-        let has_claim = self.is_busy(member, id) && !mutant::on(Mutant::LastRunIgnoresClaim);
+        let has_claim = self.is_busy(member, id) && !mutant::is_active(Mutant::LastRunIgnoresClaim);
         !self.quorum.view().contains(&member) && !has_claim && !self.may_have_copy(member, id)
     }
 
@@ -113,7 +114,7 @@ impl Engine {
 fn runs_under_claim(state: LocalWorkload) -> bool {
     match state {
         LocalWorkload::Starting | LocalWorkload::Running | LocalWorkload::Broken(_) => true,
-        LocalWorkload::Stopping { kill, .. } => !kill || mutant::on(Mutant::LastRunCountsStray),
+        LocalWorkload::Stopping { kill, .. } => !kill || mutant::is_active(Mutant::LastRunCountsStray),
         LocalWorkload::Unseen | LocalWorkload::Claimed(_) | LocalWorkload::Intended(..) => false,
     }
 }

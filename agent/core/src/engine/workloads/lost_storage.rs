@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use palisade_proto::wire::OWED_VERSION;
+use palisade_proto::wire::POWER_DEBT_VERSION;
 use palisade_proto::{Duration, Time, WorkloadId};
 use serde::{Deserialize, Serialize};
 
@@ -142,8 +142,10 @@ impl Engine {
     fn remedy(&self, workload: &Workload) -> Option<Remedy> {
         let (guest, here) = (self.guest(workload.id)?, *self.workloads.here.get(&workload.id)?);
         // An earlier release does not read the disks, and so takes a guest also without them.
-        let impact =
-            self.fault(workload.id).filter(|_| !self.speaks_to_older(OWED_VERSION)).map(|fault| fault.impact);
+        let impact = self
+            .fault(workload.id)
+            .filter(|_| !self.speaks_to_older(POWER_DEBT_VERSION))
+            .map(|fault| fault.impact);
         // It cannot shut down, or migrate, without its disks.
         let has_process =
             matches!(here, LocalWorkload::Running | LocalWorkload::Stopping { kill: false, .. });

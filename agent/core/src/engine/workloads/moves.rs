@@ -4,7 +4,7 @@
 //! PROTOCOL has no word for where to: until somebody runs it, whoever gives it away names the host in the `place` of its own
 //! heartbeats, which counts for an order from the coordinator alone, and which a coordinator takes for a request.
 
-use palisade_proto::message::{MAX_PLACES, Placement};
+use palisade_proto::message::{MAX_PLACEMENTS, Placement};
 use palisade_proto::{Duration, HostId, Incarnation, Time, WorkloadId};
 
 use super::{LocalWorkload, Move};
@@ -107,7 +107,7 @@ impl Engine {
 
     /// The other host that runs it.
     pub(in crate::engine) fn runs_on_another(&self, id: WorkloadId) -> Option<HostId> {
-        let runs = |who: &&Incarnation| self.heartbeat_of(**who).is_some_and(|said| said.runs(id));
+        let runs = |who: &&Incarnation| self.heartbeat_of(**who).is_some_and(|said| said.is_running(id));
         self.quorum.view().iter().filter(|who| **who != self.me).find(runs).map(|who| who.host)
     }
 
@@ -145,16 +145,16 @@ impl Engine {
         own.or_else(|| {
             let said = self.quorum.view().iter().filter_map(|who| self.heartbeat_of(*who));
             // Of one who coordinated a moment ago `place` may still be an order of then: such a host does not refuse it.
-            let refusing = said.filter(|said| said.refused.contains(id));
+            let refusing = said.filter(|said| said.refused_workloads.contains(id));
             let mut requested =
-                refusing.flat_map(|said| said.place.iter().filter(|place| place.on != said.from));
-            requested.find(|place| place.workload == id).map(|place| place.on)
+                refusing.flat_map(|said| said.placements.iter().filter(|place| place.target != said.from));
+            requested.find(|place| place.workload == id).map(|place| place.target)
         })
     }
 
     /// The placements for the heartbeat. Every host names the workloads with which it is busy and that do not run yet (see
-    /// [`palisade_proto::Heartbeat::runs`]). A coordinator adds its orders, and every other host the targets of its moves.
-    pub(in crate::engine) fn told_places(&self) -> heapless::Vec<Placement, MAX_PLACES> {
+    /// [`palisade_proto::Heartbeat::is_running`]). A coordinator adds its orders, and every other host the targets of its moves.
+    pub(in crate::engine) fn told_places(&self) -> heapless::Vec<Placement, MAX_PLACEMENTS> {
         // Otherwise the other hosts of a guest would look for it, be busy meanwhile, and so keep its restart from being cleared.
         let runs = |id: WorkloadId, here: &LocalWorkload| {
             *here == LocalWorkload::Running
@@ -178,8 +178,8 @@ impl Engine {
         let admin_orders = admin_orders.filter(|_| !self.is_coordinator(self.now));
         idle.chain(orders)
             .chain(admin_orders)
-            .map(|(workload, on)| Placement { workload, on })
-            .take(MAX_PLACES)
+            .map(|(workload, on)| Placement { workload, target: on })
+            .take(MAX_PLACEMENTS)
             .collect()
     }
 }

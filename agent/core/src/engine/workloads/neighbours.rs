@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use palisade_proto::message::Neighbour;
+use palisade_proto::message::NeighbourInfo;
 use palisade_proto::mutant::Mutant;
 use palisade_proto::wire::MACS_VERSION;
 use palisade_proto::{Heartbeat, HostId, Seq, Time, WorkloadSet, mutant};
@@ -22,24 +22,28 @@ const SAID_AT_ONCE: Seq = 2;
 /// The last word of each host, also of hosts that are off.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Neighbours {
-    own: Neighbour,
+    own: NeighbourInfo,
     /// The first heartbeat that tells which addresses it holds.
     own_from: Seq,
-    others: BTreeMap<HostId, Neighbour>,
+    others: BTreeMap<HostId, NeighbourInfo>,
 }
 
 impl Neighbours {
     pub(super) fn restore(saved: &Saved) -> Self {
-        Self { own: Neighbour::default(), own_from: 0, others: saved.neighbours.iter().cloned().collect() }
+        Self {
+            own: NeighbourInfo::default(),
+            own_from: 0,
+            others: saved.neighbours.iter().cloned().collect(),
+        }
     }
 }
 
 impl Engine {
     /// How this host looks to other machines now.
-    pub fn handle_neighbour(&mut self, own: Neighbour, now: Time) {
+    pub fn handle_neighbour(&mut self, own: NeighbourInfo, now: Time) {
         self.begin(now);
         let known = &mut self.workloads.neighbours;
-        if own.holds != known.own.holds {
+        if own.conflicting_addresses != known.own.conflicting_addresses {
             known.own_from = self.next_seq;
             self.dirty = true;
         }
@@ -51,18 +55,18 @@ impl Engine {
     /// another reason than running them. Also whether it is off, and so has no address.
     ///
     /// SAFE-1: not a host that is silent and may be on, such as an isolated one. It may answer for the address itself.
-    pub fn neighbours(&self) -> impl Iterator<Item = (&str, Neighbour, bool)> {
+    pub fn neighbours(&self) -> impl Iterator<Item = (&str, NeighbourInfo, bool)> {
         self.workloads.neighbours.others.iter().filter_map(|(host, said)| {
             let name = self.cluster.host(*host).map(|host| host.name.as_str())?;
             // A host that is heard is on, also one that has booted and is not a member yet.
             let is_heard = self.heard().any(|accepted| accepted.heartbeat.from.host == *host);
             let is_off = !is_heard && self.is_off(*host);
             let may_answer = !is_off && !is_heard && !self.has_left(*host);
-            if may_answer && !mutant::on(Mutant::SilentHasNoAddress) {
+            if may_answer && !mutant::is_active(Mutant::SilentHasNoAddress) {
                 return None;
             }
-            let holds = if is_off { WorkloadSet::EMPTY } else { said.holds };
-            Some((name, Neighbour { holds, ..said.clone() }, is_off))
+            let holds = if is_off { WorkloadSet::EMPTY } else { said.conflicting_addresses };
+            Some((name, NeighbourInfo { conflicting_addresses: holds, ..said.clone() }, is_off))
         })
     }
 
@@ -72,20 +76,20 @@ impl Engine {
     }
 
     pub(in crate::engine) fn hear_neighbour(&mut self, said: &Heartbeat) {
-        if !said.neighbour.macs.is_empty() {
-            self.workloads.neighbours.others.insert(said.from.host, said.neighbour.clone());
+        if !said.neighbour_info.macs.is_empty() {
+            self.workloads.neighbours.others.insert(said.from.host, said.neighbour_info.clone());
         }
     }
 
     /// At once when the addresses have changed that this host holds, since others may be about to take one of them. Otherwise now and then, so
     /// that a host that cannot read it, and is not heard yet, misses one heartbeat of several.
-    pub(in crate::engine) fn told_neighbour(&self, seq: Seq) -> Neighbour {
+    pub(in crate::engine) fn told_neighbour(&self, seq: Seq) -> NeighbourInfo {
         let Neighbours { own, own_from, .. } = &self.workloads.neighbours;
         let is_due = seq.is_multiple_of(NOW_AND_THEN) || seq < own_from.saturating_add(SAID_AT_ONCE);
-        if is_due && !self.speaks_to_older(MACS_VERSION) { own.clone() } else { Neighbour::default() }
+        if is_due && !self.speaks_to_older(MACS_VERSION) { own.clone() } else { NeighbourInfo::default() }
     }
 
-    pub(in crate::engine) fn saved_neighbours(&self) -> Vec<(HostId, Neighbour)> {
+    pub(in crate::engine) fn saved_neighbours(&self) -> Vec<(HostId, NeighbourInfo)> {
         self.workloads.neighbours.others.iter().map(|(host, said)| (*host, said.clone())).collect()
     }
 }

@@ -4,7 +4,7 @@
 //! SAFE-1: this host keeps its claim for as long as a member could start such a workload. When the claim has to end, the workload is marked
 //! as stopped in the whole cluster, so that only an operator starts it.
 
-use palisade_proto::message::Presence;
+use palisade_proto::message::MemberPresence;
 use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Heartbeat, Incarnation, WorkloadId};
 
@@ -26,7 +26,7 @@ impl Engine {
     }
 
     pub(super) fn hold_removed(&mut self, id: WorkloadId) {
-        if !mutant::on(Mutant::RemovedUnclaimed) {
+        if !mutant::is_active(Mutant::RemovedUnclaimed) {
             self.workloads.outside.insert(id, Outside::Removed);
         }
     }
@@ -35,9 +35,9 @@ impl Engine {
     pub(super) fn hold_migrated(&mut self, id: WorkloadId) {
         use LocalWorkload::{Broken, Running, Stopping};
         // A life that has not joined kills even what it cannot see. libvirt then tells of a migration in an earlier life.
-        let was_here = self.membership.presence() != Presence::Joining
+        let was_here = self.membership.presence() != MemberPresence::Joining
             && matches!(self.workloads.here.get(&id), Some(Running | Broken(_) | Stopping { .. }));
-        if was_here && !self.has_begun_migration(id) && !mutant::on(Mutant::MigratedRestarts) {
+        if was_here && !self.has_begun_migration(id) && !mutant::is_active(Mutant::MigratedRestarts) {
             self.workloads.outside.insert(id, Outside::Migrated(self.now));
         }
     }
@@ -50,7 +50,7 @@ impl Engine {
 
     /// This host is about to say `left`.
     pub(in crate::engine) fn stop_outside_workloads(&mut self) {
-        if mutant::on(Mutant::OutsideLeftBehind) {
+        if mutant::is_active(Mutant::OutsideLeftBehind) {
             return self.workloads.outside.clear();
         }
         // Its last heartbeats name all of them, so that the alarms go on at the other hosts.
@@ -64,7 +64,7 @@ impl Engine {
     pub(in crate::engine) fn note_left_behind(&mut self, said: &Heartbeat) {
         let is_news = self.electorate.is_living(said.from);
         let known: Vec<WorkloadId> =
-            said.busy.iter().filter(|id| is_news && self.cluster.workload(*id).is_some()).collect();
+            said.busy_workloads.iter().filter(|id| is_news && self.cluster.workload(*id).is_some()).collect();
         for id in known {
             self.keep_stopped(id);
             self.workloads.outside.insert(id, Outside::LeftWith(said.from.host));
@@ -76,7 +76,7 @@ impl Engine {
     }
 
     pub(in crate::engine) fn run_outside(&mut self) {
-        if self.membership.presence() == Presence::Left {
+        if self.membership.presence() == MemberPresence::Left {
             return;
         }
         for (id, why) in self.workloads.outside.clone() {
@@ -122,8 +122,9 @@ impl Engine {
         let others = || self.electorate.living().filter(|who| *who != self.me);
         match why {
             Outside::Removed => {
-                let agrees =
-                    |who: Incarnation| self.heartbeat_of(who).is_some_and(|said| said.digest == self.digest);
+                let agrees = |who: Incarnation| {
+                    self.heartbeat_of(who).is_some_and(|said| said.config_digest == self.digest)
+                };
                 (!is_configured && !others().all(agrees)).then_some(why)
             }
             _ if !is_configured || self.runner(id).is_some() => None,

@@ -47,8 +47,11 @@ impl Engine {
                 continue;
             }
             let placed = self.workloads.place.get(&id).copied();
-            let restart_host =
-                if mutant::on(Mutant::LastRunNotPreferred) { None } else { self.restart_host(workload) };
+            let restart_host = if mutant::is_active(Mutant::LastRunNotPreferred) {
+                None
+            } else {
+                self.restart_host(workload)
+            };
             let able = [restart_host, placed]
                 .into_iter()
                 .flatten()
@@ -158,7 +161,7 @@ impl Engine {
             return None;
         }
         let runs = self.workloads.here.get(&id) == Some(&LocalWorkload::Running)
-            || self.another_says(id, Heartbeat::runs);
+            || self.another_says(id, Heartbeat::is_running);
         (!runs && !self.workloads.desired.stopped.contains(id)).then(|| {
             let (name, host) = (&workload.name, self.name(lost.host));
             format!("workload {name} runs nowhere: no other host can start it until {host} is confirmed off. {why}")
@@ -178,7 +181,7 @@ impl Engine {
 
     /// Whether a host of the view is busy with it, or a host that may be about to return has last said so.
     pub(in crate::engine) fn someone_busy(&self, id: WorkloadId) -> bool {
-        self.is_busy(self.me, id) || self.another_says(id, |said, id| said.busy.contains(id))
+        self.is_busy(self.me, id) || self.another_says(id, |said, id| said.busy_workloads.contains(id))
     }
 
     /// Whether the agent of this host restarts. Its workloads run on.
@@ -228,7 +231,7 @@ impl Engine {
         if who == self.me {
             self.cluster.workload(id).is_some_and(|workload| self.refusals_of(workload).next().is_some())
         } else {
-            self.heartbeat_of(who).is_none_or(|heartbeat| heartbeat.refused.contains(id))
+            self.heartbeat_of(who).is_none_or(|heartbeat| heartbeat.refused_workloads.contains(id))
         }
     }
 
@@ -292,7 +295,7 @@ impl Engine {
     pub(in crate::engine) fn runs_somewhere(&self, id: WorkloadId) -> bool {
         let mut others = self.quorum.view().iter().filter(|who| **who != self.me);
         self.workloads.here.get(&id) == Some(&LocalWorkload::Running)
-            || others.any(|who| self.heartbeat_of(*who).is_some_and(|said| said.runs(id)))
+            || others.any(|who| self.heartbeat_of(*who).is_some_and(|said| said.is_running(id)))
     }
 
     /// Anti-affinity: another workload of the same group runs or is placed there.

@@ -1,6 +1,6 @@
 //! The reports of the drivers about workloads, and their consequences: a failure, a start outside the agent, a state that cannot be told.
 
-use palisade_proto::message::Presence;
+use palisade_proto::message::MemberPresence;
 use palisade_proto::mutant::Mutant;
 use palisade_proto::{Time, WorkloadId, mutant};
 
@@ -148,7 +148,7 @@ impl Engine {
 
     fn take_stop_failed(&mut self, id: WorkloadId, state: Option<LocalWorkload>, why: String) {
         if let Some(LocalWorkload::Stopping { kill, .. }) = state {
-            if mutant::on(Mutant::HalfStopCounts) {
+            if mutant::is_active(Mutant::HalfStopCounts) {
                 self.take_ended(id, state, &why);
             } else if kill {
                 self.workloads.here.insert(id, LocalWorkload::Stopping { kill, failed: true });
@@ -168,7 +168,7 @@ impl Engine {
         if state == Some(LocalWorkload::Running)
             && self.is_unmanaged(id)
             && !self.holds(id)
-            && !mutant::on(Mutant::UnmanagedRestarts)
+            && !mutant::is_active(Mutant::UnmanagedRestarts)
         {
             return;
         }
@@ -198,7 +198,7 @@ impl Engine {
             // SAFE-9: "an un-admitted life that finds one running kills it before its first heartbeat"; what cannot be told is
             // taken for running.
             (None, RunState::Running | RunState::Paused | RunState::Partly(_) | RunState::Unknown(_))
-                if self.membership.presence() == Presence::Joining && self.workloads.unseen.contains(id) =>
+                if self.membership.presence() == MemberPresence::Joining && self.workloads.unseen.contains(id) =>
             {
                 let why = WorkloadReason::FoundTooEarly;
                 self.tell(id, WorkloadState::Stopping, why.to_string(), Some(why));

@@ -29,22 +29,23 @@ impl Engine {
 
     /// Of a host that does not count this one. Returns whether there is such a workload.
     pub(in crate::engine) fn tell_what_runs_twice(&mut self, said: &Heartbeat, ends: &str) -> bool {
-        let twice: Vec<WorkloadId> = said.busy.iter().filter(|id| self.runs_twice(*id, said)).collect();
+        let twice: Vec<WorkloadId> =
+            said.busy_workloads.iter().filter(|id| self.runs_twice(*id, said)).collect();
         twice.iter().for_each(|id| self.tell_twice(*id, said.from, ends));
         !twice.is_empty()
     }
 
     fn runs_twice(&self, id: WorkloadId, said: &Heartbeat) -> bool {
         use LocalWorkload::{Broken, Running, Starting, Stopping};
-        said.runs(id)
+        said.is_running(id)
             && matches!(self.workloads.here.get(&id), Some(Starting | Running | Broken(_) | Stopping { .. }))
     }
 
     /// SAFE-13: this host gives way to the sender. Its copies may have writes that only they have.
     pub(in crate::engine) fn dispute_copies(&mut self, said: &Heartbeat, is_rival: bool) {
         let has_written = |id| {
-            let by = self.notice_in(said, id).and_then(|notice| notice.sync_set.by);
-            said.busy.contains(id) || by.is_some_and(|by| said.view.contains(by))
+            let by = self.notice_in(said, id).and_then(|notice| notice.sync_set.written_by);
+            said.busy_workloads.contains(id) || by.is_some_and(|by| said.view.contains(by))
         };
         let copies = self.workloads.copies.keys().copied();
         let apart: Vec<WorkloadId> =
@@ -55,7 +56,7 @@ impl Engine {
     /// Whether a member receives this host, but reports that it does not: see `shuns_untold`.
     fn is_shunned_by(&self, other: Incarnation) -> bool {
         let said = self.current_word_of(other);
-        said.is_some_and(|said| !said.heard.contains(self.me) && !said.view.contains(self.me))
+        said.is_some_and(|said| !said.recently_heard.contains(self.me) && !said.view.contains(self.me))
     }
 
     /// Of two members that have both run a workload for a while, the one with the higher id kills it, unless one of them is isolated.
@@ -77,7 +78,7 @@ impl Engine {
             let is_guest = self.cluster.workload(id).is_some_and(|workload| workload.has_guest());
             let wait = if is_guest { HANDED_OVER.times(2) } else { Duration(0) };
             let is_current = self.heartbeat_of(other).is_some_and(|said| echoes(said, self.me, seq));
-            if self.now < since.after(wait) || !is_current || mutant::on(Mutant::TwiceGoesOn) {
+            if self.now < since.after(wait) || !is_current || mutant::is_active(Mutant::TwiceGoesOn) {
                 continue;
             }
             self.workloads.twice.insert(id, (since, None));

@@ -5,7 +5,7 @@
 use std::io;
 
 use palisade_proto::HostId;
-use palisade_proto::seal::{Keyring, OPENING_LEN, OneTimeKey, Opening, RANDOM_LEN, SEAL_LEN};
+use palisade_proto::seal::{ExchangeHello, HELLO_LEN, Keyring, OneTimeKey, RANDOM_LEN, SEAL_OVERHEAD};
 use ring::rand::{SecureRandom as _, SystemRandom};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
@@ -28,13 +28,13 @@ pub(super) async fn open<S: AsyncRead + AsyncWrite + Unpin>(
     from: HostId,
     to: HostId,
 ) -> io::Result<Greeted<S>> {
-    let opening = Opening::new(keyring, from, to, random()?).map_err(io::Error::other)?;
+    let opening = ExchangeHello::new(keyring, from, to, random()?).map_err(io::Error::other)?;
     stream.write_all(&opening.to_bytes()).await?;
     let mut reply = [0; RANDOM_LEN];
     stream.read_exact(&mut reply).await?;
-    let mut tag = [0; SEAL_LEN];
+    let mut tag = [0; SEAL_OVERHEAD];
     stream.read_exact(&mut tag).await?;
-    let keys = opening.keys(keyring, &reply).map_err(invalid)?;
+    let keys = opening.derive_keys(keyring, &reply).map_err(invalid)?;
     keys.greeting.open(&mut tag).map_err(invalid)?;
     Ok(Greeted { stream, request: keys.request, answer: keys.answer })
 }
@@ -64,14 +64,14 @@ pub(super) async fn accept<S: AsyncRead + AsyncWrite + Unpin>(
     me: HostId,
     greeted: impl FnOnce(),
 ) -> io::Result<Asked<S>> {
-    let mut bytes = [0; OPENING_LEN];
+    let mut bytes = [0; HELLO_LEN];
     stream.read_exact(&mut bytes).await?;
-    let opening = Opening::parse(&bytes).map_err(invalid)?;
+    let opening = ExchangeHello::parse(&bytes).map_err(invalid)?;
     if opening.to != me || opening.from == me {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "the request is for another host"));
     }
     let reply = random()?;
-    let keys = opening.keys(keyring, &reply).map_err(invalid)?;
+    let keys = opening.derive_keys(keyring, &reply).map_err(invalid)?;
     let tag = keys.greeting.seal(&mut []).map_err(io::Error::other)?;
     greeted();
     stream.write_all(&[&reply[..], &tag].concat()).await?;
@@ -100,7 +100,7 @@ async fn send<S: AsyncWrite + Unpin>(
 
 async fn receive<S: AsyncRead + Unpin>(stream: &mut S, key: OneTimeKey, most: usize) -> io::Result<Vec<u8>> {
     let length = usize::try_from(stream.read_u32_le().await?).map_err(io::Error::other)?;
-    if !(SEAL_LEN..=most + SEAL_LEN).contains(&length) {
+    if !(SEAL_OVERHEAD..=most + SEAL_OVERHEAD).contains(&length) {
         let what = format!("a message of {length} bytes is announced, and at most {most} are allowed");
         return Err(io::Error::new(io::ErrorKind::InvalidData, what));
     }

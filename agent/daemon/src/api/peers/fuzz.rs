@@ -3,7 +3,7 @@
 
 use std::sync::Mutex;
 
-use palisade_proto::fuzz::Bytes;
+use palisade_proto::fuzz::FuzzInput;
 use palisade_proto::seal::RootKey;
 use tokio::io::AsyncWriteExt as _;
 
@@ -23,8 +23,8 @@ fn membership(me: u8) -> Membership {
 
 /// SAFE-7: bytes without the key reach nothing, and are no answer. A host that has the key can give only orders of its root.
 pub fn host_request(bytes: &[u8]) {
-    let mut bytes = Bytes::new(bytes);
-    let (sealed, content) = (bytes.byte() & 1 == 0, bytes.rest().to_vec());
+    let mut bytes = FuzzInput::new(bytes);
+    let (sealed, content) = (bytes.read_u8() & 1 == 0, bytes.rest().to_vec());
     let (a, b) = (membership(0), membership(1));
     let orders = Mutex::new(Vec::new());
     runtime().block_on(async {

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Bytes;
 use hyper::{Method, Request};
-use palisade_proto::seal::{Opening, RootKey};
+use palisade_proto::seal::{ExchangeHello, RootKey};
 use proptest::prelude::*;
 use proptest::strategy::ValueTree as _;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -184,7 +184,7 @@ fn safe_12_silent_connections_take_a_limited_number_of_places() {
         for _ in 0..listen::CONNECTIONS {
             let mut stream = TcpStream::connect(link).await.unwrap();
             let opening =
-                Opening::new(&membership(&cluster, 0, 1).keyring, host(0), host(1), [1; 32]).unwrap();
+                ExchangeHello::new(&membership(&cluster, 0, 1).keyring, host(0), host(1), [1; 32]).unwrap();
             stream.write_all(&opening.to_bytes()).await.unwrap();
             stream.read_exact(&mut [0; 48]).await.unwrap();
             silent.push(stream);

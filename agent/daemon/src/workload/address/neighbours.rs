@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use palisade_core::config::Cluster;
 use palisade_os::sync::lock;
 use palisade_proto::WorkloadSet;
-use palisade_proto::message::{Mac, Neighbour};
+use palisade_proto::message::{MacAddress, NeighbourInfo};
 use tokio::task::JoinHandle;
 
 use super::interfaces;
@@ -21,7 +21,7 @@ use super::netlink::Changes;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct OtherHost {
     pub(crate) name: String,
-    pub(crate) macs: Vec<Mac>,
+    pub(crate) macs: Vec<MacAddress>,
     /// Addresses of workloads that it has without running the workload.
     pub(crate) has: Vec<IpAddr>,
     pub(crate) is_off: bool,
@@ -39,14 +39,14 @@ struct State {
     own: BTreeMap<IpAddr, OwnPlace>,
     /// Whether there may be something to tell.
     has_changed: bool,
-    told: Neighbour,
+    told: NeighbourInfo,
     others: Vec<OtherHost>,
 }
 
 /// Where this host has the address of a workload, or would add it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct OwnPlace {
-    pub(super) macs: Vec<Mac>,
+    pub(super) macs: Vec<MacAddress>,
     /// Whether this host has the address.
     pub(super) is_there: bool,
     /// Whether it has the address because it runs the workload.
@@ -84,19 +84,19 @@ impl Neighbours {
     }
 
     /// How this host looks to others, if that has changed since it was asked last.
-    pub(crate) fn news(&self, cluster: &Cluster) -> Option<Neighbour> {
+    pub(crate) fn news(&self, cluster: &Cluster) -> Option<NeighbourInfo> {
         let mut state = self.state();
         if !std::mem::take(&mut state.has_changed) {
             return None;
         }
-        let mut own = Neighbour::default();
+        let mut own = NeighbourInfo::default();
         let addresses = cluster
             .workloads
             .iter()
             .flat_map(|workload| workload.addresses().map(|ip| (workload.id, ip)).collect::<Vec<_>>());
         for (id, place) in addresses.filter_map(|(id, ip)| Some((id, state.own.get(&ip)?))) {
             if place.is_there && !place.is_held {
-                own.holds.insert(id);
+                own.conflicting_addresses.insert(id);
             }
             for mac in &place.macs {
                 if !own.macs.contains(mac) {
@@ -117,7 +117,7 @@ impl Neighbours {
     pub(crate) fn set_others<'a>(
         &self,
         cluster: &Cluster,
-        said: impl Iterator<Item = (&'a str, Neighbour, bool)>,
+        said: impl Iterator<Item = (&'a str, NeighbourInfo, bool)>,
     ) {
         let has = |holds: WorkloadSet| {
             let held = cluster.workloads.iter().filter(move |workload| holds.contains(workload.id));
@@ -127,7 +127,7 @@ impl Neighbours {
             said.map(|(name, said, is_off)| OtherHost {
                 name: name.to_owned(),
                 macs: said.macs.into_iter().collect(),
-                has: has(said.holds),
+                has: has(said.conflicting_addresses),
                 is_off,
             })
             .collect(),
@@ -141,21 +141,21 @@ impl Neighbours {
     }
 
     /// The MAC addresses of the hosts that do not have this address, whatever a switch says.
-    pub(super) fn without(&self, ip: IpAddr) -> Vec<Mac> {
+    pub(super) fn without(&self, ip: IpAddr) -> Vec<MacAddress> {
         self.macs(|other| !other.has.contains(&ip))
     }
 
     /// Those of the hosts that cannot have any address.
-    pub(super) fn off(&self) -> Vec<Mac> {
+    pub(super) fn off(&self) -> Vec<MacAddress> {
         self.macs(|other| other.is_off)
     }
 
-    fn macs(&self, are: impl Fn(&OtherHost) -> bool) -> Vec<Mac> {
+    fn macs(&self, are: impl Fn(&OtherHost) -> bool) -> Vec<MacAddress> {
         self.state().others.iter().filter(|other| are(other)).flat_map(|other| other.macs.clone()).collect()
     }
 
     /// A machine, for people.
-    pub(super) fn name(&self, mac: &Mac) -> String {
+    pub(super) fn name(&self, mac: &MacAddress) -> String {
         let colons = colons(mac);
         let state = self.state();
         match state.others.iter().find(|other| other.macs.contains(mac)) {
@@ -171,6 +171,6 @@ impl Neighbours {
 }
 
 /// As people write it.
-fn colons(mac: &Mac) -> String {
+fn colons(mac: &MacAddress) -> String {
     mac.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().join(":")
 }

@@ -9,7 +9,7 @@ use nix::libc;
 use nix::sys::socket::{
     AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, bind, recv, send, socket,
 };
-use palisade_proto::message::Mac;
+use palisade_proto::message::MacAddress;
 use tokio::io::unix::AsyncFd;
 
 use super::packet::mac;
@@ -34,8 +34,8 @@ pub(super) struct Link {
     pub(super) index: usize,
     /// ARPHRD_ of linux/if_arp.h.
     pub(super) kind: u16,
-    pub(super) mac: Mac,
-    pub(super) broadcast: Mac,
+    pub(super) mac: MacAddress,
+    pub(super) broadcast: MacAddress,
 }
 
 /// All interfaces of this host.

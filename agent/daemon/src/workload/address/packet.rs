@@ -5,7 +5,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use palisade_proto::message::{MAC_BYTES, Mac};
+use palisade_proto::message::{MAX_MAC_LEN, MacAddress};
 
 /// ARPHRD_ of linux/if_arp.h: Ethernet and what is like it, such as bridges, bonds and VLANs.
 pub(super) const ETHERNET: u16 = 1;
@@ -27,8 +27,8 @@ const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 pub(super) struct Hardware {
     /// [`ETHERNET`] or [`INFINIBAND`].
     pub(super) kind: u16,
-    pub(super) mac: Mac,
-    pub(super) broadcast: Mac,
+    pub(super) mac: MacAddress,
+    pub(super) broadcast: MacAddress,
 }
 
 impl Hardware {
@@ -44,7 +44,7 @@ impl Hardware {
     }
 
     /// The machines that listen to this IPv6 group.
-    fn group(&self, to: Ipv6Addr) -> Mac {
+    fn group(&self, to: Ipv6Addr) -> MacAddress {
         let to = to.octets();
         if self.kind == INFINIBAND {
             let of = |at: usize| self.broadcast.get(at).copied().unwrap_or_default();
@@ -58,21 +58,21 @@ impl Hardware {
 }
 
 /// No interface has a longer one.
-pub(super) fn mac(bytes: &[u8]) -> Mac {
-    bytes.iter().copied().take(MAC_BYTES).collect()
+pub(super) fn mac(bytes: &[u8]) -> MacAddress {
+    bytes.iter().copied().take(MAX_MAC_LEN).collect()
 }
 
 /// A packet, and the machines that it is for.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Packet {
-    pub(super) to: Mac,
+    pub(super) to: MacAddress,
     pub(super) bytes: Vec<u8>,
 }
 
 /// Asks whether a machine has the address, without telling anybody that we want it.
 pub(super) fn probe(ip: IpAddr, own: &Hardware) -> Packet {
     match ip {
-        IpAddr::V4(ip) => arp(REQUEST, own, Ipv4Addr::UNSPECIFIED, &[0; MAC_BYTES], ip),
+        IpAddr::V4(ip) => arp(REQUEST, own, Ipv4Addr::UNSPECIFIED, &[0; MAX_MAC_LEN], ip),
         IpAddr::V6(ip) => {
             let [.., a, b, c] = ip.octets();
             let group =
@@ -87,7 +87,7 @@ pub(super) fn probe(ip: IpAddr, own: &Hardware) -> Packet {
 pub(super) fn announcements(ip: IpAddr, own: &Hardware) -> Vec<Packet> {
     match ip {
         IpAddr::V4(ip) => {
-            vec![arp(REQUEST, own, ip, &[0; MAC_BYTES], ip), arp(REPLY, own, ip, &own.broadcast, ip)]
+            vec![arp(REQUEST, own, ip, &[0; MAX_MAC_LEN], ip), arp(REPLY, own, ip, &own.broadcast, ip)]
         }
         IpAddr::V6(ip) => {
             let target = [&[ADVERTISEMENT, 0, 0, 0, OVERRIDE, 0, 0, 0], &ip.octets()[..]].concat();
@@ -103,7 +103,7 @@ pub(super) fn announcements(ip: IpAddr, own: &Hardware) -> Vec<Packet> {
 }
 
 /// The other machine that has `ip`, as this packet says. It came from the machine `from`, which may speak for another one.
-pub(super) fn other_holder(ip: IpAddr, own: &Hardware, from: Mac, bytes: &[u8]) -> Option<Mac> {
+pub(super) fn other_holder(ip: IpAddr, own: &Hardware, from: MacAddress, bytes: &[u8]) -> Option<MacAddress> {
     let holder = match ip {
         IpAddr::V4(ip) => {
             let (head, rest) = bytes.split_first_chunk::<6>()?;
@@ -123,7 +123,7 @@ pub(super) fn other_holder(ip: IpAddr, own: &Hardware, from: Mac, bytes: &[u8]) 
 }
 
 /// The link-layer address in the options of a neighbour advertisement.
-fn target_link(own: &Hardware, message: &[u8]) -> Option<Mac> {
+fn target_link(own: &Hardware, message: &[u8]) -> Option<MacAddress> {
     let mut options = message.get(24..)?;
     loop {
         let (kind, length) = (*options.first()?, usize::from(*options.get(1)?) * 8);

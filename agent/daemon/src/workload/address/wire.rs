@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use nix::libc;
 use nix::sys::socket::{AddressFamily, LinkAddr, SockFlag, SockType, recvfrom, socket};
-use palisade_proto::message::{MAC_BYTES, Mac};
+use palisade_proto::message::{MAX_MAC_LEN, MacAddress};
 use tokio::io::unix::AsyncFd;
 
 use super::packet::{Hardware, Packet, announcements, mac, other_holder, probe};
@@ -21,18 +21,18 @@ pub(super) struct Wire {
     index: i32,
     own: Hardware,
     /// The MAC addresses of machines that do not have the address, whatever is said of them.
-    others: Vec<Mac>,
+    others: Vec<MacAddress>,
     ip: IpAddr,
 }
 
 impl Wire {
     /// For what is said about `ip` on the network of this interface.
-    pub(super) fn open(index: usize, own: Hardware, others: Vec<Mac>, ip: IpAddr) -> io::Result<Self> {
+    pub(super) fn open(index: usize, own: Hardware, others: Vec<MacAddress>, ip: IpAddr) -> io::Result<Self> {
         let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
         // Without a protocol it hears nothing until it is bound to one, and to one interface.
         let socket = socket(AddressFamily::Packet, SockType::Datagram, flags, None)?;
         let index = i32::try_from(index).map_err(io::Error::other)?;
-        let (place, length) = place(index, ip, &Mac::new())?;
+        let (place, length) = place(index, ip, &MacAddress::new())?;
         // SAFETY: the pointer leads to `length` bytes, which the kernel copies.
         if unsafe { libc::bind(socket.as_raw_fd(), (&raw const place).cast(), length) } != 0 {
             return Err(io::Error::last_os_error());
@@ -43,7 +43,7 @@ impl Wire {
     }
 
     /// Whether another machine has the address: it is asked twice, and may take `wait` to answer.
-    pub(super) async fn other_holder(&self, wait: Duration) -> io::Result<Option<Mac>> {
+    pub(super) async fn other_holder(&self, wait: Duration) -> io::Result<Option<MacAddress>> {
         for _ in 0..2 {
             self.send(&probe(self.ip, &self.own))?;
             if let Ok(heard) = tokio::time::timeout(wait / 2, self.hear_another()).await {
@@ -68,7 +68,7 @@ impl Wire {
         if sent < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
     }
 
-    async fn hear_another(&self) -> io::Result<Mac> {
+    async fn hear_another(&self) -> io::Result<MacAddress> {
         let mut buffer = [0; PACKET_MAX];
         loop {
             let mut ready = self.socket.readable().await?;
@@ -97,13 +97,13 @@ struct LinkAddress {
     hardware: u16,
     packet: u8,
     length: u8,
-    mac: [u8; MAC_BYTES],
+    mac: [u8; MAX_MAC_LEN],
 }
 
 /// Machines on an interface's network, and how many bytes name them.
-fn place(index: i32, ip: IpAddr, to: &Mac) -> io::Result<(LinkAddress, libc::socklen_t)> {
+fn place(index: i32, ip: IpAddr, to: &MacAddress) -> io::Result<(LinkAddress, libc::socklen_t)> {
     let protocol = if ip.is_ipv4() { libc::ETH_P_ARP } else { libc::ETH_P_IPV6 };
-    let mut mac = [0; MAC_BYTES];
+    let mut mac = [0; MAX_MAC_LEN];
     mac.iter_mut().zip(to).for_each(|(to, from)| *to = *from);
     let place = LinkAddress {
         family: u16::try_from(libc::AF_PACKET).map_err(io::Error::other)?,

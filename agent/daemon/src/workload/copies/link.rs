@@ -11,7 +11,7 @@ use palisade_client::copies::{
 use palisade_core::action::{CopyOrder, CopyReport, CopyTask};
 use palisade_os::sync::lock;
 use palisade_proto::WorkloadId;
-use palisade_proto::copies::{CopyState, SyncSet};
+use palisade_proto::replication::{ReplicaState, SyncSet};
 use serde::Serialize;
 use tokio::net::UnixStream;
 use tokio::sync::{Notify, mpsc, oneshot};
@@ -273,8 +273,10 @@ impl Link {
                         if let Some(Keeper::Own(_, Some(file))) = &keeper
                             && file.try_exists().is_ok_and(|exists| !exists)
                         {
-                            let absent =
-                                CopyReport::Found { state: CopyState::Absent, sync_set: SyncSet::default() };
+                            let absent = CopyReport::Found {
+                                state: ReplicaState::Absent,
+                                sync_set: SyncSet::default(),
+                            };
                             self.hear(id, CopyMessage::Report(absent), &reports).await;
                         }
                         tokio::time::sleep(LATER).await;

@@ -140,7 +140,7 @@ mod tests {
     use std::collections::VecDeque;
 
     use palisade_proto::HostId;
-    use palisade_proto::copies::SyncSet;
+    use palisade_proto::replication::SyncSet;
     use proptest::prelude::*;
 
     use super::*;

@@ -2,7 +2,7 @@
 
 use palisade_config::CipherSuite;
 use palisade_ladder::Reading;
-use palisade_proto::fuzz::Bytes;
+use palisade_proto::fuzz::FuzzInput;
 
 use super::super::crypto::{Algorithms as _, SessionKeys};
 use super::super::rmcp::{self, Payload};
@@ -36,7 +36,7 @@ struct Login {
 }
 
 pub(super) struct Bmc<'script> {
-    script: Bytes<'script>,
+    script: FuzzInput<'script>,
     suite: CipherSuite,
     guid: [u8; 16],
     /// The GUID of the configuration was said under a seal, or in a proven login.
@@ -61,7 +61,7 @@ enum Turn {
 }
 
 impl<'script> Bmc<'script> {
-    pub(super) fn new(suite: CipherSuite, guid: [u8; 16], script: Bytes<'script>) -> Self {
+    pub(super) fn new(suite: CipherSuite, guid: [u8; 16], script: FuzzInput<'script>) -> Self {
         Self {
             script,
             suite,
@@ -78,7 +78,7 @@ impl<'script> Bmc<'script> {
 
     /// What it sends back for one datagram.
     pub(super) fn hear(&mut self, datagram: &[u8]) -> Vec<Vec<u8>> {
-        let turn = match self.script.byte() {
+        let turn = match self.script.read_u8() {
             0x00..=0x8f => Turn::Honest,
             0x90..=0x9f => Turn::Silent,
             0xa0..=0xaf => Turn::Twice,
@@ -93,11 +93,11 @@ impl<'script> Bmc<'script> {
             Turn::Silent => Vec::new(),
             Turn::Twice => vec![answer.clone(), answer],
             Turn::Damaged => {
-                let at = usize::from(self.script.short()) % answer.len();
-                answer[at] ^= self.script.byte().max(1);
+                let at = usize::from(self.script.read_u16()) % answer.len();
+                answer[at] ^= self.script.read_u8().max(1);
                 vec![answer]
             }
-            Turn::Noise => vec![self.script.part().to_vec(), answer],
+            Turn::Noise => vec![self.script.read_chunk().to_vec(), answer],
         }
     }
 
@@ -142,9 +142,9 @@ impl<'script> Bmc<'script> {
 
     fn login_answer(&mut self, payload: Payload, mut rest: Vec<u8>, turn: &Turn) -> Option<Vec<u8>> {
         let login = self.login.as_ref()?;
-        let status = if matches!(turn, Turn::Code) { self.script.byte() } else { 0 };
+        let status = if matches!(turn, Turn::Code) { self.script.read_u8() } else { 0 };
         if matches!(turn, Turn::Lying) {
-            rest = self.script.part().to_vec();
+            rest = self.script.read_chunk().to_vec();
         }
         let mut body = vec![login.tag, status, 3, 0];
         body.extend_from_slice(&login.console);
@@ -188,9 +188,9 @@ impl<'script> Bmc<'script> {
             (APP, 0x3b) => vec![4],
             _ => Vec::new(),
         };
-        let completion = if matches!(turn, Turn::Code) { self.script.byte() } else { 0 };
+        let completion = if matches!(turn, Turn::Code) { self.script.read_u8() } else { 0 };
         if matches!(turn, Turn::Lying) {
-            answer = self.script.part().iter().copied().take(64).collect();
+            answer = self.script.read_chunk().iter().copied().take(64).collect();
         }
         self.note(netfn, *command, data, completion, &answer);
         let mut bytes = vec![0x81, (netfn + 1) << 2];

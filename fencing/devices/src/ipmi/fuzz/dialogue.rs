@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use palisade_config::{CipherSuite, DeviceKind};
 use palisade_ladder::{Command, Failure, Reading, Response};
-use palisade_proto::fuzz::{Bytes, check_words};
+use palisade_proto::fuzz::{FuzzInput, assert_printable};
 use tokio::net::UdpSocket;
 use tokio::time::Instant;
 
@@ -28,9 +28,9 @@ const BUSY_MAX: usize = 3;
 /// # Panics
 /// If not.
 pub fn ipmi_dialogue(bytes: &[u8]) {
-    let mut bytes = Bytes::new(bytes);
-    let setup = bytes.byte();
-    let commands: [u8; COMMANDS_MAX] = bytes.array();
+    let mut bytes = FuzzInput::new(bytes);
+    let setup = bytes.read_u8();
+    let commands: [u8; COMMANDS_MAX] = bytes.read_array();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build();
     runtime.expect("no runtime").block_on(async {
         let socket = UdpSocket::bind("127.0.0.1:0").await.expect("no socket");
@@ -126,6 +126,6 @@ fn judge(command: Command, result: &Result<Response, Failure>, just_read: Option
             assert!(bmc.named_itself && proven.may_fence);
             assert_eq!(proven.identity.0, "a1".repeat(16));
         }
-        Err(failure) => check_words(failure),
+        Err(failure) => assert_printable(failure),
     }
 }

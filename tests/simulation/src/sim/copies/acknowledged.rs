@@ -1,6 +1,6 @@
 //! Checks that the primary has every acknowledged write, unless an operator or the configuration has given it up.
 
-use palisade_proto::copies::CopyState;
+use palisade_proto::replication::ReplicaState;
 
 use crate::sim::world::World;
 use crate::sim::{NAMES, ms};
@@ -19,7 +19,7 @@ impl World {
         self.take_accepted_losses(primary);
         let Some(database) = &self.database else { return };
         let (copy, name) = (&database.copies[primary], NAMES[primary]);
-        if copy.state != CopyState::Usable && !copy.runs_without_disk() {
+        if copy.state != ReplicaState::Usable && !copy.runs_without_disk() {
             return self.fail(format!("D1: {name} is primary with a copy that is not usable"));
         }
         if !copy.writes.starts_with(&database.acknowledged) {
@@ -35,8 +35,13 @@ impl World {
         let is_wild = self.setup.wild;
         let Some(database) = &mut self.database else { return };
         let copy = &database.copies[primary];
-        let new: Vec<u64> =
-            copy.sync_set.losses.iter().copied().filter(|loss| !database.losses.contains(loss)).collect();
+        let new: Vec<u64> = copy
+            .sync_set
+            .generations
+            .iter()
+            .copied()
+            .filter(|loss| !database.losses.contains(loss))
+            .collect();
         if new.is_empty() {
             return;
         }

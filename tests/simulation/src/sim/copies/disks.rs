@@ -1,7 +1,7 @@
 //! The disk of a primary fails, and the primary goes on with the other copy. D4: from then on, it leaves no copy out (PROTOCOL, "Copies", rule 9).
 
 use palisade_core::action::{CopyOrder, CopyReport};
-use palisade_proto::copies::{CopyState, SyncSet};
+use palisade_proto::replication::{ReplicaState, SyncSet};
 
 use super::{Copy, DATA};
 use crate::sim::world::World;
@@ -38,7 +38,7 @@ impl World {
         let Some(database) = &mut self.database else { return };
         let has_all = |standby: &usize| {
             let copy = &database.copies[*standby];
-            copy.state == CopyState::Usable
+            copy.state == ReplicaState::Usable
                 && copy.writes.starts_with(&database.acknowledged)
                 && database.copies[host].writes.starts_with(&copy.writes)
         };
@@ -47,7 +47,7 @@ impl World {
         }
         database.events.failed_disks += 1;
         let copy = &mut database.copies[host];
-        copy.state = CopyState::Partial;
+        copy.state = ReplicaState::Partial;
         copy.failure = Some(Failure { repaired_at: self.now + length, is_running: true, sync_set: None });
         let report = CopyReport::Found { state: copy.state, sync_set: copy.sync_set.clone() };
         self.trace(|| format!("{}: the disk with the copy fails", NAMES[host]));
@@ -79,7 +79,9 @@ impl World {
         else {
             return;
         };
-        if after.by == before.by && before.complete.iter().any(|who| !after.names(who.host)) {
+        if after.written_by == before.written_by
+            && before.complete_replicas.iter().any(|who| !after.contains_host(who.host))
+        {
             self.fail(format!("D4: {} leaves a copy out, and has no disk of its own", NAMES[host]));
         }
     }

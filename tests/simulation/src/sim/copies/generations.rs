@@ -7,8 +7,8 @@
 use palisade_core::action::{CopyOrder, CopyReport, Request};
 use palisade_core::status::{CopiesStatus, RestoredData, WorkloadStatus};
 use palisade_proto::HostId;
-use palisade_proto::copies::{CopyState, SyncSet};
 use palisade_proto::mutant::{self, Mutant};
+use palisade_proto::replication::{ReplicaState, SyncSet};
 
 use super::DATA;
 use crate::sim::world::World;
@@ -133,8 +133,8 @@ impl World {
         let copies = status.copies.as_ref()?;
         let is_stopped = !status.is_wanted() && self.machines.iter().all(|one| !one.runs.contains_key(&DATA));
         // The mutant stands for a product without generations, whose command would not wait for one either.
-        let is_generation_missing =
-            !copies.has_generation_after(command.generation_before) && !mutant::on(Mutant::GenerationIgnored);
+        let is_generation_missing = !copies.has_generation_after(command.generation_before)
+            && !mutant::is_active(Mutant::GenerationIgnored);
         match command.step {
             Step::Stopping if is_stopped && command.how == Replacement::Setup && self.may_set_up(host) => {
                 self.set_up(host);
@@ -225,7 +225,8 @@ impl World {
         let Some(copy) = self.database.as_ref().map(|database| &database.copies[host]) else { return false };
         let stored = copies.of(NAMES[host]).and_then(|own| own.generation);
         // The agent has heard of the exchange, and has not taken the origin of a setup for the end of it.
-        let is_reported = copy.reports.is_empty() && copy.orders.is_empty() && copy.sync_set.by.is_some();
+        let is_reported =
+            copy.reports.is_empty() && copy.orders.is_empty() && copy.sync_set.written_by.is_some();
         is_reported && stored == copies.generation && copies.unaware_of_generation.is_empty()
     }
 
@@ -238,22 +239,22 @@ impl World {
                 && copy.reports.is_empty()
                 && status.is_some_and(|status| !status.is_wanted() && status.on.is_empty())
         };
-        database.copies[host].state == CopyState::Usable && database.copies.iter().enumerate().all(is_idle)
+        database.copies[host].state == ReplicaState::Usable && database.copies.iter().enumerate().all(is_idle)
     }
 
     fn set_up(&mut self, host: usize) {
         for other in (0..self.setup.copies).filter(|other| *other != host) {
             let Some(database) = &mut self.database else { return };
             let copy = &mut database.copies[other];
-            (copy.state, copy.sync_set, copy.remade_by) = (CopyState::Partial, SyncSet::default(), None);
+            (copy.state, copy.sync_set, copy.remade_by) = (ReplicaState::Partial, SyncSet::default(), None);
             let found = CopyReport::Found { state: copy.state, sync_set: copy.sync_set.clone() };
             self.with_engine(other, |engine, now| engine.handle_copy(DATA, found, now));
         }
         let writes = self.database.as_ref().map(|database| database.copies[host].writes.clone());
-        let origin = SyncSet::origin(HostId::new(host as u8).expect("few hosts"));
+        let origin = SyncSet::for_origin(HostId::new(host as u8).expect("few hosts"));
         self.put_in_place(host, writes.unwrap_or_default(), origin.clone());
         // The keeper of a new workload reports before the engine decides anything about it.
-        let found = CopyReport::Found { state: CopyState::Usable, sync_set: origin };
+        let found = CopyReport::Found { state: ReplicaState::Usable, sync_set: origin };
         if let Some(database) = &mut self.database {
             database.copies[host].reports.clear();
         }
@@ -272,7 +273,7 @@ impl World {
         (database.generations.is_replacing, database.generations.marker) = (true, None);
         let copy = &mut database.copies[host];
         (copy.writes, copy.state, copy.sync_set, copy.remade_by) =
-            (writes, CopyState::Usable, sync_set, None);
+            (writes, ReplicaState::Usable, sync_set, None);
         let found = CopyReport::Found { state: copy.state, sync_set: copy.sync_set.clone() };
         self.report_copy(host, found, ms(1000));
     }
@@ -283,12 +284,13 @@ impl World {
         let Some(database) = &mut self.database else { return };
         let sync_set = database.copies[host].sync_set.clone();
         let id = HostId::new(host as u8).expect("few hosts");
-        let may_start_alone =
-            |(other, copy): (usize, &super::Copy)| !members.contains(&other) || !copy.sync_set.names(id);
+        let may_start_alone = |(other, copy): (usize, &super::Copy)| {
+            !members.contains(&other) || !copy.sync_set.contains_host(id)
+        };
         let may_start_alone = database.copies.iter().enumerate().map(may_start_alone).collect();
-        database.losses.extend(&sync_set.losses);
+        database.losses.extend(&sync_set.generations);
         let is_forked = database.generations.is_forked
-            && database.copies.iter().any(|copy| !sync_set.knows_losses_of(&copy.sync_set));
+            && database.copies.iter().any(|copy| !sync_set.descends_from(&copy.sync_set));
         let current = Some(Generation { sync_set, may_start_alone, was_out_of_reach: false });
         let command = database.generations.command.take();
         database.generations = Generations { command, is_replacing: false, marker, current, is_forked };
@@ -314,7 +316,7 @@ impl World {
         let has_generation = |host: &usize| {
             // No keeper reads the disk of a host that the configuration no longer names.
             let copy = database.copies.get(*host).filter(|_| self.setup.removed != Some(*host));
-            copy.is_some_and(|copy| copy.sync_set.knows_losses_of(&current.sync_set))
+            copy.is_some_and(|copy| copy.sync_set.descends_from(&current.sync_set))
         };
         let is_alone = |host: usize| {
             let machine = &self.machines[host];
@@ -333,7 +335,7 @@ impl World {
         let Some(database) = &mut self.database else { return };
         let (copy, generations) = (&database.copies[primary], &mut database.generations);
         let has_started_alone = generations.current.as_ref().is_some_and(|current| {
-            !copy.sync_set.knows_losses_of(&current.sync_set)
+            !copy.sync_set.descends_from(&current.sync_set)
                 && current.was_out_of_reach
                 && current.may_start_alone[primary]
         });
@@ -383,8 +385,8 @@ impl World {
                 && !engine.view().contains(who)
                 && engine.dead().all(|dead| dead != *who)
         };
-        let mut before = database.copies[host].sync_set.complete.iter();
-        if before.any(|who| !sync_set.complete.contains(who) && is_silent(who)) {
+        let mut before = database.copies[host].sync_set.complete_replicas.iter();
+        if before.any(|who| !sync_set.complete_replicas.contains(who) && is_silent(who)) {
             database.events.timeouts += 1;
         }
     }

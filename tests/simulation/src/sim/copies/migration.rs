@@ -2,7 +2,7 @@
 
 use palisade_core::action::CopyReport;
 use palisade_proto::WorkloadId;
-use palisade_proto::copies::CopyState;
+use palisade_proto::replication::ReplicaState;
 
 use super::{DATA, Database};
 use crate::sim::world::World;
@@ -17,7 +17,7 @@ impl World {
     pub(super) fn open_copy(&mut self, host: usize) -> Option<CopyReport> {
         let primary = Some(1 - host).filter(|other| self.is_primary(*other))?;
         let copies = &mut self.database.as_mut()?.copies;
-        if !copies[primary].waits_for.contains(&host) || copies[host].state != CopyState::Usable {
+        if !copies[primary].waits_for.contains(&host) || copies[host].state != ReplicaState::Usable {
             return None;
         }
         (copies[host].open_in, copies[host].waits_for) = (Some(self.machines[host].boot), vec![primary]);

@@ -2,7 +2,7 @@
 
 use palisade_core::action::CopyReport;
 use palisade_proto::HostId;
-use palisade_proto::copies::CopyState;
+use palisade_proto::replication::ReplicaState;
 
 use super::{DATA, Database};
 use crate::sim::event::Event;
@@ -70,7 +70,7 @@ impl World {
         // Data that is copied now and then is copied whole.
         let is_due = self.setup.copied_every.is_none_or(|every| self.rng.chance(ms(50) * 1000 / ms(every)));
         let is_usable =
-            database.copies[standby].state == CopyState::Usable && !database.copies[standby].is_given_up;
+            database.copies[standby].state == ReplicaState::Usable && !database.copies[standby].is_given_up;
         if is_reached && is_usable && from.starts_with(&writes) {
             follows = is_due;
             let lacks = if is_due { from.len() - writes.len() } else { 0 } as u64;
@@ -87,7 +87,7 @@ impl World {
                     reports.push((standby, CopyReport::CannotFollow));
                 }
             } else if self.rng.chance(100) {
-                copy.state = CopyState::Usable;
+                copy.state = ReplicaState::Usable;
                 copy.remade_by = None;
                 writes = from;
                 let report = CopyReport::Found { state: copy.state, sync_set: copy.sync_set.clone() };
@@ -121,7 +121,7 @@ impl World {
         }
         let on_disk = |host: &usize| {
             let copy = &database.copies[*host];
-            let is_same = copy.state == CopyState::Usable && writes.starts_with(&copy.writes);
+            let is_same = copy.state == ReplicaState::Usable && writes.starts_with(&copy.writes);
             if is_same { copy.writes.len() } else { 0 }
         };
         let least = database.copies[primary].waits_for.iter().map(on_disk).min();
@@ -145,8 +145,9 @@ impl World {
 fn caught_up(database: &mut Database, primary: usize) -> Option<CopyReport> {
     let (host, position, order) = database.copies[primary].catching_up?;
     let (copy, writes) = (&database.copies[host], &database.copies[primary].writes);
-    let has_all =
-        copy.state == CopyState::Usable && copy.writes.len() >= position && writes.starts_with(&copy.writes);
+    let has_all = copy.state == ReplicaState::Usable
+        && copy.writes.len() >= position
+        && writes.starts_with(&copy.writes);
     has_all.then(|| {
         database.copies[primary].catching_up = None;
         CopyReport::CaughtUp { host: HostId::new(host as u8).expect("few hosts"), order }

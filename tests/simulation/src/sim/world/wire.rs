@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use palisade_proto::{Arbiter, Ask, AskKind, Drift, Duration, Heartbeat, WitnessAnswer};
+use palisade_proto::{
+    Arbiter, ClockDrift, Duration, Heartbeat, WitnessAnswer, WitnessRequest, WitnessRequestKind,
+};
 
 use super::{World, name, names};
 use crate::sim::event::Event;
@@ -22,7 +24,7 @@ impl World {
         }
     }
 
-    pub(in crate::sim) fn send_ask(&mut self, from: usize, ask: Ask) {
+    pub(in crate::sim) fn send_ask(&mut self, from: usize, ask: WitnessRequest) {
         if self.witness_ways[from] == 0 && self.setup.witness {
             let ask = Arc::new(ask);
             self.echo(from, Event::Ask(Arc::clone(&ask)));
@@ -85,7 +87,7 @@ impl World {
         if self.broker_back.is_some_and(|(back, _)| self.now >= back)
             && let Some(witness) = &mut self.witness
         {
-            witness.was_deaf(now);
+            witness.note_reconnect(now);
         }
     }
 
@@ -95,12 +97,12 @@ impl World {
         self.witness_life += 1;
         self.witness_seq = 0;
         let started = self.witness_clock.time(self.now);
-        let drift = Drift { ppm: self.setup.drift_ppm as u32 };
+        let drift = ClockDrift { ppm: self.setup.drift_ppm as u32 };
         self.witness = Some(Box::new(Arbiter::new(started, Duration::ms(self.setup.lease), drift)));
         self.trace(|| "witness: starts".to_owned());
     }
 
-    pub(in crate::sim) fn witness_hears(&mut self, ask: &Ask) {
+    pub(in crate::sim) fn witness_hears(&mut self, ask: &WitnessRequest) {
         let now = self.witness_clock.time(self.now);
         let Some(witness) = &mut self.witness else { return };
         let life = self.witness_life;
@@ -113,22 +115,22 @@ impl World {
                 names(ask.view.iter())
             )
         });
-        if verdict == palisade_proto::Verdict::Granted {
+        if verdict == palisade_proto::WitnessVerdict::Granted {
             let until = self.witness_clock.when(now.after(self.cluster.timing.voter_lease()));
             let failure = self.truth.witness_granted(ask, self.now, until, life);
             if let Some(failure) = failure.filter(|_| self.clocks_keep_bound()) {
                 self.fail(failure);
             }
         }
-        if ask.kind != AskKind::Cold {
+        if ask.kind != WitnessRequestKind::ColdStartConsent {
             self.truth.note_alive(self.now, life);
         }
         self.witness_seq += 1;
         let answer = WitnessAnswer {
-            start: self.witness_life.to_be_bytes(),
+            witness_start_id: self.witness_life.to_be_bytes(),
             seq: self.witness_seq,
-            to: ask.from,
-            ask: ask.seq,
+            requester: ask.from,
+            request_seq: ask.seq,
             verdict,
         };
         let to = ask.from.host.index();

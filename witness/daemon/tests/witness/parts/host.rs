@@ -2,15 +2,18 @@
 
 use std::time::{Duration, Instant};
 
-use palisade_proto::seal::{Keyring, Kind, Opener, RootKey, Sealer, Sender};
+use palisade_proto::seal::{Keyring, MessageKind, MessageSender, Opener, RootKey, Sealer};
 use palisade_proto::wire::{self, MAX_DATAGRAM};
-use palisade_proto::{Ask, AskKind, Drift, HostId, Incarnation, Names, Verdict, WitnessAnswer};
+use palisade_proto::{
+    ClockDrift, HostId, Incarnation, IncarnationSet, WitnessAnswer, WitnessRequest, WitnessRequestKind,
+    WitnessVerdict,
+};
 use rumqttc::{Client, Connection, Event, Incoming, MqttOptions, QoS};
 
 use super::{KEY, LIMIT};
 
-pub(crate) const ORDINARY: AskKind = AskKind::Ordinary { incumbent: false };
-pub(crate) const INCUMBENT: AskKind = AskKind::Ordinary { incumbent: true };
+pub(crate) const ORDINARY: WitnessRequestKind = WitnessRequestKind::QuorumVote { is_incumbent: false };
+pub(crate) const INCUMBENT: WitnessRequestKind = WitnessRequestKind::QuorumVote { is_incumbent: true };
 
 /// Between two asks of one host that repeats itself.
 const PACE: Duration = Duration::from_millis(10);
@@ -54,8 +57,9 @@ impl Host {
             cluster: cluster.to_owned(),
             lease: palisade_proto::Duration::ms(lease_ms),
             seq: 0,
-            sealer: Sealer::new(&ring, Kind::Ask, Sender::Host(me.host), me.life).unwrap(),
-            opener: Opener::new(ring, Kind::Answer),
+            sealer: Sealer::new(&ring, MessageKind::WitnessRequest, MessageSender::Host(me.host), me.id)
+                .unwrap(),
+            opener: Opener::new(ring, MessageKind::WitnessAnswer),
             client,
             connection,
         };
@@ -66,18 +70,18 @@ impl Host {
     }
 
     /// A sealed ask with the next seq.
-    pub(crate) fn sealed(&mut self, kind: AskKind, view: &[Incarnation]) -> Vec<u8> {
+    pub(crate) fn sealed(&mut self, kind: WitnessRequestKind, view: &[Incarnation]) -> Vec<u8> {
         self.seq += 1;
-        let ask = Ask {
+        let ask = WitnessRequest {
             from: self.me,
             seq: self.seq,
             kind,
-            view: view.iter().copied().collect::<Names>(),
+            view: view.iter().copied().collect::<IncarnationSet>(),
             lease: self.lease,
-            drift: Drift { ppm: 10_000 },
+            drift: ClockDrift { ppm: 10_000 },
         };
         let (mut message, mut datagram) = ([0; MAX_DATAGRAM], [0; MAX_DATAGRAM]);
-        let len = wire::encode_ask(&ask, &mut message).unwrap();
+        let len = wire::encode_request(&ask, &mut message).unwrap();
         let len = self.sealer.seal(self.seq, &message[..len], &mut datagram).unwrap();
         datagram[..len].to_vec()
     }
@@ -100,12 +104,16 @@ impl Host {
 
     /// Publishes an ask; the answer that comes first must be to it.
     #[track_caller]
-    pub(crate) fn ask(&mut self, kind: AskKind, view: &[Incarnation]) -> Verdict {
+    pub(crate) fn ask(&mut self, kind: WitnessRequestKind, view: &[Incarnation]) -> WitnessVerdict {
         let sealed = self.sealed(kind, view);
         let topic = self.topic();
         self.publish(&topic, false, sealed);
         let answer = self.next_answer();
-        assert_eq!((answer.to, answer.ask), (self.me, self.seq), "an answer to something else: {answer:?}");
+        assert_eq!(
+            (answer.requester, answer.request_seq),
+            (self.me, self.seq),
+            "an answer to something else: {answer:?}"
+        );
         answer.verdict
     }
 
@@ -113,10 +121,10 @@ impl Host {
     #[track_caller]
     pub(crate) fn ask_until(
         &mut self,
-        kind: AskKind,
+        kind: WitnessRequestKind,
         view: &[Incarnation],
-        verdict: Verdict,
-    ) -> Vec<Verdict> {
+        verdict: WitnessVerdict,
+    ) -> Vec<WitnessVerdict> {
         let end = Instant::now() + LIMIT;
         let mut before = Vec::new();
         loop {
@@ -145,7 +153,7 @@ impl Host {
         });
         let mut out = [0; MAX_DATAGRAM];
         let opened = self.opener.open(&payload, &mut out).unwrap();
-        wire::decode_answer(opened.life.0, opened.seq, opened.message).unwrap()
+        wire::decode_answer(opened.incarnation.0, opened.seq, opened.message).unwrap()
     }
 
     /// Polls the connection until an event is the one; through losses of the connection.

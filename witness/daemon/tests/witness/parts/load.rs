@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use nix::poll::poll;
-use palisade_proto::seal::{Kind, Sealer, Sender};
+use palisade_proto::seal::{MessageKind, MessageSender, Sealer};
 use palisade_proto::wire::{self, MAX_DATAGRAM};
-use palisade_proto::{Ask, AskKind, Drift, HostId, Incarnation, Names};
+use palisade_proto::{ClockDrift, HostId, Incarnation, IncarnationSet, WitnessRequest, WitnessRequestKind};
 
 use super::host::keyring;
 use super::{KEY, LIMIT};
@@ -71,7 +71,9 @@ impl Load {
         let from = me();
         let sealers = (0..clusters).map(|n| {
             let ring = keyring(&cluster(n), KEY);
-            let sealer = Sealer::new(&ring, Kind::Ask, Sender::Host(from.host), from.life).unwrap();
+            let sealer =
+                Sealer::new(&ring, MessageKind::WitnessRequest, MessageSender::Host(from.host), from.id)
+                    .unwrap();
             (format!("palisade/{}/witness/ask/{}", cluster(n), from.host), sealer)
         });
         let (sealers, stream) = (sealers.collect(), BufReader::with_capacity(1 << 16, stream));
@@ -180,16 +182,16 @@ fn me() -> Incarnation {
 /// The PUBLISH of an ask.
 fn ask((topic, sealer): &mut (String, Sealer), seq: u64) -> Vec<u8> {
     let from = me();
-    let ask = Ask {
+    let ask = WitnessRequest {
         from,
         seq,
-        kind: AskKind::Ordinary { incumbent: true },
-        view: [from].into_iter().collect::<Names>(),
+        kind: WitnessRequestKind::QuorumVote { is_incumbent: true },
+        view: [from].into_iter().collect::<IncarnationSet>(),
         lease: palisade_proto::Duration::ms(LEASE_MS),
-        drift: Drift { ppm: 10_000 },
+        drift: ClockDrift { ppm: 10_000 },
     };
     let (mut message, mut datagram) = ([0; MAX_DATAGRAM], [0; MAX_DATAGRAM]);
-    let len = wire::encode_ask(&ask, &mut message).unwrap();
+    let len = wire::encode_request(&ask, &mut message).unwrap();
     let len = sealer.seal(seq, &message[..len], &mut datagram).unwrap();
     packet(0x30, &[&string(topic), &datagram[..len]])
 }

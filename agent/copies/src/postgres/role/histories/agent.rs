@@ -4,8 +4,8 @@ use std::collections::VecDeque;
 
 use palisade_client::copies::CopyCommand;
 use palisade_core::action::{CopyOrder, CopyReport};
-use palisade_proto::copies::{CopyState, SyncSet};
-use palisade_proto::{HostId, Incarnation, LifeName};
+use palisade_proto::replication::{ReplicaState, SyncSet};
+use palisade_proto::{HostId, Incarnation, IncarnationId};
 
 use super::{World, host_id};
 
@@ -26,7 +26,7 @@ pub(super) struct FakeAgent {
     /// The last `Follow` or `WaitFor`.
     role: Option<CopyOrder>,
     /// `None`: the keeper has not reported yet.
-    state: Option<CopyState>,
+    state: Option<ReplicaState>,
     known: SyncSet,
     stored: SyncSet,
     storing: Option<SyncSet>,
@@ -44,7 +44,7 @@ pub(super) struct FakeAgent {
 impl FakeAgent {
     pub(super) fn new(host: HostId, life: u32) -> Self {
         Self {
-            me: Incarnation { host, life: LifeName(u64::from(life).to_be_bytes()) },
+            me: Incarnation { host, id: IncarnationId(u64::from(life).to_be_bytes()) },
             workload: Workload::Stopped,
             commands: VecDeque::new(),
             role: None,
@@ -74,7 +74,9 @@ impl FakeAgent {
     }
 
     pub(super) fn is_idle_standby(&self) -> bool {
-        self.workload == Workload::Stopped && self.state == Some(CopyState::Usable) && self.storing.is_none()
+        self.workload == Workload::Stopped
+            && self.state == Some(ReplicaState::Usable)
+            && self.storing.is_none()
     }
 
     pub(super) fn learn(&mut self, sync_set: SyncSet) {
@@ -88,10 +90,16 @@ impl FakeAgent {
 
     /// The first sync set of a generation that begins on this host. `other` is the sync set on the other host's disk.
     pub(super) fn next_generation(&self, other: &SyncSet, random: u64) -> SyncSet {
-        let mut losses = if other.is_newer(&self.known) { &other.losses } else { &self.known.losses }.clone();
-        let next = SyncSet::next_loss(losses.iter().copied(), random);
+        let mut losses =
+            if other.is_newer(&self.known) { &other.generations } else { &self.known.generations }.clone();
+        let next = SyncSet::next_generation(losses.iter().copied(), random);
         losses.push(next).expect("a history has no more faults than a sync set has generations");
-        SyncSet { losses, by: Some(self.me), complete: [self.me].into_iter().collect(), ..SyncSet::default() }
+        SyncSet {
+            generations: losses,
+            written_by: Some(self.me),
+            complete_replicas: [self.me].into_iter().collect(),
+            ..SyncSet::default()
+        }
     }
 
     /// The workload is stopped, the keeper starts anew, and this life knows `sync_set` if there is one.
@@ -113,12 +121,12 @@ impl FakeAgent {
     }
 
     /// A replica without a sync set beside it counts as absent.
-    fn told_state(&self) -> CopyState {
+    fn told_state(&self) -> ReplicaState {
         self.state.filter(|_| self.stored != SyncSet::default()).unwrap_or_default()
     }
 
     fn counts(&self) -> bool {
-        self.state == Some(CopyState::Usable) && self.known.complete.contains(&self.me)
+        self.state == Some(ReplicaState::Usable) && self.known.complete_replicas.contains(&self.me)
     }
 
     /// Rules 1 and 2.
@@ -128,22 +136,29 @@ impl FakeAgent {
             .filter(|theirs| theirs.is_newer(&self.known))
             .unwrap_or(&self.known);
         let is_here = |who: &Incarnation| {
-            who.host == self.me.host || other.is_some_and(|other| other.told_state() != CopyState::Absent)
+            who.host == self.me.host || other.is_some_and(|other| other.told_state() != ReplicaState::Absent)
         };
-        let all_are_here = self.told_state() != CopyState::Absent
-            && newest.names(self.me.host)
-            && newest.complete.iter().all(is_here);
-        let counts = |agent: &Self| agent.counts() && agent.known.knows_losses_of(newest);
-        if self.state != Some(CopyState::Usable) || !(counts(self) || all_are_here) {
+        let all_are_here = self.told_state() != ReplicaState::Absent
+            && newest.contains_host(self.me.host)
+            && newest.complete_replicas.iter().all(is_here);
+        let counts = |agent: &Self| agent.counts() && agent.known.descends_from(newest);
+        if self.state != Some(ReplicaState::Usable) || !(counts(self) || all_are_here) {
             return;
         }
         let is_complete = |other: &&Self| {
             counts(other)
-                || (all_are_here && newest.names(other.me.host) && other.told_state() == CopyState::Usable)
+                || (all_are_here
+                    && newest.contains_host(other.me.host)
+                    && other.told_state() == ReplicaState::Usable)
         };
         let complete = other.filter(is_complete).map(|other| other.me).into_iter().chain([self.me]).collect();
-        self.known =
-            SyncSet { term: newest.term + 1, version: 0, by: Some(self.me), complete, ..newest.clone() };
+        self.known = SyncSet {
+            term: newest.term + 1,
+            version: 0,
+            written_by: Some(self.me),
+            complete_replicas: complete,
+            ..newest.clone()
+        };
         (self.workload, self.role, self.follows, self.joining, self.cannot_follow) =
             (Workload::Claimed, None, None, None, false);
     }
@@ -153,25 +168,30 @@ impl FakeAgent {
         let is_fit = |who: &Incarnation| {
             *who == self.me || (other.is_some_and(|one| one.me == *who) && self.follows != Some(false))
         };
-        let complete = self.known.complete.iter().copied().filter(is_fit).collect();
+        let complete = self.known.complete_replicas.iter().copied().filter(is_fit).collect();
         let joins = |one: &&Self| {
             self.follows == Some(true)
-                && one.told_state() == CopyState::Usable
-                && !self.known.complete.contains(&one.me)
+                && one.told_state() == ReplicaState::Usable
+                && !self.known.complete_replicas.contains(&one.me)
         };
         let joins = other.filter(joins).map(|other| other.me);
         self.joining =
             joins.map(|who| self.joining.filter(|(before, _)| *before == who).unwrap_or((who, None)));
         if self.storing.is_none() && self.known != self.stored {
             self.store(self.known.clone());
-        } else if self.storing.is_none() && complete != self.known.complete {
-            self.known = SyncSet { version: self.known.version + 1, complete, ..self.known.clone() };
+        } else if self.storing.is_none() && complete != self.known.complete_replicas {
+            self.known = SyncSet {
+                version: self.known.version + 1,
+                complete_replicas: complete,
+                ..self.known.clone()
+            };
         }
-        if self.stored.by != Some(self.me) || self.stored.term != self.known.term {
+        if self.stored.written_by != Some(self.me) || self.stored.term != self.known.term {
             return;
         }
         let sync_sets = [&self.stored, &self.known].into_iter().chain(&self.storing);
-        let waits = sync_sets.map(|one| one.complete.len()).any(|count| count > 1) || self.joining.is_some();
+        let waits =
+            sync_sets.map(|one| one.complete_replicas.len()).any(|count| count > 1) || self.joining.is_some();
         let hosts = Vec::from_iter(waits.then(|| host_id(1 - self.me.host.index())));
         match &self.role {
             Some(CopyOrder::WaitFor { hosts: asked, order })
@@ -212,7 +232,7 @@ impl FakeAgent {
         if self.role != Some(CopyOrder::Follow(from)) {
             self.order(CopyOrder::Follow(from));
         }
-        if self.known.names(self.me.host) {
+        if self.known.contains_host(self.me.host) {
             if self.counts()
                 && !self.cannot_follow
                 && self.known.supersedes(&self.stored)
@@ -223,12 +243,12 @@ impl FakeAgent {
             return;
         }
         if std::mem::take(&mut self.cannot_follow) {
-            self.state = Some(CopyState::Partial);
+            self.state = Some(ReplicaState::Partial);
             self.rebuilt_under = Some(self.known.clone());
-            let was_primary = self.stored.by.is_some_and(|by| by.host == self.me.host);
+            let was_primary = self.stored.written_by.is_some_and(|by| by.host == self.me.host);
             let keeps_old = was_primary && self.known.supersedes(&self.stored);
             self.order(CopyOrder::Reinitialise { from, keeps_old });
-        } else if self.state == Some(CopyState::Usable)
+        } else if self.state == Some(ReplicaState::Usable)
             && self.stored == SyncSet::default()
             && self.storing.is_none()
         {
@@ -333,7 +353,7 @@ impl World {
                     let complete = [agent.me, who].into_iter().collect();
                     agent.store(SyncSet {
                         version: agent.known.version + 1,
-                        complete,
+                        complete_replicas: complete,
                         ..agent.known.clone()
                     });
                 }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use palisade_client::copies::{CopyCommand, CopyHost, CopySettings};
 use palisade_core::status::{CopyStatus, ServerStatus, WalPosition};
 use palisade_postgres::{Lsn, State};
-use palisade_proto::copies::{CopyState, SyncSet};
+use palisade_proto::replication::{ReplicaState, SyncSet};
 
 use super::server::{Disk, RECORD_BYTES};
 use super::{Outcome, World, host_id};
@@ -347,7 +347,7 @@ impl World {
                     self.check_discard(at)?;
                 }
                 self.hosts[at].disk.file =
-                    Some(CopyFile::new(host_id(at), CopyState::Partial, SyncSet::default()));
+                    Some(CopyFile::new(host_id(at), ReplicaState::Partial, SyncSet::default()));
                 self.stop_server(at);
             }
             Step::Promote | Step::PromoteWithoutLogin(_) => self.promote_server(at),

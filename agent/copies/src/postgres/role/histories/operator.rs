@@ -2,7 +2,7 @@
 //! record that counts as acknowledged, so a primary without it has undone the operator's work.
 
 use palisade_postgres::State;
-use palisade_proto::copies::{CopyState, SyncSet};
+use palisade_proto::replication::{ReplicaState, SyncSet};
 
 use super::agent::FakeAgent;
 use super::{World, host_id};
@@ -16,7 +16,7 @@ impl World {
     /// Whether this host could start alone with data that an operator has given up. The operator runs it only beside the other host.
     pub(super) fn has_missed_generation(&self, at: usize) -> bool {
         let [own, other] = [at, 1 - at].map(|at| self.hosts[at].disk.file(host_id(at)).sync_set);
-        other.supersedes(&own) && own.names(host_id(at)) && !own.names(host_id(1 - at))
+        other.supersedes(&own) && own.contains_host(host_id(at)) && !own.contains_host(host_id(1 - at))
     }
 
     /// The primary goes back to an earlier position, on a new timeline. A rollback of such a restore is the same to the keepers.
@@ -56,7 +56,7 @@ impl World {
     /// The other host is off, and the replica on this one may lack writes.
     pub(super) fn accept_loss(&mut self, at: usize) {
         let is_standby = self.hosts[at].agent.as_ref().is_some_and(FakeAgent::is_idle_standby);
-        let is_usable = self.hosts[at].disk.file(host_id(at)).state == CopyState::Usable;
+        let is_usable = self.hosts[at].disk.file(host_id(at)).state == ReplicaState::Usable;
         if is_standby && is_usable && self.hosts[1 - at].agent.is_none() && !self.ignores_generations {
             self.begin_generation(at);
         }
@@ -78,7 +78,7 @@ impl World {
     pub(super) fn start_only_replica(&mut self) {
         let is_usable = |at: usize| {
             let file = self.hosts[at].disk.file(host_id(at));
-            file.state == CopyState::Usable && file.sync_set != SyncSet::default()
+            file.state == ReplicaState::Usable && file.sync_set != SyncSet::default()
         };
         let has_all = |at: usize| {
             let wal = &self.hosts[at].disk.wal;
@@ -95,7 +95,7 @@ impl World {
         let file = self.hosts[at].disk.file(host_id(at));
         let has_forgotten = self.hosts[at].agent.as_ref().is_some_and(|agent| !agent.remembers_rebuild());
         self.has_undated_replica |=
-            has_forgotten && file.state == CopyState::Usable && file.sync_set == SyncSet::default();
+            has_forgotten && file.state == ReplicaState::Usable && file.sync_set == SyncSet::default();
     }
 
     /// The operator does what the alarm about such a replica says.

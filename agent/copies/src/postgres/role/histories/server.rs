@@ -6,7 +6,7 @@ use nix::unistd::Pid;
 use palisade_core::status::WalPosition;
 use palisade_postgres::{Lsn, State};
 use palisade_proto::HostId;
-use palisade_proto::copies::{CopyState, SyncSet};
+use palisade_proto::replication::{ReplicaState, SyncSet};
 
 use super::{Outcome, World, host_id};
 use crate::copy_file::CopyFile;
@@ -60,7 +60,7 @@ impl Disk {
     }
 
     pub(super) fn file(&self, me: HostId) -> CopyFile {
-        self.file.clone().unwrap_or_else(|| CopyFile::new(me, CopyState::Absent, SyncSet::default()))
+        self.file.clone().unwrap_or_else(|| CopyFile::new(me, ReplicaState::Absent, SyncSet::default()))
     }
 
     pub(super) fn end(&self) -> WalPosition {

@@ -3,9 +3,9 @@
 //! Heartbeats name the orders under way, so that their victim leaves the cluster before it goes off, and is not admitted again meanwhile.
 
 use palisade_ladder::{Command, DeviceId, Effect, Failure, Reading, Response};
-use palisade_proto::message::{Offs, Presence};
+use palisade_proto::message::{MemberPresence, PendingPowerOffs};
 use palisade_proto::mutant::{self, Mutant};
-use palisade_proto::wire::{OFFS_VERSION, OWED_VERSION};
+use palisade_proto::wire::{POWER_DEBT_VERSION, POWER_OFFS_VERSION};
 use palisade_proto::{Duration, Heartbeat, HostId, Incarnation, Time};
 
 use super::state::{HostPower, PowerState};
@@ -53,7 +53,7 @@ impl Engine {
             until: self.now.after(self.power_timeout(victim.host)),
             may_expect,
             is_expected: may_expect && (reading == Some(Reading::On) || self.is_working_fence_agent(device)),
-            is_repeated: may_find_power && self.reported_orders().names(victim.host),
+            is_repeated: may_find_power && self.reported_orders().is_possible(victim.host),
             may_find_power,
             cuts_power: self.would_cut_power(purpose),
         };
@@ -105,8 +105,8 @@ impl Engine {
     pub(in crate::engine::fences) fn run_power_states(&mut self) {
         self.run_quorum_gap();
         let now = self.now;
-        self.fences.power.reports.retain(|report| now < report.until || report.offs.owed != 0);
-        if self.expects_off(self.me.host) && !mutant::on(Mutant::OffIgnored) {
+        self.fences.power.reports.retain(|report| now < report.until || report.offs.power_on_owed_mask != 0);
+        if self.expects_off(self.me.host) && !mutant::is_active(Mutant::OffIgnored) {
             self.leave_for_power_off();
         }
         let orders: Vec<OwnOff> = self.own_orders().copied().collect();
@@ -171,7 +171,7 @@ impl Engine {
 
     /// Whether a device has received an order for this host that has not been seen to take effect.
     pub(in crate::engine) fn expects_off(&self, host: HostId) -> bool {
-        self.offs_under_way().expects(host)
+        self.offs_under_way().is_expected(host)
     }
 
     /// Whether the fence of a lost host only waits for its BMC, so that no person is needed.
@@ -182,26 +182,26 @@ impl Engine {
     /// Whether an operator's fence of a member has sent its order.
     pub(in crate::engine) fn is_fenced_by_hand(&self, who: Incarnation) -> bool {
         self.fences.running.get(&who).is_some_and(|running| running.authority == Authority::Operator)
-            && self.own_offs().names(who.host)
+            && self.own_offs().is_possible(who.host)
     }
 
-    pub(super) fn own_offs(&self) -> Offs {
+    pub(super) fn own_offs(&self) -> PendingPowerOffs {
         let mut expected = 0;
         let mut possible = 0;
         for order in self.fences.power.hosts.values().flat_map(|power| power.orders_under_way(self.now)) {
             let hosts = if order.is_expected { &mut expected } else { &mut possible };
             *hosts |= bit(order.victim.host);
         }
-        Offs::orders(expected, possible)
+        PendingPowerOffs::from_orders(expected, possible)
     }
 
-    fn reported_orders(&self) -> Offs {
+    fn reported_orders(&self) -> PendingPowerOffs {
         let reports = self.fences.power.reports.iter().filter(|report| self.now < report.until);
-        reports.fold(Offs::default(), |all, report| merge_orders(all, report.offs))
+        reports.fold(PendingPowerOffs::default(), |all, report| merge_orders(all, report.offs))
     }
 
     /// The orders of all hosts.
-    pub(in crate::engine::fences) fn offs_under_way(&self) -> Offs {
+    pub(in crate::engine::fences) fn offs_under_way(&self) -> PendingPowerOffs {
         merge_orders(self.own_offs(), self.reported_orders())
     }
 }
@@ -209,29 +209,31 @@ impl Engine {
 // Heartbeats.
 impl Engine {
     /// Returns the field `offs` of this host's heartbeat.
-    pub(in crate::engine) fn advertised_offs(&self) -> Offs {
-        if self.knows_older_agent(OFFS_VERSION) || mutant::on(Mutant::OffUntold) {
-            return Offs::default();
+    pub(in crate::engine) fn advertised_offs(&self) -> PendingPowerOffs {
+        if self.knows_older_agent(POWER_OFFS_VERSION) || mutant::is_active(Mutant::OffUntold) {
+            return PendingPowerOffs::default();
         }
-        let Offs { mut expected, mut possible, .. } = self.own_offs();
+        let PendingPowerOffs { expected_off_mask: mut expected, possibly_off_mask: mut possible, .. } =
+            self.own_offs();
         if self.departure.is_for_power_off() {
             expected |= bit(self.me.host);
         }
         if self.quorum.view().len() > 1 && self.may_lose_power(self.me) {
             possible |= bit(self.me.host);
         }
-        let mut offs = Offs::orders(expected, possible);
-        if self.knows_older_agent(OWED_VERSION) {
+        let mut offs = PendingPowerOffs::from_orders(expected, possible);
+        if self.knows_older_agent(POWER_DEBT_VERSION) {
             return offs;
         }
         for (host, power) in &self.fences.power.hosts {
             if power.state == PowerState::ConfirmedOff {
-                offs.confirmed |= bit(*host);
-            } else if power.is_owed() && !self.is_quarantined(*host) && !mutant::on(Mutant::OwedUntold) {
-                offs.owed |= bit(*host);
+                offs.confirmed_off_mask |= bit(*host);
+            } else if power.is_owed() && !self.is_quarantined(*host) && !mutant::is_active(Mutant::OwedUntold)
+            {
+                offs.power_on_owed_mask |= bit(*host);
             }
         }
-        offs.voted_ms = self.advertised_votes_ms();
+        offs.no_exclusion_for_ms = self.advertised_votes_ms();
         offs
     }
 
@@ -239,9 +241,9 @@ impl Engine {
     pub(in crate::engine) fn hear_of_power(&mut self, heartbeat: &Heartbeat, previous: Option<&Heartbeat>) {
         self.store_report(heartbeat);
         self.hear_in_quorum_gap(heartbeat);
-        let known = previous.map(|previous| previous.offs).unwrap_or_default();
-        let new_confirmations = heartbeat.offs.confirmed & !known.confirmed;
-        let new_debts = heartbeat.offs.owed & !known.owed;
+        let known = previous.map(|previous| previous.pending_power_offs).unwrap_or_default();
+        let new_confirmations = heartbeat.pending_power_offs.confirmed_off_mask & !known.confirmed_off_mask;
+        let new_debts = heartbeat.pending_power_offs.power_on_owed_mask & !known.power_on_owed_mask;
         if new_confirmations | new_debts == 0 {
             return;
         }
@@ -266,21 +268,24 @@ impl Engine {
 
     fn store_report(&mut self, heartbeat: &Heartbeat) {
         let others = !bit(heartbeat.from.host);
-        let mut offs = Offs::orders(heartbeat.offs.expected & others, heartbeat.offs.possible & others);
+        let mut offs = PendingPowerOffs::from_orders(
+            heartbeat.pending_power_offs.expected_off_mask & others,
+            heartbeat.pending_power_offs.possibly_off_mask & others,
+        );
         // A member has already taken over the debts of a dead incarnation. A joining host may have to form the next cluster.
         let may_inherit_debts = if self.is_admitted() {
             self.electorate.is_living(heartbeat.from)
         } else {
-            heartbeat.presence != Presence::Joining
+            heartbeat.presence != MemberPresence::Joining
         };
         if may_inherit_debts {
-            offs.owed = heartbeat.offs.owed;
+            offs.power_on_owed_mask = heartbeat.pending_power_offs.power_on_owed_mask;
         }
-        let victims = self.cluster.hosts.iter().filter(|host| offs.names(host.id));
+        let victims = self.cluster.hosts.iter().filter(|host| offs.is_possible(host.id));
         let longest = victims.map(|host| self.power_timeout(host.id)).max();
         let reports = &mut self.fences.power.reports;
         reports.retain(|report| report.from != heartbeat.from);
-        if longest.is_some() || offs.owed != 0 {
+        if longest.is_some() || offs.power_on_owed_mask != 0 {
             reports.push(HeardOffs {
                 from: heartbeat.from,
                 offs,
@@ -296,6 +301,9 @@ impl Engine {
     }
 }
 
-fn merge_orders(first: Offs, second: Offs) -> Offs {
-    Offs::orders(first.expected | second.expected, first.possible | second.possible)
+fn merge_orders(first: PendingPowerOffs, second: PendingPowerOffs) -> PendingPowerOffs {
+    PendingPowerOffs::from_orders(
+        first.expected_off_mask | second.expected_off_mask,
+        first.possibly_off_mask | second.possibly_off_mask,
+    )
 }

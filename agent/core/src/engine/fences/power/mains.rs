@@ -25,7 +25,7 @@ impl Engine {
         let is_on_battery =
             self.unhealthy_probes().any(|(probe, unhealthy)| probe.lacks_mains(&unhealthy.why))
                 || self.heartbeat_of(who).is_some_and(|last| self.reports_failed_ups(last));
-        if went_off && (is_on_battery || mutant::on(Mutant::ShutDownPoweredOn)) {
+        if went_off && (is_on_battery || mutant::is_active(Mutant::ShutDownPoweredOn)) {
             self.note_without_power(who.host);
         }
     }

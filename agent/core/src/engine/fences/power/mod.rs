@@ -41,11 +41,11 @@ impl PowerStates {
     pub(super) fn restore(saved: &Saved) -> Self {
         let mut power =
             Self { lost_before_restart: saved.lost_without_foreign_order.clone(), ..Self::default() };
-        if !mutant::on(Mutant::OffUnwritten) {
+        if !mutant::is_active(Mutant::OffUnwritten) {
             power.restore_orders(&saved.offs);
         }
         for (host, from) in &saved.power_owed {
-            if mutant::on(Mutant::OwedUnwritten) {
+            if mutant::is_active(Mutant::OwedUnwritten) {
                 power.host_mut(*host).cancel_debt();
             } else if *from == STORED_AWAITS_MAINS {
                 power.host_mut(*host).await_mains();

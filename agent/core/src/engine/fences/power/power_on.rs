@@ -7,8 +7,8 @@
 use std::collections::BTreeSet;
 
 use palisade_ladder::{Effect, Reading};
-use palisade_proto::message::Presence;
-use palisade_proto::wire::OWED_VERSION;
+use palisade_proto::message::MemberPresence;
+use palisade_proto::wire::POWER_DEBT_VERSION;
 use palisade_proto::{Duration, Heartbeat, HostId, Incarnation, Time};
 
 use super::state::PowerState;
@@ -56,12 +56,12 @@ impl Engine {
 
     fn is_heard_alive(&self, host: HostId) -> bool {
         self.current_heartbeat(host).is_some_and(|heartbeat| {
-            heartbeat.presence != Presence::Left && !self.electorate.is_dead(heartbeat.from)
+            heartbeat.presence != MemberPresence::Left && !self.electorate.is_dead(heartbeat.from)
         })
     }
 
     fn pay_power_debt(&mut self, host: HostId, from: Time) {
-        if self.offs_under_way().names(host) {
+        if self.offs_under_way().is_possible(host) {
             return self.fences.power.owe_power(host, self.now);
         }
         let is_wanted = self.lost.pardoned.contains(&host) || self.cluster.fencing.after_off == AfterOff::On;
@@ -100,7 +100,7 @@ impl Engine {
         };
         let was_fenced =
             self.electorate.deaths().iter().any(|death| death.who == heartbeat.from && death.fenced);
-        let echo = heartbeat.echo_of(self.me.host).filter(|echo| echo.of == self.me);
+        let echo = heartbeat.echo_of(self.me.host).filter(|echo| echo.sender == self.me);
         let is_stale =
             self.is_admitted() && echo.is_some_and(|echo| !self.support.is_recent(echo.seq, self.now));
         let longest_delay = if is_stale { STALE_HEARTBEAT_MAX_DELAY } else { self.timing().suspect };
@@ -127,7 +127,8 @@ impl Engine {
             self.devices_of(host, Effect::Power).all(|(_, device)| levels.insert(device.level));
         let absent = self.electorate.living().filter(|who| !self.quorum.view().contains(who));
         let may_be_running = absent.filter(|who| !self.fences.power.is_owed(who.host)).count();
-        let others_may_have_quorum = may_be_running >= self.needed().least(self.cluster.witness.is_some());
+        let others_may_have_quorum =
+            may_be_running >= self.needed().min_votes(self.cluster.witness.is_some());
         self.is_in_gap()
             && !others_may_have_quorum
             && !self.departure.has_begun()
@@ -138,7 +139,8 @@ impl Engine {
     /// Whether the order may never have arrived, because the host fell silent together with its device, as when its cord is pulled.
     pub(in crate::engine::fences) fn is_debt_in_doubt(&self, host: HostId) -> bool {
         let last_death = self.electorate.deaths().iter().rfind(|death| death.who.host == host);
-        let has_left = self.accepted(host).is_some_and(|last| last.heartbeat.presence == Presence::Left);
+        let has_left =
+            self.accepted(host).is_some_and(|last| last.heartbeat.presence == MemberPresence::Left);
         let was_fenced = self.is_out(host) && (has_left || last_death.is_some_and(|death| death.fenced));
         self.fences.power.is_owed(host) && !self.lost.pardoned.contains(&host) && !was_fenced
     }
@@ -173,7 +175,7 @@ impl Engine {
     /// An incarnation of this host has become a voter, so the host has power, unless an order can still take it.
     pub(in crate::engine::fences) fn note_host_counted(&mut self, host: HostId) {
         match self.fences.power.state(host) {
-            PowerState::PowerOnDue(from) if self.now < from || self.offs_under_way().names(host) => {
+            PowerState::PowerOnDue(from) if self.now < from || self.offs_under_way().is_possible(host) => {
                 self.drop_restore(host, Effect::Power);
             }
             PowerState::PowerOnDue(_) => self.note_powered_on(host),
@@ -245,11 +247,11 @@ impl Engine {
         }
         let mut inherited = 0;
         let mut reports = std::mem::take(&mut self.fences.power.reports);
-        for report in reports.iter_mut().filter(|report| report.offs.owed != 0) {
+        for report in reports.iter_mut().filter(|report| report.offs.power_on_owed_mask != 0) {
             if !self.electorate.is_living(report.from)
                 || (self.is_in_gap() && self.hears(report.from).is_none())
             {
-                inherited |= std::mem::take(&mut report.offs.owed);
+                inherited |= std::mem::take(&mut report.offs.power_on_owed_mask);
             }
         }
         self.fences.power.reports = reports;
@@ -276,7 +278,7 @@ impl Engine {
             }
         }
         for report in &mut self.fences.power.reports {
-            report.offs.owed = 0;
+            report.offs.power_on_owed_mask = 0;
         }
     }
 
@@ -284,7 +286,7 @@ impl Engine {
     pub(in crate::engine) fn is_owed_by_any(&self, host: HostId) -> bool {
         self.may_be_powered_on(host)
             || self.fences.power.state(host) == PowerState::AwaitsMains
-            || self.fences.power.reports.iter().any(|report| report.offs.owed & bit(host) != 0)
+            || self.fences.power.reports.iter().any(|report| report.offs.power_on_owed_mask & bit(host) != 0)
     }
 
     /// An operator may be at the open machine, so no earlier order powers this host on.
@@ -297,7 +299,7 @@ impl Engine {
         self.leave_unpaid(host, "an operator may be working on the host", Hindrance::Dead);
         self.fences.power.host_mut(host).leave_alone();
         for report in &mut self.fences.power.reports {
-            report.offs.owed &= !bit(host);
+            report.offs.power_on_owed_mask &= !bit(host);
         }
     }
 
@@ -310,8 +312,8 @@ impl Engine {
 
     /// Beside an older agent, heartbeats carry no confirmations, so any unexplained death that a member reports may rest on one.
     pub(in crate::engine) fn may_be_confirmed_by(&self, heartbeat: &Heartbeat, dead: Incarnation) -> bool {
-        let has_left = self.heartbeat_of(dead).is_some_and(|last| last.presence == Presence::Left);
-        self.knows_older_agent(OWED_VERSION)
+        let has_left = self.heartbeat_of(dead).is_some_and(|last| last.presence == MemberPresence::Left);
+        self.knows_older_agent(POWER_DEBT_VERSION)
             && !heartbeat.fenced.contains(dead)
             && !has_left
             && !self.hears_another_life(dead)
@@ -350,7 +352,7 @@ impl Engine {
                 && self.switcher_among(peer.view.iter(), who.host) == Some(peer.from)
                 && peer.electorate.contains(who)
                 && !peer.view.contains(who)
-                && peer.view.len() >= needed.least(true)
+                && peer.view.len() >= needed.min_votes(true)
         })
     }
 }

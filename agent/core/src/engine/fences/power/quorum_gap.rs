@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use palisade_proto::message::Presence;
+use palisade_proto::message::MemberPresence;
 use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Duration, Heartbeat, Incarnation, Seq, Time};
 use serde::{Deserialize, Serialize};
@@ -75,8 +75,9 @@ impl Engine {
     /// From `start` on, other hosts may have had a quorum without this one.
     pub(in crate::engine) fn begin_gap(&mut self, start: Time) {
         let voters = self.electorate.counted();
-        let has_left =
-            |who: Incarnation| self.heartbeat_of(who).is_some_and(|last| last.presence == Presence::Left);
+        let has_left = |who: Incarnation| {
+            self.heartbeat_of(who).is_some_and(|last| last.presence == MemberPresence::Left)
+        };
         let unheard: BTreeSet<Incarnation> =
             voters.iter().copied().filter(|who| *who != self.me && !has_left(*who)).collect();
         if let Some(gap) = &mut self.fences.power.gap {
@@ -105,7 +106,7 @@ impl Engine {
     /// Every member has received the restart that this host has `announced`, and sends no order for `restart_hold`.
     pub(in crate::engine) fn start_gap_after_restart_hold(&mut self, announced: Time) {
         let hold = self.timing().restart_hold;
-        let drift = self.timing().drift.stretch(hold).0 - hold.0;
+        let drift = self.timing().drift.add_margin(hold).0 - hold.0;
         if let Some(gap) = &mut self.fences.power.gap {
             gap.start = announced.after(Duration(hold.0.saturating_sub(drift)));
         }
@@ -117,7 +118,7 @@ impl Engine {
         // The voters' reports must reach back a lease before the start of the gap.
         let latest_start = self.now.after(self.timing().voter_lease());
         if let Some(gap) = &mut self.fences.power.gap
-            && !mutant::on(Mutant::RestartHoldOutlastsReturn)
+            && !mutant::is_active(Mutant::RestartHoldOutlastsReturn)
         {
             gap.start = gap.start.min(latest_start);
         }
@@ -128,7 +129,7 @@ impl Engine {
         let Some(gap) = &self.fences.power.gap else { return false };
         let could_have_quorum = |voters: &BTreeSet<Incarnation>| {
             let needed = self.cluster.needed(voters.iter().map(|who| who.host));
-            voters.difference(self.quorum.view()).count() >= needed.least(self.cluster.witness.is_some())
+            voters.difference(self.quorum.view()).count() >= needed.min_votes(self.cluster.witness.is_some())
         };
         could_have_quorum(&gap.voters) || could_have_quorum(self.electorate.counted())
     }
@@ -148,7 +149,7 @@ impl Engine {
     pub(super) fn hear_in_quorum_gap(&mut self, heartbeat: &Heartbeat) {
         let Some(gap) = &mut self.fences.power.gap else { return };
         let is_after_gap = gap.end.is_some_and(|(_, seq)| echoes(heartbeat, self.me, seq));
-        if is_after_gap || heartbeat.presence == Presence::Left {
+        if is_after_gap || heartbeat.presence == MemberPresence::Left {
             gap.unheard.remove(&heartbeat.from);
         }
         if gap.unheard.is_empty() {
@@ -175,11 +176,11 @@ impl Engine {
     /// Whether an order to power this member off may be under way.
     pub(super) fn may_lose_power(&self, who: Incarnation) -> bool {
         let doubts_itself = if who == self.me {
-            self.fences.power.gap.is_some() && !mutant::on(Mutant::OffAfterGap)
+            self.fences.power.gap.is_some() && !mutant::is_active(Mutant::OffAfterGap)
         } else {
-            self.heartbeat_of(who).is_some_and(|heartbeat| heartbeat.offs.names(who.host))
+            self.heartbeat_of(who).is_some_and(|heartbeat| heartbeat.pending_power_offs.is_possible(who.host))
         };
-        doubts_itself || self.offs_under_way().names(who.host)
+        doubts_itself || self.offs_under_way().is_possible(who.host)
     }
 
     /// I5: whether a host of the view is sure to keep its power, so that this host may power another one off.
@@ -210,30 +211,30 @@ impl Engine {
         // Two quorums share a voter only if they are counted in the same way.
         let is_counted_alike =
             voters == self.electorate.counted() && self.quorum.site_change().former().is_empty();
-        if (!is_counted_alike && !mutant::on(Mutant::VotersOfAnotherElectorate))
-            || mutant::on(Mutant::VotersUnasked)
+        if (!is_counted_alike && !mutant::is_active(Mutant::VotersOfAnotherElectorate))
+            || mutant::is_active(Mutant::VotersUnasked)
         {
             return false;
         }
         let timing = self.timing();
         // A vote from before that time counts for a lease.
         let reaches_back = |heard: Time, voted: Duration| {
-            voted > timing.drift.stretch(Duration(length(heard).0.saturating_add(timing.voter_lease().0)))
-                || mutant::on(Mutant::VotesUndated)
+            voted > timing.drift.add_margin(Duration(length(heard).0.saturating_add(timing.voter_lease().0)))
+                || mutant::is_active(Mutant::VotesUndated)
         };
         let peers = self.heard().filter(|last| {
             let peer = &last.heartbeat;
             self.electorate.is_living(peer.from)
                 && peer.view.contains(self.me)
                 && echoes(peer, self.me, first_seq)
-                && reaches_back(last.at, Duration(peer.offs.voted_ms.into()))
+                && reaches_back(last.at, Duration(peer.pending_power_offs.no_exclusion_for_ms.into()))
         });
         let has_witness = self
             .fences
             .witness_voted
             .is_some_and(|(ask, heard, voted)| ask >= first_seq && reaches_back(heard, voted));
         // This host itself votes only for views that contain it.
-        peers.count() + 1 >= self.needed().least(has_witness)
+        peers.count() + 1 >= self.needed().min_votes(has_witness)
     }
 
     /// Whether to ask the witness for its earlier votes, because only they can end the wait before a fence or a takeover.
@@ -246,7 +247,7 @@ impl Engine {
     /// For how long none of this host's votes has left out a host of its view. Zero while no host needs to know.
     pub(super) fn advertised_votes_ms(&self) -> u32 {
         let peers = self.quorum.view().iter().filter(|who| **who != self.me);
-        match peers.map(|who| self.fences.votes.left_out_at(who.host)).max() {
+        match peers.map(|who| self.fences.votes.last_excluded_at(who.host)).max() {
             Some(left_out) if !self.one_stays_on() => {
                 u32::try_from(self.now.since(left_out).0).unwrap_or(u32::MAX)
             }

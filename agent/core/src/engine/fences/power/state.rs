@@ -110,7 +110,7 @@ impl HostPower {
     pub(super) fn order_ended(&mut self, device: DeviceId, now: Time) {
         let Some(order) = self.take_order(device) else { return };
         self.note_strike_window(&order);
-        if (order.cuts_power && !mutant::on(Mutant::OwedOnlyByProof)) || self.is_owed() {
+        if (order.cuts_power && !mutant::is_active(Mutant::OwedOnlyByProof)) || self.is_owed() {
             self.owe_power(now);
         }
     }

@@ -1,6 +1,6 @@
 //! Alarms about the copies of workloads' data. The host with the primary raises them, since it knows the most.
 
-use palisade_proto::copies::{CopyNotice, CopyState};
+use palisade_proto::replication::{ReplicaNotice, ReplicaState};
 use palisade_proto::{Duration, HostId, Incarnation, WorkloadId};
 
 use crate::config::{PartKind, Workload};
@@ -75,11 +75,11 @@ impl Engine {
         let copy = self.workloads.copies.get(&workload.id).filter(|_| self.is_primary_here(workload.id))?;
         let others = workload.hosts.iter().copied().filter(|host| *host != self.me.host);
         let others: Vec<HostId> = others.collect();
-        let has_second = copy.known.complete.iter().any(|who| *who != self.me);
+        let has_second = copy.known.complete_replicas.iter().any(|who| *who != self.me);
         // The configuration accepts the loss of the writes that such a copy lacks.
-        let is_recent = |notice: &CopyNotice| {
-            notice.state == CopyState::Usable
-                && notice.behind.is_some_and(|behind| behind <= workload.max_loss)
+        let is_recent = |notice: &ReplicaNotice| {
+            notice.state == ReplicaState::Usable
+                && notice.max_lag.is_some_and(|behind| behind <= workload.max_loss)
         };
         let successors =
             self.other_copies(workload.id).filter(|(who, _)| copy.known.successors.contains(who.host));
@@ -110,17 +110,17 @@ impl Engine {
             Some(None) => {
                 format!("the agent on {name} does not report a replica. If it is older, upgrade it")
             }
-            Some(Some(CopyState::Usable)) if never_waits && workload.max_loss == Duration(0) => {
+            Some(Some(ReplicaState::Usable)) if never_waits && workload.max_loss == Duration(0) => {
                 format!(
                     "the replica on {name} may lack the last writes. To accept their loss, set `max_loss`"
                 )
             }
-            Some(Some(CopyState::Usable)) => {
+            Some(Some(ReplicaState::Usable)) => {
                 format!(
                     "the replica on {name} does not follow {here} yet. `palisade replica list` shows what it does"
                 )
             }
-            Some(Some(CopyState::Partial | CopyState::Absent)) => {
+            Some(Some(ReplicaState::Partial | ReplicaState::Absent)) => {
                 format!(
                     "the replica on {name} has no complete data yet. `palisade replica list` shows whether it is being rebuilt"
                 )

@@ -6,8 +6,8 @@
 
 use std::collections::BTreeSet;
 
-use palisade_proto::copies::{CopyState, MAX_LOSSES, Successors, SyncSet};
 use palisade_proto::mutant::{self, Mutant};
+use palisade_proto::replication::{MAX_GENERATIONS, ReplicaState, SuccessorSet, SyncSet};
 use palisade_proto::{Duration, HostId, Seq, WorkloadId};
 
 use crate::action::RequestRefused;
@@ -20,8 +20,12 @@ use crate::record::CopyChange;
 const KEEPER_START: Duration = Duration::secs(30);
 
 /// The successors in the first sync set of a generation. There are none, because no other copy has the new data yet.
-pub(super) fn first_successors(previous: &SyncSet) -> Successors {
-    if mutant::on(Mutant::OldGenerationSucceeds) { previous.successors } else { Successors::default() }
+pub(super) fn first_successors(previous: &SyncSet) -> SuccessorSet {
+    if mutant::is_active(Mutant::OldGenerationSucceeds) {
+        previous.successors
+    } else {
+        SuccessorSet::default()
+    }
 }
 
 impl Engine {
@@ -74,9 +78,9 @@ impl Engine {
     /// Whether this host has usable data of an older generation than the newest one that it knows.
     pub(super) fn has_superseded_data(&self, id: WorkloadId) -> bool {
         self.workloads.copies.get(&id).is_some_and(|copy| {
-            copy.told_state() == CopyState::Usable
-                && !copy.stored.knows_losses_of(&copy.known)
-                && !copy.known.complete.contains(&self.me)
+            copy.told_state() == ReplicaState::Usable
+                && !copy.stored.descends_from(&copy.known)
+                && !copy.known.complete_replicas.contains(&self.me)
         })
     }
 
@@ -136,8 +140,9 @@ impl Engine {
         {
             return;
         }
-        let has_rival =
-            self.other_copies(id).any(|(_, notice)| notice.is_some_and(|one| one.state == CopyState::Usable));
+        let has_rival = self
+            .other_copies(id)
+            .any(|(_, notice)| notice.is_some_and(|one| one.state == ReplicaState::Usable));
         if !has_rival {
             self.begin_generation(id, self.unique_number(self.next_seq));
         } else if let Some(copy) = self.workloads.copies.get_mut(&id) {
@@ -150,16 +155,16 @@ impl Engine {
         let losses = self.next_generations(id, random);
         let Some(copy) = self.workloads.copies.get_mut(&id) else { return };
         copy.is_new_origin = false;
-        if mutant::on(Mutant::GenerationIgnored) {
+        if mutant::is_active(Mutant::GenerationIgnored) {
             return;
         }
         // The term stays, so that it shows whether the new data has been started.
         let sync_set = SyncSet {
-            losses,
+            generations: losses,
             term: copy.stored.term,
             version: 0,
-            by: Some(self.me),
-            complete: [self.me].into_iter().collect(),
+            written_by: Some(self.me),
+            complete_replicas: [self.me].into_iter().collect(),
             successors: first_successors(&copy.known),
         };
         copy.proposed_for = None;
@@ -173,9 +178,9 @@ impl Engine {
     /// with an older file into place. A takeover stores its own sync set.
     fn store_generation(&mut self, id: WorkloadId) {
         let Some(copy) = self.workloads.copies.get(&id) else { return };
-        let is_due = copy.known.by == Some(self.me)
-            && !copy.stored.knows_losses_of(&copy.known)
-            && copy.state == CopyState::Usable
+        let is_due = copy.known.written_by == Some(self.me)
+            && !copy.stored.descends_from(&copy.known)
+            && copy.state == ReplicaState::Usable
             && !copy.is_new_origin
             && !self.workloads.here.contains_key(&id);
         if is_due && self.has_current_notices(id) && self.is_in_force(id) {
@@ -184,31 +189,31 @@ impl Engine {
     }
 
     /// The numbers of the generations that this host and the members know, followed by a new one.
-    pub(super) fn next_generations(&self, id: WorkloadId, random: u64) -> heapless::Vec<u64, MAX_LOSSES> {
+    pub(super) fn next_generations(
+        &self,
+        id: WorkloadId,
+        random: u64,
+    ) -> heapless::Vec<u64, MAX_GENERATIONS> {
         let own = self.workloads.copies.get(&id).into_iter().flat_map(|copy| [&copy.known, &copy.stored]);
         let reported = self.other_copies(id).filter_map(|(_, notice)| Some(&notice?.sync_set));
         let mut numbers: BTreeSet<u64> =
-            own.chain(reported).flat_map(|sync_set| sync_set.losses.iter().copied()).collect();
-        numbers.insert(SyncSet::next_loss(numbers.iter().copied(), random));
-        numbers.iter().skip(numbers.len().saturating_sub(MAX_LOSSES)).copied().collect()
+            own.chain(reported).flat_map(|sync_set| sync_set.generations.iter().copied()).collect();
+        numbers.insert(SyncSet::next_generation(numbers.iter().copied(), random));
+        numbers.iter().skip(numbers.len().saturating_sub(MAX_GENERATIONS)).copied().collect()
     }
 
     /// A number that differs for each life and message, and is the same in a replay.
     pub(super) fn unique_number(&self, seq: Seq) -> u64 {
-        self.me
-            .life
-            .0
-            .iter()
-            .fold(seq, |number, byte| number.wrapping_mul(257).wrapping_add(u64::from(*byte)))
+        self.me.id.0.iter().fold(seq, |number, byte| number.wrapping_mul(257).wrapping_add(u64::from(*byte)))
     }
 
     /// Whether the copy on `host` has received data from this primary. Only then may it become a successor.
     pub(super) fn has_present_generation(&self, id: WorkloadId, host: HostId) -> bool {
         let Some(copy) = self.workloads.copies.get(&id) else { return false };
         // Without any generation, all copies have the same data.
-        if copy.known.names(host)
+        if copy.known.contains_host(host)
             || copy.known.generation().is_none()
-            || mutant::on(Mutant::OldGenerationSucceeds)
+            || mutant::is_active(Mutant::OldGenerationSucceeds)
         {
             return true;
         }
@@ -216,20 +221,20 @@ impl Engine {
             return false;
         };
         self.notice_in(&accepted.heartbeat, id).is_some_and(|notice| {
-            let is_fresh = notice.behind.is_some_and(|behind| behind < accepted.at.since(primary_since));
-            is_fresh && notice.state == CopyState::Usable && notice.sync_set.knows_losses_of(&copy.known)
+            let is_fresh = notice.max_lag.is_some_and(|behind| behind < accepted.at.since(primary_since));
+            is_fresh && notice.state == ReplicaState::Usable && notice.sync_set.descends_from(&copy.known)
         })
     }
 
     /// The members whose keepers have not reported yet.
     fn unread_hosts(&self, id: WorkloadId) -> Vec<HostId> {
-        let unread = self.other_copies(id).filter(|(_, notice)| notice.is_some_and(|one| one.is_unread));
+        let unread = self.other_copies(id).filter(|(_, notice)| notice.is_some_and(|one| one.is_disk_unread));
         unread.map(|(who, _)| who.host).collect()
     }
 
     /// As [`Self::unread_hosts`], and the members that should have a copy and send no notice about it.
     pub(super) fn hosts_without_report(&self, id: WorkloadId) -> Vec<HostId> {
-        let missing = self.other_copies(id).filter(|(_, notice)| notice.is_none_or(|one| one.is_unread));
+        let missing = self.other_copies(id).filter(|(_, notice)| notice.is_none_or(|one| one.is_disk_unread));
         missing.map(|(who, _)| who.host).collect()
     }
 

@@ -1,6 +1,6 @@
 //! The record of writes that are given up, by `max_loss` or by an operator (SAFE-13). It decides nothing.
 
-use palisade_proto::copies::SyncSet;
+use palisade_proto::replication::SyncSet;
 use palisade_proto::{Time, WorkloadId};
 
 use crate::config::{PartKind, Workload};
@@ -15,9 +15,9 @@ impl Engine {
         let is_absent = |host| self.other_copies(id).all(|(who, _)| who.host != host);
         *known == copy.stored
             && !known.is_disputed()
-            && known.by.is_some_and(|by| by.host == self.me.host)
-            && known.complete.iter().any(|who| is_absent(who.host) && who.host != self.me.host)
-            && known.successors.iter().all(|host| known.names(host))
+            && known.written_by.is_some_and(|by| by.host == self.me.host)
+            && known.complete_replicas.iter().any(|who| is_absent(who.host) && who.host != self.me.host)
+            && known.successors.iter().all(|host| known.contains_host(host))
             && self.other_copies(id).all(|(_, notice)| notice.is_none_or(|one| !one.sync_set.is_newer(known)))
     }
 
@@ -27,7 +27,7 @@ impl Engine {
             return;
         };
         let ago_ms = |at: Time| self.now.since(at).0;
-        let others = last.complete.iter().map(|who| who.host).filter(|host| *host != self.me.host);
+        let others = last.complete_replicas.iter().map(|who| who.host).filter(|host| *host != self.me.host);
         let event = record::DataLoss {
             workload: self.named_workload(id),
             host: self.name(self.me.host).to_owned(),

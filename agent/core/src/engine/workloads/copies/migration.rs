@@ -2,8 +2,8 @@
 //!
 //! SAFE-13 rests on this: an open copy acknowledges no write without the other copy, until its host has taken over as after any claim.
 
-use palisade_proto::copies::{CopyMigration, CopyState};
 use palisade_proto::mutant::{self, Mutant};
+use palisade_proto::replication::{ReplicaMigration, ReplicaState};
 use palisade_proto::{Duration, Heartbeat, WorkloadId};
 use serde::{Deserialize, Serialize};
 
@@ -30,8 +30,8 @@ pub(super) enum Opening {
 impl Engine {
     /// Whether the last takeover of this life is in force and on the disk.
     fn has_taken_over(&self, copy: &LocalCopy) -> bool {
-        copy.known.by == Some(self.me)
-            && copy.stored.by == Some(self.me)
+        copy.known.written_by == Some(self.me)
+            && copy.stored.written_by == Some(self.me)
             && copy.stored.term == copy.known.term
     }
 
@@ -47,20 +47,20 @@ impl Engine {
     }
 
     /// Rule 1: a primary invites the other copy for as long as both are complete, and after the guest has left.
-    pub(super) fn part_in_migration(&self, id: WorkloadId) -> CopyMigration {
-        let Some(copy) = self.workloads.copies.get(&id) else { return CopyMigration::None };
+    pub(super) fn part_in_migration(&self, id: WorkloadId) -> ReplicaMigration {
+        let Some(copy) = self.workloads.copies.get(&id) else { return ReplicaMigration::None };
         let are_complete = |to| {
             copy.known == copy.stored
-                && copy.known.names(to)
+                && copy.known.contains_host(to)
                 && !copy.lags.contains(&to)
                 && !copy.has_failed_disk()
         };
         match self.guest(id).and_then(|guest| guest.migration.as_ref()) {
             Some(migration) if self.has_sent_guest(id) || are_complete(migration.to) => {
-                CopyMigration::Invites
+                ReplicaMigration::InvitesTarget
             }
-            None if copy.opening == Opening::Open => CopyMigration::Open,
-            Some(_) | None => CopyMigration::None,
+            None if copy.opening == Opening::Open => ReplicaMigration::OpenOnTarget,
+            Some(_) | None => ReplicaMigration::None,
         }
     }
 
@@ -73,7 +73,7 @@ impl Engine {
         let is_copied = self.cluster.workload(id).is_some_and(|workload| workload.copies_data());
         let Some(copy) = self.workloads.copies.get(&id).filter(|_| is_copied) else { return Ok(true) };
         let name = self.name(there.from.host);
-        if self.part_in_migration(id) != CopyMigration::Invites {
+        if self.part_in_migration(id) != ReplicaMigration::InvitesTarget {
             return Err(format!(
                 "this host and {name} are not both in sync. See `palisade replica list {}`",
                 self.named_workload(id)
@@ -84,18 +84,20 @@ impl Engine {
                 "{name} has not opened its replica of the disks. See `palisade status` on {name}"
             ));
         }
-        let is_open = self.notice_in(there, id).is_some_and(|notice| notice.migration == CopyMigration::Open);
+        let is_open = self
+            .notice_in(there, id)
+            .is_some_and(|notice| notice.migration == ReplicaMigration::OpenOnTarget);
         Ok(is_open && self.has_current_notices(id))
     }
 
     /// Whether the primary under the sync set that this host knows wants to send the guest here.
     fn is_invited(&self, id: WorkloadId, copy: &LocalCopy) -> bool {
-        let primary = copy.known.by.filter(|by| *by != self.me && self.electorate.is_living(*by));
+        let primary = copy.known.written_by.filter(|by| *by != self.me && self.electorate.is_living(*by));
         let notice = primary.and_then(|by| self.notice_in(self.heartbeat_of(by)?, id));
-        notice
-            .is_some_and(|notice| notice.migration == CopyMigration::Invites && notice.sync_set == copy.known)
-            && copy.known.complete.contains(&self.me)
-            && copy.state == CopyState::Usable
+        notice.is_some_and(|notice| {
+            notice.migration == ReplicaMigration::InvitesTarget && notice.sync_set == copy.known
+        }) && copy.known.complete_replicas.contains(&self.me)
+            && copy.state == ReplicaState::Usable
             && self.is_quorate(self.now)
             && !self.departure.has_begun()
     }
@@ -124,8 +126,8 @@ impl Engine {
     fn open_or_close(&mut self, id: WorkloadId) -> Opening {
         let Some(copy) = self.workloads.copies.get(&id) else { return Opening::Closed };
         let (opening, here) = (copy.opening, self.workloads.here.get(&id).copied());
-        let is_invited =
-            self.is_invited(id, copy) || (opening != Opening::Closed && mutant::on(Mutant::CopyStaysOpen));
+        let is_invited = self.is_invited(id, copy)
+            || (opening != Opening::Closed && mutant::is_active(Mutant::CopyStaysOpen));
         match (here, opening) {
             // The copy is the primary now, or its driver closes it.
             (
@@ -166,7 +168,7 @@ impl Engine {
         if !is_new
             || !self.is_primary_here(id)
             || !self.has_current_notices(id)
-            || mutant::on(Mutant::CopyArrivalUntaken)
+            || mutant::is_active(Mutant::CopyArrivalUntaken)
         {
             return;
         }

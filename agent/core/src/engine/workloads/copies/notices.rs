@@ -3,9 +3,11 @@
 
 use std::collections::BTreeMap;
 
-use palisade_proto::copies::{CopyMigration, CopyNotice, MAX_COPIED, MAX_NOTICES, NoticeAge, Successors};
 use palisade_proto::mutant::{self, Mutant};
-use palisade_proto::wire::{COPIES_VERSION, GUESTS_VERSION, STANDBY_VERSION, SUCCESSORS_VERSION};
+use palisade_proto::replication::{
+    MAX_NOTICES, MAX_REPLICATED_WORKLOADS, NoticeAge, ReplicaMigration, ReplicaNotice, SuccessorSet,
+};
+use palisade_proto::wire::{LIVE_MIGRATION_VERSION, REPLICAS_VERSION, STANDBY_VERSION, SUCCESSORS_VERSION};
 use palisade_proto::{Duration, Heartbeat, HostId, Seq, Time, WorkloadId};
 use serde::{Deserialize, Serialize};
 
@@ -25,7 +27,7 @@ pub(crate) struct Notices {
 #[derive(Debug, Serialize, Deserialize)]
 struct Sent {
     /// Without `behind`, which changes all the time.
-    notice: CopyNotice,
+    notice: ReplicaNotice,
     /// The first heartbeat for which it held, and the last one that had it.
     since: Seq,
     last: Seq,
@@ -34,7 +36,7 @@ struct Sent {
 
 #[derive(Debug, Serialize, Deserialize)]
 struct Heard {
-    notice: CopyNotice,
+    notice: ReplicaNotice,
     /// The last heartbeat for which it is known to hold.
     holds_at: Seq,
     /// The time to which its `behind` refers.
@@ -44,27 +46,33 @@ struct Heard {
 impl Engine {
     /// The notices about this host's copies. None while an agent is heard that could not read them. Then no sync set comes into force: a
     /// primary goes on, and no other host takes over.
-    pub(in crate::engine) fn own_notices(&self) -> impl Iterator<Item = CopyNotice> {
+    pub(in crate::engine) fn own_notices(&self) -> impl Iterator<Item = ReplicaNotice> {
         let copies = &self.workloads.copies;
-        let version = match copies.values().any(|copy| copy.known.successors != Successors::default()) {
-            _ if copies.len() > MAX_NOTICES => GUESTS_VERSION,
+        let version = match copies.values().any(|copy| copy.known.successors != SuccessorSet::default()) {
+            _ if copies.len() > MAX_NOTICES => LIVE_MIGRATION_VERSION,
             true => SUCCESSORS_VERSION,
-            false => COPIES_VERSION,
+            false => REPLICAS_VERSION,
         };
         let is_read = !copies.is_empty() && !self.speaks_to_older(version);
-        let tells_migrations = is_read && !self.speaks_to_older(GUESTS_VERSION);
+        let tells_migrations = is_read && !self.speaks_to_older(LIVE_MIGRATION_VERSION);
         let has_version_14 = is_read && !self.knows_older_agent(STANDBY_VERSION);
-        copies.iter().take(if is_read { MAX_COPIED } else { 0 }).map(move |(id, copy)| CopyNotice {
-            workload: *id,
-            sync_set: self.reported_sync_set(*id, copy),
-            state: copy.told_state(),
-            behind: copy.behind_at(self.now),
-            in_force: copy.known == copy.stored
-                && copy.known.by == Some(self.me)
-                && self.workloads.here.get(id) == Some(&LocalWorkload::Running),
-            migration: if tells_migrations { self.part_in_migration(*id) } else { CopyMigration::None },
-            is_unread: has_version_14 && !copy.looked && self.keeps_copy(*id),
-            standby_timeout: self.promised_timeout(*id).filter(|_| has_version_14),
+        copies.iter().take(if is_read { MAX_REPLICATED_WORKLOADS } else { 0 }).map(move |(id, copy)| {
+            ReplicaNotice {
+                workload: *id,
+                sync_set: self.reported_sync_set(*id, copy),
+                state: copy.told_state(),
+                max_lag: copy.behind_at(self.now),
+                is_in_force: copy.known == copy.stored
+                    && copy.known.written_by == Some(self.me)
+                    && self.workloads.here.get(id) == Some(&LocalWorkload::Running),
+                migration: if tells_migrations {
+                    self.part_in_migration(*id)
+                } else {
+                    ReplicaMigration::None
+                },
+                is_disk_unread: has_version_14 && !copy.looked && self.keeps_copy(*id),
+                standby_timeout: self.promised_timeout(*id).filter(|_| has_version_14),
+            }
         })
     }
 
@@ -75,18 +83,19 @@ impl Engine {
 
     /// Adds the notices whose turn it is to this host's heartbeat. True: a changed one had no room.
     pub(in crate::engine) fn add_notices(&mut self, heartbeat: &mut Heartbeat) -> bool {
-        let (mut all, seq): (Vec<CopyNotice>, _) = (self.own_notices().collect(), heartbeat.seq);
+        let (mut all, seq): (Vec<ReplicaNotice>, _) = (self.own_notices().collect(), heartbeat.seq);
         let mut before = std::mem::take(&mut self.workloads.notices.sent);
         let sent = &mut self.workloads.notices.sent;
         if all.len() > MAX_NOTICES {
             for notice in &all {
-                let (workload, notice) = (notice.workload, CopyNotice { behind: None, ..notice.clone() });
+                let (workload, notice) = (notice.workload, ReplicaNotice { max_lag: None, ..notice.clone() });
                 let same = before.remove(&workload).filter(|before| before.notice == notice);
                 let one = same.unwrap_or(Sent { notice, since: seq, last: 0, repeats: 0 });
                 // There are no more notices than it has room for.
-                let _ = heartbeat
-                    .notice_ages
-                    .push(NoticeAge { workload, age: u8::try_from(seq - one.since).unwrap_or(u8::MAX) });
+                let _ = heartbeat.notice_ages.push(NoticeAge {
+                    workload,
+                    unchanged_heartbeats: u8::try_from(seq - one.since).unwrap_or(u8::MAX),
+                });
                 sent.insert(workload, one);
             }
             all.sort_by_key(|notice| {
@@ -99,7 +108,7 @@ impl Engine {
             sent.entry(notice.workload)
                 .and_modify(|one| (one.last, one.repeats) = (seq, REPEATS.min(one.repeats + 1)));
         }
-        heartbeat.copies = all.into_iter().collect();
+        heartbeat.replica_notices = all.into_iter().collect();
         sent.values().any(|one| one.repeats < REPEATS)
     }
 
@@ -113,12 +122,14 @@ impl Engine {
             if one.holds_at.saturating_add(u64::from(age)) >= heartbeat.seq {
                 one.holds_at = heartbeat.seq;
             }
-            one.notice.behind =
-                one.notice.behind.map(|behind| Duration(behind.0.saturating_add(now.since(one.at).0)));
+            one.notice.max_lag =
+                one.notice.max_lag.map(|behind| Duration(behind.0.saturating_add(now.since(one.at).0)));
             one.at = now;
             true
         });
-        for notice in heartbeat.copies.iter().filter(|notice| age_in(heartbeat, notice.workload).is_some()) {
+        for notice in
+            heartbeat.replica_notices.iter().filter(|notice| age_in(heartbeat, notice.workload).is_some())
+        {
             heard.insert(
                 (host, notice.workload),
                 Heard { notice: notice.clone(), holds_at: heartbeat.seq, at: now },
@@ -131,8 +142,9 @@ impl Engine {
         &'a self,
         said: &'a Heartbeat,
         id: WorkloadId,
-    ) -> Option<&'a CopyNotice> {
-        said.copy_of(id).or_else(|| Some(&self.workloads.notices.heard.get(&(said.from.host, id))?.notice))
+    ) -> Option<&'a ReplicaNotice> {
+        said.replica_notice(id)
+            .or_else(|| Some(&self.workloads.notices.heard.get(&(said.from.host, id))?.notice))
     }
 
     /// SAFE-13: whether each member's last notice about this workload holds for its last heartbeat. Nothing is decided by an older one.
@@ -141,20 +153,20 @@ impl Engine {
             let heard = self.workloads.notices.heard.get(&(said.from.host, id));
             age_in(said, id).is_none() || heard.is_some_and(|heard| heard.holds_at == said.seq)
         };
-        mutant::on(Mutant::CopyOldNoticeCounts)
+        mutant::is_active(Mutant::CopyOldNoticeCounts)
             || self.electorate.living().filter_map(|who| self.heartbeat_of(who)).all(is_current)
     }
 
     /// The notices with a sync set that is newer than the one which this host knows, and that this host may learn from the sender.
-    pub(super) fn newer_notices(&self, said: &Heartbeat) -> Vec<CopyNotice> {
+    pub(super) fn newer_notices(&self, said: &Heartbeat) -> Vec<ReplicaNotice> {
         let newer = self.workloads.copies.iter().filter_map(|(id, copy)| {
             self.notice_in(said, *id).filter(|notice| {
                 let sync_set = &notice.sync_set;
                 // The writer of a generation may have rebooted since. Beside a running primary, a newer generation is a split brain.
-                let is_new_generation = !copy.known.knows_losses_of(sync_set)
-                    && !sync_set.names(self.me.host)
+                let is_new_generation = !copy.known.descends_from(sync_set)
+                    && !sync_set.contains_host(self.me.host)
                     && !self.someone_busy(*id);
-                (sync_set.by == Some(said.from) || is_new_generation)
+                (sync_set.written_by == Some(said.from) || is_new_generation)
                     && sync_set.is_newer(&copy.known)
                     && !sync_set.is_disputed()
             })
@@ -165,5 +177,5 @@ impl Engine {
 
 fn age_in(heartbeat: &Heartbeat, id: WorkloadId) -> Option<u8> {
     let at = heartbeat.notice_ages.binary_search_by_key(&id, |one| one.workload).ok()?;
-    Some(heartbeat.notice_ages.get(at)?.age)
+    Some(heartbeat.notice_ages.get(at)?.unchanged_heartbeats)
 }

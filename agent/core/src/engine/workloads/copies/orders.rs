@@ -1,6 +1,6 @@
 //! Orders of operators about the copies of a workload's data.
 
-use palisade_proto::copies::{CopyNotice, CopyState};
+use palisade_proto::replication::{ReplicaNotice, ReplicaState};
 use palisade_proto::{HostId, Incarnation, WorkloadId};
 
 use crate::action::{Action, CopyOrder, RequestRefused};
@@ -28,8 +28,11 @@ impl Engine {
             ));
         }
         // If a third copy has other writes, neither of two complete copies starts until an operator has chosen one.
-        let is_named =
-            self.workloads.copies.get(&id).is_some_and(|copy| copy.known.complete.contains(&self.me));
+        let is_named = self
+            .workloads
+            .copies
+            .get(&id)
+            .is_some_and(|copy| copy.known.complete_replicas.contains(&self.me));
         let is_a_choice = is_named && self.were_written_apart(id);
         let complete = self.other_copies(id).find(|one| !is_a_choice && self.is_complete(id, *one));
         if let Some((who, _)) = complete {
@@ -46,7 +49,7 @@ impl Engine {
         }
         let lacks_writes = self.lacks_writes(id);
         match self.workloads.copies.get_mut(&id) {
-            Some(copy) if copy.state != CopyState::Usable => {
+            Some(copy) if copy.state != ReplicaState::Usable => {
                 return refused(format!("the replica of {name} on {here} is not usable"));
             }
             None => return refused(format!("{here} has no replica of the data of {name}")),
@@ -68,14 +71,14 @@ impl Engine {
     }
 
     /// Whether a member's copy has all data, and its sync set has every accepted loss that this host knows.
-    fn is_complete(&self, id: WorkloadId, (who, notice): (Incarnation, Option<&CopyNotice>)) -> bool {
+    fn is_complete(&self, id: WorkloadId, (who, notice): (Incarnation, Option<&ReplicaNotice>)) -> bool {
         let known = self.workloads.copies.get(&id).map(|copy| &copy.known);
         let may_run = self.cluster.workload(id).is_some_and(|workload| workload.hosts.contains(&who.host));
         may_run
             && notice.is_some_and(|notice| {
-                notice.state == CopyState::Usable
-                    && notice.sync_set.complete.contains(&who)
-                    && known.is_none_or(|known| notice.sync_set.knows_losses_of(known))
+                notice.state == ReplicaState::Usable
+                    && notice.sync_set.complete_replicas.contains(&who)
+                    && known.is_none_or(|known| notice.sync_set.descends_from(known))
             })
     }
 
@@ -99,10 +102,10 @@ impl Engine {
                 "{here} runs {name}, and the other replicas follow this one. To rebuild it, first run `palisade workload move {name}`"
             ));
         }
-        let primary = copy.known.by.filter(|by| *by != self.me);
+        let primary = copy.known.written_by.filter(|by| *by != self.me);
         let primary = primary.filter(|by| {
             let notice = self.hears(*by).and_then(|said| self.notice_in(said, id));
-            notice.is_some_and(|notice| notice.in_force)
+            notice.is_some_and(|notice| notice.is_in_force)
         });
         let Some(primary) = primary else {
             return refused(format!(
@@ -119,10 +122,10 @@ impl Engine {
     /// The host whose copy an operator means who accepts a loss: this one, if it has a usable copy.
     pub(in crate::engine) fn takes_loss(&self, id: WorkloadId) -> Option<HostId> {
         let own = self.workloads.copies.get(&id);
-        let is_usable = |(_, notice): &(Incarnation, Option<&CopyNotice>)| {
-            notice.is_some_and(|notice| notice.state == CopyState::Usable)
+        let is_usable = |(_, notice): &(Incarnation, Option<&ReplicaNotice>)| {
+            notice.is_some_and(|notice| notice.state == ReplicaState::Usable)
         };
-        match own.is_some_and(|copy| copy.state == CopyState::Usable) {
+        match own.is_some_and(|copy| copy.state == ReplicaState::Usable) {
             true => None,
             false => self.other_copies(id).find(is_usable).map(|(who, _)| who.host),
         }
@@ -131,7 +134,7 @@ impl Engine {
     /// The protection that is lost while a copy is made anew.
     pub(in crate::engine) fn lost_with_copy(&self, workload: &Workload) -> Option<String> {
         let copy = self.workloads.copies.get(&workload.id)?;
-        let others = copy.known.complete.iter().filter(|who| **who != self.me);
+        let others = copy.known.complete_replicas.iter().filter(|who| **who != self.me);
         let others: Vec<&str> = others.map(|who| self.name(who.host)).collect();
         let [last] = others.as_slice() else { return None };
         Some(format!(

@@ -21,7 +21,7 @@ impl LocalCopy {
     /// The standby has applied all that it had received `delay_ms` ago.
     pub(super) fn take_readable(&mut self, me: Incarnation, delay_ms: Option<u64>, now: Time) {
         let unreceived =
-            if self.known.complete.contains(&me) { Some(Duration(0)) } else { self.behind_at(now) };
+            if self.known.complete_replicas.contains(&me) { Some(Duration(0)) } else { self.behind_at(now) };
         let lag_ms = delay_ms.zip(unreceived).map(|(delay_ms, age)| delay_ms.saturating_add(age.0));
         let left_ms = lag_ms.and_then(|lag_ms| LAG_MAX.0.checked_sub(lag_ms));
         let since = self.readable_since(now).unwrap_or(now);

@@ -1,6 +1,6 @@
 //! Records of who took over with which copy, and which copies were left out.
 
-use palisade_proto::copies::SyncSet;
+use palisade_proto::replication::SyncSet;
 use palisade_proto::{HostId, Incarnation, WorkloadId};
 
 use crate::engine::Engine;
@@ -9,7 +9,9 @@ use crate::record::{self, CopyChange};
 impl Engine {
     /// The sync set beside this host's copy has replaced the one from before.
     pub(super) fn record_sync_set(&mut self, id: WorkloadId, before: &SyncSet) {
-        let Some(copy) = self.workloads.copies.get(&id).filter(|copy| copy.stored.by == Some(self.me)) else {
+        let Some(copy) =
+            self.workloads.copies.get(&id).filter(|copy| copy.stored.written_by == Some(self.me))
+        else {
             return;
         };
         let stored = copy.stored.clone();
@@ -17,14 +19,14 @@ impl Engine {
         if !self.workloads.here.contains_key(&id) {
             return;
         }
-        if stored.term != before.term || stored.by != before.by {
+        if stored.term != before.term || stored.written_by != before.written_by {
             return self.record_copy(id, CopyChange::TakenOver, self.me.host, &stored);
         }
-        let lacks = |sync_set: &SyncSet, who: &Incarnation| !sync_set.complete.contains(who);
-        for who in before.complete.iter().filter(|who| lacks(&stored, who)) {
+        let lacks = |sync_set: &SyncSet, who: &Incarnation| !sync_set.complete_replicas.contains(who);
+        for who in before.complete_replicas.iter().filter(|who| lacks(&stored, who)) {
             self.record_copy(id, CopyChange::LeftOut, who.host, &stored);
         }
-        for who in stored.complete.iter().filter(|who| lacks(before, who)) {
+        for who in stored.complete_replicas.iter().filter(|who| lacks(before, who)) {
             self.record_copy(id, CopyChange::Complete, who.host, &stored);
         }
     }
@@ -32,7 +34,7 @@ impl Engine {
     /// This host has learned a newer sync set. If the primary is lost later, only this record tells since when this copy lacks writes.
     pub(super) fn record_left_out(&mut self, id: WorkloadId, before: &SyncSet) {
         let Some(copy) = self.workloads.copies.get(&id) else { return };
-        if before.complete.contains(&self.me) && !copy.known.complete.contains(&self.me) {
+        if before.complete_replicas.contains(&self.me) && !copy.known.complete_replicas.contains(&self.me) {
             let known = copy.known.clone();
             self.record_copy(id, CopyChange::LeftOut, self.me.host, &known);
         }
@@ -44,8 +46,8 @@ impl Engine {
             workload: self.named_workload(id),
             change,
             host: name(host),
-            primary: now.by.map(|by| name(by.host)).unwrap_or_default(),
-            complete: now.complete.iter().map(|who| name(who.host)).collect(),
+            primary: now.written_by.map(|by| name(by.host)).unwrap_or_default(),
+            complete: now.complete_replicas.iter().map(|who| name(who.host)).collect(),
         };
         self.record(event);
     }

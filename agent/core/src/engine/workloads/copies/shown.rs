@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use palisade_proto::copies::{CopyNotice, CopyState, SyncSet};
+use palisade_proto::replication::{ReplicaNotice, ReplicaState, SyncSet};
 use palisade_proto::{HostId, Incarnation, WorkloadId};
 
 use super::takeover::Lack;
@@ -17,10 +17,14 @@ impl Engine {
             return None;
         }
         let newest = self.newest_sync_set(workload.id);
-        let hosts: BTreeSet<HostId> =
-            workload.hosts.iter().copied().chain(newest.complete.iter().map(|who| who.host)).collect();
+        let hosts: BTreeSet<HostId> = workload
+            .hosts
+            .iter()
+            .copied()
+            .chain(newest.complete_replicas.iter().map(|who| who.host))
+            .collect();
         let hosts = hosts.into_iter().map(|host| self.copy_status(workload.id, host, &newest)).collect();
-        let last_primary = newest.by.map(|by| self.name(by.host).to_owned());
+        let last_primary = newest.written_by.map(|by| self.name(by.host).to_owned());
         Some(CopiesStatus {
             hosts,
             single_for_ms: None,
@@ -32,7 +36,7 @@ impl Engine {
             generation: newest.generation(),
             unaware_of_generation: self
                 .other_copies(workload.id)
-                .filter(|(_, notice)| notice.is_none_or(|notice| !notice.sync_set.knows_losses_of(&newest)))
+                .filter(|(_, notice)| notice.is_none_or(|notice| !notice.sync_set.descends_from(&newest)))
                 .map(|(who, _)| self.name(who.host).to_owned())
                 .collect(),
         })
@@ -42,36 +46,38 @@ impl Engine {
         let is_me = host == self.me.host;
         let heard = self.accepted(host).and_then(|accepted| self.hears(accepted.heartbeat.from));
         let own = self.workloads.copies.get(&id).filter(|copy| is_me && copy.looked).map(|copy| copy.state);
-        let notice = heard.and_then(|said| self.notice_in(said, id)).filter(|notice| !notice.is_unread);
+        let notice = heard.and_then(|said| self.notice_in(said, id)).filter(|notice| !notice.is_disk_unread);
         let state = own.or(notice.map(|notice| notice.state));
         let runs = match is_me {
             true => self.workloads.here.get(&id) == Some(&LocalWorkload::Running),
-            false => heard.is_some_and(|said| said.runs(id)),
+            false => heard.is_some_and(|said| said.is_running(id)),
         };
         // A sync set goes on naming a copy for a while whose disk has failed.
-        let is_partial = state == Some(CopyState::Partial);
+        let is_partial = state == Some(ReplicaState::Partial);
         let state = match state {
             _ if runs => CopyRole::Primary,
             None => CopyRole::Unknown,
-            Some(CopyState::Usable) => CopyRole::Standby,
-            Some(CopyState::Partial) => CopyRole::Partial,
-            Some(CopyState::Absent) => CopyRole::Absent,
+            Some(ReplicaState::Usable) => CopyRole::Standby,
+            Some(ReplicaState::Partial) => CopyRole::Partial,
+            Some(ReplicaState::Absent) => CopyRole::Absent,
         };
         // A lost host had every write that was acknowledged while it was named.
         let life = if is_me { Some(self.me) } else { heard.map(|said| said.from) };
         let has_expired = is_me && self.has_expired_as_standby(id);
         let complete = !is_partial
             && !has_expired
-            && life.map_or_else(|| newest.names(host), |life| newest.complete.contains(&life));
+            && life
+                .map_or_else(|| newest.contains_host(host), |life| newest.complete_replicas.contains(&life));
         let age = match is_me {
             true => self.workloads.copies.get(&id).and_then(|copy| copy.behind_at(self.now)),
-            false => heard.and_then(|said| self.notice_in(said, id)?.behind),
+            false => heard.and_then(|said| self.notice_in(said, id)?.max_lag),
         };
         let is_own_standby = is_me && !runs;
         let is_barred =
             is_own_standby && self.cluster.workload(id).is_some_and(|workload| self.is_barred(workload));
         // A primary's host whose agent restarts is not fenced yet.
-        let away = newest.by.filter(|by| self.electorate.is_living(*by) && !self.quorum.view().contains(by));
+        let away =
+            newest.written_by.filter(|by| self.electorate.is_living(*by) && !self.quorum.view().contains(by));
         let hold = away
             .and_then(|by| self.hold_ends(by))
             .filter(|end| self.now < *end)
@@ -111,7 +117,7 @@ impl Engine {
         let id = workload.id;
         let is_refused = |who: &Incarnation| {
             self.heartbeat_of(*who)
-                .is_none_or(|said| self.notice_in(said, id).is_none() || said.refused.contains(id))
+                .is_none_or(|said| self.notice_in(said, id).is_none() || said.refused_workloads.contains(id))
         };
         let others_refuse = self.quorum.view().iter().filter(|who| **who != self.me).all(is_refused);
         let is_wanted = !self.workloads.desired.stopped.contains(id) && !self.someone_busy(id);
@@ -132,7 +138,7 @@ impl Engine {
         }
         Some(match lack {
             Lack::NoCopy => {
-                let others = self.newest_sync_set(workload.id).complete;
+                let others = self.newest_sync_set(workload.id).complete_replicas;
                 let others: Vec<HostId> =
                     others.iter().map(|who| who.host).filter(|host| *host != self.me.host).collect();
                 let is_database =
@@ -186,9 +192,9 @@ impl Engine {
 
     /// A member with a usable copy, if this host's copy is partial, as after a restore from a snapshot.
     fn fallback_copy(&self, workload: &Workload) -> Option<HostId> {
-        self.workloads.copies.get(&workload.id).filter(|copy| copy.state == CopyState::Partial)?;
+        self.workloads.copies.get(&workload.id).filter(|copy| copy.state == ReplicaState::Partial)?;
         let usable = self.other_copies(workload.id).find(|(who, notice)| {
-            workload.hosts.contains(&who.host) && notice.is_some_and(|one| one.state == CopyState::Usable)
+            workload.hosts.contains(&who.host) && notice.is_some_and(|one| one.state == ReplicaState::Usable)
         });
         usable.map(|(who, _)| who.host)
     }
@@ -204,12 +210,11 @@ impl Engine {
     /// Whether two copies have different writes, after different losses were accepted or the workload has run twice.
     pub(super) fn were_written_apart(&self, id: WorkloadId) -> bool {
         let Some(copy) = self.workloads.copies.get(&id) else { return false };
-        let is_apart = |notice: &CopyNotice| {
+        let is_apart = |notice: &ReplicaNotice| {
             let is_open = |one: &SyncSet, other: &SyncSet| one.is_disputed() && !other.is_newer(one);
             is_open(&notice.sync_set, &copy.known)
                 || is_open(&copy.known, &notice.sync_set)
-                || !(notice.sync_set.knows_losses_of(&copy.known)
-                    || copy.known.knows_losses_of(&notice.sync_set))
+                || !(notice.sync_set.descends_from(&copy.known) || copy.known.descends_from(&notice.sync_set))
         };
         self.other_copies(id).any(|(_, notice)| notice.is_some_and(is_apart))
     }

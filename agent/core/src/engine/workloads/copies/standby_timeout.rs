@@ -4,8 +4,8 @@
 //! without the standby, the standby has none (S1). So after that time the standby no longer takes over, although it has never heard that it
 //! was left out (SAFE-13).
 
-use palisade_proto::copies::SyncSet;
 use palisade_proto::mutant::{self, Mutant};
+use palisade_proto::replication::SyncSet;
 use palisade_proto::{Duration, Incarnation, Seq, Time, WorkloadId};
 use serde::{Deserialize, Serialize};
 
@@ -43,7 +43,7 @@ impl Promise {
     }
 
     fn has_expired(&self, now: Time) -> bool {
-        now >= self.saved.renewed.after(self.saved.timeout) && !mutant::on(Mutant::StandbyNeverExpires)
+        now >= self.saved.renewed.after(self.saved.timeout) && !mutant::is_active(Mutant::StandbyNeverExpires)
     }
 }
 
@@ -77,8 +77,8 @@ impl Engine {
     pub(super) fn has_expired_as_standby(&self, id: WorkloadId) -> bool {
         let Some(copy) = self.workloads.copies.get(&id) else { return false };
         copy.promise.as_ref().is_some_and(|promise| promise.has_expired(self.now))
-            && copy.known.by != Some(self.me)
-            && copy.known.complete.contains(&self.me)
+            && copy.known.written_by != Some(self.me)
+            && copy.known.complete_replicas.contains(&self.me)
     }
 
     /// Whether the earlier votes of the witness could let a copy on this host count again.
@@ -93,7 +93,7 @@ impl Engine {
     pub(super) fn reported_sync_set(&self, id: WorkloadId, copy: &LocalCopy) -> SyncSet {
         let mut sync_set = copy.known.clone();
         if self.has_expired_as_standby(id) {
-            sync_set.complete.retain(|who| *who != self.me);
+            sync_set.complete_replicas.retain(|who| *who != self.me);
         }
         sync_set
     }
@@ -153,11 +153,13 @@ impl Engine {
     fn primary_confirms_sync_set(&self, id: WorkloadId, seq: Seq) -> bool {
         let Some(known) = self.workloads.copies.get(&id).map(|copy| &copy.known) else { return false };
         // No other host becomes the primary without the answer of this one.
-        if known.by == Some(self.me) {
+        if known.written_by == Some(self.me) {
             return true;
         }
-        let Some(heartbeat) = known.by.and_then(|writer| self.heartbeat_of(writer)) else { return false };
-        (echoes(heartbeat, self.me, seq) || mutant::on(Mutant::StandbyTrustsOldHeartbeat))
+        let Some(heartbeat) = known.written_by.and_then(|writer| self.heartbeat_of(writer)) else {
+            return false;
+        };
+        (echoes(heartbeat, self.me, seq) || mutant::is_active(Mutant::StandbyTrustsOldHeartbeat))
             && self.electorate.is_living(heartbeat.from)
             && self.has_current_notices(id)
             && self.notice_in(heartbeat, id).is_some_and(|notice| notice.sync_set == *known)
@@ -214,14 +216,14 @@ impl Engine {
         // The promise is only about `complete`. A silent successor could still take over with a loss.
         let is_still_successor =
             copy.known.successors.contains(who.host) == copy.stored.successors.contains(who.host);
-        if copy.known.complete.contains(&who)
+        if copy.known.complete_replicas.contains(&who)
             || self.quorum.view().contains(&who)
             || copy.has_failed_disk()
             || !is_still_successor
         {
             return None;
         }
-        if mutant::on(Mutant::StandbyUnpromised) {
+        if mutant::is_active(Mutant::StandbyUnpromised) {
             return Some(configured);
         }
         Some(self.notice_in(self.heartbeat_of(who)?, id)?.standby_timeout?.max(configured))
@@ -242,6 +244,6 @@ impl Engine {
     fn standby_expires_at(&self, id: WorkloadId, who: Incarnation) -> Option<Time> {
         let silence = self.workloads.copies.get(&id)?.silent.get(&who)?;
         let start = silence.since.max(self.quorum.since()?).max(self.quorum.outside_since(who)?);
-        Some(start.after(self.timing().drift.stretch(self.wait_for_silent_standby(id, who)?)))
+        Some(start.after(self.timing().drift.add_margin(self.wait_for_silent_standby(id, who)?)))
     }
 }

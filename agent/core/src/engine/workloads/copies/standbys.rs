@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use palisade_proto::copies::{CopyNotice, CopyState, MAX_COPIES, Successors, SyncSet};
-use palisade_proto::message::Presence;
+use palisade_proto::message::MemberPresence;
 use palisade_proto::mutant::{self, Mutant};
+use palisade_proto::replication::{MAX_REPLICAS, ReplicaNotice, ReplicaState, SuccessorSet, SyncSet};
 use palisade_proto::wire::SUCCESSORS_VERSION;
 use palisade_proto::{Duration, HostId, Incarnation, WorkloadId};
 
@@ -65,7 +65,7 @@ impl Engine {
         let is_wanted = workload.map(|workload| workload.hosts.contains(&self.me.host));
         let Some(copy) = self.workloads.copies.get_mut(&id) else { return false };
         // It may be the last complete copy.
-        let counts = copy.known.names(self.me.host);
+        let counts = copy.known.contains_host(self.me.host);
         let ends = is_wanted.is_none_or(|is_wanted| !is_wanted && (!counts || copy.has_ended));
         if ends && !copy.has_ended {
             (copy.following, copy.behind) = (None, None);
@@ -78,24 +78,25 @@ impl Engine {
     fn follow_primary(&mut self, id: WorkloadId) {
         let me = self.me.host;
         let Some(copy) = self.workloads.copies.get(&id) else { return };
-        let primary = copy.known.by.filter(|by| *by != self.me).and_then(|by| self.hears(by));
-        let Some(notice) = primary.and_then(|said| self.notice_in(said, id)).filter(|notice| notice.in_force)
+        let primary = copy.known.written_by.filter(|by| *by != self.me).and_then(|by| self.hears(by));
+        let Some(notice) =
+            primary.and_then(|said| self.notice_in(said, id)).filter(|notice| notice.is_in_force)
         else {
             return;
         };
         // The primary goes on without this copy, so no host needs it any more.
-        let is_left_out = !copy.known.names(self.me.host) && notice.sync_set == copy.known;
-        let may_reinitialise = is_left_out || mutant::on(Mutant::CopyRemadeWhileNamed);
-        let Some(host) = copy.known.by.map(|by| by.host) else { return };
+        let is_left_out = !copy.known.contains_host(self.me.host) && notice.sync_set == copy.known;
+        let may_reinitialise = is_left_out || mutant::is_active(Mutant::CopyRemadeWhileNamed);
+        let Some(host) = copy.known.written_by.map(|by| by.host) else { return };
         // The sync set that leaves this copy out is on the disk of the primary, so no older one can come into force any more.
         let needs_sync_set =
-            copy.state == CopyState::Usable && copy.told_state() == CopyState::Absent && is_left_out;
+            copy.state == ReplicaState::Usable && copy.told_state() == ReplicaState::Absent && is_left_out;
         // The primary names this copy only after it has received the data of the present generation.
         let has_joined_generation = notice.sync_set == copy.known
-            && !copy.stored.knows_losses_of(&copy.known)
-            && copy.state == CopyState::Usable
+            && !copy.stored.descends_from(&copy.known)
+            && copy.state == ReplicaState::Usable
             && !copy.cannot_follow
-            && (copy.known.complete.contains(&self.me) || copy.known.successors.contains(me));
+            && (copy.known.complete_replicas.contains(&self.me) || copy.known.successors.contains(me));
         let Some(copy) = self.workloads.copies.get_mut(&id) else { return };
         // An accepted loss was meant for a start that has become unnecessary, and must not excuse a later one.
         copy.accepted_loss = None;
@@ -106,12 +107,12 @@ impl Engine {
         if copy.cannot_follow && may_reinitialise {
             copy.cannot_follow = false;
             // The other hosts learn that the copy is not usable before it changes.
-            copy.state = CopyState::Partial;
+            copy.state = ReplicaState::Partial;
             copy.behind = None;
             self.dirty = true;
-            let was_primary = copy.stored.by.is_some_and(|by| by.host == me);
-            let keeps_old = (was_primary && !copy.stored.knows_losses_of(&copy.known))
-                || copy.stored == SyncSet::origin(me);
+            let was_primary = copy.stored.written_by.is_some_and(|by| by.host == me);
+            let keeps_old = (was_primary && !copy.stored.descends_from(&copy.known))
+                || copy.stored == SyncSet::for_origin(me);
             let order = CopyOrder::Reinitialise { from: host, keeps_old };
             let known = copy.known.clone();
             copy.rebuilt_under = Some(known.clone());
@@ -135,16 +136,16 @@ impl Engine {
 
     fn guard_copies(&mut self, id: WorkloadId) {
         let Some(copy) = self.workloads.copies.get_mut(&id) else { return };
-        if !copy.looked || copy.storing.is_some() || copy.known.by != Some(self.me) {
+        if !copy.looked || copy.storing.is_some() || copy.known.written_by != Some(self.me) {
             return;
         }
         copy.primary_since.get_or_insert(self.now);
         let Some(copy) = self.workloads.copies.get(&id) else { return };
         if copy.known == copy.stored {
             // Rule 9: without its own disk, a primary has nothing to go on with. Of a host that has rebooted, only the old life goes.
-            let needs_all = copy.has_failed_disk() && !mutant::on(Mutant::CopyDisklessLeavesOut);
+            let needs_all = copy.has_failed_disk() && !mutant::is_active(Mutant::CopyDisklessLeavesOut);
             let is_replaced = |old: &Incarnation| {
-                let mut named = copy.known.complete.iter();
+                let mut named = copy.known.complete_replicas.iter();
                 named.any(|new| new.host == old.host && new != old && self.electorate.is_living(*new))
             };
             let stays = |who: &Incarnation| {
@@ -153,14 +154,15 @@ impl Engine {
                     || (works && self.is_waited_for(id, who.host))
                     || (needs_all && !is_replaced(who))
             };
-            let complete: heapless::Vec<_, _> = copy.known.complete.iter().copied().filter(stays).collect();
+            let complete: heapless::Vec<_, _> =
+                copy.known.complete_replicas.iter().copied().filter(stays).collect();
             let next = SyncSet { version: copy.known.version + 1, ..copy.known.clone() };
             let (wanted, named) = (self.wanted_successors(id), next.successors);
             let successors = named.iter().filter(|host| wanted.contains(*host)).collect();
             let is_eligible = |host: &HostId| named.contains(*host) || self.has_present_generation(id, *host);
-            let wanted: Successors = wanted.iter().filter(is_eligible).collect();
-            if complete != next.complete || successors != named {
-                self.write_sync_set(id, SyncSet { complete, successors, ..next });
+            let wanted: SuccessorSet = wanted.iter().filter(is_eligible).collect();
+            if complete != next.complete_replicas || successors != named {
+                self.write_sync_set(id, SyncSet { complete_replicas: complete, successors, ..next });
             } else if wanted != named && !self.speaks_to_older(SUCCESSORS_VERSION) {
                 // A new successor learns of this sync set only when it is on the disk.
                 self.store_sync_set(id, SyncSet { successors: wanted, ..next });
@@ -172,7 +174,7 @@ impl Engine {
         self.watch_silent_standbys(id);
         if self.is_in_force(id)
             || self.have_unaware_members_expired(id)
-            || mutant::on(Mutant::CopyRemovalStoredFirst)
+            || mutant::is_active(Mutant::CopyRemovalStoredFirst)
         {
             self.store_known(id);
         }
@@ -186,7 +188,7 @@ impl Engine {
             && self.is_primary_here(id)
             && self.is_quorate(self.now)
             && self.cluster.workload(id).is_some_and(|workload| self.has_elsewhere(workload))
-            && !mutant::on(Mutant::CopyDisklessStays)
+            && !mutant::is_active(Mutant::CopyDisklessStays)
         {
             let why = format!("the disk with its data has failed on {}", self.name(self.me.host));
             self.stop(id, WorkloadReason::GivenAway { why, drained: false });
@@ -197,7 +199,7 @@ impl Engine {
     /// site only while the workload should move there or this host shuts down, so that a planned move loses nothing.
     fn is_waited_for(&self, id: WorkloadId, host: HostId) -> bool {
         self.cluster.workload(id).is_some_and(|workload| {
-            let powers_down = self.is_powering_down() && !mutant::on(Mutant::PowerDownLosesWrites);
+            let powers_down = self.is_powering_down() && !mutant::is_active(Mutant::PowerDownLosesWrites);
             let is_far = workload.is_async && self.cluster.are_apart(self.me.host, host);
             workload.hosts.contains(&host)
                 && !self.is_released(id, host)
@@ -220,7 +222,7 @@ impl Engine {
     }
 
     /// The hosts that the configuration allows to take over with a loss.
-    fn wanted_successors(&self, id: WorkloadId) -> Successors {
+    fn wanted_successors(&self, id: WorkloadId) -> SuccessorSet {
         let workload = self.cluster.workload(id).filter(|workload| workload.max_loss > Duration(0));
         workload.into_iter().flat_map(|workload| workload.hosts.iter().copied()).collect()
     }
@@ -229,12 +231,12 @@ impl Engine {
     /// after that; the sync set that names it is on the disk; and only then the other hosts are told.
     fn look_for_copies(&mut self, id: WorkloadId) {
         let Some(copy) = self.workloads.copies.get(&id) else { return };
-        let is_fit = |(who, notice): &(Incarnation, Option<&CopyNotice>)| {
-            self.heartbeat_of(*who).is_some_and(|said| said.presence == Presence::Admitted)
-                && notice.is_some_and(|notice| notice.state == CopyState::Usable)
+        let is_fit = |(who, notice): &(Incarnation, Option<&ReplicaNotice>)| {
+            self.heartbeat_of(*who).is_some_and(|said| said.presence == MemberPresence::Admitted)
+                && notice.is_some_and(|notice| notice.state == ReplicaState::Usable)
                 && copy.follows.contains(&who.host)
                 && self.is_waited_for(id, who.host)
-                && !copy.known.complete.contains(who)
+                && !copy.known.complete_replicas.contains(who)
         };
         let fit: Vec<Incarnation> = self.other_copies(id).filter(is_fit).map(|(who, _)| who).collect();
         let joining = copy.joining.filter(|(who, _)| fit.contains(who));
@@ -242,7 +244,7 @@ impl Engine {
         if let Some(copy) = self.workloads.copies.get_mut(&id) {
             copy.joining = joining;
         }
-        let waits = self.waits_for_copies(id) || mutant::on(Mutant::CopyCountsUnwaited);
+        let waits = self.waits_for_copies(id) || mutant::is_active(Mutant::CopyCountsUnwaited);
         if let Some((who, None)) = joining.filter(|_| waits)
             && let Some(copy) = self.workloads.copies.get_mut(&id)
         {
@@ -250,7 +252,7 @@ impl Engine {
             copy.joining = Some((who, Some(order)));
             let order = CopyOrder::CatchUp { host: who.host, order };
             self.actions.push_back(Action::Copy { id, order });
-            if mutant::on(Mutant::CopyCountsBehind) {
+            if mutant::is_active(Mutant::CopyCountsBehind) {
                 self.count_copy(id, who);
             }
         }
@@ -263,18 +265,20 @@ impl Engine {
         copy.joining = Some((who, None));
         let runs = self.workloads.here.get(&id) == Some(&LocalWorkload::Running);
         if !runs
-            || copy.known.complete.len() == MAX_COPIES
+            || copy.known.complete_replicas.len() == MAX_REPLICAS
             || copy.known != copy.stored
             || copy.storing.is_some()
             || !self.electorate.is_living(who)
         {
             return;
         }
-        let complete: BTreeSet<Incarnation> = copy.known.complete.iter().copied().chain([who]).collect();
+        let complete: BTreeSet<Incarnation> =
+            copy.known.complete_replicas.iter().copied().chain([who]).collect();
         let complete = complete.into_iter().collect();
-        let sync_set = SyncSet { version: copy.known.version + 1, complete, ..copy.known.clone() };
+        let sync_set =
+            SyncSet { version: copy.known.version + 1, complete_replicas: complete, ..copy.known.clone() };
         copy.joining = None;
-        if mutant::on(Mutant::CopyToldFirst) {
+        if mutant::is_active(Mutant::CopyToldFirst) {
             return self.write_sync_set(id, sync_set);
         }
         self.store_sync_set(id, sync_set);
@@ -283,16 +287,16 @@ impl Engine {
     /// Tells the data program which copies to wait for, if that has changed. True once the data program waits for them.
     pub(super) fn waits_for_copies(&mut self, id: WorkloadId) -> bool {
         let me = self.me;
-        if mutant::on(Mutant::CopyRemovalStoredFirst) && !self.is_in_force(id) {
+        if mutant::is_active(Mutant::CopyRemovalStoredFirst) && !self.is_in_force(id) {
             return false;
         }
         let Some(copy) = self.workloads.copies.get_mut(&id) else { return true };
         // A copy that the stored sync set names can still become the primary after a power failure of all hosts.
-        let is_own = copy.stored.by == Some(me) && !mutant::on(Mutant::CopyReleasedEarly);
-        let stored = copy.stored.complete.iter().filter(|_| is_own);
-        let storing = copy.storing.iter().flat_map(|storing| &storing.complete);
+        let is_own = copy.stored.written_by == Some(me) && !mutant::is_active(Mutant::CopyReleasedEarly);
+        let stored = copy.stored.complete_replicas.iter().filter(|_| is_own);
+        let storing = copy.storing.iter().flat_map(|storing| &storing.complete_replicas);
         let joining = copy.joining.iter().map(|(who, _)| who);
-        let named = stored.chain(storing).chain(&copy.known.complete).chain(joining);
+        let named = stored.chain(storing).chain(&copy.known.complete_replicas).chain(joining);
         let wanted: BTreeSet<HostId> = named.map(|who| who.host).filter(|host| *host != me.host).collect();
         let wanted: Vec<HostId> = wanted.into_iter().collect();
         if copy.asked_to_wait.as_ref().is_none_or(|(asked, _)| *asked != wanted) {

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use palisade_proto::copies::{CopyNotice, CopyState, MAX_COPIES, MAX_LOSSES, SyncSet};
 use palisade_proto::mutant::{self, Mutant};
+use palisade_proto::replication::{MAX_GENERATIONS, MAX_REPLICAS, ReplicaNotice, ReplicaState, SyncSet};
 use palisade_proto::{Duration, HostId, Incarnation, Seq, WorkloadId};
 
 use super::LocalCopy;
@@ -28,7 +28,7 @@ pub(super) enum Lack {
 
 /// The facts from which a host may go on as the primary.
 struct Basis {
-    losses: heapless::Vec<u64, MAX_LOSSES>,
+    losses: heapless::Vec<u64, MAX_GENERATIONS>,
     newest: SyncSet,
     /// The lives whose copies lack nothing, this one among them.
     complete: Vec<Incarnation>,
@@ -50,16 +50,19 @@ impl Engine {
     /// The reason why this host may go on with its copy: it lacks no acknowledged write, or the loss is accepted. Otherwise why it may lack
     /// some.
     fn basis_of(&self, id: WorkloadId, claim: Seq) -> Result<Basis, Lack> {
-        let copy =
-            self.workloads.copies.get(&id).filter(|copy| copy.state == CopyState::Usable && !copy.has_ended);
+        let copy = self
+            .workloads
+            .copies
+            .get(&id)
+            .filter(|copy| copy.state == ReplicaState::Usable && !copy.has_ended);
         let copy = copy.ok_or(Lack::NoCopy)?;
         let workload = self.cluster.workload(id);
         let (hosts, max_loss) = workload.map_or((&[][..], Duration(0)), |one| (&one.hosts, one.max_loss));
-        let notices: Vec<(Incarnation, &CopyNotice)> =
+        let notices: Vec<(Incarnation, &ReplicaNotice)> =
             self.other_copies(id).filter_map(|(who, notice)| Some((who, notice?))).collect();
         let mut newest = &copy.known;
         for (_, notice) in &notices {
-            if notice.sync_set.is_newer(newest) && !mutant::on(Mutant::CopyOthersIgnored) {
+            if notice.sync_set.is_newer(newest) && !mutant::is_active(Mutant::CopyOthersIgnored) {
                 newest = &notice.sync_set;
             }
         }
@@ -76,46 +79,49 @@ impl Engine {
         }
         // Two hosts have begun a generation independently.
         let is_disputed = newest.is_disputed() || self.workloads.disputed.contains(id);
-        if is_disputed || !notices.iter().all(|(_, notice)| newest.knows_losses_of(&notice.sync_set)) {
+        if is_disputed || !notices.iter().all(|(_, notice)| newest.descends_from(&notice.sync_set)) {
             return Err(Lack::WrittenApart);
         }
         let names = |sync_set: &SyncSet, who: Incarnation| {
-            let is_current = sync_set.knows_losses_of(newest) || mutant::on(Mutant::OldGenerationTakesOver);
-            let is_listed = sync_set.complete.contains(&who)
-                || (mutant::on(Mutant::CopyLivesAreOne) && sync_set.names(who.host));
+            let is_current =
+                sync_set.descends_from(newest) || mutant::is_active(Mutant::OldGenerationTakesOver);
+            let is_listed = sync_set.complete_replicas.contains(&who)
+                || (mutant::is_active(Mutant::CopyLivesAreOne) && sync_set.contains_host(who.host));
             is_current && is_listed
         };
         // Either no primary has gone on without this life.
         let is_named = names(&copy.known, self.me) && !self.has_expired_as_standby(id);
         let unread: Vec<HostId> =
-            notices.iter().filter(|(_, notice)| notice.is_unread).map(|(who, _)| who.host).collect();
-        if !is_named && !unread.is_empty() && !mutant::on(Mutant::UnreadCopyIsAbsent) {
+            notices.iter().filter(|(_, notice)| notice.is_disk_unread).map(|(who, _)| who.host).collect();
+        if !is_named && !unread.is_empty() && !mutant::is_active(Mutant::UnreadCopyIsAbsent) {
             return Err(Lack::Unread(unread));
         }
         // Or no host can know a newer sync set, because all hosts that could have written one are here, and have not.
         let is_here = |host: HostId| {
-            let has_disk = |notice: &CopyNotice| {
-                notice.state != CopyState::Absent || mutant::on(Mutant::CopyEmptyCounts)
+            let has_disk = |notice: &ReplicaNotice| {
+                notice.state != ReplicaState::Absent || mutant::is_active(Mutant::CopyEmptyCounts)
             };
             host == self.me.host
-                || mutant::on(Mutant::CopyColdAlone)
+                || mutant::is_active(Mutant::CopyColdAlone)
                 || notices.iter().any(|(who, notice)| who.host == host && has_disk(notice))
         };
         // A successor may have taken over with a loss, whatever the configuration says now. Sync sets of heartbeat version 8 name no
         // successors, so the hosts of the configuration count too.
-        let configured = hosts.iter().copied().filter(|_| max_loss > Duration(0) && newest.by.is_some());
-        let named = newest.successors.iter().filter(|_| !mutant::on(Mutant::CopySuccessorForgotten));
-        let successors = configured.chain(named).filter(|_| !mutant::on(Mutant::CopyGivenUpStarts));
+        let configured =
+            hosts.iter().copied().filter(|_| max_loss > Duration(0) && newest.written_by.is_some());
+        let named = newest.successors.iter().filter(|_| !mutant::is_active(Mutant::CopySuccessorForgotten));
+        let successors = configured.chain(named).filter(|_| !mutant::is_active(Mutant::CopyGivenUpStarts));
         let knows_newest =
             |host: HostId| notices.iter().any(|(who, notice)| who.host == host && notice.sync_set == *newest);
-        let complete = || newest.complete.iter().map(|who| who.host);
+        let complete = || newest.complete_replicas.iter().map(|who| who.host);
         let given_up = successors.filter(|host| !knows_newest(*host));
         let missing: BTreeSet<HostId> = complete().chain(given_up).filter(|host| !is_here(*host)).collect();
         // SAFE-13, PROTOCOL, "A copy without a sync set beside it counts as absent": this host may itself have written a newer sync set,
         // before its copy was made anew.
-        let has_sync_set = copy.told_state() != CopyState::Absent || mutant::on(Mutant::CopyOwnEmptyCounts);
-        let all_are_here = has_sync_set && newest.names(self.me.host) && missing.is_empty();
-        if !is_named && !all_are_here && !mutant::on(Mutant::CopyAnyStarts) {
+        let has_sync_set =
+            copy.told_state() != ReplicaState::Absent || mutant::is_active(Mutant::CopyOwnEmptyCounts);
+        let all_are_here = has_sync_set && newest.contains_host(self.me.host) && missing.is_empty();
+        if !is_named && !all_are_here && !mutant::is_active(Mutant::CopyAnyStarts) {
             let other_is_complete =
                 complete().all(is_here) || notices.iter().any(|(who, notice)| names(&notice.sync_set, *who));
             if !other_is_complete && *newest == copy.known && self.allows_loss(copy, &notices, max_loss) {
@@ -127,11 +133,11 @@ impl Engine {
             });
         }
         let are_complete = notices.iter().filter(|(who, notice)| {
-            (names(&notice.sync_set, *who) && notice.state != CopyState::Partial)
-                || (all_are_here && newest.names(who.host) && notice.state == CopyState::Usable)
+            (names(&notice.sync_set, *who) && notice.state != ReplicaState::Partial)
+                || (all_are_here && newest.contains_host(who.host) && notice.state == ReplicaState::Usable)
         });
         let complete = are_complete.map(|(who, _)| *who).chain([self.me]).collect();
-        Ok(Basis { losses: newest.losses.clone(), newest: newest.clone(), complete })
+        Ok(Basis { losses: newest.generations.clone(), newest: newest.clone(), complete })
     }
 
     /// SAFE-13: a host that has rebooted may have been restored from a snapshot, and DRBD has no position that would show it. So a copy whose
@@ -152,14 +158,14 @@ impl Engine {
         let others = self.other_copies(id).filter_map(|(_, notice)| Some(&notice?.sync_set));
         let newest =
             own.into_iter().chain(others).reduce(|one, other| if other.is_newer(one) { other } else { one });
-        Some(newest?.by?.host)
+        Some(newest?.written_by?.host)
     }
 
     /// Whether the configuration accepts the loss of the writes that this copy lacks: the last primary is dead, and no living copy is better.
     fn allows_loss(
         &self,
         copy: &LocalCopy,
-        notices: &[(Incarnation, &CopyNotice)],
+        notices: &[(Incarnation, &ReplicaNotice)],
         max_loss: Duration,
     ) -> bool {
         let (Some((at, behind)), Some(until)) = (copy.behind, copy.unknown_until) else { return false };
@@ -169,9 +175,10 @@ impl Engine {
             let mut others = self.electorate.living().filter(|who| who.host != self.me.host);
             self.electorate.is_dead(by)
                 || others.any(|who| who.host == by.host)
-                || mutant::on(Mutant::CopyLossAfterBoot)
+                || mutant::is_active(Mutant::CopyLossAfterBoot)
         };
-        let is_lost = copy.known.by.is_some_and(|by| !self.electorate.is_living(by) && is_current(by));
+        let is_lost =
+            copy.known.written_by.is_some_and(|by| !self.electorate.is_living(by) && is_current(by));
         // The primary may have acknowledged writes until this host learned of its death.
         let lost = Duration((until.0.saturating_add(behind.0)).saturating_sub(at.0));
         let own = behind.0.saturating_add(self.now.since(at).0);
@@ -179,8 +186,8 @@ impl Engine {
         let is_better = |behind: Duration| behind.0.saturating_add(self.cluster.timing.suspect.0) < own;
         let better = notices
             .iter()
-            .any(|(_, notice)| notice.state == CopyState::Usable && notice.behind.is_some_and(is_better));
-        let is_allowed = lost <= max_loss || mutant::on(Mutant::CopyLossUnlimited);
+            .any(|(_, notice)| notice.state == ReplicaState::Usable && notice.max_lag.is_some_and(is_better));
+        let is_allowed = lost <= max_loss || mutant::is_active(Mutant::CopyLossUnlimited);
         // SAFE-13: when the last primary returns, it waits only for the successors in its sync set.
         let is_successor = copy.known.successors.contains(self.me.host);
         max_loss > Duration(0) && is_successor && is_lost && is_allowed && !better
@@ -215,23 +222,30 @@ impl Engine {
         if copy.storing.is_some() || !self.has_current_notices(id) {
             return false;
         }
-        let is_newer = |notice: &CopyNotice| notice.sync_set.is_newer(&copy.known);
+        let is_newer = |notice: &ReplicaNotice| notice.sync_set.is_newer(&copy.known);
         let is_outdated = self.other_copies(id).any(|(_, notice)| notice.is_some_and(is_newer));
-        if copy.proposed_for != Some(claim) || copy.known.by != Some(self.me) || is_outdated {
+        if copy.proposed_for != Some(claim) || copy.known.written_by != Some(self.me) || is_outdated {
             let Ok(Basis { losses, newest, mut complete }) = self.basis_of(id, claim) else { return false };
-            let (term, version) = match mutant::on(Mutant::CopyPlainCounter) {
+            let (term, version) = match mutant::is_active(Mutant::CopyPlainCounter) {
                 true => (newest.term, newest.version + 1),
                 false => (newest.term + 1, 0),
             };
-            if losses != newest.losses && !mutant::on(Mutant::CopyLossUntold) {
+            if losses != newest.generations && !mutant::is_active(Mutant::CopyLossUntold) {
                 self.record_loss(id, &newest);
             }
             complete.sort_unstable();
-            let complete = complete.into_iter().take(MAX_COPIES).collect();
+            let complete = complete.into_iter().take(MAX_REPLICAS).collect();
             // The other hosts learn this sync set before it is on the disk, so it must not name a new successor.
             let successors =
-                if losses == newest.losses { newest.successors } else { first_successors(&newest) };
-            let sync_set = SyncSet { losses, term, version, by: Some(self.me), complete, successors };
+                if losses == newest.generations { newest.successors } else { first_successors(&newest) };
+            let sync_set = SyncSet {
+                generations: losses,
+                term,
+                version,
+                written_by: Some(self.me),
+                complete_replicas: complete,
+                successors,
+            };
             if let Some(copy) = self.workloads.copies.get_mut(&id) {
                 copy.proposed_for = Some(claim);
                 copy.accepted_loss = None;
@@ -248,11 +262,11 @@ impl Engine {
             self.write_sync_set(id, sync_set);
         }
         if !self.is_in_force(id) {
-            if mutant::on(Mutant::CopyTakeoverStoredFirst) {
+            if mutant::is_active(Mutant::CopyTakeoverStoredFirst) {
                 self.store_known(id);
             }
             return false;
         }
-        self.store_known(id) && (self.waits_for_copies(id) || mutant::on(Mutant::CopyStartsUnwaited))
+        self.store_known(id) && (self.waits_for_copies(id) || mutant::is_active(Mutant::CopyStartsUnwaited))
     }
 }

@@ -6,17 +6,17 @@ const SECONDS_A_DAY: u64 = 86_400;
 
 /// Why a certificate is not valid at the time of this host's clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Dated {
+pub struct CertificateValidityError {
     clock_s: u64,
     /// The beginning of the certificate's time, or its end.
     limit_s: u64,
     is_early: bool,
 }
 
-impl Dated {
+impl CertificateValidityError {
     /// From the words of rustls; `None`: the error has another cause.
     #[must_use]
-    pub fn read(error: &str) -> Option<Self> {
+    pub fn parse(error: &str) -> Option<Self> {
         let (_, told) = error.split_once("verification time ")?;
         let number = |text: &str| text.split(|char: char| !char.is_ascii_digit()).next()?.parse().ok();
         let early = told.split_once("not valid before ");
@@ -25,7 +25,7 @@ impl Dated {
     }
 }
 
-impl fmt::Display for Dated {
+impl fmt::Display for CertificateValidityError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (clock, limit) = (Moment(self.clock_s), Moment(self.limit_s));
         write!(f, "this host's clock says {clock}, but the certificate of the other side ")?;
@@ -83,7 +83,7 @@ mod tests {
     #[test]
     fn other_errors_have_other_causes() {
         for error in ["", "certificate expired", "verification time x", "verification time 5 (UNIX), but 7"] {
-            assert_eq!(Dated::read(error), None, "{error}");
+            assert_eq!(CertificateValidityError::parse(error), None, "{error}");
         }
     }
 }
