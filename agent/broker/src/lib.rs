@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 pub use access::Access;
 use palisade_core::config::Broker;
-use palisade_mqtt::{Connection, Event, TooLarge};
+use palisade_mqtt::{MqttConnection, MqttEvent, OversizedMessage};
 use palisade_proto::broker::BrokerError;
 use rumqttc::{
     AsyncClient, ConnectionError, LastWill, MqttOptions, Outgoing, Packet, Publish, QoS, SubscribeReasonCode,
@@ -62,7 +62,7 @@ impl Settings {
         )
     }
 
-    fn connection(&self, heard_max: usize) -> (AsyncClient, Connection) {
+    fn connection(&self, heard_max: usize) -> (AsyncClient, MqttConnection) {
         let mut options = MqttOptions::new(self.client_id.as_str(), &self.broker.host, self.broker.port);
         options
             .set_keep_alive(self.keep_alive)
@@ -74,7 +74,7 @@ impl Settings {
         if let Some(will) = &self.last_will {
             options.set_last_will(will.clone());
         }
-        let (client, connection) = Connection::new(options, CONNECT_TIMEOUT, self.queue);
+        let (client, connection) = MqttConnection::new(options, CONNECT_TIMEOUT, self.queue);
         match &self.access.tls {
             Some(tls) => (client, connection.with_tls(tls.clone())),
             None => (client, connection),
@@ -108,7 +108,7 @@ pub struct Own<'session> {
     number: u64,
     connected: Cell<bool>,
     /// The last message that was dropped. A broker sends it again after each connect if it was retained.
-    too_large: RefCell<Option<TooLarge>>,
+    too_large: RefCell<Option<OversizedMessage>>,
 }
 
 impl Session {
@@ -248,7 +248,7 @@ pub async fn keep<T: Talk>(
             tracing::warn!(broker = %settings.broker, session = settings.client_id, "cannot connect to the broker: {trouble}");
         }
         session.set(Some(if thrown_out >= THROWN_OUT { settings.rival() } else { trouble }));
-        let wait = tokio::time::sleep(jittered(pause(failed)).max(events.rest()));
+        let wait = tokio::time::sleep(jittered(pause(failed)).max(events.reconnect_delay()));
         tokio::select! {
             () = wait => {}
             () = pass_over(&mut outbox, &talk) => {
@@ -262,7 +262,7 @@ pub async fn keep<T: Talk>(
 
 /// Handles what the connection yields until it fails; says why it did.
 async fn listen<T: Talk>(
-    events: &mut Connection,
+    events: &mut MqttConnection,
     client: &AsyncClient,
     session: &Own<'_>,
     talk: &RefCell<T>,
@@ -276,8 +276,8 @@ async fn listen<T: Talk>(
             session.set(None);
         }
         let packet = match events.poll().await {
-            Ok(Event::Incoming(packet)) => packet,
-            Ok(Event::TooLarge(message)) => {
+            Ok(MqttEvent::Incoming(packet)) => packet,
+            Ok(MqttEvent::TooLarge(message)) => {
                 talk.borrow_mut().dropped();
                 if session.too_large.borrow().as_ref() != Some(&message) {
                     tracing::warn!("{message}");
@@ -285,7 +285,7 @@ async fn listen<T: Talk>(
                 }
                 continue;
             }
-            Ok(Event::Outgoing(outgoing)) => {
+            Ok(MqttEvent::Outgoing(outgoing)) => {
                 if let Outgoing::Publish(packet) = outgoing {
                     talk.borrow_mut().sent(packet);
                 }

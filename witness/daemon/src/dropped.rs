@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 
-use palisade_mqtt::TooLarge;
+use palisade_mqtt::OversizedMessage;
 use palisade_proto::IgnoreReason;
 use palisade_proto::seal::OpenError;
 use palisade_proto::wire::DecodeError;
@@ -71,7 +71,7 @@ pub(crate) struct Dropped {
     logged: [u64; REASONS],
     last_logged: Option<Instant>,
     /// The last one, by its name.
-    too_large: Option<TooLarge>,
+    too_large: Option<OversizedMessage>,
 }
 
 impl Dropped {
@@ -85,7 +85,7 @@ impl Dropped {
         }
     }
 
-    pub(crate) fn count_too_large(&mut self, message: TooLarge) {
+    pub(crate) fn count_too_large(&mut self, message: OversizedMessage) {
         self.count(DropReason::TooLarge);
         self.too_large = Some(message);
     }

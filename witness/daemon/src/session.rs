@@ -9,7 +9,7 @@ use std::cell::RefCell;
 use std::convert::Infallible;
 use std::time::Duration;
 
-use palisade_mqtt::{Connection, Event};
+use palisade_mqtt::{MqttConnection, MqttEvent};
 use palisade_proto::broker::BrokerError;
 use ring::rand::{SecureRandom as _, SystemRandom};
 use rumqttc::{
@@ -45,7 +45,7 @@ pub(crate) async fn keep(settings: &Settings, witness: &RefCell<Witness>) -> Inf
             tracing::warn!("broker {}: {}", settings.broker, BrokerError(&trouble));
         }
         let wait = jittered(backoff.next(session.connected && began.elapsed() >= GOOD_CONNECTION));
-        tokio::time::sleep(wait.max(session.events.rest())).await;
+        tokio::time::sleep(wait.max(session.events.reconnect_delay())).await;
     }
 }
 
@@ -80,7 +80,7 @@ impl Backoff {
 
 /// One connection. Each has a client of its own: what an old one still held must not come out of a new one.
 struct Session<'run> {
-    events: Connection,
+    events: MqttConnection,
     client: AsyncClient,
     /// Its host, for people.
     broker: String,
@@ -106,7 +106,7 @@ impl<'run> Session<'run> {
         let filters: Vec<String> = witness.borrow().filters().collect();
         let subscribing = filters.chunks(FILTERS_PER_SUBSCRIBE).map(|chunk| (None, chunk.to_vec())).collect();
         let subscribes = filters.len().div_ceil(FILTERS_PER_SUBSCRIBE);
-        let (client, events) = Connection::new(options, NETWORK_TIMEOUT, subscribes);
+        let (client, events) = MqttConnection::new(options, NETWORK_TIMEOUT, subscribes);
         let events = match &settings.tls {
             Some(tls) => tls.protect(events),
             None => events,
@@ -119,13 +119,13 @@ impl<'run> Session<'run> {
     async fn run(&mut self) -> String {
         loop {
             let done = match self.events.poll().await {
-                Ok(Event::Incoming(packet)) => self.incoming(packet).await,
-                Ok(Event::Outgoing(Outgoing::Subscribe(id))) => {
+                Ok(MqttEvent::Incoming(packet)) => self.incoming(packet).await,
+                Ok(MqttEvent::Outgoing(Outgoing::Subscribe(id))) => {
                     self.subscribe_sent(id);
                     Ok(())
                 }
-                Ok(Event::Outgoing(_)) => Ok(()),
-                Ok(Event::TooLarge(message)) => {
+                Ok(MqttEvent::Outgoing(_)) => Ok(()),
+                Ok(MqttEvent::TooLarge(message)) => {
                     self.witness.borrow_mut().drop_too_large(message);
                     Ok(())
                 }
@@ -209,7 +209,7 @@ impl<'run> Session<'run> {
 
     /// Sends what has been written once every packet that was read is handled: ten answers then take one system call.
     async fn flush_when_read(&mut self) -> Result<(), String> {
-        if !self.unflushed || self.events.has_more() {
+        if !self.unflushed || self.events.has_buffered_events() {
             return Ok(());
         }
         self.unflushed = false;

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use palisade_mqtt::Connection;
+use palisade_mqtt::MqttConnection;
 use palisade_proto::broker::explain_client_cert_error;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
@@ -69,7 +69,7 @@ impl Tls {
         Ok(Self(Arc::new(config?)))
     }
 
-    pub(crate) fn protect(&self, connection: Connection) -> Connection {
+    pub(crate) fn protect(&self, connection: MqttConnection) -> MqttConnection {
         connection.with_tls(self.0.clone())
     }
 }

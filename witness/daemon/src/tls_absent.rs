@@ -2,7 +2,7 @@
 
 use std::convert::Infallible;
 
-use palisade_mqtt::Connection;
+use palisade_mqtt::MqttConnection;
 
 use crate::config::{Pem, TlsPart};
 
@@ -15,7 +15,7 @@ impl Tls {
         Err((TlsPart::Ca, "this program has no TLS support".to_owned()))
     }
 
-    pub(crate) fn protect(&self, _: Connection) -> Connection {
+    pub(crate) fn protect(&self, _: MqttConnection) -> MqttConnection {
         match self.0 {}
     }
 }

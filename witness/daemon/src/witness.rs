@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use palisade_mqtt::TooLarge;
+use palisade_mqtt::OversizedMessage;
 use palisade_proto::seal::KeyringError;
 use palisade_proto::wire::MAX_DATAGRAM;
 use palisade_proto::{HostId, IncarnationId, Seq};
@@ -99,7 +99,7 @@ impl Witness {
     }
 
     /// What the broker delivered was too large to be read.
-    pub(crate) fn drop_too_large(&mut self, message: TooLarge) {
+    pub(crate) fn drop_too_large(&mut self, message: OversizedMessage) {
         self.dropped.count_too_large(message);
     }
 

@@ -4,8 +4,8 @@
 //! The format of the packets and the state of the session are rumqttc's. Its own connection ends at each message that is larger than a
 //! limit, and a broker sends a retained one again after every connect: one such message would keep a client from its broker for ever.
 
-mod names;
-mod race;
+mod connect_race;
+mod dns_cache;
 #[cfg(feature = "tls")]
 mod tls;
 mod wire;
@@ -20,8 +20,8 @@ use rumqttc::{
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep_until, timeout};
 
-pub use wire::TooLarge;
-use wire::{Read, Wire};
+pub use wire::OversizedMessage;
+use wire::{PacketStream, ReadOutcome};
 
 /// AWS IoT rejects a client that connects more often. Nothing is lost by it: a broker that has just restarted has taken no connect yet.
 const BETWEEN_CONNECTS: Duration = Duration::from_secs(1);
@@ -30,32 +30,32 @@ const BATCH: usize = 10;
 
 /// What has happened.
 #[derive(Debug)]
-pub enum Event {
+pub enum MqttEvent {
     /// The broker sent this.
     Incoming(Packet),
     /// This was sent.
     Outgoing(Outgoing),
     /// The broker sent this, and it was dropped.
-    TooLarge(TooLarge),
+    TooLarge(OversizedMessage),
 }
 
 /// One connection, from its connect to its end.
-pub struct Connection {
+pub struct MqttConnection {
     options: MqttOptions,
     #[cfg(feature = "tls")]
-    tls: Option<tls::Config>,
+    tls: Option<tls::SharedTlsConfig>,
     /// For the connect to each address, for the login with its TLS handshake, and for each flush.
     limit: Duration,
     requests: Receiver<Request>,
     state: MqttState,
-    wire: Option<Wire>,
-    too_large: Option<TooLarge>,
+    wire: Option<PacketStream>,
+    too_large: Option<OversizedMessage>,
     ping_at: Instant,
     /// When the broker was told who connects.
     told_at: Option<Instant>,
 }
 
-impl Connection {
+impl MqttConnection {
     /// With a queue of this length from the client. Nothing is done before the first poll.
     #[must_use]
     pub fn new(options: MqttOptions, limit: Duration, queue: usize) -> (AsyncClient, Self) {
@@ -81,21 +81,21 @@ impl Connection {
     ///
     /// # Errors
     /// Why the connection ended. It cannot be used again.
-    pub async fn poll(&mut self) -> Result<Event, ConnectionError> {
+    pub async fn poll(&mut self) -> Result<MqttEvent, ConnectionError> {
         if self.wire.is_none() {
             let ack = self.connect().await?;
             self.ping_at = Instant::now() + self.options.keep_alive();
-            return Ok(Event::Incoming(Packet::ConnAck(ack)));
+            return Ok(MqttEvent::Incoming(Packet::ConnAck(ack)));
         }
         loop {
             if let Some(event) = self.state.events.pop_front() {
                 return Ok(match event {
-                    rumqttc::Event::Incoming(packet) => Event::Incoming(packet),
-                    rumqttc::Event::Outgoing(outgoing) => Event::Outgoing(outgoing),
+                    rumqttc::Event::Incoming(packet) => MqttEvent::Incoming(packet),
+                    rumqttc::Event::Outgoing(outgoing) => MqttEvent::Outgoing(outgoing),
                 });
             }
             if let Some(too_large) = self.too_large.take() {
-                return Ok(Event::TooLarge(too_large));
+                return Ok(MqttEvent::TooLarge(too_large));
             }
             self.turn().await?;
         }
@@ -103,7 +103,7 @@ impl Connection {
 
     /// Whether something that was read is still to be polled.
     #[must_use]
-    pub fn has_more(&self) -> bool {
+    pub fn has_buffered_events(&self) -> bool {
         !self.state.events.is_empty()
     }
 
@@ -131,20 +131,21 @@ impl Connection {
 
     /// How long the next connection has to wait so that the broker accepts it.
     #[must_use]
-    pub fn rest(&self) -> Duration {
+    pub fn reconnect_delay(&self) -> Duration {
         self.told_at.map_or(Duration::ZERO, |told| BETWEEN_CONNECTS.saturating_sub(told.elapsed()))
     }
 
     async fn connect(&mut self) -> Result<ConnAck, ConnectionError> {
         let (host, port) = self.options.broker_address();
         let host = host.trim_matches(['[', ']']);
-        let name = names::NAMES.entry(host)?;
-        let mut addresses = name.addresses(names::resolve).await?;
+        let name = dns_cache::DNS_CACHE.entry(host)?;
+        let mut addresses = name.addresses(dns_cache::resolve).await?;
         addresses.iter_mut().for_each(|address| address.set_port(port));
-        let (address, tcp) = race::first_to_accept(&addresses, self.limit, TcpStream::connect).await?;
+        let (address, tcp) =
+            connect_race::first_to_accept(&addresses, self.limit, TcpStream::connect).await?;
         let ack = timeout(self.limit, self.log_in(host, tcp)).await;
         let ack = ack.unwrap_or(Err(ConnectionError::NetworkTimeout));
-        name.rank(address, ack.is_ok());
+        name.note_login_result(address, ack.is_ok());
         ack
     }
 
@@ -153,10 +154,10 @@ impl Connection {
     async fn log_in(&mut self, host: &str, tcp: TcpStream) -> Result<ConnAck, ConnectionError> {
         tcp.set_nodelay(true)?;
         #[cfg(feature = "tls")]
-        let stream = tls::protected(self.tls.clone(), host, tcp).await?;
+        let stream = tls::wrap_in_tls(self.tls.clone(), host, tcp).await?;
         #[cfg(not(feature = "tls"))]
         let stream = Box::new(tcp);
-        let mut wire = Wire::new(stream, self.options.max_packet_size());
+        let mut wire = PacketStream::new(stream, self.options.max_packet_size());
         let mut connect = Connect::new(self.options.client_id());
         connect.keep_alive = u16::try_from(self.options.keep_alive().as_secs()).unwrap_or(u16::MAX);
         connect.clean_session = self.options.clean_session();
@@ -166,13 +167,13 @@ impl Connection {
         self.told_at = Some(Instant::now());
         wire.flush().await?;
         match wire.read().await? {
-            Read::Packet(Packet::ConnAck(ack)) if ack.code == ConnectReturnCode::Success => {
+            ReadOutcome::Packet(Packet::ConnAck(ack)) if ack.code == ConnectReturnCode::Success => {
                 self.wire = Some(wire);
                 Ok(ack)
             }
-            Read::Packet(Packet::ConnAck(ack)) => Err(ConnectionError::ConnectionRefused(ack.code)),
-            Read::Packet(packet) => Err(ConnectionError::NotConnAck(packet)),
-            Read::TooLarge(_) => Err(StateError::WrongPacket.into()),
+            ReadOutcome::Packet(Packet::ConnAck(ack)) => Err(ConnectionError::ConnectionRefused(ack.code)),
+            ReadOutcome::Packet(packet) => Err(ConnectionError::NotConnAck(packet)),
+            ReadOutcome::TooLarge(_) => Err(StateError::WrongPacket.into()),
         }
     }
 
@@ -187,19 +188,19 @@ impl Connection {
                 let mut taken = 0;
                 while let Some(read) = next {
                     match read {
-                        Read::Packet(packet) => {
+                        ReadOutcome::Packet(packet) => {
                             if let Some(answer) = state.handle_incoming_packet(packet)? {
                                 wire.write(answer).await?;
                             }
                         }
                         // Told before more is read.
-                        Read::TooLarge(too_large) => {
+                        ReadOutcome::TooLarge(too_large) => {
                             self.too_large = Some(too_large);
                             break;
                         }
                     }
                     taken += 1;
-                    next = if taken < BATCH { wire.buffered()? } else { None };
+                    next = if taken < BATCH { wire.next_buffered()? } else { None };
                 }
             }
             request = requests.recv_async(), if may_send => {
@@ -211,7 +212,7 @@ impl Connection {
             () = sleep_until(self.ping_at) => {
                 self.ping_at = Instant::now() + self.options.keep_alive();
                 // The answer to a ping would come behind it.
-                if !wire.takes_too_large()
+                if !wire.take_skip_progress()
                     && let Some(ping) = state.handle_outgoing_packet(Request::PingReq(PingReq))?
                 {
                     wire.write(ping).await?;
@@ -231,7 +232,7 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::names::tests::{finish_lookup, loopback, slow_resolver};
+    use crate::dns_cache::tests::{finish_lookup, loopback, slow_resolver};
 
     /// Sends all of this at once, after it has accepted the login.
     async fn fake_broker(listener: TcpListener, messages: &[(String, usize)]) {
@@ -255,17 +256,17 @@ mod tests {
         let messages: Vec<(String, usize)> =
             (0..50).map(|at| (at.to_string(), if at % 20 == 10 { 300_000 } else { 10 })).collect();
         let hear = async {
-            let (_client, mut connection) = Connection::new(options, Duration::from_secs(10), 1);
-            assert_eq!(connection.rest(), Duration::ZERO);
+            let (_client, mut connection) = MqttConnection::new(options, Duration::from_secs(10), 1);
+            assert_eq!(connection.reconnect_delay(), Duration::ZERO);
             let mut heard = Vec::new();
             while heard.len() < messages.len() {
                 match connection.poll().await.unwrap() {
-                    Event::Incoming(Packet::Publish(publish)) => heard.push((publish.topic, true)),
-                    Event::TooLarge(message) => heard.push((message.topic, false)),
-                    Event::Incoming(_) | Event::Outgoing(_) => {}
+                    MqttEvent::Incoming(Packet::Publish(publish)) => heard.push((publish.topic, true)),
+                    MqttEvent::TooLarge(message) => heard.push((message.topic, false)),
+                    MqttEvent::Incoming(_) | MqttEvent::Outgoing(_) => {}
                 }
             }
-            assert!(connection.rest() > Duration::ZERO, "a broker may reject the next connect");
+            assert!(connection.reconnect_delay() > Duration::ZERO, "a broker may reject the next connect");
             heard
         };
         let (heard, ()) = tokio::join!(hear, fake_broker(listener, &messages));
@@ -277,14 +278,14 @@ mod tests {
     async fn an_address_that_accepts_but_fails_the_login_gives_way_while_the_name_server_is_dead() {
         let broken = TcpListener::bind("127.0.0.2:0").await.unwrap();
         let port = broken.local_addr().unwrap().port();
-        let name = names::NAMES.entry("broker.test").unwrap();
+        let name = dns_cache::DNS_CACHE.entry("broker.test").unwrap();
         finish_lookup(&name, Ok(loopback(&[2, 3]))).await;
         // While this lookup hangs, the resolver of the system is not asked.
         let (_answer, resolver) = slow_resolver();
         name.addresses(resolver).await.unwrap();
         let connect = || async move {
             let options = MqttOptions::new("test", "broker.test", port);
-            let (_client, mut connection) = Connection::new(options, Duration::from_secs(10), 1);
+            let (_client, mut connection) = MqttConnection::new(options, Duration::from_secs(10), 1);
             connection.poll().await.is_ok()
         };
         let (is_connected, ()) = tokio::join!(connect(), async { drop(broken.accept().await) });

@@ -8,12 +8,12 @@ use rumqttc::tokio_rustls::rustls::pki_types::ServerName;
 use rumqttc::{ConnectionError, TlsError};
 use tokio::net::TcpStream;
 
-use crate::Connection;
+use crate::MqttConnection;
 use crate::wire::Stream;
 
-pub(crate) type Config = Arc<ClientConfig>;
+pub(crate) type SharedTlsConfig = Arc<ClientConfig>;
 
-impl Connection {
+impl MqttConnection {
     /// Encrypts the connection, and believes only the brokers that this configuration believes.
     #[must_use]
     pub fn with_tls(self, config: Arc<ClientConfig>) -> Self {
@@ -21,8 +21,8 @@ impl Connection {
     }
 }
 
-pub(crate) async fn protected(
-    config: Option<Config>,
+pub(crate) async fn wrap_in_tls(
+    config: Option<SharedTlsConfig>,
     host: &str,
     tcp: TcpStream,
 ) -> Result<Box<dyn Stream>, ConnectionError> {

@@ -21,14 +21,14 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 /// A message that was dropped because of its size.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TooLarge {
+pub struct OversizedMessage {
     /// The beginning of its topic.
     pub topic: String,
     /// Its size, with its topic.
     pub bytes: usize,
 }
 
-impl fmt::Display for TooLarge {
+impl fmt::Display for OversizedMessage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { topic, bytes } = self;
         write!(
@@ -38,12 +38,12 @@ impl fmt::Display for TooLarge {
     }
 }
 
-pub(crate) enum Read {
+pub(crate) enum ReadOutcome {
     Packet(Packet),
-    TooLarge(TooLarge),
+    TooLarge(OversizedMessage),
 }
 
-pub(crate) struct Wire {
+pub(crate) struct PacketStream {
     stream: Box<dyn Stream>,
     input: BytesMut,
     output: BytesMut,
@@ -54,16 +54,16 @@ pub(crate) struct Wire {
     packet_max: usize,
 }
 
-impl Wire {
+impl PacketStream {
     pub(crate) fn new(stream: Box<dyn Stream>, packet_max: usize) -> Self {
         let (input, output) = (BytesMut::new(), BytesMut::new());
         Self { stream, input, output, left: 0, goes_on: false, packet_max }
     }
 
     /// The next packet. What was read stays here if this is not waited for.
-    pub(crate) async fn read(&mut self) -> Result<Read, StateError> {
+    pub(crate) async fn read(&mut self) -> Result<ReadOutcome, StateError> {
         loop {
-            if let Some(read) = self.buffered()? {
+            if let Some(read) = self.next_buffered()? {
                 return Ok(read);
             }
             self.input.reserve(READ_BYTES);
@@ -74,7 +74,7 @@ impl Wire {
     }
 
     /// The next packet, if all of it is there.
-    pub(crate) fn buffered(&mut self) -> Result<Option<Read>, StateError> {
+    pub(crate) fn next_buffered(&mut self) -> Result<Option<ReadOutcome>, StateError> {
         if self.left > 0 {
             let come = self.left.min(self.input.len());
             self.input.advance(come);
@@ -82,30 +82,30 @@ impl Wire {
             self.goes_on |= come > 0;
         }
         match Packet::read(&mut self.input, self.packet_max) {
-            Ok(packet) => Ok(Some(Read::Packet(packet))),
+            Ok(packet) => Ok(Some(ReadOutcome::Packet(packet))),
             Err(mqttbytes::Error::InsufficientBytes(_)) => Ok(None),
             Err(mqttbytes::Error::PayloadSizeLimitExceeded(bytes))
                 if self.input.first().is_some_and(|first| first >> 4 == PUBLISH) =>
             {
-                Ok(self.begin_too_large(bytes).map(Read::TooLarge))
+                Ok(self.begin_too_large(bytes).map(ReadOutcome::TooLarge))
             }
             Err(error) => Err(error.into()),
         }
     }
 
     /// `bytes`: after the packet's own header. `None`: its topic is not there yet.
-    fn begin_too_large(&mut self, bytes: usize) -> Option<TooLarge> {
+    fn begin_too_large(&mut self, bytes: usize) -> Option<OversizedMessage> {
         // The length is a number of up to four bytes. All but its last one have the highest bit.
         let header = 2 + self.input.iter().skip(1).take_while(|byte| **byte & 0x80 != 0).count();
         let (length, rest) = self.input.get(header..)?.split_first_chunk()?;
         let topic = rest.get(..usize::from(u16::from_be_bytes(*length)).min(TOPIC_BYTES))?;
         let topic = String::from_utf8_lossy(topic).into_owned();
         self.left = header + bytes;
-        Some(TooLarge { topic, bytes })
+        Some(OversizedMessage { topic, bytes })
     }
 
     /// Whether more of a message that is too large has come since this was last asked.
-    pub(crate) fn takes_too_large(&mut self) -> bool {
+    pub(crate) fn take_skip_progress(&mut self) -> bool {
         std::mem::take(&mut self.goes_on)
     }
 
@@ -138,7 +138,7 @@ mod tests {
     /// What is read of these bytes, which come in pieces of this size; and how large the buffer for them was.
     async fn read(bytes: &[u8], piece: usize) -> (Vec<String>, usize) {
         let (ours, mut theirs) = tokio::io::duplex(piece);
-        let mut wire = Wire::new(Box::new(ours), MAX);
+        let mut wire = PacketStream::new(Box::new(ours), MAX);
         let mut seen = Vec::new();
         let mut largest = 0;
         let send = async {
@@ -148,11 +148,13 @@ mod tests {
         let receive = async {
             loop {
                 seen.push(match wire.read().await {
-                    Ok(Read::Packet(Packet::Publish(publish))) => {
+                    Ok(ReadOutcome::Packet(Packet::Publish(publish))) => {
                         format!("{} {}", publish.topic, publish.payload.len())
                     }
-                    Ok(Read::Packet(packet)) => format!("{packet:?}"),
-                    Ok(Read::TooLarge(TooLarge { topic, bytes })) => format!("too large: {topic} {bytes}"),
+                    Ok(ReadOutcome::Packet(packet)) => format!("{packet:?}"),
+                    Ok(ReadOutcome::TooLarge(OversizedMessage { topic, bytes })) => {
+                        format!("too large: {topic} {bytes}")
+                    }
                     Err(StateError::ConnectionAborted) => break,
                     Err(error) => panic!("{error}"),
                 });
@@ -187,7 +189,7 @@ mod tests {
     #[tokio::test]
     async fn another_packet_that_is_too_large_ends_the_connection() {
         let (ours, mut theirs) = tokio::io::duplex(64);
-        let mut wire = Wire::new(Box::new(ours), MAX);
+        let mut wire = PacketStream::new(Box::new(ours), MAX);
         theirs.write_all(&[0x90, 0xff, 0x7f]).await.unwrap();
         let read = wire.read().await.map(|_| ());
         assert!(matches!(read, Err(StateError::Deserialization(_))), "{read:?}");

@@ -23,7 +23,7 @@ const ADDRESSES_MAX: usize = 16;
 const STACK_BYTES: usize = 256 * 1024;
 
 /// The names that this process has looked up.
-pub(crate) static NAMES: Names = Names::new();
+pub(crate) static DNS_CACHE: Names = Names::new();
 
 pub(crate) struct Names(Mutex<Vec<Arc<Name>>>);
 
@@ -101,7 +101,7 @@ impl Name {
 
     /// The next connection tries this address first if the login has worked there, and otherwise last: the kernel still accepts
     /// connections for a broker that hangs.
-    pub(crate) fn rank(&self, address: SocketAddr, has_worked: bool) {
+    pub(crate) fn note_login_result(&self, address: SocketAddr, has_worked: bool) {
         let mut state = locked(&self.state);
         let Some(at) = state.addresses.iter().position(|known| known.ip() == address.ip()) else { return };
         let known = state.addresses.remove(at);
@@ -223,7 +223,7 @@ pub(crate) mod tests {
         let error = name.addresses(|_: &str| Err(io::Error::other("unknown"))).await.unwrap_err();
         assert!(error.to_string().contains("broker.test cannot be resolved: unknown"), "{error}");
         finish_lookup(&name, Ok(loopback(&[1, 2, 3]))).await;
-        name.rank(SocketAddr::from(([127, 0, 0, 3], 1883)), true);
+        name.note_login_result(SocketAddr::from(([127, 0, 0, 3], 1883)), true);
         finish_lookup(&name, Ok(loopback(&[4, 2, 3]))).await;
         finish_lookup(&name, Err(io::Error::other("unknown"))).await;
         assert_eq!(locked(&name.state).addresses, loopback(&[3, 2, 4]));
