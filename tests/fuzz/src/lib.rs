@@ -47,8 +47,8 @@ pub const ALL: &[Target] = &[
     ("ssh_words", devices::ssh_words),
     ("state_file", palisade_agent::fuzz::state_file),
     ("witness_answer", palisade_agent::fuzz::witness_answer),
-    ("witness_ask", palisade_witness::fuzz::witness_ask),
-    ("witness_config", palisade_witness::fuzz::witness_config),
+    ("witness_ask", palisade_witness::fuzz::fuzz_witness_request),
+    ("witness_config", palisade_witness::fuzz::fuzz_witness_config),
 ];
 
 /// The target of this name.

@@ -10,12 +10,12 @@ const START_READINGS: usize = 8;
 
 /// The clock of this process.
 #[derive(Debug)]
-pub(crate) struct Clock {
+pub(crate) struct LeaseClock {
     /// `CLOCK_BOOTTIME - CLOCK_MONOTONIC` as far as it is known: the time slept since the boot.
     slept_ms: u64,
 }
 
-impl Clock {
+impl LeaseClock {
     pub(crate) fn start() -> nix::Result<Self> {
         read(ClockId::CLOCK_MONOTONIC_RAW)?;
         let mut slept_ms = 0;
@@ -62,7 +62,7 @@ mod tests {
 
     #[test]
     fn an_awake_machine_has_not_slept_and_one_that_has_says_so_once() {
-        let mut clock = Clock::start().unwrap();
+        let mut clock = LeaseClock::start().unwrap();
         for _ in 0..1000 {
             assert!(!clock.has_slept());
         }

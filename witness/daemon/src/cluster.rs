@@ -7,17 +7,17 @@ use palisade_proto::{
 };
 
 use crate::config::ClusterConfig;
-use crate::dropped::DropReason;
+use crate::drop_counters::DropReason;
 
 /// A sealed answer.
 pub(crate) type Datagram = [u8; MAX_DATAGRAM];
 
 /// One cluster, whatever its size class.
-pub(crate) trait Cluster {
+pub(crate) trait ServedCluster {
     fn name(&self) -> &str;
 
     /// Answers the `sealed` ask that came on the topic of `host`; how many bytes of `out` are the answer.
-    fn answer(
+    fn answer_request(
         &mut self,
         host: HostId,
         sealed: &[u8],
@@ -30,17 +30,17 @@ pub(crate) trait Cluster {
     fn start(&mut self, now: Time);
 
     /// The connection was interrupted until now.
-    fn was_deaf(&mut self, now: Time);
+    fn note_reconnect(&mut self, now: Time);
 
     /// When nothing binds any more that was granted until `now`.
-    fn binds_until(&self, now: Time) -> Time;
+    fn grants_expire_at(&self, now: Time) -> Time;
 
     /// Grants nothing before `until`.
     fn stay_silent_until(&mut self, until: Time);
 }
 
 /// A cluster of up to `HOSTS` hosts, which remembers `LIVES` incarnations at once. Its memory is all in here.
-pub(crate) struct FixedCluster<const HOSTS: usize, const LIVES: usize> {
+pub(crate) struct FixedSizeCluster<const HOSTS: usize, const LIVES: usize> {
     name: Box<str>,
     lease: Duration,
     drift: ClockDrift,
@@ -50,9 +50,9 @@ pub(crate) struct FixedCluster<const HOSTS: usize, const LIVES: usize> {
     arbiter: Arbiter<HOSTS, LIVES>,
 }
 
-impl<const HOSTS: usize, const LIVES: usize> FixedCluster<HOSTS, LIVES> {
+impl<const HOSTS: usize, const LIVES: usize> FixedSizeCluster<HOSTS, LIVES> {
     pub(crate) fn new(config: ClusterConfig, start: IncarnationId, now: Time) -> Result<Self, KeyringError> {
-        let ClusterConfig { name, keyring, lease, drift, hosts: _ } = config;
+        let ClusterConfig { name, keyring, lease, drift, max_hosts: _ } = config;
         let sealer = answers(&keyring, start)?;
         let opener = Opener::new(keyring, MessageKind::WitnessRequest);
         Ok(Self { name, lease, drift, start, opener, sealer, arbiter: Arbiter::new(now, lease, drift) })
@@ -60,7 +60,7 @@ impl<const HOSTS: usize, const LIVES: usize> FixedCluster<HOSTS, LIVES> {
 
     /// Goes on with what `old`, the same cluster before a reload, has granted and heard. With another lease or drift it does not:
     /// what was granted by the old ones is then waited out in silence.
-    pub(crate) fn take_over(&mut self, old: &mut Self) {
+    pub(crate) fn inherit_state_from(&mut self, old: &mut Self) {
         if (self.lease, self.drift) == (old.lease, old.drift) {
             std::mem::swap(&mut self.arbiter, &mut old.arbiter);
         }
@@ -71,12 +71,12 @@ fn answers(keyring: &Keyring, start: IncarnationId) -> Result<Sealer, KeyringErr
     Sealer::new(keyring, MessageKind::WitnessAnswer, MessageSender::Witness, start)
 }
 
-impl<const HOSTS: usize, const LIVES: usize> Cluster for FixedCluster<HOSTS, LIVES> {
+impl<const HOSTS: usize, const LIVES: usize> ServedCluster for FixedSizeCluster<HOSTS, LIVES> {
     fn name(&self) -> &str {
         &self.name
     }
 
-    fn answer(
+    fn answer_request(
         &mut self,
         host: HostId,
         sealed: &[u8],
@@ -86,9 +86,9 @@ impl<const HOSTS: usize, const LIVES: usize> Cluster for FixedCluster<HOSTS, LIV
     ) -> Result<usize, DropReason> {
         let mut message = [0; MAX_DATAGRAM];
         // SAFE-7: authentic, for this cluster, and an ask.
-        let opened = self.opener.open(sealed, &mut message).map_err(DropReason::Sealed)?;
+        let opened = self.opener.open(sealed, &mut message).map_err(DropReason::UnsealFailed)?;
         if opened.sender != MessageSender::Host(host) {
-            return Err(DropReason::OtherSender);
+            return Err(DropReason::SenderTopicMismatch);
         }
         let from = Incarnation { host, id: opened.incarnation };
         let ask = wire::decode_request(from, opened.seq, opened.message).map_err(DropReason::Undecodable)?;
@@ -103,9 +103,9 @@ impl<const HOSTS: usize, const LIVES: usize> Cluster for FixedCluster<HOSTS, LIV
             verdict,
         };
         let mut message = [0; MAX_MESSAGE];
-        let len = wire::encode_answer(&answer, &mut message).map_err(|_| DropReason::NotSealed)?;
-        let message = message.get(..len).ok_or(DropReason::NotSealed)?;
-        self.sealer.seal(seq, message, out).map_err(|_| DropReason::NotSealed)
+        let len = wire::encode_answer(&answer, &mut message).map_err(|_| DropReason::AnswerSealFailed)?;
+        let message = message.get(..len).ok_or(DropReason::AnswerSealFailed)?;
+        self.sealer.seal(seq, message, out).map_err(|_| DropReason::AnswerSealFailed)
     }
 
     fn start(&mut self, now: Time) {
@@ -115,11 +115,11 @@ impl<const HOSTS: usize, const LIVES: usize> Cluster for FixedCluster<HOSTS, LIV
         self.arbiter.stay_silent_until(silent_until);
     }
 
-    fn was_deaf(&mut self, now: Time) {
+    fn note_reconnect(&mut self, now: Time) {
         self.arbiter.note_reconnect(now);
     }
 
-    fn binds_until(&self, now: Time) -> Time {
+    fn grants_expire_at(&self, now: Time) -> Time {
         self.arbiter.grants_expire_at(now)
     }
 

@@ -2,9 +2,9 @@
 
 mod cluster;
 mod error;
-mod place;
-mod text;
+mod file_location;
 mod tls;
+mod values;
 
 use std::fmt;
 use std::path::Path;
@@ -14,13 +14,13 @@ use serde::Deserialize;
 use zeroize::Zeroizing;
 
 pub(crate) use cluster::ClusterConfig;
-use cluster::{ClusterText, Clusters};
+use cluster::{ClusterConfigs, RawClusterConfig};
 pub(crate) use error::ConfigError;
-use error::Source;
-use place::{FilePlace, SecretText};
-pub(crate) use tls::{Pem, TlsPart};
+use error::ConfigSource;
+use file_location::{FileLocation, RawSecretLocation};
+pub(crate) use tls::{PemFiles, TlsFileKind};
 
-use crate::tls::Tls;
+use crate::tls::TlsClientConfig;
 
 /// The largest configuration that is read: 1,000 clusters take an eighth of it.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
@@ -28,36 +28,36 @@ const FILE_BYTES_MAX: u64 = 1024 * 1024;
 const DIRECTORY: &str = "clusters.d";
 
 /// A file's content; wiped when dropped.
-type Bytes = Zeroizing<Vec<u8>>;
+type SecretBytes = Zeroizing<Vec<u8>>;
 /// Fetches what lies in a place, or says why not.
-type ReadPlace = fn(&FilePlace) -> Result<Bytes, String>;
+type ReadFileFn = fn(&FileLocation) -> Result<SecretBytes, String>;
 
 /// How to reach the broker, and the clusters to serve.
 #[derive(Debug)]
-pub(crate) struct Config {
-    pub(crate) settings: Settings,
+pub(crate) struct WitnessConfig {
+    pub(crate) settings: BrokerSettings,
     pub(crate) clusters: Vec<ClusterConfig>,
     /// What is wrong with the clusters that have a file of their own and are left out for it.
-    pub(crate) left_out: Vec<ConfigError>,
+    pub(crate) skipped_cluster_errors: Vec<ConfigError>,
 }
 
 /// The broker.
 #[derive(Debug)]
-pub(crate) struct Settings {
-    pub(crate) broker: Broker,
+pub(crate) struct BrokerSettings {
+    pub(crate) broker: BrokerAddress,
     pub(crate) login: Option<Login>,
-    pub(crate) tls: Option<Tls>,
+    pub(crate) tls: Option<TlsClientConfig>,
 }
 
 /// `mqtt://HOST[:PORT]` or `mqtts://HOST[:PORT]`; an IPv6 address stands in brackets.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Broker {
+pub(crate) struct BrokerAddress {
     host: String,
     port: u16,
-    tls: bool,
+    uses_tls: bool,
 }
 
-impl Broker {
+impl BrokerAddress {
     /// As rumqttc wants it, which joins host and port with a colon: with the brackets.
     pub(crate) fn host(&self) -> &str {
         &self.host
@@ -68,9 +68,9 @@ impl Broker {
     }
 }
 
-impl fmt::Display for Broker {
+impl fmt::Display for BrokerAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}://{}:{}", if self.tls { "mqtts" } else { "mqtt" }, self.host, self.port)
+        write!(f, "{}://{}:{}", if self.uses_tls { "mqtts" } else { "mqtt" }, self.host, self.port)
     }
 }
 
@@ -93,60 +93,66 @@ struct FileText {
     broker: toml::Spanned<String>,
     ca: Option<toml::Spanned<String>>,
     certificate: Option<toml::Spanned<String>>,
-    key: Option<toml::Spanned<SecretText>>,
+    key: Option<toml::Spanned<RawSecretLocation>>,
     username: Option<toml::Spanned<String>>,
-    password: Option<toml::Spanned<SecretText>>,
+    password: Option<toml::Spanned<RawSecretLocation>>,
     #[serde(default)]
-    cluster: Vec<ClusterText>,
+    cluster: Vec<RawClusterConfig>,
 }
 
-impl Config {
+impl WitnessConfig {
     /// Reads and checks the file, those of the clusters beside it, and every secret that they name.
     pub(crate) fn read(path: &Path) -> Result<Self, ConfigError> {
-        let text = place::read_bounded(path, FILE_BYTES_MAX)
+        let text = file_location::read_bounded(path, FILE_BYTES_MAX)
             .and_then(|bytes| String::from_utf8(bytes.to_vec()).map_err(std::io::Error::other))
-            .map_err(|error| ConfigError::of(path, error))?;
-        let (settings, mut clusters) =
-            parse(&Source { name: &path.display().to_string(), text: without_mark(&text) }, FilePlace::read)?;
+            .map_err(|error| ConfigError::for_file(path, error))?;
+        let (settings, mut clusters) = parse(
+            &ConfigSource { name: &path.display().to_string(), text: strip_bom(&text) },
+            FileLocation::read,
+        )?;
         let directory = path.with_file_name(DIRECTORY);
-        let left_out = clusters.add_files(&directory, FilePlace::read);
-        if clusters.read.is_empty() && left_out.is_empty() {
+        let left_out = clusters.add_files(&directory, FileLocation::read);
+        if clusters.configs.is_empty() && left_out.is_empty() {
             let what = format!(
                 "no cluster is configured. Run `palisade keygen witness` on a host, and copy the resulting file into {}{}",
                 directory.display(),
                 if directory.exists() { "" } else { " (create that directory)" }
             );
-            return Err(ConfigError::of(path, what));
+            return Err(ConfigError::for_file(path, what));
         }
-        Ok(Self { settings, clusters: clusters.read, left_out })
+        Ok(Self { settings, clusters: clusters.configs, skipped_cluster_errors: left_out })
     }
 }
 
 /// Some editors begin a file with a byte-order mark.
-fn without_mark(text: &str) -> &str {
+fn strip_bom(text: &str) -> &str {
     text.strip_prefix('\u{feff}').unwrap_or(text)
 }
 
 /// The configuration's own text. `read` fetches what it names.
-fn parse(source: &Source<'_>, read: ReadPlace) -> Result<(Settings, Clusters), ConfigError> {
+fn parse(
+    source: &ConfigSource<'_>,
+    read: ReadFileFn,
+) -> Result<(BrokerSettings, ClusterConfigs), ConfigError> {
     let file: FileText = toml::from_str(source.text).map_err(|error| source.toml_error(&error))?;
     let login = login(source, file.username, file.password, read)?;
     let at = file.broker.span();
-    let broker = text::broker(file.broker.get_ref()).map_err(|what| source.error(at.clone(), what))?;
-    let tls = tls::TlsText { ca: file.ca, certificate: file.certificate, key: file.key };
+    let broker =
+        values::parse_broker_address(file.broker.get_ref()).map_err(|what| source.error(at.clone(), what))?;
+    let tls = tls::RawTlsConfig { ca: file.ca, certificate: file.certificate, key: file.key };
     let tls = tls.read(source, (&broker, at), read)?;
-    let mut clusters = Clusters::default();
+    let mut clusters = ClusterConfigs::default();
     for text in file.cluster {
         clusters.add(source, text, false, read)?;
     }
-    Ok((Settings { broker, login, tls }, clusters))
+    Ok((BrokerSettings { broker, login, tls }, clusters))
 }
 
 fn login(
-    source: &Source<'_>,
+    source: &ConfigSource<'_>,
     username: Option<toml::Spanned<String>>,
-    password: Option<toml::Spanned<SecretText>>,
-    read: ReadPlace,
+    password: Option<toml::Spanned<RawSecretLocation>>,
+    read: ReadFileFn,
 ) -> Result<Option<Login>, ConfigError> {
     let (username, password) = match (username, password) {
         (None, None) => return Ok(None),
@@ -160,7 +166,7 @@ fn login(
     };
     let span = password.span();
     let wrong = |what: String| source.error(span.clone(), what);
-    let bytes = password.into_inner().place().and_then(|place| read(&place)).map_err(wrong)?;
+    let bytes = password.into_inner().into_location().and_then(|place| read(&place)).map_err(wrong)?;
     let text = std::str::from_utf8(trim_secret(&bytes));
     let text =
         text.map_err(|_| wrong("the password is not UTF-8. Save the password file as UTF-8".to_owned()))?;

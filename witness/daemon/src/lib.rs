@@ -5,7 +5,7 @@
 mod clock;
 mod cluster;
 mod config;
-mod dropped;
+mod drop_counters;
 #[cfg(feature = "fuzz")]
 pub mod fuzz;
 mod log;
@@ -27,7 +27,7 @@ use std::time::Duration;
 use sd_notify::NotifyState;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use config::Config;
+use config::WitnessConfig;
 use witness::Witness;
 
 const USAGE: &str = "usage: palisade-witness --config FILE [--check]";
@@ -51,7 +51,7 @@ const _: () = assert!(
 #[must_use]
 pub fn main() -> ExitCode {
     keep_memory_to_ourselves();
-    log::start();
+    log::init();
     let ended = match arguments(std::env::args_os().skip(1)) {
         Ok(Command::Run(path)) => serve(&path),
         Ok(Command::Check(path)) => check(&path),
@@ -112,16 +112,16 @@ fn check(path: &Path) -> Result<(), Failure> {
 }
 
 /// The configuration if nothing is wrong with any part of it; what is, is logged.
-fn whole(path: &Path) -> Option<Config> {
+fn whole(path: &Path) -> Option<WitnessConfig> {
     let config = read(path)?;
-    config.left_out.is_empty().then_some(config)
+    config.skipped_cluster_errors.is_empty().then_some(config)
 }
 
 /// The configuration, without the clusters whose own file is wrong.
-fn read(path: &Path) -> Option<Config> {
-    match Config::read(path) {
+fn read(path: &Path) -> Option<WitnessConfig> {
+    match WitnessConfig::read(path) {
         Ok(config) => {
-            config.left_out.iter().for_each(|error| tracing::error!("{error}"));
+            config.skipped_cluster_errors.iter().for_each(|error| tracing::error!("{error}"));
             Some(config)
         }
         Err(error) => {
@@ -149,13 +149,13 @@ fn serve(path: &Path) -> Result<(), Failure> {
         tell_systemd(&[NotifyState::Ready]);
         loop {
             tokio::select! {
-                never = session::keep(&settings, &witness) => match never {},
+                never = session::run(&settings, &witness) => match never {},
                 never = keep_house(&witness) => match never {},
                 config = reloaded(&mut hangup, path) => {
                     // The session begins anew as well, since it may have another broker and has other topics.
                     settings = config.settings;
                     witness.borrow_mut().reload(config.clusters)?;
-                    realtime::give_back();
+                    realtime::release_free_memory();
                 }
                 _ = terminate.recv() => break,
                 _ = interrupt.recv() => break,
@@ -169,7 +169,7 @@ fn serve(path: &Path) -> Result<(), Failure> {
 }
 
 /// The next configuration that checks as a whole, read at each SIGHUP: unlike at the start, there is something to lose.
-async fn reloaded(hangup: &mut Signal, path: &Path) -> Config {
+async fn reloaded(hangup: &mut Signal, path: &Path) -> WitnessConfig {
     while hangup.recv().await.is_some() {
         match whole(path) {
             Some(config) => return config,
@@ -188,7 +188,7 @@ async fn keep_house(witness: &RefCell<Witness>) -> std::convert::Infallible {
     let mut tick = tokio::time::interval(watchdog.unwrap_or(HOUSEKEEPING).min(HOUSEKEEPING));
     loop {
         tick.tick().await;
-        witness.borrow_mut().keep_house();
+        witness.borrow_mut().run_housekeeping();
         if watchdog.is_some() {
             tell_systemd(&[NotifyState::Watchdog]);
         }

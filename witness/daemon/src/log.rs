@@ -8,7 +8,7 @@ use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Level, Metadata, Subscriber};
 
 /// Sends every event of level INFO and above to stderr; journald gets its priority prefix.
-pub(crate) fn start() {
+pub(crate) fn init() {
     let journald = std::env::var_os("JOURNAL_STREAM").is_some();
     // Only a second call could fail.
     let _ = tracing::subscriber::set_global_default(Stderr { journald });

@@ -5,7 +5,7 @@ use std::fmt;
 use palisade_proto::seal::KeyringError;
 use palisade_proto::{IncarnationId, Time};
 
-use crate::cluster::{Cluster, FixedCluster};
+use crate::cluster::{FixedSizeCluster, ServedCluster};
 use crate::config::ClusterConfig;
 
 /// The hosts of the two smaller size classes; the third serves any cluster.
@@ -15,18 +15,18 @@ const LARGE_HOSTS: usize = palisade_proto::MAX_HOSTS;
 
 /// Lives remembered at once: every host's, and the former life of some of them. More than these within one lease's length
 /// are told that there is no room.
-type Small = FixedCluster<SMALL_HOSTS, 6>;
-type Medium = FixedCluster<MEDIUM_HOSTS, 12>;
-type Large = FixedCluster<LARGE_HOSTS, 48>;
+type Small = FixedSizeCluster<SMALL_HOSTS, 6>;
+type Medium = FixedSizeCluster<MEDIUM_HOSTS, 12>;
+type Large = FixedSizeCluster<LARGE_HOSTS, 48>;
 
 /// Every configured cluster, each class sorted by name.
-pub(crate) struct Pool {
+pub(crate) struct ClusterPool {
     small: Box<[Small]>,
     medium: Box<[Medium]>,
     large: Box<[Large]>,
 }
 
-impl Pool {
+impl ClusterPool {
     pub(crate) fn new(
         clusters: Vec<ClusterConfig>,
         start: IncarnationId,
@@ -47,34 +47,34 @@ impl Pool {
     }
 
     /// The cluster with this name.
-    pub(crate) fn find(&mut self, name: &str) -> Option<&mut dyn Cluster> {
+    pub(crate) fn find(&mut self, name: &str) -> Option<&mut dyn ServedCluster> {
         if let Some(cluster) = find(&mut self.small, name) {
             return Some(cluster);
         }
         match find(&mut self.medium, name) {
             Some(cluster) => Some(cluster),
-            None => find(&mut self.large, name).map(|cluster| cluster as &mut dyn Cluster),
+            None => find(&mut self.large, name).map(|cluster| cluster as &mut dyn ServedCluster),
         }
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = &dyn Cluster> {
-        let small = self.small.iter().map(|cluster| cluster as &dyn Cluster);
-        let medium = self.medium.iter().map(|cluster| cluster as &dyn Cluster);
-        small.chain(medium).chain(self.large.iter().map(|cluster| cluster as &dyn Cluster))
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &dyn ServedCluster> {
+        let small = self.small.iter().map(|cluster| cluster as &dyn ServedCluster);
+        let medium = self.medium.iter().map(|cluster| cluster as &dyn ServedCluster);
+        small.chain(medium).chain(self.large.iter().map(|cluster| cluster as &dyn ServedCluster))
     }
 
-    pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = &mut dyn Cluster> {
-        let small = self.small.iter_mut().map(|cluster| cluster as &mut dyn Cluster);
-        let medium = self.medium.iter_mut().map(|cluster| cluster as &mut dyn Cluster);
-        small.chain(medium).chain(self.large.iter_mut().map(|cluster| cluster as &mut dyn Cluster))
+    pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = &mut dyn ServedCluster> {
+        let small = self.small.iter_mut().map(|cluster| cluster as &mut dyn ServedCluster);
+        let medium = self.medium.iter_mut().map(|cluster| cluster as &mut dyn ServedCluster);
+        small.chain(medium).chain(self.large.iter_mut().map(|cluster| cluster as &mut dyn ServedCluster))
     }
 
     /// What `old` has granted until `now` in the clusters that are the same in both binds here as well, or is waited out.
-    pub(crate) fn take_over(&mut self, old: &mut Self, now: Time) {
+    pub(crate) fn inherit_state_from(&mut self, old: &mut Self, now: Time) {
         // SAFE-1: by the old lease, which may be the longer one.
         for cluster in self.iter_mut() {
             if let Some(old) = old.find(cluster.name()) {
-                cluster.stay_silent_until(old.binds_until(now));
+                cluster.stay_silent_until(old.grants_expire_at(now));
             }
         }
         take_over(&mut self.small, &mut old.small);
@@ -84,7 +84,7 @@ impl Pool {
 }
 
 /// How many there are, and what they take.
-impl fmt::Display for Pool {
+impl fmt::Display for ClusterPool {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let bytes = size_of_val(&*self.small) + size_of_val(&*self.medium) + size_of_val(&*self.large);
         write!(
@@ -104,32 +104,32 @@ enum Class {
 }
 
 fn class_of(cluster: &ClusterConfig) -> Class {
-    if cluster.hosts <= SMALL_HOSTS {
+    if cluster.max_hosts <= SMALL_HOSTS {
         Class::Small
-    } else if cluster.hosts <= MEDIUM_HOSTS {
+    } else if cluster.max_hosts <= MEDIUM_HOSTS {
         Class::Medium
     } else {
         Class::Large
     }
 }
 
-fn sorted<C: Cluster>(mut clusters: Vec<C>) -> Box<[C]> {
+fn sorted<C: ServedCluster>(mut clusters: Vec<C>) -> Box<[C]> {
     clusters.sort_unstable_by(|a, b| a.name().cmp(b.name()));
     clusters.into_boxed_slice()
 }
 
-fn find<'pool, C: Cluster>(clusters: &'pool mut [C], name: &str) -> Option<&'pool mut C> {
+fn find<'pool, C: ServedCluster>(clusters: &'pool mut [C], name: &str) -> Option<&'pool mut C> {
     let at = clusters.binary_search_by(|cluster| cluster.name().cmp(name)).ok()?;
     clusters.get_mut(at)
 }
 
 fn take_over<const HOSTS: usize, const LIVES: usize>(
-    clusters: &mut [FixedCluster<HOSTS, LIVES>],
-    old: &mut [FixedCluster<HOSTS, LIVES>],
+    clusters: &mut [FixedSizeCluster<HOSTS, LIVES>],
+    old: &mut [FixedSizeCluster<HOSTS, LIVES>],
 ) {
     for cluster in clusters {
         if let Some(old) = find(old, cluster.name()) {
-            cluster.take_over(old);
+            cluster.inherit_state_from(old);
         }
     }
 }
@@ -148,9 +148,10 @@ mod tests {
     const START: IncarnationId = IncarnationId([9; 8]);
     const DRIFT: ClockDrift = ClockDrift { ppm: 10_000 };
 
-    fn pool(lease: Duration, hosts: usize, now: Time) -> Pool {
-        let config = ClusterConfig { name: "a".into(), keyring: keyring(), lease, drift: DRIFT, hosts };
-        Pool::new(vec![config], START, now).unwrap()
+    fn pool(lease: Duration, hosts: usize, now: Time) -> ClusterPool {
+        let config =
+            ClusterConfig { name: "a".into(), keyring: keyring(), lease, drift: DRIFT, max_hosts: hosts };
+        ClusterPool::new(vec![config], START, now).unwrap()
     }
 
     fn keyring() -> Keyring {
@@ -158,7 +159,7 @@ mod tests {
     }
 
     /// What an incumbent is told.
-    fn asked(pool: &mut Pool, lease: Duration, seq: u64, now: Time) -> WitnessVerdict {
+    fn asked(pool: &mut ClusterPool, lease: Duration, seq: u64, now: Time) -> WitnessVerdict {
         let from = Incarnation::new(HostId::new(0).unwrap(), [1; 8]);
         let view = [from].into_iter().collect();
         let kind = WitnessRequestKind::QuorumVote { is_incumbent: true };
@@ -172,7 +173,8 @@ mod tests {
             Sealer::new(&keyring(), MessageKind::WitnessRequest, MessageSender::Host(from.host), from.id)
                 .unwrap();
         let len = sealer.seal(seq, &message[..len], &mut sealed).unwrap();
-        let len = pool.find("a").unwrap().answer(from.host, &sealed[..len], now, seq, &mut answer).unwrap();
+        let len =
+            pool.find("a").unwrap().answer_request(from.host, &sealed[..len], now, seq, &mut answer).unwrap();
         let mut text = [0; MAX_DATAGRAM];
         let opened =
             Opener::<2>::new(keyring(), MessageKind::WitnessAnswer).open(&answer[..len], &mut text).unwrap();
@@ -188,7 +190,7 @@ mod tests {
             let mut old = pool(before, 4, Time(0));
             assert_eq!(asked(&mut old, before, 1, reload), WitnessVerdict::Granted);
             let mut new = pool(after, hosts, reload);
-            new.take_over(&mut old, reload);
+            new.inherit_state_from(&mut old, reload);
             // A sleep shortens nothing.
             new.iter_mut().for_each(|cluster| cluster.start(reload));
             let over = reload.after(voter_lease(long, DRIFT));

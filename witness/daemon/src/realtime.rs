@@ -26,7 +26,7 @@ impl fmt::Display for Missing {
 
 /// Asks for everything, after the large allocations of the start; returns what was refused.
 pub(crate) fn apply() -> Vec<Missing> {
-    give_back();
+    release_free_memory();
     let wanted: [(&'static str, &'static str, io::Result<()>); 2] = [
         ("the witness's memory is not locked", "CAP_IPC_LOCK or LimitMEMLOCK=infinity", lock_memory()),
         (
@@ -42,7 +42,7 @@ pub(crate) fn apply() -> Vec<Missing> {
 }
 
 /// Returns what reading the configuration took: locked, it would stay for good. musl's allocator does so by itself.
-pub(crate) fn give_back() {
+pub(crate) fn release_free_memory() {
     #[cfg(target_env = "gnu")]
     // SAFETY: malloc_trim only gives free memory back to the system; it takes the allocator's own locks.
     unsafe {

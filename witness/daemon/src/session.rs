@@ -17,7 +17,7 @@ use rumqttc::{
     SubscribeReasonCode,
 };
 
-use crate::config::Settings;
+use crate::config::BrokerSettings;
 use crate::witness::Witness;
 
 /// The longest wait, for a broker that has been away for half a minute.
@@ -34,7 +34,7 @@ const PACKET_MAX: usize = 16 * 1024;
 const FILTERS_PER_SUBSCRIBE: usize = 8;
 
 /// Keeps the session up for ever.
-pub(crate) async fn keep(settings: &Settings, witness: &RefCell<Witness>) -> Infallible {
+pub(crate) async fn run(settings: &BrokerSettings, witness: &RefCell<Witness>) -> Infallible {
     let mut backoff = Backoff::new();
     loop {
         let mut session = Session::new(settings, witness);
@@ -93,7 +93,7 @@ struct Session<'run> {
 }
 
 impl<'run> Session<'run> {
-    fn new(settings: &Settings, witness: &'run RefCell<Witness>) -> Self {
+    fn new(settings: &BrokerSettings, witness: &'run RefCell<Witness>) -> Self {
         let id = format!("palisade-witness-{}", witness.borrow().start_id());
         let mut options = MqttOptions::new(id, settings.broker.host(), settings.broker.port());
         options
@@ -103,12 +103,12 @@ impl<'run> Session<'run> {
         if let Some(login) = &settings.login {
             options.set_credentials(login.username.as_str(), login.password.as_str());
         }
-        let filters: Vec<String> = witness.borrow().filters().collect();
+        let filters: Vec<String> = witness.borrow().topic_filters().collect();
         let subscribing = filters.chunks(FILTERS_PER_SUBSCRIBE).map(|chunk| (None, chunk.to_vec())).collect();
         let subscribes = filters.len().div_ceil(FILTERS_PER_SUBSCRIBE);
         let (client, events) = MqttConnection::new(options, NETWORK_TIMEOUT, subscribes);
         let events = match &settings.tls {
-            Some(tls) => tls.protect(events),
+            Some(tls) => tls.apply_to(events),
             None => events,
         };
         let broker = settings.broker.host().to_owned();
@@ -190,7 +190,7 @@ impl<'run> Session<'run> {
         }
         if self.subscribing.is_empty() {
             self.subscribing = Vec::new();
-            self.witness.borrow_mut().hears_again();
+            self.witness.borrow_mut().note_reconnect();
             tracing::info!("listening for requests at the broker {}", self.broker);
         }
     }

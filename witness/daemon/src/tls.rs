@@ -13,7 +13,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::time_provider::TimeProvider;
 use rustls::{ClientConfig, RootCertStore};
 
-use crate::config::{Pem, TlsPart};
+use crate::config::{PemFiles, TlsFileKind};
 
 /// Certificates that one file may hold: a chain, or a CA that is being replaced (SAFE-12).
 const CERTIFICATES_MAX: usize = 16;
@@ -30,11 +30,11 @@ const SOURCE_DATE: Duration = Duration::from_secs(match option_env!("SOURCE_DATE
 
 /// Whom to believe, and how to be believed.
 #[derive(Clone, Debug)]
-pub(crate) struct Tls(Arc<ClientConfig>);
+pub(crate) struct TlsClientConfig(Arc<ClientConfig>);
 
-impl Tls {
+impl TlsClientConfig {
     /// Out of the files' content; which of them is wrong, and how. No key is repeated (SAFE-6).
-    pub(crate) fn new(pem: &Pem) -> Result<Self, (TlsPart, String)> {
+    pub(crate) fn new(pem: &PemFiles) -> Result<Self, (TlsFileKind, String)> {
         let calendar = Calendar { clock: wall_clock, earliest: SOURCE_DATE };
         if wall_clock() < SOURCE_DATE {
             tracing::warn!(
@@ -44,32 +44,32 @@ impl Tls {
         Self::at(pem, calendar)
     }
 
-    fn at(pem: &Pem, calendar: Calendar) -> Result<Self, (TlsPart, String)> {
+    fn at(pem: &PemFiles, calendar: Calendar) -> Result<Self, (TlsFileKind, String)> {
         let mut roots = RootCertStore::empty();
-        for certificate in certificates(&pem.ca).map_err(|what| (TlsPart::Ca, what))? {
-            roots.add(certificate).map_err(|error| (TlsPart::Ca, error.to_string()))?;
+        for certificate in certificates(&pem.ca).map_err(|what| (TlsFileKind::Ca, what))? {
+            roots.add(certificate).map_err(|error| (TlsFileKind::Ca, error.to_string()))?;
         }
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let builder = ClientConfig::builder_with_details(provider, Arc::new(calendar))
             .with_safe_default_protocol_versions()
-            .map_err(|error| (TlsPart::Ca, error.to_string()))?
+            .map_err(|error| (TlsFileKind::Ca, error.to_string()))?
             .with_root_certificates(roots);
-        let Some((chain, key)) = &pem.client else {
+        let Some((chain, key)) = &pem.client_cert_and_key else {
             return Ok(Self(Arc::new(builder.with_no_client_auth())));
         };
-        let chain = certificates(chain).map_err(|what| (TlsPart::Certificate, what))?;
+        let chain = certificates(chain).map_err(|what| (TlsFileKind::Certificate, what))?;
         // SAFE-6: the reader's own words may quote the file.
         let key = PrivateKeyDer::from_pem_slice(key)
-            .map_err(|_| (TlsPart::Key, "the file has no private key in PEM format".to_owned()))?;
+            .map_err(|_| (TlsFileKind::Key, "the file has no private key in PEM format".to_owned()))?;
         let config = builder.with_client_auth_cert(chain, key);
         let config = config.map_err(|error| {
             let error = error.to_string();
-            (TlsPart::Key, explain_client_cert_error(&error).map_or(error, str::to_owned))
+            (TlsFileKind::Key, explain_client_cert_error(&error).map_or(error, str::to_owned))
         });
         Ok(Self(Arc::new(config?)))
     }
 
-    pub(crate) fn protect(&self, connection: MqttConnection) -> MqttConnection {
+    pub(crate) fn apply_to(&self, connection: MqttConnection) -> MqttConnection {
         connection.with_tls(self.0.clone())
     }
 }
@@ -129,9 +129,12 @@ mod tests {
         let ca = Ca::new(&directory);
         ca.sign("broker", "IP:127.0.0.1");
         let _broker = tls_broker(&directory, port, "");
-        let pem = Pem { ca: std::fs::read(directory.path("ca.pem")).unwrap().into(), client: None };
+        let pem = PemFiles {
+            ca: std::fs::read(directory.path("ca.pem")).unwrap().into(),
+            client_cert_and_key: None,
+        };
         let connect = |calendar: Calendar| {
-            let config = Tls::at(&pem, calendar).unwrap().0;
+            let config = TlsClientConfig::at(&pem, calendar).unwrap().0;
             let name = ServerName::try_from("127.0.0.1").unwrap();
             let connection = ClientConnection::new(config, name).unwrap();
             let socket = TcpStream::connect(("127.0.0.1", port)).unwrap();

@@ -4,18 +4,18 @@ use std::convert::Infallible;
 
 use palisade_mqtt::MqttConnection;
 
-use crate::config::{Pem, TlsPart};
+use crate::config::{PemFiles, TlsFileKind};
 
 /// There is none.
 #[derive(Clone, Debug)]
-pub(crate) struct Tls(Infallible);
+pub(crate) struct TlsClientConfig(Infallible);
 
-impl Tls {
-    pub(crate) fn new(_: &Pem) -> Result<Self, (TlsPart, String)> {
-        Err((TlsPart::Ca, "this program has no TLS support".to_owned()))
+impl TlsClientConfig {
+    pub(crate) fn new(_: &PemFiles) -> Result<Self, (TlsFileKind, String)> {
+        Err((TlsFileKind::Ca, "this program has no TLS support".to_owned()))
     }
 
-    pub(crate) fn protect(&self, _: MqttConnection) -> MqttConnection {
+    pub(crate) fn apply_to(&self, _: MqttConnection) -> MqttConnection {
         match self.0 {}
     }
 }

@@ -8,21 +8,21 @@ use palisade_proto::wire::MAX_DATAGRAM;
 use palisade_proto::{HostId, IncarnationId, Seq};
 use ring::rand::{SecureRandom as _, SystemRandom};
 
-use crate::clock::Clock;
+use crate::clock::LeaseClock;
 use crate::cluster::Datagram;
 use crate::config::ClusterConfig;
-use crate::dropped::{DropReason, Dropped};
-use crate::pool::Pool;
+use crate::drop_counters::{DropCounters, DropReason};
+use crate::pool::ClusterPool;
 
 /// The witness process: its clusters, its clock and its counters.
 pub(crate) struct Witness {
-    clusters: Pool,
-    clock: Clock,
-    start: IncarnationId,
+    clusters: ClusterPool,
+    clock: LeaseClock,
+    start_id: IncarnationId,
     /// One counter for all clusters; a seq never repeats within a start.
     seq: Seq,
-    dropped: Dropped,
-    out: Box<Datagram>,
+    drop_counters: DropCounters,
+    reply_buffer: Box<Datagram>,
 }
 
 /// What to publish.
@@ -60,22 +60,22 @@ impl std::error::Error for StartError {}
 
 impl Witness {
     pub(crate) fn start(clusters: Vec<ClusterConfig>) -> Result<Self, StartError> {
-        let clock = Clock::start().map_err(StartError::Clock)?;
+        let clock = LeaseClock::start().map_err(StartError::Clock)?;
         // Names this start and, as part of every key, keeps nonces from repeating after a restart.
         let mut start = IncarnationId([0; 8]);
         SystemRandom::new().fill(&mut start.0).map_err(|_| StartError::Random)?;
-        let clusters = Pool::new(clusters, start, clock.now())?;
+        let clusters = ClusterPool::new(clusters, start, clock.now())?;
         tracing::info!("started ({start}): {clusters}");
-        let (dropped, out) = (Dropped::new(), Box::new([0; MAX_DATAGRAM]));
-        Ok(Self { clusters, clock, start, seq: 0, dropped, out })
+        let (dropped, out) = (DropCounters::new(), Box::new([0; MAX_DATAGRAM]));
+        Ok(Self { clusters, clock, start_id: start, seq: 0, drop_counters: dropped, reply_buffer: out })
     }
 
     /// Serves these clusters from now on. One that it has served already keeps its leases; any other finds it silent, as after a
     /// start.
     pub(crate) fn reload(&mut self, clusters: Vec<ClusterConfig>) -> Result<(), StartError> {
         let now = self.clock.now();
-        let mut clusters = Pool::new(clusters, self.start, now)?;
-        clusters.take_over(&mut self.clusters, now);
+        let mut clusters = ClusterPool::new(clusters, self.start_id, now)?;
+        clusters.inherit_state_from(&mut self.clusters, now);
         self.clusters = clusters;
         tracing::info!("reloaded: {}", self.clusters);
         Ok(())
@@ -83,16 +83,16 @@ impl Witness {
 
     /// The id of this start.
     pub(crate) const fn start_id(&self) -> IncarnationId {
-        self.start
+        self.start_id
     }
 
     /// Handles what the broker delivered just now.
     pub(crate) fn handle(&mut self, topic: &str, payload: &[u8], retained: bool) -> Option<Reply<'_>> {
         self.notice_sleep();
         match self.answer(topic, payload, retained) {
-            Ok((topic, len)) => self.out.get(..len).map(|payload| Reply { topic, payload }),
+            Ok((topic, len)) => self.reply_buffer.get(..len).map(|payload| Reply { topic, payload }),
             Err(drop) => {
-                self.dropped.count(drop);
+                self.drop_counters.count(drop);
                 None
             }
         }
@@ -100,11 +100,11 @@ impl Witness {
 
     /// What the broker delivered was too large to be read.
     pub(crate) fn drop_too_large(&mut self, message: OversizedMessage) {
-        self.dropped.count_too_large(message);
+        self.drop_counters.count_too_large(message);
     }
 
     fn answer(&mut self, topic: &str, payload: &[u8], retained: bool) -> Result<(String, usize), DropReason> {
-        let (cluster, host) = asked(topic).ok_or(DropReason::UnknownTopic)?;
+        let (cluster, host) = parse_request_topic(topic).ok_or(DropReason::UnknownTopic)?;
         // SAFE-11: a retained message is never evidence of anything.
         if retained {
             return Err(DropReason::Retained);
@@ -114,27 +114,27 @@ impl Witness {
         // Read after the ask has left the socket: a voter's time is late rather than early.
         let now = self.clock.now();
         self.seq += 1;
-        let len = cluster.answer(host, payload, now, self.seq, &mut self.out)?;
+        let len = cluster.answer_request(host, payload, now, self.seq, &mut self.reply_buffer)?;
         Ok((reply, len))
     }
 
     /// The connection stands and every cluster is subscribed to, after a time without.
-    pub(crate) fn hears_again(&mut self) {
+    pub(crate) fn note_reconnect(&mut self) {
         let now = self.clock.now();
-        self.clusters.iter_mut().for_each(|cluster| cluster.was_deaf(now));
+        self.clusters.iter_mut().for_each(|cluster| cluster.note_reconnect(now));
     }
 
-    pub(crate) fn keep_house(&mut self) {
+    pub(crate) fn run_housekeeping(&mut self) {
         self.notice_sleep();
-        self.dropped.log_when_due();
+        self.drop_counters.log_when_due();
     }
 
     pub(crate) fn log_dropped(&mut self) {
-        self.dropped.log();
+        self.drop_counters.log();
     }
 
     /// What to subscribe to.
-    pub(crate) fn filters(&self) -> impl Iterator<Item = String> {
+    pub(crate) fn topic_filters(&self) -> impl Iterator<Item = String> {
         self.clusters.iter().map(|cluster| format!("palisade/{}/witness/ask/+", cluster.name()))
     }
 
@@ -150,7 +150,7 @@ impl Witness {
 }
 
 /// Cluster and host of `palisade/<cluster>/witness/ask/<host>`.
-fn asked(topic: &str) -> Option<(&str, HostId)> {
+fn parse_request_topic(topic: &str) -> Option<(&str, HostId)> {
     let (cluster, host) = topic.strip_prefix("palisade/")?.split_once("/witness/ask/")?;
     let canonical = host.len() == 1 || !host.starts_with('0');
     let number = if canonical && host.bytes().all(|byte| byte.is_ascii_digit()) {
@@ -171,8 +171,8 @@ mod tests {
     #[test]
     fn only_topics_of_asks_are_read() {
         let host = |id| HostId::new(id).unwrap();
-        assert_eq!(asked("palisade/edge-a/witness/ask/0"), Some(("edge-a", host(0))));
-        assert_eq!(asked("palisade/edge-a/witness/ask/31"), Some(("edge-a", host(31))));
+        assert_eq!(parse_request_topic("palisade/edge-a/witness/ask/0"), Some(("edge-a", host(0))));
+        assert_eq!(parse_request_topic("palisade/edge-a/witness/ask/31"), Some(("edge-a", host(31))));
         for topic in [
             "",
             "palisade/edge-a/witness/ask/32",
@@ -184,7 +184,7 @@ mod tests {
             "palisade/a/b/witness/ask/1",
             "edge-a/witness/ask/1",
         ] {
-            assert_eq!(asked(topic), None, "{topic}");
+            assert_eq!(parse_request_topic(topic), None, "{topic}");
         }
     }
 }

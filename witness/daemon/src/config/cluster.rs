@@ -10,9 +10,9 @@ use serde::Deserialize;
 use toml::Spanned;
 use zeroize::Zeroizing;
 
-use super::error::Source;
-use super::place::{self, SecretText};
-use super::{ConfigError, ReadPlace, text};
+use super::error::ConfigSource;
+use super::file_location::{self, RawSecretLocation};
+use super::{ConfigError, ReadFileFn, values};
 
 /// So many files are read at most: several times as many as fit in a witness's memory (SAFE-12).
 const FILES_MAX: usize = 4096;
@@ -25,12 +25,12 @@ pub(crate) struct ClusterConfig {
     pub(crate) lease: Duration,
     pub(crate) drift: ClockDrift,
     /// The most hosts it has: how much memory it gets.
-    pub(crate) hosts: usize,
+    pub(crate) max_hosts: usize,
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct ClusterText {
+pub(super) struct RawClusterConfig {
     name: Spanned<String>,
     keys: Spanned<Vec<Spanned<KeyText>>>,
     lease: Spanned<String>,
@@ -49,20 +49,20 @@ struct KeyText {
 
 /// What has been read; a name stands for one cluster.
 #[derive(Default)]
-pub(super) struct Clusters {
-    pub(super) read: Vec<ClusterConfig>,
+pub(super) struct ClusterConfigs {
+    pub(super) configs: Vec<ClusterConfig>,
     /// Where each name stands.
     places: BTreeMap<Box<str>, String>,
 }
 
-impl Clusters {
+impl ClusterConfigs {
     /// `is_secret`: nobody else can read this text, so that it may hold keys.
     pub(super) fn add(
         &mut self,
-        source: &Source<'_>,
-        text: ClusterText,
+        source: &ConfigSource<'_>,
+        text: RawClusterConfig,
         is_secret: bool,
-        read: ReadPlace,
+        read: ReadFileFn,
     ) -> Result<(), ConfigError> {
         let span = text.name.span();
         let config = cluster(source, text, is_secret, read)?;
@@ -70,29 +70,33 @@ impl Clusters {
             let what = format!("cluster \"{}\" is already defined in {before}", config.name);
             return Err(source.error(span, what));
         }
-        let place = format!("{}, line {}", source.name, source.line(span.start));
+        let place = format!("{}, line {}", source.name, source.line_number(span.start));
         self.places.insert(config.name.clone(), place);
-        self.read.push(config);
+        self.configs.push(config);
         Ok(())
     }
 
     /// Reads every `*.toml` in `directory`, in the order of their names; what is wrong with those that are left out.
-    pub(super) fn add_files(&mut self, directory: &Path, read: ReadPlace) -> Vec<ConfigError> {
+    pub(super) fn add_files(&mut self, directory: &Path, read: ReadFileFn) -> Vec<ConfigError> {
         let files = match files(directory) {
             Ok(files) => files,
-            Err(error) => return vec![ConfigError::of(directory, error)],
+            Err(error) => return vec![ConfigError::for_file(directory, error)],
         };
         files.iter().filter_map(|path| self.add_file(path, read).err()).collect()
     }
 
-    fn add_file(&mut self, path: &Path, read: ReadPlace) -> Result<(), ConfigError> {
-        let bytes = place::read_private(path).map_err(|error| ConfigError::of(path, error))?;
-        let text = std::str::from_utf8(&bytes).map_err(|error| ConfigError::of(path, error))?;
-        self.add_text(&Source { name: &path.display().to_string(), text: super::without_mark(text) }, read)
+    fn add_file(&mut self, path: &Path, read: ReadFileFn) -> Result<(), ConfigError> {
+        let bytes = file_location::read_private(path).map_err(|error| ConfigError::for_file(path, error))?;
+        let text = std::str::from_utf8(&bytes).map_err(|error| ConfigError::for_file(path, error))?;
+        self.add_text(&ConfigSource { name: &path.display().to_string(), text: super::strip_bom(text) }, read)
     }
 
     /// A file's content, which is one cluster.
-    pub(super) fn add_text(&mut self, source: &Source<'_>, read: ReadPlace) -> Result<(), ConfigError> {
+    pub(super) fn add_text(
+        &mut self,
+        source: &ConfigSource<'_>,
+        read: ReadFileFn,
+    ) -> Result<(), ConfigError> {
         let text = toml::from_str(source.text).map_err(|error| source.toml_error(&error))?;
         self.add(source, text, true, read)
     }
@@ -126,10 +130,10 @@ fn files(directory: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 fn cluster(
-    source: &Source<'_>,
-    text: ClusterText,
+    source: &ConfigSource<'_>,
+    text: RawClusterConfig,
     is_secret: bool,
-    read: ReadPlace,
+    read: ReadFileFn,
 ) -> Result<ClusterConfig, ConfigError> {
     let span = text.keys.span();
     let texts = text.keys.into_inner();
@@ -142,10 +146,10 @@ fn cluster(
         let key = key(text.into_inner(), is_secret, read).map_err(|what| source.error(span, what))?;
         keys.push(key);
     }
-    let name = parsed(source, &text.name, text::name)?;
+    let name = parsed(source, &text.name, values::parse_cluster_name)?;
     let keyring = Keyring::new(&name, keys).map_err(|error| source.error(span, error.to_string()))?;
-    let lease = parsed(source, &text.lease, text::lease)?;
-    let drift = parsed(source, &text.drift, text::drift)?;
+    let lease = parsed(source, &text.lease, values::parse_lease)?;
+    let drift = parsed(source, &text.drift, values::parse_drift)?;
     let hosts = match text.hosts {
         None => MAX_HOSTS,
         Some(hosts) => match usize::from(*hosts.get_ref()) {
@@ -153,18 +157,18 @@ fn cluster(
             _ => return Err(source.error(hosts.span(), format!("`hosts` must be 1 to {MAX_HOSTS}"))),
         },
     };
-    Ok(ClusterConfig { name, keyring, lease, drift, hosts })
+    Ok(ClusterConfig { name, keyring, lease, drift, max_hosts: hosts })
 }
 
 fn parsed<T>(
-    source: &Source<'_>,
+    source: &ConfigSource<'_>,
     text: &Spanned<String>,
     parse: fn(&str) -> Result<T, String>,
 ) -> Result<T, ConfigError> {
     parse(text.get_ref()).map_err(|what| source.error(text.span(), what))
 }
 
-fn key(text: KeyText, is_secret: bool, read: ReadPlace) -> Result<(u8, RootKey), String> {
+fn key(text: KeyText, is_secret: bool, read: ReadFileFn) -> Result<(u8, RootKey), String> {
     let KeyText { id, file, credential, key } = text;
     match (key.map(Zeroizing::new), &file, &credential) {
         (Some(key), None, None) if is_secret => {
@@ -181,7 +185,7 @@ fn key(text: KeyText, is_secret: bool, read: ReadPlace) -> Result<(u8, RootKey),
         }
         (None, _, _) => {}
     }
-    let place = SecretText { file, credential }.place()?;
+    let place = RawSecretLocation { file, credential }.into_location()?;
     let bytes = read(&place)?;
     let key = RootKey::parse(&bytes).map_err(|error| format!("{place}: {error}"))?;
     Ok((id, key))

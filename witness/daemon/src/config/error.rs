@@ -38,7 +38,7 @@ pub(crate) struct ConfigError {
 
 impl ConfigError {
     /// Of a file, or a directory, as a whole.
-    pub(super) fn of(file: &Path, what: impl fmt::Display) -> Self {
+    pub(super) fn for_file(file: &Path, what: impl fmt::Display) -> Self {
         Self { file: file.display().to_string(), place: None, what: what.to_string() }
     }
 }
@@ -56,16 +56,16 @@ impl fmt::Display for ConfigError {
 impl std::error::Error for ConfigError {}
 
 /// The text being read and its name.
-pub(super) struct Source<'text> {
+pub(super) struct ConfigSource<'text> {
     pub(super) name: &'text str,
     pub(super) text: &'text str,
 }
 
-impl Source<'_> {
+impl ConfigSource<'_> {
     pub(super) fn error(&self, span: Range<usize>, what: impl Into<String>) -> ConfigError {
         let before = self.text.get(..span.start).unwrap_or(self.text);
         let column = before.chars().rev().take_while(|letter| *letter != '\n').count() + 1;
-        let place = Some((self.line(span.start), column));
+        let place = Some((self.line_number(span.start), column));
         ConfigError { file: self.name.to_owned(), place, what: printable(&what.into()) }
     }
 
@@ -97,7 +97,7 @@ impl Source<'_> {
             (format!("`{key}` is written twice"), key)
         } else if said.starts_with("invalid value") {
             ("this number must be from 0 to 255".to_owned(), "")
-        } else if said == super::place::INLINE_SECRET {
+        } else if said == super::file_location::INLINE_SECRET_ERROR {
             (said, "")
         } else {
             ("this line is not written correctly".to_owned(), key)
@@ -113,7 +113,7 @@ impl Source<'_> {
     }
 
     /// The line, from 1, of a byte of the text.
-    pub(super) fn line(&self, at: usize) -> usize {
+    pub(super) fn line_number(&self, at: usize) -> usize {
         self.text.bytes().take(at).filter(|byte| *byte == b'\n').count() + 1
     }
 }

@@ -10,7 +10,7 @@ use palisade_proto::seal::MAX_CLUSTER_NAME;
 use super::*;
 
 /// No file is opened: a text could name any device there is.
-fn fetch(place: &FilePlace) -> Result<Zeroizing<Vec<u8>>, String> {
+fn fetch(place: &FileLocation) -> Result<Zeroizing<Vec<u8>>, String> {
     let place = place.to_string();
     match place.bytes().map(usize::from).sum::<usize>() % 4 {
         0 => Err(format!("{place}: no such file")),
@@ -24,14 +24,14 @@ fn fetch(place: &FilePlace) -> Result<Zeroizing<Vec<u8>>, String> {
 ///
 /// # Panics
 /// If not.
-pub fn witness_config(bytes: &[u8]) {
+pub fn fuzz_witness_config(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
-    let source = Source { name: "witness.toml", text };
+    let source = ConfigSource { name: "witness.toml", text };
     match parse(&source, fetch) {
         Ok((settings, clusters)) => {
             assert!(!settings.broker.host().is_empty() && settings.broker.port() != 0);
             assert_eq!(
-                settings.broker.tls,
+                settings.broker.uses_tls,
                 settings.tls.is_some(),
                 "the configuration has only a part of the TLS settings"
             );
@@ -43,18 +43,18 @@ pub fn witness_config(bytes: &[u8]) {
         }
         Err(error) => assert_printable(&error),
     }
-    let mut clusters = Clusters::default();
+    let mut clusters = ClusterConfigs::default();
     match clusters.add_text(&source, fetch) {
         Ok(()) => sound(&clusters),
         Err(error) => assert_printable(&error),
     }
 }
 
-fn sound(clusters: &Clusters) {
-    let names: BTreeSet<&str> = clusters.read.iter().map(|cluster| &*cluster.name).collect();
-    assert_eq!(names.len(), clusters.read.len(), "two clusters have the same name");
-    for cluster in &clusters.read {
-        assert!((1..=MAX_HOSTS).contains(&cluster.hosts));
+fn sound(clusters: &ClusterConfigs) {
+    let names: BTreeSet<&str> = clusters.configs.iter().map(|cluster| &*cluster.name).collect();
+    assert_eq!(names.len(), clusters.configs.len(), "two clusters have the same name");
+    for cluster in &clusters.configs {
+        assert!((1..=MAX_HOSTS).contains(&cluster.max_hosts));
         assert!((1..=MAX_CLUSTER_NAME).contains(&cluster.name.len()));
         // A name becomes a level of a topic: nothing in it may be one of MQTT's own characters.
         assert!(!cluster.name.contains(['/', '+', '#', '\0']));

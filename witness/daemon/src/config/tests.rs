@@ -25,12 +25,12 @@ impl Directory {
     }
 
     /// Reads a configuration; `DIR` in it stands for this directory.
-    fn read(&self, text: &str) -> Result<Config, String> {
+    fn read(&self, text: &str) -> Result<WitnessConfig, String> {
         let text = text.replace("DIR", self.0.to_str().unwrap());
         self.write("witness.toml", &text, 0o644);
         let path = self.0.join("witness.toml");
         let shown = format!("{}: ", path.display());
-        let config = Config::read(&path);
+        let config = WitnessConfig::read(&path);
         config.map_err(|error| error.to_string().replace(&shown, "").replace(self.0.to_str().unwrap(), "DIR"))
     }
 }
@@ -63,7 +63,8 @@ hosts = 4
 fn a_good_file_is_read() {
     let directory = Directory::new("good");
     directory.write("password", "hunter2\n", 0o400);
-    let Config { settings, clusters, left_out } = directory.read(GOOD).unwrap();
+    let WitnessConfig { settings, clusters, skipped_cluster_errors: left_out } =
+        directory.read(GOOD).unwrap();
     assert!(left_out.is_empty(), "{left_out:?}");
     assert_eq!(settings.broker.to_string(), "mqtt://127.0.0.1:1884");
     let login = settings.login.unwrap();
@@ -71,11 +72,11 @@ fn a_good_file_is_read() {
     assert!(!format!("{login:?}").contains("hunter2"));
     let [a, b] = clusters.as_slice() else { panic!("{clusters:?}") };
     assert_eq!(
-        (&*a.name, a.lease, a.drift, a.hosts),
+        (&*a.name, a.lease, a.drift, a.max_hosts),
         ("edge-a", Duration::ms(1000), ClockDrift { ppm: 10_000 }, 32)
     );
     assert_eq!(
-        (&*b.name, b.lease, b.drift, b.hosts),
+        (&*b.name, b.lease, b.drift, b.max_hosts),
         ("edge-b", Duration::ms(250), ClockDrift { ppm: 5000 }, 4)
     );
 }
@@ -226,11 +227,12 @@ fn a_cluster_may_have_a_file_of_its_own_with_its_key() {
     directory.write("clusters.d/edge-a.toml", EDGE_A, 0o600);
     // What an editor or a package leaves behind is no cluster.
     directory.write("clusters.d/edge-a.toml~", "x", 0o644);
-    let Config { clusters, left_out, .. } = directory.read("broker = \"mqtt://b\"\n").unwrap();
+    let WitnessConfig { clusters, skipped_cluster_errors: left_out, .. } =
+        directory.read("broker = \"mqtt://b\"\n").unwrap();
     assert!(left_out.is_empty(), "{left_out:?}");
     let [a] = clusters.as_slice() else { panic!("{clusters:?}") };
     assert_eq!(
-        (&*a.name, a.lease, a.drift, a.hosts),
+        (&*a.name, a.lease, a.drift, a.max_hosts),
         ("edge-a", Duration::ms(1000), ClockDrift { ppm: 10_000 }, 2)
     );
 }
@@ -276,7 +278,8 @@ fn a_clusters_file_that_is_wrong_is_left_out_with_its_reason_and_no_key_is_shown
     for (name, text, mode, _) in &wrong {
         directory.write(&format!("clusters.d/{name}.toml"), text, *mode);
     }
-    let Config { clusters, left_out, .. } = directory.read("broker = \"mqtt://b\"\n").unwrap();
+    let WitnessConfig { clusters, skipped_cluster_errors: left_out, .. } =
+        directory.read("broker = \"mqtt://b\"\n").unwrap();
     assert_eq!(clusters.len(), 1);
     let left_out: Vec<String> = left_out
         .iter()
@@ -339,7 +342,7 @@ fn tls_is_configured_as_a_whole_or_not_at_all() {
 
 #[test]
 fn a_broker_is_a_name_or_an_address_with_or_without_a_port() {
-    let broker = |text: &str| text::broker(text).map(|broker| broker.to_string()).ok();
+    let broker = |text: &str| values::parse_broker_address(text).map(|broker| broker.to_string()).ok();
     for (text, expected) in [
         ("mqtt://broker.example", "mqtt://broker.example:1883"),
         ("mqtt://10.0.0.9:1884/", "mqtt://10.0.0.9:1884"),

@@ -6,44 +6,44 @@ use std::path::Path;
 
 use toml::Spanned;
 
-use super::error::Source;
-use super::place::{FilePlace, SecretText};
-use super::{Broker, Bytes, ConfigError, ReadPlace};
-use crate::tls::Tls;
+use super::error::ConfigSource;
+use super::file_location::{FileLocation, RawSecretLocation};
+use super::{BrokerAddress, ConfigError, ReadFileFn, SecretBytes};
+use crate::tls::TlsClientConfig;
 
 /// The named files' content, in PEM form.
-pub(crate) struct Pem {
+pub(crate) struct PemFiles {
     /// Who signed the broker's certificate.
-    pub(crate) ca: Bytes,
+    pub(crate) ca: SecretBytes,
     /// Our own certificate and its private key.
-    pub(crate) client: Option<(Bytes, Bytes)>,
+    pub(crate) client_cert_and_key: Option<(SecretBytes, SecretBytes)>,
 }
 
 /// One of these files.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum TlsPart {
+pub(crate) enum TlsFileKind {
     Ca,
     Certificate,
     Key,
 }
 
 /// `ca`, `certificate` and `key` as they are written.
-pub(super) struct TlsText {
+pub(super) struct RawTlsConfig {
     pub(super) ca: Option<Spanned<String>>,
     pub(super) certificate: Option<Spanned<String>>,
-    pub(super) key: Option<Spanned<SecretText>>,
+    pub(super) key: Option<Spanned<RawSecretLocation>>,
 }
 
-impl TlsText {
+impl RawTlsConfig {
     /// Never half of it: what asks for TLS without saying who is believed is refused, and so is the opposite.
     pub(super) fn read(
         self,
-        source: &Source<'_>,
-        broker: (&Broker, Range<usize>),
-        read: ReadPlace,
-    ) -> Result<Option<Tls>, ConfigError> {
+        source: &ConfigSource<'_>,
+        broker: (&BrokerAddress, Range<usize>),
+        read: ReadFileFn,
+    ) -> Result<Option<TlsClientConfig>, ConfigError> {
         let (broker, at) = broker;
-        if !broker.tls {
+        if !broker.uses_tls {
             let stray = self.ca.or(self.certificate).map(|text| text.span());
             return match stray.or(self.key.map(|key| key.span())) {
                 None => Ok(None),
@@ -71,7 +71,7 @@ impl TlsText {
             let span = text.span();
             let path = text.into_inner();
             let read = if Path::new(&path).is_absolute() {
-                read(&FilePlace::Certificates(path.into()))
+                read(&FileLocation::Certificates(path.into()))
             } else {
                 Err(format!("\"{path}\" is not an absolute path"))
             };
@@ -82,7 +82,7 @@ impl TlsText {
             (None, None) => None,
             (Some(certificate), Some(key)) => {
                 (in_certificate, in_key) = (certificate.span(), key.span());
-                let secret = key.into_inner().place().and_then(|place| read(&place));
+                let secret = key.into_inner().into_location().and_then(|place| read(&place));
                 Some((certificates(certificate)?, secret.map_err(|what| source.error(in_key.clone(), what))?))
             }
             (Some(certificate), None) => {
@@ -94,12 +94,12 @@ impl TlsText {
                 return Err(source.error(key.span(), what));
             }
         };
-        let pem = Pem { ca: certificates(ca)?, client };
-        let tls = Tls::new(&pem).map_err(|(part, what)| {
+        let pem = PemFiles { ca: certificates(ca)?, client_cert_and_key: client };
+        let tls = TlsClientConfig::new(&pem).map_err(|(part, what)| {
             let span = match part {
-                TlsPart::Ca => in_ca,
-                TlsPart::Certificate => in_certificate,
-                TlsPart::Key => in_key,
+                TlsFileKind::Ca => in_ca,
+                TlsFileKind::Certificate => in_certificate,
+                TlsFileKind::Key => in_key,
             };
             source.error(span, what)
         })?;

@@ -17,7 +17,7 @@ use palisade_proto::{
 };
 
 use super::*;
-use crate::cluster::{Cluster, FixedCluster};
+use crate::cluster::{FixedSizeCluster, ServedCluster};
 
 /// Large enough for a lease and every life of a small cluster.
 const ASKS_MAX: usize = 64;
@@ -31,7 +31,7 @@ fn ring() -> Keyring {
 }
 
 fn config(name: &str, hosts: usize) -> ClusterConfig {
-    ClusterConfig { name: name.into(), keyring: ring(), lease: LEASE, drift: DRIFT, hosts }
+    ClusterConfig { name: name.into(), keyring: ring(), lease: LEASE, drift: DRIFT, max_hosts: hosts }
 }
 
 /// A raw message is answered only if it is an authentic ask; an authentic ask of any content gets one answer at most, sealed
@@ -39,7 +39,7 @@ fn config(name: &str, hosts: usize) -> ClusterConfig {
 ///
 /// # Panics
 /// If not.
-pub fn witness_ask(bytes: &[u8]) {
+pub fn fuzz_witness_request(bytes: &[u8]) {
     let mut bytes = FuzzInput::new(bytes);
     if bytes.read_u8().is_multiple_of(4) {
         raw(&mut bytes);
@@ -50,10 +50,17 @@ pub fn witness_ask(bytes: &[u8]) {
 
 fn raw(bytes: &mut FuzzInput<'_>) {
     let clusters = vec![config("t", 4), config("u", 8), config("v", 32)];
-    let clock = Clock::start().unwrap();
-    let clusters = Pool::new(clusters, START, clock.now()).unwrap();
+    let clock = LeaseClock::start().unwrap();
+    let clusters = ClusterPool::new(clusters, START, clock.now()).unwrap();
     let out = Box::new([0; MAX_DATAGRAM]);
-    let mut witness = Witness { clusters, clock, start: START, seq: 0, dropped: Dropped::new(), out };
+    let mut witness = Witness {
+        clusters,
+        clock,
+        start_id: START,
+        seq: 0,
+        drop_counters: DropCounters::new(),
+        reply_buffer: out,
+    };
     let (retained, topic, payload) = (bytes.read_u8() % 2 == 1, bytes.read_chunk(), bytes.rest());
     let known = ["palisade/t/witness/ask/1", "palisade/u/witness/ask/7", "palisade/v/witness/ask/31"];
     let topic = match std::str::from_utf8(topic) {
@@ -61,7 +68,7 @@ fn raw(bytes: &mut FuzzInput<'_>) {
         Ok(topic) => topic,
         Err(_) => return,
     };
-    if let Some((cluster, host)) = asked(topic) {
+    if let Some((cluster, host)) = parse_request_topic(topic) {
         assert_eq!(
             format!("palisade/{cluster}/witness/ask/{host}"),
             topic,
@@ -80,7 +87,7 @@ struct Granted {
 }
 
 fn sealed(bytes: &mut FuzzInput<'_>) {
-    let mut cluster = FixedCluster::<4, 6>::new(config("t", 4), START, BEGAN).unwrap();
+    let mut cluster = FixedSizeCluster::<4, 6>::new(config("t", 4), START, BEGAN).unwrap();
     let mut answers: Opener<2> = Opener::new(ring(), MessageKind::WitnessAnswer);
     let mut grants: Vec<Granted> = Vec::new();
     let (mut now, mut silent_until) = (BEGAN, BEGAN.after(voter_lease(LEASE, DRIFT)));
@@ -96,7 +103,7 @@ fn sealed(bytes: &mut FuzzInput<'_>) {
                 silent_until = now.after(voter_lease(LEASE, DRIFT));
                 continue;
             }
-            1 => cluster.was_deaf(now),
+            1 => cluster.note_reconnect(now),
             _ => {}
         }
         let from = Incarnation::new(HostId::new(bytes.read_u8() % 6).unwrap(), [bytes.read_u8() % 4; 8]);
@@ -112,22 +119,22 @@ fn sealed(bytes: &mut FuzzInput<'_>) {
         let mut out = [0; MAX_DATAGRAM];
         if damage >= 0xf0 {
             datagram[usize::from(bytes.read_u16()) % len] ^= 1 << (damage & 7);
-            let dropped = cluster.answer(from.host, datagram, now, seq, &mut out);
+            let dropped = cluster.answer_request(from.host, datagram, now, seq, &mut out);
             assert!(
-                matches!(dropped, Err(DropReason::Sealed(_))),
+                matches!(dropped, Err(DropReason::UnsealFailed(_))),
                 "the witness accepted a damaged request: {dropped:?}"
             );
             continue;
         }
         let other = HostId::new(from.host.number() + 1).unwrap();
-        let wrong = cluster.answer(other, datagram, now, seq, &mut out);
+        let wrong = cluster.answer_request(other, datagram, now, seq, &mut out);
         assert_eq!(
             wrong,
-            Err(DropReason::OtherSender),
+            Err(DropReason::SenderTopicMismatch),
             "the witness accepted a request on another host's topic"
         );
-        let Ok(len) = cluster.answer(from.host, datagram, now, seq, &mut out) else { continue };
-        let again = cluster.answer(from.host, datagram, now, seq + 1, &mut [0; MAX_DATAGRAM]);
+        let Ok(len) = cluster.answer_request(from.host, datagram, now, seq, &mut out) else { continue };
+        let again = cluster.answer_request(from.host, datagram, now, seq + 1, &mut [0; MAX_DATAGRAM]);
         let verdict = answered(&mut answers, &out[..len], from, ask_seq, seq);
         assert!(
             matches!(again, Err(DropReason::Ignored(IgnoreReason::OldSeq)))

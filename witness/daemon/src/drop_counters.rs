@@ -21,15 +21,15 @@ pub(crate) enum DropReason {
     /// The broker had kept it: an ask is never retained.
     Retained,
     /// It was not opened.
-    Sealed(OpenError),
+    UnsealFailed(OpenError),
     /// The host that sealed it is not the one in its topic.
-    OtherSender,
+    SenderTopicMismatch,
     /// It is authentic and makes no sense.
     Undecodable(DecodeError),
     /// The arbiter ignores it.
     Ignored(IgnoreReason),
     /// The answer could not be sealed.
-    NotSealed,
+    AnswerSealFailed,
     /// It is larger than any ask.
     TooLarge,
 }
@@ -53,20 +53,20 @@ impl DropReason {
             Self::UnknownTopic => 0,
             Self::UnknownCluster => 1,
             Self::Retained => 2,
-            Self::OtherSender => 3,
+            Self::SenderTopicMismatch => 3,
             Self::Undecodable(_) => 4,
             Self::Ignored(IgnoreReason::OldSeq) => 5,
             Self::Ignored(IgnoreReason::SenderNotInView) => 6,
-            Self::NotSealed => 7,
+            Self::AnswerSealFailed => 7,
             Self::TooLarge => 8,
-            Self::Sealed(error) => OWN_REASONS.len() + error.index(),
+            Self::UnsealFailed(error) => OWN_REASONS.len() + error.index(),
         }
     }
 }
 
 /// The counters since the process started.
 #[derive(Debug)]
-pub(crate) struct Dropped {
+pub(crate) struct DropCounters {
     counts: [u64; REASONS],
     logged: [u64; REASONS],
     last_logged: Option<Instant>,
@@ -74,7 +74,7 @@ pub(crate) struct Dropped {
     too_large: Option<OversizedMessage>,
 }
 
-impl Dropped {
+impl DropCounters {
     pub(crate) const fn new() -> Self {
         Self { counts: [0; REASONS], logged: [0; REASONS], last_logged: None, too_large: None }
     }
@@ -129,14 +129,14 @@ mod tests {
 
     #[test]
     fn what_is_dropped_is_counted_by_its_reason_and_logged_when_it_changes() {
-        let mut dropped = Dropped::new();
+        let mut dropped = DropCounters::new();
         dropped.count(DropReason::UnknownTopic);
-        dropped.count(DropReason::Sealed(OpenError::AuthenticationFailed));
-        dropped.count(DropReason::Sealed(OpenError::AuthenticationFailed));
+        dropped.count(DropReason::UnsealFailed(OpenError::AuthenticationFailed));
+        dropped.count(DropReason::UnsealFailed(OpenError::AuthenticationFailed));
         assert_eq!(dropped.changed(), " unknown_topic=1 forged=2");
         dropped.log_when_due();
         assert_eq!(dropped.changed(), "");
-        dropped.count(DropReason::Sealed(OpenError::TooShort));
+        dropped.count(DropReason::UnsealFailed(OpenError::TooShort));
         dropped.log_when_due();
         assert_eq!(dropped.changed(), " too_short=1", "not again within the minute");
     }

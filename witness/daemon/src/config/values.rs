@@ -5,7 +5,7 @@
 use palisade_proto::seal::MAX_CLUSTER_NAME;
 use palisade_proto::{ClockDrift, Duration};
 
-use super::Broker;
+use super::BrokerAddress;
 
 const MQTT_PORT: u16 = 1883;
 const MQTTS_PORT: u16 = 8883;
@@ -16,7 +16,7 @@ const LEASE_MAX: Duration = Duration::secs(60);
 const DRIFT_MAX: ClockDrift = ClockDrift { ppm: 200_000 };
 
 /// A cluster's name: `[a-z0-9-]{1,32}`.
-pub(super) fn name(text: &str) -> Result<Box<str>, String> {
+pub(super) fn parse_cluster_name(text: &str) -> Result<Box<str>, String> {
     let plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
     if (1..=MAX_CLUSTER_NAME).contains(&text.len()) && text.bytes().all(plain) {
         Ok(text.into())
@@ -26,7 +26,7 @@ pub(super) fn name(text: &str) -> Result<Box<str>, String> {
 }
 
 /// A lease's length.
-pub(super) fn lease(text: &str) -> Result<Duration, String> {
+pub(super) fn parse_lease(text: &str) -> Result<Duration, String> {
     let length: Duration = text.parse().map_err(|error| format!("\"{text}\": {error}"))?;
     if (LEASE_MIN..=LEASE_MAX).contains(&length) {
         Ok(length)
@@ -36,13 +36,13 @@ pub(super) fn lease(text: &str) -> Result<Duration, String> {
 }
 
 /// A drift bound.
-pub(super) fn drift(text: &str) -> Result<ClockDrift, String> {
+pub(super) fn parse_drift(text: &str) -> Result<ClockDrift, String> {
     let drift: ClockDrift = text.parse().map_err(|error| format!("\"{text}\": {error}"))?;
     if drift <= DRIFT_MAX { Ok(drift) } else { Err(format!("a drift must be at most 20%, not {text}")) }
 }
 
 /// A broker's address.
-pub(super) fn broker(text: &str) -> Result<Broker, String> {
+pub(super) fn parse_broker_address(text: &str) -> Result<BrokerAddress, String> {
     if text.contains('@') {
         // SAFE-6: the text may have a password.
         return Err("the broker's address cannot contain a user name or a password. Write `username` and `password` in lines of their own".to_owned());
@@ -69,5 +69,5 @@ pub(super) fn broker(text: &str) -> Result<Broker, String> {
         Some(inside) => inside.parse::<std::net::Ipv6Addr>().is_ok(),
         None => !host.is_empty() && host.bytes().all(plain),
     };
-    if good { Ok(Broker { host: host.to_owned(), port, tls }) } else { Err(expected()) }
+    if good { Ok(BrokerAddress { host: host.to_owned(), port, uses_tls: tls }) } else { Err(expected()) }
 }

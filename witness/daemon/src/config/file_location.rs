@@ -20,16 +20,16 @@ const CERTIFICATES_BYTES_MAX: u64 = 64 * 1024;
 const GROUP_AND_OTHERS: u32 = 0o077;
 
 /// The reader of TOML passes on only the text of an error, so this text identifies the error.
-pub(super) const INLINE_SECRET: &str =
+pub(super) const INLINE_SECRET_ERROR: &str =
     "a secret must not be in the configuration. Write { file = PATH } or { credential = NAME }";
 
 /// `{ file = PATH }` or `{ credential = NAME }`.
-pub(super) struct SecretText {
+pub(super) struct RawSecretLocation {
     pub(super) file: Option<String>,
     pub(super) credential: Option<String>,
 }
 
-impl<'de> Deserialize<'de> for SecretText {
+impl<'de> Deserialize<'de> for RawSecretLocation {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         #[derive(Deserialize)]
         #[serde(deny_unknown_fields)]
@@ -47,7 +47,7 @@ impl<'de> Deserialize<'de> for SecretText {
 
             // SAFE-6: serde would repeat the text, which may be the secret itself.
             fn visit_str<E: Error>(self, _: &str) -> Result<Fields, E> {
-                Err(E::custom(INLINE_SECRET))
+                Err(E::custom(INLINE_SECRET_ERROR))
             }
 
             fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Fields, A::Error> {
@@ -59,14 +59,14 @@ impl<'de> Deserialize<'de> for SecretText {
     }
 }
 
-impl SecretText {
-    pub(super) fn place(self) -> Result<FilePlace, String> {
+impl RawSecretLocation {
+    pub(super) fn into_location(self) -> Result<FileLocation, String> {
         match (self.file, self.credential) {
-            (Some(file), None) if Path::new(&file).is_absolute() => Ok(FilePlace::Secret(file.into())),
+            (Some(file), None) if Path::new(&file).is_absolute() => Ok(FileLocation::Secret(file.into())),
             // SAFE-6: the text may be the secret itself.
             (Some(_), None) => Err("`file` is not an absolute path".to_owned()),
             (None, Some(name)) if !name.is_empty() && !name.contains('/') && name != ".." => {
-                Ok(FilePlace::Credential(name))
+                Ok(FileLocation::Credential(name))
             }
             (None, Some(_)) => Err("`credential` is not a valid name of a credential".to_owned()),
             (Some(_), Some(_)) | (None, None) => {
@@ -78,7 +78,7 @@ impl SecretText {
 
 /// Where something lies that the configuration names.
 #[derive(Debug)]
-pub(super) enum FilePlace {
+pub(super) enum FileLocation {
     /// A secret in a file.
     Secret(PathBuf),
     /// A secret in systemd's `$CREDENTIALS_DIRECTORY`, which guards it.
@@ -87,7 +87,7 @@ pub(super) enum FilePlace {
     Certificates(PathBuf),
 }
 
-impl fmt::Display for FilePlace {
+impl fmt::Display for FileLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Secret(path) | Self::Certificates(path) => write!(f, "{}", path.display()),
@@ -96,7 +96,7 @@ impl fmt::Display for FilePlace {
     }
 }
 
-impl FilePlace {
+impl FileLocation {
     pub(super) fn read(&self) -> Result<Zeroizing<Vec<u8>>, String> {
         let result = match self {
             Self::Secret(path) => read_private(path),
