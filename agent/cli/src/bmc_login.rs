@@ -9,7 +9,7 @@ use std::time::Duration;
 use palisade_agent::health::bmc::{self, Lan};
 use palisade_core::config::{Cluster, SecretRef};
 use palisade_devices::{Access, Secret, Surroundings};
-use palisade_ladder::{Failure as DeviceFailure, Identity, Response};
+use palisade_ladder::{DeviceError as DeviceFailure, DeviceIdentity, DeviceResponse};
 use palisade_os::secret;
 use zeroize::Zeroizing;
 
@@ -274,7 +274,7 @@ fn is_without_ipmi(failure: &DeviceFailure, is_ours: bool) -> bool {
         | DeviceFailure::NotSent { .. }
         | DeviceFailure::NotReserved { .. }
         | DeviceFailure::Refused { .. }
-        | DeviceFailure::Garbage { .. } => true,
+        | DeviceFailure::MalformedResponse { .. } => true,
         DeviceFailure::LoginRefused { .. } => is_ours,
         DeviceFailure::PrivilegeTooLow { .. }
         | DeviceFailure::WrongIdentity { .. }
@@ -395,11 +395,11 @@ fn prove(host: DraftHost, password: &[u8]) -> Result<(), Refusal> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| refused(error.to_string()))?;
     match runtime.block_on(access.prove(Duration::from_millis(device.deadline.0))) {
-        Ok(Response::Proven(proven)) if proven.may_fence => Ok(()),
-        Ok(Response::Proven(_)) => {
+        Ok(DeviceResponse::PathVerified(proven)) if proven.may_fence => Ok(()),
+        Ok(DeviceResponse::PathVerified(_)) => {
             Err(refused("the BMC account lacks permission to control power. Give the account operator privilege in the BMC".to_owned()))
         }
-        Ok(Response::Acknowledged | Response::AlreadySo | Response::Reads(_)) => Err(refused(
+        Ok(DeviceResponse::Acknowledged | DeviceResponse::AlreadyInState | DeviceResponse::Reading(_)) => Err(refused(
             "internal error: the driver of the fence device gave an unexpected answer".to_owned(),
         )),
         Err(failure) => {
@@ -415,9 +415,9 @@ pub(crate) fn try_login(
     name: &str,
     machine: &str,
     lan: &Lan,
-    guid: Option<Identity>,
+    guid: Option<DeviceIdentity>,
     password: &[u8],
-) -> Result<(Identity, u8), Refusal> {
+) -> Result<(DeviceIdentity, u8), Refusal> {
     let told = guid.is_some();
     let login = Login {
         address: SocketAddr::new(lan.address.into(), BMC_PORT),
@@ -428,7 +428,7 @@ pub(crate) fn try_login(
     let links = vec![(lan.address, PORT).into()];
     let host = DraftHost { name: name.to_owned(), site: None, machine: machine.to_owned(), links, bmc: None };
     let login = Attempt { host: &host, told, own: false }.identified(login, password)?;
-    Ok((Identity(login.guid), login.suite))
+    Ok((DeviceIdentity(login.guid), login.suite))
 }
 
 /// The best cipher suite of those that a BMC names; it need not name any.

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 use std::net::{Ipv4Addr, SocketAddr};
 
 use palisade_core::config::quote_toml;
-use palisade_ladder::{Failure as DeviceFailure, Identity};
+use palisade_ladder::{DeviceError as DeviceFailure, DeviceIdentity};
 
 use crate::bmc_login::Found;
 use crate::facts::HostFacts;
@@ -310,17 +310,17 @@ pub(crate) fn corrected(login: &Login, told: bool, failure: &DeviceFailure) -> O
         | DeviceFailure::LoginRefused { .. }
         | DeviceFailure::PrivilegeTooLow { .. }
         | DeviceFailure::Refused { .. }
-        | DeviceFailure::Garbage { .. }
+        | DeviceFailure::MalformedResponse { .. }
         | DeviceFailure::Cancelled => None,
     }
 }
 
 /// Whose BMC has this GUID: many boards give the BMC the UUID of the machine.
 pub(crate) fn owner<'a>(guid: &str, hosts: &[(&'a str, &HostFacts)]) -> Option<&'a str> {
-    let guid = Identity(guid.to_owned());
+    let guid = DeviceIdentity(guid.to_owned());
     hosts
         .iter()
-        .find(|(_, seen)| guid.is_same_uuid(&Identity(seen.machine.replace('-', ""))))
+        .find(|(_, seen)| guid.is_same_uuid(&DeviceIdentity(seen.machine.replace('-', ""))))
         .map(|(name, _)| *name)
 }
 
@@ -461,14 +461,14 @@ mod tests {
     #[test]
     fn a_bmc_corrects_what_it_alone_can_know() {
         let login = login(1, 17);
-        let identity = |last: u8| Identity(format!("a123456789abcdefa123456789abcd{last:02x}"));
+        let identity = |last: u8| DeviceIdentity(format!("a123456789abcdefa123456789abcd{last:02x}"));
         let other = DeviceFailure::WrongIdentity { expected: identity(1), found: identity(9) };
         let cipher = DeviceFailure::NoCommonCipher { detail: String::new() };
         assert_eq!(corrected(&login, false, &other).unwrap().guid, identity(9).0);
         assert_eq!(corrected(&login, true, &other), None);
         let suite = corrected(&login, true, &cipher).unwrap();
         assert_eq!((suite.suite, corrected(&suite, true, &cipher)), (3, None));
-        assert_eq!(corrected(&login, false, &DeviceFailure::LoginRefused { at: String::new() }), None);
+        assert_eq!(corrected(&login, false, &DeviceFailure::LoginRefused { step: String::new() }), None);
         let (a, b) = (
             seen("4c4c4544-0051-3510-8000-b4c04f4d3101", &[]),
             seen("4c4c4544-0051-3510-8000-b4c04f4d3102", &[]),

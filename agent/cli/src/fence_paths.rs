@@ -5,12 +5,12 @@ use std::time::Duration;
 use palisade_agent::{fences, identity};
 use palisade_core::config::{Advice, Cluster, Device};
 use palisade_devices::Access;
-use palisade_ladder::{Failure as DeviceFailure, Proven, Reading, Response};
+use palisade_ladder::{DeviceError as DeviceFailure, DeviceReading, DeviceResponse, VerifiedFencePath};
 
 use super::command::Failure;
 
 /// The result of the check of one device.
-pub(crate) type Verdict = Result<Proven, String>;
+pub(crate) type Verdict = Result<VerifiedFencePath, String>;
 
 /// Why this host could not fence another one by one of these devices, a line for each cause. Its own BMC does not count: many boards share a port with their BMC,
 /// and do not reach it.
@@ -67,14 +67,14 @@ async fn prove(device: Device, access: Result<Access, String>) -> Verdict {
 }
 
 /// What the answer of a device to a proof means.
-pub(crate) fn verdict(device: &Device, answer: Result<Response, DeviceFailure>) -> Verdict {
+pub(crate) fn verdict(device: &Device, answer: Result<DeviceResponse, DeviceFailure>) -> Verdict {
     match answer {
-        Ok(Response::Proven(proven)) if proven.may_fence => Ok(proven),
-        Ok(Response::Proven(_)) => Err(format!(
+        Ok(DeviceResponse::PathVerified(proven)) if proven.may_fence => Ok(proven),
+        Ok(DeviceResponse::PathVerified(_)) => Err(format!(
             "the device answers, but cannot fence the host. To fix this, {}",
             device.kind.advice().right
         )),
-        Ok(Response::Acknowledged | Response::AlreadySo | Response::Reads(_)) => {
+        Ok(DeviceResponse::Acknowledged | DeviceResponse::AlreadyInState | DeviceResponse::Reading(_)) => {
             Err("internal error: the driver of the fence device gave an unexpected answer".to_owned())
         }
         Err(failure) => Err(format!("{failure}{}", hint(device.kind.advice(), &failure))),
@@ -97,16 +97,16 @@ pub(crate) fn hint(advice: Advice, failure: &DeviceFailure) -> String {
         | DeviceFailure::Refused { .. }
         | DeviceFailure::NotSent { .. }
         | DeviceFailure::NotReserved { .. }
-        | DeviceFailure::Garbage { .. }
+        | DeviceFailure::MalformedResponse { .. }
         | DeviceFailure::Cancelled => String::new(),
     }
 }
 
 /// A reading in a word.
-pub(crate) fn power(reading: Reading) -> &'static str {
+pub(crate) fn power(reading: DeviceReading) -> &'static str {
     match reading {
-        Reading::On => "on",
-        Reading::Off => "off",
-        Reading::Unknown => "unknown",
+        DeviceReading::On => "on",
+        DeviceReading::Off => "off",
+        DeviceReading::Unknown => "unknown",
     }
 }

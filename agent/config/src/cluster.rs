@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use palisade_ladder::{DeviceId, Effect};
+use palisade_ladder::{DeviceId, FenceEffect};
 use palisade_proto::{Duration, HostId, WorkloadId};
 use serde::Deserialize;
 use toml::Spanned;
@@ -285,7 +285,7 @@ impl Cluster {
     /// Whether clients no longer reach a host once its network is cut, whichever level of its devices has proven that.
     #[must_use]
     pub fn keeps_clients_out(&self, host: HostId) -> bool {
-        let devices = || self.devices_of(host).filter(|device| device.effect == Effect::Network);
+        let devices = || self.devices_of(host).filter(|device| device.effect == FenceEffect::Network);
         let keeps = |level| devices().any(|device| device.level == level && device.kind.keeps_clients_out());
         devices().all(|device| keeps(device.level))
     }

@@ -31,7 +31,7 @@ pub use kind::{Advice, Facts};
 use kind::{Clash, Kind, Pair};
 pub use lun::{Lun, LunTarget};
 pub use nft::Nft;
-use palisade_ladder::{DeviceId, Effect, PlannedDevice};
+use palisade_ladder::{DeviceId, FenceEffect, PlannedDevice};
 use palisade_proto::{Duration, HostId};
 pub use plug::{Plug, PlugModel};
 pub(crate) use read::DEVICES_MAX;
@@ -70,7 +70,7 @@ pub struct Device {
     /// The most tries of one command within an order, the first included.
     pub retries: u32,
     /// The thing that it takes from the host, and whose loss its reading proves. All devices of a level have the same effect.
-    pub effect: Effect,
+    pub effect: FenceEffect,
     /// Whether its level begins together with the power's, instead of when a level before it has failed.
     pub race: bool,
     /// The storages that the host cannot reach any more once this device reads off; only of one that takes storage.
@@ -85,7 +85,7 @@ impl Device {
     #[must_use]
     pub fn isolation_begins(devices: &[&Self], power_failed: Option<u8>) -> bool {
         let (power, isolating): (Vec<&Self>, Vec<&Self>) =
-            devices.iter().partition(|device| device.effect == Effect::Power);
+            devices.iter().partition(|device| device.effect == FenceEffect::Power);
         let Some(first) = isolating.iter().map(|device| device.level).min() else { return false };
         let is_due = match power.iter().map(|device| device.level).filter(|level| *level < first).max() {
             Some(last) => power_failed >= Some(last),
@@ -98,22 +98,22 @@ impl Device {
     #[must_use]
     pub fn planned(&self, id: DeviceId, read_on: bool) -> PlannedDevice {
         let &Self { deadline, retries, power_timeout, min_off_time, .. } = self;
-        let doubted = self.effect == Effect::Power && !read_on;
+        let doubted = self.effect == FenceEffect::Power && !read_on;
         PlannedDevice {
             id,
-            deadline,
-            retries,
-            doubted,
+            answer_timeout: deadline,
+            max_tries: retries,
+            needs_second_reading: doubted,
             power_timeout,
-            verifies: self.kind.verifies(),
-            has_read_off: false,
+            verifies_own_commands: self.kind.verifies(),
+            read_off_before_fence: false,
             min_off_time,
         }
     }
 
     /// The value of `power_timeout` unless it is written.
     pub(crate) fn usual_power_timeout(kind: &DeviceKind, deadline: Duration) -> Duration {
-        if kind.effect() == Effect::Power { kind.power_timeout().max(deadline) } else { Duration(0) }
+        if kind.effect() == FenceEffect::Power { kind.power_timeout().max(deadline) } else { Duration(0) }
     }
 
     /// The value of `min_off_time` unless it is written.

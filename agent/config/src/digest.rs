@@ -6,7 +6,7 @@
 
 use std::net::IpAddr;
 
-use palisade_ladder::Effect;
+use palisade_ladder::FenceEffect;
 use sha2::{Digest, Sha256};
 
 use crate::canonical::Canonical;
@@ -59,19 +59,20 @@ impl Canonical {
     /// Adds storage and network fencing. Without them it adds nothing, so that hosts of a version without them agree.
     fn isolation(&mut self, cluster: &Cluster, devices: &[&Device]) {
         let isolating: Vec<&&Device> =
-            devices.iter().filter(|device| device.effect != Effect::Power).collect();
+            devices.iter().filter(|device| device.effect != FenceEffect::Power).collect();
         if isolating.is_empty() {
             return;
         }
         self.text("isolation");
         self.list(isolating.into_iter(), |canonical, device| {
             canonical.text(&device.name);
-            canonical.text(device.effect.proves().name());
+            canonical.text(device.effect.proof_kind().name());
             canonical.number(u64::from(device.race));
             canonical.names(&device.storage);
         });
         self.list(cluster.workloads.iter(), |canonical, workload| {
-            let mut proofs: Vec<&str> = workload.proofs.iter().map(|effect| effect.proves().name()).collect();
+            let mut proofs: Vec<&str> =
+                workload.proofs.iter().map(|effect| effect.proof_kind().name()).collect();
             proofs.sort_unstable();
             canonical.list(proofs.into_iter(), |canonical, proof| canonical.text(proof));
         });

@@ -2,7 +2,7 @@
 //! that starts with them holds back the workloads concerned, and nothing else: the file of a running cluster never keeps a host from its
 //! peers.
 
-use palisade_ladder::{DeviceId, Identity};
+use palisade_ladder::{DeviceId, DeviceIdentity};
 use palisade_proto::WorkloadId;
 use toml::Spanned;
 
@@ -91,7 +91,7 @@ impl Source<'_> {
         for (id, (raw, device)) in (0u16..).map(DeviceId).zip(raw.iter().zip(devices)) {
             let written = raw.written("guid").or_else(|| raw.written("uuid"));
             let (Some(uuid), Some(written)) = (device.kind.uuid(), written) else { continue };
-            let is_its = |host: &&Host| Identity(hex_digits(host.machine.bytes())).is_same_uuid(uuid);
+            let is_its = |host: &&Host| DeviceIdentity(hex_digits(host.machine.bytes())).is_same_uuid(uuid);
             let Some(owner) = hosts.iter().find(is_its).filter(|owner| owner.id != device.fences) else {
                 continue;
             };

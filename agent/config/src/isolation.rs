@@ -2,7 +2,7 @@
 //!
 //! The engine and the warnings of `palisade check config` both use this rule, so they cannot disagree.
 
-use palisade_ladder::Effect;
+use palisade_ladder::FenceEffect;
 use palisade_proto::HostId;
 use palisade_proto::mutant::{self, Mutant};
 
@@ -18,7 +18,7 @@ enum IsolationObstacle<'a> {
     /// The isolated host still has its replica, and may go on writing to it.
     ReplicatedData,
     /// The workload's `proofs` lack this kind of isolation.
-    ProofNotAccepted(Effect),
+    ProofNotAccepted(FenceEffect),
     /// Only hosts or routers block the host, so it still answers clients at the workload's address.
     ClientsReachHost,
     /// The devices of one level leave this storage open.
@@ -39,14 +39,14 @@ impl Cluster {
         if workload.copies_data() {
             return Some(IsolationObstacle::ReplicatedData);
         }
-        if device.effect == Effect::Storage
+        if device.effect == FenceEffect::Storage
             && let Some(storage) =
                 workload.storage.iter().find(|storage| !self.every_level_blocks(host, storage))
         {
             return Some(IsolationObstacle::StorageNotBlocked(storage));
         }
         // SAFE-1: a host that only other hosts or routers block still answers clients.
-        if device.effect == Effect::Network
+        if device.effect == FenceEffect::Network
             && workload.has_address()
             && !self.keeps_clients_out(host)
             && !mutant::is_active(Mutant::WallFreesAddress)
@@ -61,7 +61,7 @@ impl Cluster {
 
     /// All of these devices have the same effect, because a host is isolated in only one way.
     fn isolating_devices(&self, host: HostId) -> impl Iterator<Item = &Device> {
-        self.devices_of(host).filter(|device| device.effect != Effect::Power)
+        self.devices_of(host).filter(|device| device.effect != FenceEffect::Power)
     }
 
     fn every_level_blocks(&self, host: HostId, storage: &String) -> bool {
@@ -84,7 +84,7 @@ impl Cluster {
         for host in workload.hosts.iter().filter_map(|id| self.host(*id)) {
             let Some(obstacle) = self.isolation_obstacle(host.id, workload) else { continue };
             let Some(advice) = obstacle.advice(workload) else { continue };
-            let has_power_device = self.devices_of(host.id).any(|device| device.effect == Effect::Power);
+            let has_power_device = self.devices_of(host.id).any(|device| device.effect == FenceEffect::Power);
             if !has_power_device {
                 return Some(format!(
                     "no fence device frees workload `{name}` if host `{}` fails, so it stays stopped until an operator runs `palisade confirm`. {advice}",
@@ -103,7 +103,7 @@ impl Cluster {
 
     /// Whether a device blocks some of the workload's storage, and the owner has not ruled that proof out.
     fn expects_storage_fencing(&self, host: HostId, workload: &Workload) -> bool {
-        let is_declined = workload.has_written_proofs && !workload.proofs.contains(&Effect::Storage);
+        let is_declined = workload.has_written_proofs && !workload.proofs.contains(&FenceEffect::Storage);
         let mut blocked = self.isolating_devices(host).flat_map(|device| &device.storage);
         !is_declined && !workload.copies_data() && blocked.any(|storage| workload.storage.contains(storage))
     }
@@ -113,24 +113,24 @@ impl IsolationObstacle<'_> {
     /// The cause and its remedy. `None` for a host without an isolating device, which has a warning of its own if it needs one.
     fn advice(self, workload: &Workload) -> Option<String> {
         let advice = match self {
-            Self::NoDevice | Self::ProofNotAccepted(Effect::Power) => return None,
+            Self::NoDevice | Self::ProofNotAccepted(FenceEffect::Power) => return None,
             Self::ReplicatedData => {
                 "An isolated host can still write to its replica. Add a device that switches the host's power, or a [watchdog]"
             }
             Self::ClientsReachHost => {
                 "The isolated host could still answer at the workload's address. Add a device of kind \"switch\", or a [watchdog]"
             }
-            Self::ProofNotAccepted(Effect::Network) => {
+            Self::ProofNotAccepted(FenceEffect::Network) => {
                 "If the workload reaches all shared data over the network, write proofs = [\"network_cut\"]. Otherwise add a [watchdog]"
             }
-            Self::ProofNotAccepted(Effect::Storage) if workload.storage.is_empty() => {
+            Self::ProofNotAccepted(FenceEffect::Storage) if workload.storage.is_empty() => {
                 "The workload has no `storage`. Name the storage that holds its data, or add a [watchdog]"
             }
-            Self::ProofNotAccepted(Effect::Storage) if workload.has_address() => {
+            Self::ProofNotAccepted(FenceEffect::Storage) if workload.has_address() => {
                 "The isolated host could still answer at the workload's address. To fail over at that risk, write proofs = [\"storage_revoked\"] \
                  when all hosts run 0.6.0 or later. Otherwise add a [watchdog]"
             }
-            Self::ProofNotAccepted(Effect::Storage) => {
+            Self::ProofNotAccepted(FenceEffect::Storage) => {
                 "Add storage_revoked to the workload's `proofs`, or add a [watchdog]"
             }
             Self::StorageNotBlocked(storage) => {

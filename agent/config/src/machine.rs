@@ -2,9 +2,9 @@
 
 use core::fmt;
 
-use palisade_ladder::Identity;
+use palisade_ladder::DeviceIdentity;
 
-/// A machine's DMI product UUID; never one that many boards ship with ([`Identity::is_blank`]).
+/// A machine's DMI product UUID; never one that many boards ship with ([`DeviceIdentity::is_blank`]).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MachineId([u8; 16]);
 
@@ -54,7 +54,7 @@ pub(crate) fn hex(text: &str) -> Option<[u8; 16]> {
 
 /// A name that names nobody.
 pub(crate) fn is_blank(bytes: &[u8; 16]) -> bool {
-    Identity(hex_digits(*bytes)).is_blank()
+    DeviceIdentity(hex_digits(*bytes)).is_blank()
 }
 
 /// Sixteen bytes as thirty-two lower-case hexadecimal digits.

@@ -158,7 +158,7 @@ impl Cluster {
     /// Whether the host `from` can reach a fence device.
     #[must_use]
     pub fn reaches(&self, from: HostId, device: &crate::Device) -> bool {
-        device.effect != palisade_ladder::Effect::Power || self.reaches_power(from, device.fences)
+        device.effect != palisade_ladder::FenceEffect::Power || self.reaches_power(from, device.fences)
     }
 
     /// How many votes are a quorum if these hosts are the voters.

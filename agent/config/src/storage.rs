@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use palisade_ladder::Identity;
+use palisade_ladder::DeviceIdentity;
 use serde::Deserialize;
 use toml::Spanned;
 
@@ -90,7 +90,7 @@ impl Source<'_> {
     }
 
     fn lun(&self, text: &Text) -> Result<String, ConfigError> {
-        if let Some(Identity(lun)) = Identity::of_lun(text.get_ref()) {
+        if let Some(DeviceIdentity(lun)) = DeviceIdentity::parse_lun(text.get_ref()) {
             return Ok(lun);
         }
         let what = format!("`{}` is not a valid name of a logical unit", shown(text.get_ref()));

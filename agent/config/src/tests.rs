@@ -17,7 +17,7 @@ mod services;
 mod slips;
 mod timing;
 
-use palisade_ladder::Effect;
+use palisade_ladder::FenceEffect;
 use palisade_proto::{ClockDrift, Duration, HostId, WorkloadId};
 use proptest::prelude::*;
 

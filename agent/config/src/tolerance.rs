@@ -3,8 +3,8 @@
 
 use core::fmt;
 
-use palisade_ladder::Effect;
-use palisade_ladder::attempt::{FIRST_READING, FLICKER, SECOND_READING};
+use palisade_ladder::FenceEffect;
+use palisade_ladder::attempt::{FIRST_READING_TIMEOUT, MAX_FALSE_OFF_DURATION, SECOND_READING_DELAY};
 use palisade_proto::Duration;
 
 use crate::cluster::{Cluster, OnQuorumLoss};
@@ -83,7 +83,7 @@ impl Cluster {
         // The workload is placed and claimed when the dead host has left the electorate.
         let placed = timing.voter_lease().0 + timing.heartbeat.0;
         let spared = if has_sites { self.gives_way_after().0 + timing.lease.0 } else { 0 };
-        let read = FIRST_READING.0 + FLICKER.0 + SECOND_READING.0;
+        let read = FIRST_READING_TIMEOUT.0 + MAX_FALSE_OFF_DURATION.0 + SECOND_READING_DELAY.0;
         let in_all = |proof: u64| {
             let time = timing.drift.add_margin(Duration(proof.saturating_add(quorate + placed)));
             Duration::secs(time.0.div_ceil(1000))
@@ -158,7 +158,7 @@ impl Cluster {
 impl OnQuorumLoss {
     /// The default. A watchdog ends the workloads anyway, and an isolation can be undone, for example by the restart of a switch.
     pub(crate) fn usual(timing: &Timing, has_watchdog: bool, devices: &[Device]) -> Self {
-        let depends_on_end = has_watchdog || devices.iter().any(|device| device.effect != Effect::Power);
+        let depends_on_end = has_watchdog || devices.iter().any(|device| device.effect != FenceEffect::Power);
         if timing.fence_delay.0 > 0 && !depends_on_end { Self::Keep } else { Self::Stop }
     }
 }

@@ -2,7 +2,7 @@
 
 use core::net::IpAddr;
 
-use palisade_ladder::Effect;
+use palisade_ladder::FenceEffect;
 use palisade_proto::HostId;
 
 use crate::cluster::{Cluster, OnQuorumLoss};
@@ -123,7 +123,7 @@ impl Cluster {
             }
             let is_reached = |host: &&HostId| !self.keeps_clients_out(**host);
             if workload.has_address()
-                && workload.proofs.contains(&Effect::Network)
+                && workload.proofs.contains(&FenceEffect::Network)
                 && let Some(host) = workload.hosts.iter().find(is_reached).and_then(|host| self.host(*host))
             {
                 let host = &host.name;
@@ -184,7 +184,7 @@ impl Cluster {
                 bmcs.join(" and ")
             ));
         }
-        if self.devices_of(host.id).all(|device| device.effect != Effect::Power) {
+        if self.devices_of(host.id).all(|device| device.effect != FenceEffect::Power) {
             warnings.push(format!(
                 "host `{}` has no fence device that switches its power: if the host fails, its workloads stay stopped until the host returns, its watchdog has expired, or an operator runs `palisade confirm`",
                 host.name

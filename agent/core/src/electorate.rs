@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-use palisade_ladder::Proof;
+use palisade_ladder::FenceProof;
 use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Duration, HostId, Incarnation, Time};
 
@@ -108,8 +108,8 @@ impl Electorate {
 
     /// Takes a proof of isolation by value: its victim is cut until it leaves E, from what this configuration says. True if that is
     /// news.
-    pub(crate) fn isolate(&mut self, proof: Proof, digest: [u8; 8]) -> bool {
-        !proof.kills() && self.learn_cut(proof.victim(), digest)
+    pub(crate) fn isolate(&mut self, proof: FenceProof, digest: [u8; 8]) -> bool {
+        !proof.proves_death() && self.learn_cut(proof.victim(), digest)
     }
 
     /// A member of the same configuration says so of one that is counted here, too. True if that is news.
@@ -124,12 +124,12 @@ impl Electorate {
 
     /// Takes a proof of death by value and writes the death down. The vote stays counted: see [`Self::forget`].
     /// True if it was not known. `fenced`: a fence is known to have cut its power, whatever this proof rests on.
-    pub(crate) fn bury(&mut self, proof: Proof, fenced: bool, now: Time) -> bool {
+    pub(crate) fn bury(&mut self, proof: FenceProof, fenced: bool, now: Time) -> bool {
         let who = proof.victim();
-        if !proof.kills() || self.is_dead(who) {
+        if !proof.proves_death() || self.is_dead(who) {
             return false;
         }
-        self.dead.push(SavedDeath { who, learned: now, fenced: fenced || proof.spent_budget() });
+        self.dead.push(SavedDeath { who, learned: now, fenced: fenced || proof.counts_against_budget() });
         if mutant::is_active(Mutant::DeathsForgotten) {
             self.trim();
         }
@@ -138,7 +138,7 @@ impl Electorate {
 
     /// A newcomer takes an admitted host's whole D ("D(x) |= D(p)"), also what it does not count.
     pub(crate) fn learn_death(&mut self, who: Incarnation, fenced: bool, from: Incarnation, now: Time) {
-        self.bury(Proof::gossiped(who, from, fenced, now), fenced, now);
+        self.bury(FenceProof::from_gossip(who, from, fenced, now), fenced, now);
         self.trim();
     }
 
@@ -227,7 +227,7 @@ mod tests {
         let mut electorate = Electorate::default();
         electorate.count(life(0, 1));
         electorate.count(life(1, 1));
-        assert!(electorate.bury(Proof::left(life(1, 1), Time(5000)), false, Time(5000)));
+        assert!(electorate.bury(FenceProof::from_leave(life(1, 1), Time(5000)), false, Time(5000)));
         assert!(!electorate.is_living(life(1, 1)));
         assert!(electorate.forget(Duration::ms(1011), Time(6010)).is_empty());
         assert!(electorate.counts(life(1, 1)));
@@ -241,7 +241,11 @@ mod tests {
         let mut electorate = Electorate::default();
         for n in 1..=7 {
             electorate.count(life(1, n));
-            electorate.bury(Proof::left(life(1, n), Time(u64::from(n))), false, Time(u64::from(n)));
+            electorate.bury(
+                FenceProof::from_leave(life(1, n), Time(u64::from(n))),
+                false,
+                Time(u64::from(n)),
+            );
         }
         electorate.forget(Duration::ms(10), Time(16));
         assert!(electorate.is_dead(life(1, 7)), "still counted");

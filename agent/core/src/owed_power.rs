@@ -4,8 +4,8 @@
 
 use std::collections::BTreeSet;
 
-use palisade_ladder::attempt::SETTLE_DEADLINES;
-use palisade_ladder::{Command, Effect};
+use palisade_ladder::attempt::SETTLE_DEADLINE_FACTOR;
+use palisade_ladder::{DeviceCommand, FenceEffect};
 use palisade_proto::{Duration, HostId, Time};
 
 use crate::config::Cluster;
@@ -14,10 +14,10 @@ use crate::record::{DeviceAnswer, Event, WithheldStep};
 /// How long it can take from an order to power this host off until the host has really lost its power.
 pub(crate) fn power_timeout(cluster: &Cluster, host: HostId) -> Duration {
     let takes = |device: &crate::config::Device| {
-        let switching = device.power_timeout.max(device.deadline.times(SETTLE_DEADLINES));
+        let switching = device.power_timeout.max(device.deadline.times(SETTLE_DEADLINE_FACTOR));
         Duration(switching.0.saturating_add(device.min_off_time.0))
     };
-    let power = cluster.devices_of(host).filter(|device| device.effect == Effect::Power);
+    let power = cluster.devices_of(host).filter(|device| device.effect == FenceEffect::Power);
     power.map(takes).max().unwrap_or_default()
 }
 
@@ -31,11 +31,11 @@ pub fn after_boot(owed: &BTreeSet<HostId>, cluster: &Cluster, now: Time) -> Vec<
 pub fn note(owed: &mut BTreeSet<HostId>, event: &Event, cluster: &Cluster) {
     let id = |name: &str| cluster.hosts.iter().find(|host| host.name == name).map(|host| host.id);
     let is_power =
-        |name: &str| cluster.devices.iter().any(|it| it.name == name && it.effect == Effect::Power);
+        |name: &str| cluster.devices.iter().any(|it| it.name == name && it.effect == FenceEffect::Power);
     let mut end = |name: &str| owed.retain(|host| id(name) != Some(*host));
     if let Event::OrderAnswered(answer) = event {
         let is_taken = matches!(answer.code, Some(DeviceAnswer::Acknowledged | DeviceAnswer::AlreadySo));
-        if answer.command == Command::On && is_taken && is_power(&answer.device) {
+        if answer.command == DeviceCommand::On && is_taken && is_power(&answer.device) {
             end(&answer.victim.host);
         }
     } else if let Event::Withheld(withheld) = event {

@@ -12,7 +12,9 @@ use palisade_core::config::{Cluster, Device, SecretRef};
 use palisade_devices::scsi::Me;
 use palisade_devices::{Access, DeviceHandle, Reprove, Secret, Surroundings, Warrant};
 use palisade_ladder::attempt::may_have_acted;
-use palisade_ladder::{Command, DeviceId, Effect, Failure, Identity, Proven, Response};
+use palisade_ladder::{
+    DeviceCommand, DeviceError, DeviceId, DeviceIdentity, DeviceResponse, FenceEffect, VerifiedFencePath,
+};
 use palisade_os::secret;
 use palisade_proto::HostId;
 use tokio::sync::{mpsc, oneshot};
@@ -42,7 +44,7 @@ pub(crate) enum Work {
         /// The host it must fence: an order that a reload has overtaken must not reach another host's device.
         host: HostId,
         /// The command.
-        command: Command,
+        command: DeviceCommand,
         /// When to give up, and until when a power order may be sent.
         warrant: Warrant,
     },
@@ -53,7 +55,7 @@ pub(crate) enum Work {
         device: DeviceId,
         host: HostId,
         warrant: Warrant,
-        reply: oneshot::Sender<Result<Response, Failure>>,
+        reply: oneshot::Sender<Result<DeviceResponse, DeviceError>>,
     },
     /// The answer no longer matters.
     Cancel(OrderId),
@@ -67,9 +69,9 @@ pub(crate) enum Work {
 #[derive(Debug)]
 pub(crate) enum Reply {
     /// An order ended; exactly one for each order that was not cancelled.
-    Answer(OrderId, Result<Response, Failure>),
+    Answer(OrderId, Result<DeviceResponse, DeviceError>),
     /// A fence path was proven, or was not.
-    Path(DeviceId, Result<Proven, Failure>),
+    Path(DeviceId, Result<VerifiedFencePath, DeviceError>),
 }
 
 /// One configured device with its secrets, ready to be spoken to.
@@ -82,7 +84,7 @@ pub(crate) struct Known {
     /// Only the hosts of the other site can reach it, so its path is not tested.
     is_far: bool,
     /// Never spoken to: why.
-    refused: Option<Failure>,
+    refused: Option<DeviceError>,
 }
 
 impl Known {
@@ -93,10 +95,14 @@ impl Known {
 }
 
 /// In the place of a device that would switch another host than it is said to.
-struct Refused(Failure);
+struct Refused(DeviceError);
 
 impl palisade_devices::Device for Refused {
-    async fn run(&mut self, _command: Command, _warrant: Warrant) -> Result<Response, Failure> {
+    async fn run(
+        &mut self,
+        _command: DeviceCommand,
+        _warrant: Warrant,
+    ) -> Result<DeviceResponse, DeviceError> {
         Err(self.0.clone())
     }
 }
@@ -123,7 +129,7 @@ pub fn with_surroundings<T>(
 }
 
 /// The identity of this host's own BMC, if a device of another host could be it.
-fn own_bmc(cluster: &Cluster, me: HostId) -> Option<Identity> {
+fn own_bmc(cluster: &Cluster, me: HostId) -> Option<DeviceIdentity> {
     let could_be = |device: &Device| device.kind.bmc_guid().is_some() && device.fences != me;
     cluster.devices.iter().any(could_be).then(bmc::guid).flatten()
 }
@@ -147,15 +153,15 @@ fn refusal(
     cluster: &Cluster,
     (id, device): (DeviceId, &Device),
     me: HostId,
-    own: Option<&Identity>,
-) -> Option<Failure> {
+    own: Option<&DeviceIdentity>,
+) -> Option<DeviceError> {
     if let Some(hazard) = cluster.refused_device(id) {
-        return Some(Failure::Refused { code: hazard.error().what().to_owned() });
+        return Some(DeviceError::Refused { code: hazard.error().what().to_owned() });
     }
     let guid = device.kind.bmc_guid()?;
     let is_ours = device.fences != me && own.is_some_and(|own| own.is_same_uuid(guid));
     let name = |host| cluster.host(host).map_or("", |host| &host.name);
-    is_ours.then(|| Failure::Refused {
+    is_ours.then(|| DeviceError::Refused {
         code: format!(
             "the configured BMC belongs to {}, but should fence {}. Correct `fences`, or `address` and `guid`, of this device",
             name(me),
@@ -204,7 +210,9 @@ pub(crate) async fn run(
             }
             Work::ReadForPeer { device, host, warrant, reply } => {
                 if let Some(handle) = fences.handle(device, host) {
-                    tokio::spawn(async move { drop(reply.send(handle.run(Command::Read, warrant).await)) });
+                    tokio::spawn(
+                        async move { drop(reply.send(handle.run(DeviceCommand::Read, warrant).await)) },
+                    );
                 }
             }
             Work::Cancel(id) => {
@@ -303,25 +311,34 @@ impl Fences {
         held.map(|held| held.handle.clone())
     }
 
-    fn order(&mut self, id: OrderId, device: DeviceId, host: HostId, command: Command, warrant: Warrant) {
+    fn order(
+        &mut self,
+        id: OrderId,
+        device: DeviceId,
+        host: HostId,
+        command: DeviceCommand,
+        warrant: Warrant,
+    ) {
         let handle = self.handle(device, host);
-        let is_power =
-            self.devices.get(usize::from(device.0)).is_some_and(|held| held.device.effect == Effect::Power);
-        let cuts_power = is_power && command == Command::Off;
+        let is_power = self
+            .devices
+            .get(usize::from(device.0))
+            .is_some_and(|held| held.device.effect == FenceEffect::Power);
+        let cuts_power = is_power && command == DeviceCommand::Off;
         let replies = self.replies.clone();
-        let proven_anew = if command == Command::On { self.proven_by_own_key() } else { Vec::new() };
+        let proven_anew = if command == DeviceCommand::On { self.proven_by_own_key() } else { Vec::new() };
         let send_deadline = warrant.send_deadline.clone().filter(|_| cuts_power);
         let task = tokio::spawn(async move {
             let mut result = match handle {
                 Some(handle) => handle.run(command, warrant).await,
                 // Gone from the configuration while the order was on its way.
-                None => Err(Failure::Cancelled),
+                None => Err(DeviceError::Cancelled),
             };
             if let Err(failure) = &result
                 && may_have_acted(failure)
                 && send_deadline.is_some_and(|send_deadline| !send_deadline.was_used())
             {
-                result = Err(Failure::NotSent { reason: failure.to_string() });
+                result = Err(DeviceError::NotSent { reason: failure.to_string() });
             }
             if result.is_ok() {
                 proven_anew.into_iter().for_each(|(handle, reprove)| handle.pace(Some(reprove)));

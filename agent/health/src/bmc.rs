@@ -20,7 +20,7 @@ use palisade_agent::fences;
 use palisade_agent::health::bmc::{self as local, Device};
 use palisade_client::{SOCKET, routes};
 use palisade_devices::sensors::{self, IpmiSensors, RemoteBmc};
-use palisade_ladder::Failure;
+use palisade_ladder::DeviceError;
 use palisade_os::config_file;
 use palisade_os::file::{self, Access, Survives};
 use serde::{Deserialize, Serialize};
@@ -199,10 +199,12 @@ fn spare_sessions(ask: ipmi::Ask<'_>) -> Result<(), Unread> {
     Ok(())
 }
 
-fn unread(failure: Failure) -> Unread {
+fn unread(failure: DeviceError) -> Unread {
     let is_refusal = matches!(
         failure,
-        Failure::LoginRefused { .. } | Failure::WrongIdentity { .. } | Failure::PrivilegeTooLow { .. }
+        DeviceError::LoginRefused { .. }
+            | DeviceError::WrongIdentity { .. }
+            | DeviceError::PrivilegeTooLow { .. }
     );
     Unread { pause: if is_refusal { AFTER_REFUSAL } else { Duration::ZERO }, ..failure.to_string().into() }
 }

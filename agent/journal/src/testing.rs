@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use palisade_core::record::{self, Event, HostLife, Lost, NamedWorkload, Subject, WorkloadState};
-use palisade_ladder::Command;
+use palisade_ladder::DeviceCommand;
 use palisade_proto::WorkloadId;
 use serde::Deserialize as _;
 
@@ -74,11 +74,24 @@ impl Journal {
         let (victim, device) = (who(host), device.to_owned());
         self.says(
             after_ms,
-            record::OrderIntended { victim, device, command: Command::Off, attempt: 1, owes_power: false },
+            record::OrderIntended {
+                victim,
+                device,
+                command: DeviceCommand::Off,
+                attempt: 1,
+                owes_power: false,
+            },
         )
     }
 
-    pub fn answers(self, after_ms: u64, host: &str, device: &str, command: Command, answer: &str) -> Self {
+    pub fn answers(
+        self,
+        after_ms: u64,
+        host: &str,
+        device: &str,
+        command: DeviceCommand,
+        answer: &str,
+    ) -> Self {
         let (victim, device, answer) = (who(host), device.to_owned(), answer.to_owned());
         let answered = Event::OrderAnswered(record::OrderAnswered {
             victim,

@@ -22,7 +22,7 @@ use std::time::Instant;
 use enforcing::points::{self, ADM, B, checking, tgtd};
 use enforcing::{Lab, run};
 use palisade_devices::ssh::{Enforcing, Point};
-use palisade_ladder::{Command, Reading, Response};
+use palisade_ladder::{DeviceCommand, DeviceReading, DeviceResponse};
 use side_by_side::tell;
 
 const RUNS: usize = 10;
@@ -56,10 +56,13 @@ async fn compare<P: Point>(
     // By turns, so that whatever else the machine does strikes all alike.
     for _ in 0..runs {
         let started = Instant::now();
-        assert_eq!(run(&mut device, Command::Off).await, Ok(Response::Acknowledged));
-        assert_eq!(run(&mut device, Command::Read).await, Ok(Response::Reads(Reading::Off)));
+        assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
+        assert_eq!(
+            run(&mut device, DeviceCommand::Read).await,
+            Ok(DeviceResponse::Reading(DeviceReading::Off))
+        );
         ours.push(started.elapsed());
-        assert_eq!(run(&mut device, Command::On).await, Ok(Response::Acknowledged));
+        assert_eq!(run(&mut device, DeviceCommand::On).await, Ok(DeviceResponse::Acknowledged));
         let started = Instant::now();
         by_hand(lab, cut);
         by_hand(lab, read);

@@ -21,19 +21,19 @@ use common::{Bmc, Kind, PASSWORD, USER};
 use palisade_config::CipherSuite;
 use palisade_devices::Device;
 use palisade_devices::ipmi::Ipmi;
-use palisade_ladder::{Command, Reading, Response};
+use palisade_ladder::{DeviceCommand, DeviceReading, DeviceResponse};
 
 const RUNS: usize = 10;
 const DEADLINE: Duration = Duration::from_secs(10);
 
-async fn run(device: &mut Ipmi, command: Command) -> Response {
+async fn run(device: &mut Ipmi, command: DeviceCommand) -> DeviceResponse {
     device.run(command, (tokio::time::Instant::now() + DEADLINE).into()).await.unwrap()
 }
 
 /// Off and read back.
 async fn off(device: &mut Ipmi) {
-    assert_eq!(run(device, Command::Off).await, Response::Acknowledged);
-    assert_eq!(run(device, Command::Read).await, Response::Reads(Reading::Off));
+    assert_eq!(run(device, DeviceCommand::Off).await, DeviceResponse::Acknowledged);
+    assert_eq!(run(device, DeviceCommand::Read).await, DeviceResponse::Reading(DeviceReading::Off));
 }
 
 fn succeed(mut process: Process, input: &str) {
@@ -78,15 +78,15 @@ async fn ours(bmc: &Bmc, suite: CipherSuite, runs: usize) -> [Row; 2] {
     let (mut warm, mut cold) = (Vec::new(), Vec::new());
     let mut device = bmc.device(suite);
     for _ in 0..runs {
-        run(&mut device, Command::On).await;
-        run(&mut device, Command::Prove).await;
+        run(&mut device, DeviceCommand::On).await;
+        run(&mut device, DeviceCommand::VerifyPath).await;
         let started = Instant::now();
         off(&mut device).await;
         warm.push(started.elapsed());
         assert!(!bmc.power_is_on());
     }
     for _ in 0..runs {
-        run(&mut device, Command::On).await;
+        run(&mut device, DeviceCommand::On).await;
         let started = Instant::now();
         let mut fresh = bmc.device(suite);
         off(&mut fresh).await;
@@ -103,7 +103,7 @@ async fn theirs(bmc: &Bmc, name: &str, runs: usize, act: impl Fn(&Bmc)) -> Row {
     let mut times = Vec::new();
     let mut device = bmc.device(CipherSuite::Suite3);
     for _ in 0..runs {
-        run(&mut device, Command::On).await;
+        run(&mut device, DeviceCommand::On).await;
         let started = Instant::now();
         act(bmc);
         times.push(started.elapsed());

@@ -26,7 +26,7 @@ use std::time::{Duration, Instant};
 
 use haproxy_peers::HOST_B;
 use palisade_devices::Device;
-use palisade_ladder::{Command, Reading, Response};
+use palisade_ladder::{DeviceCommand, DeviceReading, DeviceResponse};
 use side_by_side::tell;
 use switch_peers::AGENT;
 use tempfile::TempDir;
@@ -34,7 +34,7 @@ use tempfile::TempDir;
 const RUNS: usize = 10;
 const DEADLINE: Duration = Duration::from_secs(20);
 
-async fn ours(device: &mut impl Device, command: Command) -> Response {
+async fn ours(device: &mut impl Device, command: DeviceCommand) -> DeviceResponse {
     device.run(command, (tokio::time::Instant::now() + DEADLINE).into()).await.unwrap()
 }
 
@@ -50,17 +50,17 @@ fn theirs(program: &str, arguments: &[&str], input: &str) {
 /// By turns, so that whatever else the machine does strikes all alike.
 async fn compare(runs: usize, mut device: impl Device, names: [&str; 2], by_hand: impl AsyncFn()) {
     let (mut driver, mut tool) = (Vec::new(), Vec::new());
-    ours(&mut device, Command::Prove).await;
+    ours(&mut device, DeviceCommand::VerifyPath).await;
     for _ in 0..runs {
         let started = Instant::now();
-        assert_eq!(ours(&mut device, Command::Off).await, Response::Acknowledged);
-        while ours(&mut device, Command::Read).await != Response::Reads(Reading::Off) {}
+        assert_eq!(ours(&mut device, DeviceCommand::Off).await, DeviceResponse::Acknowledged);
+        while ours(&mut device, DeviceCommand::Read).await != DeviceResponse::Reading(DeviceReading::Off) {}
         driver.push(started.elapsed());
-        ours(&mut device, Command::On).await;
+        ours(&mut device, DeviceCommand::On).await;
         let started = Instant::now();
         by_hand().await;
         tool.push(started.elapsed());
-        ours(&mut device, Command::On).await;
+        ours(&mut device, DeviceCommand::On).await;
     }
     tell(names[0], driver);
     tell(names[1], tool);

@@ -21,14 +21,14 @@ use std::time::{Duration, Instant};
 
 use palisade_devices::Device as _;
 use palisade_devices::redfish::Redfish;
-use palisade_ladder::{Command, Reading, Response};
+use palisade_ladder::{DeviceCommand, DeviceReading, DeviceResponse};
 use redfish_peers::{Sushy, UUID, device};
 use side_by_side::tell;
 
 const RUNS: usize = 10;
 const DEADLINE: Duration = Duration::from_secs(10);
 
-async fn run(device: &mut Redfish, command: Command) -> Response {
+async fn run(device: &mut Redfish, command: DeviceCommand) -> DeviceResponse {
     device.run(command, (tokio::time::Instant::now() + DEADLINE).into()).await.unwrap()
 }
 
@@ -56,14 +56,14 @@ async fn main() {
     let (mut warm, mut cold, mut theirs) = (Vec::new(), Vec::new(), Vec::new());
     let new = || device(sushy.address, Some(sushy.tls("127.0.0.1")), "basic", "secret", UUID);
     let mut kept = new();
-    run(&mut kept, Command::Prove).await;
+    run(&mut kept, DeviceCommand::VerifyPath).await;
     // By turns, so that whatever else the machine does strikes all alike.
     for _ in 0..runs {
         let started = Instant::now();
-        assert_eq!(run(&mut kept, Command::Read).await, Response::Reads(Reading::On));
+        assert_eq!(run(&mut kept, DeviceCommand::Read).await, DeviceResponse::Reading(DeviceReading::On));
         warm.push(started.elapsed());
         let started = Instant::now();
-        assert_eq!(run(&mut new(), Command::Read).await, Response::Reads(Reading::On));
+        assert_eq!(run(&mut new(), DeviceCommand::Read).await, DeviceResponse::Reading(DeviceReading::On));
         cold.push(started.elapsed());
         let started = Instant::now();
         assert_eq!(fence_redfish(sushy.address.port()).await, Some(0));

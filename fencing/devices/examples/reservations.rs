@@ -14,7 +14,7 @@ use std::time::Duration;
 use configured::reservations;
 use palisade_devices::scsi::{Kernel, Key, Me, Scsi, ScsiConfig};
 use palisade_devices::{Device as _, Warrant};
-use palisade_ladder::{Command, Reading, Response};
+use palisade_ladder::{DeviceCommand, DeviceReading, DeviceResponse};
 use palisade_proto::{HostId, Incarnation};
 
 const CLUSTER: &str = "by-hand";
@@ -34,10 +34,10 @@ async fn main() {
         let line = line.unwrap();
         let order: Vec<&str> = line.split_whitespace().collect();
         let (command, whom) = match order.as_slice() {
-            ["on"] => (Command::On, me),
-            ["off", host, its] => (Command::Off, life(host, its)),
-            ["read", host] => (Command::Read, life(host, "0")),
-            ["prove", host] => (Command::Prove, life(host, "0")),
+            ["on"] => (DeviceCommand::On, me),
+            ["off", host, its] => (DeviceCommand::Off, life(host, its)),
+            ["read", host] => (DeviceCommand::Read, life(host, "0")),
+            ["prove", host] => (DeviceCommand::VerifyPath, life(host, "0")),
             ["key", host, its] => {
                 println!("{}", Key::of(CLUSTER, life(host, its)));
                 continue;
@@ -52,19 +52,19 @@ async fn main() {
         let deadline = tokio::time::Instant::now() + DEADLINE;
         let warrant = Warrant { whom: Some(whom), ..deadline.into() };
         match device.run(command, warrant).await {
-            Ok(Response::Acknowledged) => println!("acknowledged"),
-            Ok(Response::AlreadySo) => println!("already so"),
-            Ok(Response::Reads(reads)) => println!("reads {}", name(reads)),
-            Ok(Response::Proven(proven)) => println!("proven, reads {}", name(proven.reads)),
+            Ok(DeviceResponse::Acknowledged) => println!("acknowledged"),
+            Ok(DeviceResponse::AlreadyInState) => println!("already so"),
+            Ok(DeviceResponse::Reading(reads)) => println!("reads {}", name(reads)),
+            Ok(DeviceResponse::PathVerified(proven)) => println!("proven, reads {}", name(proven.reading)),
             Err(failure) => println!("failed: {failure}"),
         }
     }
 }
 
-fn name(reading: Reading) -> &'static str {
+fn name(reading: DeviceReading) -> &'static str {
     match reading {
-        Reading::On => "on",
-        Reading::Off => "off",
-        Reading::Unknown => "unknown",
+        DeviceReading::On => "on",
+        DeviceReading::Off => "off",
+        DeviceReading::Unknown => "unknown",
     }
 }

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use configured::reservations;
 use palisade_devices::scsi::{Kernel, Key, Me, Scsi, ScsiConfig};
 use palisade_devices::{Device as _, Warrant};
-use palisade_ladder::{Command, Reading, Response};
+use palisade_ladder::{DeviceCommand, DeviceReading, DeviceResponse};
 use palisade_proto::{HostId, Incarnation};
 
 const CLUSTER: &str = "bench";
@@ -24,7 +24,7 @@ fn life(host: u8) -> Incarnation {
     Incarnation::new(HostId::new(host).unwrap(), [host; 8])
 }
 
-async fn run(device: &mut Scsi<Kernel>, command: Command, whom: Incarnation) -> Response {
+async fn run(device: &mut Scsi<Kernel>, command: DeviceCommand, whom: Incarnation) -> DeviceResponse {
     let deadline = tokio::time::Instant::now() + DEADLINE;
     let warrant = Warrant { whom: Some(whom), ..deadline.into() };
     device.run(command, warrant).await.unwrap()
@@ -43,16 +43,16 @@ async fn main() {
         let config = ScsiConfig::new(reservations(std::slice::from_ref(&word)), CLUSTER, host);
         Scsi::new(config, Some(Me { life: own, first_of_boot: true }), Kernel::default())
     };
-    assert_eq!(run(&mut device(own.host), Command::On, own).await, Response::Acknowledged);
+    assert_eq!(run(&mut device(own.host), DeviceCommand::On, own).await, DeviceResponse::Acknowledged);
     let mut cut = device(victim.host);
     assert_eq!(
-        run(&mut cut, Command::Read, victim).await,
-        Response::Reads(Reading::On),
+        run(&mut cut, DeviceCommand::Read, victim).await,
+        DeviceResponse::Reading(DeviceReading::On),
         "the victim is not registered"
     );
     let ordered = Instant::now();
-    assert_eq!(run(&mut cut, Command::Off, victim).await, Response::Acknowledged);
-    assert_eq!(run(&mut cut, Command::Read, victim).await, Response::Reads(Reading::Off));
+    assert_eq!(run(&mut cut, DeviceCommand::Off, victim).await, DeviceResponse::Acknowledged);
+    assert_eq!(run(&mut cut, DeviceCommand::Read, victim).await, DeviceResponse::Reading(DeviceReading::Off));
     let ms = |since: Instant| since.elapsed().as_secs_f64() * 1000.0;
     println!("{:.2} {:.2}", ms(ordered), ms(began));
 }

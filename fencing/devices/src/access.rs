@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use palisade_config::{Cluster, Device as Configured, Host, SecretRef, with_settings};
-use palisade_ladder::{Failure, Response};
+use palisade_ladder::{DeviceError, DeviceResponse};
 use palisade_proto::HostId;
 use tokio::time::Instant;
 
@@ -64,7 +64,7 @@ impl Access {
     ///
     /// # Errors
     /// Those of the driver.
-    pub async fn prove(&self, within: Duration) -> Result<Response, Failure> {
+    pub async fn prove(&self, within: Duration) -> Result<DeviceResponse, DeviceError> {
         self.0.prove(within).await
     }
 
@@ -83,7 +83,7 @@ impl PartialEq for Access {
 
 impl Eq for Access {}
 
-type ProofOutcome = Pin<Box<dyn Future<Output = Result<Response, Failure>> + Send>>;
+type ProofOutcome = Pin<Box<dyn Future<Output = Result<DeviceResponse, DeviceError>> + Send>>;
 
 /// A kind of device with the configuration of its driver.
 struct Ready<K: Connect>(K::Config);

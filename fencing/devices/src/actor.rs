@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use palisade_ladder::{Command, Failure, Proven, Response};
+use palisade_ladder::{DeviceCommand, DeviceError, DeviceResponse, VerifiedFencePath};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{self, Instant};
 
@@ -44,7 +44,7 @@ pub struct PathHealth {
     /// When it was last found in working order.
     pub proven_at: Option<Instant>,
     /// The newest proof, and how it ended.
-    pub last: Option<Result<Proven, Failure>>,
+    pub last: Option<Result<VerifiedFencePath, DeviceError>>,
 }
 
 /// A device as the agent holds it. The task ends when the last handle is dropped.
@@ -57,9 +57,9 @@ pub struct DeviceHandle {
 
 #[derive(Debug)]
 struct Order {
-    command: Command,
+    command: DeviceCommand,
     warrant: Warrant,
-    reply: oneshot::Sender<Result<Response, Failure>>,
+    reply: oneshot::Sender<Result<DeviceResponse, DeviceError>>,
 }
 
 /// Gives `device` a task on the current runtime. With `reprove` absent it only does as it is told.
@@ -75,16 +75,20 @@ impl DeviceHandle {
     /// Carries out `command` while `warrant` holds. Dropping the future cancels it.
     ///
     /// # Errors
-    /// The device's failure; [`Failure::NoAnswer`] if the deadline passes while other commands go first;
-    /// [`Failure::Cancelled`] if the quorum ends before the command is sent.
-    pub async fn run(&self, command: Command, warrant: impl Into<Warrant>) -> Result<Response, Failure> {
+    /// The device's failure; [`DeviceError::NoAnswer`] if the deadline passes while other commands go first;
+    /// [`DeviceError::Cancelled`] if the quorum ends before the command is sent.
+    pub async fn run(
+        &self,
+        command: DeviceCommand,
+        warrant: impl Into<Warrant>,
+    ) -> Result<DeviceResponse, DeviceError> {
         let (started, warrant) = (Instant::now(), warrant.into());
         let deadline = warrant.deadline;
         let (reply, answer) = oneshot::channel();
         let order = Order { command, warrant, reply };
         let outcome = time::timeout_at(deadline + CLOSE_WAIT, async {
-            self.orders.send(order).await.map_err(|_| Failure::Cancelled)?;
-            answer.await.map_err(|_| Failure::Cancelled)?
+            self.orders.send(order).await.map_err(|_| DeviceError::Cancelled)?;
+            answer.await.map_err(|_| DeviceError::Cancelled)?
         });
         outcome.await.unwrap_or_else(|_| Err(no_answer_since(started)))
     }
@@ -115,7 +119,7 @@ struct Actor<D> {
 struct Refused {
     times: u32,
     newest: Instant,
-    failure: Failure,
+    failure: DeviceError,
 }
 
 impl<D: Device> Actor<D> {
@@ -168,12 +172,12 @@ impl<D: Device> Actor<D> {
     async fn obey(&mut self, mut order: Order) {
         if order.warrant.deadline <= Instant::now() {
             // Never sent: an order that waited out its deadline is one that somebody has given up.
-            let _ = order.reply.send(Err(Failure::NoAnswer { waited_ms: 0 }));
+            let _ = order.reply.send(Err(DeviceError::NoAnswer { waited_ms: 0 }));
             return;
         }
         if !order.warrant.stands() {
             // SAFE-2: what waited here until the quorum was lost is not begun.
-            let _ = order.reply.send(Err(Failure::Cancelled));
+            let _ = order.reply.send(Err(DeviceError::Cancelled));
             return;
         }
         if let Some(Refused { times: REFUSED_MAX.., newest, failure }) = &self.refused
@@ -188,7 +192,7 @@ impl<D: Device> Actor<D> {
             outcome = self.device.run(order.command, order.warrant) => outcome,
         };
         self.count_refusals(&outcome);
-        if order.command == Command::Prove {
+        if order.command == DeviceCommand::VerifyPath {
             self.record(&outcome);
         }
         // Whoever asked may have gone in this very moment.
@@ -215,9 +219,9 @@ impl<D: Device> Actor<D> {
         }
     }
 
-    fn count_refusals(&mut self, outcome: &Result<Response, Failure>) {
+    fn count_refusals(&mut self, outcome: &Result<DeviceResponse, DeviceError>) {
         match outcome {
-            Err(failure @ Failure::LoginRefused { .. }) => {
+            Err(failure @ DeviceError::LoginRefused { .. }) => {
                 let times = self.refused.take().map_or(1, |refused| refused.times.saturating_add(1));
                 self.refused = Some(Refused { times, newest: Instant::now(), failure: failure.clone() });
             }
@@ -226,16 +230,16 @@ impl<D: Device> Actor<D> {
         }
     }
 
-    fn record(&mut self, outcome: &Result<Response, Failure>) {
+    fn record(&mut self, outcome: &Result<DeviceResponse, DeviceError>) {
         let proof = match outcome {
-            Ok(Response::Proven(proven)) => Ok(proven.clone()),
-            Ok(Response::Acknowledged | Response::AlreadySo | Response::Reads(_)) => Err(Failure::Garbage {
+            Ok(DeviceResponse::PathVerified(proven)) => Ok(proven.clone()),
+            Ok(DeviceResponse::Acknowledged | DeviceResponse::AlreadyInState | DeviceResponse::Reading(_)) => Err(DeviceError::MalformedResponse {
                 detail: "internal error: the driver of the fence device gave an unexpected answer when the agent checked the device".into(),
             }),
             Err(failure) => Err(failure.clone()),
         };
         self.slowdown = match &proof {
-            Err(Failure::LoginRefused { .. }) => (self.slowdown * 2).min(REFUSED_SLOWDOWN_MAX),
+            Err(DeviceError::LoginRefused { .. }) => (self.slowdown * 2).min(REFUSED_SLOWDOWN_MAX),
             Ok(_) | Err(_) => 1,
         };
         self.publish.send_modify(|health| {

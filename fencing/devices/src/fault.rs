@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use palisade_ladder::{Command, Failure, Reading, Response};
+use palisade_ladder::{DeviceCommand, DeviceError, DeviceReading, DeviceResponse};
 use tokio::time::{self, Instant};
 
 use crate::warrant::no_answer_since;
@@ -24,7 +24,7 @@ pub enum Fault {
     /// The device refuses, and does nothing.
     Refuse,
     /// The device acknowledges and does nothing; asked for power, it says so.
-    Lie(Reading),
+    Lie(DeviceReading),
 }
 
 /// `inner`, failing as told.
@@ -63,7 +63,7 @@ impl<D> Faulty<D> {
 }
 
 impl<D: Device> Device for Faulty<D> {
-    async fn run(&mut self, command: Command, warrant: Warrant) -> Result<Response, Failure> {
+    async fn run(&mut self, command: DeviceCommand, warrant: Warrant) -> Result<DeviceResponse, DeviceError> {
         let (started, deadline) = (Instant::now(), warrant.deadline);
         let fault = self.next.pop_front().unwrap_or_else(|| self.always.clone());
         match fault {
@@ -80,16 +80,21 @@ impl<D: Device> Device for Faulty<D> {
                 silence(started, deadline).await
             }
             Some(Fault::LoseCommand) => silence(started, deadline).await,
-            Some(Fault::Garbage) => Err(Failure::Garbage { detail: "fault injected".into() }),
-            Some(Fault::Refuse) => Err(Failure::Refused { code: "0xd5 (fault injected)".into() }),
+            Some(Fault::Garbage) => Err(DeviceError::MalformedResponse { detail: "fault injected".into() }),
+            Some(Fault::Refuse) => Err(DeviceError::Refused { code: "0xd5 (fault injected)".into() }),
             Some(Fault::Lie(power)) => match command {
-                Command::Off | Command::On => Ok(Response::Acknowledged),
-                Command::Read => Ok(Response::Reads(power)),
-                Command::Prove => match self.inner.run(command, warrant).await? {
-                    Response::Proven(proven) => {
-                        Ok(Response::Proven(palisade_ladder::Proven { reads: power, ..proven }))
+                DeviceCommand::Off | DeviceCommand::On => Ok(DeviceResponse::Acknowledged),
+                DeviceCommand::Read => Ok(DeviceResponse::Reading(power)),
+                DeviceCommand::VerifyPath => match self.inner.run(command, warrant).await? {
+                    DeviceResponse::PathVerified(proven) => {
+                        Ok(DeviceResponse::PathVerified(palisade_ladder::VerifiedFencePath {
+                            reading: power,
+                            ..proven
+                        }))
                     }
-                    other @ (Response::Acknowledged | Response::AlreadySo | Response::Reads(_)) => Ok(other),
+                    other @ (DeviceResponse::Acknowledged
+                    | DeviceResponse::AlreadyInState
+                    | DeviceResponse::Reading(_)) => Ok(other),
                 },
             },
         }
@@ -100,7 +105,7 @@ impl<D: Device> Device for Faulty<D> {
     }
 }
 
-async fn silence(started: Instant, deadline: Instant) -> Result<Response, Failure> {
+async fn silence(started: Instant, deadline: Instant) -> Result<DeviceResponse, DeviceError> {
     time::sleep_until(deadline).await;
     Err(no_answer_since(started))
 }

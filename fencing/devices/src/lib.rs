@@ -1,6 +1,6 @@
 //! Drivers for the devices that fence a host: one module a device kind.
 //!
-//! A driver carries out one [`Command`] and hands back what the device said. It never judges whether a fence succeeded, and it
+//! A driver carries out one [`DeviceCommand`] and hands back what the device said. It never judges whether a fence succeeded, and it
 //! never repeats by itself what a second time could harm. [`spawn`] gives a device its own task, which keeps its fence
 //! path proven between orders; [`fault`] wraps a device for tests and drills.
 #![deny(unsafe_code)]
@@ -39,7 +39,7 @@ use std::future::Future;
 
 use std::time::Duration;
 
-use palisade_ladder::{Command, Failure, Response};
+use palisade_ladder::{DeviceCommand, DeviceError, DeviceResponse};
 use tokio::time::Instant;
 
 pub use access::{Access, Surroundings};
@@ -50,13 +50,13 @@ pub use warrant::{SendDeadline, Warrant};
 /// One device that can fence one host.
 pub trait Device: Send {
     /// Carries out `command` and ends by the warrant's deadline, whatever the device does. Each copy of a power order is sent
-    /// only if [`Warrant::holds`] right before it (SAFE-2); without it the end is [`Failure::Cancelled`]. Dropping the future
+    /// only if [`Warrant::holds`] right before it (SAFE-2); without it the end is [`DeviceError::Cancelled`]. Dropping the future
     /// cancels it: the device may or may not have taken the command then, and the driver remembers that it might have.
     fn run(
         &mut self,
-        command: Command,
+        command: DeviceCommand,
         warrant: Warrant,
-    ) -> impl Future<Output = Result<Response, Failure>> + Send;
+    ) -> impl Future<Output = Result<DeviceResponse, DeviceError>> + Send;
 
     /// Counts the steps of a login, or of a search, that a later command need not repeat.
     fn steps_done(&self) -> u64 {
@@ -64,13 +64,17 @@ pub trait Device: Send {
     }
 
     /// Proves the path. That takes several answers, so a device that gets ahead has the time `within` again, up to three more times.
-    fn prove_within(&mut self, within: Duration) -> impl Future<Output = Result<Response, Failure>> + Send {
+    fn prove_within(
+        &mut self,
+        within: Duration,
+    ) -> impl Future<Output = Result<DeviceResponse, DeviceError>> + Send {
         async move {
             let mut extensions = 0..3;
             loop {
                 let before = self.steps_done();
-                let answer = self.run(Command::Prove, (Instant::now() + within).into()).await;
-                let is_slow = matches!(answer, Err(Failure::NoAnswer { .. })) && self.steps_done() > before;
+                let answer = self.run(DeviceCommand::VerifyPath, (Instant::now() + within).into()).await;
+                let is_slow =
+                    matches!(answer, Err(DeviceError::NoAnswer { .. })) && self.steps_done() > before;
                 if !is_slow || extensions.next().is_none() {
                     return answer;
                 }

@@ -9,7 +9,9 @@ use std::fmt::Write as _;
 use hyper::header::{AUTHORIZATION, HeaderValue, WWW_AUTHENTICATE};
 use hyper::{Method, StatusCode};
 use palisade_config::PlugModel;
-use palisade_ladder::{Command, Failure, Identity, Proven, Reading, Response};
+use palisade_ladder::{
+    DeviceCommand, DeviceError, DeviceIdentity, DeviceReading, DeviceResponse, VerifiedFencePath,
+};
 use ring::digest;
 use ring::rand::{SecureRandom as _, SystemRandom};
 use serde_json::Value;
@@ -51,32 +53,36 @@ pub struct Plug {
 }
 
 impl Device for Plug {
-    async fn run(&mut self, command: Command, warrant: Warrant) -> Result<Response, Failure> {
+    async fn run(&mut self, command: DeviceCommand, warrant: Warrant) -> Result<DeviceResponse, DeviceError> {
         warrant.in_time(self.carry_out(command, &warrant)).await
     }
 }
 
 impl Plug {
-    async fn carry_out(&mut self, command: Command, warrant: &Warrant) -> Result<Response, Failure> {
+    async fn carry_out(
+        &mut self,
+        command: DeviceCommand,
+        warrant: &Warrant,
+    ) -> Result<DeviceResponse, DeviceError> {
         self.is_ours().await?;
         let reads = self.read().await?;
         match command {
-            Command::Read => Ok(Response::Reads(reads)),
-            Command::Prove => Ok(Response::Proven(Proven {
+            DeviceCommand::Read => Ok(DeviceResponse::Reading(reads)),
+            DeviceCommand::VerifyPath => Ok(DeviceResponse::PathVerified(VerifiedFencePath {
                 identity: self.config.settings.mac.clone(),
                 may_fence: true,
-                reads,
+                reading: reads,
             })),
-            Command::Off if reads == Reading::Off => Ok(Response::AlreadySo),
-            Command::On if reads == Reading::On => Ok(Response::AlreadySo),
-            Command::Off | Command::On => {
-                let path = self.config.order(command == Command::On);
-                self.ask(&path, Some(warrant)).await.map(|_| Response::Acknowledged)
+            DeviceCommand::Off if reads == DeviceReading::Off => Ok(DeviceResponse::AlreadyInState),
+            DeviceCommand::On if reads == DeviceReading::On => Ok(DeviceResponse::AlreadyInState),
+            DeviceCommand::Off | DeviceCommand::On => {
+                let path = self.config.order(command == DeviceCommand::On);
+                self.ask(&path, Some(warrant)).await.map(|_| DeviceResponse::Acknowledged)
             }
         }
     }
 
-    async fn is_ours(&mut self) -> Result<(), Failure> {
+    async fn is_ours(&mut self) -> Result<(), DeviceError> {
         let (path, place) = match self.config.settings.model {
             PlugModel::Shelly => ("/rpc/Shelly.GetDeviceInfo".to_owned(), "/mac"),
             PlugModel::Tasmota => (self.config.tasmota("Status%205"), "/StatusNET/Mac"),
@@ -87,10 +93,13 @@ impl Plug {
             .and_then(Value::as_str)
             .ok_or_else(|| garbage("the plug reports no MAC address"))?;
         // SAFE-4
-        self.config.settings.mac.check(Identity(clean(found).replace(':', "").to_ascii_lowercase()))
+        self.config
+            .settings
+            .mac
+            .check_matches(DeviceIdentity(clean(found).replace(':', "").to_ascii_lowercase()))
     }
 
-    async fn read(&mut self) -> Result<Reading, Failure> {
+    async fn read(&mut self) -> Result<DeviceReading, DeviceError> {
         let outlet = self.config.settings.outlet;
         let path = match self.config.settings.model {
             PlugModel::Shelly => format!("/rpc/Switch.GetStatus?id={}", outlet - 1),
@@ -100,8 +109,8 @@ impl Plug {
         // A Tasmota with one outlet leaves out its number.
         let power = said.get(format!("POWER{outlet}")).or_else(|| said.get("POWER").filter(|_| outlet == 1));
         match (said.get("output").and_then(Value::as_bool), power.and_then(Value::as_str)) {
-            (Some(true), _) | (_, Some("ON")) => Ok(Reading::On),
-            (Some(false), _) | (_, Some("OFF")) => Ok(Reading::Off),
+            (Some(true), _) | (_, Some("ON")) => Ok(DeviceReading::On),
+            (Some(false), _) | (_, Some("OFF")) => Ok(DeviceReading::Off),
             _ => {
                 Err(garbage("the plug does not report the state of the configured outlet. Correct `outlet`"))
             }
@@ -109,7 +118,7 @@ impl Plug {
     }
 
     /// With a warrant it is an order: sent while that holds (SAFE-2).
-    async fn ask(&mut self, path: &str, order: Option<&Warrant>) -> Result<Value, Failure> {
+    async fn ask(&mut self, path: &str, order: Option<&Warrant>) -> Result<Value, DeviceError> {
         let mut reply = self.send(path, order, None).await?;
         if reply.status == StatusCode::UNAUTHORIZED
             && let Some(authority) = self.config.answer_to(&reply, path)
@@ -120,8 +129,8 @@ impl Plug {
             StatusCode::OK => {
                 serde_json::from_slice(&reply.body).map_err(|error| garbage(&error.to_string()))
             }
-            StatusCode::UNAUTHORIZED => Err(Failure::LoginRefused { at: "the plug".to_owned() }),
-            status => Err(Failure::Refused { code: status.to_string() }),
+            StatusCode::UNAUTHORIZED => Err(DeviceError::LoginRefused { step: "the plug".to_owned() }),
+            status => Err(DeviceError::Refused { code: status.to_string() }),
         }
     }
 
@@ -130,7 +139,7 @@ impl Plug {
         path: &str,
         order: Option<&Warrant>,
         authority: Option<&Authority>,
-    ) -> Result<Reply, Failure> {
+    ) -> Result<Reply, DeviceError> {
         match order {
             None => self.http.get(path, authority).await,
             Some(warrant) => self.http.send_if(|| warrant.holds(), Method::GET, path, authority, None).await,
@@ -187,6 +196,6 @@ fn sha256(bytes: &[u8]) -> String {
     hex::encode(digest::digest(&digest::SHA256, bytes))
 }
 
-fn garbage(what: &str) -> Failure {
-    Failure::Garbage { detail: format!("plug: {}", clean(what)) }
+fn garbage(what: &str) -> DeviceError {
+    DeviceError::MalformedResponse { detail: format!("plug: {}", clean(what)) }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use ipmi_rs_core::connection::Message;
 use palisade_config::{Device as Configured, DeviceKind, RedfishAuth};
-use palisade_ladder::Failure;
+use palisade_ladder::DeviceError;
 use tokio::time::{Instant, timeout};
 
 use crate::access::Connect as _;
@@ -54,7 +54,7 @@ impl IpmiSensors {
         question: &Message,
         lun: u8,
         within: Duration,
-    ) -> Result<(u8, Vec<u8>), Failure> {
+    ) -> Result<(u8, Vec<u8>), DeviceError> {
         timeout(within, self.0.ask_unit(question, lun)).await.map_err(|_| no_answer(within))?
     }
 
@@ -69,7 +69,7 @@ impl RedfishSensors {
     ///
     /// # Errors
     /// The login fails, no system has that identity, or no answer comes in time.
-    pub async fn system(&mut self, within: Duration) -> Result<String, Failure> {
+    pub async fn system(&mut self, within: Duration) -> Result<String, DeviceError> {
         timeout(within, self.0.system_path()).await.map_err(|_| no_answer(within))?
     }
 
@@ -77,7 +77,11 @@ impl RedfishSensors {
     ///
     /// # Errors
     /// Any other refusal, or no answer in time.
-    pub async fn get(&mut self, path: &str, within: Duration) -> Result<Option<serde_json::Value>, Failure> {
+    pub async fn get(
+        &mut self,
+        path: &str,
+        within: Duration,
+    ) -> Result<Option<serde_json::Value>, DeviceError> {
         timeout(within, self.0.resource(path)).await.map_err(|_| no_answer(within))?
     }
 }

@@ -7,7 +7,7 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use palisade_config::{Device as Configured, DeviceKind};
-use palisade_ladder::{Failure, Reading, Response};
+use palisade_ladder::{DeviceError, DeviceReading, DeviceResponse};
 use serde::{Deserialize, Serialize};
 use tokio::time::{self, Instant};
 
@@ -21,7 +21,7 @@ const QUESTIONS: Duration = Duration::from_secs(15);
 #[derive(Debug)]
 pub struct Survey {
     /// Its answer to a proof.
-    pub answer: Result<Response, Failure>,
+    pub answer: Result<DeviceResponse, DeviceError>,
     /// How long that took, with the login.
     pub took: Duration,
     /// Only a BMC has one, and only after a login.
@@ -59,7 +59,7 @@ pub struct Findings {
     /// The protocol with its version.
     pub protocol: String,
     /// The power of its host. `None`: the driver cannot read the answer.
-    pub reads: Option<Reading>,
+    pub reads: Option<DeviceReading>,
     /// What an administrator should know.
     pub notes: Vec<String>,
 }
@@ -113,7 +113,7 @@ async fn of_bmc(mut bmc: impl Describes, within: Duration) -> Survey {
     let answer = bmc.prove_within(within).await;
     let took = begun.elapsed();
     // A BMC locks an account after some wrong logins. An answer that the driver cannot read is what a transcript is for.
-    let has_login = matches!(answer, Ok(_) | Err(Failure::Garbage { .. }));
+    let has_login = matches!(answer, Ok(_) | Err(DeviceError::MalformedResponse { .. }));
     let transcript =
         if has_login { Some(Transcript::of(bmc.answers(Instant::now() + QUESTIONS).await)) } else { None };
     drop(time::timeout(QUESTIONS, bmc.close(Instant::now() + QUESTIONS)).await);

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use palisade_ladder::{Command, Failure};
+use palisade_ladder::{DeviceCommand, DeviceError};
 use palisade_os::time::ms;
 use palisade_proto::Incarnation;
 use tokio::time::{self, Instant};
@@ -90,29 +90,29 @@ impl Warrant {
     }
 
     /// Checks the warrant before a driver connects or logs in for an order. This does not allow it to send the order.
-    pub(crate) fn check_before_login(&self) -> Result<(), Failure> {
-        if self.is_valid() { Ok(()) } else { Err(Failure::Cancelled) }
+    pub(crate) fn check_before_login(&self) -> Result<(), DeviceError> {
+        if self.is_valid() { Ok(()) } else { Err(DeviceError::Cancelled) }
     }
 
     /// Checks the warrant right before a power order is sent.
-    pub(crate) fn check(&self) -> Result<(), Failure> {
+    pub(crate) fn check(&self) -> Result<(), DeviceError> {
         // SAFE-2
-        if self.holds() { Ok(()) } else { Err(Failure::Cancelled) }
+        if self.holds() { Ok(()) } else { Err(DeviceError::Cancelled) }
     }
 
     /// Checks the warrant at the beginning of a command. A command that orders nothing needs none.
-    pub(crate) fn check_for(&self, command: Command) -> Result<(), Failure> {
+    pub(crate) fn check_for(&self, command: DeviceCommand) -> Result<(), DeviceError> {
         match command {
-            Command::Off | Command::On => self.check_before_login(),
-            Command::Read | Command::Prove => Ok(()),
+            DeviceCommand::Off | DeviceCommand::On => self.check_before_login(),
+            DeviceCommand::Read | DeviceCommand::VerifyPath => Ok(()),
         }
     }
 
     /// What `work` comes to, or silence once the deadline has passed.
     pub(crate) async fn in_time<T>(
         &self,
-        work: impl Future<Output = Result<T, Failure>>,
-    ) -> Result<T, Failure> {
+        work: impl Future<Output = Result<T, DeviceError>>,
+    ) -> Result<T, DeviceError> {
         let started = Instant::now();
         time::timeout_at(self.deadline, work).await.unwrap_or_else(|_| Err(no_answer_since(started)))
     }
@@ -124,13 +124,13 @@ impl Warrant {
 }
 
 /// Nothing has answered since `started`.
-pub(crate) fn no_answer_since(started: Instant) -> Failure {
+pub(crate) fn no_answer_since(started: Instant) -> DeviceError {
     no_answer(started.elapsed())
 }
 
 /// Nothing has answered for `waited`.
-pub(crate) fn no_answer(waited: Duration) -> Failure {
-    Failure::NoAnswer { waited_ms: ms(waited) }
+pub(crate) fn no_answer(waited: Duration) -> DeviceError {
+    DeviceError::NoAnswer { waited_ms: ms(waited) }
 }
 
 #[cfg(test)]

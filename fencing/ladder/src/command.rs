@@ -5,10 +5,10 @@ use core::fmt;
 use serde::{Deserialize, Serialize};
 
 /// One single act of a device, by the names that fence agents use: what is switched is the host's power, its way to storage, or its
-/// network ([`crate::Effect`]). A fence is made of several: off, then a reading.
+/// network ([`crate::FenceEffect`]). A fence is made of several: off, then a reading.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Command {
+pub enum DeviceCommand {
     /// Cut the host off, at once. For power: never a cycle, never a soft shutdown.
     #[serde(alias = "power_off")]
     Off,
@@ -19,28 +19,29 @@ pub enum Command {
     #[serde(alias = "read_power")]
     Read,
     /// Log in, and read privilege and identity without touching the host; harmless.
-    Prove,
+    #[serde(rename = "prove")]
+    VerifyPath,
 }
 
-/// What a device answered to one [`Command`].
+/// What a device answered to one [`DeviceCommand`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Response {
+pub enum DeviceResponse {
     /// The device took the order. This says nothing about the host (SAFE-4).
     Acknowledged,
     /// The device refused an off (or on) because it is so already.
-    AlreadySo,
+    AlreadyInState,
     /// What the device reads.
     #[serde(alias = "power")]
-    Reads(Reading),
-    /// What [`Command::Prove`] found.
-    Proven(Proven),
+    Reading(DeviceReading),
+    /// What [`DeviceCommand::VerifyPath`] found.
+    PathVerified(VerifiedFencePath),
 }
 
 /// What a device reads of what it switches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Reading {
+pub enum DeviceReading {
     /// The host has power, or at least one open path.
     On,
     /// The host has no power, or not one path: it can do nothing there.
@@ -51,13 +52,13 @@ pub enum Reading {
 
 /// A fence path found in working order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Proven {
+pub struct VerifiedFencePath {
     /// What the device calls itself (for IPMI the GUID in lower-case hexadecimal, 32 digits, in wire order).
-    pub identity: Identity,
+    pub identity: DeviceIdentity,
     /// Whether the login has the privilege to switch.
     pub may_fence: bool,
     /// What it reads now.
-    pub reads: Reading,
+    pub reading: DeviceReading,
 }
 
 /// 03000200-0400-0500-0006-000700080009.
@@ -65,9 +66,9 @@ const UNSET: u128 = 0x03000200_0400_0500_0006_000700080009;
 
 /// A device's own name for itself, compared with the one in the configuration.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Identity(pub String);
+pub struct DeviceIdentity(pub String);
 
-impl Identity {
+impl DeviceIdentity {
     /// An identity that says nothing: all zeros, all ones, or the UUID that AMI's firmware gives a board whose maker set none. Many
     /// machines ship so.
     #[must_use]
@@ -86,9 +87,13 @@ impl Identity {
     /// SAFE-4: a device that says `found` of itself takes orders only if that is this one.
     ///
     /// # Errors
-    /// [`Failure::WrongIdentity`], if it is another one.
-    pub fn check(&self, found: Self) -> Result<(), Failure> {
-        if found == *self { Ok(()) } else { Err(Failure::WrongIdentity { expected: self.clone(), found }) }
+    /// [`DeviceError::WrongIdentity`], if it is another one.
+    pub fn check_matches(&self, found: Self) -> Result<(), DeviceError> {
+        if found == *self {
+            Ok(())
+        } else {
+            Err(DeviceError::WrongIdentity { expected: self.clone(), found })
+        }
     }
 
     /// The UUIDs that 32 hexadecimal digits may mean: as RFC 9562 writes it, with its first three groups turned (SMBIOS 7.2.1), or turned
@@ -103,12 +108,12 @@ impl Identity {
     }
 }
 
-impl Identity {
+impl DeviceIdentity {
     /// The name of a logical unit, in lower case: `naa.` or `eui.` and 8, 12 or 16 bytes in hexadecimal that say something, as VPD
     /// page 83h (SPC-4 7.8.6) and `/sys/block/sd*/device/wwid` tell it; for an NVMe namespace `eui.`, or `uuid.` and a UUID, as its
     /// Namespace Identification Descriptors (Base Specification 2.0, 5.17) and `/sys/block/nvme*/wwid` do. `None` for any other text.
     #[must_use]
-    pub fn of_lun(text: &str) -> Option<Self> {
+    pub fn parse_lun(text: &str) -> Option<Self> {
         let lun = text.to_ascii_lowercase();
         let (kind, name) = lun.split_once('.')?;
         let digits = match kind {
@@ -126,7 +131,7 @@ impl Identity {
     }
 }
 
-impl fmt::Display for Identity {
+impl fmt::Display for DeviceIdentity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }
@@ -135,7 +140,7 @@ impl fmt::Display for Identity {
 /// Why a command brought no answer to build on. The words reach the operator; none holds a secret (SAFE-6).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Failure {
+pub enum DeviceError {
     /// Nothing came back before the deadline.
     NoAnswer {
         /// How long was waited, in ms.
@@ -149,7 +154,7 @@ pub enum Failure {
     /// The device does not know the user, or the password or key is wrong.
     LoginRefused {
         /// Which step refused, and the device's code.
-        at: String,
+        step: String,
     },
     /// Logged in, but without the right to do this.
     PrivilegeTooLow {
@@ -159,9 +164,9 @@ pub enum Failure {
     /// The device calls itself otherwise than the configuration says: nothing was ordered (SAFE-4).
     WrongIdentity {
         /// From the configuration.
-        expected: Identity,
+        expected: DeviceIdentity,
         /// From the device.
-        found: Identity,
+        found: DeviceIdentity,
     },
     /// The device offers no cipher suite (protocol, version) that the configuration allows.
     NoCommonCipher {
@@ -174,7 +179,7 @@ pub enum Failure {
         code: String,
     },
     /// The device's answer is not what the protocol allows.
-    Garbage {
+    MalformedResponse {
         /// What was wrong with it.
         detail: String,
     },
@@ -192,12 +197,12 @@ pub enum Failure {
     },
 }
 
-impl fmt::Display for Failure {
+impl fmt::Display for DeviceError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NoAnswer { waited_ms } => write!(f, "no answer within {waited_ms} ms"),
             Self::Unreachable { error } => write!(f, "unreachable: {error}"),
-            Self::LoginRefused { at } => write!(f, "login refused at {at}: check user and password"),
+            Self::LoginRefused { step: at } => write!(f, "login refused at {at}: check user and password"),
             Self::PrivilegeTooLow { detail } => write!(f, "privilege too low: {detail}"),
             Self::WrongIdentity { expected, found } => {
                 write!(
@@ -207,7 +212,7 @@ impl fmt::Display for Failure {
             }
             Self::NoCommonCipher { detail } => write!(f, "no common cipher suite: {detail}"),
             Self::Refused { code } => write!(f, "refused: {code}"),
-            Self::Garbage { detail } => write!(f, "answer not understood: {detail}"),
+            Self::MalformedResponse { detail } => write!(f, "answer not understood: {detail}"),
             Self::Cancelled => f.write_str("cancelled"),
             Self::NotReserved { detail } => f.write_str(detail),
             Self::NotSent { reason } => write!(f, "{reason}, so the command was not sent"),
@@ -215,7 +220,7 @@ impl fmt::Display for Failure {
     }
 }
 
-impl std::error::Error for Failure {}
+impl std::error::Error for DeviceError {}
 
 #[cfg(test)]
 mod tests {
@@ -223,7 +228,7 @@ mod tests {
 
     #[test]
     fn an_identity_that_many_boards_ship_with_is_none() {
-        let blank = |text: &str| Identity(text.to_owned()).is_blank();
+        let blank = |text: &str| DeviceIdentity(text.to_owned()).is_blank();
         assert!(blank(&"0".repeat(32)) && blank(&"f".repeat(32)));
         for unset in [
             "03000200040005000006000700080009",
@@ -237,7 +242,7 @@ mod tests {
 
     #[test]
     fn a_uuid_is_the_same_in_each_byte_order() {
-        let uuid = |text: &str| Identity(text.to_owned());
+        let uuid = |text: &str| DeviceIdentity(text.to_owned());
         let orders = [
             "00112233445566778899aabbccddeeff",
             "33221100554477668899aabbccddeeff",
@@ -255,7 +260,7 @@ mod tests {
 
     #[test]
     fn a_logical_unit_is_named_by_the_world_and_not_by_its_host() {
-        let named = |text: &str| Identity::of_lun(text).map(|Identity(lun)| lun);
+        let named = |text: &str| DeviceIdentity::parse_lun(text).map(|DeviceIdentity(lun)| lun);
         assert_eq!(named("naa.6001405AAAAAAAAA").as_deref(), Some("naa.6001405aaaaaaaaa"));
         assert!(named("eui.0025385b71b00f00").is_some());
         assert_eq!(

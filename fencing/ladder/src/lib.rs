@@ -9,8 +9,10 @@ pub mod fence;
 pub mod plan;
 pub mod proof;
 
-pub use attempt::{Order, Setback};
-pub use command::{Command, Failure, Identity, Proven, Reading, Response};
-pub use fence::{Abandoned, Exhaustion, Fence, Outcome};
-pub use plan::{After, DeviceId, Effect, Level, Opening, Plan, PlannedDevice};
-pub use proof::{Evidence, OffReading, Proof, ProofKind};
+pub use attempt::{AttemptFailure, LadderOrder};
+pub use command::{
+    DeviceCommand, DeviceError, DeviceIdentity, DeviceReading, DeviceResponse, VerifiedFencePath,
+};
+pub use fence::{AbandonedFence, ExhaustionReason, Fence, FenceOutcome};
+pub use plan::{AfterFence, DeviceId, FenceEffect, FenceLevel, FencePlan, FenceStartMode, PlannedDevice};
+pub use proof::{FenceProof, OffReading, ProofEvidence, ProofKind};

@@ -6,7 +6,9 @@ mod words;
 use palisade_core::action::{Request, RunState, StorageHealth, WorkloadReport};
 use palisade_core::config::ProbeId;
 use palisade_core::health::{UnhealthyProbe, Verdict as Health};
-use palisade_ladder::{DeviceId, Failure, Identity, Proven, Reading, Response};
+use palisade_ladder::{
+    DeviceError, DeviceId, DeviceIdentity, DeviceReading, DeviceResponse, VerifiedFencePath,
+};
 use palisade_proto::fuzz::FuzzInput;
 use palisade_proto::message::{HealthClass, WitnessVerdict};
 use palisade_proto::wire::decode_heartbeat;
@@ -98,23 +100,27 @@ fn answer_ask(bench: &mut Bench, bytes: &mut FuzzInput<'_>) {
 }
 
 fn answer_order(bench: &mut Bench, bytes: &mut FuzzInput<'_>) {
-    let proven = |reads, may_fence| Proven { identity: Identity("1".repeat(32)), may_fence, reads };
+    let proven = |reads, may_fence| VerifiedFencePath {
+        identity: DeviceIdentity("1".repeat(32)),
+        may_fence,
+        reading: reads,
+    };
     let answer = match bytes.read_u8() % 10 {
-        0 => Ok(Response::Acknowledged),
-        1 => Ok(Response::AlreadySo),
-        2 | 3 => Ok(Response::Reads(Reading::Off)),
-        4 => Ok(Response::Reads(Reading::On)),
-        5 => Ok(Response::Reads(Reading::Unknown)),
-        6 => Ok(Response::Proven(proven(Reading::On, true))),
-        7 => Err(Failure::Cancelled),
-        8 => Err(Failure::NoAnswer { waited_ms: 1000 }),
-        _ => Err(Failure::Refused { code: "0xc1".to_owned() }),
+        0 => Ok(DeviceResponse::Acknowledged),
+        1 => Ok(DeviceResponse::AlreadyInState),
+        2 | 3 => Ok(DeviceResponse::Reading(DeviceReading::Off)),
+        4 => Ok(DeviceResponse::Reading(DeviceReading::On)),
+        5 => Ok(DeviceResponse::Reading(DeviceReading::Unknown)),
+        6 => Ok(DeviceResponse::PathVerified(proven(DeviceReading::On, true))),
+        7 => Err(DeviceError::Cancelled),
+        8 => Err(DeviceError::NoAnswer { waited_ms: 1000 }),
+        _ => Err(DeviceError::Refused { code: "0xc1".to_owned() }),
     };
     if bytes.read_u8().is_multiple_of(8) {
         let path = if answer.is_ok() {
-            Ok(proven(Reading::On, bytes.read_u8().is_multiple_of(2)))
+            Ok(proven(DeviceReading::On, bytes.read_u8().is_multiple_of(2)))
         } else {
-            Err(Failure::Cancelled)
+            Err(DeviceError::Cancelled)
         };
         return bench.engine.handle_fence_path(DeviceId(bytes.read_u8().into()), path, bench.now());
     }

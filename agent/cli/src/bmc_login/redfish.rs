@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use palisade_core::config::MachineId;
 use palisade_devices::redfish::Certificate;
-use palisade_ladder::Failure as DeviceFailure;
+use palisade_ladder::DeviceError as DeviceFailure;
 use serde::{Deserialize, Serialize};
 
 use super::{Password, REDFISH_PORT, Refusal, Target, host_part, prove, with_any_password};

@@ -12,7 +12,7 @@ use palisade_agent::health::bmc::{self, Lan};
 use palisade_agent::identity;
 use palisade_client::order::is_name;
 use palisade_core::config::quote_toml;
-use palisade_ladder::{Failure as DeviceFailure, Identity};
+use palisade_ladder::{DeviceError as DeviceFailure, DeviceIdentity};
 
 use crate::command::{Ended, Failure, print};
 use crate::staged::replace;
@@ -57,7 +57,7 @@ pub(crate) fn run(options: &Options) -> Ended {
 fn make_login(
     name: &str,
     machine: &str,
-    guid: &mut Option<Identity>,
+    guid: &mut Option<DeviceIdentity>,
     lan: Option<&mut Lan>,
 ) -> Result<String, Failure> {
     if !is_name(name) {
@@ -114,7 +114,7 @@ fn tables(
     name: &str,
     machine: &str,
     links: &[IpAddr],
-    guid: Option<&Identity>,
+    guid: Option<&DeviceIdentity>,
     lan: Option<&Lan>,
 ) -> String {
     // Several peers are reached by one address, in any order.
@@ -146,7 +146,7 @@ fn tables(
         quote_toml(&draft::password_file(name))
     );
     match guid {
-        Some(Identity(guid)) => drop(writeln!(text, "guid = \"{guid}\"")),
+        Some(DeviceIdentity(guid)) => drop(writeln!(text, "guid = \"{guid}\"")),
         None => text.push_str(
             "guid = \"0000000000000000000000000000000a\"   # an example: `palisade check fences` names the right one\n",
         ),
@@ -173,7 +173,7 @@ mod tests {
         let lan =
             |suites: &[u8]| Lan { channel: 1, address: Ipv4Addr::new(10, 0, 0, 11), suites: suites.to_vec() };
         for (guid, lan, suite, devices) in [
-            (Some(Identity(guid.to_owned())), Some(lan(&[3, 17])), 17, 1),
+            (Some(DeviceIdentity(guid.to_owned())), Some(lan(&[3, 17])), 17, 1),
             (None, Some(lan(&[3])), 3, 1),
             (None, None, 0, 0),
         ] {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use palisade_ladder::Effect;
+use palisade_ladder::FenceEffect;
 use palisade_proto::Duration;
 use serde::Deserialize;
 use toml::Spanned;
@@ -38,7 +38,7 @@ pub struct FenceAgent {
     /// Where the secret options are stored.
     pub secrets: BTreeMap<String, SecretRef>,
     /// The effect of the agent's action `off`, as the setting `proof` says.
-    pub effect: Effect,
+    pub effect: FenceEffect,
 }
 
 impl Facts for FenceAgent {
@@ -50,7 +50,7 @@ impl Facts for FenceAgent {
         let program = self.program.file_name().unwrap_or_default().to_string_lossy();
         let name = program.strip_prefix("fence_").unwrap_or_default();
         let asks_host = AGENTS_WITHOUT_OUTLET.split_whitespace().any(|known| name.starts_with(known));
-        self.effect == Effect::Power && !asks_host
+        self.effect == FenceEffect::Power && !asks_host
     }
 
     /// The library of ClusterLabs' fence agents waits for the new state (`fence_action` in fencing.py).
@@ -58,7 +58,7 @@ impl Facts for FenceAgent {
         true
     }
 
-    fn effect(&self) -> Effect {
+    fn effect(&self) -> FenceEffect {
         self.effect
     }
 
@@ -81,7 +81,7 @@ impl Facts for FenceAgent {
 
     /// `proof` says so, and nothing else can.
     fn keeps_clients_out(&self) -> bool {
-        self.effect == Effect::Network
+        self.effect == FenceEffect::Network
     }
 
     fn reads_soon(&self) -> bool {
@@ -141,10 +141,10 @@ impl Kind for FenceAgent {
     type Raw = Raw;
 
     fn check(raw: &Raw, at: &At<'_>) -> Result<Self, ConfigError> {
-        let choices =
-            [Effect::Power, Effect::Storage, Effect::Network].map(|effect| (effect.proves().name(), effect));
+        let choices = [FenceEffect::Power, FenceEffect::Storage, FenceEffect::Network]
+            .map(|effect| (effect.proof_kind().name(), effect));
         let effect = raw.proof.as_ref().map(|text| at.choice(text, "`proof`", &choices));
-        let effect = effect.transpose()?.unwrap_or(Effect::Power);
+        let effect = effect.transpose()?.unwrap_or(FenceEffect::Power);
         at.fence_agent(raw, effect)
     }
 
@@ -173,7 +173,7 @@ impl Kind for FenceAgent {
 }
 
 impl At<'_> {
-    fn fence_agent(&self, raw: &Raw, effect: Effect) -> Result<FenceAgent, ConfigError> {
+    fn fence_agent(&self, raw: &Raw, effect: FenceEffect) -> Result<FenceAgent, ConfigError> {
         let program = self.fence_agent_program(self.needed("agent", &raw.agent)?)?;
         let mut options = BTreeMap::new();
         for (name, value) in raw.options.iter().flat_map(Spanned::get_ref) {

@@ -4,7 +4,7 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
-use palisade_ladder::Effect;
+use palisade_ladder::FenceEffect;
 use palisade_proto::Duration;
 use serde::Deserialize;
 
@@ -51,8 +51,8 @@ impl fmt::Display for HaProxySocket {
 }
 
 impl Facts for HaProxy {
-    fn effect(&self) -> Effect {
-        Effect::Network
+    fn effect(&self) -> FenceEffect {
+        FenceEffect::Network
     }
 
     fn place(&self) -> String {

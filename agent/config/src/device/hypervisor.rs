@@ -4,7 +4,7 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use palisade_ladder::{Effect, Identity};
+use palisade_ladder::{DeviceIdentity, FenceEffect};
 use palisade_proto::Duration;
 use serde::Deserialize;
 
@@ -26,7 +26,7 @@ pub struct Hypervisor {
     pub transport: HypervisorTransport,
     /// The virtual machine's UUID, which identifies the machine: 32 lower-case hexadecimal digits, as the machine reads its own DMI
     /// product UUID. It is never a default value, and no two hosts have the same UUID.
-    pub uuid: Identity,
+    pub uuid: DeviceIdentity,
 }
 
 /// How to reach a hypervisor.
@@ -51,8 +51,8 @@ impl fmt::Display for HypervisorTransport {
 }
 
 impl Facts for Hypervisor {
-    fn effect(&self) -> Effect {
-        Effect::Power
+    fn effect(&self) -> FenceEffect {
+        FenceEffect::Power
     }
 
     fn place(&self) -> String {
@@ -68,7 +68,7 @@ impl Facts for Hypervisor {
         }
     }
 
-    fn uuid(&self) -> Option<&Identity> {
+    fn uuid(&self) -> Option<&DeviceIdentity> {
         Some(&self.uuid)
     }
 

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use palisade_ladder::{Effect, Identity};
+use palisade_ladder::{DeviceIdentity, FenceEffect};
 use palisade_proto::Duration;
 use serde::Deserialize;
 use toml::Spanned;
@@ -37,7 +37,7 @@ pub struct Ipmi {
     pub privilege: Privilege,
     /// The BMC's GUID, which identifies the BMC: 32 lower-case hexadecimal digits in the order of the protocol. It is never a default
     /// value, and no two hosts have the same GUID.
-    pub guid: Identity,
+    pub guid: DeviceIdentity,
 }
 
 impl Ipmi {
@@ -102,8 +102,8 @@ impl Facts for Ipmi {
         BMC_POWER_TIMEOUT
     }
 
-    fn effect(&self) -> Effect {
-        Effect::Power
+    fn effect(&self) -> FenceEffect {
+        FenceEffect::Power
     }
 
     fn place(&self) -> String {
@@ -127,11 +127,11 @@ impl Facts for Ipmi {
         Some(Self::SECRET_MAX)
     }
 
-    fn uuid(&self) -> Option<&Identity> {
+    fn uuid(&self) -> Option<&DeviceIdentity> {
         Some(&self.guid)
     }
 
-    fn bmc_guid(&self) -> Option<&Identity> {
+    fn bmc_guid(&self) -> Option<&DeviceIdentity> {
         Some(&self.guid)
     }
 
@@ -221,7 +221,7 @@ impl Kind for Ipmi {
 }
 
 impl Source<'_> {
-    fn guid(&self, text: &Text) -> Result<Identity, ConfigError> {
+    fn guid(&self, text: &Text) -> Result<DeviceIdentity, ConfigError> {
         let written = text.get_ref();
         // As `ipmitool mc guid` prints it, and as `ipmitool raw 6 0x37` does.
         let digits = written.replace([' ', '-'], "");
@@ -236,6 +236,6 @@ impl Source<'_> {
             let help = "write 0000000000000000000000000000000a for now, and run `palisade check fences`, which shows the BMC's GUID. Then write that GUID into `guid`. If the BMC still has the rejected GUID, set a new GUID in the BMC";
             return Err(self.error(text.span(), what, help));
         }
-        Ok(Identity(digits.to_ascii_lowercase()))
+        Ok(DeviceIdentity(digits.to_ascii_lowercase()))
     }
 }

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use palisade_ladder::{Effect, Identity};
+use palisade_ladder::{DeviceIdentity, FenceEffect};
 use palisade_proto::Duration;
 use serde::Deserialize as _;
 use serde::de::DeserializeOwned;
@@ -18,7 +18,7 @@ use crate::setting::Setting;
 /// Facts that the agent and its commands need about a device of any kind.
 pub trait Facts {
     /// Whether the device takes power, storage or the network from its host.
-    fn effect(&self) -> Effect;
+    fn effect(&self) -> FenceEffect;
 
     /// The device's address or place, for users.
     fn place(&self) -> String;
@@ -37,12 +37,12 @@ pub trait Facts {
     }
 
     /// The UUID by which the device identifies the machine that it switches.
-    fn uuid(&self) -> Option<&Identity> {
+    fn uuid(&self) -> Option<&DeviceIdentity> {
         None
     }
 
     /// The GUID that the BMC's own host can read through `/dev/ipmi0`.
-    fn bmc_guid(&self) -> Option<&Identity> {
+    fn bmc_guid(&self) -> Option<&DeviceIdentity> {
         None
     }
 

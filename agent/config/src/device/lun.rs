@@ -1,6 +1,6 @@
 //! `lun`: a host's LUNs, taken away at the iSCSI target that serves them.
 
-use palisade_ladder::Effect;
+use palisade_ladder::FenceEffect;
 use palisade_proto::Duration;
 use serde::Deserialize;
 
@@ -49,8 +49,8 @@ impl LunTarget {
 }
 
 impl Facts for Lun {
-    fn effect(&self) -> Effect {
-        Effect::Storage
+    fn effect(&self) -> FenceEffect {
+        FenceEffect::Storage
     }
 
     fn place(&self) -> String {

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use palisade_ladder::Effect;
+use palisade_ladder::FenceEffect;
 use palisade_proto::Duration;
 use serde::Deserialize;
 use toml::Spanned;
@@ -28,8 +28,8 @@ pub struct Nft {
 }
 
 impl Facts for Nft {
-    fn effect(&self) -> Effect {
-        Effect::Network
+    fn effect(&self) -> FenceEffect {
+        FenceEffect::Network
     }
 
     fn place(&self) -> String {

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use palisade_ladder::{Effect, Identity};
+use palisade_ladder::{DeviceIdentity, FenceEffect};
 use palisade_proto::Duration;
 use serde::Deserialize;
 use toml::Spanned;
@@ -24,7 +24,7 @@ pub struct Plug {
     /// Where the plug listens.
     pub address: SocketAddr,
     /// The plug's MAC address, which identifies the plug: 12 lower-case hexadecimal digits.
-    pub mac: Identity,
+    pub mac: DeviceIdentity,
     /// Which of the plug's outlets: 1 to 8.
     pub outlet: u8,
     /// Where the password is stored, if the plug has one.
@@ -41,8 +41,8 @@ pub enum PlugModel {
 }
 
 impl Facts for Plug {
-    fn effect(&self) -> Effect {
-        Effect::Power
+    fn effect(&self) -> FenceEffect {
+        FenceEffect::Power
     }
 
     fn cuts_mains(&self) -> bool {
@@ -109,7 +109,7 @@ impl Kind for Plug {
         Ok(Self {
             model: at.choice(at.needed("model", &raw.model)?, "plug model", &models)?,
             address: at.address(at.needed("address", &raw.address)?, "plug address")?,
-            mac: Identity(digits),
+            mac: DeviceIdentity(digits),
             outlet: outlet.unwrap_or(1),
             password: raw.password.as_ref().map(|password| at.secret(password)).transpose()?,
         })

@@ -1,6 +1,6 @@
 //! `[[device]]`: what every kind has, checked. A wrong binding of a device to its host shoots a healthy one.
 
-use palisade_ladder::Effect;
+use palisade_ladder::FenceEffect;
 use palisade_proto::Duration;
 use toml::Spanned;
 use toml::de::{DeValue, ValueDeserializer};
@@ -140,7 +140,7 @@ impl Source<'_> {
 
     fn min_off_time(&self, raw: &Common, kind: &DeviceKind) -> Result<Duration, ConfigError> {
         let Some(written) = &raw.min_off_time else { return Ok(Device::default_min_off_time(kind)) };
-        if kind.effect() != Effect::Power {
+        if kind.effect() != FenceEffect::Power {
             let what = "`min_off_time` cannot be used with a device that isolates a host";
             return Err(self.error(written.span(), what, "remove `min_off_time`"));
         }
@@ -172,10 +172,10 @@ impl Source<'_> {
         Err(self.error(key.span(), what, help).with_excerpt_until(self.text, key.span().end))
     }
 
-    fn race(&self, raw: &Common, effect: Effect) -> Result<bool, ConfigError> {
+    fn race(&self, raw: &Common, effect: FenceEffect) -> Result<bool, ConfigError> {
         let race = raw.race.as_ref().filter(|race| *race.get_ref());
         match race {
-            Some(race) if effect == Effect::Power => {
+            Some(race) if effect == FenceEffect::Power => {
                 let what = "`race` cannot be used with a device that switches power";
                 let help = "remove `race` from this device. Only a device that isolates the host from its storage or network can act at the same time as the devices that switch power";
                 Err(self.error(race.span(), what, help))
@@ -185,7 +185,12 @@ impl Source<'_> {
         }
     }
 
-    fn taken_storage(&self, entry: &Entry, at: &At<'_>, effect: Effect) -> Result<Vec<String>, ConfigError> {
+    fn taken_storage(
+        &self,
+        entry: &Entry,
+        at: &At<'_>,
+        effect: FenceEffect,
+    ) -> Result<Vec<String>, ConfigError> {
         let raw = at.common;
         let mut taken = Vec::new();
         for text in &raw.storage {
@@ -194,13 +199,13 @@ impl Source<'_> {
             );
         }
         match (effect, raw.storage.first()) {
-            (Effect::Storage, None) => {
+            (FenceEffect::Storage, None) => {
                 let help = "add `storage`, the list of storages from which this device blocks the host";
                 let name = shown(raw.name.get_ref());
                 let what = format!("device `{name}` has no `storage`");
                 Err(self.error(raw.name.span(), what, help))
             }
-            (Effect::Power | Effect::Network, Some(text)) => {
+            (FenceEffect::Power | FenceEffect::Network, Some(text)) => {
                 let what = format!(
                     "`storage` cannot be used with device `{}`, because this device does not block the host from storage",
                     shown(raw.name.get_ref())
@@ -211,7 +216,7 @@ impl Source<'_> {
                 };
                 Err(self.error(text.span(), what, help))
             }
-            (Effect::Storage, Some(_)) | (Effect::Power | Effect::Network, None) => Ok(taken),
+            (FenceEffect::Storage, Some(_)) | (FenceEffect::Power | FenceEffect::Network, None) => Ok(taken),
         }
     }
 
@@ -227,9 +232,9 @@ impl Source<'_> {
         }
         if earlier.level == device.level {
             let does = |device: &Device| match device.effect {
-                Effect::Power => "switches power",
-                Effect::Storage => "blocks storage",
-                Effect::Network => "blocks the network",
+                FenceEffect::Power => "switches power",
+                FenceEffect::Storage => "blocks storage",
+                FenceEffect::Network => "blocks the network",
             };
             let what = format!(
                 "all fence devices of one level must have the same effect, but at level {} device `{}` {} and device `{}` {}",
@@ -244,11 +249,11 @@ impl Source<'_> {
             let help = format!("write another `level` for device `{}` or `{}`", earlier.name, device.name);
             return Err(self.error(place, what, help));
         }
-        if earlier.effect != Effect::Power && device.effect != Effect::Power {
+        if earlier.effect != FenceEffect::Power && device.effect != FenceEffect::Power {
             let what = format!(
                 "device `{}` blocks the host's storage and device `{}` blocks the host's network, but a host can be isolated in only one of these ways",
-                if earlier.effect == Effect::Storage { &earlier.name } else { &device.name },
-                if earlier.effect == Effect::Storage { &device.name } else { &earlier.name },
+                if earlier.effect == FenceEffect::Storage { &earlier.name } else { &device.name },
+                if earlier.effect == FenceEffect::Storage { &device.name } else { &earlier.name },
             );
             let help = format!("remove device `{}` or `{}`", earlier.name, device.name);
             return Err(self.error(raw.place("proof"), what, help));
@@ -263,7 +268,7 @@ impl Source<'_> {
         device: &Device,
         raw: &RawDevice<'_>,
     ) -> Result<(), ConfigError> {
-        let isolate = earlier.effect != Effect::Power && device.effect != Effect::Power;
+        let isolate = earlier.effect != FenceEffect::Power && device.effect != FenceEffect::Power;
         if earlier.fences != device.fences
             || !isolate
             || earlier.kind.opened_by_its_host() == device.kind.opened_by_its_host()

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use palisade_ladder::{Effect, Identity};
+use palisade_ladder::{DeviceIdentity, FenceEffect};
 use palisade_proto::Duration;
 use serde::Deserialize;
 use toml::Spanned;
@@ -44,9 +44,9 @@ pub struct Redfish {
     pub system: Option<String>,
     /// ComputerSystem.UUID, which identifies the system: 32 lower-case hexadecimal digits. The default is the UUID of the host's
     /// machine.
-    pub uuid: Identity,
+    pub uuid: DeviceIdentity,
     /// ComputerSystem.SerialNumber. If it is given, it identifies the system instead of the UUID.
-    pub serial: Option<Identity>,
+    pub serial: Option<DeviceIdentity>,
 }
 
 /// Which certificates of a service are accepted.
@@ -75,8 +75,8 @@ impl Facts for Redfish {
         BMC_POWER_TIMEOUT
     }
 
-    fn effect(&self) -> Effect {
-        Effect::Power
+    fn effect(&self) -> FenceEffect {
+        FenceEffect::Power
     }
 
     fn place(&self) -> String {
@@ -96,7 +96,7 @@ impl Facts for Redfish {
         vec![("password", &self.password)]
     }
 
-    fn uuid(&self) -> Option<&Identity> {
+    fn uuid(&self) -> Option<&DeviceIdentity> {
         Some(&self.uuid)
     }
 
@@ -244,9 +244,9 @@ impl At<'_> {
     }
 
     /// As the device calls the host's machine: by the UUID that the machine reads of itself, unless another is written.
-    pub(super) fn machine_uuid(&self, written: Option<&Text>) -> Result<Identity, ConfigError> {
+    pub(super) fn machine_uuid(&self, written: Option<&Text>) -> Result<DeviceIdentity, ConfigError> {
         let written = written.map(|text| self.system_uuid(text)).transpose()?;
-        Ok(written.unwrap_or_else(|| Identity(hex_digits(self.host.machine.bytes()))))
+        Ok(written.unwrap_or_else(|| DeviceIdentity(hex_digits(self.host.machine.bytes()))))
     }
 }
 
@@ -266,7 +266,7 @@ impl Source<'_> {
         Err(self.error(text.span(), what, "write a host name, or an address without a port"))
     }
 
-    fn serial(&self, text: &Text, has_uuid: bool) -> Result<Identity, ConfigError> {
+    fn serial(&self, text: &Text, has_uuid: bool) -> Result<DeviceIdentity, ConfigError> {
         let serial = text.get_ref().trim();
         if has_uuid {
             return Err(self.error(
@@ -286,12 +286,12 @@ impl Source<'_> {
                 "write the SerialNumber that the Redfish service reports for the system, or use `uuid`",
             ));
         }
-        Ok(Identity(serial.to_owned()))
+        Ok(DeviceIdentity(serial.to_owned()))
     }
 
-    fn system_uuid(&self, text: &Text) -> Result<Identity, ConfigError> {
+    fn system_uuid(&self, text: &Text) -> Result<DeviceIdentity, ConfigError> {
         let bytes = hex(&text.get_ref().replace('-', "")).filter(|bytes| !is_blank(bytes));
-        bytes.map(|bytes| Identity(hex_digits(bytes))).ok_or_else(|| {
+        bytes.map(|bytes| DeviceIdentity(hex_digits(bytes))).ok_or_else(|| {
             let what = format!("`{}` is not a valid system UUID", shown(text.get_ref()));
             let help = "write the UUID that the device reports for the host. A UUID that many mainboards share (all zeros, all ones, 03000200-...) cannot be used";
             self.error(text.span(), what, help)

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use palisade_ladder::Effect;
+use palisade_ladder::FenceEffect;
 use palisade_proto::Duration;
 use serde::Deserialize;
 use toml::Spanned;
@@ -27,8 +27,8 @@ pub struct Route {
 }
 
 impl Facts for Route {
-    fn effect(&self) -> Effect {
-        Effect::Network
+    fn effect(&self) -> FenceEffect {
+        FenceEffect::Network
     }
 
     fn place(&self) -> String {

@@ -1,6 +1,6 @@
 //! `scsi`: reservations on shared logical units, from which a host is cut by its keys.
 
-use palisade_ladder::Effect;
+use palisade_ladder::FenceEffect;
 use palisade_proto::Duration;
 use serde::Deserialize;
 
@@ -20,8 +20,8 @@ pub struct Scsi {
 }
 
 impl Facts for Scsi {
-    fn effect(&self) -> Effect {
-        Effect::Storage
+    fn effect(&self) -> FenceEffect {
+        FenceEffect::Storage
     }
 
     fn place(&self) -> String {

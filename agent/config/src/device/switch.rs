@@ -3,7 +3,7 @@
 use std::fmt;
 use std::net::SocketAddr;
 
-use palisade_ladder::{Effect, Identity};
+use palisade_ladder::{DeviceIdentity, FenceEffect};
 use palisade_proto::Duration;
 use serde::Deserialize;
 use toml::Spanned;
@@ -30,7 +30,7 @@ pub struct Switch {
     /// Which port of the switch. No two hosts have the same port.
     pub port: SwitchPort,
     /// The port's ifAlias, which identifies the port: 1 to 64 bytes. The default is the host's name. No two hosts have the same alias.
-    pub alias: Identity,
+    pub alias: DeviceIdentity,
     /// How to log in to the switch.
     pub login: SnmpLogin,
 }
@@ -81,8 +81,8 @@ pub enum SnmpAuth {
 }
 
 impl Facts for Switch {
-    fn effect(&self) -> Effect {
-        Effect::Network
+    fn effect(&self) -> FenceEffect {
+        FenceEffect::Network
     }
 
     fn place(&self) -> String {
@@ -186,7 +186,7 @@ impl Kind for Switch {
             Some(text) => text.get_ref().clone(),
             None => at.host.name.clone(),
         };
-        Ok(Self { address, port, alias: Identity(alias), login: at.snmp_login(raw)? })
+        Ok(Self { address, port, alias: DeviceIdentity(alias), login: at.snmp_login(raw)? })
     }
 
     fn digest(&self, canonical: &mut Canonical) {

@@ -1,6 +1,6 @@
 //! The codes in the records of proofs and orders, which programs compare.
 
-use palisade_ladder::{Evidence, Proof};
+use palisade_ladder::{FenceProof, ProofEvidence};
 use palisade_proto::message::{HealthClass, MemberPresence};
 use palisade_proto::{HostId, Incarnation, WorkloadId};
 
@@ -11,25 +11,26 @@ use crate::record::{self, Basis, FenceReason, Hindrance, Subject, Verb, Withheld
 
 impl Engine {
     /// The evidence of a proof, with the configured names.
-    pub(super) fn basis(&self, proof: &Proof) -> Option<Basis> {
+    pub(super) fn basis(&self, proof: &FenceProof) -> Option<Basis> {
         Some(match proof.evidence() {
-            Evidence::PowerOff { readings, cut } | Evidence::Isolated { readings, cut } => Basis::Devices {
+            ProofEvidence::PowerOff { readings, has_cut_power: cut }
+            | ProofEvidence::Isolated { readings, has_cut_path: cut } => Basis::Devices {
                 devices: readings.iter().map(|reading| self.device_name(reading.device)).collect(),
                 was_off: !cut,
             },
-            Evidence::FoundOff { devices } => Basis::Devices {
+            ProofEvidence::FoundOff { devices } => Basis::Devices {
                 devices: devices.iter().map(|device| self.device_name(*device)).collect(),
                 was_off: true,
             },
-            Evidence::Left => Basis::Left { failed_probes: self.ails_of(proof.victim()) },
-            Evidence::Reborn { .. } => Basis::Reborn,
-            Evidence::WatchdogExpired { silent, bound } => {
+            ProofEvidence::Left => Basis::Left { failed_probes: self.ails_of(proof.victim()) },
+            ProofEvidence::NewIncarnation { .. } => Basis::Reborn,
+            ProofEvidence::WatchdogExpired { silent_for: silent, bound } => {
                 Basis::Watchdog { silent_ms: silent.0, bound_ms: bound.0 }
             }
-            Evidence::Operator { by, statement } => {
+            ProofEvidence::Operator { stated_by: by, statement } => {
                 Basis::Operator { by: by.clone(), statement: statement.clone() }
             }
-            Evidence::Gossiped { from, .. } => Basis::Told { by: self.name(from.host).to_owned() },
+            ProofEvidence::Gossiped { from, .. } => Basis::Told { by: self.name(from.host).to_owned() },
         })
     }
 

@@ -1,6 +1,6 @@
 //! The reports of the engine: status, alarms about peers, evidence in words.
 
-use palisade_ladder::{Evidence, Proof};
+use palisade_ladder::{FenceProof, ProofEvidence};
 use palisade_proto::message::{HealthClass, MemberPresence};
 use palisade_proto::{Duration, HostId, Incarnation, Time};
 
@@ -150,10 +150,11 @@ impl Engine {
         )
     }
 
-    pub(super) fn in_words(&self, proof: &Proof) -> String {
+    pub(super) fn in_words(&self, proof: &FenceProof) -> String {
         match proof.evidence() {
-            Evidence::PowerOff { readings, cut } | Evidence::Isolated { readings, cut } => {
-                let state = if proof.kills() { "off" } else { "isolated" };
+            ProofEvidence::PowerOff { readings, has_cut_power: cut }
+            | ProofEvidence::Isolated { readings, has_cut_path: cut } => {
+                let state = if proof.proves_death() { "off" } else { "isolated" };
                 let read: Vec<String> = readings
                     .iter()
                     .map(|reading| {
@@ -174,29 +175,31 @@ impl Engine {
                 };
                 format!("{}{cut}", read.join(", "))
             }
-            Evidence::FoundOff { devices } => {
+            ProofEvidence::FoundOff { devices } => {
                 let names: Vec<String> = devices.iter().map(|device| self.device_name(*device)).collect();
                 format!(
                     "{} kept reporting `off` (the host was already off before the fence)",
                     names.join(" and ")
                 )
             }
-            Evidence::Left => match self.ails_of(proof.victim()).as_slice() {
+            ProofEvidence::Left => match self.ails_of(proof.victim()).as_slice() {
                 [] => "the host itself reported that it left the cluster".to_owned(),
                 failed_probes => format!(
                     "the host itself reported that it left the cluster, with unhealthy probes: {}",
                     failed_probes.join(", ")
                 ),
             },
-            Evidence::Reborn { by } => format!(
+            ProofEvidence::NewIncarnation { new_incarnation: by } => format!(
                 "the agent of the same machine has started again with a new identity (`life` {})",
                 by.id
             ),
-            Evidence::WatchdogExpired { silent, bound } => {
+            ProofEvidence::WatchdogExpired { silent_for: silent, bound } => {
                 format!("the host was unreachable for {silent}, and its watchdog resets it within {bound}")
             }
-            Evidence::Operator { by, statement } => format!("operator {by} states: {statement}"),
-            Evidence::Gossiped { from, .. } => format!("{} has the proof", self.name(from.host)),
+            ProofEvidence::Operator { stated_by: by, statement } => {
+                format!("operator {by} states: {statement}")
+            }
+            ProofEvidence::Gossiped { from, .. } => format!("{} has the proof", self.name(from.host)),
         }
     }
 

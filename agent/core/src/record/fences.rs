@@ -1,6 +1,6 @@
 //! Records of fences: the decision, the orders to the fence devices, their answers and the proof.
 
-use palisade_ladder::Command;
+use palisade_ladder::DeviceCommand;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -43,7 +43,7 @@ pub struct OrderIntended {
     /// The configured name of the fence device.
     pub device: String,
     /// The command.
-    pub command: Command,
+    pub command: DeviceCommand,
     /// The number of this attempt at this device. A reading before the order counts as an attempt.
     pub attempt: u32,
     /// Whether this order may take power that the host has, and is to get back.
@@ -74,7 +74,7 @@ pub struct OrderAnswered {
     /// The configured name of the fence device.
     pub device: String,
     /// The command that was sent.
-    pub command: Command,
+    pub command: DeviceCommand,
     /// The answer in words.
     pub answer: String,
     /// The time from the order to the answer, in ms.
@@ -226,11 +226,11 @@ impl Record for Withheld {
     }
 }
 
-fn name(command: Command) -> &'static str {
+fn name(command: DeviceCommand) -> &'static str {
     match command {
-        Command::Off => "off",
-        Command::On => "on",
-        Command::Read => "status",
-        Command::Prove => "prove",
+        DeviceCommand::Off => "off",
+        DeviceCommand::On => "on",
+        DeviceCommand::Read => "status",
+        DeviceCommand::VerifyPath => "prove",
     }
 }

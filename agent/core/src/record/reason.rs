@@ -1,7 +1,7 @@
 //! Reasons and answers for programs, beside the sentences that tell people the same. A code keeps its name and its meaning; a reader
 //! that does not know one takes it for `other`.
 
-use palisade_ladder::{Failure, Reading, Response};
+use palisade_ladder::{DeviceError, DeviceReading, DeviceResponse};
 use serde::de::{IntoDeserializer, value};
 use serde::{Deserialize, Deserializer, Serialize};
 
@@ -65,15 +65,15 @@ pub enum DeviceAnswer {
     Other,
 }
 
-impl From<&Result<Response, Failure>> for DeviceAnswer {
-    fn from(answer: &Result<Response, Failure>) -> Self {
+impl From<&Result<DeviceResponse, DeviceError>> for DeviceAnswer {
+    fn from(answer: &Result<DeviceResponse, DeviceError>) -> Self {
         match answer {
-            Ok(Response::Acknowledged) => Self::Acknowledged,
-            Ok(Response::AlreadySo) => Self::AlreadySo,
-            Ok(Response::Reads(Reading::On)) => Self::ReadsOn,
-            Ok(Response::Reads(Reading::Off)) => Self::ReadsOff,
-            Ok(Response::Reads(Reading::Unknown)) => Self::ReadsUnknown,
-            Ok(Response::Proven(_)) => Self::Works,
+            Ok(DeviceResponse::Acknowledged) => Self::Acknowledged,
+            Ok(DeviceResponse::AlreadyInState) => Self::AlreadySo,
+            Ok(DeviceResponse::Reading(DeviceReading::On)) => Self::ReadsOn,
+            Ok(DeviceResponse::Reading(DeviceReading::Off)) => Self::ReadsOff,
+            Ok(DeviceResponse::Reading(DeviceReading::Unknown)) => Self::ReadsUnknown,
+            Ok(DeviceResponse::PathVerified(_)) => Self::Works,
             Err(_) => Self::Failed,
         }
     }

@@ -6,7 +6,7 @@ use palisade_core::action::{
 use palisade_core::admin::AdminState;
 use palisade_core::persisted::{Saved, SavedState};
 use palisade_core::record::Event;
-use palisade_ladder::{Command, Reading, Response};
+use palisade_ladder::{DeviceCommand, DeviceReading, DeviceResponse};
 use palisade_proto::message::{AdminOrders, HostMaintenance, MemberPresence};
 use palisade_proto::wire::UNMANAGED_VERSION;
 use palisade_proto::{
@@ -374,8 +374,10 @@ fn nothing_powers_a_host_in_maintenance_on() {
         for _ in 0..20 {
             for order in std::mem::take(&mut bench.orders) {
                 let response = match order.command {
-                    Command::Off | Command::On => Response::Acknowledged,
-                    Command::Read | Command::Prove => Response::Reads(Reading::Off),
+                    DeviceCommand::Off | DeviceCommand::On => DeviceResponse::Acknowledged,
+                    DeviceCommand::Read | DeviceCommand::VerifyPath => {
+                        DeviceResponse::Reading(DeviceReading::Off)
+                    }
                 };
                 bench.answer(&order, response);
             }

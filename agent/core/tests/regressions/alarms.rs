@@ -4,7 +4,9 @@ use palisade_core::action::{Request, RunState, WorkloadReport};
 use palisade_core::persisted::{Saved, SavedState};
 use palisade_core::record::{self, AlarmCode, Event};
 use palisade_core::status::{Since, Status};
-use palisade_ladder::{DeviceId, Failure, Identity, Proven, Reading, Response};
+use palisade_ladder::{
+    DeviceError, DeviceId, DeviceIdentity, DeviceReading, DeviceResponse, VerifiedFencePath,
+};
 use palisade_proto::message::VoteGrant;
 use palisade_proto::{ColdStartId, Duration, Incarnation, Time, WorkloadId};
 
@@ -26,7 +28,7 @@ impl Bench {
     }
 
     /// Host b runs workload 0 for as long as it is among the speakers. `power`: what every device reads, if they answer.
-    fn live_while_b_runs_it(&mut self, ms: u64, speakers: &[Incarnation], power: Option<Reading>) {
+    fn live_while_b_runs_it(&mut self, ms: u64, speakers: &[Incarnation], power: Option<DeviceReading>) {
         self.live_with_watchdogs(ms, speakers, power, Duration::ms(0));
     }
 
@@ -35,7 +37,7 @@ impl Bench {
         &mut self,
         ms: u64,
         speakers: &[Incarnation],
-        power: Option<Reading>,
+        power: Option<DeviceReading>,
         bound: Duration,
     ) {
         for _ in 0..ms / 50 {
@@ -109,7 +111,7 @@ fn a_workload_that_waits_for_a_proof_is_one_alarm_with_its_reason() {
         bench.live_with_watchdogs(1_000, &[b, c], None, bound);
         assert!(!bench.has_alarm("w0"), "{case}: b runs it");
 
-        let power = (case == "budget").then_some(Reading::On);
+        let power = (case == "budget").then_some(DeviceReading::On);
         bench.live_while_b_runs_it(30_000, &[c], power);
         let alarm = format!(
             "workload w0 runs nowhere: no other host can start it until b is confirmed off. {reason}"
@@ -159,8 +161,8 @@ fn a_fenced_host_that_does_not_return_is_an_alarm() {
         let mut bench = Bench::new(3, &format!("[fencing]\nafter_off = \"{after_off}\"\n"), &[b, c]);
         bench.live(2_500, &[b, c]);
         bench.live(1_300, &[b]);
-        let answers = crate::common::fenced(Reading::On);
-        let given_back = [Response::Acknowledged, Response::Reads(Reading::On)];
+        let answers = crate::common::fenced(DeviceReading::On);
+        let given_back = [DeviceResponse::Acknowledged, DeviceResponse::Reading(DeviceReading::On)];
         for response in answers.into_iter().chain(given_back.into_iter().filter(|_| expected)) {
             let order = *bench.orders.last().unwrap();
             bench.answer(&order, response);
@@ -193,8 +195,8 @@ fn alarms_about_a_lost_host_end_when_it_is_back() {
     let mut bench = Bench::new(3, "", &[b, c]);
     bench.live(2_500, &[b, c]);
     bench.live(1_300, &[b]);
-    let (look, identity) = (*bench.orders.last().unwrap(), |name: &str| Identity(name.to_owned()));
-    let foreign = Failure::WrongIdentity { expected: identity("0a"), found: identity("0b") };
+    let (look, identity) = (*bench.orders.last().unwrap(), |name: &str| DeviceIdentity(name.to_owned()));
+    let foreign = DeviceError::WrongIdentity { expected: identity("0a"), found: identity("0b") };
     bench.engine.handle_device(look.id, Err(foreign), Time(bench.now));
     bench.live(30_000, &[b]);
     assert!(
@@ -203,10 +205,10 @@ fn alarms_about_a_lost_host_end_when_it_is_back() {
         bench.status().alarms
     );
     assert!(bench.has_alarm("c cannot be fenced"), "{:?}", bench.status().alarms);
-    let proven = |reads| Ok(Proven { identity: identity("0a"), may_fence: true, reads });
+    let proven = |reads| Ok(VerifiedFencePath { identity: identity("0a"), may_fence: true, reading: reads });
     let bmc_c = DeviceId(2);
     bench.live(2_500, &[b, c]);
-    bench.engine.handle_fence_path(bmc_c, proven(Reading::On), Time(bench.now));
+    bench.engine.handle_fence_path(bmc_c, proven(DeviceReading::On), Time(bench.now));
     bench.report(WorkloadReport::Started);
     assert_eq!(bench.status().alarms, [""; 0]);
 
@@ -219,7 +221,7 @@ fn alarms_about_a_lost_host_end_when_it_is_back() {
     assert_eq!(bench.status().alarms, [""; 0]);
 
     // A device is tried only now and then: what it said of a member is over with that member.
-    bench.engine.handle_fence_path(bmc_c, proven(Reading::Off), Time(bench.now));
+    bench.engine.handle_fence_path(bmc_c, proven(DeviceReading::Off), Time(bench.now));
     assert!(bench.has_alarm("fence device bmc-c reports c as off, but c is running"));
 
     // One that leaves takes its configuration along.

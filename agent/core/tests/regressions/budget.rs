@@ -3,7 +3,7 @@
 use palisade_core::action::{Action, Request, RequestRefused, WorkloadReport};
 use palisade_core::persisted::SavedState;
 use palisade_core::record::{AlarmCode, Event};
-use palisade_ladder::{Command, Reading, Response};
+use palisade_ladder::{DeviceCommand, DeviceReading, DeviceResponse};
 use palisade_proto::Time;
 use palisade_proto::message::{IncarnationSet, MemberPresence};
 
@@ -29,7 +29,7 @@ fn a_newcomer_counts_the_fences_it_learns_of() {
         bench.live(2_500, &[b, c]);
         bench.live(1_300, &[b]);
         let look = *bench.orders.last().expect("c is looked at in any case");
-        bench.answer(&look, Response::Reads(Reading::On));
+        bench.answer(&look, DeviceResponse::Reading(DeviceReading::On));
         bench.live(200, &[b]);
         assert_eq!(bench.offs(), offs);
         assert_eq!(bench.has_alarm("fence budget"), by_a_fence);
@@ -141,7 +141,7 @@ fn an_operator_fences_whom_the_budget_spares() {
     bench.live(1_500, &members[..2]);
     let looks: Vec<_> = bench.orders.iter().rev().take(2).copied().collect();
     let cut = |bench: &mut Bench, order: &palisade_core::action::DeviceOrder| {
-        bench.answer(order, Response::Reads(Reading::On));
+        bench.answer(order, DeviceResponse::Reading(DeviceReading::On));
         bench.offs().contains(&order.host.number())
     };
     let spared: Vec<_> = looks.iter().filter(|order| !cut(&mut bench, order)).collect();
@@ -167,7 +167,7 @@ fn a_fence_that_cut_is_counted_although_another_proof_came_first() {
     let mut bench = Bench::new(3, "", &[b, c]);
     bench.live(2_500, &[b, c]);
     bench.live(1_300, &[b]);
-    for response in [Response::Reads(Reading::On), Response::Acknowledged] {
+    for response in [DeviceResponse::Reading(DeviceReading::On), DeviceResponse::Acknowledged] {
         let order = *bench.orders.last().unwrap();
         bench.answer(&order, response);
     }
@@ -185,21 +185,21 @@ fn a_fence_that_cut_is_counted_although_another_proof_came_first() {
 #[test]
 pub(crate) fn safe_8_a_fence_counts_although_its_agent_has_crashed() {
     let (b, c) = (life(1, 1), life(2, 1));
-    for (reads, counts) in [(Reading::On, vec![c]), (Reading::Off, vec![])] {
+    for (reads, counts) in [(DeviceReading::On, vec![c]), (DeviceReading::Off, vec![])] {
         let mut bench = Bench::new(3, "", &[b, c]);
         bench.live(2_500, &[b, c]);
         bench.live(1_300, &[b]);
-        if reads == Reading::Off {
+        if reads == DeviceReading::Off {
             let look = *bench.orders.last().unwrap();
-            bench.answer(&look, Response::Reads(reads));
-            bench.live(palisade_ladder::attempt::FLICKER.0, &[b]);
+            bench.answer(&look, DeviceResponse::Reading(reads));
+            bench.live(palisade_ladder::attempt::MAX_FALSE_OFF_DURATION.0, &[b]);
         }
         let look = *bench.orders.last().unwrap();
-        bench.answer(&look, Response::Reads(reads));
+        bench.answer(&look, DeviceResponse::Reading(reads));
         assert_eq!(bench.offs(), [2]);
 
         let is_off =
-            |action: &Action| matches!(action, Action::Device(order) if order.command == Command::Off);
+            |action: &Action| matches!(action, Action::Device(order) if order.command == DeviceCommand::Off);
         let before = bench.done.iter().map(|(_, action)| action).take_while(|action| !is_off(action));
         let saved = before.filter_map(|action| match action {
             Action::Save(saved) => Some(saved.clone()),
@@ -247,7 +247,7 @@ fn a_leave_does_not_forget_the_fences_of_this_boot() {
     bench.live(2_500, &[b, c]);
     bench.report(WorkloadReport::Started);
     bench.live(1_300, &[b]);
-    for response in crate::common::fenced(Reading::On) {
+    for response in crate::common::fenced(DeviceReading::On) {
         let order = *bench.orders.last().unwrap();
         bench.answer(&order, response);
     }
@@ -270,7 +270,7 @@ fn fenced_again_and_again(bench: &mut Bench, b: palisade_proto::Incarnation, tim
         bench.now += 601_000; // the budget is free again
         bench.live(2_500, &[b, life(2, n)]);
         bench.live(1_300, &[b]);
-        for response in crate::common::fenced(Reading::On) {
+        for response in crate::common::fenced(DeviceReading::On) {
             let order = *bench.orders.last().unwrap();
             assert_eq!(order.host.number(), 2);
             bench.answer(&order, response);
@@ -308,7 +308,8 @@ fn a_host_that_is_fenced_again_and_again_is_kept_out_until_an_operator_says_so()
         let mut bench = Bench::new(3, &format!("[fencing]\nquarantine_after = {after}\n"), &[b, c]);
         fenced_again_and_again(&mut bench, b, 2);
         let again = life(2, 3);
-        let ons = |bench: &Bench| bench.orders.iter().filter(|order| order.command == Command::On).count();
+        let ons =
+            |bench: &Bench| bench.orders.iter().filter(|order| order.command == DeviceCommand::On).count();
         assert_eq!(bench.engine.counted().contains(&again), !quarantined, "after {after}");
         assert_eq!(bench.has_alarm("c is quarantined"), quarantined);
         // The power of a quarantined host stays off.
@@ -376,7 +377,7 @@ fn nobody_is_quarantined_while_it_stands() {
     let mut bench = Bench::new(3, "[fencing]\nquarantine_after = 1\n", &[b, c]);
     bench.live(2_500, &[b, c]);
     bench.live(1_300, &[b]);
-    for response in [Response::Reads(Reading::On), Response::Acknowledged] {
+    for response in [DeviceResponse::Reading(DeviceReading::On), DeviceResponse::Acknowledged] {
         let order = *bench.orders.last().unwrap();
         bench.answer(&order, response);
     }

@@ -3,14 +3,14 @@
 use palisade_core::action::{DeviceOrder, RunState, WorkloadAction, WorkloadReport};
 use palisade_core::persisted::SavedState;
 use palisade_core::record::{self, Event};
-use palisade_ladder::{Command, Reading, Response};
+use palisade_ladder::{DeviceCommand, DeviceReading, DeviceResponse};
 use palisade_proto::message::{IncarnationSet, WitnessVerdict};
 use palisade_proto::{Incarnation, Time, WitnessRequest, WitnessRequestKind, WorkloadId};
 
 use crate::common::{BEGIN, Bench, WITNESS, answer_readings, cluster_of, life, unadmitted, unadmitted_host};
 
 /// A while in which these un-admitted hosts say that they are locked on us, and every device reads so.
-fn pass(bench: &mut Bench, ms: u64, locked: &[Incarnation], power: Option<Reading>) {
+fn pass(bench: &mut Bench, ms: u64, locked: &[Incarnation], power: Option<DeviceReading>) {
     for _ in 0..ms / 100 {
         bench.wait(100);
         for from in locked {
@@ -26,7 +26,7 @@ fn pass(bench: &mut Bench, ms: u64, locked: &[Incarnation], power: Option<Readin
 /// Time passes while each device reads `on`, and the witness consents.
 fn pass_with_consent(bench: &mut Bench, ms: u64, locked: &[Incarnation]) {
     for _ in 0..ms / 100 {
-        pass(bench, 100, locked, Some(Reading::On));
+        pass(bench, 100, locked, Some(DeviceReading::On));
         if let Some(ask) = cold_asks(bench).pop() {
             bench.consent(&ask);
         }
@@ -67,7 +67,7 @@ fn a_host_alone_founds_by_itself_or_by_the_word_of_the_witness() {
 fn two_of_five_hosts_form_the_cluster_when_the_others_are_confirmed_off() {
     let b = life(1, 1);
     let mut bench = Bench::new(5, WITNESS, &[]);
-    pass(&mut bench, 4_000, &[b], Some(Reading::On));
+    pass(&mut bench, 4_000, &[b], Some(DeviceReading::On));
     for host in 2..5 {
         bench.confirm(host).unwrap();
     }
@@ -81,13 +81,13 @@ fn a_host_that_speaks_takes_back_an_operators_word() {
     let (b, c) = (life(1, 1), life(2, 1));
     for (returns, admitted) in [(false, true), (true, false)] {
         let mut bench = Bench::new(3, "", &[]);
-        pass(&mut bench, 4_000, &[], Some(Reading::On));
+        pass(&mut bench, 4_000, &[], Some(DeviceReading::On));
         assert!(bench.confirm(2).is_ok());
         if returns {
             let word = unadmitted_host(&bench, c, None);
             bench.hear(word);
         }
-        pass(&mut bench, 5_000, &[b], Some(Reading::On));
+        pass(&mut bench, 5_000, &[b], Some(DeviceReading::On));
         assert_eq!(bench.engine.admitted(), admitted, "c was heard again: {returns}");
     }
 }
@@ -109,7 +109,7 @@ fn an_operators_word_goes_to_the_decider_and_its_alarm_ends() {
     assert!(refused.to_string().contains("run the command on a"), "{refused}");
 
     let mut bench = Bench::new(3, "", &[]);
-    pass(&mut bench, 4_000, &[b], Some(Reading::On));
+    pass(&mut bench, 4_000, &[b], Some(DeviceReading::On));
     assert!(bench.has_alarm("the start of the cluster waits for c"));
     let word = unadmitted_host(&bench, c, None);
     bench.hear(word);
@@ -206,7 +206,7 @@ fn ce27_an_operators_word_without_a_quorum_waits_for_the_witness() {
 #[test]
 fn no_cold_ask_outlives_the_cold_start() {
     let mut bench = Bench::new(2, &soon(), &[]);
-    pass(&mut bench, 65_000, &[], Some(Reading::On));
+    pass(&mut bench, 65_000, &[], Some(DeviceReading::On));
     assert!(!cold_asks(&bench).is_empty());
     assert!(bench.confirm(1).is_ok());
     bench.wait(22_000);
@@ -257,7 +257,7 @@ fn a_silent_host_is_looked_at_before_its_power_is_cut() {
     }
     assert!(bench.looks(3) > 0, "d has been silent for longer than cold_off_wait");
     assert_eq!(cold_asks(&bench), [], "and no reading has come back yet");
-    answer_readings(&mut bench, Reading::On);
+    answer_readings(&mut bench, DeviceReading::On);
     bench.wait(300);
     assert!(!cold_asks(&bench).is_empty());
 }
@@ -279,7 +279,7 @@ fn a_reading_from_before_the_point_counts_for_nothing() {
     word.seq += 1;
     bench.hear(word);
     let after = *bench.orders.last().unwrap();
-    assert!(after.id != before.id && after.command == Command::Read);
+    assert!(after.id != before.id && after.command == DeviceCommand::Read);
     only_the_later_one_counts(&mut bench, &before, &after);
 }
 
@@ -287,11 +287,11 @@ fn a_reading_from_before_the_point_counts_for_nothing() {
 fn only_the_later_one_counts(bench: &mut Bench, before: &DeviceOrder, after: &DeviceOrder) {
     let b = life(1, 1);
     bench.orders.clear();
-    bench.answer(before, Response::Reads(Reading::Off));
-    bench.answer(after, Response::Reads(Reading::Off));
+    bench.answer(before, DeviceResponse::Reading(DeviceReading::Off));
+    bench.answer(after, DeviceResponse::Reading(DeviceReading::Off));
     pass(bench, 300, &[b], None);
     assert!(bench.offs().is_empty());
-    pass(bench, 3_000, &[b], Some(Reading::Off));
+    pass(bench, 3_000, &[b], Some(DeviceReading::Off));
     assert!(bench.engine.admitted() && bench.offs() == [2]);
 }
 
@@ -322,8 +322,8 @@ fn a_reload_forgets_orders_under_way() {
                 return;
             }
             let looks = std::mem::take(&mut bench.orders);
-            for look in looks.iter().filter(|order| order.command == Command::Read) {
-                bench.answer(look, Response::Reads(Reading::On));
+            for look in looks.iter().filter(|order| order.command == DeviceCommand::Read) {
+                bench.answer(look, DeviceResponse::Reading(DeviceReading::On));
             }
             if let Some(ask) = cold_asks(bench).pop() {
                 bench.consent(&ask);
@@ -331,7 +331,7 @@ fn a_reload_forgets_orders_under_way() {
         }
         panic!("no off number {offs}");
     };
-    pass(&mut bench, 61_000, &[b], Some(Reading::On));
+    pass(&mut bench, 61_000, &[b], Some(DeviceReading::On));
     consented(&mut bench, 1);
     // Nobody will ever answer that off.
     let same = bench.cluster.clone();
@@ -423,7 +423,7 @@ fn a_host_that_is_confirmed_after_a_cold_off_stays_off() {
     pass(&mut bench, 3_000, &[b], None);
     assert!(bench.engine.admitted());
     bench.live(60_000, &[b]);
-    assert!(bench.orders.iter().all(|order| order.command != Command::On));
+    assert!(bench.orders.iter().all(|order| order.command != DeviceCommand::On));
 }
 
 /// An operator has disarmed fencing: a cold start switches nobody off either, whatever the witness consents to, until that is over.
@@ -432,7 +432,7 @@ fn a_disarmed_cold_start_switches_nobody_off() {
     let b = life(1, 1);
     for disarmed in [false, true] {
         let mut bench = Bench::new(3, &soon(), &[]);
-        pass(&mut bench, 1_000, &[b], Some(Reading::On));
+        pass(&mut bench, 1_000, &[b], Some(DeviceReading::On));
         let mut word = unadmitted_host(&bench, b, bench.engine.lock());
         let length = palisade_proto::Duration::secs(if disarmed { 120 } else { 0 });
         word.seq += 1;
@@ -453,7 +453,7 @@ fn a_cold_start_switches_off_nobody_in_maintenance() {
     let b = life(1, 1);
     for maintenance in [false, true] {
         let mut bench = Bench::new(3, &soon(), &[]);
-        pass(&mut bench, 1_000, &[b], Some(Reading::On));
+        pass(&mut bench, 1_000, &[b], Some(DeviceReading::On));
         let mut word = unadmitted_host(&bench, b, bench.engine.lock());
         let left = palisade_proto::Duration::secs(3600);
         let c = palisade_proto::message::HostMaintenance { host: life(2, 1).host, remaining: left };

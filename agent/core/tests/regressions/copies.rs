@@ -640,7 +640,7 @@ fn a_stopped_database_starts_on_its_last_primary_although_that_is_degraded() {
     let both = sync_set(3, 0, b, &[bench.me(), b]);
     found(&mut bench, &both);
     live(&mut bench, 3_000, &both, true);
-    crate::orders_under_way::live(&mut bench, 1_000, &[b, c], palisade_ladder::Reading::On, |word| {
+    crate::orders_under_way::live(&mut bench, 1_000, &[b, c], palisade_ladder::DeviceReading::On, |word| {
         if word.from == b {
             word.replica_notices = [notice(&both, false)].into_iter().collect();
             word.health = HealthClass::Degraded;

@@ -3,7 +3,7 @@
 use palisade_core::action::{Action, Answering, Request, RunState, WorkloadAction, WorkloadReport};
 use palisade_core::persisted::SavedState;
 use palisade_core::record::{AlarmCode, Event};
-use palisade_ladder::{Reading, Response};
+use palisade_ladder::{DeviceReading, DeviceResponse};
 use palisade_proto::message::WitnessVerdict;
 use palisade_proto::{Duration, Heartbeat, Incarnation, Time, WitnessAnswer, WorkloadId};
 
@@ -32,7 +32,7 @@ fn running(tables: &str) -> Bench {
 }
 
 fn pass(bench: &mut Bench, ms: u64, members: &[Incarnation]) {
-    live(bench, ms, members, Reading::On, |_| ());
+    live(bench, ms, members, DeviceReading::On, |_| ());
 }
 
 fn stands(bench: &Bench, code: AlarmCode) -> bool {
@@ -56,11 +56,11 @@ fn ce62_a_host_that_returns_in_time_leaves_one_record_and_its_workload_is_not_pl
     let mut bench = Bench::new(3, DELAY, &peers());
     let runs_on_b =
         |word: &mut Heartbeat| word.busy_workloads = (word.from == b).then_some(W0).into_iter().collect();
-    live(&mut bench, 3_000, &[b, c], Reading::On, runs_on_b);
+    live(&mut bench, 3_000, &[b, c], DeviceReading::On, runs_on_b);
     bench.done.clear();
-    live(&mut bench, 10_000, &[c], Reading::On, runs_on_b);
+    live(&mut bench, 10_000, &[c], DeviceReading::On, runs_on_b);
     assert!(bench.engine.status(Time(bench.now)).hosts[1].spared_ms.is_some_and(|ms| ms < 1_100));
-    live(&mut bench, 2_000, &[b, c], Reading::On, runs_on_b);
+    live(&mut bench, 2_000, &[b, c], DeviceReading::On, runs_on_b);
     let is_of_view = |event: &Event| matches!(event, Event::View { .. } | Event::Quorum { .. });
     assert_eq!(bench.recorded(|event| !is_of_view(event)), 1, "{:?}", bench.done);
     assert!(bench.offs().is_empty() && bench.looks(1) >= 9);
@@ -78,8 +78,8 @@ pub(crate) fn ce63_only_a_host_that_is_not_off_is_waited_for() {
         }
         bench.now - lost
     };
-    assert_eq!(ordered_after(DELAY, Reading::Off), ordered_after("", Reading::Off));
-    for reads in [Reading::On, Reading::Unknown] {
+    assert_eq!(ordered_after(DELAY, DeviceReading::Off), ordered_after("", DeviceReading::Off));
+    for reads in [DeviceReading::On, DeviceReading::Unknown] {
         assert!((11_000..11_300).contains(&ordered_after(DELAY, reads)));
     }
 }
@@ -214,7 +214,7 @@ pub(crate) fn ce68_a_confirmation_that_the_witness_has_refuted_never_counts() {
             bench.drain();
             std::mem::take(&mut bench.orders)
                 .iter()
-                .for_each(|order| bench.answer(order, Response::Reads(Reading::On)));
+                .for_each(|order| bench.answer(order, DeviceResponse::Reading(DeviceReading::On)));
         }
         assert_eq!(bench.is_dead(b), counts);
     }
@@ -256,7 +256,7 @@ fn a_stopped_workload_waits_for_the_lost_host_that_ran_it() {
         let mut bench = Bench::new(3, DELAY, &peers());
         let runs_on_b =
             |word: &mut Heartbeat| word.busy_workloads = (word.from == b).then_some(W0).into_iter().collect();
-        live(&mut bench, 3_000, &[b, c], Reading::On, runs_on_b);
+        live(&mut bench, 3_000, &[b, c], DeviceReading::On, runs_on_b);
         pass(&mut bench, 3_000, &[if lost == b { c } else { b }]);
         assert!(order(&mut bench, |reason, by| Request::Desire { workload: W0, run: false, reason, by }));
         assert_eq!(bench.engine.status(Time(bench.now)).workloads[0].waits_for, waits_for);

@@ -3,7 +3,7 @@
 use palisade_core::action::{Request, RequestRefused, WorkloadAction, WorkloadReport};
 use palisade_core::persisted::SavedState;
 use palisade_core::status::Departure;
-use palisade_ladder::{Reading, Response};
+use palisade_ladder::{DeviceReading, DeviceResponse};
 use palisade_proto::{Duration, HostId, Time, WorkloadId};
 
 use crate::budget::join;
@@ -24,7 +24,11 @@ fn exempt(host: u8, seconds: u64) -> Request {
 fn is_fenced(bench: &mut Bench, number: u8) -> bool {
     let (b, before) = (life(1, 1), bench.offs().len());
     bench.live(1_300, &[b]);
-    for response in [Response::Reads(Reading::On), Response::Acknowledged, Response::Reads(Reading::Off)] {
+    for response in [
+        DeviceResponse::Reading(DeviceReading::On),
+        DeviceResponse::Acknowledged,
+        DeviceResponse::Reading(DeviceReading::Off),
+    ] {
         let order = *bench.orders.last().unwrap();
         bench.answer(&order, response);
     }

@@ -2,7 +2,7 @@
 
 use palisade_core::action::{Request, RequestRefused, Statement};
 use palisade_core::record::{self, Event, Hindrance};
-use palisade_ladder::{Command, Reading, Response};
+use palisade_ladder::{DeviceCommand, DeviceReading, DeviceResponse};
 use palisade_proto::Time;
 use palisade_proto::message::{IncarnationSet, MemberPresence};
 
@@ -17,10 +17,10 @@ fn safe_2_an_off_under_way_stands_only_as_long_as_the_quorum() {
     bench.live(2_500, &[b, c]);
     bench.live(1_300, &[b]);
     let look = *bench.orders.last().expect("a look");
-    assert_eq!((look.command, look.send_until), (Command::Read, None), "reading needs no standing");
-    bench.answer(&look, Response::Reads(Reading::On));
+    assert_eq!((look.command, look.send_until), (DeviceCommand::Read, None), "reading needs no standing");
+    bench.answer(&look, DeviceResponse::Reading(DeviceReading::On));
     let off = *bench.orders.last().unwrap();
-    assert_eq!(off.command, Command::Off);
+    assert_eq!(off.command, DeviceCommand::Off);
     assert!(off.send_until.is_some() && off.send_until == bench.engine.quorum_until());
     bench.live(500, &[b]);
     assert!(bench.engine.order_stands_until(off.id) > off.send_until, "renewed with the quorum");
@@ -40,7 +40,7 @@ fn a_late_intent_leaves_the_order_in_flight_alone() {
     bench.disk_hangs = true;
     bench.live(1_300, &[b]);
     let look = *bench.orders.last().expect("a look");
-    bench.answer(&look, Response::Reads(Reading::On));
+    bench.answer(&look, DeviceResponse::Reading(DeviceReading::On));
     assert_eq!(bench.waiting.len(), 1, "the off waits for the disk");
     let looks = bench.looks(2);
     while bench.looks(2) == looks {
@@ -52,8 +52,8 @@ fn a_late_intent_leaves_the_order_in_flight_alone() {
     bench.live(1_000, &[b]);
     assert_eq!((bench.looks(2), bench.offs()), (looks + 1, vec![]), "not asked twice at once");
     let look = *bench.orders.last().unwrap();
-    assert_eq!(look.command, Command::Read);
-    bench.answer(&look, Response::Reads(Reading::On));
+    assert_eq!(look.command, DeviceCommand::Read);
+    bench.answer(&look, DeviceResponse::Reading(DeviceReading::On));
     assert_eq!(bench.offs(), [2], "and its answer counts");
 }
 
@@ -223,9 +223,12 @@ fn a_deaf_host_that_is_heard_now_and_then_is_fenced() {
         let due: Vec<_> = pending.iter().filter(|(at, _)| *at <= now).map(|(_, order)| *order).collect();
         pending.retain(|(at, _)| *at > now);
         for order in due {
-            off |= order.command == Command::Off;
-            let reads = Response::Reads(if off { Reading::Off } else { Reading::On });
-            bench.answer(&order, if order.command == Command::Off { Response::Acknowledged } else { reads });
+            off |= order.command == DeviceCommand::Off;
+            let reads = DeviceResponse::Reading(if off { DeviceReading::Off } else { DeviceReading::On });
+            bench.answer(
+                &order,
+                if order.command == DeviceCommand::Off { DeviceResponse::Acknowledged } else { reads },
+            );
         }
     }
     assert!(bench.is_dead(c));

@@ -2,7 +2,7 @@
 
 use palisade_core::persisted::{Saved, SavedState};
 use palisade_core::record::Event;
-use palisade_ladder::Reading;
+use palisade_ladder::DeviceReading;
 use palisade_proto::message::{HeartbeatEcho, IncarnationSet, MemberPresence};
 use palisade_proto::{ColdStartId, Incarnation};
 
@@ -112,7 +112,7 @@ fn a_member_has_its_join_timeout_from_when_it_was_counted() {
         bench.wait(50);
         let word = unadmitted_host(&bench, b, bench.engine.lock());
         bench.hear(word);
-        answer_readings(&mut bench, Reading::On);
+        answer_readings(&mut bench, DeviceReading::On);
     }
     while !bench.engine.admitted() {
         bench.wait(50);

@@ -6,7 +6,9 @@ use palisade_core::action::{DeviceOrder, StorageHealth, WorkloadAction, Workload
 use palisade_core::config::Cluster;
 use palisade_core::persisted::{Saved, SavedState};
 use palisade_core::record::{self, Event};
-use palisade_ladder::{Command, DeviceId, Failure, Identity, Proven, Reading, Response};
+use palisade_ladder::{
+    DeviceCommand, DeviceError, DeviceId, DeviceIdentity, DeviceReading, DeviceResponse, VerifiedFencePath,
+};
 use palisade_proto::message::MemberPresence;
 use palisade_proto::{ColdStartId, Incarnation, Time, WorkloadId};
 
@@ -88,7 +90,7 @@ impl Bench {
             let orders: Vec<DeviceOrder> = self.orders[told..].to_vec();
             told = self.orders.len();
             for order in orders.iter().filter(|order| order.device == BMC) {
-                let gone = Err(Failure::Unreachable { error: "no route".to_owned() });
+                let gone = Err(DeviceError::Unreachable { error: "no route".to_owned() });
                 self.engine.handle_device(order.id, gone, Time(self.now));
                 self.drain();
             }
@@ -96,13 +98,13 @@ impl Bench {
         }
     }
 
-    fn san_reads(&mut self, command: Command, reads: Reading) {
+    fn san_reads(&mut self, command: DeviceCommand, reads: DeviceReading) {
         let order = self.last(SAN).unwrap();
         assert_eq!(order.command, command);
-        self.answer(&order, Response::Acknowledged);
+        self.answer(&order, DeviceResponse::Acknowledged);
         let read = self.last(SAN).unwrap();
-        assert_eq!(read.command, Command::Read);
-        self.answer(&read, Response::Reads(reads));
+        assert_eq!(read.command, DeviceCommand::Read);
+        self.answer(&read, DeviceResponse::Reading(reads));
     }
 
     fn is_cut(&self, who: Incarnation) -> bool {
@@ -120,10 +122,10 @@ fn storage_is_taken_when_power_cannot_be_and_frees_what_lies_there_alone() {
     let mut bench = lost("level = 2");
     assert_eq!(bench.last(SAN), None, "the ladder begins with its first level");
     bench.bmc_is_gone(1_000, &[b]);
-    assert_eq!(bench.last(SAN).map(|order| order.command), Some(Command::Off));
+    assert_eq!(bench.last(SAN).map(|order| order.command), Some(DeviceCommand::Off));
     bench.live(200, &[b]);
     assert!(!bench.is_cut(c) && bench.acts.is_empty(), "ordered is not done");
-    bench.san_reads(Command::Off, Reading::Off);
+    bench.san_reads(DeviceCommand::Off, DeviceReading::Off);
     bench.bmc_is_gone(1_500, &[b]);
     assert!(bench.is_cut(c) && bench.saved.cut == [c] && !bench.is_dead(c), "isolation is not death");
     assert_eq!(
@@ -136,14 +138,15 @@ fn storage_is_taken_when_power_cannot_be_and_frees_what_lies_there_alone() {
     assert_eq!(bench.state_of(2), "isolated");
     assert!(bench.has_alarm("c cannot be fenced"), "its power is still to be proven off");
     // Somebody else opens it again, and the next proof of the path finds that.
-    for (reads, alarms) in [(Reading::On, true), (Reading::Off, false)] {
-        let proven = Proven { identity: Identity("san".to_owned()), may_fence: true, reads };
+    for (reads, alarms) in [(DeviceReading::On, true), (DeviceReading::Off, false)] {
+        let proven =
+            VerifiedFencePath { identity: DeviceIdentity("san".to_owned()), may_fence: true, reading: reads };
         bench.engine.handle_fence_path(SAN, Ok(proven), Time(bench.now));
         assert_eq!(bench.has_alarm("fence device san-c does not isolate c any more"), alarms);
     }
     // It thaws and is in the view again: nobody opens anything for that life.
     bench.live_busy(2_000, b, c);
-    assert!(bench.is_cut(c) && bench.orders.iter().all(|order| order.command != Command::On));
+    assert!(bench.is_cut(c) && bench.orders.iter().all(|order| order.command != DeviceCommand::On));
     // It speaks as a new life: its paths are opened and read open before it is taken in.
     let again = life(2, 2);
     let join = |bench: &mut Bench, ms: u64| {
@@ -166,9 +169,16 @@ fn storage_is_taken_when_power_cannot_be_and_frees_what_lies_there_alone() {
         while let Some(order) = bench.orders.get(answered).copied() {
             answered += 1;
             if order.device == SAN {
-                let on = order.command == Command::On;
+                let on = order.command == DeviceCommand::On;
                 reads_open |= !on;
-                bench.answer(&order, if on { Response::Acknowledged } else { Response::Reads(Reading::On) });
+                bench.answer(
+                    &order,
+                    if on {
+                        DeviceResponse::Acknowledged
+                    } else {
+                        DeviceResponse::Reading(DeviceReading::On)
+                    },
+                );
             }
         }
     }
@@ -179,8 +189,8 @@ fn storage_is_taken_when_power_cannot_be_and_frees_what_lies_there_alone() {
 fn a_race_begins_at_once_and_a_level_that_comes_first_too() {
     for (san, bmc) in [("level = 2\nrace = true", 1), ("level = 1", 2)] {
         let bench = lost_with(cluster_with(san, bmc));
-        assert_eq!(bench.last(SAN).map(|order| order.command), Some(Command::Off), "{san}");
-        assert_eq!(bench.last(BMC).map(|order| order.command), Some(Command::Read), "{san}");
+        assert_eq!(bench.last(SAN).map(|order| order.command), Some(DeviceCommand::Off), "{san}");
+        assert_eq!(bench.last(BMC).map(|order| order.command), Some(DeviceCommand::Read), "{san}");
     }
 }
 
@@ -189,10 +199,10 @@ fn a_race_begins_at_once_and_a_level_that_comes_first_too() {
 fn safe_4_storage_that_still_reads_open_frees_nothing() {
     let (b, c) = (life(1, 1), life(2, 1));
     let mut bench = lost("level = 2\nrace = true");
-    bench.san_reads(Command::Off, Reading::On);
+    bench.san_reads(DeviceCommand::Off, DeviceReading::On);
     for _ in 0..40 {
-        if let Some(read) = bench.last(SAN).filter(|order| order.command == Command::Read) {
-            bench.answer(&read, Response::Reads(Reading::On));
+        if let Some(read) = bench.last(SAN).filter(|order| order.command == DeviceCommand::Read) {
+            bench.answer(&read, DeviceResponse::Reading(DeviceReading::On));
         }
         bench.live(50, &[b]);
     }
@@ -246,7 +256,7 @@ fn a_cold_start_reads_power_devices_alone() {
 fn a_reload_does_not_widen_what_was_cut() {
     let (b, c) = (life(1, 1), life(2, 1));
     let mut bench = lost("level = 2\nrace = true");
-    bench.san_reads(Command::Off, Reading::Off);
+    bench.san_reads(DeviceCommand::Off, DeviceReading::Off);
     bench.bmc_is_gone(1_500, &[b]);
     assert!(bench.is_cut(c));
     assert_eq!(bench.acts, [(WorkloadId(0), WorkloadAction::Start)]);
@@ -306,7 +316,7 @@ fn a_device_that_does_not_answer_keeps_nobody_else_out() {
     let (b, c) = (life(1, 2), life(2, 2));
     let mut bench = alone("b");
     joining(&mut bench, 60_000, &[b, c], |bench, order| {
-        let gone = Err(Failure::Unreachable { error: "no route".to_owned() });
+        let gone = Err(DeviceError::Unreachable { error: "no route".to_owned() });
         bench.engine.handle_device(order.id, gone, Time(bench.now));
         bench.drain();
     });
@@ -321,12 +331,15 @@ fn an_opening_that_was_never_answered_is_awaited_before_its_host_is_taken_in() {
     let (mut first_on, mut orders, mut counted) = (None, 0, None);
     joining(&mut bench, 120_000, &[c], |bench, order| {
         orders += 1;
-        if order.command == Command::On {
+        if order.command == DeviceCommand::On {
             first_on = first_on.or(Some(bench.now));
         }
         if orders > 2 {
-            let on = order.command == Command::On;
-            bench.answer(&order, if on { Response::Acknowledged } else { Response::Reads(Reading::On) });
+            let on = order.command == DeviceCommand::On;
+            bench.answer(
+                &order,
+                if on { DeviceResponse::Acknowledged } else { DeviceResponse::Reading(DeviceReading::On) },
+            );
         }
         if bench.engine.counted().contains(&c) {
             counted = counted.or(Some(bench.now));
@@ -355,7 +368,7 @@ fn a_restarted_coordinator_isolates_whom_it_counts() {
     });
     again.drain();
     again.bmc_is_gone(20_000, &[b]);
-    assert!(again.orders.iter().any(|order| order.device == SAN && order.command == Command::Off));
+    assert!(again.orders.iter().any(|order| order.device == SAN && order.command == DeviceCommand::Off));
 }
 
 /// What was said of a life is over with it.
@@ -396,7 +409,7 @@ fn a_cut_life_is_told_after_a_restart_and_after_a_reload() {
     let (b, c) = (life(1, 1), life(2, 1));
     for reload in [false, true] {
         let mut bench = lost("level = 2\nrace = true");
-        bench.san_reads(Command::Off, Reading::Off);
+        bench.san_reads(DeviceCommand::Off, DeviceReading::Off);
         bench.bmc_is_gone(1_500, &[b]);
         assert!(bench.is_cut(c) && bench.saved.cut == [c]);
         let mut after = if reload {
@@ -422,10 +435,14 @@ fn a_cut_life_is_told_after_a_restart_and_after_a_reload() {
             while let Some(order) = after.orders.get(answered).copied() {
                 answered += 1;
                 if order.device == SAN {
-                    let off = order.command == Command::Off;
+                    let off = order.command == DeviceCommand::Off;
                     after.answer(
                         &order,
-                        if off { Response::Acknowledged } else { Response::Reads(Reading::Off) },
+                        if off {
+                            DeviceResponse::Acknowledged
+                        } else {
+                            DeviceResponse::Reading(DeviceReading::Off)
+                        },
                     );
                 }
             }
@@ -441,12 +458,12 @@ fn a_workload_of_a_host_that_was_cut_before_a_reload_is_no_split_brain() {
     let (b, c) = (life(1, 1), life(2, 1));
     for members in [vec![b, c], vec![c]] {
         let mut bench = lost("level = 2\nrace = true");
-        bench.san_reads(Command::Off, Reading::Off);
+        bench.san_reads(DeviceCommand::Off, DeviceReading::Off);
         bench.bmc_is_gone(1_500, &[b]);
         bench.report(WorkloadReport::Started);
         bench.cluster = cluster("level = 3\nrace = true");
         bench.engine.handle_cluster(Arc::clone(&bench.cluster), Time(bench.now)).unwrap();
-        live(&mut bench, 2_000, &members, Reading::On, |word| {
+        live(&mut bench, 2_000, &members, DeviceReading::On, |word| {
             if word.from == c {
                 runs_too(word);
             }
@@ -472,14 +489,14 @@ fn a_life_that_is_shunned_by_the_host_of_its_workload_ends() {
         let mut bench = start(Saved { admitted: true, found, electorate, claims, ..Saved::new(0) });
         bench.engine.handle_storage(0, StorageHealth::Healthy, Time(bench.now));
         bench.report(WorkloadReport::Seen(palisade_core::action::RunState::Running));
-        live(&mut bench, 2_500, &[b, c], Reading::On, |_| ());
+        live(&mut bench, 2_500, &[b, c], DeviceReading::On, |_| ());
         // As the lower host, it has decided to keep the workload.
-        live(&mut bench, 300, &[b, c], Reading::On, |word| {
+        live(&mut bench, 300, &[b, c], DeviceReading::On, |word| {
             if word.from == b {
                 runs_too(word);
             }
         });
-        live(&mut bench, 300, &[b, c], Reading::On, |word| {
+        live(&mut bench, 300, &[b, c], DeviceReading::On, |word| {
             if word.from == b {
                 runs_too(word);
                 (word.recently_heard, word.view) = ([c].into_iter().collect(), [b, c].into_iter().collect());
@@ -496,8 +513,8 @@ fn closed_paths_outlast_a_lapse_of_the_quorum() {
     let (b, c) = (life(1, 1), life(2, 1));
     for lapse in [false, true] {
         let mut bench = lost("level = 2\nrace = true");
-        bench.san_reads(Command::Off, Reading::Off);
-        for response in crate::common::fenced(Reading::On) {
+        bench.san_reads(DeviceCommand::Off, DeviceReading::Off);
+        for response in crate::common::fenced(DeviceReading::On) {
             let order = bench.last(BMC).unwrap();
             bench.answer(&order, response);
         }
@@ -508,7 +525,7 @@ fn closed_paths_outlast_a_lapse_of_the_quorum() {
         }
         let told = bench.orders.len();
         bench.live(60_000, &[b]);
-        let on = |order: &DeviceOrder| order.device == SAN && order.command == Command::On;
+        let on = |order: &DeviceOrder| order.device == SAN && order.command == DeviceCommand::On;
         assert!(bench.orders[told..].iter().any(on), "lapse {lapse}");
     }
 }
@@ -518,7 +535,7 @@ fn closed_paths_outlast_a_lapse_of_the_quorum() {
 fn a_later_cut_of_the_same_life_counts_anew() {
     let (b, c) = (life(1, 1), life(2, 1));
     let mut bench = lost("level = 2\nrace = true");
-    bench.san_reads(Command::Off, Reading::Off);
+    bench.san_reads(DeviceCommand::Off, DeviceReading::Off);
     bench.bmc_is_gone(1_500, &[b]);
     bench.now += 660_000;
     bench.live(3_000, &[b]);
@@ -528,10 +545,13 @@ fn a_later_cut_of_the_same_life_counts_anew() {
         while let Some(order) = bench.orders.get(told).copied() {
             told += 1;
             if order.device == BMC && !bench.is_dead(c) {
-                is_off |= order.command == Command::Off;
-                let reads = if is_off { Reading::Off } else { Reading::On };
-                let off = order.command == Command::Off;
-                bench.answer(&order, if off { Response::Acknowledged } else { Response::Reads(reads) });
+                is_off |= order.command == DeviceCommand::Off;
+                let reads = if is_off { DeviceReading::Off } else { DeviceReading::On };
+                let off = order.command == DeviceCommand::Off;
+                bench.answer(
+                    &order,
+                    if off { DeviceResponse::Acknowledged } else { DeviceResponse::Reading(reads) },
+                );
             }
         }
     }
@@ -577,7 +597,7 @@ fn a_life_opens_its_own_paths_before_it_is_taken_in_and_never_again() {
     });
     bench.live(300, &[]);
     let order = bench.last(OWN).unwrap();
-    assert_eq!(order.command, Command::On);
+    assert_eq!(order.command, DeviceCommand::On);
     assert!(order.send_until.is_some_and(|until| until > order.deadline), "it needs nobody's leave");
     assert_eq!(bench.engine.order_whom(order.id), Some(bench.me()), "for this very life");
     // Until then it is nobody's candidate, and joins nobody.
@@ -585,17 +605,17 @@ fn a_life_opens_its_own_paths_before_it_is_taken_in_and_never_again() {
     assert!(!bench.engine.admitted());
     assert_eq!(bench.sent.last().unwrap().health, palisade_proto::message::HealthClass::Failed);
     let order = bench.last(OWN).unwrap();
-    bench.answer(&order, Response::Acknowledged);
+    bench.answer(&order, DeviceResponse::Acknowledged);
     let read = bench.last(OWN).unwrap();
-    assert_eq!(read.command, Command::Read);
-    bench.answer(&read, Response::Reads(Reading::On));
+    assert_eq!(read.command, DeviceCommand::Read);
+    bench.answer(&read, DeviceResponse::Reading(DeviceReading::On));
     bench.live(300, &[b, c]);
     assert_ne!(bench.sent.last().unwrap().health, palisade_proto::message::HealthClass::Failed);
     let opened =
-        bench.orders.iter().filter(|order| order.device == OWN && order.command == Command::On).count();
+        bench.orders.iter().filter(|order| order.device == OWN && order.command == DeviceCommand::On).count();
     bench.live(2_000, &[b, c]);
     let again =
-        bench.orders.iter().filter(|order| order.device == OWN && order.command == Command::On).count();
+        bench.orders.iter().filter(|order| order.device == OWN && order.command == DeviceCommand::On).count();
     assert_eq!(opened, again);
     // An agent that restarts in an admitted life does not either.
     let mut saved = Saved::new(0);
@@ -613,11 +633,11 @@ fn keys_are_taken_only_from_a_life_that_said_that_it_was_admitted() {
     let mut bench = lost_with(reserved());
     bench.bmc_is_gone(30_000, &[b]);
     let look = bench.last(SAN).unwrap();
-    assert_eq!(look.command, Command::Read);
-    bench.answer(&look, Response::Reads(Reading::On));
+    assert_eq!(look.command, DeviceCommand::Read);
+    bench.answer(&look, DeviceResponse::Reading(DeviceReading::On));
     let order = bench.last(SAN).unwrap();
-    assert_eq!((order.command, bench.engine.order_whom(order.id)), (Command::Off, Some(life(2, 1))));
-    bench.san_reads(Command::Off, Reading::Off);
+    assert_eq!((order.command, bench.engine.order_whom(order.id)), (DeviceCommand::Off, Some(life(2, 1))));
+    bench.san_reads(DeviceCommand::Off, DeviceReading::Off);
     assert!(bench.is_cut(life(2, 1)));
     // This process has heard c never: it may still be registering.
     let mut saved = Saved::new(0);
@@ -643,26 +663,26 @@ fn member_with_reservations() -> Bench {
 }
 
 /// The test of a's own device fails: how many orders that device has got since the start.
-fn own_test_fails(bench: &mut Bench, failure: Failure) -> usize {
+fn own_test_fails(bench: &mut Bench, failure: DeviceError) -> usize {
     bench.engine.handle_fence_path(OWN, Err(failure), Time(bench.now));
     bench.drain();
-    bench.orders.iter().filter(|order| order.device == OWN && order.command == Command::On).count()
+    bench.orders.iter().filter(|order| order.device == OWN && order.command == DeviceCommand::On).count()
 }
 
-fn not_reserved() -> Failure {
-    Failure::NotReserved { detail: "the disk is not reserved".to_owned() }
+fn not_reserved() -> DeviceError {
+    DeviceError::NotReserved { detail: "the disk is not reserved".to_owned() }
 }
 
 #[test]
 fn a_member_makes_a_lost_reservation_again_and_only_a_test_ends_the_alarm() {
     let (b, c) = (life(1, 1), life(2, 1));
     let mut bench = member_with_reservations();
-    assert_eq!(own_test_fails(&mut bench, Failure::NoAnswer { waited_ms: 1 }), 0);
+    assert_eq!(own_test_fails(&mut bench, DeviceError::NoAnswer { waited_ms: 1 }), 0);
     assert_eq!(own_test_fails(&mut bench, not_reserved()), 1);
     assert_eq!(bench.recorded(|event| matches!(event, Event::OrderIntended(_))), 1, "SAFE-5");
     assert_eq!(bench.engine.writers(), [bench.me(), b, c]);
     let order = bench.last(OWN).unwrap();
-    bench.answer(&order, Response::Acknowledged);
+    bench.answer(&order, DeviceResponse::Acknowledged);
     assert!(bench.has_alarm("the disk is not reserved"));
     assert_eq!(own_test_fails(&mut bench, not_reserved()), 1, "the first order has not settled");
     bench.live(60_000, &[b, c]);
@@ -712,10 +732,10 @@ fn an_operators_fence_fails_only_when_the_isolation_has_failed_too() {
         assert!(bench.has_alarm("c cannot be fenced"));
         assert_eq!(state(&bench), Some(Fencing));
         if isolates {
-            if let Some(look) = bench.last(SAN).filter(|order| order.command == Command::Read) {
-                bench.answer(&look, Response::Reads(Reading::On));
+            if let Some(look) = bench.last(SAN).filter(|order| order.command == DeviceCommand::Read) {
+                bench.answer(&look, DeviceResponse::Reading(DeviceReading::On));
             }
-            bench.san_reads(Command::Off, Reading::Off);
+            bench.san_reads(DeviceCommand::Off, DeviceReading::Off);
             bench.bmc_is_gone(1_500, &[b]);
         } else {
             bench.bmc_is_gone(60_000, &[b, c]);

@@ -3,7 +3,7 @@
 use palisade_core::action::{Request, RunState, WorkloadAction, WorkloadReport};
 use palisade_core::guest::{Condition, GuestReport};
 use palisade_core::record::AlarmCode;
-use palisade_ladder::Reading;
+use palisade_ladder::DeviceReading;
 use palisade_proto::message::Placement;
 use palisade_proto::{Heartbeat, Incarnation, Time, WorkloadId};
 
@@ -24,7 +24,7 @@ fn host_c() -> Incarnation {
 
 /// No BMC reports a power state, so no fence succeeds.
 fn pass(bench: &mut Bench, ms: u64, members: &[Incarnation]) {
-    live(bench, ms, members, Reading::Unknown, |_| ());
+    live(bench, ms, members, DeviceReading::Unknown, |_| ());
 }
 
 fn report(bench: &mut Bench, id: WorkloadId, report: WorkloadReport) {
@@ -145,8 +145,8 @@ pub(crate) fn the_coordinator_places_a_workload_where_it_last_ran_while_a_host_i
         }
     };
     let mut bench = Bench::new(3, "", &[host_b(), host_c()]);
-    live(&mut bench, 3_000, &[host_b(), host_c()], Reading::Unknown, runs_on_b);
-    live(&mut bench, LOSS_MS, &[host_b()], Reading::Unknown, runs_on_b);
+    live(&mut bench, 3_000, &[host_b(), host_c()], DeviceReading::Unknown, runs_on_b);
+    live(&mut bench, LOSS_MS, &[host_b()], DeviceReading::Unknown, runs_on_b);
     desire(&mut bench, W0, false);
     pass(&mut bench, 1_000, &[host_b()]);
     desire(&mut bench, W0, true);
@@ -178,8 +178,8 @@ fn a_workload_that_another_host_has_claimed_waits_for_the_lost_host() {
         heartbeat.busy_workloads.insert(W0);
         heartbeat.placements.push(Placement { workload: W0, target: heartbeat.from }).unwrap();
     };
-    live(&mut bench, 500, &[host_c()], Reading::Unknown, claims);
+    live(&mut bench, 500, &[host_c()], DeviceReading::Unknown, claims);
     desire(&mut bench, W0, true);
-    live(&mut bench, 2_000, &[host_c()], Reading::Unknown, claims);
+    live(&mut bench, 2_000, &[host_c()], DeviceReading::Unknown, claims);
     assert_eq!(waits_for(&bench), ["b"]);
 }

@@ -2,7 +2,7 @@
 
 use palisade_core::action::{Action, ExitKind, RunState, WorkloadAction, WorkloadReport};
 use palisade_core::persisted::SavedState;
-use palisade_ladder::{Reading, Response};
+use palisade_ladder::{DeviceReading, DeviceResponse};
 use palisade_proto::WorkloadId;
 use palisade_proto::message::{IncarnationSet, MemberPresence, VoteGrant};
 
@@ -239,7 +239,7 @@ fn an_off_that_waited_for_the_disk_does_not_go_out_with_the_last_word() {
         bench.live(2_500, &[b, c]);
         bench.live(1_300, &[b]);
         let look = *bench.orders.last().unwrap();
-        bench.answer(&look, Response::Reads(Reading::On));
+        bench.answer(&look, DeviceResponse::Reading(DeviceReading::On));
         assert_eq!(bench.waiting.len(), 2, "a claimed workload's start and the off wait for the disk");
         if leaves {
             bench.engine.handle_leave("test", palisade_proto::Time(bench.now));

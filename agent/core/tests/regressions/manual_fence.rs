@@ -2,7 +2,7 @@
 
 use palisade_core::action::Request;
 use palisade_core::status::ManualFenceState;
-use palisade_ladder::Reading;
+use palisade_ladder::DeviceReading;
 use palisade_proto::message::MemberPresence;
 use palisade_proto::{Incarnation, Time};
 
@@ -34,14 +34,14 @@ fn fencing() -> (Bench, Incarnation, Incarnation) {
 }
 
 /// For 3 s, each order is acknowledged and each reading is this one.
-fn bmc_reads(bench: &mut Bench, power: Reading, members: &[Incarnation]) {
+fn bmc_reads(bench: &mut Bench, power: DeviceReading, members: &[Incarnation]) {
     for _ in 0..60 {
         for order in std::mem::take(&mut bench.orders) {
-            let is_read = order.command == palisade_ladder::Command::Read;
+            let is_read = order.command == palisade_ladder::DeviceCommand::Read;
             let answer = if is_read {
-                palisade_ladder::Response::Reads(power)
+                palisade_ladder::DeviceResponse::Reading(power)
             } else {
-                palisade_ladder::Response::Acknowledged
+                palisade_ladder::DeviceResponse::Acknowledged
             };
             bench.answer(&order, answer);
         }
@@ -56,11 +56,11 @@ fn a_fence_whose_bmc_is_silent_has_failed_until_the_bmc_reads_off() {
     assert_eq!(state(&bench), Some(ManualFenceState::Failed));
     while !bench.is_dead(c) {
         assert!(bench.now < BEGIN + 300_000);
-        answer_readings(&mut bench, Reading::Off);
+        answer_readings(&mut bench, DeviceReading::Off);
         bench.live(50, &[b]);
     }
     assert_eq!(state(&bench), Some(ManualFenceState::Off));
-    bmc_reads(&mut bench, Reading::On, &[b]);
+    bmc_reads(&mut bench, DeviceReading::On, &[b]);
     assert_eq!(state(&bench), Some(ManualFenceState::Off), "also after the fence has ended");
 }
 
@@ -82,12 +82,14 @@ fn a_fence_that_ends_without_a_reading_does_not_say_off() {
 
 #[test]
 fn an_unfence_says_on_only_after_a_reading() {
-    for (power, result) in [(Reading::On, ManualFenceState::On), (Reading::Off, ManualFenceState::StaysOff)] {
+    for (power, result) in
+        [(DeviceReading::On, ManualFenceState::On), (DeviceReading::Off, ManualFenceState::StaysOff)]
+    {
         let (b, c) = (life(1, 1), life(2, 1));
         let mut bench = Bench::new(3, "", &[b, c]);
         bench.live(2_500, &[b, c]);
         bench.live(1_300, &[b]);
-        bmc_reads(&mut bench, Reading::Off, &[b]);
+        bmc_reads(&mut bench, DeviceReading::Off, &[b]);
         assert!(bench.is_dead(c) && state(&bench).is_none(), "no operator has ordered that fence");
         order(&mut bench, |reason, by| Request::Unfence { host: life(2, 1).host, reason, by });
         assert_eq!(state(&bench), Some(ManualFenceState::PoweringOn));
@@ -110,7 +112,7 @@ fn the_fence_of_a_host_that_has_left_has_a_result_of_its_own() {
         fence_c(&mut bench);
         assert_eq!(state(&bench), Some(ManualFenceState::Fencing));
         if answers {
-            bmc_reads(&mut bench, Reading::Off, &[b]);
+            bmc_reads(&mut bench, DeviceReading::Off, &[b]);
         } else {
             bench.live(60_000, &[b]);
         }

@@ -3,7 +3,7 @@
 use palisade_core::action::{RunState, WorkloadAction, WorkloadReport};
 use palisade_core::guest::{Condition, GuestReport};
 use palisade_core::persisted::SavedState;
-use palisade_ladder::Reading;
+use palisade_ladder::DeviceReading;
 use palisade_proto::message::MemberPresence;
 use palisade_proto::{Heartbeat, Incarnation, Time, WorkloadId};
 
@@ -26,7 +26,7 @@ fn report(bench: &mut Bench, report: WorkloadReport) {
 /// Host a of three, which runs the guest.
 fn running() -> Bench {
     let mut bench = Bench::new(3, GUEST, &others());
-    live(&mut bench, 2_500, &others(), Reading::On, |_| ());
+    live(&mut bench, 2_500, &others(), DeviceReading::On, |_| ());
     assert!(bench.acts.contains(&(VM, WorkloadAction::Start)));
     report(&mut bench, WorkloadReport::Started);
     bench.report(WorkloadReport::Started);
@@ -42,14 +42,14 @@ pub(crate) fn ce60_a_removed_workload_stays_claimed_until_no_member_has_it() {
         let saved = palisade_core::persisted::SavedState::Found(Box::new(bench.saved.clone()));
         let mut bench = Bench::start(cluster_of(3, "", &[0]), saved, BEGIN + 3_000);
         let keeps_old = |word: &mut Heartbeat| word.config_digest = old;
-        live(&mut bench, 3_000, &others(), Reading::On, keeps_old);
+        live(&mut bench, 3_000, &others(), DeviceReading::On, keeps_old);
         assert!(bench.told().busy_workloads.contains(VM));
         if others_follow {
-            live(&mut bench, 500, &others(), Reading::On, |_| ());
+            live(&mut bench, 500, &others(), DeviceReading::On, |_| ());
         }
         bench.engine.handle_leave("stopped", Time(bench.now));
         for _ in 0..10 {
-            live(&mut bench, 200, &others(), Reading::On, keeps_old);
+            live(&mut bench, 200, &others(), DeviceReading::On, keeps_old);
             bench.report(WorkloadReport::Stopped);
         }
         let left = bench.told();
@@ -73,9 +73,9 @@ fn ce60_what_a_host_leaves_behind_is_not_started() {
             }
         }
     };
-    live(&mut bench, 2_500, &[b, c], Reading::On, says(MemberPresence::Admitted));
-    live(&mut bench, 100, &[b, c], Reading::On, says(MemberPresence::Left));
-    live(&mut bench, 5_000, &[c], Reading::On, |_| ());
+    live(&mut bench, 2_500, &[b, c], DeviceReading::On, says(MemberPresence::Admitted));
+    live(&mut bench, 100, &[b, c], DeviceReading::On, says(MemberPresence::Left));
+    live(&mut bench, 5_000, &[c], DeviceReading::On, |_| ());
     assert!(bench.is_dead(b) && !bench.acts.contains(&(VM, WorkloadAction::Start)));
     assert!(bench.has_alarm("workload vm may still run on b"));
 }
@@ -88,15 +88,15 @@ pub(crate) fn ce61_a_guest_that_was_migrated_away_starts_nowhere_until_it_is_bac
         report(bench, WorkloadReport::Seen(seen));
     };
     sees(&mut bench, Condition::MigratedAway, RunState::Stopped);
-    live(&mut bench, 10_000, &others(), Reading::On, |_| ());
+    live(&mut bench, 10_000, &others(), DeviceReading::On, |_| ());
     assert!(bench.told().busy_workloads.contains(VM));
-    live(&mut bench, 20_000, &others(), Reading::On, |_| ());
+    live(&mut bench, 20_000, &others(), DeviceReading::On, |_| ());
     assert!(
         bench.told().desired_workloads.stopped.contains(VM)
             && bench.has_alarm("to a host outside the cluster")
     );
     sees(&mut bench, Condition::Arrived, RunState::Running);
-    live(&mut bench, 1_000, &others(), Reading::On, |_| ());
+    live(&mut bench, 1_000, &others(), DeviceReading::On, |_| ());
     assert!(bench.told().is_running(VM) && !bench.has_alarm("outside the cluster"));
     assert!(bench.acts.iter().all(|(id, act)| *id != VM || *act == WorkloadAction::Look), "{:?}", bench.acts);
 }
@@ -105,13 +105,13 @@ pub(crate) fn ce61_a_guest_that_was_migrated_away_starts_nowhere_until_it_is_bac
 #[test]
 fn a_host_that_is_not_meant_for_a_guest_looks_when_another_host_reports_it() {
     let mut bench = Bench::new(3, &GUEST.replace("\"a\", ", ""), &others());
-    live(&mut bench, 2_500, &others(), Reading::On, |_| ());
+    live(&mut bench, 2_500, &others(), DeviceReading::On, |_| ());
     report(&mut bench, WorkloadReport::Guest(GuestReport::Condition(Condition::Arrived)));
     report(&mut bench, WorkloadReport::Seen(RunState::Running));
-    live(&mut bench, 500, &others(), Reading::On, |_| ());
+    live(&mut bench, 500, &others(), DeviceReading::On, |_| ());
     assert!(bench.told().is_running(VM));
     bench.acts.clear();
-    live(&mut bench, 500, &others(), Reading::On, |word| {
+    live(&mut bench, 500, &others(), DeviceReading::On, |word| {
         if word.from == others()[0] {
             word.busy_workloads.insert(VM);
         }
@@ -135,10 +135,10 @@ fn a_migration_before_the_boot_does_not_keep_a_guest_stopped() {
 #[test]
 fn a_host_leaves_although_a_person_has_just_migrated_its_guest() {
     let mut bench = Bench::new(3, &GUEST.replace("\"vm\" }", "\"vm\", migrate = true }"), &others());
-    live(&mut bench, 2_500, &others(), Reading::On, |_| ());
+    live(&mut bench, 2_500, &others(), DeviceReading::On, |_| ());
     report(&mut bench, WorkloadReport::Started);
     bench.engine.handle_leave("stopped", Time(bench.now));
-    live(&mut bench, 500, &others(), Reading::On, |word| {
+    live(&mut bench, 500, &others(), DeviceReading::On, |word| {
         if word.from == others()[0] {
             word.busy_workloads.insert(VM);
         }
@@ -155,8 +155,8 @@ fn ce61_a_stop_that_finds_the_guest_migrated_leaves_it_marked_unless_a_member_ru
         report(&mut bench, WorkloadReport::Guest(GuestReport::Condition(Condition::MigratedAway)));
         report(&mut bench, WorkloadReport::Stopped);
         bench.report(WorkloadReport::Stopped);
-        live(&mut bench, 5_000, &others(), Reading::On, |_| ());
-        live(&mut bench, 11_000, &others(), Reading::On, |word| {
+        live(&mut bench, 5_000, &others(), DeviceReading::On, |_| ());
+        live(&mut bench, 11_000, &others(), DeviceReading::On, |word| {
             if is_found && word.from == others()[0] {
                 word.busy_workloads.insert(VM);
             }

@@ -5,7 +5,9 @@ use palisade_core::config::ProbeId;
 use palisade_core::health::{UnhealthyProbe, Verdict};
 use palisade_core::persisted::SavedState;
 use palisade_core::record::{self, Event, Hindrance};
-use palisade_ladder::{Command, DeviceId, Identity, Proven, Reading, Response};
+use palisade_ladder::{
+    DeviceCommand, DeviceId, DeviceIdentity, DeviceReading, DeviceResponse, VerifiedFencePath,
+};
 use palisade_proto::message::MemberPresence;
 use palisade_proto::{Duration, Incarnation, Time};
 
@@ -22,7 +24,7 @@ fn power_that_a_fence_cut_in_vain_comes_back() {
         bench.live(2_500, &[b, c]);
         bench.live(1_300, &[b]);
         let look = *bench.orders.last().unwrap();
-        bench.answer(&look, Response::Reads(Reading::On));
+        bench.answer(&look, DeviceResponse::Reading(DeviceReading::On));
         assert_eq!(bench.offs(), [2]);
         let mut word = bench.word(reborn, 5, &[]);
         word.presence = presence;
@@ -30,17 +32,17 @@ fn power_that_a_fence_cut_in_vain_comes_back() {
         bench.live(300, &[b]);
         assert!(bench.is_dead(c) && bench.engine.is_quorate(Time(bench.now)));
         // The off may lie in the BMC's queue: an on before it would be undone.
-        let is_on = |bench: &Bench| bench.orders.iter().any(|order| order.command == Command::On);
+        let is_on = |bench: &Bench| bench.orders.iter().any(|order| order.command == DeviceCommand::On);
         assert!(!is_on(&bench));
         bench.live(31_000, &[b]);
         assert!(is_on(&bench));
         // It is read back, and tried again.
-        let on = *bench.orders.iter().rfind(|order| order.command == Command::On).unwrap();
-        bench.answer(&on, Response::Acknowledged);
+        let on = *bench.orders.iter().rfind(|order| order.command == DeviceCommand::On).unwrap();
+        bench.answer(&on, DeviceResponse::Acknowledged);
         let read = *bench.orders.last().unwrap();
-        assert_eq!(read.command, Command::Read);
+        assert_eq!(read.command, DeviceCommand::Read);
         bench.live(130_000, &[b]);
-        assert!(bench.orders.iter().filter(|order| order.command == Command::On).count() > 1);
+        assert!(bench.orders.iter().filter(|order| order.command == DeviceCommand::On).count() > 1);
     }
 }
 
@@ -51,7 +53,7 @@ fn a_confirmation_switches_nothing_on() {
     let mut bench = Bench::new(3, "", &[b, c]);
     bench.live(2_500, &[b, c]);
     bench.live(1_300, &[b]);
-    for response in [Response::Reads(Reading::On), Response::Acknowledged] {
+    for response in [DeviceResponse::Reading(DeviceReading::On), DeviceResponse::Acknowledged] {
         let order = *bench.orders.last().unwrap();
         bench.answer(&order, response);
     }
@@ -59,7 +61,7 @@ fn a_confirmation_switches_nothing_on() {
     bench.confirm(2).unwrap();
     bench.live(1_000, &[b]);
     assert!(bench.is_dead(c) && bench.engine.is_quorate(Time(bench.now)));
-    assert!(bench.orders.iter().all(|order| order.command != Command::On));
+    assert!(bench.orders.iter().all(|order| order.command != DeviceCommand::On));
 }
 
 /// What is given back is owed until it is done: a quorum that lapses in between changes nothing of that.
@@ -70,12 +72,12 @@ fn power_that_is_owed_outlasts_a_lapse_of_the_quorum() {
     bench.live(2_500, &[b, c]);
     bench.live(1_300, &[b]);
     let look = *bench.orders.last().unwrap();
-    bench.answer(&look, Response::Reads(Reading::On));
+    bench.answer(&look, DeviceResponse::Reading(DeviceReading::On));
     let mut word = bench.word(reborn, 5, &[]);
     word.presence = MemberPresence::Joining;
     bench.hear(word);
     bench.live(31_300, &[b]);
-    let ons = |bench: &Bench| bench.orders.iter().filter(|order| order.command == Command::On).count();
+    let ons = |bench: &Bench| bench.orders.iter().filter(|order| order.command == DeviceCommand::On).count();
     let before = ons(&bench);
     assert!(before > 0);
     bench.wait(1_500);
@@ -92,12 +94,12 @@ fn a_confirmation_ends_what_was_owed() {
     bench.live(2_500, &[b, c]);
     bench.live(1_300, &[b]);
     let look = *bench.orders.last().unwrap();
-    bench.answer(&look, Response::Reads(Reading::On));
+    bench.answer(&look, DeviceResponse::Reading(DeviceReading::On));
     // The off is never answered, and c comes back by itself: it is owed its power.
     join(&mut bench, b, reborn, 45_000);
     assert!(bench.engine.counted().contains(&reborn));
     bench.live(2_000, &[b]);
-    let ons = |bench: &Bench| bench.orders.iter().filter(|order| order.command == Command::On).count();
+    let ons = |bench: &Bench| bench.orders.iter().filter(|order| order.command == DeviceCommand::On).count();
     let before = ons(&bench);
     bench.confirm(2).unwrap();
     bench.live(60_000, &[b]);
@@ -111,7 +113,7 @@ fn power_that_is_being_given_back_outlasts_a_reload() {
     let mut bench = Bench::new(3, "", &[b, c]);
     bench.live(2_500, &[b, c]);
     bench.live(1_300, &[b]);
-    for response in crate::common::fenced(Reading::On) {
+    for response in crate::common::fenced(DeviceReading::On) {
         let order = *bench.orders.last().unwrap();
         bench.answer(&order, response);
     }
@@ -121,16 +123,16 @@ fn power_that_is_being_given_back_outlasts_a_reload() {
     bench.engine.handle_cluster(same, Time(bench.now)).unwrap();
     bench.drain();
     bench.live(30_000, &[b]);
-    assert!(bench.orders[told..].iter().any(|order| order.command == Command::On));
+    assert!(bench.orders[told..].iter().any(|order| order.command == DeviceCommand::On));
 }
 
 /// Answers the look, the off and the reading after it for this host, whichever order is the last of its.
-fn proves_off(bench: &mut Bench, host: u8, looks: Reading) {
+fn proves_off(bench: &mut Bench, host: u8, looks: DeviceReading) {
     let last =
         |bench: &Bench| *bench.orders.iter().rfind(|order| order.host.number() == host).expect("an order");
-    if looks == Reading::Off {
-        bench.answer(&last(bench), Response::Reads(looks));
-        bench.live(palisade_ladder::attempt::FLICKER.0, &[life(1, 1)]);
+    if looks == DeviceReading::Off {
+        bench.answer(&last(bench), DeviceResponse::Reading(looks));
+        bench.live(palisade_ladder::attempt::MAX_FALSE_OFF_DURATION.0, &[life(1, 1)]);
     }
     for response in crate::common::fenced(looks) {
         bench.answer(&last(bench), response);
@@ -143,17 +145,17 @@ fn proves_off(bench: &mut Bench, host: u8, looks: Reading) {
 fn whoever_was_off_before_any_order_stays_off_until_an_operator_says_so() {
     let (b, c) = (life(1, 1), life(2, 1));
     for (after_off, looks, ons, told) in [
-        ("on", Reading::On, vec![2], false),
-        ("on", Reading::Unknown, vec![2], false),
-        ("on", Reading::Off, vec![], true),
-        ("off", Reading::Off, vec![], false),
+        ("on", DeviceReading::On, vec![2], false),
+        ("on", DeviceReading::Unknown, vec![2], false),
+        ("on", DeviceReading::Off, vec![], true),
+        ("off", DeviceReading::Off, vec![], false),
     ] {
         let mut bench = Bench::new(3, &format!("[fencing]\nafter_off = \"{after_off}\"\n"), &[b, c]);
         bench.live(2_500, &[b, c]);
         bench.live(1_300, &[b]);
         proves_off(&mut bench, 2, looks);
-        if looks == Reading::Unknown {
-            crate::orders_under_way::live(&mut bench, 600, &[b], Reading::Off, |_| ());
+        if looks == DeviceReading::Unknown {
+            crate::orders_under_way::live(&mut bench, 600, &[b], DeviceReading::Off, |_| ());
         }
         assert!(bench.is_dead(c) && bench.offs() == [2]);
         bench.live(60_000, &[b]);
@@ -173,7 +175,7 @@ fn whoever_was_off_before_any_order_stays_off_until_an_operator_says_so() {
         assert!(bench.engine.handle_request(request, Time(bench.now)).is_ok());
         bench.drain();
         assert_eq!(bench.ons(), [2]);
-        for response in [Response::Acknowledged, Response::Reads(Reading::On)] {
+        for response in [DeviceResponse::Acknowledged, DeviceResponse::Reading(DeviceReading::On)] {
             let order = *bench.orders.last().unwrap();
             bench.answer(&order, response);
         }
@@ -205,8 +207,8 @@ fn power_that_a_lost_coordinator_may_have_cut_comes_back() {
     assert!(bench.orders.is_empty() && !bench.engine.view().contains(&c));
     bench.live(1_500, &[d, e]);
     assert!(bench.engine.is_coordinator(Time(bench.now)));
-    answer_readings(&mut bench, Reading::Off);
-    crate::orders_under_way::live(&mut bench, 800, &[d, e], Reading::Off, |_| ());
+    answer_readings(&mut bench, DeviceReading::Off);
+    crate::orders_under_way::live(&mut bench, 800, &[d, e], DeviceReading::Off, |_| ());
     assert!(bench.is_dead(a) && bench.is_dead(c));
     assert_eq!(bench.ons(), [2]);
     assert!(bench.has_alarm("`palisade unfence a`"));
@@ -232,7 +234,7 @@ fn an_operator_powers_on_a_host_that_has_left() {
     unfence(&mut bench).unwrap();
     assert_eq!(bench.ons(), [2]);
     let is_on = |bench: &mut Bench| {
-        for response in [Response::Acknowledged, Response::Reads(Reading::On)] {
+        for response in [DeviceResponse::Acknowledged, DeviceResponse::Reading(DeviceReading::On)] {
             let order = *bench.orders.last().unwrap();
             bench.answer(&order, response);
         }
@@ -240,15 +242,15 @@ fn an_operator_powers_on_a_host_that_has_left() {
     is_on(&mut bench);
     // It was still shutting down.
     bench.live(60_000, &[b]);
-    reads(&mut bench, Reading::On);
+    reads(&mut bench, DeviceReading::On);
     assert_eq!(bench.ons(), [2]);
-    reads(&mut bench, Reading::Off);
+    reads(&mut bench, DeviceReading::Off);
     assert_eq!(bench.ons(), [2, 2]);
     is_on(&mut bench);
     // Somebody shuts it down on purpose.
     leaves(&mut bench, life(2, 2));
     bench.live(2_000, &[b]);
-    reads(&mut bench, Reading::Off);
+    reads(&mut bench, DeviceReading::Off);
     assert_eq!(bench.ons(), [2, 2]);
 }
 
@@ -260,8 +262,9 @@ fn leaves(bench: &mut Bench, who: Incarnation) {
 }
 
 /// The agent asks the fence device of c, as it does every few minutes.
-fn reads(bench: &mut Bench, reads: Reading) {
-    let proven = Proven { identity: Identity("0a".to_owned()), may_fence: true, reads };
+fn reads(bench: &mut Bench, reads: DeviceReading) {
+    let proven =
+        VerifiedFencePath { identity: DeviceIdentity("0a".to_owned()), may_fence: true, reading: reads };
     bench.engine.handle_fence_path(DeviceId(2), Ok(proven), Time(bench.now));
     bench.drain();
 }
@@ -312,7 +315,7 @@ fn the_first_host_after_a_power_failure_powers_on_the_others_if_the_configuratio
         for _ in 0..200 {
             bench.wait(50);
             if !bench.engine.admitted() {
-                answer_readings(&mut bench, Reading::Off);
+                answer_readings(&mut bench, DeviceReading::Off);
             }
         }
         assert!(bench.engine.is_quorate(Time(bench.now)));
@@ -338,7 +341,7 @@ fn power_that_the_process_before_may_have_cut_comes_back() {
         assert!(bench.now < crate::common::BEGIN + 60_000);
         bench.live(50, &[b]);
     }
-    proves_off(&mut bench, 2, Reading::Off);
+    proves_off(&mut bench, 2, DeviceReading::Off);
     assert!(bench.is_dead(c));
     assert_eq!(bench.ons(), [2]);
 }

@@ -2,7 +2,7 @@
 
 use palisade_core::action::{Action, RunState, WorkloadAction, WorkloadReport};
 use palisade_core::persisted::SavedState;
-use palisade_ladder::{Command, Reading, Response};
+use palisade_ladder::{DeviceCommand, DeviceReading, DeviceResponse};
 use palisade_proto::message::IncarnationSet;
 use palisade_proto::{Duration, Incarnation, Time, WorkloadId};
 
@@ -107,7 +107,7 @@ fn an_order_leaves_only_under_the_quorum_of_the_view_that_stands() {
     bench.disk_hangs = true;
     bench.live(1_200, &[b, c, d]);
     let look = *bench.orders.last().expect("a look");
-    bench.answer(&look, Response::Reads(Reading::On));
+    bench.answer(&look, DeviceResponse::Reading(DeviceReading::On));
     assert_eq!(bench.waiting.len(), 1, "the off waits for the disk");
     // c speaks a last time; the disk answers at the very moment when it is no longer heard.
     let silent_at = bench.now + bench.cluster.timing.suspect.0;
@@ -118,7 +118,10 @@ fn an_order_leaves_only_under_the_quorum_of_the_view_that_stands() {
     assert!(!bench.engine.view().contains(&c));
     assert!(bench.offs().is_empty(), "every grant held was for a view that is no more");
     bench.live(1_000, &[b, d]);
-    assert!(bench.orders.iter().any(|order| order.command == Command::Off), "the view has its own by now");
+    assert!(
+        bench.orders.iter().any(|order| order.command == DeviceCommand::Off),
+        "the view has its own by now"
+    );
 }
 
 /// PROTOCOL, "Leaving": a host "writes `left`, stops its watchdog" after its workloads have stopped; until then it feeds.
@@ -349,11 +352,17 @@ pub(crate) fn a_host_that_runs_nothing_leaves_before_its_watchdog_resets_it() {
         let (b, c) = (life(1, 1), life(2, 1));
         let mut bench = Bench::new(3, crate::common::WATCHDOG, &[b, c]);
         for _ in 0..60 {
-            crate::orders_under_way::live(&mut bench, 50, &[b, c], palisade_ladder::Reading::On, |word| {
-                if !runs && word.from == b {
-                    crate::split_brain::runs_too(word);
-                }
-            });
+            crate::orders_under_way::live(
+                &mut bench,
+                50,
+                &[b, c],
+                palisade_ladder::DeviceReading::On,
+                |word| {
+                    if !runs && word.from == b {
+                        crate::split_brain::runs_too(word);
+                    }
+                },
+            );
             bench.engine.handle_watchdog(Ok(()), Time(bench.now));
         }
         bench.report(if runs { WorkloadReport::Started } else { WorkloadReport::Stopped });

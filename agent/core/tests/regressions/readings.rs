@@ -3,7 +3,7 @@
 use palisade_core::action::Request;
 use palisade_core::persisted::SavedState;
 use palisade_core::record::AlarmCode;
-use palisade_ladder::{Command, Failure, Reading, Response};
+use palisade_ladder::{DeviceCommand, DeviceError, DeviceReading, DeviceResponse};
 use palisade_proto::{Incarnation, Time};
 
 use crate::common::{BEGIN, Bench, life, parsed, text};
@@ -22,7 +22,7 @@ fn with_outlets(min_off_time: &str, is_member: bool) -> Bench {
 }
 
 /// Lets time pass while these members speak, and every command to a device fails in this way.
-fn live_with_failing_devices(bench: &mut Bench, ms: u64, members: &[Incarnation], failure: &Failure) {
+fn live_with_failing_devices(bench: &mut Bench, ms: u64, members: &[Incarnation], failure: &DeviceError) {
     for _ in 0..ms / 50 {
         let orders = std::mem::take(&mut bench.orders);
         bench.live(50, members);
@@ -37,8 +37,8 @@ fn live_with_failing_devices(bench: &mut Bench, ms: u64, members: &[Incarnation]
     }
 }
 
-fn no_answer() -> Failure {
-    Failure::NoAnswer { waited_ms: 2_000 }
+fn no_answer() -> DeviceError {
+    DeviceError::NoAnswer { waited_ms: 2_000 }
 }
 
 /// SAFE-4
@@ -48,12 +48,12 @@ pub(crate) fn ce75_an_outlet_stays_off_before_that_counts_and_before_the_power_r
     // The second time is longer than `order_deadline`.
     for (min_off_time, ms) in [("5s", 5_000), ("55s", 55_000)] {
         let mut bench = with_outlets(min_off_time, true);
-        live(&mut bench, 2_500, &[b, c], Reading::On, |_| ());
-        live(&mut bench, 3_000, &[b], Reading::On, |_| ());
+        live(&mut bench, 2_500, &[b, c], DeviceReading::On, |_| ());
+        live(&mut bench, 3_000, &[b], DeviceReading::On, |_| ());
         assert_eq!(bench.offs(), [2]);
-        live(&mut bench, ms, &[b], Reading::Off, |_| ());
+        live(&mut bench, ms, &[b], DeviceReading::Off, |_| ());
         assert!(!bench.is_dead(c) && bench.ons().is_empty(), "{min_off_time}");
-        live(&mut bench, 500, &[b], Reading::Off, |_| ());
+        live(&mut bench, 500, &[b], DeviceReading::Off, |_| ());
         assert!(bench.is_dead(c), "{min_off_time}");
         assert_eq!((bench.offs(), bench.ons()), (vec![2], vec![2]));
     }
@@ -63,8 +63,8 @@ pub(crate) fn ce75_an_outlet_stays_off_before_that_counts_and_before_the_power_r
 fn an_outlet_that_reads_on_again_begins_its_time_anew() {
     let (b, c) = (life(1, 1), life(2, 1));
     let mut bench = with_outlets("5s", true);
-    live(&mut bench, 2_500, &[b, c], Reading::On, |_| ());
-    for reading in [Reading::On, Reading::Off, Reading::On, Reading::Off] {
+    live(&mut bench, 2_500, &[b, c], DeviceReading::On, |_| ());
+    for reading in [DeviceReading::On, DeviceReading::Off, DeviceReading::On, DeviceReading::Off] {
         live(&mut bench, 4_000, &[b], reading, |_| ());
     }
     assert!(!bench.is_dead(c));
@@ -75,7 +75,7 @@ fn a_cold_start_waits_for_an_outlet_too() {
     let founded_after = |min_off_time| {
         let mut bench = with_outlets(min_off_time, false);
         while !bench.engine.admitted() && bench.now < BEGIN + 60_000 {
-            live(&mut bench, 50, &[], Reading::Off, |_| ());
+            live(&mut bench, 50, &[], DeviceReading::Off, |_| ());
         }
         bench.now - BEGIN
     };
@@ -89,13 +89,13 @@ pub(crate) fn ce78_a_bmc_that_answers_again_gives_its_host_the_delay_once_more()
     let (b, c) = (life(1, 1), life(2, 1));
     for silent_ms in [9_000, 11_500, 14_000, 20_000] {
         let mut bench = Bench::new(3, DELAY, &[b, c]);
-        live(&mut bench, 2_500, &[b, c], Reading::On, |_| ());
+        live(&mut bench, 2_500, &[b, c], DeviceReading::On, |_| ());
         live_with_failing_devices(&mut bench, silent_ms, &[b], &no_answer());
-        live(&mut bench, 9_500, &[b], Reading::On, |_| ());
+        live(&mut bench, 9_500, &[b], DeviceReading::On, |_| ());
         assert!(bench.offs().is_empty(), "{silent_ms}");
         // A second silence earns no third delay.
         live_with_failing_devices(&mut bench, 8_000, &[b], &no_answer());
-        live(&mut bench, 3_000, &[b], Reading::On, |_| ());
+        live(&mut bench, 3_000, &[b], DeviceReading::On, |_| ());
         assert_eq!(bench.offs().first(), Some(&2), "{silent_ms}");
     }
 }
@@ -104,9 +104,9 @@ pub(crate) fn ce78_a_bmc_that_answers_again_gives_its_host_the_delay_once_more()
 fn a_bmc_that_answers_off_after_a_silence_delays_nothing() {
     let (b, c) = (life(1, 1), life(2, 1));
     let mut bench = Bench::new(3, DELAY, &[b, c]);
-    live(&mut bench, 2_500, &[b, c], Reading::On, |_| ());
+    live(&mut bench, 2_500, &[b, c], DeviceReading::On, |_| ());
     live_with_failing_devices(&mut bench, 14_000, &[b], &no_answer());
-    live(&mut bench, 3_000, &[b], Reading::Off, |_| ());
+    live(&mut bench, 3_000, &[b], DeviceReading::Off, |_| ());
     assert!(bench.is_dead(c));
 }
 
@@ -114,10 +114,10 @@ fn a_bmc_that_answers_off_after_a_silence_delays_nothing() {
 #[test]
 pub(crate) fn an_order_that_was_never_sent_uses_no_budget() {
     let (b, c) = (life(1, 1), life(2, 1));
-    let not_sent = Failure::NotSent { reason: "no answer within 2000 ms".to_owned() };
+    let not_sent = DeviceError::NotSent { reason: "no answer within 2000 ms".to_owned() };
     for (failure, fences) in [(not_sent, 0), (no_answer(), 1)] {
         let mut bench = Bench::new(3, "", &[b, c]);
-        live(&mut bench, 2_500, &[b, c], Reading::On, |_| ());
+        live(&mut bench, 2_500, &[b, c], DeviceReading::On, |_| ());
         live_with_failing_devices(&mut bench, 20_000, &[b], &failure);
         assert_eq!(bench.offs(), [2]);
         bench.confirm(2).unwrap();
@@ -130,7 +130,7 @@ pub(crate) fn an_order_that_was_never_sent_uses_no_budget() {
 fn a_confirmed_host_is_shown_as_off_until_it_is_powered_on() {
     let (b, c) = (life(1, 1), life(2, 1));
     let mut bench = Bench::new(3, "", &[b, c]);
-    live(&mut bench, 2_500, &[b, c], Reading::On, |_| ());
+    live(&mut bench, 2_500, &[b, c], DeviceReading::On, |_| ());
     live_with_failing_devices(&mut bench, 20_000, &[b], &no_answer());
     bench.confirm(2).unwrap();
     live_with_failing_devices(&mut bench, 40_000, &[b], &no_answer());
@@ -144,9 +144,9 @@ fn a_confirmed_host_is_shown_as_off_until_it_is_powered_on() {
     bench.engine.handle_request(unfence, Time(bench.now)).unwrap();
     bench.drain();
     let order = bench.orders.pop().unwrap();
-    assert_eq!(order.command, Command::On);
-    bench.answer(&order, Response::Acknowledged);
-    live(&mut bench, 200, &[b], Reading::On, |_| ());
+    assert_eq!(order.command, DeviceCommand::On);
+    bench.answer(&order, DeviceResponse::Acknowledged);
+    live(&mut bench, 200, &[b], DeviceReading::On, |_| ());
     assert!(bench.engine.status(Time(bench.now)).host_named("c").unwrap().is_rebooting);
 }
 
@@ -156,13 +156,13 @@ fn the_time_of_an_outlet_begins_anew_unless_the_order_finds_it_off() {
     let (b, c) = (life(1, 1), life(2, 1));
     for members in [vec![b], vec![]] {
         let mut bench = with_outlets("5s", true);
-        live(&mut bench, 2_500, &[b, c], Reading::On, |_| ());
+        live(&mut bench, 2_500, &[b, c], DeviceReading::On, |_| ());
         while bench.offs().is_empty() {
-            live(&mut bench, 50, &members, Reading::Off, |_| ());
+            live(&mut bench, 50, &members, DeviceReading::Off, |_| ());
         }
-        live(&mut bench, 4_900, &members, Reading::Off, |_| ());
+        live(&mut bench, 4_900, &members, DeviceReading::Off, |_| ());
         assert!(!bench.is_dead(c), "{members:?}");
-        live(&mut bench, 2_000, &members, Reading::Off, |_| ());
+        live(&mut bench, 2_000, &members, DeviceReading::Off, |_| ());
         assert!(bench.is_dead(c), "{members:?}");
     }
 }

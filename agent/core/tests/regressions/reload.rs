@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use palisade_core::action::{RunState, WorkloadAction, WorkloadReport};
 use palisade_core::persisted::{Saved, SavedState};
-use palisade_ladder::{DeviceId, Failure};
+use palisade_ladder::{DeviceError, DeviceId};
 use palisade_proto::message::{Placement, VoteGrant};
 use palisade_proto::{ColdStartId, HostId, Time, WorkloadId};
 
@@ -159,7 +159,7 @@ fn alarms_about_a_host_end_with_its_place_in_the_configuration() {
     let (b, c) = (life(1, 1), life(2, 1));
     let mut bench = Bench::new(4, "", &[b, c]);
     bench.live(2_000, &[b, c]);
-    let dead = || Err(Failure::Unreachable { error: "no route".to_owned() });
+    let dead = || Err(DeviceError::Unreachable { error: "no route".to_owned() });
     for device in [1, 3] {
         bench.engine.handle_fence_path(DeviceId(device), dead(), Time(bench.now));
     }

@@ -20,7 +20,9 @@ use palisade_core::health::{self, UnhealthyProbe};
 use palisade_core::record::{self, Event};
 use palisade_core::replay::{ComparedDecision, Outcome, Step, otherwise, replay};
 use palisade_core::{Engine, Input};
-use palisade_ladder::{DeviceId, Failure, Identity, Proven, Reading, Response};
+use palisade_ladder::{
+    DeviceError, DeviceId, DeviceIdentity, DeviceReading, DeviceResponse, VerifiedFencePath,
+};
 use palisade_proto::message::{HealthClass, VoteGrant, WitnessVerdict};
 use palisade_proto::{HostId, Incarnation, Time, WitnessAnswer, WorkloadId};
 
@@ -228,7 +230,11 @@ fn every_input() -> Vec<Input> {
         flight
     };
     let host = HostId::new(2).unwrap();
-    let proven = Proven { identity: Identity("a1".into()), may_fence: true, reads: Reading::On };
+    let proven = VerifiedFencePath {
+        identity: DeviceIdentity("a1".into()),
+        may_fence: true,
+        reading: DeviceReading::On,
+    };
     let answer = WitnessAnswer {
         witness_start_id: [1; 8],
         seq: 3,
@@ -246,10 +252,10 @@ fn every_input() -> Vec<Input> {
         Input::Durable(Ticket(7)),
         Input::Journal(None),
         Input::Journal(Some("no room".into())),
-        Input::Device(OrderId(4), Ok(Response::Reads(Reading::Off))),
-        Input::Device(OrderId(4), Err(Failure::NoAnswer { waited_ms: 5 })),
+        Input::Device(OrderId(4), Ok(DeviceResponse::Reading(DeviceReading::Off))),
+        Input::Device(OrderId(4), Err(DeviceError::NoAnswer { waited_ms: 5 })),
         Input::FencePath(DeviceId(1), Ok(proven)),
-        Input::FencePath(DeviceId(1), Err(Failure::Cancelled)),
+        Input::FencePath(DeviceId(1), Err(DeviceError::Cancelled)),
         Input::Workload(WorkloadId(0), WorkloadReport::Seen(RunState::Unknown("hangs".into()))),
         Input::Storage(0, StorageHealth::Failed("read-only".into())),
         Input::Health(HealthClass::Degraded, 250),

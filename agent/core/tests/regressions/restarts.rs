@@ -1,7 +1,7 @@
 //! A restart of an agent or a host loses nothing that a fence or a quorum needs (PROTOCOL, counterexamples 72 and 74).
 
 use palisade_core::persisted::SavedState;
-use palisade_ladder::Reading;
+use palisade_ladder::DeviceReading;
 use palisade_proto::{Duration, Heartbeat, Time};
 
 use crate::common::{BEGIN, Bench, WATCHDOG, life};
@@ -16,7 +16,7 @@ fn restarted(bench: &Bench) -> Bench {
 pub(crate) fn ce72_the_wait_for_a_watchdog_begins_anew_and_ends() {
     let (b, c) = (life(1, 1), life(2, 1));
     let mut bench = Bench::new(3, WATCHDOG, &[b, c]);
-    live(&mut bench, 2_500, &[b, c], Reading::On, |word| word.watchdog_bound = Duration::secs(32));
+    live(&mut bench, 2_500, &[b, c], DeviceReading::On, |word| word.watchdog_bound = Duration::secs(32));
     bench.live(15_000, &[b]);
     let mut bench = restarted(&bench);
     bench.live(32_000, &[b]);
@@ -34,12 +34,12 @@ pub(crate) fn ce72_a_fence_from_before_the_boot_keeps_its_age() {
         (word.dead, word.fenced) = ([old].into_iter().collect(), [old].into_iter().collect());
         word.fenced_secs_ago = [3_590].into_iter().collect();
     };
-    live(&mut bench, 500, &[b], Reading::On, tells);
+    live(&mut bench, 500, &[b], DeviceReading::On, tells);
     let mut bench = restarted(&bench);
-    live(&mut bench, 2_500, &[b, c], Reading::On, |_| ());
-    live(&mut bench, 5_000, &[b], Reading::On, |_| ());
+    live(&mut bench, 2_500, &[b, c], DeviceReading::On, |_| ());
+    live(&mut bench, 5_000, &[b], DeviceReading::On, |_| ());
     assert!(bench.offs().is_empty());
-    live(&mut bench, 5_000, &[b], Reading::On, |_| ());
+    live(&mut bench, 5_000, &[b], DeviceReading::On, |_| ());
     assert!(bench.offs() == [2] && bench.now < BEGIN + 15_000);
 }
 

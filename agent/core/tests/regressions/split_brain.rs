@@ -3,7 +3,7 @@
 use palisade_core::action::{WorkloadAction, WorkloadReport};
 use palisade_core::persisted::{Saved, SavedState};
 use palisade_core::record::{AlarmCode, Event};
-use palisade_ladder::Reading;
+use palisade_ladder::DeviceReading;
 use palisade_proto::wire::HEARTBEAT_VERSION;
 use palisade_proto::{ColdStartId, Heartbeat, Incarnation, WorkloadId};
 
@@ -19,7 +19,7 @@ fn running(host: u8, others: &[Incarnation]) -> Bench {
     let found = Some(ColdStartId { decider: life(9, 9), epoch: 5 });
     let mut bench = start(Saved { admitted: true, found, electorate, claims: vec![DB], ..Saved::new(0) });
     bench.report(WorkloadReport::Seen(palisade_core::action::RunState::Running));
-    live(&mut bench, 2_500, others, Reading::On, |_| ());
+    live(&mut bench, 2_500, others, DeviceReading::On, |_| ());
     assert!(bench.told().is_running(DB));
     bench
 }
@@ -46,7 +46,7 @@ fn ce59_of_two_clusters_the_smaller_one_ends_and_of_equal_ones_the_higher_foundi
         (vec![c], vec![b], 9, palisade_proto::wire::POWER_OFFS_VERSION - 1, true),
     ] {
         let mut bench = running(0, &ours);
-        live(&mut bench, 200, &[b], Reading::On, |word| {
+        live(&mut bench, 200, &[b], DeviceReading::On, |word| {
             (word.lineage, word.max_wire_version) =
                 (Some(ColdStartId { decider: life(9, 9), epoch }), speaks);
             word.quorate = true;
@@ -63,7 +63,7 @@ pub(crate) fn ce59_of_two_members_that_run_one_workload_the_higher_one_kills_it(
     for (host, other) in [(0, life(1, 1)), (1, life(0, 1))] {
         let members = [other, life(2, 1)];
         let mut bench = running(host, &members);
-        live(&mut bench, 1_000, &members, Reading::On, |word| {
+        live(&mut bench, 1_000, &members, DeviceReading::On, |word| {
             if word.from == other {
                 runs_too(word);
             }
@@ -78,7 +78,7 @@ pub(crate) fn ce73_a_host_that_is_counted_as_dead_with_a_workload_raises_the_ala
     let members = [life(1, 1), life(2, 1)];
     for (mut bench, alarms) in [(running(0, &members), 1), (Bench::new(3, "", &members), 0)] {
         let me = bench.me();
-        live(&mut bench, 500, &members, Reading::On, |word| word.dead = [me].into_iter().collect());
+        live(&mut bench, 500, &members, DeviceReading::On, |word| word.dead = [me].into_iter().collect());
         let raised = bench.recorded(
             |event| matches!(event, Event::Alarm(alarm) if alarm.code == Some(AlarmCode::SplitBrain)),
         );
@@ -98,9 +98,9 @@ pub(crate) fn ce73_a_side_without_a_quorum_gives_way_to_one_that_serves() {
     };
     let mut unquorate = running(0, &[c]);
     unquorate.wait(2_500);
-    live(&mut unquorate, 200, &[b], Reading::On, rival(9, true));
+    live(&mut unquorate, 200, &[b], DeviceReading::On, rival(9, true));
     assert_eq!(outcome(&unquorate), (1, true));
     let mut serving = running(0, &[]);
-    live(&mut serving, 200, &[b], Reading::On, rival(1, false));
+    live(&mut serving, 200, &[b], DeviceReading::On, rival(1, false));
     assert_eq!(outcome(&serving), (1, false));
 }

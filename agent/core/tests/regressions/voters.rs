@@ -2,7 +2,7 @@
 
 use palisade_core::action::ExitKind;
 use palisade_core::persisted::SavedState;
-use palisade_ladder::Reading;
+use palisade_ladder::DeviceReading;
 use palisade_proto::{Heartbeat, Time, WitnessAnswer, WitnessRequestKind, WitnessVerdict};
 
 use crate::common::{Bench, WITNESS, life};
@@ -13,7 +13,7 @@ const FOR_LONG: u32 = 3_600_000;
 /// No host is heard. The witness votes for this one, and says so much of its earlier votes. An older one says nothing of them.
 fn with_witness(bench: &mut Bench, ms: u64, voted: Option<u32>) {
     for _ in 0..ms / 50 {
-        live(bench, 50, &[], Reading::On, |_| ());
+        live(bench, 50, &[], DeviceReading::On, |_| ());
         for ask in std::mem::take(&mut bench.asks) {
             let verdict = match ask.kind {
                 WitnessRequestKind::VoteHistoryQuery => voted.map(WitnessVerdict::NotExcludedForMs),
@@ -38,8 +38,8 @@ fn with_witness(bench: &mut Bench, ms: u64, voted: Option<u32>) {
 fn after_a_gap(timing: &str) -> Bench {
     let b = life(1, 1);
     let mut bench = Bench::new(2, &format!("{timing}{WITNESS}"), &[b]);
-    live(&mut bench, 2_500, &[b], Reading::On, |_| ());
-    live(&mut bench, 2_500, &[], Reading::On, |_| ());
+    live(&mut bench, 2_500, &[b], DeviceReading::On, |_| ());
+    live(&mut bench, 2_500, &[], DeviceReading::On, |_| ());
     bench.asks.clear();
     bench
 }
@@ -65,9 +65,9 @@ fn so_does_a_host_that_has_voted_for_no_other_one() {
     let (b, c) = (life(1, 1), life(2, 1));
     for (voted_ms, is_fenced) in [(FOR_LONG, true), (2_000, false)] {
         let mut bench = Bench::new(3, "", &[b, c]);
-        live(&mut bench, 2_500, &[b, c], Reading::On, |_| ());
-        live(&mut bench, 2_500, &[], Reading::On, |_| ());
-        live(&mut bench, 3_000, &[b], Reading::On, |word| {
+        live(&mut bench, 2_500, &[b, c], DeviceReading::On, |_| ());
+        live(&mut bench, 2_500, &[], DeviceReading::On, |_| ());
+        live(&mut bench, 3_000, &[b], DeviceReading::On, |word| {
             (word.pending_power_offs.possibly_off_mask, word.pending_power_offs.no_exclusion_for_ms) =
                 (0b10, voted_ms);
         });
@@ -79,10 +79,10 @@ fn so_does_a_host_that_has_voted_for_no_other_one() {
 fn a_host_tells_its_votes_only_while_all_of_its_view_are_in_doubt() {
     let (b, c) = (life(1, 1), life(2, 1));
     let mut bench = Bench::new(3, "", &[b, c]);
-    live(&mut bench, 2_500, &[b, c], Reading::On, |_| ());
+    live(&mut bench, 2_500, &[b, c], DeviceReading::On, |_| ());
     assert_eq!(bench.told().pending_power_offs.no_exclusion_for_ms, 0);
-    live(&mut bench, 2_500, &[], Reading::On, |_| ());
-    live(&mut bench, 500, &[b], Reading::On, |word| word.pending_power_offs.possibly_off_mask = 0b10);
+    live(&mut bench, 2_500, &[], DeviceReading::On, |_| ());
+    live(&mut bench, 500, &[b], DeviceReading::On, |word| word.pending_power_offs.possibly_off_mask = 0b10);
     assert!(
         bench.told().pending_power_offs.no_exclusion_for_ms > 5_000,
         "{:?}",
@@ -95,10 +95,10 @@ fn a_host_tells_its_votes_only_while_all_of_its_view_are_in_doubt() {
 pub(crate) fn ce70_the_voters_of_a_smaller_electorate_rule_nothing_out() {
     let (b, c) = (life(1, 1), life(2, 1));
     let mut bench = Bench::new(3, WITNESS, &[b, c]);
-    live(&mut bench, 2_500, &[b, c], Reading::On, |_| ());
-    live(&mut bench, 2_500, &[], Reading::On, |_| ());
+    live(&mut bench, 2_500, &[b, c], DeviceReading::On, |_| ());
+    live(&mut bench, 2_500, &[], DeviceReading::On, |_| ());
     let left = |word: &mut Heartbeat| word.presence = palisade_proto::message::MemberPresence::Left;
-    live(&mut bench, 50, &[c], Reading::On, left);
+    live(&mut bench, 50, &[c], DeviceReading::On, left);
     with_witness(&mut bench, 10_000, Some(FOR_LONG));
     assert!(bench.engine.is_quorate(Time(bench.now)) && bench.offs().is_empty());
 }
@@ -108,18 +108,18 @@ pub(crate) fn ce70_the_voters_of_a_smaller_electorate_rule_nothing_out() {
 fn is_fenced_after_restart(echoes_restart: bool, is_heard_afterwards: bool, voted_until_ms: u64) -> bool {
     let b = life(1, 1);
     let mut bench = Bench::new(2, WITNESS, &[b]);
-    live(&mut bench, 2_500, &[b], Reading::On, |_| ());
+    live(&mut bench, 2_500, &[b], DeviceReading::On, |_| ());
     let restart = bench.now;
     bench.engine.handle_restart(Time(restart));
     bench.drain();
     let speakers = if echoes_restart { vec![b] } else { Vec::new() };
-    live(&mut bench, 250, &speakers, Reading::On, |_| ());
+    live(&mut bench, 250, &speakers, DeviceReading::On, |_| ());
     assert_eq!(bench.exits(), [ExitKind::Restart]);
 
     let mut bench =
         Bench::start(bench.cluster.clone(), SavedState::Found(Box::new(bench.saved.clone())), bench.now);
     if is_heard_afterwards {
-        live(&mut bench, 50, &[b], Reading::On, |_| ());
+        live(&mut bench, 50, &[b], DeviceReading::On, |_| ());
     }
     while bench.now < restart + 8_000 {
         let voted_ms = bench.now.saturating_sub(restart + voted_until_ms);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use palisade_core::action::{DeviceOrder, WorkloadReport};
 use palisade_core::config::Cluster;
 use palisade_core::persisted::{Saved, SavedState};
-use palisade_ladder::{Command, DeviceId, Failure, Reading, Response};
+use palisade_ladder::{DeviceCommand, DeviceError, DeviceId, DeviceReading, DeviceResponse};
 use palisade_proto::message::{MemberPresence, VoteGrant};
 use palisade_proto::{ColdStartId, Incarnation, IncarnationSet, Time, WorkloadId};
 
@@ -42,7 +42,7 @@ fn lost_of(cluster: &Arc<Cluster>) -> Bench {
     let me = Bench::start(Arc::clone(cluster), SavedState::Found(Box::new(saved.clone())), BEGIN).me();
     saved.electorate = vec![me, b, c];
     let mut bench = Bench::start(Arc::clone(cluster), SavedState::Found(Box::new(saved)), BEGIN);
-    bench.wall_reads(Reading::On);
+    bench.wall_reads(DeviceReading::On);
     bench.live(2_500, &[b, c]);
     bench.live(1_300, &[b]);
     bench
@@ -57,17 +57,17 @@ impl Bench {
         self.orders.iter().rev().find(|order| order.device == WALL).copied()
     }
 
-    fn wall_reads(&mut self, reading: Reading) {
+    fn wall_reads(&mut self, reading: DeviceReading) {
         let order = self.wall_order().unwrap();
-        assert_eq!(order.command, Command::Read);
-        self.answer(&order, Response::Reads(reading));
+        assert_eq!(order.command, DeviceCommand::Read);
+        self.answer(&order, DeviceResponse::Reading(reading));
     }
 
     /// This host does what it was told about its own firewall, and reads it back.
-    fn wall_done(&mut self, command: Command, reads: Reading) {
+    fn wall_done(&mut self, command: DeviceCommand, reads: DeviceReading) {
         let order = self.wall_order().unwrap();
         assert_eq!(order.command, command);
-        self.answer(&order, Response::Acknowledged);
+        self.answer(&order, DeviceResponse::Acknowledged);
         self.wall_reads(reads);
     }
 
@@ -100,7 +100,7 @@ fn safe_4_everybody_reads_back_what_it_keeps_out_after_the_order() {
     let mut bench = lost();
     assert!(bench.told().firewall_blocks.is_empty(), "b was last heard to read version 1 alone");
     let order = bench.wall_order().unwrap();
-    assert_eq!((order.command, bench.engine.order_whom(order.id)), (Command::Off, Some(c)));
+    assert_eq!((order.command, bench.engine.order_whom(order.id)), (DeviceCommand::Off, Some(c)));
     // SAFE-2: no longer than the quorum lasts.
     assert!(
         order
@@ -115,7 +115,7 @@ fn safe_4_everybody_reads_back_what_it_keeps_out_after_the_order() {
         "ordered is not done"
     );
     assert!(bench.saved.walls == [c], "a restart of the agent knows it");
-    bench.wall_done(Command::Off, Reading::Off);
+    bench.wall_done(DeviceCommand::Off, DeviceReading::Off);
     bench.wait(20);
     assert!(bench.told().verified_firewall_blocks.contains(c));
     // b says so, in answer to what was said before the order.
@@ -138,7 +138,7 @@ fn safe_1_a_wall_does_not_free_a_workload_with_an_address() {
     let text = text_of_cluster();
     assert!(text.contains(program));
     let mut bench = lost_of(&parsed(&text.replacen(program, parts, 1)));
-    bench.wall_done(Command::Off, Reading::Off);
+    bench.wall_done(DeviceCommand::Off, DeviceReading::Off);
     bench.live_walled(2_000, c);
     assert!(bench.told().isolated.contains(c) && !bench.is_dead(c));
     assert_eq!(bench.acts, [], "c may still answer clients");
@@ -154,22 +154,22 @@ fn safe_1_a_wall_does_not_free_a_workload_with_an_address() {
 fn a_wall_that_is_gone_is_put_up_again_while_its_life_goes_on() {
     let (b, c) = (life(1, 1), life(2, 1));
     let mut bench = lost();
-    bench.wall_done(Command::Off, Reading::Off);
+    bench.wall_done(DeviceCommand::Off, DeviceReading::Off);
     bench.live_walled(1_000, c);
     bench.report(WorkloadReport::Started);
     assert!(bench.told().isolated.contains(c));
     bench.live_walled(1_100, c);
-    bench.wall_reads(Reading::On);
+    bench.wall_reads(DeviceReading::On);
     bench.live_walled(100, c);
     assert!(!bench.told().verified_firewall_blocks.contains(c), "it is not said to stand");
-    bench.wall_done(Command::Off, Reading::Off);
+    bench.wall_done(DeviceCommand::Off, DeviceReading::Off);
     // The order is of no matter any more: whoever has the proof may act on it.
     bench.live_walled(1_000, c);
     let mut word = bench.word(c, bench.now * 1000 + 2, &[b, c]);
     word.busy_workloads = [WorkloadId(0)].into_iter().collect();
     bench.hear(word);
     bench.live(500, &[b, c]);
-    assert!(bench.orders.iter().all(|order| order.device != WALL || order.command != Command::On));
+    assert!(bench.orders.iter().all(|order| order.device != WALL || order.command != DeviceCommand::On));
     // It speaks as a new life: the old one is dead, and its wall goes. Whoever is not read open keeps the new one out.
     let again = life(2, 2);
     let join = |bench: &mut Bench, walls: &[Incarnation]| {
@@ -187,7 +187,7 @@ fn a_wall_that_is_gone_is_put_up_again_while_its_life_goes_on() {
     join(&mut bench, &[c]);
     assert!(bench.is_dead(c) || !bench.engine.counted().contains(&c));
     assert!(!counted(&bench), "b keeps it out, and so does this host");
-    bench.wall_done(Command::Read, Reading::Off);
+    bench.wall_done(DeviceCommand::Read, DeviceReading::Off);
 }
 
 /// What an earlier process had put up stays, and what nobody knows of is taken down.
@@ -199,14 +199,14 @@ fn a_new_process_keeps_the_walls_of_the_one_before_and_no_others() {
     let me = Bench::start(cluster(), SavedState::Found(Box::new(saved.clone())), BEGIN).me();
     (saved.electorate, saved.walls) = (vec![me, b, c], vec![c]);
     let mut kept = Bench::start(cluster(), SavedState::Found(Box::new(saved.clone())), BEGIN);
-    kept.wall_reads(Reading::Off);
+    kept.wall_reads(DeviceReading::Off);
     kept.wait(300);
     assert!(kept.told().verified_firewall_blocks.contains(c), "nobody is heard who could not read it");
-    assert!(kept.orders.iter().all(|order| order.command != Command::On));
+    assert!(kept.orders.iter().all(|order| order.command != DeviceCommand::On));
     saved.walls = Vec::new();
     let mut other = Bench::start(cluster(), SavedState::Found(Box::new(saved)), BEGIN);
-    other.wall_reads(Reading::Off);
-    assert_eq!(other.wall_order().unwrap().command, Command::On);
+    other.wall_reads(DeviceReading::Off);
+    assert_eq!(other.wall_order().unwrap().command, DeviceCommand::On);
     assert!(other.saved.walls.is_empty());
 }
 
@@ -215,7 +215,7 @@ fn a_new_process_keeps_the_walls_of_the_one_before_and_no_others() {
 fn a_host_that_is_not_taken_in_yet_follows_the_coordinator_alone() {
     let (b, c) = (life(1, 1), life(2, 1));
     let mut bench = Bench::start(cluster(), SavedState::Absent, BEGIN);
-    bench.wall_reads(Reading::On);
+    bench.wall_reads(DeviceReading::On);
     let say = |bench: &mut Bench, quorate: bool, walls: &[Incarnation], counted: &[Incarnation]| {
         for _ in 0..6 {
             bench.wait(50);
@@ -226,30 +226,30 @@ fn a_host_that_is_not_taken_in_yet_follows_the_coordinator_alone() {
         }
     };
     say(&mut bench, false, &[c], &[b, c]);
-    assert_eq!(bench.wall_order().unwrap().command, Command::Read, "it has no quorum");
+    assert_eq!(bench.wall_order().unwrap().command, DeviceCommand::Read, "it has no quorum");
     say(&mut bench, true, &[c], &[b, c]);
-    bench.wall_done(Command::Off, Reading::Off);
+    bench.wall_done(DeviceCommand::Off, DeviceReading::Off);
     say(&mut bench, true, &[c], &[b, c]);
     assert!(bench.told().verified_firewall_blocks.contains(c) && !bench.engine.admitted());
     // The coordinator is lost, or restarts, or has somebody to talk to who reads less: none of that is a word about c.
     bench.wait(5_000);
     say(&mut bench, false, &[], &[b]);
     say(&mut bench, true, &[], &[b, c]);
-    assert!(bench.orders.iter().all(|order| order.command != Command::On) && bench.saved.walls == [c]);
+    assert!(bench.orders.iter().all(|order| order.command != DeviceCommand::On) && bench.saved.walls == [c]);
     // Neither does it forget it in its next life.
     let mut saved = bench.saved.clone();
     saved.left = true;
     let mut next = Bench::start(cluster(), SavedState::Found(Box::new(saved)), BEGIN);
-    next.wall_reads(Reading::Off);
+    next.wall_reads(DeviceReading::Off);
     next.wait(2_000);
     assert!(
         next.told().verified_firewall_blocks.contains(c)
-            && next.orders.iter().all(|order| order.command != Command::On)
+            && next.orders.iter().all(|order| order.command != DeviceCommand::On)
     );
     say(&mut bench, true, &[], &[b]);
     let order = bench.wall_order().unwrap();
-    bench.answer(&order, Response::Reads(Reading::Off));
-    bench.wall_done(Command::On, Reading::On);
+    bench.answer(&order, DeviceResponse::Reading(DeviceReading::Off));
+    bench.wall_done(DeviceCommand::On, DeviceReading::On);
     say(&mut bench, true, &[], &[b]);
     assert!(bench.told().firewall_blocks.is_empty());
 }
@@ -259,7 +259,7 @@ fn a_host_that_is_not_taken_in_yet_follows_the_coordinator_alone() {
 fn safe_4_a_peer_with_another_configuration_keeps_out_somebody_else() {
     let (b, c) = (life(1, 1), life(2, 1));
     let mut bench = lost();
-    bench.wall_done(Command::Off, Reading::Off);
+    bench.wall_done(DeviceCommand::Off, DeviceReading::Off);
     for _ in 0..20 {
         bench.wait(50);
         let mut word = bench.word(b, bench.now * 1000 + 1, &[b]);
@@ -305,16 +305,16 @@ fn shadow_mode_puts_nothing_up_and_lets_go() {
     let me = Bench::start(cluster(), SavedState::Found(Box::new(saved.clone())), BEGIN).me();
     (saved.electorate, saved.walls) = (vec![me, b, c], vec![c]);
     let mut bench = Bench::start(parsed(&shadow), SavedState::Found(Box::new(saved)), BEGIN);
-    bench.wall_reads(Reading::On);
+    bench.wall_reads(DeviceReading::On);
     bench.live(3_000, &[b]);
-    assert!(bench.orders.iter().all(|order| order.command != Command::Off), "flushed, and left so");
+    assert!(bench.orders.iter().all(|order| order.command != DeviceCommand::Off), "flushed, and left so");
     assert!(bench.told().isolated.is_empty() && bench.offs().is_empty());
     let mut word = bench.word(b, bench.now * 1000 + 1, &[b]);
     word.dead = names(&[c]);
     bench.hear(word);
     bench.live(200, &[b]);
-    bench.wall_reads(Reading::Off);
-    bench.wall_done(Command::On, Reading::On);
+    bench.wall_reads(DeviceReading::Off);
+    bench.wall_done(DeviceCommand::On, DeviceReading::On);
     assert!(bench.saved.walls.is_empty());
 }
 
@@ -328,10 +328,10 @@ fn a_firewall_that_will_not_is_asked_ever_less_often() {
         let order = bench.orders.last().copied().filter(|order| order.device == WALL);
         bench.orders.clear();
         if let Some(order) = order {
-            offs += usize::from(order.command == Command::Off);
+            offs += usize::from(order.command == DeviceCommand::Off);
             let answer = match order.command {
-                Command::Off => Response::Acknowledged,
-                _ => Response::Reads(Reading::Unknown),
+                DeviceCommand::Off => DeviceResponse::Acknowledged,
+                _ => DeviceResponse::Reading(DeviceReading::Unknown),
             };
             bench.answer(&order, answer);
         }
@@ -347,14 +347,14 @@ fn a_wall_that_cannot_be_put_up_is_an_alarm_and_no_proof() {
     let c = life(2, 1);
     let mut bench = lost();
     let order = bench.wall_order().unwrap();
-    let failed = Failure::Refused { code: "exit status 127: nft: not found".to_owned() };
+    let failed = DeviceError::Refused { code: "exit status 127: nft: not found".to_owned() };
     bench.engine.handle_device(order.id, Err(failed), Time(bench.now));
     bench.live_walled(500, c);
     assert!(bench.has_alarm("this host cannot change its firewall rules for c: refused: exit status 127"));
     assert!(bench.told().isolated.is_empty() && !bench.told().verified_firewall_blocks.contains(c));
     bench.live_walled(1_000, c);
-    bench.wall_reads(Reading::On);
-    bench.wall_done(Command::Off, Reading::Off);
+    bench.wall_reads(DeviceReading::On);
+    bench.wall_done(DeviceCommand::Off, DeviceReading::Off);
     bench.live_walled(500, c);
     assert!(!bench.has_alarm("firewall rules"));
     assert!(bench.told().isolated.contains(c));

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use palisade_core::config::{Cluster, Host};
 use palisade_core::status::Status;
-use palisade_ladder::{DeviceId, Effect, Reading, Response};
+use palisade_ladder::{DeviceId, DeviceReading, DeviceResponse, FenceEffect};
 use palisade_proto::HostId;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -37,15 +37,15 @@ pub(crate) struct PowerReading {
     /// The host at the other site that was asked to read the device, if this host cannot reach it.
     pub(crate) read_by: Option<String>,
     /// `Unknown` if the device has failed, or has not answered in time.
-    pub(crate) power: Reading,
+    pub(crate) power: DeviceReading,
 }
 
 impl fmt::Display for PowerReading {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.power {
-            Reading::On => write!(f, "{} reports `on`", self.device),
-            Reading::Off => write!(f, "{} reports `off`", self.device),
-            Reading::Unknown => write!(f, "{} could not be read", self.device),
+            DeviceReading::On => write!(f, "{} reports `on`", self.device),
+            DeviceReading::Off => write!(f, "{} reports `off`", self.device),
+            DeviceReading::Unknown => write!(f, "{} could not be read", self.device),
         }
     }
 }
@@ -61,7 +61,7 @@ pub(crate) struct PowerCheck {
 impl PowerCheck {
     /// The first device that reports `on`. One is enough, because a host keeps running on one of its two feeds.
     pub(crate) fn first_on(&self) -> Option<&PowerReading> {
-        self.readings.iter().find(|reading| reading.power == Reading::On)
+        self.readings.iter().find(|reading| reading.power == DeviceReading::On)
     }
 
     /// The reading because of which the confirmation must be refused.
@@ -103,14 +103,14 @@ pub(super) async fn read(
     let mut pending = Vec::new();
     for (id, device) in (0u16..).map(DeviceId).zip(&here.cluster.devices) {
         let Some(host) = here.cluster.host(device.fences) else { continue };
-        if device.effect != Effect::Power || host.id == here.me || !names.contains(&host.name) {
+        if device.effect != FenceEffect::Power || host.id == here.me || !names.contains(&host.name) {
             continue;
         }
         let mut reading = PowerReading {
             host: host.name.clone(),
             device: device.name.clone(),
             read_by: None,
-            power: Reading::Unknown,
+            power: DeviceReading::Unknown,
         };
         if !here.cluster.reaches(here.me, device) {
             let Some(reader) = reader_at_site(&here.cluster, &status, host.id) else { continue };
@@ -128,15 +128,15 @@ pub(super) async fn read(
                 None => neighbour::answer(&cluster, &work, &reading.host, &reading.device).await?.ok(),
             };
             let read_until = async |deadline| match timeout_at(deadline, ask()).await {
-                Ok(Some(Response::Reads(power))) => Some(power),
+                Ok(Some(DeviceResponse::Reading(power))) => Some(power),
                 Ok(_) | Err(_) => None,
             };
             let mut power = read_until(deadline).await;
-            if power == Some(Reading::Off) && waits_for_outlets && !min_off_time.is_zero() {
+            if power == Some(DeviceReading::Off) && waits_for_outlets && !min_off_time.is_zero() {
                 sleep(min_off_time).await;
                 power = read_until(Instant::now() + REREAD_TIMEOUT).await.or(power);
             }
-            reading.power = power.unwrap_or(Reading::Unknown);
+            reading.power = power.unwrap_or(DeviceReading::Unknown);
             reading
         }));
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use palisade_core::config::Cluster;
 use palisade_devices::Warrant;
-use palisade_ladder::{DeviceId, Effect, Failure, Response};
+use palisade_ladder::{DeviceError, DeviceId, DeviceResponse, FenceEffect};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 
@@ -23,9 +23,9 @@ pub(crate) async fn ask(
     neighbour: &str,
     path: String,
     within: Duration,
-) -> Result<Response, Failure> {
+) -> Result<DeviceResponse, DeviceError> {
     let unreachable =
-        |why: String| Failure::Unreachable { error: format!("{neighbour} cannot read it: {why}") };
+        |why: String| DeviceError::Unreachable { error: format!("{neighbour} cannot read it: {why}") };
     let answer = timeout(within + WAY, peers.read(neighbour, path)).await;
     let body = answer.unwrap_or_else(|_| Err("no answer".to_owned())).map_err(unreachable)?;
     serde_json::from_slice(&body).map_err(|error| unreachable(error.to_string()))?
@@ -43,10 +43,10 @@ pub(crate) async fn answer(
     work: &mpsc::WeakSender<Work>,
     host: &str,
     name: &str,
-) -> Option<Result<Response, Failure>> {
+) -> Option<Result<DeviceResponse, DeviceError>> {
     let host = cluster.host_named(host)?.id;
     let mut devices = (0u16..).map(DeviceId).zip(&cluster.devices);
-    let (device, settings) = devices.find(|(_, one)| one.name == name && one.effect == Effect::Power)?;
+    let (device, settings) = devices.find(|(_, one)| one.name == name && one.effect == FenceEffect::Power)?;
     let warrant = Warrant::from(Instant::now() + Duration::from_millis(settings.deadline.0));
     let (reply, answer) = oneshot::channel();
     work.upgrade()?.try_send(Work::ReadForPeer { device, host, warrant, reply }).ok()?;

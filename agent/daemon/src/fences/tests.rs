@@ -43,7 +43,7 @@ fn order(id: u64, device: u16, host: HostId) -> Work {
         id: OrderId(id),
         device: DeviceId(device),
         host,
-        command: Command::Read,
+        command: DeviceCommand::Read,
         warrant: (Instant::now() + Duration::from_millis(100)).into(),
     }
 }
@@ -73,8 +73,11 @@ fn each_order_is_answered_exactly_once_unless_cancelled() {
             }
         }
         assert_eq!(answered.keys().copied().collect::<Vec<_>>(), [1, 3, 4, 5]);
-        assert!(matches!(&answered[&1], Err(Failure::NoAnswer { .. })), "{:?}", answered[&1]);
-        assert_eq!((&answered[&3], &answered[&4]), (&Err(Failure::Cancelled), &Err(Failure::Cancelled)));
+        assert!(matches!(&answered[&1], Err(DeviceError::NoAnswer { .. })), "{:?}", answered[&1]);
+        assert_eq!(
+            (&answered[&3], &answered[&4]),
+            (&Err(DeviceError::Cancelled), &Err(DeviceError::Cancelled))
+        );
         drop(work);
         served.await.unwrap();
     });
@@ -94,7 +97,7 @@ fn an_order_is_not_sent_if_the_login_gets_no_answer() {
             id: OrderId(1),
             device: DeviceId(0),
             host: host(1),
-            command: Command::Off,
+            command: DeviceCommand::Off,
             warrant,
         };
         work.send(order).await.unwrap();
@@ -103,7 +106,7 @@ fn an_order_is_not_sent_if_the_login_gets_no_answer() {
                 break result;
             }
         };
-        assert!(matches!(result, Err(Failure::NotSent { .. })), "{result:?}");
+        assert!(matches!(result, Err(DeviceError::NotSent { .. })), "{result:?}");
         drop(work);
         served.await.unwrap();
     });
@@ -120,7 +123,7 @@ fn a_fence_path_that_does_not_answer_is_told_and_only_others_are_kept_warm() {
         match replies.recv().await.unwrap() {
             Reply::Path(device, result) => {
                 assert_eq!(device, DeviceId(0));
-                assert!(matches!(result, Err(Failure::NoAnswer { .. })), "{result:?}");
+                assert!(matches!(result, Err(DeviceError::NoAnswer { .. })), "{result:?}");
             }
             Reply::Answer(order, _) => panic!("{order:?} was never given"),
         }
@@ -180,7 +183,7 @@ fn a_device_that_is_this_hosts_own_bmc_is_refused_for_another() {
     let cluster = cluster(&dir, &bmc);
     let refused = |me: u8, own: &str| {
         let device = (DeviceId(0), &cluster.devices[0]);
-        refusal(&cluster, device, host(me), Some(&Identity(own.to_owned())))
+        refusal(&cluster, device, host(me), Some(&DeviceIdentity(own.to_owned())))
             .map(|failure| failure.to_string())
     };
     // Also as its firmware tells it after an update.

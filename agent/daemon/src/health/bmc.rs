@@ -7,7 +7,7 @@ mod lan;
 use std::path::PathBuf;
 
 use ipmi_rs_core::connection::{Message, NetFn};
-use palisade_ladder::Identity;
+use palisade_ladder::DeviceIdentity;
 
 use super::Health;
 use super::sampler::{Duration, Instant, Look, ProbeContext, Sample, probe};
@@ -39,9 +39,9 @@ pub fn device() -> Option<PathBuf> {
 }
 
 /// The GUID of this host's own BMC, if the BMC answers at once (IPMI 2.0, 22.14).
-pub fn guid() -> Option<Identity> {
+pub fn guid() -> Option<DeviceIdentity> {
     let mut device = Device::open(&device()?, Instant::now() + GUID_LIMIT).ok()?;
     let data = device.ask(&Message::new_request(NetFn::App, GET_SYSTEM_GUID, Vec::new())).ok()?;
     let bytes: [u8; 16] = data.try_into().ok()?;
-    Some(Identity(hex::encode(bytes))).filter(|guid| !guid.is_blank())
+    Some(DeviceIdentity(hex::encode(bytes))).filter(|guid| !guid.is_blank())
 }

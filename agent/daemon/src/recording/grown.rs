@@ -61,7 +61,7 @@ const GROWN: &[(u32, &str, usize)] = &[
     (26, "Guest", 5),
     (26, "Heartbeat", 37),
     (26, "Peer", 7),
-    (26, "Plan", 5),
+    (26, "FencePlan", 5),
     (26, "PlannedDevice", 4),
     (26, "Quorum", 10),
     (26, "ReadBack", 5),

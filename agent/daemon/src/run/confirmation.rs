@@ -91,13 +91,13 @@ fn refusal(host: &str, readings: &str, method: PowerOffMethod<'_>, override_on: 
 
 #[cfg(test)]
 mod tests {
-    use palisade_ladder::Reading;
+    use palisade_ladder::DeviceReading;
 
     use super::*;
     use crate::api::PowerCheck;
 
-    fn check(powers: &[Reading], even_if_on: bool) -> PowerCheck {
-        let reading = |(device, power): (&str, &Reading)| PowerReading {
+    fn check(powers: &[DeviceReading], even_if_on: bool) -> PowerCheck {
+        let reading = |(device, power): (&str, &DeviceReading)| PowerReading {
             host: "a".to_owned(),
             device: device.to_owned(),
             read_by: None,
@@ -111,7 +111,7 @@ mod tests {
 
     #[test]
     fn one_device_that_reports_on_refuses_and_a_failed_one_does_not() {
-        use Reading::{Off, On, Unknown};
+        use DeviceReading::{Off, On, Unknown};
         for (powers, objects) in [
             (&[][..], None),
             (&[Unknown], None),
@@ -131,7 +131,8 @@ mod tests {
 
     #[test]
     fn a_refusal_names_each_reading_and_a_command_that_works() {
-        let readings = check(&[Reading::Off, Reading::On, Reading::Unknown], false).describe("a");
+        let readings =
+            check(&[DeviceReading::Off, DeviceReading::On, DeviceReading::Unknown], false).describe("a");
         assert_eq!(readings, "bmc reports `off`, left reports `on`, right could not be read");
         for (method, advice) in [
             (PowerOffMethod::Fence, "run `palisade fence a`."),

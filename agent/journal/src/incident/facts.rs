@@ -13,7 +13,7 @@ use palisade_core::record::{
     FenceReason, Isolated, Left, Operator, OrderAnswered, OrderIntended, Probe, Quorum, Reboots, Record,
     SelfFenced, Started, Verb, View, Workload, WorkloadReason,
 };
-use palisade_ladder::Command;
+use palisade_ladder::DeviceCommand;
 
 use super::clocks::span_ms;
 use super::extent::{Incident, Restart, host_of};
@@ -273,13 +273,13 @@ impl<'a> Facts<'a> {
 
     /// Whether a device was told to switch off, rather than only read.
     pub(super) fn ordered_off(&self) -> bool {
-        self.each::<OrderIntended>().any(|order| order.command == Command::Off)
+        self.each::<OrderIntended>().any(|order| order.command == DeviceCommand::Off)
     }
 
     /// The last answer of a device to an order to switch off.
     pub(super) fn answered_off(&self) -> Option<&'a OrderAnswered> {
         self.each::<OrderAnswered>()
-            .rfind(|answer| answer.command == Command::Off)
+            .rfind(|answer| answer.command == DeviceCommand::Off)
             .map(|answer| answer.record)
     }
 

@@ -299,7 +299,7 @@ fn basis_of(proof: &str, evidence: &str) -> Basis {
         let failed_probes =
             evidence.split_once("; not healthy there: ").map(|(_, failed_probes)| failed_probes.split(", "));
         Basis::Left { failed_probes: failed_probes.into_iter().flatten().map(str::to_owned).collect() }
-    } else if of(ProofKind::Reborn) {
+    } else if of(ProofKind::NewIncarnation) {
         Basis::Reborn
     } else if let Some((by, statement)) =
         evidence.strip_prefix("operator ").and_then(|word| word.split_once(" states: "))

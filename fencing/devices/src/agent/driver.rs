@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use palisade_ladder::{Command, Failure, Identity, Proven, Reading, Response};
+use palisade_ladder::{
+    DeviceCommand, DeviceError, DeviceIdentity, DeviceReading, DeviceResponse, VerifiedFencePath,
+};
 use tokio::time::Instant;
 use zeroize::Zeroizing;
 
@@ -27,9 +29,9 @@ pub struct Driver {
 }
 
 impl Device for Driver {
-    async fn run(&mut self, command: Command, warrant: Warrant) -> Result<Response, Failure> {
+    async fn run(&mut self, command: DeviceCommand, warrant: Warrant) -> Result<DeviceResponse, DeviceError> {
         let line = Arc::clone(&self.line);
-        if command != Command::Prove {
+        if command != DeviceCommand::VerifyPath {
             return warrant.in_time(line.order(self.carry_out(command, &warrant))).await;
         }
         // Its time begins with its turn: others may be proven before.
@@ -54,21 +56,29 @@ impl Driver {
         Self { config, metadata: None, line }
     }
 
-    async fn carry_out(&mut self, command: Command, warrant: &Warrant) -> Result<Response, Failure> {
+    async fn carry_out(
+        &mut self,
+        command: DeviceCommand,
+        warrant: &Warrant,
+    ) -> Result<DeviceResponse, DeviceError> {
         match command {
-            Command::Read => Ok(Response::Reads(self.status().await?)),
-            Command::Off => self.order("off", warrant).await,
-            Command::On => self.order("on", warrant).await,
-            Command::Prove => {
+            DeviceCommand::Read => Ok(DeviceResponse::Reading(self.status().await?)),
+            DeviceCommand::Off => self.order("off", warrant).await,
+            DeviceCommand::On => self.order("on", warrant).await,
+            DeviceCommand::VerifyPath => {
                 self.understand().await?;
                 let reads = self.status().await?;
-                Ok(Response::Proven(Proven { identity: self.identity(), may_fence: true, reads }))
+                Ok(DeviceResponse::PathVerified(VerifiedFencePath {
+                    identity: self.identity(),
+                    may_fence: true,
+                    reading: reads,
+                }))
             }
         }
     }
 
     /// Whether the agent knows every setting that it is given, and can do what a fence needs.
-    async fn understand(&mut self) -> Result<(), Failure> {
+    async fn understand(&mut self) -> Result<(), DeviceError> {
         if self.metadata.is_none() {
             let ended = self.execute("metadata").await?;
             if !ended.status.success() {
@@ -76,7 +86,8 @@ impl Driver {
             }
             let metadata = Metadata::parse(&ended.output);
             let detail = |error: String| format!("{} metadata: {}", self.config.name(), clean(&error));
-            self.metadata = Some(metadata.map_err(|error| Failure::Garbage { detail: detail(error) })?);
+            self.metadata =
+                Some(metadata.map_err(|error| DeviceError::MalformedResponse { detail: detail(error) })?);
         }
         let (Some(metadata), name) = (&self.metadata, self.config.name()) else { return Ok(()) };
         if let Some(unknown) =
@@ -85,17 +96,17 @@ impl Driver {
             let code = format!(
                 "{name} has no option `{unknown}`. Run `{name} -o metadata` to see the valid options"
             );
-            return Err(Failure::Refused { code });
+            return Err(DeviceError::Refused { code });
         }
         match metadata.lacks() {
             None => Ok(()),
-            Some(action) => Err(Failure::Refused {
+            Some(action) => Err(DeviceError::Refused {
                 code: format!("{name} does not support the action `{action}`, which fencing needs"),
             }),
         }
     }
 
-    async fn order(&mut self, action: &str, warrant: &Warrant) -> Result<Response, Failure> {
+    async fn order(&mut self, action: &str, warrant: &Warrant) -> Result<DeviceResponse, DeviceError> {
         // Settings that it does not know could leave it with another host's plug.
         self.understand().await?;
         warrant.check()?; // SAFE-2
@@ -105,10 +116,10 @@ impl Driver {
         }
         // How the agents that are built on the common library say it.
         let already = ended.output.lines().any(|line| line.starts_with("Success: Already "));
-        Ok(if already { Response::AlreadySo } else { Response::Acknowledged })
+        Ok(if already { DeviceResponse::AlreadyInState } else { DeviceResponse::Acknowledged })
     }
 
-    async fn status(&mut self) -> Result<Reading, Failure> {
+    async fn status(&mut self) -> Result<DeviceReading, DeviceError> {
         let ended = self.execute("status").await?;
         let exit = ended.status.code();
         match (reading(exit, &ended.output), exit) {
@@ -118,13 +129,13 @@ impl Driver {
                     "{} status: exit status 2 means off, but the output does not contain `Status: OFF`",
                     self.config.name()
                 );
-                Err(Failure::Garbage { detail })
+                Err(DeviceError::MalformedResponse { detail })
             }
             (None, _) => Err(self.failed("status", &ended)),
         }
     }
 
-    async fn execute(&self, action: &str) -> Result<Ended, Failure> {
+    async fn execute(&self, action: &str) -> Result<Ended, DeviceError> {
         let mut input = Zeroizing::new(Vec::with_capacity(4096));
         let options =
             self.config.settings.options.iter().map(|(name, value)| (name.as_str(), value.as_bytes()));
@@ -134,13 +145,15 @@ impl Driver {
                 input.extend_from_slice(part);
             }
         }
-        process::run(&self.config.settings.program, &[], &input).await.map_err(|error| Failure::Unreachable {
-            error: format!("cannot run {}: {error}", self.config.settings.program.display()),
+        process::run(&self.config.settings.program, &[], &input).await.map_err(|error| {
+            DeviceError::Unreachable {
+                error: format!("cannot run {}: {error}", self.config.settings.program.display()),
+            }
         })
     }
 
     /// An agent that fails may have done its work all the same.
-    fn failed(&self, action: &str, ended: &Ended) -> Failure {
+    fn failed(&self, action: &str, ended: &Ended) -> DeviceError {
         let lines = || ended.errors.lines().map(str::trim).filter(|line| !line.is_empty());
         let all = lines().collect::<Vec<_>>().join("; ");
         // The end of a long story says most.
@@ -155,22 +168,22 @@ impl Driver {
             clean(words)
         };
         let how = how(ended.status);
-        Failure::Garbage { detail: format!("{} {action}: {how}: {words}", self.config.name()) }
+        DeviceError::MalformedResponse { detail: format!("{} {action}: {how}: {words}", self.config.name()) }
     }
 
-    fn identity(&self) -> Identity {
+    fn identity(&self) -> DeviceIdentity {
         let which = WHICH.iter().filter_map(|name| Some((name, self.config.settings.options.get(*name)?)));
         let which: Vec<String> = which.map(|(name, value)| format!(" {name}={value}")).collect();
-        Identity(clean(&format!("{}{}", self.config.name(), which.concat())))
+        DeviceIdentity(clean(&format!("{}{}", self.config.name(), which.concat())))
     }
 }
 
 /// What a `status` that ended so, with that output, reads; nothing if it read nothing.
-pub(super) fn reading(exit: Option<i32>, output: &str) -> Option<Reading> {
+pub(super) fn reading(exit: Option<i32>, output: &str) -> Option<DeviceReading> {
     match exit {
-        Some(0) => Some(Reading::On),
+        Some(0) => Some(DeviceReading::On),
         // SAFE-4: shells and interpreters end so, too, when they cannot read the program; off is only what says so.
-        Some(EXIT_OFF) if says_off(output) => Some(Reading::Off),
+        Some(EXIT_OFF) if says_off(output) => Some(DeviceReading::Off),
         Some(_) | None => None,
     }
 }

@@ -1,6 +1,6 @@
 //! What a fence agent may say: any bytes.
 
-use palisade_ladder::Reading;
+use palisade_ladder::DeviceReading;
 
 use super::driver::reading;
 use super::metadata::Metadata;
@@ -15,11 +15,11 @@ pub fn agent_reply(bytes: &[u8]) {
     let Some((exit, output)) = bytes.split_first() else { return };
     let output = String::from_utf8_lossy(output);
     match reading(Some(i32::from(*exit)), &output) {
-        Some(Reading::Off) => {
+        Some(DeviceReading::Off) => {
             assert!(*exit == 2 && output.to_ascii_lowercase().contains("status: off"));
         }
-        Some(Reading::On) => assert_eq!(*exit, 0),
-        Some(Reading::Unknown) | None => assert_ne!(*exit, 0),
+        Some(DeviceReading::On) => assert_eq!(*exit, 0),
+        Some(DeviceReading::Unknown) | None => assert_ne!(*exit, 0),
     }
     assert_eq!(
         reading(None, &output),

@@ -2,7 +2,7 @@
 //!
 //! `show servers state` (format 1) and `show stat`, as the management guide describes them: both name their columns.
 
-use palisade_ladder::Reading;
+use palisade_ladder::DeviceReading;
 
 /// srv_admin_state: maintenance by order; and that the configuration said `disabled`, which an order to be ready leaves there and
 /// which has no effect then.
@@ -22,13 +22,13 @@ pub(super) struct Server {
 
 /// SAFE-4: off is only a server in maintenance by order to which no session is left or waits. A drained one still takes whom it
 /// knows.
-pub(super) fn reading(admin: u32, sessions: u64) -> Reading {
+pub(super) fn reading(admin: u32, sessions: u64) -> DeviceReading {
     match (admin & FORCED_MAINTENANCE != 0, sessions) {
-        (true, 0) => Reading::Off,
+        (true, 0) => DeviceReading::Off,
         // Its sessions are about to end.
-        (true, _) => Reading::Unknown,
-        (false, _) if admin & !CONFIGURED_MAINTENANCE == 0 => Reading::On,
-        (false, _) => Reading::Unknown,
+        (true, _) => DeviceReading::Unknown,
+        (false, _) if admin & !CONFIGURED_MAINTENANCE == 0 => DeviceReading::On,
+        (false, _) => DeviceReading::Unknown,
     }
 }
 
@@ -148,9 +148,9 @@ mod tests {
     fn a_server_is_off_only_in_maintenance_by_order_and_without_a_session() {
         for admin in 0..0x80 {
             for sessions in [0, 1] {
-                let off = reading(admin, sessions) == Reading::Off;
+                let off = reading(admin, sessions) == DeviceReading::Off;
                 assert_eq!(off, admin & 1 == 1 && sessions == 0, "{admin:#x}, {sessions} sessions");
-                let on = reading(admin, sessions) == Reading::On;
+                let on = reading(admin, sessions) == DeviceReading::On;
                 assert_eq!(on, admin == 0 || admin == 4, "{admin:#x}, {sessions} sessions");
             }
         }

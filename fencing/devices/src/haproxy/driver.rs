@@ -5,7 +5,9 @@ use std::io;
 use std::time::Duration;
 
 use palisade_config::HaProxySocket;
-use palisade_ladder::{Command, Failure, Identity, Proven, Reading, Response};
+use palisade_ladder::{
+    DeviceCommand, DeviceError, DeviceIdentity, DeviceReading, DeviceResponse, VerifiedFencePath,
+};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 use tokio::time;
@@ -27,7 +29,7 @@ pub struct HaProxy {
 }
 
 impl Device for HaProxy {
-    async fn run(&mut self, command: Command, warrant: Warrant) -> Result<Response, Failure> {
+    async fn run(&mut self, command: DeviceCommand, warrant: Warrant) -> Result<DeviceResponse, DeviceError> {
         warrant.in_time(self.carry_out(command, &warrant)).await
     }
 }
@@ -39,44 +41,52 @@ impl HaProxy {
         Self { settings }
     }
 
-    async fn carry_out(&self, command: Command, warrant: &Warrant) -> Result<Response, Failure> {
+    async fn carry_out(
+        &self,
+        command: DeviceCommand,
+        warrant: &Warrant,
+    ) -> Result<DeviceResponse, DeviceError> {
         // SAFE-2: not even a look for an order that may not be given any more.
         warrant.check_for(command)?;
         let reads = self.look().await?;
         let name = format!("{}/{}", self.settings.backend, self.settings.server);
         match command {
-            Command::Read => Ok(Response::Reads(reads)),
-            Command::Prove => {
+            DeviceCommand::Read => Ok(DeviceResponse::Reading(reads)),
+            DeviceCommand::VerifyPath => {
                 let may_fence = self.ask("show cli level").await?.trim() == "admin";
-                Ok(Response::Proven(Proven { identity: self.identity(), may_fence, reads }))
+                Ok(DeviceResponse::PathVerified(VerifiedFencePath {
+                    identity: self.identity(),
+                    may_fence,
+                    reading: reads,
+                }))
             }
-            Command::Off if reads == Reading::Off => Ok(Response::AlreadySo),
-            Command::On if reads == Reading::On => Ok(Response::AlreadySo),
+            DeviceCommand::Off if reads == DeviceReading::Off => Ok(DeviceResponse::AlreadyInState),
+            DeviceCommand::On if reads == DeviceReading::On => Ok(DeviceResponse::AlreadyInState),
             // Both in one breath: what is begun must not be left half done because the quorum ended in between. New sessions first.
-            Command::Off => {
+            DeviceCommand::Off => {
                 let orders = format!("set server {name} state maint;shutdown sessions server {name}");
                 self.order(&orders, warrant).await
             }
-            Command::On => self.order(&format!("set server {name} state ready"), warrant).await,
+            DeviceCommand::On => self.order(&format!("set server {name} state ready"), warrant).await,
         }
     }
 
     /// What the configured host's server is. SAFE-4: off only if two looks say so.
-    async fn look(&self) -> Result<Reading, Failure> {
+    async fn look(&self) -> Result<DeviceReading, DeviceError> {
         match self.glance().await? {
-            Reading::Off => {
+            DeviceReading::Off => {
                 time::sleep(LOOK_AGAIN).await;
                 self.glance().await
             }
-            reads @ (Reading::On | Reading::Unknown) => Ok(reads),
+            reads @ (DeviceReading::On | DeviceReading::Unknown) => Ok(reads),
         }
     }
 
     /// The state before the sessions: in maintenance it gets no new ones.
-    async fn glance(&self) -> Result<Reading, Failure> {
+    async fn glance(&self) -> Result<DeviceReading, DeviceError> {
         let palisade_config::HaProxy { backend, server: name, .. } = &self.settings;
         let state = self.ask(&format!("show servers state {backend}")).await?;
-        let said = |words: String| Failure::Refused { code: clean(&format!("HAProxy: {words}")) };
+        let said = |words: String| DeviceError::Refused { code: clean(&format!("HAProxy: {words}")) };
         let server = codec::server(&state, backend, name).map_err(said)?;
         self.is_ours(&server)?;
         let (proxy, id) = server.ids;
@@ -85,36 +95,36 @@ impl HaProxy {
         Ok(codec::reading(server.admin, codec::sessions(&stat, backend, name).map_err(said)?))
     }
 
-    fn identity(&self) -> Identity {
-        Identity(self.settings.server_address.to_string())
+    fn identity(&self) -> DeviceIdentity {
+        DeviceIdentity(self.settings.server_address.to_string())
     }
 
     /// SAFE-4: no order to another host's server.
-    fn is_ours(&self, server: &Server) -> Result<(), Failure> {
+    fn is_ours(&self, server: &Server) -> Result<(), DeviceError> {
         let found = server.address.parse().map(|address: std::net::IpAddr| address.to_string());
-        self.identity().check(Identity(found.unwrap_or_else(|_| clean(&server.address))))
+        self.identity().check_matches(DeviceIdentity(found.unwrap_or_else(|_| clean(&server.address))))
     }
 
-    async fn order(&self, orders: &str, warrant: &Warrant) -> Result<Response, Failure> {
+    async fn order(&self, orders: &str, warrant: &Warrant) -> Result<DeviceResponse, DeviceError> {
         let stream = self.connect().await.map_err(|error| unreachable(&error))?;
         warrant.check()?; // SAFE-2
         // From here on it may have been done, whatever goes wrong.
-        let in_doubt = |words: &str| Failure::Garbage {
+        let in_doubt = |words: &str| DeviceError::MalformedResponse {
             detail: clean(&format!("HAProxy: {words}. The command may still have taken effect")),
         };
         let answer = exchange(stream, orders).await.map_err(|failure| in_doubt(&failure.to_string()))?;
         match answer.trim() {
             // One empty line for each order.
-            "" if answer.len() == orders.split(';').count() => Ok(Response::Acknowledged),
+            "" if answer.len() == orders.split(';').count() => Ok(DeviceResponse::Acknowledged),
             // The level is the socket's, so it goes for each of them.
-            words if words.contains("Permission denied") => Err(Failure::PrivilegeTooLow {
+            words if words.contains("Permission denied") => Err(DeviceError::PrivilegeTooLow {
                 detail: "the `stats socket` line in haproxy.cfg has no `level admin`. Add `level admin`, then reload HAProxy".to_owned(),
             }),
             words => Err(in_doubt(words)),
         }
     }
 
-    async fn ask(&self, question: &str) -> Result<String, Failure> {
+    async fn ask(&self, question: &str) -> Result<String, DeviceError> {
         let stream = self.connect().await.map_err(|error| unreachable(&error))?;
         exchange(stream, question).await
     }
@@ -131,7 +141,7 @@ trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 /// One line, and all that is said to it.
-async fn exchange(mut stream: Box<dyn Stream>, line: &str) -> Result<String, Failure> {
+async fn exchange(mut stream: Box<dyn Stream>, line: &str) -> Result<String, DeviceError> {
     stream.write_all(format!("{line}\n").as_bytes()).await.map_err(|error| unreachable(&error))?;
     let mut answer = Vec::new();
     let read = stream.take(ANSWER_MAX).read_to_end(&mut answer).await;
@@ -140,10 +150,12 @@ async fn exchange(mut stream: Box<dyn Stream>, line: &str) -> Result<String, Fai
     // Each answer ends with an empty line.
     match answer == "\n" || answer.ends_with("\n\n") {
         true => Ok(answer),
-        false => Err(Failure::Garbage { detail: "HAProxy: the answer is incomplete".to_owned() }),
+        false => {
+            Err(DeviceError::MalformedResponse { detail: "HAProxy: the answer is incomplete".to_owned() })
+        }
     }
 }
 
-fn unreachable(error: &io::Error) -> Failure {
-    Failure::Unreachable { error: format!("HAProxy: {error}") }
+fn unreachable(error: &io::Error) -> DeviceError {
+    DeviceError::Unreachable { error: format!("HAProxy: {error}") }
 }

@@ -1,6 +1,6 @@
 //! What HAProxy may say: any bytes.
 
-use palisade_ladder::Reading;
+use palisade_ladder::DeviceReading;
 
 use super::codec::{reading, server, sessions};
 
@@ -25,7 +25,7 @@ pub fn haproxy_reply(bytes: &[u8]) {
             && state.contains(&server.address)
     );
     let Ok(sessions) = sessions(stat, "web", "b") else { return };
-    if reading(server.admin, sessions) == Reading::Off {
+    if reading(server.admin, sessions) == DeviceReading::Off {
         assert!(server.admin & 1 == 1 && sessions == 0);
     }
 }

@@ -3,7 +3,7 @@
 //! QMP: RunState and MigrationStatus of QEMU's `qapi/run-state.json` and `qapi/migration.json`. libvirt: virDomainState and its
 //! reasons, as `virsh domstate --reason` and `virsh dominfo` print them with `LANG=C`.
 
-use palisade_ladder::{Identity, Reading};
+use palisade_ladder::{DeviceIdentity, DeviceReading};
 use serde_json::Value;
 
 /// What a machine does.
@@ -21,11 +21,11 @@ pub(super) enum State {
 
 impl State {
     /// SAFE-4: off is only what can not go on.
-    pub(super) fn reading(&self) -> Reading {
+    pub(super) fn reading(&self) -> DeviceReading {
         match self {
-            Self::Running | Self::Held(_) => Reading::On,
-            Self::Off => Reading::Off,
-            Self::Unclear(_) => Reading::Unknown,
+            Self::Running | Self::Held(_) => DeviceReading::On,
+            Self::Off => DeviceReading::Off,
+            Self::Unclear(_) => DeviceReading::Unknown,
         }
     }
 }
@@ -78,7 +78,7 @@ pub(super) fn message(line: &[u8]) -> Result<Message, String> {
 }
 
 /// What `query-uuid` says, without hyphens.
-pub(super) fn uuid(answer: &Value) -> Option<Identity> {
+pub(super) fn uuid(answer: &Value) -> Option<DeviceIdentity> {
     answer.get("UUID").and_then(Value::as_str).map(plain)
 }
 
@@ -104,7 +104,7 @@ pub(super) fn monitored(status: &Value, migration: &Value) -> State {
 /// What libvirt says of a domain.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Domain {
-    pub(super) uuid: Identity,
+    pub(super) uuid: DeviceIdentity,
     pub(super) state: State,
 }
 
@@ -143,8 +143,8 @@ pub(super) fn domain(state: &str, info: &str) -> Result<Domain, String> {
     Ok(Domain { uuid: plain(field("UUID")?), state })
 }
 
-fn plain(uuid: &str) -> Identity {
-    Identity(uuid.chars().filter(|c| *c != '-').map(|c| c.to_ascii_lowercase()).collect())
+fn plain(uuid: &str) -> DeviceIdentity {
+    DeviceIdentity(uuid.chars().filter(|c| *c != '-').map(|c| c.to_ascii_lowercase()).collect())
 }
 
 #[cfg(test)]
@@ -175,17 +175,17 @@ mod tests {
             monitored(&serde_json::json!({ "status": status }), &migration).reading()
         };
         for off in ["prelaunch", "shutdown"] {
-            assert_eq!(state(off, ""), Reading::Off);
-            assert_eq!(state(off, "cancelled"), Reading::Off);
+            assert_eq!(state(off, ""), DeviceReading::Off);
+            assert_eq!(state(off, "cancelled"), DeviceReading::Off);
             for elsewhere in ["active", "completed", "postcopy-active", "device", "new-in-a-later-qemu"] {
-                assert_eq!(state(off, elsewhere), Reading::Unknown, "{off}, migration {elsewhere}");
+                assert_eq!(state(off, elsewhere), DeviceReading::Unknown, "{off}, migration {elsewhere}");
             }
         }
         for on in ["running", "paused", "suspended", "io-error", "guest-panicked", "watchdog"] {
-            assert_eq!(state(on, ""), Reading::On, "{on}");
+            assert_eq!(state(on, ""), DeviceReading::On, "{on}");
         }
         for unclear in ["postmigrate", "inmigrate", "finish-migrate", "save-vm", "", "new-in-a-later-qemu"] {
-            assert_eq!(state(unclear, ""), Reading::Unknown, "{unclear}");
+            assert_eq!(state(unclear, ""), DeviceReading::Unknown, "{unclear}");
         }
     }
 
@@ -199,21 +199,21 @@ mod tests {
         };
         let read = |state: &str, saved: &str| domain(state, &info(saved)).unwrap().state.reading();
         for (state, saved, reading) in [
-            ("shut off (destroyed)\n\n", "no", Reading::Off),
-            ("shut off (shutdown)", "no", Reading::Off),
-            ("shut off (unknown)", "no", Reading::Unknown),
-            ("shut off (crashed)", "no", Reading::Off),
-            ("shut off (migrated)", "no", Reading::Unknown),
-            ("shut off (saved)", "no", Reading::Unknown),
-            ("shut off (from snapshot)", "no", Reading::Unknown),
-            ("shut off (new in a later libvirt)", "no", Reading::Unknown),
-            ("shut off (saved)", "yes", Reading::Unknown),
-            ("shut off (unknown)", "yes", Reading::Unknown),
-            ("running (booted)", "no", Reading::On),
-            ("paused (user)", "no", Reading::On),
-            ("crashed (panicked)", "no", Reading::On),
-            ("in shutdown (user)", "no", Reading::On),
-            ("no state (unknown)", "no", Reading::Unknown),
+            ("shut off (destroyed)\n\n", "no", DeviceReading::Off),
+            ("shut off (shutdown)", "no", DeviceReading::Off),
+            ("shut off (unknown)", "no", DeviceReading::Unknown),
+            ("shut off (crashed)", "no", DeviceReading::Off),
+            ("shut off (migrated)", "no", DeviceReading::Unknown),
+            ("shut off (saved)", "no", DeviceReading::Unknown),
+            ("shut off (from snapshot)", "no", DeviceReading::Unknown),
+            ("shut off (new in a later libvirt)", "no", DeviceReading::Unknown),
+            ("shut off (saved)", "yes", DeviceReading::Unknown),
+            ("shut off (unknown)", "yes", DeviceReading::Unknown),
+            ("running (booted)", "no", DeviceReading::On),
+            ("paused (user)", "no", DeviceReading::On),
+            ("crashed (panicked)", "no", DeviceReading::On),
+            ("in shutdown (user)", "no", DeviceReading::On),
+            ("no state (unknown)", "no", DeviceReading::Unknown),
         ] {
             assert_eq!(read(state, saved), reading, "{state}, managed save {saved}");
         }

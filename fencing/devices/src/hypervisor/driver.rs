@@ -1,7 +1,7 @@
 //! The device: one virtual machine, known by its UUID.
 
 use palisade_config::HypervisorTransport;
-use palisade_ladder::{Command, Failure, Proven, Response};
+use palisade_ladder::{DeviceCommand, DeviceError, DeviceResponse, VerifiedFencePath};
 
 use super::codec::State;
 use super::libvirt::Libvirt;
@@ -20,7 +20,7 @@ enum Machine<'a> {
 }
 
 impl Device for Hypervisor {
-    async fn run(&mut self, command: Command, warrant: Warrant) -> Result<Response, Failure> {
+    async fn run(&mut self, command: DeviceCommand, warrant: Warrant) -> Result<DeviceResponse, DeviceError> {
         warrant.in_time(self.carry_out(command, &warrant)).await
     }
 }
@@ -32,30 +32,42 @@ impl Hypervisor {
         Self { settings }
     }
 
-    async fn carry_out(&self, command: Command, warrant: &Warrant) -> Result<Response, Failure> {
+    async fn carry_out(
+        &self,
+        command: DeviceCommand,
+        warrant: &Warrant,
+    ) -> Result<DeviceResponse, DeviceError> {
         // SAFE-2: not even a look for an order that may not be given any more.
         warrant.check_for(command)?;
         let (mut machine, state) = self.look().await?;
         match (command, state) {
-            (Command::Read, state) => Ok(Response::Reads(state.reading())),
+            (DeviceCommand::Read, state) => Ok(DeviceResponse::Reading(state.reading())),
             // Its life may be elsewhere: ending what is here would prove nothing, and a path that takes no order is not proven.
-            (Command::Prove | Command::Off | Command::On, State::Unclear(words)) => Err(Failure::Refused {
-                code: format!("the virtual machine may be running on another hypervisor: {words}"),
-            }),
-            (Command::Prove, state) => {
+            (DeviceCommand::VerifyPath | DeviceCommand::Off | DeviceCommand::On, State::Unclear(words)) => {
+                Err(DeviceError::Refused {
+                    code: format!("the virtual machine may be running on another hypervisor: {words}"),
+                })
+            }
+            (DeviceCommand::VerifyPath, state) => {
                 let identity = self.settings.uuid.clone();
-                Ok(Response::Proven(Proven { identity, may_fence: true, reads: state.reading() }))
+                Ok(DeviceResponse::PathVerified(VerifiedFencePath {
+                    identity,
+                    may_fence: true,
+                    reading: state.reading(),
+                }))
             }
-            (Command::Off, State::Off) | (Command::On, State::Running) => Ok(Response::AlreadySo),
-            (Command::Off, State::Running | State::Held(_)) => {
+            (DeviceCommand::Off, State::Off) | (DeviceCommand::On, State::Running) => {
+                Ok(DeviceResponse::AlreadyInState)
+            }
+            (DeviceCommand::Off, State::Running | State::Held(_)) => {
                 machine.off(warrant).await?;
-                Ok(Response::Acknowledged)
+                Ok(DeviceResponse::Acknowledged)
             }
-            (Command::On, State::Off) => {
+            (DeviceCommand::On, State::Off) => {
                 machine.on(warrant).await?;
-                Ok(Response::Acknowledged)
+                Ok(DeviceResponse::Acknowledged)
             }
-            (Command::On, State::Held(words)) => Err(Failure::Refused {
+            (DeviceCommand::On, State::Held(words)) => Err(DeviceError::Refused {
                 code: format!(
                     "the virtual machine is {words}. Resume the virtual machine on the hypervisor, or fence the host"
                 ),
@@ -64,33 +76,33 @@ impl Hypervisor {
     }
 
     /// The machine, and what it does. It is the one with the configured UUID.
-    async fn look(&self) -> Result<(Machine<'_>, State), Failure> {
+    async fn look(&self) -> Result<(Machine<'_>, State), DeviceError> {
         let monitor = match &self.settings.transport {
             HypervisorTransport::QmpSocket(path) => Monitor::at_socket(path).await?,
             HypervisorTransport::QmpAddress(address) => Monitor::at_address(*address).await?,
             HypervisorTransport::Libvirt(uri) => {
                 let libvirt = Libvirt::new(uri, &self.settings.uuid);
                 let domain = libvirt.look().await?;
-                self.settings.uuid.check(domain.uuid)?; // SAFE-4
+                self.settings.uuid.check_matches(domain.uuid)?; // SAFE-4
                 return Ok((Machine::Domain(libvirt), domain.state));
             }
         };
         let mut monitor = Box::new(monitor);
-        self.settings.uuid.check(monitor.uuid().await?)?; // SAFE-4
+        self.settings.uuid.check_matches(monitor.uuid().await?)?; // SAFE-4
         let state = monitor.state().await?;
         Ok((Machine::Monitored(monitor), state))
     }
 }
 
 impl Machine<'_> {
-    async fn off(&mut self, warrant: &Warrant) -> Result<(), Failure> {
+    async fn off(&mut self, warrant: &Warrant) -> Result<(), DeviceError> {
         match self {
             Self::Monitored(monitor) => monitor.off(warrant).await,
             Self::Domain(libvirt) => libvirt.off(warrant).await,
         }
     }
 
-    async fn on(&mut self, warrant: &Warrant) -> Result<(), Failure> {
+    async fn on(&mut self, warrant: &Warrant) -> Result<(), DeviceError> {
         match self {
             Self::Monitored(monitor) => monitor.on(warrant).await,
             Self::Domain(libvirt) => libvirt.on(warrant).await,

@@ -1,6 +1,6 @@
 //! What a hypervisor may say: any bytes.
 
-use palisade_ladder::Reading;
+use palisade_ladder::DeviceReading;
 use serde_json::Value;
 
 use super::codec::{Message, domain, message, monitored, uuid};
@@ -13,18 +13,18 @@ pub fn hypervisor_reply(bytes: &[u8]) {
     if let Ok(Message::Return { value, .. }) = message(bytes) {
         drop(uuid(&value));
         let status = value.get("status").and_then(Value::as_str);
-        if monitored(&value, &Value::Null).reading() == Reading::Off {
+        if monitored(&value, &Value::Null).reading() == DeviceReading::Off {
             assert!(matches!(status, Some("prelaunch" | "shutdown")));
         }
         // As a migration's status nothing but these leaves a machine off.
-        if monitored(&serde_json::json!({ "status": "prelaunch" }), &value).reading() == Reading::Off {
+        if monitored(&serde_json::json!({ "status": "prelaunch" }), &value).reading() == DeviceReading::Off {
             assert!(matches!(status, None | Some("" | "none" | "failed" | "cancelled")));
         }
     }
     let text = String::from_utf8_lossy(bytes);
     let Some((state, info)) = text.split_once('\n') else { return };
     if let Ok(domain) = domain(state, info)
-        && domain.state.reading() == Reading::Off
+        && domain.state.reading() == DeviceReading::Off
     {
         let reasons = ["destroyed", "shutdown", "crashed", "failed", "daemon", "unknown"];
         assert!(reasons.iter().any(|reason| state.trim() == format!("shut off ({reason})")));

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use palisade_ladder::{Failure, Identity};
+use palisade_ladder::{DeviceError, DeviceIdentity};
 use zeroize::Zeroizing;
 
 use super::codec::{self, Domain};
@@ -21,42 +21,42 @@ pub(super) struct Libvirt<'a> {
 }
 
 impl<'a> Libvirt<'a> {
-    pub(super) fn new(uri: &'a str, uuid: &Identity) -> Self {
+    pub(super) fn new(uri: &'a str, uuid: &DeviceIdentity) -> Self {
         let digits = |from: usize, to: usize| uuid.0.get(from..to).unwrap_or_default();
         let parts = [(0, 8), (8, 12), (12, 16), (16, 20), (20, 32)].map(|(from, to)| digits(from, to));
         Self { uri, uuid: parts.join("-") }
     }
 
-    pub(super) async fn look(&self) -> Result<Domain, Failure> {
+    pub(super) async fn look(&self) -> Result<Domain, DeviceError> {
         let state = self.virsh(&["domstate", "--reason", "--domain", &self.uuid]).await?;
         let info = self.virsh(&["dominfo", "--domain", &self.uuid]).await?;
         codec::domain(&state, &info)
-            .map_err(|detail| Failure::Garbage { detail: format!("virsh: {}", clean(&detail)) })
+            .map_err(|detail| DeviceError::MalformedResponse { detail: format!("virsh: {}", clean(&detail)) })
     }
 
-    pub(super) async fn off(&self, warrant: &Warrant) -> Result<(), Failure> {
+    pub(super) async fn off(&self, warrant: &Warrant) -> Result<(), DeviceError> {
         self.order(&["destroy", "--domain", &self.uuid], warrant).await
     }
 
     /// From its firmware, never from memory that somebody has saved.
-    pub(super) async fn on(&self, warrant: &Warrant) -> Result<(), Failure> {
+    pub(super) async fn on(&self, warrant: &Warrant) -> Result<(), DeviceError> {
         self.order(&["start", "--force-boot", "--domain", &self.uuid], warrant).await
     }
 
-    async fn order(&self, arguments: &[&str], warrant: &Warrant) -> Result<(), Failure> {
+    async fn order(&self, arguments: &[&str], warrant: &Warrant) -> Result<(), DeviceError> {
         warrant.check()?; // SAFE-2
         match self.virsh(arguments).await {
             Ok(_) => Ok(()),
             // A virsh that fails may have done its work all the same.
-            Err(Failure::Refused { code }) => Err(Failure::Garbage { detail: code }),
+            Err(DeviceError::Refused { code }) => Err(DeviceError::MalformedResponse { detail: code }),
             Err(failure) => Err(failure),
         }
     }
 
-    async fn virsh(&self, arguments: &[&str]) -> Result<String, Failure> {
+    async fn virsh(&self, arguments: &[&str]) -> Result<String, DeviceError> {
         let arguments = [&["--quiet", "--connect", self.uri], arguments].concat();
         let run = process::run(Path::new(VIRSH), &arguments, &Zeroizing::new(Vec::new())).await;
-        let ended = run.map_err(|error| Failure::Unreachable {
+        let ended = run.map_err(|error| DeviceError::Unreachable {
             error: format!("cannot run {VIRSH}: {error}. Install the package libvirt-clients"),
         })?;
         if ended.status.success() {
@@ -71,8 +71,8 @@ impl<'a> Libvirt<'a> {
             .join("; ");
         let words = clean(&format!("virsh: {}: {words}", how(ended.status)));
         Err(match words.contains("failed to connect") {
-            true => Failure::Unreachable { error: words },
-            false => Failure::Refused { code: words },
+            true => DeviceError::Unreachable { error: words },
+            false => DeviceError::Refused { code: words },
         })
     }
 }

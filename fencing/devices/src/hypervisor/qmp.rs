@@ -7,7 +7,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
 
-use palisade_ladder::{Failure, Identity};
+use palisade_ladder::{DeviceError, DeviceIdentity};
 use serde_json::Value;
 use tokio::io::{
     AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader,
@@ -32,64 +32,66 @@ pub(super) struct Monitor {
 }
 
 impl Monitor {
-    pub(super) async fn at_socket(path: &Path) -> Result<Self, Failure> {
-        let failed = |error| Failure::Unreachable { error: format!("{}: {error}", path.display()) };
+    pub(super) async fn at_socket(path: &Path) -> Result<Self, DeviceError> {
+        let failed = |error| DeviceError::Unreachable { error: format!("{}: {error}", path.display()) };
         Self::greet(Box::new(UnixStream::connect(path).await.map_err(failed)?)).await
     }
 
-    pub(super) async fn at_address(address: SocketAddr) -> Result<Self, Failure> {
+    pub(super) async fn at_address(address: SocketAddr) -> Result<Self, DeviceError> {
         Self::greet(Box::new(tcp::connect(address).await.map_err(|error| unreachable(&error))?)).await
     }
 
     /// A monitor that is busy with another client answers when that one has gone.
-    async fn greet(stream: Box<dyn Stream>) -> Result<Self, Failure> {
+    async fn greet(stream: Box<dyn Stream>) -> Result<Self, DeviceError> {
         let mut monitor = Self { stream: BufReader::new(stream), next: first_id()? };
         match monitor.line().await? {
             Message::Greeting => {}
             Message::Event | Message::Return { .. } | Message::Error { .. } => {
-                return Err(Failure::Garbage { detail: "QMP: the monitor sent no greeting".to_owned() });
+                return Err(DeviceError::MalformedResponse {
+                    detail: "QMP: the monitor sent no greeting".to_owned(),
+                });
             }
         }
         monitor.ask("qmp_capabilities").await?;
         Ok(monitor)
     }
 
-    pub(super) async fn uuid(&mut self) -> Result<Identity, Failure> {
+    pub(super) async fn uuid(&mut self) -> Result<DeviceIdentity, DeviceError> {
         let answer = self.ask("query-uuid").await?;
-        codec::uuid(&answer).ok_or_else(|| Failure::Garbage {
+        codec::uuid(&answer).ok_or_else(|| DeviceError::MalformedResponse {
             detail: "QMP: the answer to query-uuid has no UUID".to_owned(),
         })
     }
 
-    pub(super) async fn state(&mut self) -> Result<State, Failure> {
+    pub(super) async fn state(&mut self) -> Result<State, DeviceError> {
         let migration = self.ask("query-migrate").await?;
         let status = self.ask("query-status").await?;
         Ok(codec::monitored(&status, &migration))
     }
 
-    pub(super) async fn off(&mut self, warrant: &Warrant) -> Result<(), Failure> {
+    pub(super) async fn off(&mut self, warrant: &Warrant) -> Result<(), DeviceError> {
         warrant.check()?; // SAFE-2
         // A QEMU that was started with `-no-reboot` would end at the reset, and nobody could read the machine off. One older than 6.0
         // does not know this command.
         match self.ask_with("set-action", r#"{"reboot":"reset","shutdown":"pause"}"#).await {
-            Ok(_) | Err(Failure::Refused { .. }) => {}
+            Ok(_) | Err(DeviceError::Refused { .. }) => {}
             Err(failure) => return Err(failure),
         }
         self.order(["stop", "system_reset"], warrant).await
     }
 
     /// A machine that its firmware has switched off wants the reset before it goes on.
-    pub(super) async fn on(&mut self, warrant: &Warrant) -> Result<(), Failure> {
+    pub(super) async fn on(&mut self, warrant: &Warrant) -> Result<(), DeviceError> {
         self.order(["system_reset", "cont"], warrant).await
     }
 
     /// Both commands in one breath: what may be begun must not be left half done because the quorum ended in between.
-    async fn order(&mut self, commands: [&str; 2], warrant: &Warrant) -> Result<(), Failure> {
+    async fn order(&mut self, commands: [&str; 2], warrant: &Warrant) -> Result<(), DeviceError> {
         let requests = commands.map(|command| self.request(command, "{}"));
         warrant.check()?; // SAFE-2
         let both: Vec<u8> = requests.iter().flat_map(|(_, bytes)| bytes).copied().collect();
         // From here on it may have been done, whatever goes wrong.
-        let in_doubt = |words: &str| Failure::Garbage {
+        let in_doubt = |words: &str| DeviceError::MalformedResponse {
             detail: clean(&format!(
                 "QMP {}: {words}. The command may still have taken effect",
                 commands.join(", ")
@@ -99,23 +101,25 @@ impl Monitor {
         for (id, _) in requests {
             match self.answer(id).await {
                 Ok(_) => {}
-                Err(Failure::Refused { code }) => return Err(in_doubt(&code)),
+                Err(DeviceError::Refused { code }) => return Err(in_doubt(&code)),
                 Err(failure) => return Err(in_doubt(&failure.to_string())),
             }
         }
         Ok(())
     }
 
-    async fn ask(&mut self, command: &str) -> Result<Value, Failure> {
+    async fn ask(&mut self, command: &str) -> Result<Value, DeviceError> {
         self.ask_with(command, "{}").await
     }
 
-    async fn ask_with(&mut self, command: &str, arguments: &str) -> Result<Value, Failure> {
+    async fn ask_with(&mut self, command: &str, arguments: &str) -> Result<Value, DeviceError> {
         let (id, bytes) = self.request(command, arguments);
         let sent = self.stream.write_all(&bytes).await;
         sent.map_err(|error| unreachable(&error))?;
         match self.answer(id).await {
-            Err(Failure::Refused { code }) => Err(Failure::Refused { code: format!("{command}: {code}") }),
+            Err(DeviceError::Refused { code }) => {
+                Err(DeviceError::Refused { code: format!("{command}: {code}") })
+            }
             answered => answered,
         }
     }
@@ -127,18 +131,18 @@ impl Monitor {
         (id, line.into_bytes())
     }
 
-    async fn answer(&mut self, of: u64) -> Result<Value, Failure> {
+    async fn answer(&mut self, of: u64) -> Result<Value, DeviceError> {
         loop {
             match self.line().await? {
                 Message::Return { id, value } if id == Some(of) => return Ok(value),
                 Message::Error { id, words } if id == Some(of) => {
-                    return Err(Failure::Refused { code: clean(&words) });
+                    return Err(DeviceError::Refused { code: clean(&words) });
                 }
                 // SAFE-4: not what an earlier client had asked, which was so then.
                 Message::Event | Message::Return { id: Some(_), .. } | Message::Error { id: Some(_), .. } => {
                 }
                 Message::Greeting | Message::Return { id: None, .. } | Message::Error { id: None, .. } => {
-                    return Err(Failure::Garbage {
+                    return Err(DeviceError::MalformedResponse {
                         detail: "QMP: the monitor sent an answer without a request".to_owned(),
                     });
                 }
@@ -146,17 +150,20 @@ impl Monitor {
         }
     }
 
-    async fn line(&mut self) -> Result<Message, Failure> {
+    async fn line(&mut self) -> Result<Message, DeviceError> {
         let mut line = Vec::new();
         let read = (&mut self.stream).take(LINE_MAX).read_until(b'\n', &mut line).await;
         match read {
             Err(error) => Err(unreachable(&error)),
-            Ok(_) if line.ends_with(b"\n") => codec::message(&line)
-                .map_err(|detail| Failure::Garbage { detail: format!("QMP: {}", clean(&detail)) }),
-            Ok(_) if u64::try_from(line.len()).is_ok_and(|len| len < LINE_MAX) => Err(Failure::Unreachable {
-                error: "QMP: the connection to QEMU's monitor was closed".to_owned(),
+            Ok(_) if line.ends_with(b"\n") => codec::message(&line).map_err(|detail| {
+                DeviceError::MalformedResponse { detail: format!("QMP: {}", clean(&detail)) }
             }),
-            Ok(_) => Err(Failure::Garbage {
+            Ok(_) if u64::try_from(line.len()).is_ok_and(|len| len < LINE_MAX) => {
+                Err(DeviceError::Unreachable {
+                    error: "QMP: the connection to QEMU's monitor was closed".to_owned(),
+                })
+            }
+            Ok(_) => Err(DeviceError::MalformedResponse {
                 detail: format!("QMP: the answer has a line of more than {LINE_MAX} bytes"),
             }),
         }
@@ -164,14 +171,14 @@ impl Monitor {
 }
 
 /// No client of before had its requests numbered near it.
-fn first_id() -> Result<u64, Failure> {
+fn first_id() -> Result<u64, DeviceError> {
     let random = ring::rand::generate::<[u8; 8]>(&ring::rand::SystemRandom::new());
     let random = random
-        .map_err(|_| Failure::Unreachable { error: "the kernel provides no random bytes".to_owned() })?;
+        .map_err(|_| DeviceError::Unreachable { error: "the kernel provides no random bytes".to_owned() })?;
     // 48 bits: a number in JSON, with room to count on.
     Ok(u64::from_ne_bytes(random.expose()) >> 16)
 }
 
-fn unreachable(error: &io::Error) -> Failure {
-    Failure::Unreachable { error: format!("QMP: {error}") }
+fn unreachable(error: &io::Error) -> DeviceError {
+    DeviceError::Unreachable { error: format!("QMP: {error}") }
 }

@@ -12,7 +12,9 @@
 use std::time::Duration;
 
 use ipmi_rs_core::connection::{IpmiCommand, Message};
-use palisade_ladder::{Command, Failure, Identity, Proven, Reading, Response};
+use palisade_ladder::{
+    DeviceCommand, DeviceError, DeviceIdentity, DeviceReading, DeviceResponse, VerifiedFencePath,
+};
 use tokio::time::{self, Instant};
 
 use super::login::{self, Pace, Spare, privilege_too_low};
@@ -49,7 +51,7 @@ pub struct Ipmi {
     logged_in: Option<Session>,
     steps: u64,
     unsettled: Option<Unsettled>,
-    recent: Recent<Reading>,
+    recent: Recent<DeviceReading>,
     pace: Pace,
     /// Depends on the present command.
     spare: Spare,
@@ -67,11 +69,11 @@ struct Unsettled {
 }
 
 impl Device for Ipmi {
-    async fn run(&mut self, command: Command, warrant: Warrant) -> Result<Response, Failure> {
+    async fn run(&mut self, command: DeviceCommand, warrant: Warrant) -> Result<DeviceResponse, DeviceError> {
         let started = Instant::now();
         self.trouble = Trouble::default();
         self.silent = false;
-        self.spare = if command == Command::Prove { Spare::Sessions } else { Spare::Time };
+        self.spare = if command == DeviceCommand::VerifyPath { Spare::Sessions } else { Spare::Time };
         if let Some(session) = &mut self.session {
             session.patient = false;
         }
@@ -111,32 +113,36 @@ impl Ipmi {
         }
     }
 
-    async fn carry_out(&mut self, command: Command, warrant: &Warrant) -> Result<Response, Failure> {
+    async fn carry_out(
+        &mut self,
+        command: DeviceCommand,
+        warrant: &Warrant,
+    ) -> Result<DeviceResponse, DeviceError> {
         let before = self.recent.take();
         match command {
-            Command::Off => self.order(ChassisControl::PowerDown, before, warrant).await,
-            Command::On => self.order(ChassisControl::PowerUp, before, warrant).await,
-            Command::Read => {
+            DeviceCommand::Off => self.order(ChassisControl::PowerDown, before, warrant).await,
+            DeviceCommand::On => self.order(ChassisControl::PowerUp, before, warrant).await,
+            DeviceCommand::Read => {
                 let power = self.read_power().await?;
                 self.recent.set(Some(power));
-                Ok(Response::Reads(power))
+                Ok(DeviceResponse::Reading(power))
             }
-            Command::Prove => Ok(Response::Proven(self.prove().await?)),
+            DeviceCommand::VerifyPath => Ok(DeviceResponse::PathVerified(self.prove().await?)),
         }
     }
 
     /// Logs in if need be; in a session that was there already, asks for identity and privilege again.
-    async fn prove(&mut self) -> Result<Proven, Failure> {
+    async fn prove(&mut self) -> Result<VerifiedFencePath, DeviceError> {
         if self.session.is_some() {
             self.check_identity().await?;
             self.raise_privilege().await?;
         }
         let power = self.read_power().await?;
         // The BMC granted the configured level, and no level that can be configured is below operator.
-        Ok(Proven { identity: self.config.settings.guid.clone(), may_fence: true, reads: power })
+        Ok(VerifiedFencePath { identity: self.config.settings.guid.clone(), may_fence: true, reading: power })
     }
 
-    async fn read_power(&mut self) -> Result<Reading, Failure> {
+    async fn read_power(&mut self) -> Result<DeviceReading, DeviceError> {
         let answer = self.ask(|_| GetChassisStatus.into()).await?;
         power(answer.completion, &answer.data)
             .unwrap_or_else(|| Err(self.refused("Get Chassis Status", answer.completion)))
@@ -146,9 +152,9 @@ impl Ipmi {
     async fn order(
         &mut self,
         control: ChassisControl,
-        before: Option<Reading>,
+        before: Option<DeviceReading>,
         warrant: &Warrant,
-    ) -> Result<Response, Failure> {
+    ) -> Result<DeviceResponse, DeviceError> {
         // SAFE-2: not even a login for an order that may not be given any more.
         warrant.check_before_login()?;
         // An order that ended before its first copy left nothing behind.
@@ -176,7 +182,7 @@ impl Ipmi {
                 Ok(answer) => break answer,
                 Err(NotOrdered::Lost(lost)) => self.lose_session(&lost),
                 // What went out before stays on the books.
-                Err(NotOrdered::Withheld) => return Err(Failure::Cancelled),
+                Err(NotOrdered::Withheld) => return Err(DeviceError::Cancelled),
             }
         };
         if self.unsettled.as_ref().is_some_and(|unsettled| unsettled.copies.out <= 1) {
@@ -188,26 +194,26 @@ impl Ipmi {
     async fn order_answered(
         &mut self,
         control: ChassisControl,
-        before: Option<Reading>,
+        before: Option<DeviceReading>,
         completion: u8,
-    ) -> Result<Response, Failure> {
+    ) -> Result<DeviceResponse, DeviceError> {
         match completion {
-            OK => Ok(Response::Acknowledged),
+            OK => Ok(DeviceResponse::Acknowledged),
             // The BMC has taken a copy of this very order before; its acknowledgement was lost.
-            DUPLICATE_REQUEST => Ok(Response::Acknowledged),
+            DUPLICATE_REQUEST => Ok(DeviceResponse::Acknowledged),
             // BMCs refuse an "off" of a host that is off with D5h, and some with a code of their own. Whether that was the
             // reason, only the BMC's reading can say.
             NOT_IN_PRESENT_STATE | UNSPECIFIED | 0x80..=0xbe => {
                 let wanted = match control {
-                    ChassisControl::PowerDown => Reading::Off,
-                    ChassisControl::PowerUp => Reading::On,
+                    ChassisControl::PowerDown => DeviceReading::Off,
+                    ChassisControl::PowerUp => DeviceReading::On,
                 };
                 if before == Some(wanted) {
-                    return Ok(Response::AlreadySo);
+                    return Ok(DeviceResponse::AlreadyInState);
                 }
                 match self.read_power().await? {
-                    power if power == wanted => Ok(Response::AlreadySo),
-                    Reading::On | Reading::Off | Reading::Unknown => {
+                    power if power == wanted => Ok(DeviceResponse::AlreadyInState),
+                    DeviceReading::On | DeviceReading::Off | DeviceReading::Unknown => {
                         Err(self.refused("Chassis Control", completion))
                     }
                 }
@@ -217,7 +223,7 @@ impl Ipmi {
     }
 
     /// Waits until no copy of an earlier order can take effect any more (see the module's header).
-    async fn settle(&mut self) -> Result<(), Failure> {
+    async fn settle(&mut self) -> Result<(), DeviceError> {
         let Some(unsettled) = &mut self.unsettled else { return Ok(()) };
         let all_in_this_session = !unsettled.session_lost;
         // Said first: if this future is dropped below, the session is gone without the BMC's word.
@@ -240,20 +246,27 @@ impl Ipmi {
     }
 
     /// The completion code and the data of the answer to a question that may be about a sensor of another logical unit.
-    pub(crate) async fn ask_unit(&mut self, question: &Message, lun: u8) -> Result<(u8, Vec<u8>), Failure> {
+    pub(crate) async fn ask_unit(
+        &mut self,
+        question: &Message,
+        lun: u8,
+    ) -> Result<(u8, Vec<u8>), DeviceError> {
         self.admit().await?;
-        let Some(session) = &mut self.session else { return Err(Failure::Cancelled) };
+        let Some(session) = &mut self.session else { return Err(DeviceError::Cancelled) };
         session.sensor_lun = lun;
         // A session that is lost is not opened again: a fence may need its place.
         let answer = session
             .ask(question.clone(), &mut self.trouble)
             .await
-            .map_err(|_| Failure::Unreachable { error: "the BMC has ended the session".to_owned() })?;
+            .map_err(|_| DeviceError::Unreachable { error: "the BMC has ended the session".to_owned() })?;
         Ok((answer.completion, answer.data))
     }
 
     /// Asks in an admitted session, in a new one if the old one is lost meanwhile.
-    pub(super) async fn ask(&mut self, question: impl Fn(&Session) -> Message) -> Result<BmcAnswer, Failure> {
+    pub(super) async fn ask(
+        &mut self,
+        question: impl Fn(&Session) -> Message,
+    ) -> Result<BmcAnswer, DeviceError> {
         loop {
             self.admit().await?;
             let Some(session) = &mut self.session else { continue };
@@ -266,7 +279,7 @@ impl Ipmi {
     }
 
     /// Leaves an admitted session: logged in, identity shown, privilege granted.
-    async fn admit(&mut self) -> Result<(), Failure> {
+    async fn admit(&mut self) -> Result<(), DeviceError> {
         while self.session.is_none() {
             let session = match &mut self.logged_in {
                 Some(session) => session,
@@ -294,19 +307,19 @@ impl Ipmi {
         Ok(())
     }
 
-    async fn check_identity(&mut self) -> Result<(), Failure> {
+    async fn check_identity(&mut self) -> Result<(), DeviceError> {
         let Some(session) = &mut self.session else { return Ok(()) };
         let outcome = identity(session, &self.config.settings, &mut self.trouble).await;
         self.still_admitted(outcome)
     }
 
-    async fn raise_privilege(&mut self) -> Result<(), Failure> {
+    async fn raise_privilege(&mut self) -> Result<(), DeviceError> {
         let Some(session) = &mut self.session else { return Ok(()) };
         let outcome = privilege(session, &self.config.settings, &mut self.trouble).await;
         self.still_admitted(outcome)
     }
 
-    fn still_admitted(&mut self, outcome: Result<(), NotAdmitted>) -> Result<(), Failure> {
+    fn still_admitted(&mut self, outcome: Result<(), NotAdmitted>) -> Result<(), DeviceError> {
         match outcome {
             Ok(()) => Ok(()),
             // The next question logs in, and asks both again.
@@ -339,30 +352,32 @@ impl Ipmi {
         }
     }
 
-    fn refused(&self, command: &str, completion: u8) -> Failure {
+    fn refused(&self, command: &str, completion: u8) -> DeviceError {
         let code = format!("{command}: {}", CodeName(completion));
         match completion {
             INSUFFICIENT_PRIVILEGE => privilege_too_low(&self.config.settings, &code),
-            _ => Failure::Refused { code },
+            _ => DeviceError::Refused { code },
         }
     }
 }
 
 /// The meaning of an answer to Get Chassis Status. `None`: the BMC has rejected the question.
-pub(super) fn power(completion: u8, data: &[u8]) -> Option<Result<Reading, Failure>> {
+pub(super) fn power(completion: u8, data: &[u8]) -> Option<Result<DeviceReading, DeviceError>> {
     match completion {
-        OK => Some(GetChassisStatus::parse_success_response(data).map_err(|_| Failure::Garbage {
-            detail: "Get Chassis Status: the BMC's answer is too short".into(),
-        })),
+        OK => {
+            Some(GetChassisStatus::parse_success_response(data).map_err(|_| DeviceError::MalformedResponse {
+                detail: "Get Chassis Status: the BMC's answer is too short".into(),
+            }))
+        }
         // The BMC is there and cannot say: busy, or its reading is not to be had now.
-        NODE_BUSY | 0xce | 0xd0..=0xd2 | NOT_IN_PRESENT_STATE => Some(Ok(Reading::Unknown)),
+        NODE_BUSY | 0xce | 0xd0..=0xd2 | NOT_IN_PRESENT_STATE => Some(Ok(DeviceReading::Unknown)),
         _ => None,
     }
 }
 
 enum NotAdmitted {
     Lost(Lost),
-    Failed(Failure),
+    Failed(DeviceError),
 }
 
 impl From<Lost> for NotAdmitted {
@@ -380,7 +395,7 @@ async fn identity(
     let answer = session.ask(GetSystemGuid.into(), trouble).await?;
     let guid = match answer.completion {
         OK => GetSystemGuid::parse_success_response(&answer.data).map_err(|_| {
-            NotAdmitted::Failed(Failure::Garbage {
+            NotAdmitted::Failed(DeviceError::MalformedResponse {
                 detail: "Get System GUID: the BMC's answer is not 16 bytes long".into(),
             })
         })?,
@@ -389,18 +404,18 @@ async fn identity(
         INVALID_COMMAND | INSUFFICIENT_PRIVILEGE | UNSPECIFIED => session.login_guid,
         other => {
             let code = format!("Get System GUID: {}", CodeName(other));
-            return Err(NotAdmitted::Failed(Failure::Refused { code }));
+            return Err(NotAdmitted::Failed(DeviceError::Refused { code }));
         }
     };
-    let found = Identity(hex::encode(guid));
+    let found = DeviceIdentity(hex::encode(guid));
     if found.is_blank() {
         // It could be any host's BMC, so nothing is ordered. A BMC that has just started tells none for a while.
         let code = "the BMC has no GUID, or has just started and does not report its GUID yet".to_owned();
-        return Err(NotAdmitted::Failed(Failure::Refused { code }));
+        return Err(NotAdmitted::Failed(DeviceError::Refused { code }));
     }
     if !found.is_same_uuid(&settings.guid) {
         let expected = settings.guid.clone();
-        return Err(NotAdmitted::Failed(Failure::WrongIdentity { expected, found }));
+        return Err(NotAdmitted::Failed(DeviceError::WrongIdentity { expected, found }));
     }
     Ok(())
 }
@@ -423,7 +438,7 @@ async fn privilege(
         }
         other => {
             let code = format!("Set Session Privilege Level: {}", CodeName(other));
-            return Err(NotAdmitted::Failed(Failure::Refused { code }));
+            return Err(NotAdmitted::Failed(DeviceError::Refused { code }));
         }
     };
     Err(NotAdmitted::Failed(privilege_too_low(settings, &said)))

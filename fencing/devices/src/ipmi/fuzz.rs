@@ -12,7 +12,7 @@ pub(crate) mod dialogue;
 
 use ipmi_rs_core::connection::IpmiCommand;
 use palisade_config::CipherSuite;
-use palisade_ladder::Reading;
+use palisade_ladder::DeviceReading;
 use palisade_proto::fuzz::{FuzzInput, assert_printable};
 
 use super::crypto::{Algorithms as _, SessionKeys};
@@ -126,9 +126,9 @@ fn answer(bytes: &[u8]) {
         assert!(message::decode(&damaged).is_err(), "a change of byte {at} was not detected by a checksum");
     }
     match GetChassisStatus::parse_success_response(&answer.data) {
-        Ok(Reading::Off) => assert!(answer.data.len() >= 3 && answer.data[0] & 1 == 0, "SAFE-4"),
-        Ok(Reading::On) => assert!(answer.data[0] & 1 == 1),
-        Ok(Reading::Unknown) => panic!("the chassis status was read as neither on nor off"),
+        Ok(DeviceReading::Off) => assert!(answer.data.len() >= 3 && answer.data[0] & 1 == 0, "SAFE-4"),
+        Ok(DeviceReading::On) => assert!(answer.data[0] & 1 == 1),
+        Ok(DeviceReading::Unknown) => panic!("the chassis status was read as neither on nor off"),
         Err(_) => assert!(answer.data.len() < 3),
     }
     assert_eq!(GetSystemGuid::parse_success_response(&answer.data).is_ok(), answer.data.len() == 16);

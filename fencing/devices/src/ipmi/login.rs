@@ -13,7 +13,7 @@ use std::pin::Pin;
 use std::task::Poll;
 use std::time::Duration;
 
-use palisade_ladder::Failure;
+use palisade_ladder::DeviceError;
 use tokio::net::UdpSocket;
 use tokio::sync::mpsc;
 use tokio::time::{self, Instant};
@@ -118,7 +118,7 @@ pub(super) async fn login(
     spare: Spare,
     pace: &mut Pace,
     trouble: &mut Trouble,
-) -> Result<Session, Failure> {
+) -> Result<Session, DeviceError> {
     let (tell, mut news) = mpsc::unbounded_channel();
     let mut exchanges = Vec::new();
     let mut next = Instant::now();
@@ -171,12 +171,12 @@ pub(super) async fn login(
             }
             Err(Setback::Unreachable(error)) => {
                 trouble.unreachable(&error);
-                Verdict::Perhaps(Failure::Unreachable { error: error.to_string() })
+                Verdict::Perhaps(DeviceError::Unreachable { error: error.to_string() })
             }
             Err(Setback::Denied(at, denied)) => judge(&config.settings, at, denied),
-            Err(Setback::NoRandomness) => {
-                Verdict::Final(Failure::Unreachable { error: "the kernel provides no random bytes".into() })
-            }
+            Err(Setback::NoRandomness) => Verdict::Final(DeviceError::Unreachable {
+                error: "the kernel provides no random bytes".into(),
+            }),
         };
         match verdict {
             Verdict::Final(failure) => return Err(failure),
@@ -217,22 +217,22 @@ async fn first_to_end<F: Future + Unpin>(running: &mut Vec<(u32, F)>) -> F::Outp
 
 /// Whether a refusal stands.
 enum Verdict {
-    Final(Failure),
-    WrongProof(Failure),
-    Perhaps(Failure),
+    Final(DeviceError),
+    WrongProof(DeviceError),
+    Perhaps(DeviceError),
 }
 
 fn judge(settings: &Settings, at: At, denied: Denied) -> Verdict {
     let step = at.name();
     match denied {
-        Denied::Algorithms(chosen) => Verdict::Final(Failure::NoCommonCipher {
+        Denied::Algorithms(chosen) => Verdict::Final(DeviceError::NoCommonCipher {
             detail: format!(
                 "cipher suite {} was requested, but the BMC chose the algorithms {chosen:02x?}",
                 settings.cipher_suite.number()
             ),
         }),
-        Denied::Proof => Verdict::WrongProof(Failure::LoginRefused {
-            at: match at {
+        Denied::Proof => Verdict::WrongProof(DeviceError::LoginRefused {
+            step: match at {
                 At::OpenSession | At::Message2 => format!("{step}: the password is wrong"),
                 At::Message4 => format!("{step}: the Kg key is wrong"),
             },
@@ -240,34 +240,34 @@ fn judge(settings: &Settings, at: At, denied: Denied) -> Verdict {
         Denied::Status(status) => {
             let said = format!("{step}: {status:#04x} {}", status_name(status));
             match (status, at) {
-                (0x04 | 0x05 | 0x10 | 0x11, _) => Verdict::Final(Failure::NoCommonCipher {
+                (0x04 | 0x05 | 0x10 | 0x11, _) => Verdict::Final(DeviceError::NoCommonCipher {
                     detail: format!(
                         "the BMC rejected cipher suite {}: {said}",
                         settings.cipher_suite.number()
                     ),
                 }),
                 (0x09 | 0x0a, _) => Verdict::Final(privilege_too_low(settings, &said)),
-                (0x01, _) => Verdict::Perhaps(Failure::Refused {
+                (0x01, _) => Verdict::Perhaps(DeviceError::Refused {
                     code: format!(
                         "{said}. Its table of sessions is full: find the program that logs in and never out, with `ipmitool session info all` on the BMC's host"
                     ),
                 }),
                 // The BMC forgot the half-open session: it restarts, or another console pushed us out.
-                (0x02 | 0x08 | 0x0b, _) => Verdict::Perhaps(Failure::Refused { code: said }),
-                (_, At::OpenSession) => Verdict::Final(Failure::Refused { code: said }),
+                (0x02 | 0x08 | 0x0b, _) => Verdict::Perhaps(DeviceError::Refused { code: said }),
+                (_, At::OpenSession) => Verdict::Final(DeviceError::Refused { code: said }),
                 // A damaged message 3 gets 0x0f as well, so it is counted like a wrong proof.
                 (0x0f, At::Message2 | At::Message4) => {
-                    Verdict::WrongProof(Failure::LoginRefused { at: said })
+                    Verdict::WrongProof(DeviceError::LoginRefused { step: said })
                 }
-                (_, At::Message2 | At::Message4) => Verdict::Final(Failure::LoginRefused { at: said }),
+                (_, At::Message2 | At::Message4) => Verdict::Final(DeviceError::LoginRefused { step: said }),
             }
         }
     }
 }
 
-pub(super) fn privilege_too_low(settings: &Settings, said: &str) -> Failure {
+pub(super) fn privilege_too_low(settings: &Settings, said: &str) -> DeviceError {
     let needed = settings.privilege.name();
-    Failure::PrivilegeTooLow { detail: format!("the BMC account needs {needed} privilege: {said}") }
+    DeviceError::PrivilegeTooLow { detail: format!("the BMC account needs {needed} privilege: {said}") }
 }
 
 /// One whole exchange, from nothing to keys.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use palisade_ladder::Failure;
+use palisade_ladder::DeviceError;
 use palisade_os::time::ms;
 
 use super::login::At;
@@ -51,14 +51,14 @@ impl Trouble {
     }
 
     /// The name of a command's end at its deadline.
-    pub(super) fn at_deadline(&self, waited: Duration) -> Failure {
+    pub(super) fn at_deadline(&self, waited: Duration) -> DeviceError {
         let waited_ms = ms(waited);
         if self.garbage > 0 {
             let (count, last) = (self.garbage, self.last_garbage);
             let detail = format!(
                 "the BMC sent {count} invalid packets within {waited_ms} ms. The last problem: {last}"
             );
-            return Failure::Garbage { detail };
+            return DeviceError::MalformedResponse { detail };
         }
         if self.names_ignored >= NAMES_IGNORED_MIN && !self.name_answered {
             // Not a refused login, which would have the next order wait: silence may be slowness as well.
@@ -67,11 +67,11 @@ impl Trouble {
                  The user name is wrong, or the BMC is slow",
                 self.names_ignored
             );
-            return Failure::Garbage { detail };
+            return DeviceError::MalformedResponse { detail };
         }
         match &self.unreachable {
-            Some(error) => Failure::Unreachable { error: error.clone() },
-            None => Failure::NoAnswer { waited_ms },
+            Some(error) => DeviceError::Unreachable { error: error.clone() },
+            None => DeviceError::NoAnswer { waited_ms },
         }
     }
 }
@@ -84,15 +84,15 @@ mod tests {
     fn a_deadline_is_named_after_what_was_heard() {
         let waited = Duration::from_millis(250);
         let mut trouble = Trouble::default();
-        assert_eq!(trouble.at_deadline(waited), Failure::NoAnswer { waited_ms: 250 });
+        assert_eq!(trouble.at_deadline(waited), DeviceError::NoAnswer { waited_ms: 250 });
         trouble.passed_over(Ignored::Replayed);
         trouble.passed_over(Ignored::NotOurs);
-        assert_eq!(trouble.at_deadline(waited), Failure::NoAnswer { waited_ms: 250 });
+        assert_eq!(trouble.at_deadline(waited), DeviceError::NoAnswer { waited_ms: 250 });
         (0..NAMES_IGNORED_MIN).for_each(|_| trouble.asked(At::Message2));
         assert!(
             trouble.at_deadline(waited).to_string().contains("The user name is wrong, or the BMC is slow")
         );
         trouble.passed_over(Ignored::Garbage("checksum"));
-        assert!(matches!(trouble.at_deadline(waited), Failure::Garbage { .. }));
+        assert!(matches!(trouble.at_deadline(waited), DeviceError::MalformedResponse { .. }));
     }
 }

@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 
 use palisade_config::Lun;
-use palisade_ladder::Reading;
+use palisade_ladder::DeviceReading;
 
 use super::{lio, sample, tgt};
 
@@ -16,7 +16,7 @@ static LUN: LazyLock<Lun> = LazyLock::new(sample);
 pub fn lun_reply(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
     if let Ok(rights) = tgt::read(&text, &LUN) {
-        if rights.reading() == Reading::Off {
+        if rights.reading() == DeviceReading::Off {
             // SAFE-4
             let its = |line: &&str| line.trim().eq_ignore_ascii_case("palisade-cut:iqn.2026-01.example:b");
             assert!(text.lines().any(|line| its(&line)) && rights.hindrance(&LUN).is_none());
@@ -26,7 +26,7 @@ pub fn lun_reply(bytes: &[u8]) {
         }
     }
     if let Ok(rights) = lio::read(&text, &LUN)
-        && rights.reading() == Reading::Off
+        && rights.reading() == DeviceReading::Off
     {
         let has = |line: &str| text.lines().any(|other| other == line);
         assert!(has("kept") && has("group 0 0") && !has("acl") && rights.hindrance(&LUN).is_none());

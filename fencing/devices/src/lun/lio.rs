@@ -5,7 +5,7 @@
 //! does; an on makes it anew of them.
 
 use palisade_config::Lun;
-use palisade_ladder::Reading;
+use palisade_ladder::DeviceReading;
 
 const TARGETS: &str = "/sys/kernel/config/target/iscsi";
 const KEPT: &str = "/run/palisade-lun";
@@ -30,11 +30,11 @@ pub struct Rights {
 impl Rights {
     /// SAFE-4: off only if it was known here, has no ACL and so no session, and nobody is let in without one. On only if nothing is
     /// kept of it: an order that broke off has taken, or given back, a part.
-    pub(super) fn reading(&self) -> Reading {
+    pub(super) fn reading(&self) -> DeviceReading {
         match (self.mapped, self.kept) {
-            (Some(1..), false) => Reading::On,
-            (None, true) if self.groups == 1 && !self.demo && !self.dynamic => Reading::Off,
-            (None | Some(_), true) | (None | Some(0), false) => Reading::Unknown,
+            (Some(1..), false) => DeviceReading::On,
+            (None, true) if self.groups == 1 && !self.demo && !self.dynamic => DeviceReading::Off,
+            (None | Some(_), true) | (None | Some(0), false) => DeviceReading::Unknown,
         }
     }
 
@@ -207,20 +207,20 @@ mod tests {
     #[test]
     fn off_is_an_acl_that_was_removed_where_nobody_else_is_let_in() {
         for (answer, reading, hindered) in [
-            ("group 0 0\nkept\nend\n", Reading::Off, false),
-            ("group 0 0\ndynamic iqn.2026-01.example:c\nkept\nend\n", Reading::Off, false),
-            ("group 0 0\nacl\nlun\nlun\nend\n", Reading::On, false),
-            ("group 0 0\nacl\nlun\nkept\nend\n", Reading::Unknown, false),
-            ("group 0 0\nacl\nkept\nend\n", Reading::Unknown, false),
-            ("group 0 0\nacl\nend\n", Reading::Unknown, true),
-            ("group 0 0\nend\n", Reading::Unknown, true),
-            ("group 1 0\nkept\nend\n", Reading::Unknown, true),
-            ("group 0 1\nkept\nend\n", Reading::Unknown, true),
-            ("group 0 0\ndynamic iqn.2026-01.example:b\nkept\nend\n", Reading::Unknown, true),
-            ("group 0 0\ngroup 0 0\nkept\nend\n", Reading::Unknown, true),
-            ("kept\nend\n", Reading::Unknown, true),
-            (&many(131), Reading::Off, false),
-            (&many(132), Reading::Unknown, true),
+            ("group 0 0\nkept\nend\n", DeviceReading::Off, false),
+            ("group 0 0\ndynamic iqn.2026-01.example:c\nkept\nend\n", DeviceReading::Off, false),
+            ("group 0 0\nacl\nlun\nlun\nend\n", DeviceReading::On, false),
+            ("group 0 0\nacl\nlun\nkept\nend\n", DeviceReading::Unknown, false),
+            ("group 0 0\nacl\nkept\nend\n", DeviceReading::Unknown, false),
+            ("group 0 0\nacl\nend\n", DeviceReading::Unknown, true),
+            ("group 0 0\nend\n", DeviceReading::Unknown, true),
+            ("group 1 0\nkept\nend\n", DeviceReading::Unknown, true),
+            ("group 0 1\nkept\nend\n", DeviceReading::Unknown, true),
+            ("group 0 0\ndynamic iqn.2026-01.example:b\nkept\nend\n", DeviceReading::Unknown, true),
+            ("group 0 0\ngroup 0 0\nkept\nend\n", DeviceReading::Unknown, true),
+            ("kept\nend\n", DeviceReading::Unknown, true),
+            (&many(131), DeviceReading::Off, false),
+            (&many(132), DeviceReading::Unknown, true),
         ] {
             let rights = read(answer, &sample()).unwrap();
             assert_eq!(

@@ -1,7 +1,7 @@
 //! The scripts for the machine with the target.
 
 use palisade_config::{Lun, LunTarget, Ssh};
-use palisade_ladder::Reading;
+use palisade_ladder::DeviceReading;
 
 use super::{lio, tgt};
 use crate::ssh::Point;
@@ -37,7 +37,7 @@ impl Point for Lun {
         }
     }
 
-    fn reading(&self, view: &View) -> Reading {
+    fn reading(&self, view: &View) -> DeviceReading {
         match view {
             View::Tgt(rights) => rights.reading(),
             View::Lio(rights) => rights.reading(),

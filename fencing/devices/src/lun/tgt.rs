@@ -4,7 +4,7 @@
 //! nothing is bound nobody may. A name that was taken away leaves a trace among the bound ones, under which nobody logs in.
 
 use palisade_config::Lun;
-use palisade_ladder::Reading;
+use palisade_ladder::DeviceReading;
 
 /// Without the LUNs, of which a target may have more than an answer holds.
 const SHOW: &str = "shown=$(tgtadm --lld iscsi --op show --mode target) || return $?\n\
@@ -27,11 +27,11 @@ pub struct Rights {
 
 impl Rights {
     /// SAFE-4: off only if it was known here, has no right and no session, and nobody is let in without a name.
-    pub(super) fn reading(&self) -> Reading {
+    pub(super) fn reading(&self) -> DeviceReading {
         match (self.bound, self.traced) {
-            (true, _) => Reading::On,
-            (false, true) if self.sessions.is_empty() && self.addresses.is_empty() => Reading::Off,
-            (false, true | false) => Reading::Unknown,
+            (true, _) => DeviceReading::On,
+            (false, true) if self.sessions.is_empty() && self.addresses.is_empty() => DeviceReading::Off,
+            (false, true | false) => DeviceReading::Unknown,
         }
     }
 
@@ -182,18 +182,18 @@ mod tests {
     fn off_is_no_right_no_session_and_nobody_without_a_name() {
         let reading =
             |sessions: &str, acl: &[&str]| read(&shown(sessions, acl), &sample()).unwrap().reading();
-        assert_eq!(reading("", &[CUT]), Reading::Off);
-        assert_eq!(reading("", &["iqn.2026-01.example:c", CUT]), Reading::Off);
-        assert_eq!(reading("", &[B, CUT]), Reading::On);
-        assert_eq!(reading(SESSIONS, &[B]), Reading::On);
-        assert_eq!(reading(SESSIONS, &[CUT]), Reading::Unknown, "its session goes on");
+        assert_eq!(reading("", &[CUT]), DeviceReading::Off);
+        assert_eq!(reading("", &["iqn.2026-01.example:c", CUT]), DeviceReading::Off);
+        assert_eq!(reading("", &[B, CUT]), DeviceReading::On);
+        assert_eq!(reading(SESSIONS, &[B]), DeviceReading::On);
+        assert_eq!(reading(SESSIONS, &[CUT]), DeviceReading::Unknown, "its session goes on");
         for (open, shown) in [(vec![CUT, "ALL"], "ALL"), (vec!["10.0.0.0/24", CUT], "10.0.0.0/24")] {
-            assert_eq!(reading("", &open), Reading::Unknown);
+            assert_eq!(reading("", &open), DeviceReading::Unknown);
             let hindrance = read(&self::shown("", &open), &sample()).unwrap().hindrance(&sample());
             assert!(hindrance.unwrap().contains(&format!("accepts any initiator at {shown}")));
         }
         let unknown = read(&shown("", &["iqn.2026-01.example:c"]), &sample()).unwrap();
-        assert_eq!(unknown.reading(), Reading::Unknown, "a mistyped one was never cut off");
+        assert_eq!(unknown.reading(), DeviceReading::Unknown, "a mistyped one was never cut off");
         assert!(unknown.hindrance(&sample()).unwrap().contains("does not list the initiator"));
         assert!(unknown.open(&sample()).contains("return 1"));
     }
@@ -214,7 +214,7 @@ mod tests {
         assert!(read("", &sample()).is_err());
         for (end, _) in whole.char_indices() {
             let read = read(&whole[..end], &sample()).map(|rights| rights.reading());
-            assert_ne!(read, Ok(Reading::Off), "{}", &whole[..end]);
+            assert_ne!(read, Ok(DeviceReading::Off), "{}", &whole[..end]);
         }
         for (from, to) in
             [("I_T nexus: 8", "I_T nexus: x"), ("Connection: 1", "Connection: x"), ("Target 2", "Target x")]

@@ -1,6 +1,6 @@
 //! What nft may print: any bytes.
 
-use palisade_ladder::Reading;
+use palisade_ladder::DeviceReading;
 
 use super::table::{names_every_hook, read};
 
@@ -15,15 +15,17 @@ pub fn nft_reply(bytes: &[u8]) {
     let (four, six) = ("10.0.0.2".parse(), "fd00::2".parse());
     let (Ok(four), Ok(six)) = (four, six) else { return };
     if let Ok(table) = read(&text, NO_FLOWTABLES, &[]) {
-        if table.reading(&[four]) == Reading::Off {
+        if table.reading(&[four]) == DeviceReading::Off {
             assert!(text.contains("10.0.0.2") && names_every_hook(&text));
         }
-        if table.reading(&[four, six]) == Reading::Off {
-            assert!(table.reading(&[four]) == Reading::Off && table.reading(&[six]) == Reading::Off);
+        if table.reading(&[four, six]) == DeviceReading::Off {
+            assert!(
+                table.reading(&[four]) == DeviceReading::Off && table.reading(&[six]) == DeviceReading::Off
+            );
         }
     }
     // Whatever it says of flowtables, it is not taken for a table that cuts.
     if let Ok(table) = read("", &text, &[]) {
-        assert_eq!(table.reading(&[four]), Reading::On);
+        assert_eq!(table.reading(&[four]), DeviceReading::On);
     }
 }

@@ -1,7 +1,7 @@
 //! The scripts for the machine with the table.
 
 use palisade_config::{Nft, Ssh};
-use palisade_ladder::Reading;
+use palisade_ladder::DeviceReading;
 
 use super::table::{self, Table};
 use crate::ssh::Point;
@@ -54,7 +54,7 @@ impl Point for NftPoint {
         table::read(table, flowtables, &self.spared)
     }
 
-    fn reading(&self, view: &Table) -> Reading {
+    fn reading(&self, view: &Table) -> DeviceReading {
         view.reading(&self.settings.addresses)
     }
 

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use palisade_ladder::Reading;
+use palisade_ladder::DeviceReading;
 use serde_json::{Map, Value, json};
 
 /// Every way of a packet through a host. Addresses are translated between the first and the last of them.
@@ -31,13 +31,13 @@ pub struct Table {
 
 impl Table {
     /// SAFE-4: off only if every address is in its set and every rule is in force; on only if none is there.
-    pub(super) fn reading(&self, addresses: &[IpAddr]) -> Reading {
-        let Some(cut) = &self.cut else { return Reading::Unknown };
+    pub(super) fn reading(&self, addresses: &[IpAddr]) -> DeviceReading {
+        let Some(cut) = &self.cut else { return DeviceReading::Unknown };
         let within = addresses.iter().filter(|address| cut.contains(address)).count();
         match within {
-            0 => Reading::On,
-            _ if within == addresses.len() && self.drops && !self.flowtable => Reading::Off,
-            _ => Reading::Unknown,
+            0 => DeviceReading::On,
+            _ if within == addresses.len() && self.drops && !self.flowtable => DeviceReading::Off,
+            _ => DeviceReading::Unknown,
         }
     }
 
@@ -266,7 +266,7 @@ mod tests {
         json!({ "nftables": list })
     }
 
-    fn reading(table: &Value, addresses: &[&str]) -> Reading {
+    fn reading(table: &Value, addresses: &[&str]) -> DeviceReading {
         let addresses: Vec<IpAddr> = addresses.iter().map(|address| address.parse().unwrap()).collect();
         read(&table.to_string(), NO_FLOWTABLES, &[]).unwrap().reading(&addresses)
     }
@@ -275,10 +275,10 @@ mod tests {
     #[test]
     fn off_is_every_address_and_every_rule() {
         let whole = printed(&["10.0.0.2", "10.0.0.3"]);
-        assert_eq!(reading(&whole, &["10.0.0.2"]), Reading::Off);
-        assert_eq!(reading(&whole, &["10.0.0.2", "10.0.0.3"]), Reading::Off);
-        assert_eq!(reading(&whole, &["10.0.0.2", "fd00::2"]), Reading::Unknown, "one of two");
-        assert_eq!(reading(&whole, &["10.0.0.4"]), Reading::On);
+        assert_eq!(reading(&whole, &["10.0.0.2"]), DeviceReading::Off);
+        assert_eq!(reading(&whole, &["10.0.0.2", "10.0.0.3"]), DeviceReading::Off);
+        assert_eq!(reading(&whole, &["10.0.0.2", "fd00::2"]), DeviceReading::Unknown, "one of two");
+        assert_eq!(reading(&whole, &["10.0.0.4"]), DeviceReading::On);
         let list = whole["nftables"].as_array().unwrap();
         for gone in 0..list.len() {
             let mut less = list.clone();
@@ -286,7 +286,7 @@ mod tests {
             let less = json!({ "nftables": less }).to_string();
             let read =
                 read(&less, NO_FLOWTABLES, &[]).map(|table| table.reading(&["10.0.0.2".parse().unwrap()]));
-            assert_ne!(read, Ok(Reading::Off), "without {}", list[gone]);
+            assert_ne!(read, Ok(DeviceReading::Off), "without {}", list[gone]);
         }
     }
 
@@ -309,24 +309,24 @@ mod tests {
             let changed = whole.replacen(from, to, 1);
             assert_ne!(changed, whole, "{from}");
             let table = read(&changed, NO_FLOWTABLES, &[]).unwrap();
-            assert_eq!(table.reading(&["10.0.0.2".parse().unwrap()]), Reading::Unknown, "{to}");
+            assert_eq!(table.reading(&["10.0.0.2".parse().unwrap()]), DeviceReading::Unknown, "{to}");
         }
         // Put before a drop, it lets through; after them, too, it is not ours.
         let mut list = printed(&["10.0.0.2"])["nftables"].as_array().unwrap().clone();
         list.push(json!({ "rule": { "chain": "forward", "expr": [{ "accept": null }] } }));
-        assert_eq!(reading(&json!({ "nftables": list }), &["10.0.0.2"]), Reading::Unknown);
+        assert_eq!(reading(&json!({ "nftables": list }), &["10.0.0.2"]), DeviceReading::Unknown);
         let flowtable = r#"{"nftables": [{"metainfo": {}}, {"flowtable": {"family": "inet", "name": "ft", "dev": "eth0"}}]}"#;
         let table = read(&whole, flowtable, &[]).unwrap();
         assert_eq!(
             (table.reading(&["10.0.0.2".parse().unwrap()]), table.has_flowtable()),
-            (Reading::Unknown, true)
+            (DeviceReading::Unknown, true)
         );
     }
 
     #[test]
     fn a_table_that_is_not_there_cuts_nobody_and_half_an_answer_is_none() {
         let address = ["10.0.0.2".parse().unwrap()];
-        assert_eq!(read("\n", NO_FLOWTABLES, &[]).unwrap().reading(&address), Reading::On);
+        assert_eq!(read("\n", NO_FLOWTABLES, &[]).unwrap().reading(&address), DeviceReading::On);
         let whole = printed(&["10.0.0.2"]).to_string();
         for (table, flowtables) in [
             (&whole[..whole.len() / 2], NO_FLOWTABLES),

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use palisade_ladder::Failure;
+use palisade_ladder::DeviceError;
 use rustls::pki_types::CertificateDer;
 
 use super::http::tls_refused;
@@ -23,12 +23,13 @@ impl Certificate {
     ///
     /// # Errors
     /// Nothing answers there, or what answers speaks no TLS that the driver accepts.
-    pub async fn of(address: SocketAddr) -> Result<Self, Failure> {
-        let stream =
-            tcp::connect(address).await.map_err(|error| Failure::Unreachable { error: error.to_string() })?;
+    pub async fn of(address: SocketAddr) -> Result<Self, DeviceError> {
+        let stream = tcp::connect(address)
+            .await
+            .map_err(|error| DeviceError::Unreachable { error: error.to_string() })?;
         let stream = unverified::connect(stream, &address.ip().to_string()).await.map_err(tls_refused)?;
         let shown = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
-        let shown = shown.ok_or_else(|| Failure::Garbage {
+        let shown = shown.ok_or_else(|| DeviceError::MalformedResponse {
             detail: "the Redfish service has no certificate".to_owned(),
         })?;
         Ok(Self(shown.clone().into_owned()))

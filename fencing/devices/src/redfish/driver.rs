@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::{Method, StatusCode};
-use palisade_ladder::{Command, Failure, Identity, Proven, Reading, Response};
+use palisade_ladder::{
+    DeviceCommand, DeviceError, DeviceIdentity, DeviceReading, DeviceResponse, VerifiedFencePath,
+};
 use tokio::time::{self, Instant};
 
 use super::RedfishConfig;
@@ -37,7 +39,7 @@ pub struct Redfish {
 }
 
 impl Device for Redfish {
-    async fn run(&mut self, command: Command, warrant: Warrant) -> Result<Response, Failure> {
+    async fn run(&mut self, command: DeviceCommand, warrant: Warrant) -> Result<DeviceResponse, DeviceError> {
         warrant.in_time(self.carry_out(command, &warrant)).await
     }
 
@@ -60,22 +62,27 @@ impl Redfish {
         Self { config, connection, login, system: None, recent: Recent::none(), answers: 0 }
     }
 
-    async fn carry_out(&mut self, command: Command, warrant: &Warrant) -> Result<Response, Failure> {
+    async fn carry_out(
+        &mut self,
+        command: DeviceCommand,
+        warrant: &Warrant,
+    ) -> Result<DeviceResponse, DeviceError> {
         match command {
-            Command::Read => {
+            DeviceCommand::Read => {
                 let system = self.read_system().await;
                 self.recent.set(system.clone().ok());
-                Ok(Response::Reads(system?.power))
+                Ok(DeviceResponse::Reading(system?.power))
             }
-            Command::Off => self.order("ForceOff", Reading::Off, warrant).await,
-            Command::On => self.order("On", Reading::On, warrant).await,
-            Command::Prove => {
+            DeviceCommand::Off => self.order("ForceOff", DeviceReading::Off, warrant).await,
+            DeviceCommand::On => self.order("On", DeviceReading::On, warrant).await,
+            DeviceCommand::VerifyPath => {
                 self.recent.set(None);
                 self.login.set_bound(false);
                 let System { power, reset, .. } = self.read_system().await?;
                 // Some services allow only what would change something. Whether the login's role may reset, none has to tell.
-                let may_fence = reset.is_some_and(|reset| power == Reading::Off || reset.allows("ForceOff"));
-                Ok(Response::Proven(Proven {
+                let may_fence =
+                    reset.is_some_and(|reset| power == DeviceReading::Off || reset.allows("ForceOff"));
+                Ok(DeviceResponse::PathVerified(VerifiedFencePath {
                     identity: self
                         .config
                         .settings
@@ -84,7 +91,7 @@ impl Redfish {
                         .unwrap_or(&self.config.settings.uuid)
                         .clone(),
                     may_fence,
-                    reads: power,
+                    reading: power,
                 }))
             }
         }
@@ -93,9 +100,9 @@ impl Redfish {
     async fn order(
         &mut self,
         reset_type: &str,
-        wanted: Reading,
+        wanted: DeviceReading,
         warrant: &Warrant,
-    ) -> Result<Response, Failure> {
+    ) -> Result<DeviceResponse, DeviceError> {
         // SAFE-2: not even a login for an order that may not be given any more.
         warrant.check_before_login()?;
         let allows = |system: &System| system.reset.as_ref().is_some_and(|reset| reset.allows(reset_type));
@@ -104,16 +111,16 @@ impl Redfish {
             None => self.read_system().await?,
         };
         let Some(reset) = system.reset else {
-            return Err(Failure::Refused {
+            return Err(DeviceError::Refused {
                 code: "the Redfish service cannot switch the system on or off, because the system has no action ComputerSystem.Reset".to_owned(),
             });
         };
         if !reset.allows(reset_type) {
             if system.power == wanted {
-                return Ok(Response::AlreadySo);
+                return Ok(DeviceResponse::AlreadyInState);
             }
             let allowed = clean(&reset.allowed.unwrap_or_default().join(", "));
-            return Err(Failure::Refused {
+            return Err(DeviceError::Refused {
                 code: format!("this system does not support ResetType {reset_type}, only {allowed}"),
             });
         }
@@ -134,7 +141,7 @@ impl Redfish {
             time::sleep_until(later).await;
         };
         if reply.status.is_success() {
-            return Ok(Response::Acknowledged);
+            return Ok(DeviceResponse::Acknowledged);
         }
         // Services refuse an order for what is so already with codes of their own; whether that was the reason, only a reading says.
         let already = match reply.status {
@@ -145,17 +152,17 @@ impl Redfish {
             _ => false,
         };
         if already {
-            return Ok(Response::AlreadySo);
+            return Ok(DeviceResponse::AlreadyInState);
         }
         if reply.status.is_server_error() || reply.status == StatusCode::REQUEST_TIMEOUT {
             // The service, or something before it, gave up: the order may still take effect.
-            return Err(Failure::Garbage { detail: self.words(reset_type, &reply) });
+            return Err(DeviceError::MalformedResponse { detail: self.words(reset_type, &reply) });
         }
         Err(self.refused(reset_type, &reply))
     }
 
     /// The system, by the reading of the previous command. The ladder does not wait for a slow one, so it may still be under way.
-    async fn just_read(&mut self) -> Result<Option<System>, Failure> {
+    async fn just_read(&mut self) -> Result<Option<System>, DeviceError> {
         let late = self.connection.finish_reading().await;
         let recent = self.recent.take();
         let (Some((asked, reply)), Some(path)) = (late, self.system.clone()) else { return Ok(recent) };
@@ -168,7 +175,7 @@ impl Redfish {
     }
 
     /// The system, as it is now; it is the one with the configured UUID.
-    async fn read_system(&mut self) -> Result<System, Failure> {
+    async fn read_system(&mut self) -> Result<System, DeviceError> {
         let path = match &self.system {
             Some(path) => path.clone(),
             None => self.find_system().await?,
@@ -178,7 +185,7 @@ impl Redfish {
     }
 
     /// SAFE-4: the system that was read at `path`, if it has the configured identity.
-    async fn identified(&mut self, mut system: System, path: String) -> Result<System, Failure> {
+    async fn identified(&mut self, mut system: System, path: String) -> Result<System, DeviceError> {
         if let Some(stranger) = self.not_this_one(&system, true).await? {
             self.system = None;
             return Err(stranger);
@@ -190,7 +197,7 @@ impl Redfish {
         Ok(system)
     }
 
-    async fn find_system(&mut self) -> Result<String, Failure> {
+    async fn find_system(&mut self) -> Result<String, DeviceError> {
         if let Some(path) = &self.config.settings.system {
             return Ok(path.clone());
         }
@@ -209,20 +216,22 @@ impl Redfish {
                     stranger => trouble = stranger,
                 },
                 // An empty slot of a chassis, or a broken blade: it hides no other one.
-                Err(failure @ (Failure::Refused { .. } | Failure::Garbage { .. })) => trouble = Some(failure),
+                Err(failure @ (DeviceError::Refused { .. } | DeviceError::MalformedResponse { .. })) => {
+                    trouble = Some(failure)
+                }
                 Err(failure) => return Err(failure),
             }
         }
         match (ours.pop(), ours.pop()) {
             (Some(path), None) => Ok(path),
             // SAFE-4: whose power would be cut?
-            (Some(one), Some(other)) => Err(Failure::Refused {
+            (Some(one), Some(other)) => Err(DeviceError::Refused {
                 code: format!(
                     "the systems {other} and {one} both have the configured identity. Write the path of the right system in `system`"
                 ),
             }),
             // None of them; the last one stands for all.
-            (None, _) => Err(trouble.unwrap_or_else(|| Failure::Refused {
+            (None, _) => Err(trouble.unwrap_or_else(|| DeviceError::Refused {
                 code: "the Redfish service does not list any system".to_owned(),
             })),
         }
@@ -230,9 +239,13 @@ impl Redfish {
 
     /// SAFE-4: why this is another system, or one that does not say who it is. A BMC that has just started may not know that yet.
     /// `is_meant`: the service has no other system, or the configuration names this one.
-    async fn not_this_one(&mut self, system: &System, is_meant: bool) -> Result<Option<Failure>, Failure> {
+    async fn not_this_one(
+        &mut self,
+        system: &System,
+        is_meant: bool,
+    ) -> Result<Option<DeviceError>, DeviceError> {
         let config = Arc::clone(&self.config);
-        let wrong = |expected: &Identity, found: &Identity| Failure::WrongIdentity {
+        let wrong = |expected: &DeviceIdentity, found: &DeviceIdentity| DeviceError::WrongIdentity {
             expected: expected.clone(),
             found: found.clone(),
         };
@@ -240,10 +253,10 @@ impl Redfish {
             let code = format!(
                 "the Redfish service reports no {what} for the system. If the BMC has not just started, {help}"
             );
-            Ok(Some(Failure::Refused { code }))
+            Ok(Some(DeviceError::Refused { code }))
         };
         let (uuid, is_told) =
-            (&config.settings.uuid, |uuid: &Identity| !uuid.0.is_empty() && !uuid.is_blank());
+            (&config.settings.uuid, |uuid: &DeviceIdentity| !uuid.0.is_empty() && !uuid.is_blank());
         match &config.settings.serial {
             Some(_) if system.serial.0.is_empty() => {
                 return untold("serial number", "remove `serial` from the device".to_owned());
@@ -280,17 +293,17 @@ impl Redfish {
         }
     }
 
-    async fn system_at(&mut self, path: &str) -> Result<System, Failure> {
+    async fn system_at(&mut self, path: &str) -> Result<System, DeviceError> {
         let reply = self.read(path).await?;
         if !reply.status.is_success() {
             // Looked for anew next time: firmware and blades move systems.
             self.system = None;
             return Err(self.refused(path, &reply));
         }
-        System::parse(&reply.body).map_err(|detail| Failure::Garbage { detail: clean(&detail) })
+        System::parse(&reply.body).map_err(|detail| DeviceError::MalformedResponse { detail: clean(&detail) })
     }
 
-    pub(crate) async fn system_path(&mut self) -> Result<String, Failure> {
+    pub(crate) async fn system_path(&mut self) -> Result<String, DeviceError> {
         if self.system.is_none() {
             self.read_system().await?;
         }
@@ -298,7 +311,7 @@ impl Redfish {
     }
 
     /// `None`: the service does not have it.
-    pub(crate) async fn resource(&mut self, path: &str) -> Result<Option<serde_json::Value>, Failure> {
+    pub(crate) async fn resource(&mut self, path: &str) -> Result<Option<serde_json::Value>, DeviceError> {
         if !resource::is_path(path) {
             return Ok(None);
         }
@@ -310,7 +323,7 @@ impl Redfish {
     }
 
     /// One resource; logs in first, and anew if the session is no more.
-    pub(super) async fn read(&mut self, path: &str) -> Result<Reply, Failure> {
+    pub(super) async fn read(&mut self, path: &str) -> Result<Reply, DeviceError> {
         let mut shown = self.login.show(&mut self.connection).await?;
         let mut reply = self.connection.get(path, Some(shown.authority())).await?;
         if reply.status == StatusCode::UNAUTHORIZED && matches!(shown, Shown::Session(_)) {
@@ -323,26 +336,27 @@ impl Redfish {
         }
         if reply.status == StatusCode::UNAUTHORIZED && !matches!(shown, Shown::Basic(_)) {
             // The password was right.
-            return Err(Failure::PrivilegeTooLow { detail: self.words(path, &reply) });
+            return Err(DeviceError::PrivilegeTooLow { detail: self.words(path, &reply) });
         }
         self.answers += 1;
         Ok(reply)
     }
 
-    fn body<T: serde::de::DeserializeOwned>(&self, what: &str, reply: &Reply) -> Result<T, Failure> {
+    fn body<T: serde::de::DeserializeOwned>(&self, what: &str, reply: &Reply) -> Result<T, DeviceError> {
         if !reply.status.is_success() {
             return Err(self.refused(what, reply));
         }
-        resource::read(what, &reply.body).map_err(|detail| Failure::Garbage { detail: clean(&detail) })
+        resource::read(what, &reply.body)
+            .map_err(|detail| DeviceError::MalformedResponse { detail: clean(&detail) })
     }
 
     /// What a status that is no success means.
-    fn refused(&self, what: &str, reply: &Reply) -> Failure {
+    fn refused(&self, what: &str, reply: &Reply) -> DeviceError {
         let words = self.words(what, reply);
         match reply.status {
-            StatusCode::UNAUTHORIZED => Failure::LoginRefused { at: words },
-            StatusCode::FORBIDDEN => Failure::PrivilegeTooLow { detail: words },
-            _ => Failure::Refused { code: words },
+            StatusCode::UNAUTHORIZED => DeviceError::LoginRefused { step: words },
+            StatusCode::FORBIDDEN => DeviceError::PrivilegeTooLow { detail: words },
+            _ => DeviceError::Refused { code: words },
         }
     }
 

@@ -13,7 +13,7 @@ use hyper::header::{
 };
 use hyper::{Method, Request, StatusCode, Version};
 use hyper_util::rt::TokioIo;
-use palisade_ladder::Failure;
+use palisade_ladder::DeviceError;
 use palisade_proto::broker::CertificateValidityError;
 use rustls::{AlertDescription, CertificateError, PeerIncompatible};
 use tokio::task::JoinSet;
@@ -42,7 +42,7 @@ pub(crate) struct Reply {
 pub(crate) type Authority = (HeaderName, HeaderValue);
 type Sender = SendRequest<Full<Bytes>>;
 /// A reply, and the connection if it can take another request.
-type Exchanged = (Result<Reply, Failure>, Option<Sender>);
+type Exchanged = (Result<Reply, DeviceError>, Option<Sender>);
 
 pub(crate) struct Connection {
     service: Service,
@@ -70,7 +70,11 @@ impl Connection {
     }
 
     /// A reading, sent anew once if an idle connection turns out to be closed or forgotten.
-    pub(crate) async fn get(&mut self, path: &str, authority: Option<&Authority>) -> Result<Reply, Failure> {
+    pub(crate) async fn get(
+        &mut self,
+        path: &str,
+        authority: Option<&Authority>,
+    ) -> Result<Reply, DeviceError> {
         self.finish_reading().await;
         if self.idle.is_some() {
             let answer = time::timeout(IDLE_WAIT, self.read_followed(path, authority)).await;
@@ -82,7 +86,11 @@ impl Connection {
         self.read_followed(path, authority).await
     }
 
-    async fn read_followed(&mut self, path: &str, authority: Option<&Authority>) -> Result<Reply, Failure> {
+    async fn read_followed(
+        &mut self,
+        path: &str,
+        authority: Option<&Authority>,
+    ) -> Result<Reply, DeviceError> {
         let reply = self.read_once(path, authority).await?;
         match self.moved(path, &reply)? {
             Some(path) => self.read_once(&path, authority).await,
@@ -90,7 +98,7 @@ impl Connection {
         }
     }
 
-    async fn read_once(&mut self, path: &str, authority: Option<&Authority>) -> Result<Reply, Failure> {
+    async fn read_once(&mut self, path: &str, authority: Option<&Authority>) -> Result<Reply, DeviceError> {
         let request = self.service.request(Method::GET, path, authority, None)?;
         let (service, idle) = (self.service.clone(), self.idle.take());
         let mut task = JoinSet::new();
@@ -103,7 +111,7 @@ impl Connection {
         let (task, ..) = self.reading.insert((task, Instant::now(), path.to_owned()));
         let ended = task.join_next().await;
         self.reading = None;
-        let (reply, sender) = ended.and_then(Result::ok).unwrap_or((Err(Failure::Cancelled), None));
+        let (reply, sender) = ended.and_then(Result::ok).unwrap_or((Err(DeviceError::Cancelled), None));
         self.idle = sender;
         reply
     }
@@ -128,7 +136,7 @@ impl Connection {
         path: &str,
         authority: Option<&Authority>,
         body: Option<Bytes>,
-    ) -> Result<Reply, Failure> {
+    ) -> Result<Reply, DeviceError> {
         self.finish_reading().await;
         let reply = self.send_once(&may, method.clone(), path, authority, body.clone()).await?;
         match self.moved(path, &reply)? {
@@ -145,12 +153,12 @@ impl Connection {
         path: &str,
         authority: Option<&Authority>,
         body: Option<Bytes>,
-    ) -> Result<Reply, Failure> {
+    ) -> Result<Reply, DeviceError> {
         let request = self.service.request(method, path, authority, body)?;
         let sender = self.service.connect(self.idle.take()).await?;
         if !may() {
             self.idle = Some(sender);
-            return Err(Failure::Cancelled);
+            return Err(DeviceError::Cancelled);
         }
         let (reply, sender) = exchange(sender, request).await;
         self.idle = sender;
@@ -159,7 +167,7 @@ impl Connection {
 
     /// Where else the service wants this to be asked: at the same resource with, or without, a slash at its end, as several
     /// services do. Nothing else is followed.
-    fn moved(&self, path: &str, reply: &Reply) -> Result<Option<String>, Failure> {
+    fn moved(&self, path: &str, reply: &Reply) -> Result<Option<String>, DeviceError> {
         if ![
             StatusCode::MOVED_PERMANENTLY,
             StatusCode::FOUND,
@@ -173,7 +181,7 @@ impl Connection {
         let location = reply.headers.get(LOCATION).and_then(|location| location.to_str().ok()).unwrap_or("");
         if self.service.tls.is_none() && location.starts_with("https:") {
             let code = "the device requires TLS. For a device of kind `redfish`, set `ca` and remove `insecure_http`".to_owned();
-            return Err(Failure::Refused { code });
+            return Err(DeviceError::Refused { code });
         }
         let to = path_within(location);
         let same = to != path && to.trim_end_matches('/') == path.trim_end_matches('/') && is_path(to);
@@ -196,7 +204,7 @@ impl Service {
         path: &str,
         authority: Option<&Authority>,
         body: Option<Bytes>,
-    ) -> Result<Request<Full<Bytes>>, Failure> {
+    ) -> Result<Request<Full<Bytes>>, DeviceError> {
         let mut request = Request::builder()
             .method(method)
             .uri(path)
@@ -213,9 +221,9 @@ impl Service {
         if body.is_some() {
             request = request.header(CONTENT_TYPE, "application/json");
         }
-        request
-            .body(Full::new(body.unwrap_or_default()))
-            .map_err(|error| Failure::Garbage { detail: format!("cannot request {}: {error}", clean(path)) })
+        request.body(Full::new(body.unwrap_or_default())).map_err(|error| DeviceError::MalformedResponse {
+            detail: format!("cannot request {}: {error}", clean(path)),
+        })
     }
 
     /// RFC 9110 section 7.2: the name that the certificate carries, without the port that the scheme implies.
@@ -232,13 +240,13 @@ impl Service {
         }
     }
 
-    async fn connect(&self, idle: Option<Sender>) -> Result<Sender, Failure> {
+    async fn connect(&self, idle: Option<Sender>) -> Result<Sender, DeviceError> {
         if let Some(mut idle) = idle
             && idle.ready().await.is_ok()
         {
             return Ok(idle);
         }
-        let unreachable = |error: std::io::Error| Failure::Unreachable { error: error.to_string() };
+        let unreachable = |error: std::io::Error| DeviceError::Unreachable { error: error.to_string() };
         let stream = tcp::connect(self.address).await.map_err(unreachable)?;
         match &self.tls {
             None => handshake(TokioIo::new(stream)).await,
@@ -261,7 +269,7 @@ async fn exchange(mut sender: Sender, request: Request<Full<Bytes>>) -> Exchange
         Ok(body) => body.to_bytes(),
         Err(error) => {
             let detail = format!("the device's HTTP answer cannot be read: {}", clean(&error.to_string()));
-            return (Err(Failure::Garbage { detail }), None);
+            return (Err(DeviceError::MalformedResponse { detail }), None);
         }
     };
     let closes = head.headers.get(CONNECTION).is_some_and(|value| value.as_bytes() == b"close");
@@ -269,24 +277,24 @@ async fn exchange(mut sender: Sender, request: Request<Full<Bytes>>) -> Exchange
     (Ok(Reply { status: head.status, headers: head.headers, body }), lasts.then_some(sender))
 }
 
-async fn handshake<S>(stream: S) -> Result<Sender, Failure>
+async fn handshake<S>(stream: S) -> Result<Sender, DeviceError>
 where
     S: hyper::rt::Read + hyper::rt::Write + Unpin + Send + 'static,
 {
     let (sender, connection) = http1::handshake(stream)
         .await
-        .map_err(|error| Failure::Unreachable { error: clean(&error.to_string()) })?;
+        .map_err(|error| DeviceError::Unreachable { error: clean(&error.to_string()) })?;
     // Ends with the sender, or with the other side.
     tokio::spawn(async move { drop(connection.await) });
     Ok(sender)
 }
 
 /// Nothing was said to whoever is there.
-pub(super) fn tls_refused(error: std::io::Error) -> Failure {
+pub(super) fn tls_refused(error: std::io::Error) -> DeviceError {
     if error.kind() == ErrorKind::InvalidData {
         let words = clean(&error.to_string());
         match error.get_ref().and_then(|inner| inner.downcast_ref()) {
-            Some(rustls::Error::InvalidMessage(_)) => Failure::Garbage {
+            Some(rustls::Error::InvalidMessage(_)) => DeviceError::MalformedResponse {
                 detail: format!("the Redfish service does not use TLS on this port: {words}"),
             },
             Some(
@@ -315,31 +323,35 @@ pub(super) fn tls_refused(error: std::io::Error) -> Failure {
             ),
             Some(_) | None => {
                 let words = CertificateValidityError::parse(&words).map_or(words, |dated| dated.to_string());
-                Failure::Refused { code: format!("TLS: {words}") }
+                DeviceError::Refused { code: format!("TLS: {words}") }
             }
         }
     } else if error.kind() == ErrorKind::UnexpectedEof {
-        Failure::Garbage {
+        DeviceError::MalformedResponse {
             detail: "the Redfish service closed the connection during the TLS handshake".to_owned(),
         }
     } else {
-        Failure::Unreachable { error: error.to_string() }
+        DeviceError::Unreachable { error: error.to_string() }
     }
 }
 
 const NEW_CERTIFICATE: &str = "Give the BMC a new certificate of version 3 with an RSA key of 2048 bits";
 
-fn too_old(words: &str, cause: &str, remedy: &str) -> Failure {
+fn too_old(words: &str, cause: &str, remedy: &str) -> DeviceError {
     let code =
         format!("TLS: {words}. The service {cause}. {remedy}, or fence the host with `kind = \"ipmi\"`");
-    Failure::Refused { code }
+    DeviceError::Refused { code }
 }
 
-fn broken(error: &hyper::Error) -> Failure {
+fn broken(error: &hyper::Error) -> DeviceError {
     let words = clean(&error.to_string());
     match error.is_parse() {
-        true => Failure::Garbage { detail: format!("the device's answer is not HTTP: {words}") },
-        false => Failure::Unreachable { error: format!("the connection to the device was lost: {words}") },
+        true => {
+            DeviceError::MalformedResponse { detail: format!("the device's answer is not HTTP: {words}") }
+        }
+        false => {
+            DeviceError::Unreachable { error: format!("the connection to the device was lost: {words}") }
+        }
     }
 }
 
@@ -368,7 +380,10 @@ mod tests {
         ] {
             let error = rustls::Error::InvalidCertificate(why);
             let failure = tls_refused(std::io::Error::new(ErrorKind::InvalidData, error));
-            assert!(matches!(&failure, Failure::Refused { code } if code.starts_with(said)), "{failure:?}");
+            assert!(
+                matches!(&failure, DeviceError::Refused { code } if code.starts_with(said)),
+                "{failure:?}"
+            );
         }
     }
 }

@@ -1,6 +1,6 @@
 //! What a Redfish service says, read. Unknown members are passed over; a member of the wrong shape is an error with its name.
 
-use palisade_ladder::{Failure, Identity, Reading};
+use palisade_ladder::{DeviceError, DeviceIdentity, DeviceReading};
 use serde::Deserialize;
 
 use crate::text::clean;
@@ -74,10 +74,10 @@ struct RawReset {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct System {
     /// 32 lower-case hexadecimal digits; empty if the service tells none.
-    pub(super) uuid: Identity,
+    pub(super) uuid: DeviceIdentity,
     /// Without the spaces that BMCs pad it with.
-    pub(super) serial: Identity,
-    pub(super) power: Reading,
+    pub(super) serial: DeviceIdentity,
+    pub(super) power: DeviceReading,
     pub(super) reset: Option<Reset>,
 }
 
@@ -108,19 +108,19 @@ impl System {
             Some(RawReset { target, allowed }) => Some(Reset { target, allowed }),
             None => None,
         };
-        let serial = Identity(clean(raw.serial.unwrap_or_default().trim()));
+        let serial = DeviceIdentity(clean(raw.serial.unwrap_or_default().trim()));
         // DSP8010, ComputerSystem.PowerState: On, Off, PoweringOn, PoweringOff, Paused, or null. Only two of them are certain.
         let power = match raw.power.as_deref() {
-            Some("On") => Reading::On,
-            Some("Off") => Reading::Off,
-            Some(_) | None => Reading::Unknown,
+            Some("On") => DeviceReading::On,
+            Some("Off") => DeviceReading::Off,
+            Some(_) | None => DeviceReading::Unknown,
         };
         Ok(Self { uuid: uuid(raw.uuid), serial, power, reset })
     }
 }
 
-pub(super) fn uuid(told: Option<String>) -> Identity {
-    Identity(clean(&told.unwrap_or_default().replace('-', "").to_ascii_lowercase()))
+pub(super) fn uuid(told: Option<String>) -> DeviceIdentity {
+    DeviceIdentity(clean(&told.unwrap_or_default().replace('-', "").to_ascii_lowercase()))
 }
 
 /// A JSON body of this kind. All of it is UTF-8 (RFC 8259 section 8.1), also what is passed over.
@@ -174,13 +174,13 @@ pub(super) fn says_later(body: &[u8]) -> bool {
 }
 
 /// Where a link leads, if it leads to this service.
-pub(super) fn path_of(what: &str, link: Option<Link>) -> Result<String, Failure> {
+pub(super) fn path_of(what: &str, link: Option<Link>) -> Result<String, DeviceError> {
     match link {
         Some(link) if is_path(&link.id) => Ok(link.id),
-        Some(link) => Err(Failure::Garbage {
+        Some(link) => Err(DeviceError::MalformedResponse {
             detail: format!("{what}: the link {} is not a path on the Redfish service", clean(&link.id)),
         }),
-        None => Err(Failure::Garbage { detail: format!("the Redfish service has no {what}") }),
+        None => Err(DeviceError::MalformedResponse { detail: format!("the Redfish service has no {what}") }),
     }
 }
 
@@ -198,13 +198,13 @@ mod tests {
     #[test]
     fn only_on_and_off_are_certain() {
         let table = [
-            ("\"On\"", Reading::On),
-            ("\"Off\"", Reading::Off),
-            ("\"off\"", Reading::Unknown),
-            ("\"PoweringOff\"", Reading::Unknown),
-            ("\"PoweringOn\"", Reading::Unknown),
-            ("\"Paused\"", Reading::Unknown),
-            ("null", Reading::Unknown),
+            ("\"On\"", DeviceReading::On),
+            ("\"Off\"", DeviceReading::Off),
+            ("\"off\"", DeviceReading::Unknown),
+            ("\"PoweringOff\"", DeviceReading::Unknown),
+            ("\"PoweringOn\"", DeviceReading::Unknown),
+            ("\"Paused\"", DeviceReading::Unknown),
+            ("null", DeviceReading::Unknown),
         ];
         for (said, power) in table {
             assert_eq!(system(said, "null", "").unwrap().power, power, "{said}");

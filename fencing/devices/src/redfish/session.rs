@@ -12,7 +12,7 @@ use bytes::Bytes;
 use hyper::header::{AUTHORIZATION, HeaderName, HeaderValue, LOCATION};
 use hyper::{Method, StatusCode};
 use palisade_config::RedfishAuth;
-use palisade_ladder::Failure;
+use palisade_ladder::DeviceError;
 use tokio::task::JoinHandle;
 use tokio::time::{self, Instant};
 use zeroize::Zeroizing;
@@ -50,7 +50,7 @@ struct Session {
 }
 
 /// The connection comes back; no session: the service has none to give.
-type LoggedIn = (Connection, Result<Option<Session>, Failure>);
+type LoggedIn = (Connection, Result<Option<Session>, DeviceError>);
 
 /// How a request shows who asks.
 pub(super) enum Shown {
@@ -76,7 +76,7 @@ impl Identification {
     }
 
     /// Logs in if need be, on this connection.
-    pub(super) async fn show(&mut self, connection: &mut Connection) -> Result<Shown, Failure> {
+    pub(super) async fn show(&mut self, connection: &mut Connection) -> Result<Shown, DeviceError> {
         if let Some(session) = &self.session {
             return Ok(Shown::Session(session.authority.clone()));
         }
@@ -89,7 +89,7 @@ impl Identification {
         let begun_now = self.login.is_none();
         match self.finish_login(connection).await {
             // Some services refuse a session and take user and password. A wrong password is tried so once: services lock accounts.
-            Err(Failure::LoginRefused { .. }) if !self.basic_refused => {}
+            Err(DeviceError::LoginRefused { .. }) if !self.basic_refused => {}
             Err(failure) => return Err(failure),
             Ok(()) => {}
         }
@@ -104,7 +104,7 @@ impl Identification {
     }
 
     /// Ends with a session, or without one that the service would have.
-    async fn finish_login(&mut self, connection: &mut Connection) -> Result<(), Failure> {
+    async fn finish_login(&mut self, connection: &mut Connection) -> Result<(), DeviceError> {
         if self.login.is_none() {
             let Some(sessions) = sessions(connection).await? else { return Ok(()) };
             let fresh = connection.another();
@@ -118,7 +118,7 @@ impl Identification {
         let Some(login) = &mut self.login else { return Ok(()) };
         let ended = login.await;
         self.login = None;
-        let Ok((back, made)) = ended else { return Err(Failure::Cancelled) };
+        let Ok((back, made)) = ended else { return Err(DeviceError::Cancelled) };
         *connection = back;
         self.session = made?;
         self.basic_refused &= self.session.is_none();
@@ -159,12 +159,12 @@ impl Identification {
 }
 
 /// User and password with a request (RFC 7617).
-fn basic(config: &RedfishConfig) -> Result<Authority, Failure> {
+fn basic(config: &RedfishConfig) -> Result<Authority, DeviceError> {
     let mut pair = Zeroizing::new(config.settings.user.clone().into_bytes());
     pair.push(b':');
     pair.extend_from_slice(config.password.expose());
     let encoded = Zeroizing::new(format!("Basic {}", BASE64_STANDARD.encode(&*pair)));
-    let mut value = HeaderValue::from_str(&encoded).map_err(|_| Failure::Garbage {
+    let mut value = HeaderValue::from_str(&encoded).map_err(|_| DeviceError::MalformedResponse {
         detail: "the user name or password has a character that HTTP does not allow".to_owned(),
     })?;
     value.set_sensitive(true);
@@ -193,16 +193,16 @@ impl AsRef<[u8]> for Wiped {
 const USUAL_SESSIONS: &str = "/redfish/v1/SessionService/Sessions";
 
 /// DSP0266 section 13.3.4: a session is made at the Sessions that the root links to.
-async fn sessions(connection: &mut Connection) -> Result<Option<String>, Failure> {
+async fn sessions(connection: &mut Connection) -> Result<Option<String>, DeviceError> {
     let root = connection.get(super::driver::ROOT, None).await?;
     if [StatusCode::UNAUTHORIZED, StatusCode::FORBIDDEN].contains(&root.status) {
         return Ok(Some(USUAL_SESSIONS.to_owned()));
     }
     if !root.status.is_success() {
-        return Err(Failure::LoginRefused { at: format!("the service root: {}", root.status) });
+        return Err(DeviceError::LoginRefused { step: format!("the service root: {}", root.status) });
     }
     let root: Root = resource::read("the service root", &root.body)
-        .map_err(|detail| Failure::Garbage { detail: clean(&detail) })?;
+        .map_err(|detail| DeviceError::MalformedResponse { detail: clean(&detail) })?;
     let sessions = root.links.unwrap_or_default().sessions;
     sessions.map(|sessions| path_of("Sessions", Some(sessions))).transpose()
 }
@@ -211,10 +211,10 @@ async fn log_in(
     config: &RedfishConfig,
     connection: &mut Connection,
     sessions: &str,
-) -> Result<Option<Session>, Failure> {
+) -> Result<Option<Session>, DeviceError> {
     let password = core::str::from_utf8(config.password.expose()).unwrap_or_default();
     let body = serde_json::to_string(&Login { user: &config.settings.user, password }).map_err(|error| {
-        Failure::Garbage {
+        DeviceError::MalformedResponse {
             detail: format!("cannot create the login request for the Redfish service: {error}"),
         }
     })?;
@@ -228,16 +228,16 @@ async fn log_in(
     match reply.status {
         status if status.is_success() => {}
         StatusCode::BAD_REQUEST | StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
-            return Err(Failure::LoginRefused { at: said });
+            return Err(DeviceError::LoginRefused { step: said });
         }
         // No sessions here.
         StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED | StatusCode::NOT_IMPLEMENTED => {
             return Ok(None);
         }
-        _ => return Err(Failure::Refused { code: said }),
+        _ => return Err(DeviceError::Refused { code: said }),
     }
     let Some(token) = reply.headers.get(TOKEN) else {
-        return Err(Failure::Garbage {
+        return Err(DeviceError::MalformedResponse {
             detail: "the Redfish service created a session, but did not send an X-Auth-Token".to_owned(),
         });
     };

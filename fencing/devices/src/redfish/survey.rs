@@ -124,7 +124,7 @@ mod tests {
         let Findings { product, firmware, reads, notes, .. } = answers.findings();
         assert_eq!(
             (product.as_str(), firmware.as_str(), reads),
-            ("R1", "1.0", Some(palisade_ladder::Reading::On))
+            ("R1", "1.0", Some(palisade_ladder::DeviceReading::On))
         );
         assert!(notes[0].starts_with("it does not list"), "{notes:?}");
     }

@@ -2,7 +2,7 @@
 
 use std::net::Ipv4Addr;
 
-use palisade_ladder::Reading;
+use palisade_ladder::DeviceReading;
 
 use super::table::read;
 
@@ -22,19 +22,19 @@ pub fn route_reply(bytes: &[u8]) {
     let is = |read: Result<super::table::Routes, String>, reading| {
         read.is_ok_and(|routes| routes.reading(&address) == reading)
     };
-    if is(read(&text, ROUTES, WAYS, CHECKS, ""), Reading::Off) {
+    if is(read(&text, ROUTES, WAYS, CHECKS, ""), DeviceReading::Off) {
         assert!(text.contains("7700") || text.contains('\\'));
     }
-    if is(read(RULES, &text, WAYS, CHECKS, ""), Reading::Off) {
+    if is(read(RULES, &text, WAYS, CHECKS, ""), DeviceReading::Off) {
         assert!(text.contains("10.0.0.2") || text.contains('\\'));
     }
-    if is(read(RULES, ROUTES, &text, CHECKS, ""), Reading::Off) {
+    if is(read(RULES, ROUTES, &text, CHECKS, ""), DeviceReading::Off) {
         assert!(text.contains(WAYS.trim()));
     }
-    if is(read(RULES, ROUTES, WAYS, &text, ""), Reading::Off) {
+    if is(read(RULES, ROUTES, WAYS, &text, ""), DeviceReading::Off) {
         assert!(text.contains(" all") && text.contains(" default"));
     }
-    if is(read(RULES, ROUTES, WAYS, CHECKS, &text), Reading::Off) {
+    if is(read(RULES, ROUTES, WAYS, CHECKS, &text), DeviceReading::Off) {
         assert!(text.trim().is_empty() || text.contains("nftables") || text.contains('\\'));
     }
 }

@@ -3,7 +3,7 @@
 use std::net::Ipv4Addr;
 
 use palisade_config::{Route, Ssh};
-use palisade_ladder::Reading;
+use palisade_ladder::DeviceReading;
 
 use super::table::{self, PRIORITY, Routes, TABLE};
 use crate::nft::{FLOWTABLES, subject};
@@ -48,7 +48,7 @@ impl Point for Route {
         table::read(rules, routes, gets, checks, flowtables)
     }
 
-    fn reading(&self, view: &Routes) -> Reading {
+    fn reading(&self, view: &Routes) -> DeviceReading {
         view.reading(&self.addresses)
     }
 

@@ -2,7 +2,7 @@
 
 use std::net::Ipv4Addr;
 
-use palisade_ladder::Reading;
+use palisade_ladder::DeviceReading;
 use serde_json::{Map, Value};
 
 use crate::nft::{FLOWTABLE, flows_past};
@@ -35,9 +35,9 @@ pub struct Routes {
 
 impl Routes {
     /// SAFE-4: off only if nothing goes to any address, and nothing comes from it; on only if none is in our table.
-    pub(super) fn reading(&self, addresses: &[Ipv4Addr]) -> Reading {
+    pub(super) fn reading(&self, addresses: &[Ipv4Addr]) -> DeviceReading {
         if !addresses.iter().any(|address| self.has(*address)) {
-            return Reading::On;
+            return DeviceReading::On;
         }
         let closed = |address: &Ipv4Addr| {
             let shut = (address.to_string(), true);
@@ -45,8 +45,8 @@ impl Routes {
             routes.collect::<Vec<_>>() == [&shut] && self.ways.contains(&(*address, true))
         };
         match self.ruled && self.hindrance().is_none() && addresses.iter().all(closed) {
-            true => Reading::Off,
-            false => Reading::Unknown,
+            true => DeviceReading::Off,
+            false => DeviceReading::Unknown,
         }
     }
 
@@ -173,20 +173,20 @@ mod tests {
         "10.0.0.2 RTNETLINK answers: No route to host\n10.0.0.3 RTNETLINK answers: No route to host\n";
     const CHECKS: &str = "0 all\n2 default\n2 eth0\n0 lo\n";
 
-    fn reading(rules: &str, routes: &str, ways: &str, checks: &str, address: &str) -> Reading {
+    fn reading(rules: &str, routes: &str, ways: &str, checks: &str, address: &str) -> DeviceReading {
         read(rules, routes, ways, checks, "").unwrap().reading(&[address.parse().unwrap()])
     }
 
     /// SAFE-4
     #[test]
     fn off_is_no_way_to_it_and_none_from_it() {
-        assert_eq!(reading(RULES, ROUTES, WAYS, CHECKS, "10.0.0.2"), Reading::Off);
-        assert_eq!(reading(RULES, ROUTES, WAYS, CHECKS, "10.0.0.4"), Reading::On);
-        assert_eq!(reading(RULES, "[]", "", CHECKS, "10.0.0.2"), Reading::On);
+        assert_eq!(reading(RULES, ROUTES, WAYS, CHECKS, "10.0.0.2"), DeviceReading::Off);
+        assert_eq!(reading(RULES, ROUTES, WAYS, CHECKS, "10.0.0.4"), DeviceReading::On);
+        assert_eq!(reading(RULES, "[]", "", CHECKS, "10.0.0.2"), DeviceReading::On);
         let both = ["10.0.0.2".parse().unwrap(), "10.0.0.4".parse().unwrap()];
         assert_eq!(
             read(RULES, ROUTES, WAYS, CHECKS, "").unwrap().reading(&both),
-            Reading::Unknown,
+            DeviceReading::Unknown,
             "one of two"
         );
         for (from, to) in [
@@ -199,7 +199,7 @@ mod tests {
         ] {
             let rules = RULES.replacen(from, to, 1);
             assert_ne!(rules, RULES);
-            assert_eq!(reading(&rules, ROUTES, WAYS, CHECKS, "10.0.0.2"), Reading::Unknown, "{rules}");
+            assert_eq!(reading(&rules, ROUTES, WAYS, CHECKS, "10.0.0.2"), DeviceReading::Unknown, "{rules}");
         }
         for (from, to) in [
             ("unreachable", "unicast"),
@@ -207,26 +207,29 @@ mod tests {
             (r#"[{"#, r#"[{"type":"unicast","dst":"10.0.0.2","tos":"0x10","flags":[]},{"#),
         ] {
             let routes = ROUTES.replacen(from, to, 1);
-            assert_eq!(reading(RULES, &routes, WAYS, CHECKS, "10.0.0.2"), Reading::Unknown, "{routes}");
+            assert_eq!(reading(RULES, &routes, WAYS, CHECKS, "10.0.0.2"), DeviceReading::Unknown, "{routes}");
         }
         for ways in
             ["", "10.0.0.2 10.0.0.2 via 10.0.0.1 dev eth0", "10.0.0.3 RTNETLINK answers: No route to host"]
         {
-            assert_eq!(reading(RULES, ROUTES, ways, CHECKS, "10.0.0.2"), Reading::Unknown, "{ways}");
+            assert_eq!(reading(RULES, ROUTES, ways, CHECKS, "10.0.0.2"), DeviceReading::Unknown, "{ways}");
         }
         for checks in ["0 all\n0 default\n2 eth0\n", "0 all\n1 default\n0 eth0\n"] {
             let routes = read(RULES, ROUTES, WAYS, checks, "").unwrap();
-            assert_eq!(routes.reading(&["10.0.0.2".parse().unwrap()]), Reading::Unknown, "{checks}");
+            assert_eq!(routes.reading(&["10.0.0.2".parse().unwrap()]), DeviceReading::Unknown, "{checks}");
             assert!(routes.hindrance().unwrap().contains("rp_filter"));
         }
-        assert_eq!(reading(RULES, ROUTES, WAYS, "1 all\n0 default\n0 eth0\n", "10.0.0.2"), Reading::Off);
+        assert_eq!(
+            reading(RULES, ROUTES, WAYS, "1 all\n0 default\n0 eth0\n", "10.0.0.2"),
+            DeviceReading::Off
+        );
         let flowtable = r#"{"nftables": [{"metainfo": {}}, {"flowtable": {"family": "inet", "name": "ft", "dev": "eth0"}}]}"#;
         let routes = read(RULES, ROUTES, WAYS, CHECKS, flowtable).unwrap();
-        assert_eq!(routes.reading(&["10.0.0.2".parse().unwrap()]), Reading::Unknown);
+        assert_eq!(routes.reading(&["10.0.0.2".parse().unwrap()]), DeviceReading::Unknown);
         assert!(routes.hindrance().unwrap().contains("flowtable"));
         let none = r#"{"nftables": [{"metainfo": {}}]}"#;
         let routes = read(RULES, ROUTES, WAYS, CHECKS, none).unwrap();
-        assert_eq!(routes.reading(&["10.0.0.2".parse().unwrap()]), Reading::Off);
+        assert_eq!(routes.reading(&["10.0.0.2".parse().unwrap()]), DeviceReading::Off);
     }
 
     #[test]

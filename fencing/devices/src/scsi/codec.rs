@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use palisade_ladder::Failure;
+use palisade_ladder::DeviceError;
 
 use super::key::Key;
 use super::meaning::{Capabilities, Out, Reservation, Verdict, garbage};
@@ -149,7 +149,7 @@ fn sense(bytes: &[u8]) -> Option<Sense> {
 }
 
 /// READ KEYS: one entry for each registered path; a host with two paths has its key there twice.
-pub(super) fn keys(data: &[u8]) -> Result<Vec<Key>, Failure> {
+pub(super) fn keys(data: &[u8]) -> Result<Vec<Key>, DeviceError> {
     let list = after_header(data, "READ KEYS")?;
     let keys = list.chunks_exact(8);
     if !keys.remainder().is_empty() {
@@ -158,7 +158,7 @@ pub(super) fn keys(data: &[u8]) -> Result<Vec<Key>, Failure> {
     Ok(keys.filter_map(|key| key.try_into().ok().map(Key)).collect())
 }
 
-pub(super) fn reservation(data: &[u8]) -> Result<Reservation, Failure> {
+pub(super) fn reservation(data: &[u8]) -> Result<Reservation, DeviceError> {
     let rest = after_header(data, "READ RESERVATION")?;
     if rest.is_empty() {
         return Ok(Reservation::None);
@@ -177,7 +177,7 @@ pub(super) fn reservation(data: &[u8]) -> Result<Reservation, Failure> {
 }
 
 /// Generation and length, then the list; whole, or nothing.
-fn after_header<'a>(data: &'a [u8], what: &str) -> Result<&'a [u8], Failure> {
+fn after_header<'a>(data: &'a [u8], what: &str) -> Result<&'a [u8], DeviceError> {
     let Some((header, rest)) = data.split_first_chunk::<8>() else {
         return Err(garbage(format!(
             "{what}: the disk's answer is incomplete: it has only {} bytes",
@@ -191,7 +191,7 @@ fn after_header<'a>(data: &'a [u8], what: &str) -> Result<&'a [u8], Failure> {
     })
 }
 
-pub(super) fn capabilities(data: &[u8]) -> Result<Capabilities, Failure> {
+pub(super) fn capabilities(data: &[u8]) -> Result<Capabilities, DeviceError> {
     let Some([_, _, flags, more, kinds, ..]) = data.first_chunk::<8>() else {
         return Err(garbage(format!(
             "REPORT CAPABILITIES: the disk's answer is incomplete: it has only {} bytes",
@@ -203,7 +203,7 @@ pub(super) fn capabilities(data: &[u8]) -> Result<Capabilities, Failure> {
 }
 
 /// The names of the logical unit itself (not of its ports) that the world agrees on, such as `naa.60014051234...`.
-pub(super) fn names(data: &[u8]) -> Result<Vec<String>, Failure> {
+pub(super) fn names(data: &[u8]) -> Result<Vec<String>, DeviceError> {
     let wrong = || garbage("the disk's identifiers (VPD page 83h) are not valid".into());
     let (header, rest) = data.split_first_chunk::<4>().ok_or_else(wrong)?;
     let [_, page, high, low] = *header;
@@ -269,7 +269,7 @@ mod tests {
         assert_eq!(keys(&list(16, &[[1; 8], [2; 8]].concat())).unwrap(), [Key([1; 8]), Key([2; 8])]);
         assert_eq!(keys(&list(8, &[[1; 8], [0; 8]].concat())).unwrap(), [Key([1; 8])], "padding is none");
         for short in [list(16, &[1; 8]), list(12, &[1; 12]), list(8, &[]), vec![0; 7], Vec::new()] {
-            assert!(matches!(keys(&short), Err(Failure::Garbage { .. })), "{short:?}");
+            assert!(matches!(keys(&short), Err(DeviceError::MalformedResponse { .. })), "{short:?}");
         }
     }
 

@@ -3,7 +3,9 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 
-use palisade_ladder::{Command, Failure, Identity, Proven, Reading, Response};
+use palisade_ladder::{
+    DeviceCommand, DeviceError, DeviceIdentity, DeviceReading, DeviceResponse, VerifiedFencePath,
+};
 use palisade_os::sync::lock;
 use palisade_proto::Incarnation;
 use tokio::sync::{Semaphore, oneshot};
@@ -46,7 +48,7 @@ pub struct Scsi<F> {
 }
 
 impl<F: Fabric> Device for Scsi<F> {
-    async fn run(&mut self, command: Command, warrant: Warrant) -> Result<Response, Failure> {
+    async fn run(&mut self, command: DeviceCommand, warrant: Warrant) -> Result<DeviceResponse, DeviceError> {
         warrant.in_time(self.carry_out(command, &warrant)).await
     }
 }
@@ -64,9 +66,13 @@ impl<F: Fabric> Scsi<F> {
         }
     }
 
-    async fn carry_out(&self, command: Command, warrant: &Warrant) -> Result<Response, Failure> {
+    async fn carry_out(
+        &self,
+        command: DeviceCommand,
+        warrant: &Warrant,
+    ) -> Result<DeviceResponse, DeviceError> {
         // Waits for one that hangs, as long as there is time.
-        let turn = Arc::clone(&self.one).acquire_owned().await.map_err(|_| Failure::Cancelled)?;
+        let turn = Arc::clone(&self.one).acquire_owned().await.map_err(|_| DeviceError::Cancelled)?;
         let (me, (reply, answer)) = (self.me, oneshot::channel());
         let (config, fabric, warrant) = (Arc::clone(&self.config), Arc::clone(&self.fabric), warrant.clone());
         let known_by = Arc::clone(&self.known_by);
@@ -82,8 +88,8 @@ impl<F: Fabric> Scsi<F> {
             .name("palisade-scsi".to_owned())
             .stack_size(STACK_BYTES)
             .spawn(work)
-            .map_err(|error| Failure::Refused { code: format!("cannot start a thread: {error}") })?;
-        answer.await.unwrap_or(Err(Failure::Cancelled))
+            .map_err(|error| DeviceError::Refused { code: format!("cannot start a thread: {error}") })?;
+        answer.await.unwrap_or(Err(DeviceError::Cancelled))
     }
 }
 
@@ -103,22 +109,22 @@ struct Lun<'a> {
     /// Those that have shown whose they are.
     paths: Vec<IoPath>,
     /// Why another one has not.
-    silent: Option<Failure>,
+    silent: Option<DeviceError>,
 }
 
 impl Job<'_> {
-    fn carry_out(&self, command: Command) -> Result<Response, Failure> {
+    fn carry_out(&self, command: DeviceCommand) -> Result<DeviceResponse, DeviceError> {
         match command {
-            Command::Off => self.off(),
-            Command::On if self.talk.warrant.writers.is_empty() => self.on(),
+            DeviceCommand::Off => self.off(),
+            DeviceCommand::On if self.talk.warrant.writers.is_empty() => self.on(),
             // SAFE-1: a member may have been isolated, so it never registers as a new life does.
-            Command::On => self.renew(),
-            Command::Read => self
+            DeviceCommand::On => self.renew(),
+            DeviceCommand::Read => self
                 .luns()?
                 .iter_mut()
-                .try_fold(Reading::Off, |reads, lun| Ok(more_open(reads, self.reading(lun)?)))
-                .map(Response::Reads),
-            Command::Prove => self.prove(),
+                .try_fold(DeviceReading::Off, |reads, lun| Ok(more_open(reads, self.reading(lun)?)))
+                .map(DeviceResponse::Reading),
+            DeviceCommand::VerifyPath => self.prove(),
         }
     }
 
@@ -128,12 +134,12 @@ impl Job<'_> {
     }
 
     /// Every logical unit, each by at least one path, and each the one that its name says.
-    fn luns(&self) -> Result<Vec<Lun<'_>>, Failure> {
+    fn luns(&self) -> Result<Vec<Lun<'_>>, DeviceError> {
         let mut luns = Vec::new();
         for name in &self.config.settings.luns {
             let mut lun = Lun { name, paths: self.fabric.paths(name)?, silent: None };
             if lun.paths.is_empty() {
-                return Err(Failure::Unreachable {
+                return Err(DeviceError::Unreachable {
                     error: format!(
                         "this host has no path to the disk {name}. Check the connection to the storage"
                     ),
@@ -147,11 +153,11 @@ impl Job<'_> {
 
     /// Takes the key of the life that the order names. By one path: the list of registrations is the logical unit's, not the path's
     /// (SPC-4 5.13.1; NVMe 8.19).
-    fn off(&self) -> Result<Response, Failure> {
+    fn off(&self) -> Result<DeviceResponse, DeviceError> {
         let Some(victim) = self.talk.warrant.whom else { return Err(unnamed()) };
         let Some(me) = self.me else { return Err(unnamed()) };
         if victim.host != self.config.host || self.is_own() {
-            return Err(Failure::Refused {
+            return Err(DeviceError::Refused {
                 code: format!(
                     "the fence device cannot isolate {victim}: the device is for another host, or a host tried to isolate itself"
                 ),
@@ -173,25 +179,25 @@ impl Job<'_> {
         }
         match failed {
             // It has lost some of its paths: nobody may take this for an order that did nothing.
-            Some(failure) if took => Err(Failure::Garbage {
+            Some(failure) if took => Err(DeviceError::MalformedResponse {
                 detail: clean(&format!(
                     "the host was isolated from some of its disks, but not from all: {failure}"
                 )),
             }),
             Some(failure) => Err(failure),
-            None if took => Ok(Response::Acknowledged),
-            None => Ok(Response::AlreadySo),
+            None if took => Ok(DeviceResponse::Acknowledged),
+            None => Ok(DeviceResponse::AlreadyInState),
         }
     }
 
     /// By the first path of ours that is there and allowed to.
-    fn take(&self, lun: &mut Lun<'_>, out: Out) -> Result<(), Failure> {
+    fn take(&self, lun: &mut Lun<'_>, out: Out) -> Result<(), DeviceError> {
         let (mut silent, mut conflict) = (None, None);
         for path in &mut lun.paths {
             match path.order(out, self.talk) {
                 Ok(Ordered::Done) => return Ok(()),
                 Ok(Ordered::Conflict) => conflict = Some(path.name().to_owned()),
-                Err(failure @ Failure::Unreachable { .. }) => silent = Some(failure),
+                Err(failure @ DeviceError::Unreachable { .. }) => silent = Some(failure),
                 Err(failure) => return Err(failure),
             }
         }
@@ -204,13 +210,13 @@ impl Job<'_> {
                     "{}: reservation conflict on {path}. Either this host is not registered, or another host has already removed the fenced host's key",
                     lun.name
                 );
-                Err(Failure::Refused { code })
+                Err(DeviceError::Refused { code })
             }
         }
     }
 
-    fn prove(&self) -> Result<Response, Failure> {
-        let mut reads = Reading::Off;
+    fn prove(&self) -> Result<DeviceResponse, DeviceError> {
+        let mut reads = DeviceReading::Off;
         for mut lun in self.luns()? {
             lun.capabilities(self)?;
             let look = lun.look(self)?;
@@ -218,7 +224,7 @@ impl Job<'_> {
                 Reservation::Ours { .. } => {}
                 Reservation::Other { kind } => return Err(other_kind(lun.name, kind)),
                 Reservation::None if self.config.in_shadow => {
-                    reads = more_open(reads, Reading::Unknown);
+                    reads = more_open(reads, DeviceReading::Unknown);
                     continue;
                 }
                 Reservation::None => {
@@ -231,12 +237,12 @@ impl Job<'_> {
             self.is_registered(&mut lun, &look)?;
             reads = more_open(reads, self.reading(&mut lun)?);
         }
-        let identity = Identity(self.config.settings.luns.join(" "));
-        Ok(Response::Proven(Proven { identity, may_fence: true, reads }))
+        let identity = DeviceIdentity(self.config.settings.luns.join(" "));
+        Ok(DeviceResponse::PathVerified(VerifiedFencePath { identity, may_fence: true, reading: reads }))
     }
 
     /// Of another host it takes one path to give the order; of its own a host needs each. A look by hand has no key.
-    fn is_registered(&self, lun: &mut Lun<'_>, look: &Look) -> Result<(), Failure> {
+    fn is_registered(&self, lun: &mut Lun<'_>, look: &Look) -> Result<(), DeviceError> {
         let Some(mine) = self.me.map(|me| self.config.key_of(me.life)) else { return Ok(()) };
         let registered = if self.is_own() {
             lun.registered(self, look, mine)?
@@ -251,20 +257,20 @@ impl Job<'_> {
             "{}: only {registered} of {paths} paths of this host are registered. On this host, run `systemctl stop palisade` and then `systemctl start palisade`",
             lun.name
         );
-        Err(Failure::Refused { code })
+        Err(DeviceError::Refused { code })
     }
 
     /// What one logical unit reads, by every path of ours that answers: a target whose ports keep lists of their own shows it here.
-    fn reading(&self, lun: &mut Lun<'_>) -> Result<Reading, Failure> {
+    fn reading(&self, lun: &mut Lun<'_>) -> Result<DeviceReading, DeviceError> {
         let looks = lun.looks(self)?;
         for look in &looks {
             self.is_known_by_nobody_else(lun.name, look)?;
         }
-        Ok(looks.iter().map(|look| self.read(look)).fold(Reading::Off, more_open))
+        Ok(looks.iter().map(|look| self.read(look)).fold(DeviceReading::Off, more_open))
     }
 
     /// SAFE-4: a host that lost its key writes on where another one has its Host Identifier and is registered.
-    fn is_known_by_nobody_else(&self, lun: &str, look: &Look) -> Result<(), Failure> {
+    fn is_known_by_nobody_else(&self, lun: &str, look: &Look) -> Result<(), DeviceError> {
         let of_host = self.config.keys();
         let known_by = lock(&self.known_by);
         let other = look.registrants.iter().filter(|there| !of_host.contains(there.key));
@@ -290,7 +296,7 @@ impl Job<'_> {
         }
     }
 
-    fn read(&self, look: &Look) -> Reading {
+    fn read(&self, look: &Look) -> DeviceReading {
         let of_host = self.config.keys();
         let has = |key: &Key| of_host.contains(*key);
         let (some, reserved) =
@@ -301,13 +307,13 @@ impl Job<'_> {
             Some(mine) if look.has(mine) => {
                 let alone = !look.keys().any(|key| has(&key) && key != mine);
                 let kept_out = matches!(look.reservation, Reservation::Other { .. });
-                if alone && !kept_out { Reading::On } else { Reading::Unknown }
+                if alone && !kept_out { DeviceReading::On } else { DeviceReading::Unknown }
             }
             // SAFE-4: whichever life's it is, on whichever path.
-            Some(_) | None if some => Reading::On,
+            Some(_) | None if some => DeviceReading::On,
             // SAFE-4: without a reservation of ours an unregistered host writes as it likes.
-            Some(_) | None if !reserved => Reading::Unknown,
-            Some(_) | None => Reading::Off,
+            Some(_) | None if !reserved => DeviceReading::Unknown,
+            Some(_) | None => DeviceReading::Off,
         }
     }
 }
@@ -315,11 +321,11 @@ impl Job<'_> {
 impl Lun<'_> {
     /// SAFE-4: each path that is used leads to the logical unit with that name. What the kernel has noted is from when it found the
     /// disk. A path that does not answer is not used for anything else either: at least one does.
-    fn identify(&mut self, job: &Job<'_>) -> Result<(), Failure> {
+    fn identify(&mut self, job: &Job<'_>) -> Result<(), DeviceError> {
         for mut path in std::mem::take(&mut self.paths) {
             let found = match path.names(self.name, job.talk) {
                 Ok(found) => found,
-                Err(failure @ Failure::Unreachable { .. }) => {
+                Err(failure @ DeviceError::Unreachable { .. }) => {
                     self.silent = Some(failure);
                     continue;
                 }
@@ -327,9 +333,9 @@ impl Lun<'_> {
             };
             if !found.iter().any(|name| name == self.name) {
                 let found = if found.is_empty() { "nothing".to_owned() } else { found.join(" ") };
-                return Err(Failure::WrongIdentity {
-                    expected: Identity(self.name.to_owned()),
-                    found: Identity(found),
+                return Err(DeviceError::WrongIdentity {
+                    expected: DeviceIdentity(self.name.to_owned()),
+                    found: DeviceIdentity(found),
                 });
             }
             self.paths.push(path);
@@ -341,7 +347,7 @@ impl Lun<'_> {
     }
 
     /// What it can do; our kind of reservation is among it.
-    fn capabilities(&mut self, job: &Job<'_>) -> Result<Capabilities, Failure> {
+    fn capabilities(&mut self, job: &Job<'_>) -> Result<Capabilities, DeviceError> {
         let mut all = self.each(|path| path.capabilities(job.talk))?;
         let can = all.pop().ok_or_else(|| garbage(format!("{} has no working path", self.name)))?;
         if can.wero == Some(false) {
@@ -349,14 +355,14 @@ impl Lun<'_> {
                 "{} does not support reservations of type Write Exclusive - Registrants Only",
                 self.name
             );
-            return Err(Failure::Refused { code });
+            return Err(DeviceError::Refused { code });
         }
         Ok(can)
     }
 
     /// How many of these paths are registered with a key: with SCSI as many as have it, with NVMe those that the registered host
     /// comes by.
-    fn registered(&mut self, job: &Job<'_>, look: &Look, key: Key) -> Result<usize, Failure> {
+    fn registered(&mut self, job: &Job<'_>, look: &Look, key: Key) -> Result<usize, DeviceError> {
         let mut count = 0;
         for path in &mut self.paths {
             let Some(host) = path.host_identifier(job.talk)? else {
@@ -368,7 +374,7 @@ impl Lun<'_> {
     }
 
     /// By the first path that answers.
-    fn look(&mut self, job: &Job<'_>) -> Result<Look, Failure> {
+    fn look(&mut self, job: &Job<'_>) -> Result<Look, DeviceError> {
         let mut looks = self.looks(job)?;
         if looks.is_empty() {
             Err(garbage(format!("{} has no working path", self.name)))
@@ -378,7 +384,7 @@ impl Lun<'_> {
     }
 
     /// By each path that answers.
-    fn looks(&mut self, job: &Job<'_>) -> Result<Vec<Look>, Failure> {
+    fn looks(&mut self, job: &Job<'_>) -> Result<Vec<Look>, DeviceError> {
         let looks = self.each(|path| path.look(job.talk))?;
         looks.iter().for_each(|look| job.remember(look));
         Ok(looks)
@@ -387,13 +393,13 @@ impl Lun<'_> {
     /// What each path says; one that cannot be reached is left out as long as another one answers. Never empty.
     fn each<T>(
         &mut self,
-        mut what: impl FnMut(&mut IoPath) -> Result<T, Failure>,
-    ) -> Result<Vec<T>, Failure> {
+        mut what: impl FnMut(&mut IoPath) -> Result<T, DeviceError>,
+    ) -> Result<Vec<T>, DeviceError> {
         let (mut said, mut silent) = (Vec::new(), None);
         for path in &mut self.paths {
             match what(path) {
                 Ok(one) => said.push(one),
-                Err(failure @ Failure::Unreachable { .. }) => silent = Some(failure),
+                Err(failure @ DeviceError::Unreachable { .. }) => silent = Some(failure),
                 Err(failure) => return Err(failure),
             }
         }

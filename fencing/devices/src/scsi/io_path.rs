@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use palisade_ladder::{Failure, Response};
+use palisade_ladder::{DeviceError, DeviceResponse};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -32,8 +32,8 @@ pub trait Path: Send {
     /// Carries out one command, and returns when it has ended, whichever way.
     ///
     /// # Errors
-    /// [`Failure::Unreachable`] where no answer came from the logical unit; it may have carried out the command.
-    fn command(&mut self, request: &Request) -> Result<Reply, Failure>;
+    /// [`DeviceError::Unreachable`] where no answer came from the logical unit; it may have carried out the command.
+    fn command(&mut self, request: &Request) -> Result<Reply, DeviceError>;
 }
 
 /// A way that speaks NVMe. Blocks.
@@ -44,8 +44,8 @@ pub trait NvmePath: Send {
     /// As [`Path::command`].
     ///
     /// # Errors
-    /// [`Failure::Unreachable`] where no answer came from the namespace; it may have carried out the command.
-    fn command(&mut self, request: &NvmeRequest) -> Result<NvmeReply, Failure>;
+    /// [`DeviceError::Unreachable`] where no answer came from the namespace; it may have carried out the command.
+    fn command(&mut self, request: &NvmeRequest) -> Result<NvmeReply, DeviceError>;
 }
 
 /// Where the paths are.
@@ -54,7 +54,7 @@ pub trait Fabric: Send + Sync + 'static {
     ///
     /// # Errors
     /// What keeps this host from looking.
-    fn paths(&self, lun: &str) -> Result<Vec<IoPath>, Failure>;
+    fn paths(&self, lun: &str) -> Result<Vec<IoPath>, DeviceError>;
 }
 
 /// One way to a logical unit, or to what NVMe calls a namespace.
@@ -69,7 +69,7 @@ pub enum IoPath {
 #[derive(Clone, Copy)]
 pub(super) struct Talk<'a> {
     pub(super) warrant: &'a Warrant,
-    pub(super) reply: &'a oneshot::Sender<Result<Response, Failure>>,
+    pub(super) reply: &'a oneshot::Sender<Result<DeviceResponse, DeviceError>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,21 +79,21 @@ pub(super) enum Ordered {
 }
 
 impl Talk<'_> {
-    fn left(&self) -> Result<Duration, Failure> {
+    fn left(&self) -> Result<Duration, DeviceError> {
         let left = self.warrant.deadline.saturating_duration_since(Instant::now());
-        if left.is_zero() { Err(Failure::NoAnswer { waited_ms: 0 }) } else { Ok(left) }
+        if left.is_zero() { Err(DeviceError::NoAnswer { waited_ms: 0 }) } else { Ok(left) }
     }
 
     /// A command that changes something. Each copy of it is sent only while it may be (SAFE-2).
     fn order(
         &self,
         (path, what): (&str, &str),
-        mut copy: impl FnMut(Duration) -> Result<Verdict, Failure>,
-    ) -> Result<Ordered, Failure> {
+        mut copy: impl FnMut(Duration) -> Result<Verdict, DeviceError>,
+    ) -> Result<Ordered, DeviceError> {
         for _ in 0..TRIES {
             // SAFE-2: right before each copy; whoever asked and has gone wants none either.
             if !self.warrant.holds() || self.reply.is_closed() {
-                return Err(Failure::Cancelled);
+                return Err(DeviceError::Cancelled);
             }
             match copy(self.left()?)? {
                 Verdict::Done => return Ok(Ordered::Done),
@@ -110,8 +110,8 @@ impl Talk<'_> {
     fn ask(
         &self,
         (path, what): (&str, &str),
-        mut copy: impl FnMut(Duration) -> Result<(Verdict, Vec<u8>), Failure>,
-    ) -> Result<Vec<u8>, Failure> {
+        mut copy: impl FnMut(Duration) -> Result<(Verdict, Vec<u8>), DeviceError>,
+    ) -> Result<Vec<u8>, DeviceError> {
         for _ in 0..TRIES {
             let (verdict, data) = copy(self.left()?)?;
             match verdict {
@@ -125,7 +125,7 @@ impl Talk<'_> {
         Err(refused(path, what, TOO_OFTEN))
     }
 
-    fn ask_scsi(&self, path: &mut dyn Path, question: In) -> Result<Vec<u8>, Failure> {
+    fn ask_scsi(&self, path: &mut dyn Path, question: In) -> Result<Vec<u8>, DeviceError> {
         let name = path.name().to_owned();
         self.ask((&name, question.name()), |within| {
             let reply = path.command(&question.request(within))?;
@@ -133,7 +133,7 @@ impl Talk<'_> {
         })
     }
 
-    fn ask_nvme(&self, path: &mut dyn NvmePath, question: Question) -> Result<Vec<u8>, Failure> {
+    fn ask_nvme(&self, path: &mut dyn NvmePath, question: Question) -> Result<Vec<u8>, DeviceError> {
         let name = path.name().to_owned();
         self.ask((&name, question.name()), |within| {
             let reply = path.command(&question.request(within))?;
@@ -153,7 +153,7 @@ impl IoPath {
         }
     }
 
-    pub(super) fn order(&mut self, out: Out, talk: Talk<'_>) -> Result<Ordered, Failure> {
+    pub(super) fn order(&mut self, out: Out, talk: Talk<'_>) -> Result<Ordered, DeviceError> {
         let name = self.name().to_owned();
         match self {
             Self::Scsi(path) => talk.order((&name, out.name()), |within| {
@@ -166,7 +166,7 @@ impl IoPath {
     }
 
     /// By what names the world knows what is at its end; of a namespace those of the sort that is wanted.
-    pub(super) fn names(&mut self, wanted: &str, talk: Talk<'_>) -> Result<Vec<String>, Failure> {
+    pub(super) fn names(&mut self, wanted: &str, talk: Talk<'_>) -> Result<Vec<String>, DeviceError> {
         match self {
             Self::Scsi(path) => codec::names(&talk.ask_scsi(path.as_mut(), In::Identification)?),
             Self::Nvme(path) if wanted.starts_with("uuid.") => {
@@ -176,7 +176,7 @@ impl IoPath {
         }
     }
 
-    pub(super) fn capabilities(&mut self, talk: Talk<'_>) -> Result<Capabilities, Failure> {
+    pub(super) fn capabilities(&mut self, talk: Talk<'_>) -> Result<Capabilities, DeviceError> {
         match self {
             Self::Scsi(path) => codec::capabilities(&talk.ask_scsi(path.as_mut(), In::Capabilities)?),
             Self::Nvme(path) => {
@@ -194,7 +194,7 @@ impl IoPath {
         }
     }
 
-    pub(super) fn look(&mut self, talk: Talk<'_>) -> Result<Look, Failure> {
+    pub(super) fn look(&mut self, talk: Talk<'_>) -> Result<Look, DeviceError> {
         match self {
             Self::Scsi(path) => {
                 let keys = codec::keys(&talk.ask_scsi(path.as_mut(), In::Keys)?)?;
@@ -207,7 +207,7 @@ impl IoPath {
     }
 
     /// Who this host is at its end, where registrations are the host's (NVMe). `None` where they are the path's own (SCSI).
-    pub(super) fn host_identifier(&mut self, talk: Talk<'_>) -> Result<Option<HostIdentifier>, Failure> {
+    pub(super) fn host_identifier(&mut self, talk: Talk<'_>) -> Result<Option<HostIdentifier>, DeviceError> {
         match self {
             Self::Scsi(_) => Ok(None),
             Self::Nvme(path) => {
@@ -223,12 +223,12 @@ impl IoPath {
     }
 }
 
-fn refused(path: &str, command: &str, why: &str) -> Failure {
-    Failure::Refused { code: clean(&format!("{path}: {command}: {why}")) }
+fn refused(path: &str, command: &str, why: &str) -> DeviceError {
+    DeviceError::Refused { code: clean(&format!("{path}: {command}: {why}")) }
 }
 
-fn lost(path: &str, command: &str, why: &str) -> Failure {
-    Failure::Unreachable { error: clean(&format!("{path}: {command}: {why}")) }
+fn lost(path: &str, command: &str, why: &str) -> DeviceError {
+    DeviceError::Unreachable { error: clean(&format!("{path}: {command}: {why}")) }
 }
 
 #[cfg(test)]

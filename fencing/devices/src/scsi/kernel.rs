@@ -6,7 +6,7 @@ use std::io;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path as FilePath, PathBuf};
 
-use palisade_ladder::Failure;
+use palisade_ladder::DeviceError;
 
 use super::io_path::{Fabric, IoPath};
 use super::passthrough::Namespace;
@@ -37,9 +37,10 @@ impl Fabric for Kernel {
         clippy::disallowed_methods,
         reason = "this crate does not use palisade_os, and returns each failure"
     )]
-    fn paths(&self, lun: &str) -> Result<Vec<IoPath>, Failure> {
-        let unreadable =
-            |error: io::Error| Failure::Unreachable { error: format!("{}: {error}", self.sysfs.display()) };
+    fn paths(&self, lun: &str) -> Result<Vec<IoPath>, DeviceError> {
+        let unreadable = |error: io::Error| DeviceError::Unreachable {
+            error: format!("{}: {error}", self.sysfs.display()),
+        };
         let mut found: Vec<(String, Kind)> = Vec::new();
         for entry in fs::read_dir(&self.sysfs).map_err(unreadable)? {
             let entry = entry.map_err(unreadable)?;
@@ -54,10 +55,10 @@ impl Fabric for Kernel {
 }
 
 impl Kernel {
-    fn open(&self, name: &str, kind: Kind) -> Result<IoPath, Failure> {
+    fn open(&self, name: &str, kind: Kind) -> Result<IoPath, DeviceError> {
         let node = self.dev.join(name);
         let file = open(&node)
-            .map_err(|error| Failure::Unreachable { error: format!("{}: {error}", node.display()) })?;
+            .map_err(|error| DeviceError::Unreachable { error: format!("{}: {error}", node.display()) })?;
         Ok(match kind {
             Kind::Scsi => IoPath::Scsi(Box::new(Disk::new(node.display().to_string(), file))),
             Kind::Nvme => IoPath::Nvme(Box::new(Namespace::new(&node, file)?)),
@@ -148,7 +149,7 @@ mod tests {
         let request = Request { cdb: vec![0; 6], out: vec![], expect: 8, within: Duration::from_secs(1) };
         let Some(IoPath::Scsi(mut path)) = paths.pop() else { panic!("a SCSI disk") };
         let refused = path.command(&request).unwrap_err();
-        assert!(matches!(refused, Failure::Unreachable { error } if error.contains("sdd: SG_IO")));
+        assert!(matches!(refused, DeviceError::Unreachable { error } if error.contains("sdd: SG_IO")));
     }
 
     /// As Linux 6.1 shows a namespace with two controllers, with and without native multipath.

@@ -2,7 +2,7 @@
 
 use core::fmt;
 
-use palisade_ladder::{Failure, Reading};
+use palisade_ladder::{DeviceError, DeviceReading};
 
 use super::key::Key;
 use crate::text::clean;
@@ -111,15 +111,15 @@ pub(super) fn uuid(bytes: &[u8; 16]) -> String {
     text
 }
 
-pub(super) fn garbage(detail: String) -> Failure {
-    Failure::Garbage { detail: clean(&detail) }
+pub(super) fn garbage(detail: String) -> DeviceError {
+    DeviceError::MalformedResponse { detail: clean(&detail) }
 }
 
 /// On beats unknown, and unknown beats off: one open path is enough to write.
-pub(super) fn more_open(one: Reading, other: Reading) -> Reading {
+pub(super) fn more_open(one: DeviceReading, other: DeviceReading) -> DeviceReading {
     match (one, other) {
-        (Reading::On, _) | (_, Reading::On) => Reading::On,
-        (Reading::Unknown, _) | (_, Reading::Unknown) => Reading::Unknown,
-        (Reading::Off, Reading::Off) => Reading::Off,
+        (DeviceReading::On, _) | (_, DeviceReading::On) => DeviceReading::On,
+        (DeviceReading::Unknown, _) | (_, DeviceReading::Unknown) => DeviceReading::Unknown,
+        (DeviceReading::Off, DeviceReading::Off) => DeviceReading::Off,
     }
 }

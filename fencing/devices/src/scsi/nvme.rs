@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use palisade_ladder::Failure;
+use palisade_ladder::DeviceError;
 
 use super::key::Key;
 use super::meaning::{
@@ -183,7 +183,7 @@ pub(super) fn verdict(status: u16) -> Verdict {
 }
 
 /// Reservation Report in its extended form: who is registered, and what stands.
-pub(super) fn report(data: &[u8]) -> Result<Look, Failure> {
+pub(super) fn report(data: &[u8]) -> Result<Look, DeviceError> {
     let wrong = |what: String| garbage(format!("{}: {what}", Question::Report.name()));
     let Some((header, rest)) = data.split_first_chunk::<HEADER_BYTES>() else {
         return Err(wrong(format!("the disk's answer is incomplete: it has only {} bytes", data.len())));
@@ -225,7 +225,7 @@ pub(super) fn report(data: &[u8]) -> Result<Look, Failure> {
 }
 
 /// Whether a controller does reservations at all (Identify Controller, ONCS).
-pub(super) fn reserves(controller: &[u8]) -> Result<bool, Failure> {
+pub(super) fn reserves(controller: &[u8]) -> Result<bool, DeviceError> {
     match controller.get(520) {
         Some(oncs) => Ok(oncs & 0x20 != 0),
         None => Err(short(Question::Controller, controller)),
@@ -233,7 +233,7 @@ pub(super) fn reserves(controller: &[u8]) -> Result<bool, Failure> {
 }
 
 /// What a namespace can do (Identify Namespace, RESCAP); `None` if no reservation at all.
-pub(super) fn capabilities(namespace: &[u8]) -> Result<Option<Capabilities>, Failure> {
+pub(super) fn capabilities(namespace: &[u8]) -> Result<Option<Capabilities>, DeviceError> {
     let Some(rescap) = namespace.get(31) else { return Err(short(Question::Namespace, namespace)) };
     // Bits 1 to 6 are the kinds.
     if rescap & 0x7e == 0 {
@@ -243,7 +243,7 @@ pub(super) fn capabilities(namespace: &[u8]) -> Result<Option<Capabilities>, Fai
 }
 
 /// The names that an Identify Namespace data structure has: NGUID and EUI64.
-pub(super) fn names(namespace: &[u8]) -> Result<Vec<String>, Failure> {
+pub(super) fn names(namespace: &[u8]) -> Result<Vec<String>, DeviceError> {
     let (Some(nguid), Some(eui64)) = (namespace.get(104..120), namespace.get(120..128)) else {
         return Err(short(Question::Namespace, namespace));
     };
@@ -252,7 +252,7 @@ pub(super) fn names(namespace: &[u8]) -> Result<Vec<String>, Failure> {
 }
 
 /// The names in a list of Namespace Identification Descriptors (Identify, CNS 03h).
-pub(super) fn described(list: &[u8]) -> Result<Vec<String>, Failure> {
+pub(super) fn described(list: &[u8]) -> Result<Vec<String>, DeviceError> {
     if list.is_empty() {
         return Err(short(Question::Descriptors, list));
     }
@@ -272,12 +272,12 @@ pub(super) fn described(list: &[u8]) -> Result<Vec<String>, Failure> {
 }
 
 /// Who this host is to the controller; `None` if it never said so.
-pub(super) fn host_identifier(data: &[u8]) -> Result<Option<HostIdentifier>, Failure> {
+pub(super) fn host_identifier(data: &[u8]) -> Result<Option<HostIdentifier>, DeviceError> {
     let Some(bytes) = data.first_chunk::<16>() else { return Err(short(Question::HostIdentifier, data)) };
     Ok(Some(HostIdentifier(*bytes)).filter(|host| !host.is_unset()))
 }
 
-fn short(question: Question, data: &[u8]) -> Failure {
+fn short(question: Question, data: &[u8]) -> DeviceError {
     garbage(format!("{}: {} bytes", question.name(), data.len()))
 }
 
@@ -367,18 +367,27 @@ mod tests {
     fn a_report_comes_whole_or_not_at_all() {
         let whole = two_hosts();
         for length in [0, 7, 63, 64, 191] {
-            assert!(matches!(report(&whole[..length]), Err(Failure::Garbage { .. })), "{length} bytes");
+            assert!(
+                matches!(report(&whole[..length]), Err(DeviceError::MalformedResponse { .. })),
+                "{length} bytes"
+            );
         }
         // What was not transferred is zeros to whoever asked.
         for length in [65, 100, 128, 129, 140, 144] {
             let mut cut = whole.clone();
             cut[length..].fill(0);
             let read = report(&cut);
-            assert!(matches!(read, Err(Failure::Garbage { .. })), "{length} bytes transferred: {read:?}");
+            assert!(
+                matches!(read, Err(DeviceError::MalformedResponse { .. })),
+                "{length} bytes transferred: {read:?}"
+            );
         }
         let mut unheld = whole;
         unheld[130] = 0;
-        assert!(matches!(report(&unheld), Err(Failure::Garbage { .. })), "no entry says that it holds");
+        assert!(
+            matches!(report(&unheld), Err(DeviceError::MalformedResponse { .. })),
+            "no entry says that it holds"
+        );
     }
 
     #[test]

@@ -8,7 +8,7 @@ use std::os::fd::AsRawFd as _;
 use std::path::Path as FilePath;
 
 use nix::errno::Errno;
-use palisade_ladder::Failure;
+use palisade_ladder::DeviceError;
 
 use super::io_path::{NvmePath, timer_ms};
 use super::nvme::{NvmeReply, NvmeRequest, Queue};
@@ -51,7 +51,7 @@ mod ioctls {
 
 impl Namespace {
     /// Asks the kernel for the namespace's number at its controllers.
-    pub(super) fn new(node: &FilePath, file: File) -> Result<Self, Failure> {
+    pub(super) fn new(node: &FilePath, file: File) -> Result<Self, DeviceError> {
         let name = node.display().to_string();
         // SAFETY: it takes no argument.
         let id = unsafe { ioctls::namespace_id(file.as_raw_fd()) }.map_err(|errno| failed(&name, errno))?;
@@ -65,7 +65,7 @@ impl NvmePath for Namespace {
         &self.name
     }
 
-    fn command(&mut self, request: &NvmeRequest) -> Result<NvmeReply, Failure> {
+    fn command(&mut self, request: &NvmeRequest) -> Result<NvmeReply, DeviceError> {
         let outward = !request.out.is_empty();
         let mut data = if outward { request.out.clone() } else { vec![0; request.expect] };
         let [cdw10, cdw11] = request.dwords;
@@ -106,12 +106,12 @@ impl NvmePath for Namespace {
     }
 }
 
-fn failed(name: &str, errno: Errno) -> Failure {
+fn failed(name: &str, errno: Errno) -> DeviceError {
     if [Errno::EACCES, Errno::EPERM].contains(&errno) {
         let detail = format!(
             "{name}: NVMe commands need CAP_SYS_ADMIN. Add CAP_SYS_ADMIN to CapabilityBoundingSet= in the agent's unit"
         );
-        return Failure::PrivilegeTooLow { detail };
+        return DeviceError::PrivilegeTooLow { detail };
     }
     let why = if errno == Errno::EINTR {
         "the command was cancelled, because the controller does not answer or is being reset"
@@ -120,7 +120,7 @@ fn failed(name: &str, errno: Errno) -> Failure {
     } else {
         errno.desc()
     };
-    Failure::Unreachable { error: format!("{name}: NVMe passthrough: {why}") }
+    DeviceError::Unreachable { error: format!("{name}: NVMe passthrough: {why}") }
 }
 
 #[cfg(test)]
@@ -132,10 +132,12 @@ mod tests {
         let failed = |errno| failed("/dev/nvme0n1", errno);
         for errno in [Errno::EACCES, Errno::EPERM] {
             let told = failed(errno);
-            assert!(matches!(&told, Failure::PrivilegeTooLow { detail } if detail.contains("CAP_SYS_ADMIN")));
+            assert!(
+                matches!(&told, DeviceError::PrivilegeTooLow { detail } if detail.contains("CAP_SYS_ADMIN"))
+            );
         }
         for errno in [Errno::EINTR, Errno::EAGAIN, Errno::ENODEV] {
-            assert!(matches!(failed(errno), Failure::Unreachable { .. }), "{errno}");
+            assert!(matches!(failed(errno), DeviceError::Unreachable { .. }), "{errno}");
         }
     }
 

@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::os::fd::AsRawFd as _;
 
-use palisade_ladder::Failure;
+use palisade_ladder::DeviceError;
 
 use super::codec::{RESERVATION_CONFLICT, Reply, Request};
 use super::io_path::{Path, timer_ms};
@@ -68,8 +68,8 @@ impl Path for Disk {
         &self.name
     }
 
-    fn command(&mut self, request: &Request) -> Result<Reply, Failure> {
-        let trouble = |what: String| Failure::Unreachable { error: format!("{}: {what}", self.name) };
+    fn command(&mut self, request: &Request) -> Result<Reply, DeviceError> {
+        let trouble = |what: String| DeviceError::Unreachable { error: format!("{}: {what}", self.name) };
         let mut cdb = request.cdb.clone();
         let outward = !request.out.is_empty();
         let mut data = if outward { request.out.clone() } else { vec![0; request.expect] };

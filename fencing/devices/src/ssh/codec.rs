@@ -1,11 +1,11 @@
 //! What the ssh client says when no login comes about, and what a shell on the host answers. Pure.
 
-use palisade_ladder::{Failure, Identity};
+use palisade_ladder::{DeviceError, DeviceIdentity};
 
 use crate::text::clean;
 
 /// Why no shell was had: the client's words, with which it ended by itself.
-pub(crate) fn no_login(words: &str, known_as: &str, known_hosts: &str) -> Failure {
+pub(crate) fn no_login(words: &str, known_as: &str, known_hosts: &str) -> DeviceError {
     let lines = || {
         words.lines().map(|line| line.trim().trim_start_matches('@').trim()).filter(|line| !line.is_empty())
     };
@@ -31,21 +31,21 @@ pub(crate) fn no_login(words: &str, known_as: &str, known_hosts: &str) -> Failur
             }
             (None, None) => format!("an unknown host key: {all}"),
         };
-        let expected = Identity(format!("the host key of {known_as} in {known_hosts}"));
-        return Failure::WrongIdentity { expected, found: Identity(clean(&found)) };
+        let expected = DeviceIdentity(format!("the host key of {known_as} in {known_hosts}"));
+        return DeviceError::WrongIdentity { expected, found: DeviceIdentity(clean(&found)) };
     }
     if says("Permission denied") || says("Too many authentication failures") {
         let way_out = "Add the public key of `identity` to the remote user's authorized_keys";
-        return Failure::LoginRefused { at: format!("ssh: {}. {way_out}", all.trim_end_matches('.')) };
+        return DeviceError::LoginRefused { step: format!("ssh: {}. {way_out}", all.trim_end_matches('.')) };
     }
     if says("banner line")
         || says("remote protocol version")
         || says("Bad packet length")
         || says("Protocol major")
     {
-        return Failure::Garbage { detail: format!("ssh: {all}") };
+        return DeviceError::MalformedResponse { detail: format!("ssh: {all}") };
     }
-    Failure::Unreachable {
+    DeviceError::Unreachable {
         error: format!("ssh: {}", if all.is_empty() { "the connection was closed" } else { &all }),
     }
 }
@@ -100,21 +100,21 @@ mod tests {
         let failure = |words: &str| no_login(words, "[10.0.0.1]:2222", "/k");
         let changed = "@@@@@\n@  WARNING: REMOTE HOST IDENTIFICATION HAS CHANGED!  @\n@@@@@\nThe fingerprint for the ED25519 key sent \
                        by the remote host is\nSHA256:abc.\nHost key verification failed.\n";
-        let Failure::WrongIdentity { expected, found } = failure(changed) else { panic!("SAFE-4") };
+        let DeviceError::WrongIdentity { expected, found } = failure(changed) else { panic!("SAFE-4") };
         assert_eq!(expected.0, "the host key of [10.0.0.1]:2222 in /k");
         assert_eq!(found.0, "another host key, SHA256:abc");
         let unknown = "No RSA host key is known for x and you have requested strict checking.\r\nHost key verification failed.\r\n";
-        let Failure::WrongIdentity { found, .. } = failure(unknown) else { panic!("SAFE-4") };
+        let DeviceError::WrongIdentity { found, .. } = failure(unknown) else { panic!("SAFE-4") };
         assert!(found.0.contains("RSA"), "{found}");
         let denied = failure("x@10.0.0.1: Permission denied (publickey).\r\n");
-        let Failure::LoginRefused { at } = denied else { panic!("{denied}") };
+        let DeviceError::LoginRefused { step: at } = denied else { panic!("{denied}") };
         assert!(at.starts_with("ssh: x@10.0.0.1: Permission denied (publickey). Add"), "{at}");
         let garbage = failure(
             "kex_exchange_identification: banner line contains invalid characters\r\nbanner exchange: failed",
         );
-        assert!(matches!(garbage, Failure::Garbage { .. }));
+        assert!(matches!(garbage, DeviceError::MalformedResponse { .. }));
         for words in ["ssh: connect to host 10.0.0.1 port 22: Connection refused", ""] {
-            assert!(matches!(failure(words), Failure::Unreachable { .. }));
+            assert!(matches!(failure(words), DeviceError::Unreachable { .. }));
         }
     }
 

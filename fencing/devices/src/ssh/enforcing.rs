@@ -1,7 +1,9 @@
 //! The device: something that is switched for one host by another one, over ssh, or by this one.
 
 use palisade_config::Ssh;
-use palisade_ladder::{Command, Failure, Identity, Proven, Reading, Response};
+use palisade_ladder::{
+    DeviceCommand, DeviceError, DeviceIdentity, DeviceReading, DeviceResponse, VerifiedFencePath,
+};
 
 use super::name_of;
 use super::shell::Shell;
@@ -26,7 +28,7 @@ pub trait Point: Send + Sync {
     fn view(&self, answers: &[String]) -> Result<Self::View, String>;
 
     /// Off is only what lets nothing of the host through (SAFE-4).
-    fn reading(&self, view: &Self::View) -> Reading;
+    fn reading(&self, view: &Self::View) -> DeviceReading;
 
     /// The reason why blocking the host on this machine would prove nothing, if there is one. The driver then does not block the host.
     fn hindrance(&self, view: &Self::View) -> Option<String>;
@@ -47,7 +49,7 @@ pub struct Enforcing<P> {
 }
 
 impl<P: Point> Device for Enforcing<P> {
-    async fn run(&mut self, command: Command, warrant: Warrant) -> Result<Response, Failure> {
+    async fn run(&mut self, command: DeviceCommand, warrant: Warrant) -> Result<DeviceResponse, DeviceError> {
         warrant.in_time(self.carry_out(command, &warrant)).await
     }
 }
@@ -59,7 +61,11 @@ impl<P: Point> Enforcing<P> {
         Self { point }
     }
 
-    async fn carry_out(&self, command: Command, warrant: &Warrant) -> Result<Response, Failure> {
+    async fn carry_out(
+        &self,
+        command: DeviceCommand,
+        warrant: &Warrant,
+    ) -> Result<DeviceResponse, DeviceError> {
         // SAFE-2: not even a login for an order that may not be given any more.
         warrant.check_for(command)?;
         let mut shell = Shell::open(self.point.ssh()).await?;
@@ -67,24 +73,35 @@ impl<P: Point> Enforcing<P> {
         for question in self.point.questions() {
             answers.push(shell.ask(&question).await?);
         }
-        let view = self.point.view(&answers).map_err(|detail| Failure::Garbage { detail: clean(&detail) })?;
+        let view = self
+            .point
+            .view(&answers)
+            .map_err(|detail| DeviceError::MalformedResponse { detail: clean(&detail) })?;
         let (reads, hindrance) = (self.point.reading(&view), self.point.hindrance(&view));
         match (command, reads, hindrance) {
-            (Command::Read, reads, _) => Ok(Response::Reads(reads)),
-            (Command::Prove | Command::Off, _, Some(words)) => Err(Failure::Refused { code: clean(&words) }),
-            (Command::Prove, reads, None) => {
+            (DeviceCommand::Read, reads, _) => Ok(DeviceResponse::Reading(reads)),
+            (DeviceCommand::VerifyPath | DeviceCommand::Off, _, Some(words)) => {
+                Err(DeviceError::Refused { code: clean(&words) })
+            }
+            (DeviceCommand::VerifyPath, reads, None) => {
                 let identity =
-                    Identity(clean(&format!("{} {}", name_of(self.point.ssh()), self.point.subject())));
-                Ok(Response::Proven(Proven { identity, may_fence: true, reads }))
+                    DeviceIdentity(clean(&format!("{} {}", name_of(self.point.ssh()), self.point.subject())));
+                Ok(DeviceResponse::PathVerified(VerifiedFencePath {
+                    identity,
+                    may_fence: true,
+                    reading: reads,
+                }))
             }
-            (Command::Off, Reading::Off, None) | (Command::On, Reading::On, _) => Ok(Response::AlreadySo),
-            (Command::Off, Reading::On | Reading::Unknown, None) => {
+            (DeviceCommand::Off, DeviceReading::Off, None) | (DeviceCommand::On, DeviceReading::On, _) => {
+                Ok(DeviceResponse::AlreadyInState)
+            }
+            (DeviceCommand::Off, DeviceReading::On | DeviceReading::Unknown, None) => {
                 shell.order(&self.point.cut(&view), warrant).await?;
-                Ok(Response::Acknowledged)
+                Ok(DeviceResponse::Acknowledged)
             }
-            (Command::On, Reading::Off | Reading::Unknown, _) => {
+            (DeviceCommand::On, DeviceReading::Off | DeviceReading::Unknown, _) => {
                 shell.order(&self.point.open(&view), warrant).await?;
-                Ok(Response::Acknowledged)
+                Ok(DeviceResponse::Acknowledged)
             }
         }
     }

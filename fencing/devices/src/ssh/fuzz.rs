@@ -1,6 +1,6 @@
 //! What an ssh client and a shell behind it may say: any bytes.
 
-use palisade_ladder::Failure;
+use palisade_ladder::DeviceError;
 
 use super::codec::{answer, no_login};
 
@@ -17,5 +17,5 @@ pub fn ssh_words(bytes: &[u8]) {
     assert!(!failure.to_string().contains(char::is_control), "{failure}");
     // SAFE-4
     let says = text.contains("Host key verification failed");
-    assert_eq!(says, matches!(failure, Failure::WrongIdentity { .. }), "{failure}");
+    assert_eq!(says, matches!(failure, DeviceError::WrongIdentity { .. }), "{failure}");
 }

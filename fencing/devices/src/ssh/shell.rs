@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use palisade_config::{SecretRef, Ssh};
-use palisade_ladder::Failure;
+use palisade_ladder::DeviceError;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::Instant;
 
@@ -37,14 +37,14 @@ pub(super) struct Shell {
 
 impl Shell {
     /// Logs in. Nothing has been ordered if that fails.
-    pub(super) async fn open(ssh: Option<&Ssh>) -> Result<Self, Failure> {
+    pub(super) async fn open(ssh: Option<&Ssh>) -> Result<Self, DeviceError> {
         let (program, arguments, package) = match ssh {
             Some(ssh) => (SSH, arguments(ssh), "openssh-client"),
             None => (SH, Vec::new(), "dash"),
         };
         let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
         let running = process::start(Path::new(program), &arguments);
-        let running = running.map_err(|error| Failure::Unreachable {
+        let running = running.map_err(|error| DeviceError::Unreachable {
             error: format!("cannot run {program}: {error}. Install the package {package}"),
         })?;
         let mut shell = Self { running, mark: mark()?, asked: 0, clock: (0, Instant::now()) };
@@ -60,7 +60,7 @@ impl Shell {
                 answer.output.trim(),
                 answer.errors
             );
-            return Err(Failure::Garbage { detail: clean(&detail) });
+            return Err(DeviceError::MalformedResponse { detail: clean(&detail) });
         };
         if user != "0" {
             let detail = format!(
@@ -69,45 +69,52 @@ impl Shell {
                 name_of(ssh),
                 clean(user)
             );
-            return Err(Failure::PrivilegeTooLow { detail });
+            return Err(DeviceError::PrivilegeTooLow { detail });
         }
         shell.clock = (uptime, Instant::now());
         Ok(shell)
     }
 
     /// What `script` prints, which changes nothing.
-    pub(super) async fn ask(&mut self, script: &str) -> Result<String, Failure> {
-        let lost = |_| Failure::Unreachable { error: "ssh: the connection was closed".to_owned() };
+    pub(super) async fn ask(&mut self, script: &str) -> Result<String, DeviceError> {
+        let lost = |_| DeviceError::Unreachable { error: "ssh: the connection was closed".to_owned() };
         let mark = self.send(script).await.map_err(lost)?;
         let answer = self.hear(&mark).await?;
         if answer.status == 0 {
             return Ok(answer.output);
         }
-        Err(Failure::Refused { code: clean(&format!("exit status {}: {}", answer.status, answer.errors)) })
+        Err(DeviceError::Refused {
+            code: clean(&format!("exit status {}: {}", answer.status, answer.errors)),
+        })
     }
 
     /// Has `script` done, which switches something. It is not begun past the warrant's deadline, however late it arrives.
-    pub(super) async fn order(&mut self, script: &str, warrant: &Warrant) -> Result<(), Failure> {
+    pub(super) async fn order(&mut self, script: &str, warrant: &Warrant) -> Result<(), DeviceError> {
         let (uptime, heard) = self.clock;
         let allowed = warrant.deadline.saturating_duration_since(heard).as_millis() / 10;
         let latest = uptime.saturating_add(u64::try_from(allowed).unwrap_or(u64::MAX / 2));
         let script = until(latest, script);
         warrant.check()?; // SAFE-2
         // From here on it may have been done, whatever goes wrong.
-        let lost = |error: std::io::Error| Failure::Unreachable { error: in_doubt(&format!("ssh: {error}")) };
+        let lost =
+            |error: std::io::Error| DeviceError::Unreachable { error: in_doubt(&format!("ssh: {error}")) };
         let mark = self.send(&script).await.map_err(lost)?;
         let answer = self.hear(&mark).await.map_err(|failure| match failure {
-            Failure::Unreachable { error } => Failure::Unreachable { error: in_doubt(&error) },
-            Failure::Garbage { detail } => Failure::Garbage { detail: in_doubt(&detail) },
-            other @ (Failure::NoAnswer { .. }
-            | Failure::LoginRefused { .. }
-            | Failure::PrivilegeTooLow { .. }
-            | Failure::WrongIdentity { .. }
-            | Failure::NoCommonCipher { .. }
-            | Failure::NotSent { .. }
-            | Failure::NotReserved { .. }
-            | Failure::Refused { .. }
-            | Failure::Cancelled) => Failure::Garbage { detail: in_doubt(&other.to_string()) },
+            DeviceError::Unreachable { error } => DeviceError::Unreachable { error: in_doubt(&error) },
+            DeviceError::MalformedResponse { detail } => {
+                DeviceError::MalformedResponse { detail: in_doubt(&detail) }
+            }
+            other @ (DeviceError::NoAnswer { .. }
+            | DeviceError::LoginRefused { .. }
+            | DeviceError::PrivilegeTooLow { .. }
+            | DeviceError::WrongIdentity { .. }
+            | DeviceError::NoCommonCipher { .. }
+            | DeviceError::NotSent { .. }
+            | DeviceError::NotReserved { .. }
+            | DeviceError::Refused { .. }
+            | DeviceError::Cancelled) => {
+                DeviceError::MalformedResponse { detail: in_doubt(&other.to_string()) }
+            }
         })?;
         done(&answer)
     }
@@ -122,7 +129,7 @@ impl Shell {
         Ok(mark)
     }
 
-    async fn hear(&mut self, mark: &str) -> Result<ScriptAnswer, Failure> {
+    async fn hear(&mut self, mark: &str) -> Result<ScriptAnswer, DeviceError> {
         let (mut heard, mut buffer, end) = (Vec::new(), [0; 4096], last_line(mark));
         let Some(stdout) = &mut self.running.stdout else { return Err(closed()) };
         while !heard.ends_with(end.as_bytes()) {
@@ -131,19 +138,19 @@ impl Shell {
                 Ok(0) | Err(_) => return Err(closed()),
             }
             if heard.len() > OUTPUT_MAX {
-                return Err(Failure::Garbage {
+                return Err(DeviceError::MalformedResponse {
                     detail: format!("ssh: the answer is larger than {OUTPUT_MAX} bytes"),
                 });
             }
         }
         let text = String::from_utf8_lossy(&heard);
-        answer(&text, mark).ok_or_else(|| Failure::Garbage {
+        answer(&text, mark).ok_or_else(|| DeviceError::MalformedResponse {
             detail: clean(&format!("ssh: unexpected output of the remote shell: {text}")),
         })
     }
 
     /// Why there is no shell.
-    async fn why_none(mut self, ssh: Option<&Ssh>) -> Failure {
+    async fn why_none(mut self, ssh: Option<&Ssh>) -> DeviceError {
         // A client that waits for more would never say.
         self.running.stdin = None;
         let (stdout, stderr) = (self.running.stdout.take(), self.running.stderr.take());
@@ -155,11 +162,11 @@ impl Shell {
             (Ok(status), _) => {
                 let (name, how) = (name_of(ssh), how(status));
                 let words = words.lines().map(str::trim).collect::<Vec<_>>().join("; ");
-                Failure::Refused {
+                DeviceError::Refused {
                     code: clean(&format!("ssh: cannot start a shell for {name}: {how}: {words}")),
                 }
             }
-            (Err(error), _) => Failure::Unreachable { error: format!("ssh: {error}") },
+            (Err(error), _) => DeviceError::Unreachable { error: format!("ssh: {error}") },
         }
     }
 }
@@ -174,15 +181,15 @@ fn until(latest: u64, script: &str) -> String {
 }
 
 /// What an answer to an order says of it: that it was done, surely was not, or may have been.
-fn done(answer: &ScriptAnswer) -> Result<(), Failure> {
+fn done(answer: &ScriptAnswer) -> Result<(), DeviceError> {
     match answer.status {
         0 => Ok(()),
-        EXIT_LATE if answer.errors == LATE => Err(Failure::Refused {
+        EXIT_LATE if answer.errors == LATE => Err(DeviceError::Refused {
             code: format!("{LATE}, so nothing was done. Set a longer `deadline` for the device"),
         }),
-        status => {
-            Err(Failure::Garbage { detail: in_doubt(&format!("exit status {status}: {}", answer.errors)) })
-        }
+        status => Err(DeviceError::MalformedResponse {
+            detail: in_doubt(&format!("exit status {status}: {}", answer.errors)),
+        }),
     }
 }
 
@@ -190,15 +197,17 @@ fn in_doubt(words: &str) -> String {
     clean(&format!("an error was reported, but the command to the device may have taken effect: {words}"))
 }
 
-fn closed() -> Failure {
-    Failure::Unreachable { error: "ssh: the connection was closed before the end of the answer".to_owned() }
+fn closed() -> DeviceError {
+    DeviceError::Unreachable {
+        error: "ssh: the connection was closed before the end of the answer".to_owned(),
+    }
 }
 
 /// What tells our answers from whatever else a shell prints.
-fn mark() -> Result<String, Failure> {
+fn mark() -> Result<String, DeviceError> {
     let random = ring::rand::generate::<[u8; 8]>(&ring::rand::SystemRandom::new());
     let random = random
-        .map_err(|_| Failure::Unreachable { error: "the kernel provides no random bytes".to_owned() })?;
+        .map_err(|_| DeviceError::Unreachable { error: "the kernel provides no random bytes".to_owned() })?;
     Ok(format!("palisade-{:016x}", u64::from_ne_bytes(random.expose())))
 }
 
@@ -256,7 +265,7 @@ mod tests {
         let late = run(&until(0, "echo done"));
         assert!(!late.output.contains("done"));
         assert!(
-            matches!(done(&late), Err(Failure::Refused { code }) if code.contains("nothing was done")),
+            matches!(done(&late), Err(DeviceError::Refused { code }) if code.contains("nothing was done")),
             "{late:?}"
         );
         let uptime = || {
@@ -273,7 +282,7 @@ mod tests {
         // One that ends with the same status by itself has begun.
         let failed = run(&until(now + 60_000, "echo half; return 75"));
         assert!(
-            matches!(done(&failed), Err(Failure::Garbage { detail }) if detail.contains("may have taken effect"))
+            matches!(done(&failed), Err(DeviceError::MalformedResponse { detail }) if detail.contains("may have taken effect"))
         );
     }
 

@@ -1,6 +1,6 @@
 //! What a switch says of its ports: the objects of IF-MIB (RFC 2863), and what they mean for a fence. Pure.
 
-use palisade_ladder::{Failure, Reading};
+use palisade_ladder::{DeviceError, DeviceReading};
 
 use super::ber::Oid;
 use super::message::{Binding, Value, error_name, says_no_right};
@@ -35,12 +35,12 @@ impl Port {
     /// SAFE-4: off is only a port that is told to be closed and is. Both notPresent (its module is pulled) and lowerLayerDown are
     /// kinds of down (RFC 2863 section 3.1.14): no frame passes. On is a port that is told to be open, with a link or without: it
     /// is not cut, and what is opened for a host that is still off has no link before that host is up.
-    pub(super) fn reading(&self) -> Reading {
+    pub(super) fn reading(&self) -> DeviceReading {
         match (self.admin, self.oper) {
-            (DOWN, DOWN | NOT_PRESENT | LOWER_LAYER_DOWN) => Reading::Off,
-            (UP, UP..=LOWER_LAYER_DOWN) => Reading::On,
+            (DOWN, DOWN | NOT_PRESENT | LOWER_LAYER_DOWN) => DeviceReading::Off,
+            (UP, UP..=LOWER_LAYER_DOWN) => DeviceReading::On,
             // Told to be closed and not yet so; or a status that the standard does not know.
-            (_, _) => Reading::Unknown,
+            (_, _) => DeviceReading::Unknown,
         }
     }
 
@@ -51,8 +51,8 @@ impl Port {
     }
 
     /// Reads the answer. `None`: there is no such port.
-    pub(super) fn read(index: u32, answer: &[Binding]) -> Result<Option<Self>, Failure> {
-        let garbage = |detail: &str| Failure::Garbage { detail: format!("SNMP: {detail}") };
+    pub(super) fn read(index: u32, answer: &[Binding]) -> Result<Option<Self>, DeviceError> {
+        let garbage = |detail: &str| DeviceError::MalformedResponse { detail: format!("SNMP: {detail}") };
         let told = |column: &[u32]| {
             let object = instance(column, index);
             let found = answer.iter().find(|(told, _)| *told == object);
@@ -80,7 +80,7 @@ impl Port {
             let code = format!(
                 "the port with index {index} has no description (ifAlias). On the switch, set this description to the `alias` of the fence device (default: the host's name)"
             );
-            return Err(Failure::Refused { code });
+            return Err(DeviceError::Refused { code });
         };
         Ok(Some(Self { name: text(&NAME)?, alias, admin, oper }))
     }
@@ -101,10 +101,10 @@ pub(super) fn impossible_order(index: u32) -> Vec<Binding> {
 const NOT_WRITABLE: i64 = 17;
 
 /// What that means for a fence.
-pub(super) fn never_closes(status: i64) -> Option<Failure> {
+pub(super) fn never_closes(status: i64) -> Option<DeviceError> {
     let code = "notWritable: this switch does not support disabling a port by SNMP (Junos and RouterOS never do). Use the vendor's fence agent \
                 (`kind = \"agent\"`) or another device";
-    (status == NOT_WRITABLE).then(|| Failure::Refused { code: code.to_owned() })
+    (status == NOT_WRITABLE).then(|| DeviceError::Refused { code: code.to_owned() })
 }
 
 /// Whether the answer to [`impossible_order`] says that the login may write. `None`: it does not say.
@@ -126,7 +126,7 @@ pub(super) fn names() -> Oid {
 pub(super) type Step = (Vec<(u32, Vec<u8>)>, Option<Oid>);
 
 /// One step of that walk.
-pub(super) fn step(from: &Oid, answer: &[Binding]) -> Result<Step, Failure> {
+pub(super) fn step(from: &Oid, answer: &[Binding]) -> Result<Step, DeviceError> {
     let mut ports = Vec::new();
     let mut last = from.clone();
     for (object, value) in answer {
@@ -138,7 +138,7 @@ pub(super) fn step(from: &Oid, answer: &[Binding]) -> Result<Step, Failure> {
         }
         if *object <= last {
             // Walked on, it would never end.
-            return Err(Failure::Garbage {
+            return Err(DeviceError::MalformedResponse {
                 detail: "SNMP: the switch lists its ports in the wrong order".to_owned(),
             });
         }
@@ -149,11 +149,11 @@ pub(super) fn step(from: &Oid, answer: &[Binding]) -> Result<Step, Failure> {
 }
 
 /// What an error says of an order. With more than one copy of it on its way nothing says that none was carried out.
-pub(super) fn refusal(status: i64, copies: u32) -> Failure {
+pub(super) fn refusal(status: i64, copies: u32) -> DeviceError {
     let name = error_name(status);
     if copies > 1 || matches!(status, 5 | 14 | 15) {
         // genErr, commitFailed, undoFailed
-        return Failure::Garbage {
+        return DeviceError::MalformedResponse {
             detail: format!("SNMP: the switch reported the error {name}. The command may have taken effect"),
         };
     }
@@ -161,12 +161,12 @@ pub(super) fn refusal(status: i64, copies: u32) -> Failure {
         return failure;
     }
     match says_no_right(status) {
-        true => Failure::PrivilegeTooLow {
+        true => DeviceError::PrivilegeTooLow {
             detail: format!(
                 "this SNMP login lacks permission to open or close the port (ifAdminStatus): {name}. Give the login write access on the switch"
             ),
         },
-        false => Failure::Refused { code: name.to_owned() },
+        false => DeviceError::Refused { code: name.to_owned() },
     }
 }
 
@@ -187,11 +187,11 @@ mod tests {
     fn a_port_is_off_only_if_it_is_told_so_and_is_so_and_on_whenever_it_is_told_to_be_open() {
         for oper in 0..=9 {
             let off = matches!(oper, 2 | 6 | 7);
-            assert_eq!(port(2, oper).reading() == Reading::Off, off, "admin down, oper {oper}");
-            let on = if (1..=7).contains(&oper) { Reading::On } else { Reading::Unknown };
+            assert_eq!(port(2, oper).reading() == DeviceReading::Off, off, "admin down, oper {oper}");
+            let on = if (1..=7).contains(&oper) { DeviceReading::On } else { DeviceReading::Unknown };
             assert_eq!(port(1, oper).reading(), on, "admin up, oper {oper}");
             for admin in [0, 3, 4, -1] {
-                assert_eq!(port(admin, oper).reading(), Reading::Unknown, "admin {admin}, oper {oper}");
+                assert_eq!(port(admin, oper).reading(), DeviceReading::Unknown, "admin {admin}, oper {oper}");
             }
         }
     }
@@ -205,14 +205,14 @@ mod tests {
         answer[3].1 = Value::Integer(1);
         let read = Port::read(7, &answer).unwrap().unwrap();
         assert_eq!(read, Port { name: Some(b"Gi1/0/7".to_vec()), ..port(2, 1) });
-        assert!(matches!(Port::read(8, &answer), Err(Failure::Garbage { .. })));
+        assert!(matches!(Port::read(8, &answer), Err(DeviceError::MalformedResponse { .. })));
         answer[3].1 = Value::Absent;
         assert_eq!(Port::read(7, &answer), Ok(None));
         answer[3].1 = Value::Text(Vec::new());
-        assert!(matches!(Port::read(7, &answer), Err(Failure::Garbage { .. })));
+        assert!(matches!(Port::read(7, &answer), Err(DeviceError::MalformedResponse { .. })));
         answer[3].1 = Value::Integer(1);
         answer[1].1 = Value::Absent;
-        assert!(matches!(Port::read(7, &answer), Err(Failure::Refused { .. })));
+        assert!(matches!(Port::read(7, &answer), Err(DeviceError::Refused { .. })));
     }
 
     #[test]
@@ -229,14 +229,17 @@ mod tests {
 
     #[test]
     fn an_error_says_that_nothing_was_done_only_where_the_standard_says_so() {
-        assert!(matches!(refusal(16, 1), Failure::PrivilegeTooLow { .. }));
-        assert!(matches!(refusal(10, 1), Failure::Refused { .. }));
+        assert!(matches!(refusal(16, 1), DeviceError::PrivilegeTooLow { .. }));
+        assert!(matches!(refusal(10, 1), DeviceError::Refused { .. }));
         assert!(
-            matches!(refusal(17, 1), Failure::Refused { code } if code.contains("Junos")),
+            matches!(refusal(17, 1), DeviceError::Refused { code } if code.contains("Junos")),
             "not a missing right"
         );
         for (status, copies) in [(5, 1), (14, 1), (15, 1), (16, 2), (10, 2)] {
-            assert!(matches!(refusal(status, copies), Failure::Garbage { .. }), "{status}, {copies} copies");
+            assert!(
+                matches!(refusal(status, copies), DeviceError::MalformedResponse { .. }),
+                "{status}, {copies} copies"
+            );
         }
     }
 }

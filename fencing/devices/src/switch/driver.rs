@@ -8,7 +8,9 @@
 use std::time::Duration;
 
 use palisade_config::SwitchPort;
-use palisade_ladder::{Command, Failure, Identity, Proven, Reading, Response};
+use palisade_ladder::{
+    DeviceCommand, DeviceError, DeviceIdentity, DeviceReading, DeviceResponse, VerifiedFencePath,
+};
 use tokio::time::{self, Instant};
 
 use super::codec::{self, DOWN, Port, UP};
@@ -36,7 +38,7 @@ pub struct Switch {
 }
 
 impl Device for Switch {
-    async fn run(&mut self, command: Command, warrant: Warrant) -> Result<Response, Failure> {
+    async fn run(&mut self, command: DeviceCommand, warrant: Warrant) -> Result<DeviceResponse, DeviceError> {
         let started = Instant::now();
         let mut trouble = Trouble::default();
         match time::timeout_at(warrant.deadline, self.carry_out(command, &warrant, &mut trouble)).await {
@@ -55,16 +57,16 @@ impl Switch {
 
     async fn carry_out(
         &mut self,
-        command: Command,
+        command: DeviceCommand,
         warrant: &Warrant,
         trouble: &mut Trouble,
-    ) -> Result<Response, Failure> {
+    ) -> Result<DeviceResponse, DeviceError> {
         // SAFE-2: not even a look for an order that may not be given any more.
         warrant.check_for(command)?;
         match command {
-            Command::Off => self.settle(DOWN).await,
-            Command::On => self.settle(UP).await,
-            Command::Read | Command::Prove => {}
+            DeviceCommand::Off => self.settle(DOWN).await,
+            DeviceCommand::On => self.settle(UP).await,
+            DeviceCommand::Read | DeviceCommand::VerifyPath => {}
         }
         let Self { config, keys, index: hint, unsettled } = self;
         let mut session = Session::open(config, keys, trouble).await?;
@@ -73,8 +75,8 @@ impl Switch {
         *hint = Some(index);
         let reads = port.reading();
         match command {
-            Command::Read => Ok(Response::Reads(reads)),
-            Command::Prove => {
+            DeviceCommand::Read => Ok(DeviceResponse::Reading(reads)),
+            DeviceCommand::VerifyPath => {
                 let status = session.refusal(codec::impossible_order(index)).await?;
                 if let Some(failure) = codec::never_closes(status) {
                     return Err(failure);
@@ -82,15 +84,15 @@ impl Switch {
                 let may_fence = codec::may_write(status).ok_or_else(|| {
                     let name = super::message::error_name(status);
                     let code = format!("cannot determine whether this SNMP login has permission to close the port. The switch reported: {name}");
-                    Failure::Refused { code }
+                    DeviceError::Refused { code }
                 })?;
                 let identity = settings.alias.clone();
-                Ok(Response::Proven(Proven { identity, may_fence, reads }))
+                Ok(DeviceResponse::PathVerified(VerifiedFencePath { identity, may_fence, reading: reads }))
             }
-            Command::Off if reads == Reading::Off => Ok(Response::AlreadySo),
-            Command::On if reads == Reading::On => Ok(Response::AlreadySo),
-            Command::Off => obey(&mut session, settings, (index, DOWN), warrant, unsettled).await,
-            Command::On => obey(&mut session, settings, (index, UP), warrant, unsettled).await,
+            DeviceCommand::Off if reads == DeviceReading::Off => Ok(DeviceResponse::AlreadyInState),
+            DeviceCommand::On if reads == DeviceReading::On => Ok(DeviceResponse::AlreadyInState),
+            DeviceCommand::Off => obey(&mut session, settings, (index, DOWN), warrant, unsettled).await,
+            DeviceCommand::On => obey(&mut session, settings, (index, UP), warrant, unsettled).await,
         }
     }
 
@@ -109,10 +111,10 @@ async fn find(
     session: &mut Session<'_>,
     settings: &Settings,
     hint: Option<u32>,
-) -> Result<(u32, Port), Failure> {
+) -> Result<(u32, Port), DeviceError> {
     let name = match &settings.port {
         SwitchPort::Index(index) => {
-            let port = look(session, *index).await?.ok_or_else(|| Failure::Refused {
+            let port = look(session, *index).await?.ok_or_else(|| DeviceError::Refused {
                 code: format!("the switch has no port with index {index}"),
             })?;
             return Ok((*index, ours(settings, port)?));
@@ -128,18 +130,21 @@ async fn find(
     let index = search(session, name).await?;
     match look(session, index).await? {
         Some(port) if port.name.as_deref() == Some(name) => Ok((index, ours(settings, port)?)),
-        Some(_) | None => Err(Failure::Refused { code: "the switch is renumbering its ports".to_owned() }),
+        Some(_) | None => {
+            Err(DeviceError::Refused { code: "the switch is renumbering its ports".to_owned() })
+        }
     }
 }
 
-async fn look(session: &mut Session<'_>, index: u32) -> Result<Option<Port>, Failure> {
+async fn look(session: &mut Session<'_>, index: u32) -> Result<Option<Port>, DeviceError> {
     Port::read(index, &session.get(Port::questions(index)).await?)
 }
 
 /// The index of the one port with this name.
-async fn search(session: &mut Session<'_>, name: &[u8]) -> Result<u32, Failure> {
+async fn search(session: &mut Session<'_>, name: &[u8]) -> Result<u32, DeviceError> {
     let shown = clean(&String::from_utf8_lossy(name));
-    let refused = |words: &str| Failure::Refused { code: format!("the switch has {words} called {shown}") };
+    let refused =
+        |words: &str| DeviceError::Refused { code: format!("the switch has {words} called {shown}") };
     let mut found = None;
     let mut seen = 0;
     let mut from = Some(codec::names());
@@ -147,7 +152,7 @@ async fn search(session: &mut Session<'_>, name: &[u8]) -> Result<u32, Failure> 
         let (ports, next) = codec::step(&at, &session.next(at.clone()).await?)?;
         seen += ports.len();
         if seen > PORTS_MAX {
-            return Err(Failure::Garbage {
+            return Err(DeviceError::MalformedResponse {
                 detail: format!(
                     "SNMP: the switch lists more than {PORTS_MAX} ports, so the port cannot be found by its name. Write the port's ifIndex in `port`"
                 ),
@@ -164,12 +169,12 @@ async fn search(session: &mut Session<'_>, name: &[u8]) -> Result<u32, Failure> 
 }
 
 /// SAFE-4: no order to another host's port.
-fn ours(settings: &Settings, port: Port) -> Result<Port, Failure> {
+fn ours(settings: &Settings, port: Port) -> Result<Port, DeviceError> {
     if port.alias == settings.alias.0.as_bytes() {
         return Ok(port);
     }
-    let found = Identity(clean(&String::from_utf8_lossy(&port.alias)));
-    Err(Failure::WrongIdentity { expected: settings.alias.clone(), found })
+    let found = DeviceIdentity(clean(&String::from_utf8_lossy(&port.alias)));
+    Err(DeviceError::WrongIdentity { expected: settings.alias.clone(), found })
 }
 
 /// Opens or closes the port.
@@ -179,7 +184,7 @@ async fn obey(
     (index, admin): (u32, i64),
     warrant: &Warrant,
     unsettled: &mut Option<Sent>,
-) -> Result<Response, Failure> {
+) -> Result<DeviceResponse, DeviceError> {
     let order = session.order(admin, codec::order(index, admin))?;
     let earlier = unsettled.map_or(0, |sent| sent.copies);
     for copies in 1..=ORDER_COPIES_MAX {
@@ -189,13 +194,13 @@ async fn obey(
                     *unsettled = None;
                 }
                 return match status {
-                    0 => Ok(Response::Acknowledged),
+                    0 => Ok(DeviceResponse::Acknowledged),
                     status => Err(codec::refusal(status, copies.saturating_add(earlier))),
                 };
             }
             // Was it lost on its way there, or its answer on the way back?
             None => {
-                let in_doubt = |words: &str| Failure::Garbage {
+                let in_doubt = |words: &str| DeviceError::MalformedResponse {
                     detail: format!("{words}. The command may have taken effect"),
                 };
                 // Whatever goes wrong now, a copy is out: no failure may say that nothing was done.
@@ -204,13 +209,13 @@ async fn obey(
                 let port = port
                     .ok_or_else(|| in_doubt("SNMP: the port was renamed or renumbered during the command"))?;
                 if port.admin == admin {
-                    return Ok(Response::Acknowledged);
+                    return Ok(DeviceResponse::Acknowledged);
                 }
             }
         }
     }
     // It answers questions and no order.
-    Err(Failure::Garbage {
+    Err(DeviceError::MalformedResponse {
         detail: format!(
             "SNMP: the switch did not answer the command, although the command was sent {ORDER_COPIES_MAX} times"
         ),

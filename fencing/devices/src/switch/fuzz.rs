@@ -1,7 +1,7 @@
 //! What a switch may answer: any bytes.
 
 use palisade_config::SnmpAuth;
-use palisade_ladder::Reading;
+use palisade_ladder::DeviceReading;
 
 use super::codec::{self, Port};
 use super::message::{Pdu, of_community};
@@ -38,9 +38,9 @@ fn means_what_it_says(pdu: &Pdu) {
     let index = pdu.bindings.first().and_then(|(object, _)| object.last().copied()).unwrap_or(1);
     if let Ok(Some(port)) = Port::read(index, &pdu.bindings) {
         match port.reading() {
-            Reading::Off => assert!(port.admin == 2 && matches!(port.oper, 2 | 6 | 7)),
-            Reading::On => assert!(port.admin == 1 && (1..=7).contains(&port.oper)),
-            Reading::Unknown => {}
+            DeviceReading::Off => assert!(port.admin == 2 && matches!(port.oper, 2 | 6 | 7)),
+            DeviceReading::On => assert!(port.admin == 1 && (1..=7).contains(&port.oper)),
+            DeviceReading::Unknown => {}
         }
     }
     let mut from = codec::names();

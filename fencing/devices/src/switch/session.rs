@@ -10,7 +10,7 @@ use std::time::Duration;
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::{Ipv4RecvErr, Ipv6RecvErr};
 use palisade_config::SnmpLogin;
-use palisade_ladder::Failure;
+use palisade_ladder::DeviceError;
 use ring::rand::{SecureRandom as _, SystemRandom};
 use tokio::net::UdpSocket;
 use tokio::time::{self, Instant};
@@ -35,9 +35,9 @@ const STEP_LEN: i64 = 24;
 pub(super) struct Trouble(Option<Wrong>);
 
 impl Trouble {
-    pub(super) fn at_deadline(&self, waited: Duration) -> Failure {
+    pub(super) fn at_deadline(&self, waited: Duration) -> DeviceError {
         match self.0 {
-            Some(last) => Failure::Garbage { detail: format!("SNMP: {last}") },
+            Some(last) => DeviceError::MalformedResponse { detail: format!("SNMP: {last}") },
             None => no_answer(waited),
         }
     }
@@ -79,7 +79,7 @@ impl<'a> Session<'a> {
         config: &'a SwitchConfig,
         known: &'a mut KnownKeys,
         trouble: &'a mut Trouble,
-    ) -> Result<Self, Failure> {
+    ) -> Result<Self, DeviceError> {
         let socket = open_socket(config.settings.address).await.map_err(|error| unreachable(&error))?;
         let buffer = vec![0; ANSWER_LEN_MAX];
         let mut session = Self {
@@ -103,7 +103,7 @@ impl<'a> Session<'a> {
     }
 
     /// The engine's name and time, as whoever answers says; the keys that come of it are right at the engine of that name only.
-    async fn discover(&mut self) -> Result<Engine, Failure> {
+    async fn discover(&mut self) -> Result<Engine, DeviceError> {
         let id = number()?;
         let asked = usm::discovery(id);
         let heard = self.repeatedly(&asked, |_, bytes| match usm::open(bytes, None)? {
@@ -118,19 +118,19 @@ impl<'a> Session<'a> {
     }
 
     /// The value of each object.
-    pub(super) async fn get(&mut self, bindings: Vec<Binding>) -> Result<Vec<Binding>, Failure> {
+    pub(super) async fn get(&mut self, bindings: Vec<Binding>) -> Result<Vec<Binding>, DeviceError> {
         let answer = self.ask(Kind::Get, (0, 0), bindings).await?;
         well(answer)
     }
 
     /// What follows `from`.
-    pub(super) async fn next(&mut self, from: Oid) -> Result<Vec<Binding>, Failure> {
+    pub(super) async fn next(&mut self, from: Oid) -> Result<Vec<Binding>, DeviceError> {
         let answer = self.ask(Kind::GetBulk, (0, STEP_LEN), vec![(from, Value::Null)]).await?;
         well(answer)
     }
 
     /// What a write that cannot be carried out is refused with.
-    pub(super) async fn refusal(&mut self, impossible: Vec<Binding>) -> Result<i64, Failure> {
+    pub(super) async fn refusal(&mut self, impossible: Vec<Binding>) -> Result<i64, DeviceError> {
         Ok(self.ask(Kind::Set, (0, 0), impossible).await?.status)
     }
 
@@ -139,7 +139,7 @@ impl<'a> Session<'a> {
         kind: Kind,
         (status, index): (i64, i64),
         bindings: Vec<Binding>,
-    ) -> Result<Pdu, Failure> {
+    ) -> Result<Pdu, DeviceError> {
         let pdu = Pdu { kind, request: number()?, status, index, bindings };
         // Once more with the engine's own time, if it says that ours is wrong.
         for _ in 0..2 {
@@ -163,7 +163,7 @@ impl<'a> Session<'a> {
         warrant: &Warrant,
         sent: &mut Option<Sent>,
         wait: Duration,
-    ) -> Result<Option<i64>, Failure> {
+    ) -> Result<Option<i64>, DeviceError> {
         warrant.check()?; // SAFE-2
         let copies = sent.map_or(0, |sent| sent.copies).saturating_add(1);
         // Before it leaves: whoever drops this future leaves the order in doubt.
@@ -176,11 +176,11 @@ impl<'a> Session<'a> {
             None => Ok(None),
             Some(Heard::Answer(answer)) => Ok(Some(answer.status)),
             // Its clock was reset under way: it took no order (RFC 3414 section 3.2.7). So says whoever has the keys.
-            Some(Heard::Resync(_)) if copies == 1 => Err(Failure::Refused {
+            Some(Heard::Resync(_)) if copies == 1 => Err(DeviceError::Refused {
                 code: "the switch has just restarted, so nothing was done".to_owned(),
             }),
             // What nobody has signed is no word that nothing was done.
-            Some(Heard::Resync(_) | Heard::Refused(_)) => Err(Failure::Garbage {
+            Some(Heard::Resync(_) | Heard::Refused(_)) => Err(DeviceError::MalformedResponse {
                 detail:
                     "SNMP: the switch sent an error report instead of an answer. The command may have taken effect"
                         .to_owned(),
@@ -189,13 +189,13 @@ impl<'a> Session<'a> {
     }
 
     /// An order, sealed once for all of its copies.
-    pub(super) fn order(&self, admin: i64, bindings: Vec<Binding>) -> Result<Order, Failure> {
+    pub(super) fn order(&self, admin: i64, bindings: Vec<Binding>) -> Result<Order, DeviceError> {
         let pdu = Pdu { kind: Kind::Set, request: number()?, status: 0, index: 0, bindings };
         let (message_id, sealed) = self.seal(&pdu)?;
         Ok(Order { admin, request: pdu.request, message_id, sealed })
     }
 
-    fn seal(&self, pdu: &Pdu) -> Result<(i64, Vec<u8>), Failure> {
+    fn seal(&self, pdu: &Pdu) -> Result<(i64, Vec<u8>), DeviceError> {
         let id = number()?;
         let sealed = match (&self.user, self.login) {
             (Some(user), _) => {
@@ -244,7 +244,7 @@ impl<'a> Session<'a> {
         &mut self,
         question: &[u8],
         hear: impl Fn(&Self, &[u8]) -> Result<Option<T>, Wrong>,
-    ) -> Result<T, Failure> {
+    ) -> Result<T, DeviceError> {
         let mut wait = FIRST_WAIT;
         for _ in 0..COPIES_MAX {
             self.socket.send_to(question, self.address).await.map_err(|error| unreachable(&error))?;
@@ -266,7 +266,7 @@ impl<'a> Session<'a> {
         &mut self,
         until: Instant,
         hear: impl Fn(&Self, &[u8]) -> Result<Option<T>, Wrong>,
-    ) -> Result<Option<T>, Failure> {
+    ) -> Result<Option<T>, DeviceError> {
         loop {
             let received = time::timeout_at(until, self.socket.recv_from(&mut self.buffer)).await;
             let Ok(received) = received else { return Ok(None) };
@@ -306,12 +306,12 @@ enum Heard {
     Answer(Pdu),
     /// The engine says, signed, what its time is.
     Resync(Engine),
-    Refused(Failure),
+    Refused(DeviceError),
 }
 
 /// What a report means.
 fn reported(what: Report, engine: Engine, signed: bool) -> Heard {
-    let refused = |at: &str| Heard::Refused(Failure::LoginRefused { at: at.to_owned() });
+    let refused = |at: &str| Heard::Refused(DeviceError::LoginRefused { step: at.to_owned() });
     let odd = |words: &str| Heard::Refused(garbage(words));
     match what {
         Report::NotInTimeWindow if signed => Heard::Resync(engine),
@@ -333,15 +333,15 @@ fn reported(what: Report, engine: Engine, signed: bool) -> Heard {
 }
 
 /// An answer without an error.
-fn well(answer: Pdu) -> Result<Vec<Binding>, Failure> {
+fn well(answer: Pdu) -> Result<Vec<Binding>, DeviceError> {
     match answer.status {
         0 => Ok(answer.bindings),
         status if message::says_no_right(status) => {
             let detail =
                 format!("this login lacks permission to read the port: {}", message::error_name(status));
-            Err(Failure::PrivilegeTooLow { detail })
+            Err(DeviceError::PrivilegeTooLow { detail })
         }
-        status => Err(Failure::Refused {
+        status => Err(DeviceError::Refused {
             code: format!(
                 "the switch could not report the state of its ports: {}",
                 message::error_name(status)
@@ -351,21 +351,21 @@ fn well(answer: Pdu) -> Result<Vec<Binding>, Failure> {
 }
 
 /// A number that nobody guesses and no answer to an earlier question carries. RFC 3416 has 31 bits for it.
-fn number() -> Result<i64, Failure> {
+fn number() -> Result<i64, DeviceError> {
     Ok(i64::from(u32::from_be_bytes(random()?) >> 1))
 }
 
-fn random<const N: usize>() -> Result<[u8; N], Failure> {
+fn random<const N: usize>() -> Result<[u8; N], DeviceError> {
     let mut bytes = [0; N];
     let filled = SystemRandom::new().fill(&mut bytes);
-    filled.map_err(|_| Failure::Refused { code: "the kernel provides no random bytes".to_owned() })?;
+    filled.map_err(|_| DeviceError::Refused { code: "the kernel provides no random bytes".to_owned() })?;
     Ok(bytes)
 }
 
-fn garbage(words: &str) -> Failure {
-    Failure::Garbage { detail: format!("SNMP: {words}") }
+fn garbage(words: &str) -> DeviceError {
+    DeviceError::MalformedResponse { detail: format!("SNMP: {words}") }
 }
 
-fn unreachable(error: &std::io::Error) -> Failure {
-    Failure::Unreachable { error: clean(&format!("SNMP: {error}")) }
+fn unreachable(error: &std::io::Error) -> DeviceError {
+    DeviceError::Unreachable { error: clean(&format!("SNMP: {error}")) }
 }

@@ -11,7 +11,9 @@ use std::time::Duration;
 
 use palisade_devices::fault::{Fault, Faulty};
 use palisade_devices::{Device, Reprove, SendDeadline, Warrant, spawn};
-use palisade_ladder::{Command, Failure, Identity, Proven, Reading, Response};
+use palisade_ladder::{
+    DeviceCommand, DeviceError, DeviceIdentity, DeviceReading, DeviceResponse, VerifiedFencePath,
+};
 use tokio::time::Instant;
 
 type Log = Arc<Mutex<Vec<&'static str>>>;
@@ -21,7 +23,7 @@ struct Scripted {
     log: Log,
     prove_takes: Duration,
     off_takes: Duration,
-    login: Result<(), Failure>,
+    login: Result<(), DeviceError>,
 }
 
 impl Scripted {
@@ -43,18 +45,18 @@ impl Drop for Unfinished {
 }
 
 impl Device for Scripted {
-    async fn run(&mut self, command: Command, warrant: Warrant) -> Result<Response, Failure> {
+    async fn run(&mut self, command: DeviceCommand, warrant: Warrant) -> Result<DeviceResponse, DeviceError> {
         let mut unfinished = Unfinished(Arc::clone(&self.log), false);
         let (name, takes, response) = match command {
-            Command::Off => ("off", self.off_takes, Response::Acknowledged),
-            Command::On => ("on", Duration::ZERO, Response::Acknowledged),
-            Command::Read => ("read", Duration::ZERO, Response::Reads(Reading::Off)),
-            Command::Prove => ("prove", self.prove_takes, Response::Proven(proven())),
+            DeviceCommand::Off => ("off", self.off_takes, DeviceResponse::Acknowledged),
+            DeviceCommand::On => ("on", Duration::ZERO, DeviceResponse::Acknowledged),
+            DeviceCommand::Read => ("read", Duration::ZERO, DeviceResponse::Reading(DeviceReading::Off)),
+            DeviceCommand::VerifyPath => ("prove", self.prove_takes, DeviceResponse::PathVerified(proven())),
         };
         self.log.lock().unwrap().push(name);
         let ended = tokio::time::timeout_at(warrant.deadline, tokio::time::sleep(takes)).await;
         unfinished.1 = true;
-        ended.map_err(|_| Failure::NoAnswer { waited_ms: 0 })?;
+        ended.map_err(|_| DeviceError::NoAnswer { waited_ms: 0 })?;
         self.login.clone()?;
         Ok(response)
     }
@@ -64,8 +66,8 @@ impl Device for Scripted {
     }
 }
 
-fn proven() -> Proven {
-    Proven { identity: Identity("a1".into()), may_fence: true, reads: Reading::On }
+fn proven() -> VerifiedFencePath {
+    VerifiedFencePath { identity: DeviceIdentity("a1".into()), may_fence: true, reading: DeviceReading::On }
 }
 
 fn every(seconds: u64) -> Option<Reprove> {
@@ -84,7 +86,7 @@ async fn an_order_goes_before_a_proof_that_hangs_and_the_proof_is_made_up_for() 
     let handle = spawn(device, every(10));
     tokio::time::sleep(Duration::from_secs(1)).await; // paused time: lets the proof begin
     let started = Instant::now();
-    assert_eq!(handle.run(Command::Off, soon()).await, Ok(Response::Acknowledged));
+    assert_eq!(handle.run(DeviceCommand::Off, soon()).await, Ok(DeviceResponse::Acknowledged));
     assert!(started.elapsed() < Duration::from_millis(10), "{:?}", started.elapsed());
     assert_eq!(*log.lock().unwrap(), ["prove", "dropped", "off"]);
     // A path without any proof would be an unknown one for minutes.
@@ -98,9 +100,12 @@ async fn dropping_the_answer_cancels_the_command() {
     let device = Scripted { off_takes: Duration::from_secs(3600), ..Scripted::new(&log) };
     let handle = spawn(device, None);
     let far = Instant::now() + Duration::from_secs(7200);
-    let gone = tokio::time::timeout(Duration::from_secs(1), handle.run(Command::Off, far)).await;
+    let gone = tokio::time::timeout(Duration::from_secs(1), handle.run(DeviceCommand::Off, far)).await;
     assert!(gone.is_err());
-    assert_eq!(handle.run(Command::Read, soon()).await, Ok(Response::Reads(Reading::Off)));
+    assert_eq!(
+        handle.run(DeviceCommand::Read, soon()).await,
+        Ok(DeviceResponse::Reading(DeviceReading::Off))
+    );
     assert_eq!(*log.lock().unwrap(), ["off", "dropped", "read"]);
 }
 
@@ -110,12 +115,15 @@ async fn an_order_that_waited_out_its_deadline_is_never_sent() {
     // Ends a little after the deadline of the second order, while its sender still waits for word.
     let device = Scripted { off_takes: Duration::from_millis(5200), ..Scripted::new(&log) };
     let handle = spawn(device, None);
-    let long = handle.run(Command::Off, Instant::now() + Duration::from_secs(20));
-    let late = handle.run(Command::On, soon());
+    let long = handle.run(DeviceCommand::Off, Instant::now() + Duration::from_secs(20));
+    let late = handle.run(DeviceCommand::On, soon());
     let (long, late) = tokio::join!(long, late);
-    assert_eq!(long, Ok(Response::Acknowledged));
-    assert!(matches!(late, Err(Failure::NoAnswer { .. })), "{late:?}");
-    assert_eq!(handle.run(Command::Read, soon()).await, Ok(Response::Reads(Reading::Off)));
+    assert_eq!(long, Ok(DeviceResponse::Acknowledged));
+    assert!(matches!(late, Err(DeviceError::NoAnswer { .. })), "{late:?}");
+    assert_eq!(
+        handle.run(DeviceCommand::Read, soon()).await,
+        Ok(DeviceResponse::Reading(DeviceReading::Off))
+    );
     assert_eq!(*log.lock().unwrap(), ["off", "read"]);
 }
 
@@ -157,7 +165,7 @@ async fn the_pace_can_change() {
 #[tokio::test(start_paused = true)]
 async fn a_path_that_does_not_work_is_tried_again_within_a_minute() {
     let log = Log::default();
-    let down = Failure::Unreachable { error: "no route".into() };
+    let down = DeviceError::Unreachable { error: "no route".into() };
     let device = Scripted { login: Err(down), ..Scripted::new(&log) };
     let handle = spawn(device, every(300));
     let mut health = handle.health();
@@ -170,7 +178,7 @@ async fn a_path_that_does_not_work_is_tried_again_within_a_minute() {
 #[tokio::test(start_paused = true)]
 async fn a_refused_login_is_tried_ever_more_slowly() {
     let log = Log::default();
-    let refused = Failure::LoginRefused { at: "RAKP message 2".into() };
+    let refused = DeviceError::LoginRefused { step: "RAKP message 2".into() };
     let device = Scripted { login: Err(refused.clone()), ..Scripted::new(&log) };
     let handle = spawn(device, every(10));
     let mut health = handle.health();
@@ -189,7 +197,7 @@ async fn an_order_in_between_makes_no_refused_login_come_sooner() {
     let log = Log::default();
     let device = Scripted {
         prove_takes: Duration::from_secs(5),
-        login: Err(Failure::LoginRefused { at: "RAKP message 2".into() }),
+        login: Err(DeviceError::LoginRefused { step: "RAKP message 2".into() }),
         ..Scripted::new(&log)
     };
     let handle = spawn(device, every(60));
@@ -198,7 +206,7 @@ async fn an_order_in_between_makes_no_refused_login_come_sooner() {
     while log.lock().unwrap().len() < 2 {
         tokio::time::sleep(Duration::from_secs(1)).await; // paused time: until the second proof has begun
     }
-    assert!(handle.run(Command::Off, soon()).await.is_err());
+    assert!(handle.run(DeviceCommand::Off, soon()).await.is_err());
     tokio::time::sleep(Duration::from_secs(30)).await;
     assert_eq!(*log.lock().unwrap(), ["prove", "prove", "dropped", "off"]);
 }
@@ -206,16 +214,16 @@ async fn an_order_in_between_makes_no_refused_login_come_sooner() {
 #[tokio::test(start_paused = true)]
 async fn orders_do_not_lock_an_account_either() {
     let log = Log::default();
-    let refused = Failure::LoginRefused { at: "Sessions: 401".into() };
+    let refused = DeviceError::LoginRefused { step: "Sessions: 401".into() };
     let device = Scripted { login: Err(refused.clone()), ..Scripted::new(&log) };
     let handle = spawn(device, None);
     for _ in 0..5 {
-        assert_eq!(handle.run(Command::Off, soon()).await, Err(refused.clone()));
+        assert_eq!(handle.run(DeviceCommand::Off, soon()).await, Err(refused.clone()));
     }
     assert_eq!(*log.lock().unwrap(), ["off", "off"], "then it rests");
     tokio::time::sleep(Duration::from_secs(31)).await; // paused time: the rest
     for _ in 0..2 {
-        assert_eq!(handle.run(Command::Read, soon()).await, Err(refused.clone()));
+        assert_eq!(handle.run(DeviceCommand::Read, soon()).await, Err(refused.clone()));
     }
     assert_eq!(*log.lock().unwrap(), ["off", "off", "read"], "one more");
 }
@@ -227,7 +235,7 @@ async fn who_only_looks_now_and_then_keeps_no_session() {
     let mut health = handle.health();
     health.changed().await.unwrap();
     health.changed().await.unwrap();
-    assert_eq!(handle.run(Command::Off, soon()).await, Ok(Response::Acknowledged));
+    assert_eq!(handle.run(DeviceCommand::Off, soon()).await, Ok(DeviceResponse::Acknowledged));
     assert_eq!(*log.lock().unwrap(), ["prove", "close", "prove", "close", "off"]);
 }
 
@@ -253,23 +261,26 @@ async fn faults_are_injected_and_end_by_the_deadline() {
         .then(Some(Fault::Garbage))
         .then(Some(Fault::Refuse))
         .then(None)
-        .always(Fault::Lie(Reading::On));
+        .always(Fault::Lie(DeviceReading::On));
     let handle = spawn(faulty, None);
     let started = Instant::now();
-    assert_eq!(handle.run(Command::Off, soon()).await, Ok(Response::Acknowledged));
+    assert_eq!(handle.run(DeviceCommand::Off, soon()).await, Ok(DeviceResponse::Acknowledged));
     assert!(started.elapsed() >= Duration::from_secs(2));
     for _ in 0..3 {
         let started = Instant::now();
-        let lost = handle.run(Command::Off, soon()).await;
-        assert!(matches!(lost, Err(Failure::NoAnswer { .. })), "{lost:?}");
+        let lost = handle.run(DeviceCommand::Off, soon()).await;
+        assert!(matches!(lost, Err(DeviceError::NoAnswer { .. })), "{lost:?}");
         assert!(started.elapsed() <= Duration::from_millis(5010));
     }
-    assert!(matches!(handle.run(Command::Off, soon()).await, Err(Failure::Garbage { .. })));
-    assert!(matches!(handle.run(Command::Off, soon()).await, Err(Failure::Refused { .. })));
-    assert_eq!(handle.run(Command::Off, soon()).await, Ok(Response::Acknowledged));
+    assert!(matches!(
+        handle.run(DeviceCommand::Off, soon()).await,
+        Err(DeviceError::MalformedResponse { .. })
+    ));
+    assert!(matches!(handle.run(DeviceCommand::Off, soon()).await, Err(DeviceError::Refused { .. })));
+    assert_eq!(handle.run(DeviceCommand::Off, soon()).await, Ok(DeviceResponse::Acknowledged));
     assert_eq!(*log.lock().unwrap(), ["off", "off", "off"], "late, its answer lost, and as told");
-    assert_eq!(handle.run(Command::Off, soon()).await, Ok(Response::Acknowledged));
-    assert_eq!(handle.run(Command::Read, soon()).await, Ok(Response::Reads(Reading::On)));
+    assert_eq!(handle.run(DeviceCommand::Off, soon()).await, Ok(DeviceResponse::Acknowledged));
+    assert_eq!(handle.run(DeviceCommand::Read, soon()).await, Ok(DeviceResponse::Reading(DeviceReading::On)));
     assert_eq!(log.lock().unwrap().len(), 3, "a lie orders nothing");
 }
 
@@ -281,15 +292,18 @@ async fn safe_2_an_order_that_waited_until_the_quorum_was_lost_is_not_begun() {
     let handle = spawn(device, None);
     let send_deadline = SendDeadline::new(2, || 1);
     let warrant = || Warrant { send_deadline: Some(send_deadline.clone()), ..soon().into() };
-    let first = handle.run(Command::Off, warrant());
-    let waiting = handle.run(Command::Off, warrant());
+    let first = handle.run(DeviceCommand::Off, warrant());
+    let waiting = handle.run(DeviceCommand::Off, warrant());
     let lost = async {
         tokio::time::sleep(Duration::from_secs(1)).await;
         send_deadline.end();
     };
     let (first, waiting, ()) = tokio::join!(first, waiting, lost);
-    assert_eq!(first, Ok(Response::Acknowledged), "sent while it stood: its answer counts");
-    assert_eq!(waiting, Err(Failure::Cancelled));
-    assert_eq!(handle.run(Command::Read, soon()).await, Ok(Response::Reads(Reading::Off)));
+    assert_eq!(first, Ok(DeviceResponse::Acknowledged), "sent while it stood: its answer counts");
+    assert_eq!(waiting, Err(DeviceError::Cancelled));
+    assert_eq!(
+        handle.run(DeviceCommand::Read, soon()).await,
+        Ok(DeviceResponse::Reading(DeviceReading::Off))
+    );
     assert_eq!(*log.lock().unwrap(), ["off", "read"]);
 }

@@ -17,7 +17,7 @@ use outcome::within;
 use palisade_config::{DeviceKind, SecretRef};
 use palisade_devices::agent::{AgentConfig, Driver};
 use palisade_devices::{Device as _, Secret, SendDeadline, Warrant};
-use palisade_ladder::{Command, Failure, Reading, Response};
+use palisade_ladder::{DeviceCommand, DeviceError, DeviceReading, DeviceResponse};
 use tokio::io::AsyncReadExt as _;
 use tokio::net::unix::pipe;
 use tokio::time::Instant;
@@ -72,7 +72,7 @@ fn script_at(folder: &Path, name: &str, script: &str) -> PathBuf {
     path
 }
 
-async fn run(device: &mut Driver, command: Command) -> Result<Response, Failure> {
+async fn run(device: &mut Driver, command: DeviceCommand) -> Result<DeviceResponse, DeviceError> {
     device.run(command, (Instant::now() + DEADLINE).into()).await
 }
 
@@ -89,21 +89,21 @@ async fn one_at_a_time_speaks_with_an_address_and_an_order_goes_before_a_proof()
     let outlet = || agent(&program, &[("ip", "10.0.0.50")], "");
     let mut proofs = tokio::task::JoinSet::new();
     for mut outlet in [outlet(), outlet(), outlet(), outlet()] {
-        proofs.spawn(async move { run(&mut outlet, Command::Prove).await });
+        proofs.spawn(async move { run(&mut outlet, DeviceCommand::VerifyPath).await });
     }
     while let Some(proof) = proofs.join_next().await {
         let proof = proof.unwrap();
-        assert!(matches!(proof, Ok(Response::Proven(_))), "{proof:?}");
+        assert!(matches!(proof, Ok(DeviceResponse::PathVerified(_))), "{proof:?}");
     }
     fs::write(at("hangs"), "").unwrap();
     let mut proven = outlet();
-    let proof = tokio::spawn(async move { run(&mut proven, Command::Prove).await });
+    let proof = tokio::spawn(async move { run(&mut proven, DeviceCommand::VerifyPath).await });
     while !at("hanging").exists() {
         tokio::task::yield_now().await;
     }
-    assert_eq!(run(&mut outlet(), Command::Off).await, Ok(Response::Acknowledged));
+    assert_eq!(run(&mut outlet(), DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
     let proof = proof.await.unwrap();
-    assert!(matches!(proof, Ok(Response::Proven(_))), "{proof:?}");
+    assert!(matches!(proof, Ok(DeviceResponse::PathVerified(_))), "{proof:?}");
 }
 
 #[tokio::test]
@@ -112,15 +112,17 @@ async fn debians_dummy_is_switched_and_read() {
     let folder = tempfile::tempdir().unwrap();
     let state = folder.path().join("state");
     let mut device = agent(&installed("fence_dummy"), &[("status_file", state.to_str().unwrap())], "");
-    assert_eq!(run(&mut device, Command::On).await, Ok(Response::Acknowledged));
-    let Ok(Response::Proven(proven)) = run(&mut device, Command::Prove).await else { panic!("not proven") };
+    assert_eq!(run(&mut device, DeviceCommand::On).await, Ok(DeviceResponse::Acknowledged));
+    let Ok(DeviceResponse::PathVerified(proven)) = run(&mut device, DeviceCommand::VerifyPath).await else {
+        panic!("not proven")
+    };
     assert_eq!(
-        (proven.identity.0.as_str(), proven.may_fence, proven.reads),
-        ("fence_dummy", true, Reading::On)
+        (proven.identity.0.as_str(), proven.may_fence, proven.reading),
+        ("fence_dummy", true, DeviceReading::On)
     );
-    assert_eq!(run(&mut device, Command::Off).await, Ok(Response::Acknowledged));
-    assert_eq!(run(&mut device, Command::Read).await, Ok(Response::Reads(Reading::Off)));
-    assert_eq!(run(&mut device, Command::Off).await, Ok(Response::AlreadySo));
+    assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
+    assert_eq!(run(&mut device, DeviceCommand::Read).await, Ok(DeviceResponse::Reading(DeviceReading::Off)));
+    assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::AlreadyInState));
 }
 
 #[tokio::test]
@@ -131,14 +133,19 @@ async fn debians_agent_for_ipmi_switches_a_real_bmc() {
     let told =
         [("ip", "127.0.0.1"), ("ipport", &port), ("username", USER), ("lanplus", "1"), ("cipher", "3")];
     let mut device = agent(&installed("fence_ipmilan"), &told, PASSWORD);
-    let Ok(Response::Proven(proven)) = run(&mut device, Command::Prove).await else { panic!("not proven") };
+    let Ok(DeviceResponse::PathVerified(proven)) = run(&mut device, DeviceCommand::VerifyPath).await else {
+        panic!("not proven")
+    };
     assert_eq!(proven.identity.0, format!("fence_ipmilan ip=127.0.0.1 ipport={port}"));
-    assert_eq!(run(&mut device, Command::Off).await, Ok(Response::Acknowledged));
+    assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
     assert!(!bmc.power_is_on());
-    assert_eq!(run(&mut device, Command::Read).await, Ok(Response::Reads(Reading::Off)));
+    assert_eq!(run(&mut device, DeviceCommand::Read).await, Ok(DeviceResponse::Reading(DeviceReading::Off)));
     let mut stranger = agent(&installed("fence_ipmilan"), &told, "wrong");
-    let failure = run(&mut stranger, Command::On).await.unwrap_err();
-    assert!(matches!(&failure, Failure::Garbage { detail } if detail.contains("exit status 1")), "{failure}");
+    let failure = run(&mut stranger, DeviceCommand::On).await.unwrap_err();
+    assert!(
+        matches!(&failure, DeviceError::MalformedResponse { detail } if detail.contains("exit status 1")),
+        "{failure}"
+    );
     assert!(!bmc.power_is_on());
 }
 
@@ -148,7 +155,7 @@ async fn safe_6_what_it_is_told_stands_on_its_standard_input_alone() {
     let body = "echo \"$input\" >input\ntr '\\0' '\\n' </proc/$$/cmdline >argv\ntr '\\0' '\\n' </proc/$$/environ >environment\n\
                 echo 'Status: ON'";
     let mut device = agent(&fake(folder.path(), body), &[("plug", "7")], SECRET);
-    assert_eq!(run(&mut device, Command::Read).await, Ok(Response::Reads(Reading::On)));
+    assert_eq!(run(&mut device, DeviceCommand::Read).await, Ok(DeviceResponse::Reading(DeviceReading::On)));
     let read = |name: &str| fs::read_to_string(folder.path().join(name)).unwrap();
     assert_eq!(read("input"), format!("action=status\nplug=7\npassword={SECRET}\n"));
     assert!(!read("argv").contains(SECRET) && !read("environment").contains(SECRET));
@@ -158,7 +165,7 @@ async fn safe_6_what_it_is_told_stands_on_its_standard_input_alone() {
     assert_eq!(names, ["LANG", "PATH"], "nothing of ours is passed on");
     // And what it says of it is not passed on.
     let mut telltale = agent(&fake(folder.path(), "echo \"bad password: $input\" >&2; exit 1"), &[], SECRET);
-    for command in [Command::Read, Command::Off] {
+    for command in [DeviceCommand::Read, DeviceCommand::Off] {
         let failure = run(&mut telltale, command).await.unwrap_err();
         assert!(!format!("{failure} {failure:?}").contains(SECRET), "{failure}");
     }
@@ -169,9 +176,9 @@ async fn safe_6_what_it_is_told_stands_on_its_standard_input_alone() {
 async fn safe_4_only_what_says_off_is_off() {
     let folder = tempfile::tempdir().unwrap();
     let table = [
-        ("echo 'Status: OFF'; exit 2", Ok(Reading::Off)),
-        ("echo 'Status: ON'; exit 0", Ok(Reading::On)),
-        ("exit 0", Ok(Reading::On)),
+        ("echo 'Status: OFF'; exit 2", Ok(DeviceReading::Off)),
+        ("echo 'Status: ON'; exit 0", Ok(DeviceReading::On)),
+        ("exit 0", Ok(DeviceReading::On)),
         (
             "echo \"sh: 0: cannot open fence_x: No such file\" >&2; exit 2",
             Err("the output does not contain `Status: OFF`"),
@@ -185,9 +192,9 @@ async fn safe_4_only_what_says_off_is_off() {
     ];
     for (body, expected) in table {
         let mut device = agent(&fake(folder.path(), body), &[], "");
-        let read = run(&mut device, Command::Read).await;
+        let read = run(&mut device, DeviceCommand::Read).await;
         match expected {
-            Ok(power) => assert_eq!(read, Ok(Response::Reads(power)), "{body}"),
+            Ok(power) => assert_eq!(read, Ok(DeviceResponse::Reading(power)), "{body}"),
             Err(words) => {
                 assert!(read.as_ref().is_err_and(|said| said.to_string().contains(words)), "{body}: {read:?}")
             }
@@ -202,27 +209,33 @@ async fn an_agent_that_would_not_do_what_is_written_is_not_used() {
     let program = fake(folder.path(), "echo \"$action\" >>done; echo 'Status: ON'");
     // A misspelt setting is passed over by agents: the order would go to whatever plug comes first.
     let mut misspelt = agent(&program, &[("plgu", "7")], "");
-    for command in [Command::Prove, Command::Off, Command::On] {
+    for command in [DeviceCommand::VerifyPath, DeviceCommand::Off, DeviceCommand::On] {
         let failure = run(&mut misspelt, command).await.unwrap_err();
-        assert!(matches!(&failure, Failure::Refused { code } if code.contains("`plgu`")), "{failure}");
+        assert!(matches!(&failure, DeviceError::Refused { code } if code.contains("`plgu`")), "{failure}");
     }
     // One that can do less than a fence needs, and one that does not explain itself.
     let no_power = installed("fence_kdump");
-    let failure = run(&mut agent(&no_power, &[], ""), Command::Off).await.unwrap_err();
+    let failure = run(&mut agent(&no_power, &[], ""), DeviceCommand::Off).await.unwrap_err();
     assert!(
-        matches!(&failure, Failure::Refused { code } if code.contains("does not support the action")),
+        matches!(&failure, DeviceError::Refused { code } if code.contains("does not support the action")),
         "{failure}"
     );
     let mute = script_at(folder.path(), "fence_mute", "#!/bin/sh\necho hello\n");
-    let failure = run(&mut agent(&mute, &[], ""), Command::Prove).await.unwrap_err();
-    assert!(matches!(&failure, Failure::Garbage { detail } if detail.contains("metadata")), "{failure}");
+    let failure = run(&mut agent(&mute, &[], ""), DeviceCommand::VerifyPath).await.unwrap_err();
+    assert!(
+        matches!(&failure, DeviceError::MalformedResponse { detail } if detail.contains("metadata")),
+        "{failure}"
+    );
     assert!(!folder.path().join("done").exists());
     let missing = agent(&folder.path().join("fence_none"), &[], "");
     let not_a_program = script_at(folder.path(), "fence_text", "hello");
     fs::set_permissions(&not_a_program, fs::Permissions::from_mode(0o600)).unwrap();
     for mut device in [missing, agent(&not_a_program, &[], "")] {
-        let failure = run(&mut device, Command::Prove).await.unwrap_err();
-        assert!(matches!(&failure, Failure::Unreachable { error } if error.contains("fence_")), "{failure}");
+        let failure = run(&mut device, DeviceCommand::VerifyPath).await.unwrap_err();
+        assert!(
+            matches!(&failure, DeviceError::Unreachable { error } if error.contains("fence_")),
+            "{failure}"
+        );
     }
 }
 
@@ -235,8 +248,8 @@ async fn an_agent_that_hangs_is_killed_with_what_it_started() {
     let mut alive = pipe::OpenOptions::new().open_receiver(&lives).unwrap();
     let program = fake(folder.path(), "exec 3>lives; echo >&3; sleep 1000 & sleep 1000");
     let mut device = agent(&program, &[], "");
-    let failure = within(&mut device, Command::Read, Duration::from_millis(700)).await.unwrap_err();
-    assert!(matches!(failure, Failure::NoAnswer { .. }), "{failure}");
+    let failure = within(&mut device, DeviceCommand::Read, Duration::from_millis(700)).await.unwrap_err();
+    assert!(matches!(failure, DeviceError::NoAnswer { .. }), "{failure}");
     // The pipe ends when nobody holds it open any more.
     let mut said = Vec::new();
     tokio::time::timeout(DEADLINE, alive.read_to_end(&mut said))
@@ -245,7 +258,7 @@ async fn an_agent_that_hangs_is_killed_with_what_it_started() {
         .unwrap();
     let flood = fake(folder.path(), "yes | head -c 3000000; yes no | head -c 3000000 >&2; echo 'Status: ON'");
     let mut device = agent(&flood, &[], "");
-    assert_eq!(run(&mut device, Command::Read).await, Ok(Response::Reads(Reading::On)));
+    assert_eq!(run(&mut device, DeviceCommand::Read).await, Ok(DeviceResponse::Reading(DeviceReading::On)));
 }
 
 #[tokio::test]
@@ -255,6 +268,6 @@ async fn safe_2_an_order_without_a_quorum_is_not_given() {
     let send_deadline = SendDeadline::new(u64::MAX, || 1);
     send_deadline.end();
     let warrant = Warrant { send_deadline: Some(send_deadline), ..(Instant::now() + DEADLINE).into() };
-    assert_eq!(device.run(Command::Off, warrant).await, Err(Failure::Cancelled));
+    assert_eq!(device.run(DeviceCommand::Off, warrant).await, Err(DeviceError::Cancelled));
     assert!(!folder.path().join("done").exists());
 }

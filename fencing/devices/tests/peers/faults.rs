@@ -28,7 +28,7 @@ use outcome::{in_time, name};
 use palisade_config::CipherSuite;
 use palisade_devices::fault::{Fault, Faulty};
 use palisade_devices::{Device, Warrant};
-use palisade_ladder::{Command, Failure, Reading, Response};
+use palisade_ladder::{DeviceCommand, DeviceError, DeviceReading, DeviceResponse};
 use palisade_proto::Incarnation;
 use redfish_peers::{Fake, UUID};
 use tempfile::TempDir;
@@ -46,9 +46,9 @@ struct Kind {
     /// So long after an off it may still read otherwise.
     reads_off_within: Duration,
     /// Orders that this peer, or this device, carries out for nobody: the refusal says so in these words.
-    cannot: &'static [(Command, &'static str)],
+    cannot: &'static [(DeviceCommand, &'static str)],
     /// What it reads after an off.
-    off_reads: Reading,
+    off_reads: DeviceReading,
     whom: Option<Incarnation>,
 }
 
@@ -59,7 +59,7 @@ impl Kind {
             enough: Duration::from_secs(1),
             reads_off_within: Duration::ZERO,
             cannot: &[],
-            off_reads: Reading::Off,
+            off_reads: DeviceReading::Off,
             whom: None,
         }
     }
@@ -72,23 +72,27 @@ impl Kind {
     async fn run(
         &self,
         device: &mut impl Device,
-        command: Command,
+        command: DeviceCommand,
         within: Duration,
-    ) -> Result<Response, Failure> {
+    ) -> Result<DeviceResponse, DeviceError> {
         let deadline = Instant::now() + within;
         let warrant = Warrant { whom: self.whom, ..deadline.into() };
         in_time(self.name, device, command, warrant).await
     }
 
     /// Whether that is how a command ends that has reached the peer.
-    fn is_its_own(&self, command: Command, answer: &Result<Response, Failure>) -> bool {
+    fn is_its_own(&self, command: DeviceCommand, answer: &Result<DeviceResponse, DeviceError>) -> bool {
         let cannot = self.cannot.iter().find(|(cannot, _)| *cannot == command);
         match (command, answer, cannot) {
-            (_, Err(Failure::Refused { code }), Some((_, words))) => code.contains(words),
+            (_, Err(DeviceError::Refused { code }), Some((_, words))) => code.contains(words),
             (_, _, Some(_)) => false,
-            (Command::Prove, Ok(Response::Proven(proven)), None) => proven.may_fence,
-            (Command::Read, Ok(Response::Reads(_)), None) => true,
-            (Command::Off | Command::On, Ok(Response::Acknowledged | Response::AlreadySo), None) => true,
+            (DeviceCommand::VerifyPath, Ok(DeviceResponse::PathVerified(proven)), None) => proven.may_fence,
+            (DeviceCommand::Read, Ok(DeviceResponse::Reading(_)), None) => true,
+            (
+                DeviceCommand::Off | DeviceCommand::On,
+                Ok(DeviceResponse::Acknowledged | DeviceResponse::AlreadyInState),
+                None,
+            ) => true,
             _ => false,
         }
     }
@@ -102,11 +106,13 @@ impl Kind {
             (Fault::LoseCommand, SHORT, Some("no answer"), false),
             (Fault::Garbage, WAIT, Some("garbage"), false),
             (Fault::Refuse, WAIT, Some("refused"), false),
-            (Fault::Lie(Reading::Off), WAIT, Some("an answer"), false),
+            (Fault::Lie(DeviceReading::Off), WAIT, Some("an answer"), false),
         ];
         let mut device = Faulty::new(inner);
         for (fault, wait, expected, reaches) in table {
-            for command in [Command::Prove, Command::Read, Command::Off, Command::On] {
+            for command in
+                [DeviceCommand::VerifyPath, DeviceCommand::Read, DeviceCommand::Off, DeviceCommand::On]
+            {
                 device = device.then(Some(fault.clone()));
                 let answer = self.run(&mut device, command, wait).await;
                 let as_expected = match expected {
@@ -116,11 +122,11 @@ impl Kind {
                 assert!(as_expected, "{}: {fault:?}, {command:?}: {answer:?}", self.name);
             }
             // And it is over with the fault: what it reads is what it was told last that reached it.
-            let told = if reaches { Reading::On } else { self.off_reads };
-            let read = self.run(&mut device, Command::Read, WAIT).await;
-            assert_eq!(read, Ok(Response::Reads(told)), "{}, after {fault:?}", self.name);
-            let ordered = self.run(&mut device, Command::Off, WAIT).await;
-            assert!(self.is_its_own(Command::Off, &ordered), "{}: {ordered:?}", self.name);
+            let told = if reaches { DeviceReading::On } else { self.off_reads };
+            let read = self.run(&mut device, DeviceCommand::Read, WAIT).await;
+            assert_eq!(read, Ok(DeviceResponse::Reading(told)), "{}, after {fault:?}", self.name);
+            let ordered = self.run(&mut device, DeviceCommand::Off, WAIT).await;
+            assert!(self.is_its_own(DeviceCommand::Off, &ordered), "{}: {ordered:?}", self.name);
             self.comes_to_read_off(&mut device, &fault).await;
         }
     }
@@ -128,8 +134,8 @@ impl Kind {
     async fn comes_to_read_off(&self, device: &mut impl Device, fault: &Fault) {
         let until = Instant::now() + self.reads_off_within;
         loop {
-            let read = self.run(device, Command::Read, WAIT).await;
-            if read == Ok(Response::Reads(self.off_reads)) {
+            let read = self.run(device, DeviceCommand::Read, WAIT).await;
+            if read == Ok(DeviceResponse::Reading(self.off_reads)) {
                 return;
             }
             assert!(read.is_ok() && Instant::now() < until, "{}, after {fault:?}: {read:?}", self.name);
@@ -160,7 +166,7 @@ async fn agent() {
     assert!(program.exists(), "fence_dummy is missing: run tests/peers/install.sh");
     let mut device = crate::agent::agent(program, &[("status_file", &state)], "");
     let kind = Kind::slow("agent");
-    assert!(kind.run(&mut device, Command::On, WAIT).await.is_ok());
+    assert!(kind.run(&mut device, DeviceCommand::On, WAIT).await.is_ok());
     kind.goes_through_the_table(device).await;
 }
 
@@ -209,10 +215,11 @@ async fn scsi() {
     iscsi::open(&a, &places, life(0, 1)).await;
     iscsi::open(&b, &places, life(1, 1)).await;
     let cannot = &[
-        (Command::Off, "PREEMPT AND ABORT"),
-        (Command::On, "only the agent of the fenced host can register the paths"),
+        (DeviceCommand::Off, "PREEMPT AND ABORT"),
+        (DeviceCommand::On, "only the agent of the fenced host can register the paths"),
     ];
-    let of_another = Kind { cannot, off_reads: Reading::On, whom: Some(life(0, 1)), ..Kind::new("scsi") };
+    let of_another =
+        Kind { cannot, off_reads: DeviceReading::On, whom: Some(life(0, 1)), ..Kind::new("scsi") };
     of_another.goes_through_the_table(iscsi::device(&b, &places, 0, life(1, 1))).await;
 }
 
@@ -223,8 +230,9 @@ async fn scsi_of_the_host_itself() {
     let (_tgt, places) = Tgt::start(2);
     let a = iscsi::Host::new("a", &places, 2);
     iscsi::open(&a, &places, life(0, 1)).await;
-    let cannot = &[(Command::Off, "the fence device cannot isolate")];
-    let own = Kind { cannot, off_reads: Reading::On, whom: Some(life(0, 1)), ..Kind::new("scsi, own paths") };
+    let cannot = &[(DeviceCommand::Off, "the fence device cannot isolate")];
+    let own =
+        Kind { cannot, off_reads: DeviceReading::On, whom: Some(life(0, 1)), ..Kind::new("scsi, own paths") };
     own.goes_through_the_table(iscsi::device(&a, &places, 0, life(0, 1))).await;
 }
 

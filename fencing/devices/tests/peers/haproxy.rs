@@ -14,7 +14,7 @@ use haproxy_peers::{Balancer, DEADLINE, HOST_B, HOST_C, balancer, device, device
 use outcome::within;
 use palisade_devices::haproxy::HaProxy;
 use palisade_devices::{Device as _, SendDeadline, Warrant};
-use palisade_ladder::{Command, Failure, Reading, Response};
+use palisade_ladder::{DeviceCommand, DeviceError, DeviceReading, DeviceResponse};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UnixListener};
@@ -22,7 +22,7 @@ use tokio::time::Instant;
 
 use crate::{haproxy_peers, outcome};
 
-async fn run(device: &mut HaProxy, command: Command) -> Result<Response, Failure> {
+async fn run(device: &mut HaProxy, command: DeviceCommand) -> Result<DeviceResponse, DeviceError> {
     device.run(command, (Instant::now() + DEADLINE).into()).await
 }
 
@@ -37,15 +37,15 @@ fn holds_for(looks: u64) -> Warrant {
     Warrant { send_deadline: Some(send_deadline), ..(Instant::now() + DEADLINE).into() }
 }
 
-async fn reads(device: &mut HaProxy) -> Reading {
-    match run(device, Command::Read).await {
-        Ok(Response::Reads(reading)) => reading,
+async fn reads(device: &mut HaProxy) -> DeviceReading {
+    match run(device, DeviceCommand::Read).await {
+        Ok(DeviceResponse::Reading(reading)) => reading,
         other => panic!("{other:?}"),
     }
 }
 
 /// Reads until it is so, as the ladder does.
-async fn comes_to_read(device: &mut HaProxy, wanted: Reading) {
+async fn comes_to_read(device: &mut HaProxy, wanted: DeviceReading) {
     let until = Instant::now() + DEADLINE;
     while reads(device).await != wanted {
         assert!(Instant::now() < until, "it never reads {wanted:?}");
@@ -53,8 +53,8 @@ async fn comes_to_read(device: &mut HaProxy, wanted: Reading) {
 }
 
 async fn proven(device: &mut HaProxy) -> (String, bool) {
-    match run(device, Command::Prove).await {
-        Ok(Response::Proven(proven)) => (proven.identity.0, proven.may_fence),
+    match run(device, DeviceCommand::VerifyPath).await {
+        Ok(DeviceResponse::PathVerified(proven)) => (proven.identity.0, proven.may_fence),
         other => panic!("{other:?}"),
     }
 }
@@ -64,19 +64,19 @@ async fn proven(device: &mut HaProxy) -> (String, bool) {
 async fn a_server_is_taken_out_with_its_sessions_read_off_and_given_back() {
     let balancer = balancer().await;
     let mut device = balancer.device("b", HOST_B);
-    assert_eq!(reads(&mut device).await, Reading::On);
+    assert_eq!(reads(&mut device).await, DeviceReading::On);
     assert_eq!(proven(&mut device).await, (HOST_B.to_owned(), true));
     balancer.by_hand("set server web/c state ready").await;
     let (mut client, name) = balancer.client().await;
     assert_eq!(name, b'b');
-    assert_eq!(run(&mut device, Command::Off).await, Ok(Response::Acknowledged));
+    assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
     assert_eq!(client.read(&mut [0]).await.unwrap_or(0), 0, "an open session ends");
-    comes_to_read(&mut device, Reading::Off).await;
+    comes_to_read(&mut device, DeviceReading::Off).await;
     assert_eq!(balancer.client().await.1, b'c', "new ones go elsewhere");
-    assert_eq!(run(&mut device, Command::Off).await, Ok(Response::AlreadySo));
-    assert_eq!(run(&mut device, Command::On).await, Ok(Response::Acknowledged));
-    assert_eq!(reads(&mut device).await, Reading::On);
-    assert_eq!(run(&mut device, Command::On).await, Ok(Response::AlreadySo));
+    assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::AlreadyInState));
+    assert_eq!(run(&mut device, DeviceCommand::On).await, Ok(DeviceResponse::Acknowledged));
+    assert_eq!(reads(&mut device).await, DeviceReading::On);
+    assert_eq!(run(&mut device, DeviceCommand::On).await, Ok(DeviceResponse::AlreadyInState));
     assert_eq!(balancer.client().await.1, b'b');
 }
 
@@ -88,13 +88,13 @@ async fn safe_4_a_server_with_a_session_is_not_off() {
     let mut device = balancer.device("b", HOST_B);
     let (mut client, _) = balancer.client().await;
     balancer.by_hand("set server web/b state drain").await;
-    assert_eq!(reads(&mut device).await, Reading::Unknown);
+    assert_eq!(reads(&mut device).await, DeviceReading::Unknown);
     balancer.by_hand("set server web/b state maint").await;
-    assert_eq!(reads(&mut device).await, Reading::Unknown);
+    assert_eq!(reads(&mut device).await, DeviceReading::Unknown);
     client.write_u8(7).await.unwrap();
     assert_eq!(client.read_u8().await.unwrap(), 7, "it lives");
-    assert_eq!(run(&mut device, Command::Off).await, Ok(Response::Acknowledged));
-    comes_to_read(&mut device, Reading::Off).await;
+    assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
+    comes_to_read(&mut device, DeviceReading::Off).await;
     assert_eq!(client.read(&mut [0]).await.unwrap_or(0), 0);
 }
 
@@ -110,21 +110,21 @@ async fn safe_4_a_server_is_not_off_before_its_queue_is_empty() {
     while !balancer.asked("show stat -1 4 -1").await.contains("\nstuck,b,1,1,1,1,") {
         assert!(Instant::now() < until, "the second one does not wait");
     }
-    assert_eq!(run(&mut device, Command::Off).await, Ok(Response::Acknowledged));
+    assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
     let reading = reads(&mut device).await;
     assert_eq!(first.read(&mut [0]).await.unwrap_or(0), 0);
     let served = second.read_u8().await;
     // HAProxy 2.6 gives the server to the second one. Version 3.0 ends its connection.
     if served.is_err() && !balancer.asked("show version").await.starts_with("2.") {
-        return comes_to_read(&mut device, Reading::Off).await;
+        return comes_to_read(&mut device, DeviceReading::Off).await;
     }
     assert_eq!(
         (served.unwrap(), reading),
-        (b'b', Reading::Unknown),
+        (b'b', DeviceReading::Unknown),
         "the second one was on its way or there"
     );
-    assert_eq!(run(&mut device, Command::Off).await, Ok(Response::Acknowledged));
-    comes_to_read(&mut device, Reading::Off).await;
+    assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
+    comes_to_read(&mut device, DeviceReading::Off).await;
     assert_eq!(second.read(&mut [0]).await.unwrap_or(0), 0);
 }
 
@@ -153,8 +153,8 @@ async fn safe_4_one_look_without_a_session_is_not_enough() {
         }
     });
     let mut device = device(path.display(), "b", HOST_B);
-    assert_eq!(reads(&mut device).await, Reading::Unknown);
-    assert_eq!(reads(&mut device).await, Reading::Off);
+    assert_eq!(reads(&mut device).await, DeviceReading::Unknown);
+    assert_eq!(reads(&mut device).await, DeviceReading::Off);
 }
 
 /// One that the configuration has disabled is off, and on once it is told so.
@@ -163,9 +163,9 @@ async fn safe_4_one_look_without_a_session_is_not_enough() {
 async fn a_disabled_server_can_be_given_back() {
     let balancer = balancer().await;
     let mut device = balancer.device("c", HOST_C);
-    assert_eq!(reads(&mut device).await, Reading::Off);
-    assert_eq!(run(&mut device, Command::On).await, Ok(Response::Acknowledged));
-    assert_eq!(reads(&mut device).await, Reading::On);
+    assert_eq!(reads(&mut device).await, DeviceReading::Off);
+    assert_eq!(run(&mut device, DeviceCommand::On).await, Ok(DeviceResponse::Acknowledged));
+    assert_eq!(reads(&mut device).await, DeviceReading::On);
 }
 
 /// SAFE-4, SAFE-2
@@ -174,20 +174,26 @@ async fn a_disabled_server_can_be_given_back() {
 async fn another_server_and_an_order_without_a_quorum_are_left_alone() {
     let balancer = balancer().await;
     let mut stranger = balancer.device("b", HOST_C);
-    for command in [Command::Prove, Command::Off, Command::On, Command::Read] {
+    for command in [DeviceCommand::VerifyPath, DeviceCommand::Off, DeviceCommand::On, DeviceCommand::Read] {
         let failure = run(&mut stranger, command).await.unwrap_err();
-        assert!(matches!(&failure, Failure::WrongIdentity { found, .. } if found.0 == HOST_B), "{failure}");
+        assert!(
+            matches!(&failure, DeviceError::WrongIdentity { found, .. } if found.0 == HOST_B),
+            "{failure}"
+        );
     }
-    let failure = run(&mut balancer.device("d", HOST_B), Command::Off).await.unwrap_err();
-    assert!(matches!(&failure, Failure::Refused { code } if code.contains("no server web/d")), "{failure}");
+    let failure = run(&mut balancer.device("d", HOST_B), DeviceCommand::Off).await.unwrap_err();
+    assert!(
+        matches!(&failure, DeviceError::Refused { code } if code.contains("no server web/d")),
+        "{failure}"
+    );
     let mut device = balancer.device("b", HOST_B);
     for looks in [0, 1] {
-        let answer = device.run(Command::Off, holds_for(looks)).await;
-        assert_eq!(answer, Err(Failure::Cancelled), "{looks} looks");
-        assert_eq!(reads(&mut device).await, Reading::On);
+        let answer = device.run(DeviceCommand::Off, holds_for(looks)).await;
+        assert_eq!(answer, Err(DeviceError::Cancelled), "{looks} looks");
+        assert_eq!(reads(&mut device).await, DeviceReading::On);
     }
-    assert_eq!(device.run(Command::Off, holds_for(2)).await, Ok(Response::Acknowledged));
-    assert_eq!(device.run(Command::On, holds_for(1)).await, Err(Failure::Cancelled));
+    assert_eq!(device.run(DeviceCommand::Off, holds_for(2)).await, Ok(DeviceResponse::Acknowledged));
+    assert_eq!(device.run(DeviceCommand::On, holds_for(1)).await, Err(DeviceError::Cancelled));
 }
 
 #[tokio::test]
@@ -196,9 +202,9 @@ async fn a_socket_that_may_not_switch_is_told_apart_and_refused() {
     let balancer = balancer().await;
     let mut device = device(balancer.operator, "b", HOST_B);
     assert_eq!(proven(&mut device).await, (HOST_B.to_owned(), false));
-    let failure = run(&mut device, Command::Off).await.unwrap_err();
-    assert!(matches!(failure, Failure::PrivilegeTooLow { .. }), "{failure}");
-    assert_eq!(reads(&mut device).await, Reading::On);
+    let failure = run(&mut device, DeviceCommand::Off).await.unwrap_err();
+    assert!(matches!(failure, DeviceError::PrivilegeTooLow { .. }), "{failure}");
+    assert_eq!(reads(&mut device).await, DeviceReading::On);
 }
 
 #[tokio::test]
@@ -229,14 +235,14 @@ async fn silence_a_closed_port_garbage_and_half_an_answer_are_told_apart() {
             }
         });
         let mut device = device(path.display(), "b", HOST_B);
-        let failure = within(&mut device, Command::Off, Duration::from_millis(300)).await.unwrap_err();
+        let failure = within(&mut device, DeviceCommand::Off, Duration::from_millis(300)).await.unwrap_err();
         assert!(failure.to_string().contains(means), "{says:?}: {failure}");
         peer.abort();
     }
     #[expect(clippy::disallowed_methods, reason = "the test has made it")]
     drop(std::fs::remove_file(&path));
     for socket in [path.display().to_string(), free_port().await.to_string()] {
-        let failure = run(&mut device(socket, "b", HOST_B), Command::Off).await.unwrap_err();
-        assert!(matches!(failure, Failure::Unreachable { .. }), "{failure}");
+        let failure = run(&mut device(socket, "b", HOST_B), DeviceCommand::Off).await.unwrap_err();
+        assert!(matches!(failure, DeviceError::Unreachable { .. }), "{failure}");
     }
 }

@@ -18,14 +18,14 @@ use hypervisor_peers::{
 };
 use palisade_devices::hypervisor::Hypervisor;
 use palisade_devices::{Device as _, SendDeadline, Warrant};
-use palisade_ladder::{Command, Failure, Reading, Response};
+use palisade_ladder::{DeviceCommand, DeviceError, DeviceReading, DeviceResponse};
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::time::Instant;
 
 const OTHER: &str = "4c4c4544005135108052b4c04f4d3131";
-async fn run(device: &mut Hypervisor, command: Command) -> Result<Response, Failure> {
+async fn run(device: &mut Hypervisor, command: DeviceCommand) -> Result<DeviceResponse, DeviceError> {
     device.run(command, (Instant::now() + DEADLINE).into()).await
 }
 
@@ -40,9 +40,9 @@ fn holds_for(looks: u64) -> Warrant {
     Warrant { send_deadline: Some(send_deadline), ..(Instant::now() + DEADLINE).into() }
 }
 
-async fn reads(device: &mut Hypervisor) -> Reading {
-    match run(device, Command::Read).await {
-        Ok(Response::Reads(reading)) => reading,
+async fn reads(device: &mut Hypervisor) -> DeviceReading {
+    match run(device, DeviceCommand::Read).await {
+        Ok(DeviceResponse::Reading(reading)) => reading,
         other => panic!("{other:?}"),
     }
 }
@@ -78,14 +78,19 @@ async fn is_ended_read_off_and_started_anew(options: &[&str]) {
     let dir = TempDir::new().unwrap();
     let (_machine, socket) = qemu_with(&dir, options).await;
     let mut device = monitored(&socket, UUID);
-    let Ok(Response::Proven(proven)) = run(&mut device, Command::Prove).await else { panic!("not proven") };
-    assert_eq!((proven.identity.0.as_str(), proven.may_fence, proven.reads), (UUID, true, Reading::On));
-    assert_eq!(run(&mut device, Command::Off).await, Ok(Response::Acknowledged));
-    assert_eq!(reads(&mut device).await, Reading::Off);
-    assert_eq!(run(&mut device, Command::Off).await, Ok(Response::AlreadySo));
-    assert_eq!(run(&mut device, Command::On).await, Ok(Response::Acknowledged));
-    assert_eq!(reads(&mut device).await, Reading::On);
-    assert_eq!(run(&mut device, Command::On).await, Ok(Response::AlreadySo));
+    let Ok(DeviceResponse::PathVerified(proven)) = run(&mut device, DeviceCommand::VerifyPath).await else {
+        panic!("not proven")
+    };
+    assert_eq!(
+        (proven.identity.0.as_str(), proven.may_fence, proven.reading),
+        (UUID, true, DeviceReading::On)
+    );
+    assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
+    assert_eq!(reads(&mut device).await, DeviceReading::Off);
+    assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::AlreadyInState));
+    assert_eq!(run(&mut device, DeviceCommand::On).await, Ok(DeviceResponse::Acknowledged));
+    assert_eq!(reads(&mut device).await, DeviceReading::On);
+    assert_eq!(run(&mut device, DeviceCommand::On).await, Ok(DeviceResponse::AlreadyInState));
 }
 
 /// SAFE-4: whoever continues a paused machine continues the life in it.
@@ -96,11 +101,11 @@ async fn safe_4_a_paused_machine_is_on_until_its_life_is_ended() {
     let (_machine, socket) = qemu(&dir).await;
     let mut device = monitored(&socket, UUID);
     by_hand(&socket, "stop").await;
-    assert_eq!(reads(&mut device).await, Reading::On);
-    let failure = run(&mut device, Command::On).await.unwrap_err();
-    assert!(matches!(&failure, Failure::Refused { code } if code.contains("paused")), "{failure}");
-    assert_eq!(run(&mut device, Command::Off).await, Ok(Response::Acknowledged));
-    assert_eq!(reads(&mut device).await, Reading::Off);
+    assert_eq!(reads(&mut device).await, DeviceReading::On);
+    let failure = run(&mut device, DeviceCommand::On).await.unwrap_err();
+    assert!(matches!(&failure, DeviceError::Refused { code } if code.contains("paused")), "{failure}");
+    assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
+    assert_eq!(reads(&mut device).await, DeviceReading::Off);
 }
 
 /// SAFE-4, SAFE-2
@@ -110,18 +115,18 @@ async fn another_machine_and_an_order_without_a_quorum_are_left_alone() {
     let dir = TempDir::new().unwrap();
     let (_machine, socket) = qemu(&dir).await;
     let mut stranger = monitored(&socket, OTHER);
-    for command in [Command::Prove, Command::Off, Command::On, Command::Read] {
+    for command in [DeviceCommand::VerifyPath, DeviceCommand::Off, DeviceCommand::On, DeviceCommand::Read] {
         let failure = run(&mut stranger, command).await.unwrap_err();
-        assert!(matches!(&failure, Failure::WrongIdentity { found, .. } if found.0 == UUID), "{failure}");
+        assert!(matches!(&failure, DeviceError::WrongIdentity { found, .. } if found.0 == UUID), "{failure}");
     }
     let mut device = monitored(&socket, UUID);
     for looks in [0, 1] {
         assert_eq!(
-            device.run(Command::Off, holds_for(looks)).await,
-            Err(Failure::Cancelled),
+            device.run(DeviceCommand::Off, holds_for(looks)).await,
+            Err(DeviceError::Cancelled),
             "{looks} looks"
         );
-        assert_eq!(reads(&mut device).await, Reading::On);
+        assert_eq!(reads(&mut device).await, DeviceReading::On);
     }
 }
 
@@ -135,13 +140,13 @@ async fn a_monitor_that_is_gone_or_busy_proves_nothing() {
     let mut other = BufReader::new(UnixStream::connect(&socket).await.unwrap());
     other.read_line(&mut String::new()).await.unwrap();
     let soon = Instant::now() + Duration::from_millis(300);
-    let failure = device.run(Command::Read, soon.into()).await.unwrap_err();
-    assert!(matches!(failure, Failure::NoAnswer { .. }), "{failure}");
+    let failure = device.run(DeviceCommand::Read, soon.into()).await.unwrap_err();
+    assert!(matches!(failure, DeviceError::NoAnswer { .. }), "{failure}");
     drop(other);
-    assert_eq!(reads(&mut device).await, Reading::On);
+    assert_eq!(reads(&mut device).await, DeviceReading::On);
     drop(machine);
-    let failure = run(&mut device, Command::Read).await.unwrap_err();
-    assert!(matches!(&failure, Failure::Unreachable { error } if error.contains("b.qmp")), "{failure}");
+    let failure = run(&mut device, DeviceCommand::Read).await.unwrap_err();
+    assert!(matches!(&failure, DeviceError::Unreachable { error } if error.contains("b.qmp")), "{failure}");
 }
 
 /// QEMU gives a client what is left of the answers to the one before it, when that broke off (seen on 7.2, about once in ten runs of
@@ -183,7 +188,7 @@ async fn safe_4_an_answer_to_an_earlier_client_is_passed_over() {
     let dir = TempDir::new().unwrap();
     let (_machine, socket) = qemu(&dir).await;
     let near = with_leftovers(&dir, &socket).await;
-    assert_eq!(reads(&mut monitored(&near, UUID)).await, Reading::On);
+    assert_eq!(reads(&mut monitored(&near, UUID)).await, DeviceReading::On);
 }
 
 #[tokio::test]
@@ -193,35 +198,40 @@ async fn a_domain_is_destroyed_read_off_and_started_by_libvirt() {
     let (_daemon, _keeper, uri) = libvirt(&dir).await;
     let xml = domain(&dir);
     let mut device = at_libvirt(&uri);
-    let failure = run(&mut device, Command::Off).await.unwrap_err();
+    let failure = run(&mut device, DeviceCommand::Off).await.unwrap_err();
     assert!(
-        matches!(&failure, Failure::Refused { code } if code.contains("failed to get domain")),
+        matches!(&failure, DeviceError::Refused { code } if code.contains("failed to get domain")),
         "{failure}"
     );
     // Never started since its daemon was: it may be off after a migration as well.
     virsh(&uri, &["define", &xml]);
-    assert_eq!(reads(&mut device).await, Reading::Unknown);
-    let failure = run(&mut device, Command::On).await.unwrap_err();
+    assert_eq!(reads(&mut device).await, DeviceReading::Unknown);
+    let failure = run(&mut device, DeviceCommand::On).await.unwrap_err();
     assert!(failure.to_string().contains("`virsh start`"), "{failure}");
     switched_off(&dir, &uri);
-    assert_eq!(reads(&mut device).await, Reading::Off);
-    assert_eq!(run(&mut device, Command::On).await, Ok(Response::Acknowledged));
-    let Ok(Response::Proven(proven)) = run(&mut device, Command::Prove).await else { panic!("not proven") };
-    assert_eq!((proven.identity.0.as_str(), proven.may_fence, proven.reads), (UUID, true, Reading::On));
-    assert_eq!(device.run(Command::Off, holds_for(1)).await, Err(Failure::Cancelled), "SAFE-2");
+    assert_eq!(reads(&mut device).await, DeviceReading::Off);
+    assert_eq!(run(&mut device, DeviceCommand::On).await, Ok(DeviceResponse::Acknowledged));
+    let Ok(DeviceResponse::PathVerified(proven)) = run(&mut device, DeviceCommand::VerifyPath).await else {
+        panic!("not proven")
+    };
+    assert_eq!(
+        (proven.identity.0.as_str(), proven.may_fence, proven.reading),
+        (UUID, true, DeviceReading::On)
+    );
+    assert_eq!(device.run(DeviceCommand::Off, holds_for(1)).await, Err(DeviceError::Cancelled), "SAFE-2");
     virsh(&uri, &["suspend", "b"]);
-    assert_eq!(reads(&mut device).await, Reading::On);
-    assert_eq!(run(&mut device, Command::Off).await, Ok(Response::Acknowledged));
-    assert_eq!(reads(&mut device).await, Reading::Off);
-    assert_eq!(run(&mut device, Command::Off).await, Ok(Response::AlreadySo));
+    assert_eq!(reads(&mut device).await, DeviceReading::On);
+    assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
+    assert_eq!(reads(&mut device).await, DeviceReading::Off);
+    assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::AlreadyInState));
     virsh(&uri, &["undefine", "b"]);
     virsh(&uri, &["create", &xml]);
-    for command in [Command::Prove, Command::Off] {
+    for command in [DeviceCommand::VerifyPath, DeviceCommand::Off] {
         let failure = run(&mut device, command).await.unwrap_err();
         assert!(failure.to_string().contains("transient"), "{failure}");
     }
     virsh(&uri, &["domstate", HYPHENATED]);
     let mut nowhere = at_libvirt("test+unix:///default?socket=/nonexistent/libvirt-sock");
-    let failure = run(&mut nowhere, Command::Read).await.unwrap_err();
-    assert!(matches!(failure, Failure::Unreachable { .. }), "{failure}");
+    let failure = run(&mut nowhere, DeviceCommand::Read).await.unwrap_err();
+    assert!(matches!(failure, DeviceError::Unreachable { .. }), "{failure}");
 }

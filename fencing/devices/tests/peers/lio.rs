@@ -23,7 +23,7 @@ use enforcing::{DEADLINE, holds_for, login, reads, run};
 use iscsi::{Place, Session, writing};
 use palisade_devices::Device as _;
 use palisade_devices::lun::Lun;
-use palisade_ladder::{Command, Failure, Reading, Response};
+use palisade_ladder::{DeviceCommand, DeviceError, DeviceReading, DeviceResponse};
 
 /// Passes where a reading waits, and need not be longer than one that does not.
 const SHORT: Duration = Duration::from_secs(2);
@@ -221,20 +221,20 @@ async fn order_off_and_leave(mut array: Array, initiator: &str) -> Array {
     });
     tokio::select! {
         array = seen => array.unwrap(),
-        done = run(&mut device, Command::Off) => panic!("an order that waited for nothing: {done:?}"),
+        done = run(&mut device, DeviceCommand::Off) => panic!("an order that waited for nothing: {done:?}"),
     }
 }
 
 /// Whether a reading says off; one that waits says nothing.
 async fn is_off(device: &mut Lun) -> bool {
-    let reading = device.run(Command::Read, (tokio::time::Instant::now() + SHORT).into()).await;
-    reading == Ok(Response::Reads(Reading::Off))
+    let reading = device.run(DeviceCommand::Read, (tokio::time::Instant::now() + SHORT).into()).await;
+    reading == Ok(DeviceResponse::Reading(DeviceReading::Off))
 }
 
 /// What it waited for is over.
 async fn reads_off_at_last(device: &mut Lun) {
     let until = Instant::now() + DEADLINE;
-    while run(device, Command::Read).await != Ok(Response::Reads(Reading::Off)) {
+    while run(device, DeviceCommand::Read).await != Ok(DeviceResponse::Reading(DeviceReading::Off)) {
         assert!(Instant::now() < until, "still not off");
     }
 }
@@ -250,9 +250,11 @@ async fn lio_sessions_that_write_are_ended_and_let_in_again_and_a_neighbours_goe
     let (before, neighbours) = (array.acl(B), array.acl(C));
     assert!(before.contains("lun_7 1 /sys/kernel/config/target/iscsi/"), "{before}");
     let mut device = array.device(B);
-    let Ok(Response::Proven(proven)) = run(&mut device, Command::Prove).await else { panic!("not proven") };
-    assert_eq!((proven.may_fence, proven.reads), (true, Reading::On));
-    assert_eq!(device.run(Command::Off, holds_for(1)).await, Err(Failure::Cancelled), "SAFE-2");
+    let Ok(DeviceResponse::PathVerified(proven)) = run(&mut device, DeviceCommand::VerifyPath).await else {
+        panic!("not proven")
+    };
+    assert_eq!((proven.may_fence, proven.reading), (true, DeviceReading::On));
+    assert_eq!(device.run(DeviceCommand::Off, holds_for(1)).await, Err(DeviceError::Cancelled), "SAFE-2");
     let neighbour = Writer::new(array.session(C, 1).unwrap(), 3, 0);
     let writers =
         [1, 2].map(|number| Writer::new(array.session(B, number).unwrap(), number, WITHOUT_A_PAUSE));
@@ -261,8 +263,8 @@ async fn lio_sessions_that_write_are_ended_and_let_in_again_and_a_neighbours_goe
         writer.goes_on();
     }
 
-    assert_eq!(run(&mut device, Command::Off).await, Ok(Response::Acknowledged));
-    assert_eq!(reads(&mut device).await, Reading::Off);
+    assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
+    assert_eq!(reads(&mut device).await, DeviceReading::Off);
     let stored = array.stored();
     for writer in writers {
         let end = writer.end();
@@ -270,15 +272,15 @@ async fn lio_sessions_that_write_are_ended_and_let_in_again_and_a_neighbours_goe
     }
     assert!(is_shut_out(array.session(B, 1)) && !array.inquires(B, ""));
     neighbour.goes_on();
-    assert_eq!(run(&mut device, Command::Off).await, Ok(Response::AlreadySo));
+    assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::AlreadyInState));
     assert_eq!((array.acl(B), array.acl(C)), (String::new(), neighbours.clone()));
     let now = array.stored();
     assert_eq!(now[4..12], stored[4..12], "what b wrote");
     assert!(now[4..12].iter().all(|fill| *fill != 0), "{now:?}");
 
-    assert_eq!(run(&mut device, Command::On).await, Ok(Response::Acknowledged));
-    assert_eq!(reads(&mut device).await, Reading::On);
-    assert_eq!(run(&mut device, Command::On).await, Ok(Response::AlreadySo));
+    assert_eq!(run(&mut device, DeviceCommand::On).await, Ok(DeviceResponse::Acknowledged));
+    assert_eq!(reads(&mut device).await, DeviceReading::On);
+    assert_eq!(run(&mut device, DeviceCommand::On).await, Ok(DeviceResponse::AlreadyInState));
     assert_eq!((array.acl(B), array.acl(C)), (before, neighbours));
     assert_eq!(array.session(B, 1).unwrap().write_full_of(231, 4).unwrap(), 0);
     assert_eq!(array.stored()[4], 231);
@@ -304,21 +306,21 @@ async fn lio_passwords_and_settings_come_back_as_they_were() {
         array.inquires(B, credentials) && !array.inquires(B, "") && !array.inquires(B, "b%wrong-secret-@")
     );
     let mut device = array.device(B);
-    assert_eq!(run(&mut device, Command::Off).await, Ok(Response::Acknowledged));
-    assert_eq!(reads(&mut device).await, Reading::Off);
+    assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
+    assert_eq!(reads(&mut device).await, DeviceReading::Off);
     assert!(!array.inquires(B, credentials));
     // SAFE-6: a password lies where only root reads it.
     assert_eq!(array.sh("stat -c %a /run/palisade-lun"), "700");
-    assert_eq!(run(&mut device, Command::On).await, Ok(Response::Acknowledged));
+    assert_eq!(run(&mut device, DeviceCommand::On).await, Ok(DeviceResponse::Acknowledged));
     assert_eq!(array.acl(B), before);
     assert!(array.inquires(B, credentials) && !array.inquires(B, ""));
     // An on that broke off after its first step lets in nobody to anything, and is finished.
-    assert_eq!(run(&mut device, Command::Off).await, Ok(Response::Acknowledged));
+    assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
     array.sh(&format!("mkdir acls/{B}"));
-    assert_eq!(reads(&mut device).await, Reading::Unknown);
+    assert_eq!(reads(&mut device).await, DeviceReading::Unknown);
     assert_ne!(array.session(B, 1).unwrap().write_full_of(241, 1).unwrap(), 0);
-    assert_eq!(run(&mut device, Command::On).await, Ok(Response::Acknowledged));
-    assert_eq!((reads(&mut device).await, array.acl(B)), (Reading::On, before));
+    assert_eq!(run(&mut device, DeviceCommand::On).await, Ok(DeviceResponse::Acknowledged));
+    assert_eq!((reads(&mut device).await, array.acl(B)), (DeviceReading::On, before));
     assert_ne!(array.stored()[1], 241);
 }
 
@@ -328,8 +330,8 @@ async fn lio_passwords_and_settings_come_back_as_they_were() {
 async fn lio_safe_4_a_target_that_lets_in_otherwise_is_not_off() {
     let mut array = Array::fresh();
     let mut device = array.device(B);
-    assert_eq!(run(&mut device, Command::Off).await, Ok(Response::Acknowledged));
-    assert_eq!(reads(&mut device).await, Reading::Off);
+    assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
+    assert_eq!(reads(&mut device).await, DeviceReading::Off);
     assert!(is_shut_out(array.session(B, 1)));
 
     // Demo mode lets in anybody, and who was let in stays.
@@ -350,7 +352,7 @@ async fn lio_safe_4_a_target_that_lets_in_otherwise_is_not_off() {
     assert_eq!(session.write_full_of(224, 1).unwrap(), 0);
     end(&mut array, session);
     assert!(is_shut_out(array.session(B, 1)));
-    assert_eq!(reads(&mut device).await, Reading::Off);
+    assert_eq!(reads(&mut device).await, DeviceReading::Off);
     // Write-protected, it lets in anybody all the same.
     array.sh("echo 1 >attrib/demo_mode_write_protect; echo 1 >attrib/generate_node_acls");
     let mut session = array.session(B, 1).unwrap();
@@ -364,21 +366,24 @@ async fn lio_safe_4_a_target_that_lets_in_otherwise_is_not_off() {
     array.sh("mkdir ../tpgt_2");
     is_refused(&mut device, "exactly one portal group, not 2").await;
     array.sh("rmdir ../tpgt_2");
-    assert_eq!(reads(&mut device).await, Reading::Off);
+    assert_eq!(reads(&mut device).await, DeviceReading::Off);
 
     // One that the target never knew was never cut off.
     let mut mistyped = array.device("iqn.2026-01.example:bb");
     is_refused(&mut mistyped, "has no ACL").await;
-    let failure = run(&mut mistyped, Command::On).await.unwrap_err();
-    assert!(matches!(&failure, Failure::Garbage { detail } if detail.contains("not blocked")), "{failure}");
+    let failure = run(&mut mistyped, DeviceCommand::On).await.unwrap_err();
+    assert!(
+        matches!(&failure, DeviceError::MalformedResponse { detail } if detail.contains("not blocked")),
+        "{failure}"
+    );
 
     // An ACL that somebody has made anew, with a session, is not off, and is cut.
     array.sh(&format!("mkdir acls/{B} acls/{B}/lun_0; ln -s $PWD/lun/lun_0 acls/{B}/lun_0/anew"));
     let writer = Writer::new(array.session(B, 1).unwrap(), 1, WITHOUT_A_PAUSE);
-    assert_eq!(reads(&mut device).await, Reading::Unknown);
+    assert_eq!(reads(&mut device).await, DeviceReading::Unknown);
     writer.goes_on();
-    assert_eq!(run(&mut device, Command::Off).await, Ok(Response::Acknowledged));
-    assert_eq!(reads(&mut device).await, Reading::Off);
+    assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
+    assert_eq!(reads(&mut device).await, DeviceReading::Off);
     let end = writer.end();
     assert!(!matches!(end, Ok(0)), "{end:?}");
 }
@@ -391,9 +396,9 @@ fn end(array: &mut Array, session: Session) {
 
 /// Reads unknown, and no off is ordered.
 async fn is_refused(device: &mut Lun, words: &str) {
-    assert_eq!(reads(device).await, Reading::Unknown, "{words}");
-    let failure = run(device, Command::Off).await.unwrap_err();
-    assert!(matches!(&failure, Failure::Refused { code } if code.contains(words)), "{failure}");
+    assert_eq!(reads(device).await, DeviceReading::Unknown, "{words}");
+    let failure = run(device, DeviceCommand::Off).await.unwrap_err();
+    assert!(matches!(&failure, DeviceError::Refused { code } if code.contains(words)), "{failure}");
 }
 
 /// SAFE-4: what the target has taken on is not revoked before it has been done, whoever still waits for the order.

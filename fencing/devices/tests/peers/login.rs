@@ -15,21 +15,23 @@ use outcome::within;
 use palisade_config::{CipherSuite, Privilege};
 use palisade_devices::Device;
 use palisade_devices::ipmi::{Ipmi, IpmiConfig};
-use palisade_ladder::{Command, Failure, Identity, Proven, Reading, Response};
+use palisade_ladder::{
+    DeviceCommand, DeviceError, DeviceIdentity, DeviceReading, DeviceResponse, VerifiedFencePath,
+};
 use tokio::time::Instant;
 
 use crate::{common, outcome};
 
 const DEADLINE: Duration = Duration::from_secs(4);
 
-async fn run(device: &mut Ipmi, command: Command) -> Result<Response, Failure> {
+async fn run(device: &mut Ipmi, command: DeviceCommand) -> Result<DeviceResponse, DeviceError> {
     within(device, command, DEADLINE).await
 }
 
 /// Tries to fence with `config` and expects a refusal before anything reached the host.
-async fn refusal(bmc: &Bmc, config: IpmiConfig) -> Failure {
+async fn refusal(bmc: &Bmc, config: IpmiConfig) -> DeviceError {
     let mut device = Ipmi::new(config);
-    let failure = run(&mut device, Command::Off).await.unwrap_err();
+    let failure = run(&mut device, DeviceCommand::Off).await.unwrap_err();
     assert!(bmc.power_is_on(), "the host lost power");
     assert_eq!(bmc.calls("set power 0"), 0, "an order was sent");
     failure
@@ -52,14 +54,23 @@ fn all() -> Vec<(Bmc, CipherSuite)> {
 #[ignore = "needs openipmi"]
 async fn a_path_is_proven_with_both_suites_and_both_privileges() {
     for (bmc, suite) in all() {
-        let proven = Proven { identity: Identity(GUID.into()), may_fence: true, reads: Reading::On };
+        let proven = VerifiedFencePath {
+            identity: DeviceIdentity(GUID.into()),
+            may_fence: true,
+            reading: DeviceReading::On,
+        };
         for (user, privilege) in
             [((USER, PASSWORD), Privilege::Administrator), (("fencer", "fence"), Privilege::Operator)]
         {
             let mut device = Ipmi::new(with_user(&bmc, suite, user, privilege));
             for _ in 0..3 {
-                let outcome = run(&mut device, Command::Prove).await;
-                assert_eq!(outcome, Ok(Response::Proven(proven.clone())), "{:?} {suite:?}", bmc.kind);
+                let outcome = run(&mut device, DeviceCommand::VerifyPath).await;
+                assert_eq!(
+                    outcome,
+                    Ok(DeviceResponse::PathVerified(proven.clone())),
+                    "{:?} {suite:?}",
+                    bmc.kind
+                );
             }
             device.close(Instant::now() + DEADLINE).await;
         }
@@ -73,7 +84,7 @@ async fn a_wrong_password_is_a_refused_login() {
     for (bmc, suite) in all() {
         let failure = refusal(&bmc, with_user(&bmc, suite, (USER, "Secret"), Privilege::Operator)).await;
         assert!(
-            matches!(&failure, Failure::LoginRefused { at } if at.contains("RAKP message 2")),
+            matches!(&failure, DeviceError::LoginRefused { step: at } if at.contains("RAKP message 2")),
             "{:?}: {failure:?}",
             bmc.kind
         );
@@ -85,7 +96,7 @@ async fn a_wrong_password_is_a_refused_login() {
 async fn a_wrong_user_is_a_refused_login() {
     for (bmc, suite) in all() {
         let failure = refusal(&bmc, with_user(&bmc, suite, ("nobody", PASSWORD), Privilege::Operator)).await;
-        assert!(matches!(failure, Failure::LoginRefused { .. }), "{:?}: {failure:?}", bmc.kind);
+        assert!(matches!(failure, DeviceError::LoginRefused { .. }), "{:?}: {failure:?}", bmc.kind);
     }
 }
 
@@ -97,7 +108,7 @@ async fn a_bmc_that_is_silent_after_the_users_name_has_not_refused() {
     let failure =
         refusal(&bmc, with_user(&bmc, CipherSuite::Suite17, ("nobody", PASSWORD), Privilege::Operator)).await;
     assert!(
-        matches!(&failure, Failure::Garbage { detail } if detail.contains("The user name is wrong")),
+        matches!(&failure, DeviceError::MalformedResponse { detail } if detail.contains("The user name is wrong")),
         "{failure:?}"
     );
 }
@@ -109,7 +120,7 @@ async fn a_login_of_two_seconds_a_step_works() {
     bmc.knob("slow_login", "2");
     let mut device = bmc.device(CipherSuite::Suite17);
     for _ in 0..2 {
-        let outcome = within(&mut device, Command::Prove, Duration::from_secs(10)).await;
+        let outcome = within(&mut device, DeviceCommand::VerifyPath, Duration::from_secs(10)).await;
         assert!(outcome.is_ok(), "{outcome:?}");
         device.close(Instant::now() + DEADLINE).await;
     }
@@ -129,12 +140,12 @@ async fn kg_is_used_and_a_wrong_one_is_a_refused_login() {
         for wrong in [Some("sixteen-byte-kez"), None] {
             let failure = refusal(&bmc, with_kg(wrong)).await;
             assert!(
-                matches!(&failure, Failure::LoginRefused { at } if at.contains("RAKP message 4")),
+                matches!(&failure, DeviceError::LoginRefused { step: at } if at.contains("RAKP message 4")),
                 "{kind:?}: {failure:?}"
             );
         }
         let mut device = Ipmi::new(with_kg(setup.kg));
-        assert!(run(&mut device, Command::Prove).await.is_ok(), "{kind:?} {suite:?}");
+        assert!(run(&mut device, DeviceCommand::VerifyPath).await.is_ok(), "{kind:?} {suite:?}");
     }
 }
 
@@ -146,10 +157,10 @@ async fn a_user_who_may_only_look_is_a_privilege_too_low() {
         let bmc = Bmc::pyghmi();
         // Found out by asking for the level, long before an order would be refused.
         let mut viewer = Ipmi::new(with_user(&bmc, suite, ("viewer", "look"), Privilege::Operator));
-        let failure = run(&mut viewer, Command::Prove).await.unwrap_err();
-        assert!(matches!(failure, Failure::PrivilegeTooLow { .. }), "{failure:?}");
+        let failure = run(&mut viewer, DeviceCommand::VerifyPath).await.unwrap_err();
+        assert!(matches!(failure, DeviceError::PrivilegeTooLow { .. }), "{failure:?}");
         let failure = refusal(&bmc, with_user(&bmc, suite, ("viewer", "look"), Privilege::Operator)).await;
-        assert!(matches!(failure, Failure::PrivilegeTooLow { .. }), "{:?}: {failure:?}", bmc.kind);
+        assert!(matches!(failure, DeviceError::PrivilegeTooLow { .. }), "{:?}: {failure:?}", bmc.kind);
     }
 }
 
@@ -160,10 +171,13 @@ async fn safe_4_another_hosts_bmc_is_ordered_nothing_and_read_nothing() {
         let other = "b123456789abcdefa123456789abcde1";
         let config = config(bmc.address, suite, (USER, PASSWORD), None, Privilege::Operator, other);
         let mut device = Ipmi::new(config);
-        for command in [Command::Off, Command::Prove, Command::Read, Command::On] {
+        for command in [DeviceCommand::Off, DeviceCommand::VerifyPath, DeviceCommand::Read, DeviceCommand::On]
+        {
             let failure = run(&mut device, command).await.unwrap_err();
-            let expected =
-                Failure::WrongIdentity { expected: Identity(other.into()), found: Identity(GUID.into()) };
+            let expected = DeviceError::WrongIdentity {
+                expected: DeviceIdentity(other.into()),
+                found: DeviceIdentity(GUID.into()),
+            };
             assert_eq!(failure, expected, "{:?} {command:?}", bmc.kind);
         }
         assert!(bmc.power_is_on() && bmc.calls("set power 0") + bmc.calls("set power 1") == 0);
@@ -179,7 +193,7 @@ async fn safe_4_a_blank_guid_is_nobodys_and_may_be_told_later() {
             let bmc = Bmc::start(kind, &Setup { guid, ..Setup::default() });
             let failure = refusal(&bmc, bmc.config(CipherSuite::Suite3)).await;
             assert!(
-                matches!(&failure, Failure::Refused { code } if code.contains("has no GUID")),
+                matches!(&failure, DeviceError::Refused { code } if code.contains("has no GUID")),
                 "{kind:?}: {failure:?}"
             );
         }
@@ -188,9 +202,9 @@ async fn safe_4_a_blank_guid_is_nobodys_and_may_be_told_later() {
         Bmc::start(Kind::Pyghmi, &Setup { guid: "00000000000000000000000000000000", ..Setup::default() });
     let mut device = bmc.device(CipherSuite::Suite3);
     bmc.knob("guid", "none");
-    assert!(matches!(run(&mut device, Command::Off).await, Err(Failure::Refused { .. })));
+    assert!(matches!(run(&mut device, DeviceCommand::Off).await, Err(DeviceError::Refused { .. })));
     bmc.knob("guid", GUID);
-    assert_eq!(run(&mut device, Command::Off).await, Ok(Response::Acknowledged));
+    assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
 }
 
 /// Supermicro's boards tell their UUID in another byte order after an update of the firmware.
@@ -201,10 +215,13 @@ async fn a_guid_in_another_byte_order_is_the_same() {
     let mut device = bmc.device(CipherSuite::Suite3);
     for turned in ["674523a1ab89efcda123456789abcde1", "e1cdab89674523a1efcdab89674523a1"] {
         bmc.knob("guid", turned);
-        assert!(run(&mut device, Command::Prove).await.is_ok(), "{turned}");
+        assert!(run(&mut device, DeviceCommand::VerifyPath).await.is_ok(), "{turned}");
     }
     bmc.knob("guid", "b123456789abcdefa123456789abcde1");
-    assert!(matches!(run(&mut device, Command::Prove).await, Err(Failure::WrongIdentity { .. })));
+    assert!(matches!(
+        run(&mut device, DeviceCommand::VerifyPath).await,
+        Err(DeviceError::WrongIdentity { .. })
+    ));
 }
 
 #[tokio::test]
@@ -212,7 +229,7 @@ async fn a_guid_in_another_byte_order_is_the_same() {
 async fn a_bmc_without_the_suite_has_no_common_cipher() {
     let bmc = Bmc::sim(); // knows no SHA-256
     let failure = refusal(&bmc, bmc.config(CipherSuite::Suite17)).await;
-    assert!(matches!(failure, Failure::NoCommonCipher { .. }), "{failure:?}");
+    assert!(matches!(failure, DeviceError::NoCommonCipher { .. }), "{failure:?}");
 }
 
 #[tokio::test]
@@ -221,7 +238,7 @@ async fn a_bmc_that_answers_with_another_suite_is_not_followed() {
     for (asked, forced) in [(CipherSuite::Suite17, 3), (CipherSuite::Suite3, 17)] {
         let bmc = Bmc::start(Kind::Pyghmi, &Setup { force_suite: Some(forced), ..Setup::default() });
         let failure = refusal(&bmc, bmc.config(asked)).await;
-        assert!(matches!(failure, Failure::NoCommonCipher { .. }), "{failure:?}");
+        assert!(matches!(failure, DeviceError::NoCommonCipher { .. }), "{failure:?}");
     }
 }
 
@@ -230,12 +247,12 @@ async fn a_bmc_that_answers_with_another_suite_is_not_followed() {
 async fn a_closed_port_is_unreachable_and_said_soon() {
     let mut bmc = Bmc::sim();
     let mut device = bmc.device(CipherSuite::Suite3);
-    assert!(run(&mut device, Command::Prove).await.is_ok());
+    assert!(run(&mut device, DeviceCommand::VerifyPath).await.is_ok());
     bmc.stop();
     for _ in 0..2 {
         // Warm at first, cold then.
-        let failure = within(&mut device, Command::Off, Duration::from_secs(2)).await.unwrap_err();
-        assert!(matches!(failure, Failure::Unreachable { .. }), "{failure:?}");
+        let failure = within(&mut device, DeviceCommand::Off, Duration::from_secs(2)).await.unwrap_err();
+        assert!(matches!(failure, DeviceError::Unreachable { .. }), "{failure:?}");
     }
 }
 
@@ -244,19 +261,23 @@ async fn a_closed_port_is_unreachable_and_said_soon() {
 async fn a_stopped_bmc_is_no_answer_at_the_deadline() {
     for (bmc, suite) in all() {
         let mut warm = bmc.device(suite);
-        assert!(run(&mut warm, Command::Prove).await.is_ok());
+        assert!(run(&mut warm, DeviceCommand::VerifyPath).await.is_ok());
         bmc.signal(Signal::SIGSTOP);
         for device in [&mut warm, &mut bmc.device(suite)] {
             let started = Instant::now();
-            let failure = within(device, Command::Read, Duration::from_secs(1)).await.unwrap_err();
+            let failure = within(device, DeviceCommand::Read, Duration::from_secs(1)).await.unwrap_err();
             let took = started.elapsed().as_millis();
             assert!(
-                matches!(failure, Failure::NoAnswer { waited_ms } if (900..=took).contains(&waited_ms.into())),
+                matches!(failure, DeviceError::NoAnswer { waited_ms } if (900..=took).contains(&waited_ms.into())),
                 "{failure:?} after {took} ms"
             );
         }
         bmc.signal(Signal::SIGCONT);
-        assert_eq!(run(&mut warm, Command::Read).await, Ok(Response::Reads(Reading::On)), "it recovers");
+        assert_eq!(
+            run(&mut warm, DeviceCommand::Read).await,
+            Ok(DeviceResponse::Reading(DeviceReading::On)),
+            "it recovers"
+        );
     }
 }
 
@@ -341,5 +362,5 @@ async fn a_bmc_that_needs_a_second_for_each_request_is_proven() {
     bmc.knob("slow_login", "0.8");
     bmc.knob("slow", "1");
     let proven = bmc.device(CipherSuite::Suite3).prove_within(DEADLINE).await;
-    assert!(matches!(proven, Ok(Response::Proven(_))), "{proven:?}");
+    assert!(matches!(proven, Ok(DeviceResponse::PathVerified(_))), "{proven:?}");
 }

@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use enforcing::points::{ADM, B, C, STORE, lun, tgtd, tgtd_on};
 use enforcing::{DEADLINE, Lab, connect, holds_for, reads, run};
 use palisade_devices::Device as _;
-use palisade_ladder::{Command, Failure, Reading, Response};
+use palisade_ladder::{DeviceCommand, DeviceError, DeviceReading, DeviceResponse};
 
 const BLOCK: usize = 512;
 
@@ -125,32 +125,34 @@ async fn a_session_that_writes_is_ended_and_let_in_again_and_a_neighbours_goes_o
     let lab = Lab::new();
     let _tgtd = tgtd(&lab);
     let mut device = lun(&lab.ssh(), "tgt", B);
-    let Ok(Response::Proven(proven)) = run(&mut device, Command::Prove).await else { panic!("not proven") };
+    let Ok(DeviceResponse::PathVerified(proven)) = run(&mut device, DeviceCommand::VerifyPath).await else {
+        panic!("not proven")
+    };
     assert_eq!(proven.identity.0, format!("root@10.9.0.2:2222 for {B} at {STORE}"));
-    assert_eq!((proven.may_fence, proven.reads), (true, Reading::On));
+    assert_eq!((proven.may_fence, proven.reading), (true, DeviceReading::On));
     let mut sessions = [(); 2].map(|()| Session::open(&lab, B, "10.0.0.2:0").unwrap());
     let mut neighbour = Session::open(&lab, C, "10.0.0.3:0").unwrap();
     assert!(sessions[0].write(1, 11) && sessions[1].write(2, 12) && neighbour.write(3, 13));
     assert_eq!([1, 2, 3].map(|block| stored(&lab, block)), [11, 12, 13]);
     assert!(inquires(&lab, B), "with iscsi-inq, of the package libiscsi-bin");
 
-    assert_eq!(run(&mut device, Command::Off).await, Ok(Response::Acknowledged));
-    assert_eq!(reads(&mut device).await, Reading::Off);
-    assert_eq!(run(&mut device, Command::Off).await, Ok(Response::AlreadySo));
+    assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
+    assert_eq!(reads(&mut device).await, DeviceReading::Off);
+    assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::AlreadyInState));
     assert!(!sessions[0].write(1, 21) && !sessions[1].write(2, 22) && neighbour.write(3, 23));
     assert_eq!([1, 2, 3].map(|block| stored(&lab, block)), [11, 12, 23]);
     assert!(Session::open(&lab, B, "10.0.0.2:0").is_none() && !inquires(&lab, B) && inquires(&lab, C));
     // Somebody else's cut stands beside it.
     let mut other = lun(&lab.ssh(), "tgt", C);
-    assert_eq!(run(&mut other, Command::Off).await, Ok(Response::Acknowledged));
-    assert_eq!((reads(&mut other).await, reads(&mut device).await), (Reading::Off, Reading::Off));
+    assert_eq!(run(&mut other, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
+    assert_eq!((reads(&mut other).await, reads(&mut device).await), (DeviceReading::Off, DeviceReading::Off));
     assert!(!neighbour.write(3, 33) && Session::open(&lab, C, "10.0.0.3:0").is_none());
-    assert_eq!(run(&mut other, Command::On).await, Ok(Response::Acknowledged));
+    assert_eq!(run(&mut other, DeviceCommand::On).await, Ok(DeviceResponse::Acknowledged));
 
-    assert_eq!((reads(&mut other).await, reads(&mut device).await), (Reading::On, Reading::Off));
-    assert_eq!(run(&mut device, Command::On).await, Ok(Response::Acknowledged));
-    assert_eq!(reads(&mut device).await, Reading::On);
-    assert_eq!(run(&mut device, Command::On).await, Ok(Response::AlreadySo));
+    assert_eq!((reads(&mut other).await, reads(&mut device).await), (DeviceReading::On, DeviceReading::Off));
+    assert_eq!(run(&mut device, DeviceCommand::On).await, Ok(DeviceResponse::Acknowledged));
+    assert_eq!(reads(&mut device).await, DeviceReading::On);
+    assert_eq!(run(&mut device, DeviceCommand::On).await, Ok(DeviceResponse::AlreadyInState));
     assert!(Session::open(&lab, B, "10.0.0.2:0").unwrap().write(1, 31));
     assert_eq!(stored(&lab, 1), 31);
 }
@@ -163,46 +165,46 @@ async fn safe_4_a_target_that_lets_in_otherwise_is_not_off() {
     let tgtd = tgtd(&lab);
     let mut device = lun(&lab.ssh(), "tgt", B);
     lab.host.sh(&format!("{ADM} --op bind --mode target --tid 1 -I ALL"));
-    for command in [Command::Prove, Command::Off] {
+    for command in [DeviceCommand::VerifyPath, DeviceCommand::Off] {
         let failure = run(&mut device, command).await.unwrap_err();
         assert!(
-            matches!(&failure, Failure::Refused { code } if code.contains("accepts any initiator at ALL")),
+            matches!(&failure, DeviceError::Refused { code } if code.contains("accepts any initiator at ALL")),
             "{failure}"
         );
     }
     lab.host.sh(&format!("{ADM} --op unbind --mode target --tid 1 -I ALL"));
-    assert_eq!(run(&mut device, Command::Off).await, Ok(Response::Acknowledged));
-    assert_eq!(reads(&mut device).await, Reading::Off);
+    assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
+    assert_eq!(reads(&mut device).await, DeviceReading::Off);
     lab.host.sh(&format!("{ADM} --op bind --mode target --tid 1 -I 10.0.0.2"));
     assert!(Session::open(&lab, B, "10.0.0.2:0").is_some(), "this is why");
-    assert_eq!(reads(&mut device).await, Reading::Unknown);
+    assert_eq!(reads(&mut device).await, DeviceReading::Unknown);
     lab.host.sh(&format!("{ADM} --op unbind --mode target --tid 1 -I 10.0.0.2"));
     lab.host.sh(&format!("{ADM} --op bind --mode target --tid 1 -Q {B}"));
-    assert_eq!(reads(&mut device).await, Reading::On);
+    assert_eq!(reads(&mut device).await, DeviceReading::On);
     // One session that was begun meanwhile.
     let mut session = Session::open(&lab, B, "10.0.0.2:0").unwrap();
     lab.host.sh(&format!("{ADM} --op unbind --mode target --tid 1 -Q {B}"));
     assert!(session.write(1, 41));
-    assert_eq!(reads(&mut device).await, Reading::Unknown);
-    assert_eq!(run(&mut device, Command::Off).await, Ok(Response::Acknowledged));
-    assert_eq!(reads(&mut device).await, Reading::Off);
+    assert_eq!(reads(&mut device).await, DeviceReading::Unknown);
+    assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
+    assert_eq!(reads(&mut device).await, DeviceReading::Off);
     assert!(!session.write(1, 51));
     // One that the target never knew was never cut off.
     let mut mistyped = lun(&lab.ssh(), "tgt", "iqn.2026-01.example:bb");
-    assert_eq!(reads(&mut mistyped).await, Reading::Unknown);
-    for command in [Command::Prove, Command::Off] {
+    assert_eq!(reads(&mut mistyped).await, DeviceReading::Unknown);
+    for command in [DeviceCommand::VerifyPath, DeviceCommand::Off] {
         let failure = run(&mut mistyped, command).await.unwrap_err();
         assert!(
-            matches!(&failure, Failure::Refused { code } if code.contains("does not list the initiator")),
+            matches!(&failure, DeviceError::Refused { code } if code.contains("does not list the initiator")),
             "{failure}"
         );
     }
-    let failure = run(&mut mistyped, Command::On).await.unwrap_err();
-    assert!(matches!(failure, Failure::Garbage { .. }), "{failure}");
+    let failure = run(&mut mistyped, DeviceCommand::On).await.unwrap_err();
+    assert!(matches!(failure, DeviceError::MalformedResponse { .. }), "{failure}");
     // And a target that is gone proves nothing.
     drop(tgtd);
-    let failure = run(&mut device, Command::Read).await.unwrap_err();
-    assert!(matches!(&failure, Failure::Refused { code } if code.contains("tgt daemon")), "{failure}");
+    let failure = run(&mut device, DeviceCommand::Read).await.unwrap_err();
+    assert!(matches!(&failure, DeviceError::Refused { code } if code.contains("tgt daemon")), "{failure}");
 }
 
 /// A file system that takes nothing on until this is dropped: whoever writes to it meanwhile cannot even be killed.
@@ -239,11 +241,11 @@ async fn safe_4_a_write_under_way_keeps_the_reading_from_off() {
     let frozen = Frozen::new(&lab, format!("{path}/mount"));
     session.begin_to_write(1, 21).unwrap();
     assert!(session.is_ready().unwrap(), "commands are taken in turn: the write is under way");
-    assert_eq!(run(&mut device, Command::Off).await, Ok(Response::Acknowledged));
-    assert_eq!(reads(&mut device).await, Reading::Unknown);
+    assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
+    assert_eq!(reads(&mut device).await, DeviceReading::Unknown);
     drop(frozen);
     let until = Instant::now() + DEADLINE;
-    while reads(&mut device).await != Reading::Off {
+    while reads(&mut device).await != DeviceReading::Off {
         assert!(Instant::now() < until, "still a session");
     }
 }
@@ -258,16 +260,16 @@ async fn safe_2_an_order_without_a_quorum_changes_nothing() {
     let mut session = Session::open(&lab, B, "10.0.0.2:0").unwrap();
     for looks in [0, 1] {
         assert_eq!(
-            device.run(Command::Off, holds_for(looks)).await,
-            Err(Failure::Cancelled),
+            device.run(DeviceCommand::Off, holds_for(looks)).await,
+            Err(DeviceError::Cancelled),
             "{looks} looks"
         );
-        assert_eq!(reads(&mut device).await, Reading::On);
+        assert_eq!(reads(&mut device).await, DeviceReading::On);
     }
     assert!(session.write(1, 11));
-    assert_eq!(run(&mut device, Command::Off).await, Ok(Response::Acknowledged));
-    assert_eq!(device.run(Command::On, holds_for(1)).await, Err(Failure::Cancelled));
-    assert_eq!(reads(&mut device).await, Reading::Off);
+    assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
+    assert_eq!(device.run(DeviceCommand::On, holds_for(1)).await, Err(DeviceError::Cancelled));
+    assert_eq!(reads(&mut device).await, DeviceReading::Off);
 }
 
 /// A tree of plain files as configfs has it, and an `mkdir` and an `rmdir` that treat settings as configfs does: they come and go
@@ -316,30 +318,32 @@ async fn an_acl_of_lio_is_removed_kept_and_made_anew() {
     let (before, other) = (acl(&lab, B), acl(&lab, C));
     assert!(before.contains("secret-of-") && before.lines().count() == 5, "{before}");
     let mut device = lun(&lab.ssh(), "lio", B);
-    let Ok(Response::Proven(proven)) = run(&mut device, Command::Prove).await else { panic!("not proven") };
-    assert_eq!(proven.reads, Reading::On);
-    assert_eq!(device.run(Command::Off, holds_for(1)).await, Err(Failure::Cancelled), "SAFE-2");
+    let Ok(DeviceResponse::PathVerified(proven)) = run(&mut device, DeviceCommand::VerifyPath).await else {
+        panic!("not proven")
+    };
+    assert_eq!(proven.reading, DeviceReading::On);
+    assert_eq!(device.run(DeviceCommand::Off, holds_for(1)).await, Err(DeviceError::Cancelled), "SAFE-2");
     assert_eq!(acl(&lab, B), before);
-    assert_eq!(run(&mut device, Command::Off).await, Ok(Response::Acknowledged));
-    assert_eq!(reads(&mut device).await, Reading::Off);
+    assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
+    assert_eq!(reads(&mut device).await, DeviceReading::Off);
     assert_eq!((acl(&lab, B), acl(&lab, C)), (String::new(), other.clone()));
-    assert_eq!(run(&mut device, Command::Off).await, Ok(Response::AlreadySo));
+    assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::AlreadyInState));
     // SAFE-6: a password lies where only root reads it.
     assert_eq!(lab.host.sh("stat -c %a /run/palisade-lun"), "700\n");
-    assert_eq!(run(&mut device, Command::On).await, Ok(Response::Acknowledged));
-    assert_eq!(reads(&mut device).await, Reading::On);
+    assert_eq!(run(&mut device, DeviceCommand::On).await, Ok(DeviceResponse::Acknowledged));
+    assert_eq!(reads(&mut device).await, DeviceReading::On);
     assert_eq!((acl(&lab, B), acl(&lab, C)), (before.clone(), other));
 
     // An off that broke off half-way has kept all of it.
     let half = "cd /sys/kernel/config/target/iscsi/*/tpgt_1/acls/iqn.2026-01.example:b; rm lun_0/x lun_0/palisade 2>/dev/null || :; rmdir $PWD/lun_0";
-    assert_eq!(run(&mut device, Command::Off).await, Ok(Response::Acknowledged));
+    assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
     lab.host.sh("cp -a /run/palisade-lun /run/kept");
-    assert_eq!(run(&mut device, Command::On).await, Ok(Response::Acknowledged));
+    assert_eq!(run(&mut device, DeviceCommand::On).await, Ok(DeviceResponse::Acknowledged));
     lab.host.sh(&format!(
         "cp -a /run/kept /run/palisade-lun.new; cp -a /run/palisade-lun.new/. /run/palisade-lun; {half}"
     ));
-    assert_eq!(run(&mut device, Command::Off).await, Ok(Response::Acknowledged));
-    assert_eq!(run(&mut device, Command::On).await, Ok(Response::Acknowledged));
+    assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
+    assert_eq!(run(&mut device, DeviceCommand::On).await, Ok(DeviceResponse::Acknowledged));
     assert_eq!(acl(&lab, B), before);
 
     // An on that broke off is finished, whether it has given back nothing yet, a part, or all.
@@ -352,15 +356,15 @@ async fn an_acl_of_lio_is_removed_kept_and_made_anew() {
             "rm -rf /run/palisade-lun; cp -a /run/kept /run/palisade-lun; cd /sys/kernel/config/target/iscsi/*/tpgt_1/acls/{B} || exit 1
              {broken}"
         ));
-        assert_ne!(reads(&mut device).await, Reading::On, "{broken}");
-        assert_eq!(run(&mut device, Command::On).await, Ok(Response::Acknowledged), "{broken}");
-        assert_eq!(reads(&mut device).await, Reading::On, "{broken}");
+        assert_ne!(reads(&mut device).await, DeviceReading::On, "{broken}");
+        assert_eq!(run(&mut device, DeviceCommand::On).await, Ok(DeviceResponse::Acknowledged), "{broken}");
+        assert_eq!(reads(&mut device).await, DeviceReading::On, "{broken}");
         assert_eq!(acl(&lab, B), before, "{broken}");
     }
 
     // SAFE-4: a target that lets in anybody, and one that never knew whom it is asked about.
     let group = format!("/sys/kernel/config/target/iscsi/{STORE}/tpgt_1");
-    assert_eq!(run(&mut device, Command::Off).await, Ok(Response::Acknowledged));
+    assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
     for (change, words, undo) in [
         (
             format!("echo 1 >{group}/attrib/generate_node_acls"),
@@ -380,16 +384,17 @@ async fn an_acl_of_lio_is_removed_kept_and_made_anew() {
             "mv /run/away /run/palisade-lun".to_owned(),
         ),
     ] {
-        assert_eq!(reads(&mut device).await, Reading::Off);
+        assert_eq!(reads(&mut device).await, DeviceReading::Off);
         lab.host.sh(&change);
-        assert_eq!(reads(&mut device).await, Reading::Unknown, "{change}");
-        let failure = run(&mut device, Command::Off).await.unwrap_err();
-        assert!(matches!(&failure, Failure::Refused { code } if code.contains(words)), "{failure}");
+        assert_eq!(reads(&mut device).await, DeviceReading::Unknown, "{change}");
+        let failure = run(&mut device, DeviceCommand::Off).await.unwrap_err();
+        assert!(matches!(&failure, DeviceError::Refused { code } if code.contains(words)), "{failure}");
         lab.host.sh(&undo);
     }
-    let failure = run(&mut lun(&lab.ssh(), "lio", "iqn.2026-01.example:bb"), Command::On).await.unwrap_err();
+    let failure =
+        run(&mut lun(&lab.ssh(), "lio", "iqn.2026-01.example:bb"), DeviceCommand::On).await.unwrap_err();
     assert!(
-        matches!(&failure, Failure::Garbage { detail } if detail.contains("is not blocked")),
+        matches!(&failure, DeviceError::MalformedResponse { detail } if detail.contains("is not blocked")),
         "{failure}"
     );
 }

@@ -19,13 +19,13 @@ use outcome::within;
 use palisade_config::{CipherSuite, Privilege};
 use palisade_devices::Device;
 use palisade_devices::ipmi::Ipmi;
-use palisade_ladder::{Command, Failure, Reading, Response};
+use palisade_ladder::{DeviceCommand, DeviceError, DeviceReading, DeviceResponse};
 use tokio::time::Instant;
 
 const DEADLINE: Duration = Duration::from_secs(4);
 const ROUNDS: usize = 40;
 
-async fn run(device: &mut Ipmi, command: Command) -> Result<Response, Failure> {
+async fn run(device: &mut Ipmi, command: DeviceCommand) -> Result<DeviceResponse, DeviceError> {
     within(device, command, DEADLINE).await
 }
 
@@ -42,16 +42,23 @@ fn all() -> Vec<(Bmc, CipherSuite)> {
 /// Off, read, on, read; the host must have what was read.
 async fn rounds(bmc: &Bmc, device: &mut Ipmi, count: usize) {
     for round in 0..count {
-        for (order, power) in [(Command::Off, Reading::Off), (Command::On, Reading::On)] {
+        for (order, power) in
+            [(DeviceCommand::Off, DeviceReading::Off), (DeviceCommand::On, DeviceReading::On)]
+        {
             let outcome = run(device, order).await;
             assert!(
-                matches!(outcome, Ok(Response::Acknowledged | Response::AlreadySo)),
+                matches!(outcome, Ok(DeviceResponse::Acknowledged | DeviceResponse::AlreadyInState)),
                 "{:?} round {round} {order:?}: {outcome:?}",
                 bmc.kind
             );
-            let outcome = run(device, Command::Read).await;
-            assert_eq!(outcome, Ok(Response::Reads(power)), "{:?} round {round} after {order:?}", bmc.kind);
-            assert_eq!(bmc.power_is_on(), power == Reading::On, "{:?} round {round}", bmc.kind);
+            let outcome = run(device, DeviceCommand::Read).await;
+            assert_eq!(
+                outcome,
+                Ok(DeviceResponse::Reading(power)),
+                "{:?} round {round} after {order:?}",
+                bmc.kind
+            );
+            assert_eq!(bmc.power_is_on(), power == DeviceReading::On, "{:?} round {round}", bmc.kind);
         }
     }
 }
@@ -71,7 +78,7 @@ async fn five_percent_loss_and_five_percent_duplication_are_survived() {
         // And from cold, where the login meets the loss.
         for _ in 0..ROUNDS {
             device.close(Instant::now()).await;
-            assert!(run(&mut device, Command::Prove).await.is_ok());
+            assert!(run(&mut device, DeviceCommand::VerifyPath).await.is_ok());
         }
     }
 }
@@ -125,7 +132,10 @@ async fn safe_7_forged_answers_change_nothing() {
         };
         let (_proxy, mut device) = through(&bmc, suite, Box::new(rule)).await;
         for _ in 0..10 {
-            assert_eq!(run(&mut device, Command::Read).await, Ok(Response::Reads(Reading::On)));
+            assert_eq!(
+                run(&mut device, DeviceCommand::Read).await,
+                Ok(DeviceResponse::Reading(DeviceReading::On))
+            );
         }
         rounds(&bmc, &mut device, 3).await;
     }
@@ -152,16 +162,20 @@ async fn damaged_answers_are_garbage_at_the_deadline() {
             vec![datagram]
         };
         let (_proxy, mut warm) = through(&bmc, suite, Box::new(rule)).await;
-        assert!(run(&mut warm, Command::Prove).await.is_ok());
+        assert!(run(&mut warm, DeviceCommand::VerifyPath).await.is_ok());
         damage.store(true, Ordering::Relaxed);
         let mut cold =
             Ipmi::new(config(_proxy.address, suite, (USER, PASSWORD), None, Privilege::Operator, GUID));
         for device in [&mut warm, &mut cold] {
-            let failure = run(device, Command::Read).await.unwrap_err();
-            assert!(matches!(failure, Failure::Garbage { .. }), "{:?}: {failure:?}", bmc.kind);
+            let failure = run(device, DeviceCommand::Read).await.unwrap_err();
+            assert!(matches!(failure, DeviceError::MalformedResponse { .. }), "{:?}: {failure:?}", bmc.kind);
         }
         damage.store(false, Ordering::Relaxed);
-        assert_eq!(run(&mut warm, Command::Read).await, Ok(Response::Reads(Reading::On)), "it recovers");
+        assert_eq!(
+            run(&mut warm, DeviceCommand::Read).await,
+            Ok(DeviceResponse::Reading(DeviceReading::On)),
+            "it recovers"
+        );
     }
 }
 
@@ -209,17 +223,17 @@ async fn a_silent_path_carries_one_copy_of_an_order() {
         vec![datagram.to_vec()]
     };
     let (_proxy, mut device) = through(&bmc, CipherSuite::Suite3, Box::new(rule)).await;
-    assert!(run(&mut device, Command::Prove).await.is_ok());
+    assert!(run(&mut device, DeviceCommand::VerifyPath).await.is_ok());
     silent.store(true, Ordering::Relaxed);
-    let failure = run(&mut device, Command::Off).await.unwrap_err();
-    assert!(matches!(failure, Failure::NoAnswer { .. }), "{failure:?}");
+    let failure = run(&mut device, DeviceCommand::Off).await.unwrap_err();
+    assert!(matches!(failure, DeviceError::NoAnswer { .. }), "{failure:?}");
     // Sealed ones only: knocks and logins are harmless. An order's plaintext has 8 bytes, a question's 7, so the length is
     // the same; the counts tell: one order, and its question repeated at most a few times, each with a trial of the session.
     let sealed = swallowed.lock().unwrap().iter().filter(|datagram| datagram[5] == 0xc0).count();
     assert!((2..=14).contains(&sealed), "{sealed}");
     silent.store(false, Ordering::Relaxed);
-    assert_eq!(run(&mut device, Command::Read).await, Ok(Response::Reads(Reading::On)));
+    assert_eq!(run(&mut device, DeviceCommand::Read).await, Ok(DeviceResponse::Reading(DeviceReading::On)));
     assert_eq!(bmc.calls("set power 0"), 0);
-    assert_eq!(run(&mut device, Command::Off).await, Ok(Response::Acknowledged));
+    assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
     assert_eq!(bmc.calls("set power 0"), 1);
 }

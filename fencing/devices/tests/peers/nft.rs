@@ -7,7 +7,7 @@ use enforcing::points::{nft, wall};
 use enforcing::{FLOWS, Flow, Lab, STOPPED, datagram, datagram_by, holds_for, no_datagram, reads, run};
 use palisade_devices::Device as _;
 use palisade_devices::nft::Nft;
-use palisade_ladder::{Command, Failure, Reading, Response};
+use palisade_ladder::{DeviceCommand, DeviceError, DeviceReading, DeviceResponse};
 
 fn victims(lab: &Lab) -> Nft {
     nft(&lab.ssh(), &["10.0.0.2", "fd00::2"])
@@ -18,9 +18,11 @@ fn victims(lab: &Lab) -> Nft {
 async fn packets_stop_and_flow_again_and_a_neighbour_is_left_alone() {
     let lab = Lab::new();
     let mut device = victims(&lab);
-    let Ok(Response::Proven(proven)) = run(&mut device, Command::Prove).await else { panic!("not proven") };
+    let Ok(DeviceResponse::PathVerified(proven)) = run(&mut device, DeviceCommand::VerifyPath).await else {
+        panic!("not proven")
+    };
     assert_eq!(proven.identity.0, "root@10.9.0.2:2222 for 10.0.0.2, fd00::2");
-    assert_eq!((proven.may_fence, proven.reads), (true, Reading::On));
+    assert_eq!((proven.may_fence, proven.reading), (true, DeviceReading::On));
     let mut flows = [
         Flow::new(&lab, "10.0.0.2:0", &lab.host, "10.0.0.1:700"),
         Flow::new(&lab, "10.0.0.2:0", &lab.behind, "10.1.0.2:700"),
@@ -30,9 +32,9 @@ async fn packets_stop_and_flow_again_and_a_neighbour_is_left_alone() {
     let mut neighbour = Flow::new(&lab, "10.0.0.3:0", &lab.host, "10.0.0.1:701");
     assert!(flows.iter_mut().all(Flow::arrives) && neighbour.arrives());
 
-    assert_eq!(run(&mut device, Command::Off).await, Ok(Response::Acknowledged));
-    assert_eq!(reads(&mut device).await, Reading::Off);
-    assert_eq!(run(&mut device, Command::Off).await, Ok(Response::AlreadySo));
+    assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
+    assert_eq!(reads(&mut device).await, DeviceReading::Off);
+    assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::AlreadyInState));
     assert!(flows.iter_mut().all(Flow::is_stopped), "an established flow is cut as well");
     assert!(neighbour.arrives());
     for (victim, host) in [("10.0.0.2:900", "10.0.0.1:900"), ("[fd00::2]:900", "[fd00::1]:900")] {
@@ -44,16 +46,16 @@ async fn packets_stop_and_flow_again_and_a_neighbour_is_left_alone() {
 
     // Somebody else's cut comes and goes in the same table.
     let mut other = nft(&lab.ssh(), &["10.0.0.3"]);
-    assert_eq!(reads(&mut other).await, Reading::On);
-    assert_eq!(run(&mut other, Command::Off).await, Ok(Response::Acknowledged));
-    assert_eq!(reads(&mut other).await, Reading::Off);
+    assert_eq!(reads(&mut other).await, DeviceReading::On);
+    assert_eq!(run(&mut other, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
+    assert_eq!(reads(&mut other).await, DeviceReading::Off);
     assert!(neighbour.is_stopped());
-    assert_eq!(run(&mut other, Command::On).await, Ok(Response::Acknowledged));
-    assert_eq!((reads(&mut other).await, reads(&mut device).await), (Reading::On, Reading::Off));
+    assert_eq!(run(&mut other, DeviceCommand::On).await, Ok(DeviceResponse::Acknowledged));
+    assert_eq!((reads(&mut other).await, reads(&mut device).await), (DeviceReading::On, DeviceReading::Off));
 
-    assert_eq!(run(&mut device, Command::On).await, Ok(Response::Acknowledged));
-    assert_eq!(reads(&mut device).await, Reading::On);
-    assert_eq!(run(&mut device, Command::On).await, Ok(Response::AlreadySo));
+    assert_eq!(run(&mut device, DeviceCommand::On).await, Ok(DeviceResponse::Acknowledged));
+    assert_eq!(reads(&mut device).await, DeviceReading::On);
+    assert_eq!(run(&mut device, DeviceCommand::On).await, Ok(DeviceResponse::AlreadyInState));
     assert!(flows.iter_mut().all(Flow::resumes) && neighbour.resumes());
 }
 
@@ -74,7 +76,7 @@ async fn a_translated_address_is_no_way_around() {
             .map(|from| datagram_by(from, "0.0.0.0:0", &lab.victim, "10.0.0.2:900", "10.1.0.9:900", within))
     };
     assert_eq!(translated(FLOWS), [true, true]);
-    assert_eq!(run(&mut device, Command::Off).await, Ok(Response::Acknowledged));
+    assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
     assert_eq!(translated(STOPPED), [false, false]);
 }
 
@@ -84,28 +86,28 @@ async fn a_translated_address_is_no_way_around() {
 async fn safe_4_a_table_that_was_changed_by_hand_is_not_off() {
     let lab = Lab::new();
     let mut device = victims(&lab);
-    assert_eq!(run(&mut device, Command::Off).await, Ok(Response::Acknowledged));
+    assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
     for (change, left) in [
-        ("nft delete element inet palisade cut6 '{ fd00::2 }'", Reading::Unknown),
-        ("nft flush chain inet palisade forward", Reading::Unknown),
-        ("nft insert rule inet palisade input accept", Reading::Unknown),
-        ("nft 'add table inet palisade { flags dormant; }'", Reading::Unknown),
-        ("nft 'flush chain inet palisade output; delete chain inet palisade output'", Reading::Unknown),
-        ("nft delete table inet palisade", Reading::On),
+        ("nft delete element inet palisade cut6 '{ fd00::2 }'", DeviceReading::Unknown),
+        ("nft flush chain inet palisade forward", DeviceReading::Unknown),
+        ("nft insert rule inet palisade input accept", DeviceReading::Unknown),
+        ("nft 'add table inet palisade { flags dormant; }'", DeviceReading::Unknown),
+        ("nft 'flush chain inet palisade output; delete chain inet palisade output'", DeviceReading::Unknown),
+        ("nft delete table inet palisade", DeviceReading::On),
     ] {
         lab.host.sh(change);
         assert_eq!(reads(&mut device).await, left, "{change}");
-        assert_eq!(run(&mut device, Command::Off).await, Ok(Response::Acknowledged), "{change}");
-        assert_eq!(reads(&mut device).await, Reading::Off, "{change}");
+        assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged), "{change}");
+        assert_eq!(reads(&mut device).await, DeviceReading::Off, "{change}");
     }
     // A set of another kind cannot be used, and nothing of the transaction is.
     lab.host.sh("nft 'delete table inet palisade; add table inet palisade; add set inet palisade cut4 { type inet_service; }'");
-    let failure = run(&mut device, Command::Off).await.unwrap_err();
+    let failure = run(&mut device, DeviceCommand::Off).await.unwrap_err();
     assert!(
-        matches!(&failure, Failure::Garbage { detail } if detail.contains("may have taken effect")),
+        matches!(&failure, DeviceError::MalformedResponse { detail } if detail.contains("may have taken effect")),
         "{failure}"
     );
-    assert_ne!(reads(&mut device).await, Reading::Off);
+    assert_ne!(reads(&mut device).await, DeviceReading::Off);
     assert!(datagram(&lab.victim, "10.0.0.2:900", &lab.host, "10.0.0.1:900"));
 }
 
@@ -115,19 +117,21 @@ async fn safe_4_a_table_that_was_changed_by_hand_is_not_off() {
 async fn safe_2_an_order_without_a_quorum_changes_nothing() {
     let lab = Lab::new();
     let mut device = victims(&lab);
-    for (command, before, looks) in
-        [(Command::Off, Reading::On, 0), (Command::Off, Reading::On, 1), (Command::On, Reading::Off, 1)]
-    {
-        if before == Reading::Off {
-            assert_eq!(run(&mut device, Command::Off).await, Ok(Response::Acknowledged));
+    for (command, before, looks) in [
+        (DeviceCommand::Off, DeviceReading::On, 0),
+        (DeviceCommand::Off, DeviceReading::On, 1),
+        (DeviceCommand::On, DeviceReading::Off, 1),
+    ] {
+        if before == DeviceReading::Off {
+            assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
         }
-        assert_eq!(device.run(command, holds_for(looks)).await, Err(Failure::Cancelled), "{looks} looks");
+        assert_eq!(device.run(command, holds_for(looks)).await, Err(DeviceError::Cancelled), "{looks} looks");
         assert_eq!(reads(&mut device).await, before);
     }
 }
 
 /// What the host itself does about a peer of its own, which is spoken with on port 7411.
-fn at_home(lab: &Lab, command: Command) -> Result<Response, Failure> {
+fn at_home(lab: &Lab, command: DeviceCommand) -> Result<DeviceResponse, DeviceError> {
     lab.host.within(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async { run(&mut wall(&["10.0.0.2", "fd00::2"]), command).await })
@@ -139,8 +143,13 @@ fn at_home(lab: &Lab, command: Command) -> Result<Response, Failure> {
 #[ignore = "needs root, openssh-server and nftables"]
 fn a_host_keeps_its_peer_out_and_still_hears_it() {
     let lab = Lab::new();
-    let Ok(Response::Proven(proven)) = at_home(&lab, Command::Prove) else { panic!("not proven") };
-    assert_eq!((proven.identity.0.as_str(), proven.reads), ("this host for 10.0.0.2, fd00::2", Reading::On));
+    let Ok(DeviceResponse::PathVerified(proven)) = at_home(&lab, DeviceCommand::VerifyPath) else {
+        panic!("not proven")
+    };
+    assert_eq!(
+        (proven.identity.0.as_str(), proven.reading),
+        ("this host for 10.0.0.2, fd00::2", DeviceReading::On)
+    );
     let mut flows = [
         Flow::new(&lab, "10.0.0.2:0", &lab.host, "10.0.0.1:700"),
         Flow::new(&lab, "[fd00::2]:0", &lab.host, "[fd00::1]:700"),
@@ -149,9 +158,9 @@ fn a_host_keeps_its_peer_out_and_still_hears_it() {
     let mut neighbour = Flow::new(&lab, "10.0.0.3:0", &lab.host, "10.0.0.1:701");
     assert!(flows.iter_mut().all(Flow::arrives) && neighbour.arrives());
 
-    assert_eq!(at_home(&lab, Command::Off), Ok(Response::Acknowledged));
-    assert_eq!(at_home(&lab, Command::Read), Ok(Response::Reads(Reading::Off)));
-    assert_eq!(at_home(&lab, Command::Off), Ok(Response::AlreadySo));
+    assert_eq!(at_home(&lab, DeviceCommand::Off), Ok(DeviceResponse::Acknowledged));
+    assert_eq!(at_home(&lab, DeviceCommand::Read), Ok(DeviceResponse::Reading(DeviceReading::Off)));
+    assert_eq!(at_home(&lab, DeviceCommand::Off), Ok(DeviceResponse::AlreadyInState));
     assert!(flows.iter_mut().all(Flow::is_stopped) && neighbour.arrives());
     for space in [&lab.host, &lab.victim] {
         space.sh("ip neigh flush all; ip -6 neigh flush all");
@@ -172,15 +181,23 @@ fn a_host_keeps_its_peer_out_and_still_hears_it() {
         "nft flush chain inet palisade output",
     ] {
         lab.host.sh(change);
-        assert_eq!(at_home(&lab, Command::Read), Ok(Response::Reads(Reading::Unknown)), "{change}");
-        assert_eq!(at_home(&lab, Command::Off), Ok(Response::Acknowledged), "{change}");
-        assert_eq!(at_home(&lab, Command::Read), Ok(Response::Reads(Reading::Off)), "{change}");
+        assert_eq!(
+            at_home(&lab, DeviceCommand::Read),
+            Ok(DeviceResponse::Reading(DeviceReading::Unknown)),
+            "{change}"
+        );
+        assert_eq!(at_home(&lab, DeviceCommand::Off), Ok(DeviceResponse::Acknowledged), "{change}");
+        assert_eq!(
+            at_home(&lab, DeviceCommand::Read),
+            Ok(DeviceResponse::Reading(DeviceReading::Off)),
+            "{change}"
+        );
     }
     lab.host.sh("nft flush ruleset");
-    assert_eq!(at_home(&lab, Command::Read), Ok(Response::Reads(Reading::On)));
-    assert_eq!(at_home(&lab, Command::Off), Ok(Response::Acknowledged));
-    assert_eq!(at_home(&lab, Command::On), Ok(Response::Acknowledged));
-    assert_eq!(at_home(&lab, Command::Read), Ok(Response::Reads(Reading::On)));
+    assert_eq!(at_home(&lab, DeviceCommand::Read), Ok(DeviceResponse::Reading(DeviceReading::On)));
+    assert_eq!(at_home(&lab, DeviceCommand::Off), Ok(DeviceResponse::Acknowledged));
+    assert_eq!(at_home(&lab, DeviceCommand::On), Ok(DeviceResponse::Acknowledged));
+    assert_eq!(at_home(&lab, DeviceCommand::Read), Ok(DeviceResponse::Reading(DeviceReading::On)));
     assert!(neighbour.arrives());
     for (victim, host) in [("10.0.0.2:900", "10.0.0.1:900"), ("[fd00::2]:900", "[fd00::1]:900")] {
         assert!(datagram(&lab.victim, victim, &lab.host, host));

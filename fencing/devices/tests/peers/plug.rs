@@ -8,7 +8,7 @@ use std::time::Duration;
 use palisade_config::{Cluster, SecretRef};
 use palisade_devices::scsi::Me;
 use palisade_devices::{Access, Secret, SendDeadline, Surroundings, Warrant};
-use palisade_ladder::{Command, Failure, Reading, Response};
+use palisade_ladder::{DeviceCommand, DeviceError, DeviceReading, DeviceResponse};
 use palisade_proto::{HostId, Incarnation};
 use tokio::time::Instant;
 
@@ -57,9 +57,11 @@ fn access(address: SocketAddr, settings: &str) -> Access {
     Access::to(device, &around).unwrap()
 }
 
-async fn prove(access: &Access) -> Result<Reading, Failure> {
-    let Response::Proven(proven) = access.prove(Duration::from_secs(4)).await? else { panic!("not proven") };
-    Ok(proven.reads)
+async fn prove(access: &Access) -> Result<DeviceReading, DeviceError> {
+    let DeviceResponse::PathVerified(proven) = access.prove(Duration::from_secs(4)).await? else {
+        panic!("not proven")
+    };
+    Ok(proven.reading)
 }
 
 #[tokio::test]
@@ -80,16 +82,16 @@ async fn a_tasmota_is_known_by_its_mac_address_and_switched() {
         (200, String::new(), format!(r#"{{"POWER":"{power}"}}"#))
     });
     let access = access(address, "model = \"tasmota\"\npassword = { file = \"/p\" }");
-    assert_eq!(prove(&access).await, Ok(Reading::On));
+    assert_eq!(prove(&access).await, Ok(DeviceReading::On));
     let me = Me { life: Incarnation::new(HostId::new(1).unwrap(), [1; 8]), first_of_boot: true };
     let device = access.spawn(me, None);
     let until = Instant::now() + Duration::from_secs(4);
     let over = Warrant { send_deadline: Some(SendDeadline::new(0, || 1)), ..until.into() };
-    assert_eq!(device.run(Command::Off, over).await, Err(Failure::Cancelled), "SAFE-2");
+    assert_eq!(device.run(DeviceCommand::Off, over).await, Err(DeviceError::Cancelled), "SAFE-2");
     assert_eq!(*orders.lock().unwrap(), 0);
-    assert_eq!(device.run(Command::Off, until).await, Ok(Response::Acknowledged));
-    assert_eq!(device.run(Command::Off, until).await, Ok(Response::AlreadySo));
-    assert_eq!(prove(&access).await, Ok(Reading::Off));
+    assert_eq!(device.run(DeviceCommand::Off, until).await, Ok(DeviceResponse::Acknowledged));
+    assert_eq!(device.run(DeviceCommand::Off, until).await, Ok(DeviceResponse::AlreadyInState));
+    assert_eq!(prove(&access).await, Ok(DeviceReading::Off));
 }
 
 #[tokio::test]
@@ -114,7 +116,7 @@ async fn a_shelly_is_logged_in_to_and_another_hosts_is_refused() {
         other => panic!("{other:?}"),
     });
     let access = access(address, "model = \"shelly\"\noutlet = 2\npassword = { file = \"/p\" }");
-    assert_eq!(prove(&access).await, Ok(Reading::Off));
+    assert_eq!(prove(&access).await, Ok(DeviceReading::Off));
     *mac.lock().unwrap() = "A8032AB636ED";
-    assert!(matches!(prove(&access).await, Err(Failure::WrongIdentity { .. })));
+    assert!(matches!(prove(&access).await, Err(DeviceError::WrongIdentity { .. })));
 }

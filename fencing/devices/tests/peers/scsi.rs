@@ -19,7 +19,7 @@ use iscsi::{CLUSTER, DEADLINE, Host, Place, Tgt, device, life, name_of, open, re
 use outcome::in_time;
 use palisade_devices::scsi::{Key, Me, Request, Scsi, ScsiConfig};
 use palisade_devices::{Device as _, SendDeadline, Warrant};
-use palisade_ladder::{Command, Failure, Reading, Response};
+use palisade_ladder::{DeviceCommand, DeviceError, DeviceReading, DeviceResponse};
 use palisade_proto::HostId;
 use tokio::time::Instant;
 
@@ -48,7 +48,7 @@ async fn a_life_opens_its_paths_and_nobody_else_writes() {
     let (_tgt, places) = Tgt::start(2);
     let (a, b) = (Host::new("a", &places, 2), Host::new("b", &places, 1));
     let mut of_a = device(&a, &places, 0, life(0, 1));
-    assert_eq!(reads(&mut of_a).await, Reading::Unknown, "without a reservation everybody may write");
+    assert_eq!(reads(&mut of_a).await, DeviceReading::Unknown, "without a reservation everybody may write");
     assert!(b.writes(0));
     open(&a, &places, life(0, 1)).await;
     assert!((0..4).all(|path| a.writes(path)), "by each path to each logical unit");
@@ -69,12 +69,18 @@ async fn a_member_makes_a_lost_reservation_again() {
     by_hand(&x, 0, REGISTER_AND_IGNORE, [0; 8], [7; 8]);
     by_hand(&x, 0, CLEAR, [7; 8], [0; 8]);
     let mut own = device(&a, &places, 0, life(0, 1));
-    assert!(matches!(run(&mut own, Command::Prove, None).await, Err(Failure::NotReserved { .. })));
+    assert!(matches!(
+        run(&mut own, DeviceCommand::VerifyPath, None).await,
+        Err(DeviceError::NotReserved { .. })
+    ));
     assert!(x.writes(0));
     let warrant = Warrant { writers: vec![life(0, 1)], ..(Instant::now() + DEADLINE).into() };
-    assert_eq!(own.run(Command::On, warrant).await, Ok(Response::Acknowledged));
-    let tested = run(&mut own, Command::Prove, None).await;
-    assert!(matches!(&tested, Ok(Response::Proven(proven)) if proven.reads == Reading::On), "{tested:?}");
+    assert_eq!(own.run(DeviceCommand::On, warrant).await, Ok(DeviceResponse::Acknowledged));
+    let tested = run(&mut own, DeviceCommand::VerifyPath, None).await;
+    assert!(
+        matches!(&tested, Ok(DeviceResponse::PathVerified(proven)) if proven.reading == DeviceReading::On),
+        "{tested:?}"
+    );
     assert!(a.writes(0) && a.writes(1) && !x.writes(0));
 }
 
@@ -88,12 +94,12 @@ async fn a_host_that_was_cut_in_this_boot_is_not_let_in_before_it_reboots() {
     let luns = [places[0].name.clone()];
     let config = ScsiConfig::new(reservations(&luns), CLUSTER, HostId::new(0).unwrap());
     let mut second = Scsi::new(config, Some(Me { life: life(0, 2), first_of_boot: false }), a.clone());
-    let refused = run(&mut second, Command::On, Some(life(0, 2))).await.unwrap_err();
+    let refused = run(&mut second, DeviceCommand::On, Some(life(0, 2))).await.unwrap_err();
     assert!(refused.to_string().contains("Reboot this host"), "{refused}");
     assert!(!a.writes(0));
     // After a stop its key is there still: nothing was refused meanwhile.
     open(&a, &places, life(0, 2)).await;
-    assert_eq!(run(&mut second, Command::On, Some(life(0, 2))).await, Ok(Response::Acknowledged));
+    assert_eq!(run(&mut second, DeviceCommand::On, Some(life(0, 2))).await, Ok(DeviceResponse::Acknowledged));
 }
 
 #[tokio::test]
@@ -102,18 +108,18 @@ async fn a_path_is_proven_by_reservation_and_own_key_and_nothing_changes() {
     let (_tgt, places) = Tgt::start(1);
     let (a, b) = (Host::new("a", &places, 1), Host::new("b", &places, 1));
     let mut of_a = device(&b, &places, 0, life(1, 1));
-    let refused = run(&mut of_a, Command::Prove, None).await.unwrap_err();
-    assert!(matches!(refused, Failure::NotReserved { .. }), "{refused}");
+    let refused = run(&mut of_a, DeviceCommand::VerifyPath, None).await.unwrap_err();
+    assert!(matches!(refused, DeviceError::NotReserved { .. }), "{refused}");
     open(&a, &places, life(0, 1)).await;
     let proven = |outcome| match outcome {
-        Ok(Response::Proven(proven)) => proven,
+        Ok(DeviceResponse::PathVerified(proven)) => proven,
         other => panic!("{other:?}"),
     };
-    let refused = run(&mut of_a, Command::Prove, None).await.unwrap_err();
+    let refused = run(&mut of_a, DeviceCommand::VerifyPath, None).await.unwrap_err();
     assert!(refused.to_string().contains("0 of 1 paths of this host are registered"), "{refused}");
     open(&b, &places, life(1, 1)).await;
-    let found = proven(run(&mut of_a, Command::Prove, None).await);
-    assert!(found.may_fence && found.reads == Reading::On && found.identity.0 == places[0].name);
+    let found = proven(run(&mut of_a, DeviceCommand::VerifyPath, None).await);
+    assert!(found.may_fence && found.reading == DeviceReading::On && found.identity.0 == places[0].name);
     assert!(a.writes(0));
 }
 
@@ -132,10 +138,10 @@ async fn another_logical_unit_behind_a_path_gets_no_order() {
     });
     let a = Host { before_order, ..a };
     let mut own = device(&a, &swapped, 0, life(0, 1));
-    for command in [Command::On, Command::Read, Command::Prove] {
+    for command in [DeviceCommand::On, DeviceCommand::Read, DeviceCommand::VerifyPath] {
         let refused = run(&mut own, command, Some(life(0, 1))).await.unwrap_err();
         assert!(
-            matches!(&refused, Failure::WrongIdentity { found, .. } if found.0.contains(&places[0].name)),
+            matches!(&refused, DeviceError::WrongIdentity { found, .. } if found.0.contains(&places[0].name)),
             "{refused}"
         );
     }
@@ -150,10 +156,10 @@ async fn a_target_that_cannot_abort_is_refused_in_so_many_words() {
     open(&a, &places, life(0, 1)).await;
     open(&b, &places, life(1, 1)).await;
     let mut of_a = device(&b, &places, 0, life(1, 1));
-    let refused = run(&mut of_a, Command::Off, Some(life(0, 1))).await.unwrap_err();
+    let refused = run(&mut of_a, DeviceCommand::Off, Some(life(0, 1))).await.unwrap_err();
     let words = refused.to_string();
-    assert!(matches!(refused, Failure::Refused { .. }) && words.contains("PREEMPT AND ABORT"), "{words}");
-    assert_eq!(reads(&mut of_a).await, Reading::On);
+    assert!(matches!(refused, DeviceError::Refused { .. }) && words.contains("PREEMPT AND ABORT"), "{words}");
+    assert_eq!(reads(&mut of_a).await, DeviceReading::On);
 }
 
 #[tokio::test]
@@ -165,15 +171,24 @@ async fn an_order_names_a_life_of_the_devices_host_and_never_its_own() {
     open(&b, &places, life(1, 1)).await;
     let mut of_a = device(&b, &places, 0, life(1, 1));
     for whom in [None, Some(life(2, 1)), Some(life(1, 1))] {
-        assert!(matches!(run(&mut of_a, Command::Off, whom).await, Err(Failure::Refused { .. })), "{whom:?}");
+        assert!(
+            matches!(run(&mut of_a, DeviceCommand::Off, whom).await, Err(DeviceError::Refused { .. })),
+            "{whom:?}"
+        );
     }
     // A life that has no key there is not another one: nothing is taken.
-    assert_eq!(run(&mut of_a, Command::Off, Some(life(0, 7))).await, Ok(Response::AlreadySo));
-    assert_eq!(reads(&mut of_a).await, Reading::On, "the life that is there is not off by that");
-    let opened_for_another = run(&mut of_a, Command::On, Some(life(0, 1))).await;
-    assert!(matches!(opened_for_another, Err(Failure::Refused { .. })));
+    assert_eq!(
+        run(&mut of_a, DeviceCommand::Off, Some(life(0, 7))).await,
+        Ok(DeviceResponse::AlreadyInState)
+    );
+    assert_eq!(reads(&mut of_a).await, DeviceReading::On, "the life that is there is not off by that");
+    let opened_for_another = run(&mut of_a, DeviceCommand::On, Some(life(0, 1))).await;
+    assert!(matches!(opened_for_another, Err(DeviceError::Refused { .. })));
     let mut own = device(&b, &places, 1, life(1, 1));
-    assert!(matches!(run(&mut own, Command::Off, Some(life(1, 1))).await, Err(Failure::Refused { .. })));
+    assert!(matches!(
+        run(&mut own, DeviceCommand::Off, Some(life(1, 1))).await,
+        Err(DeviceError::Refused { .. })
+    ));
     assert!(a.writes(0) && b.writes(0));
 }
 
@@ -186,9 +201,9 @@ async fn a_reservation_of_another_kind_is_told_and_left_alone() {
     by_hand(&x, 0, REGISTER_AND_IGNORE, [0; 8], [7; 8]);
     by_hand(&x, 0, RESERVE_FOR_ONE, [7; 8], [0; 8]);
     let mut own = device(&a, &places, 0, life(0, 1));
-    let refused = run(&mut own, Command::On, Some(life(0, 1))).await.unwrap_err();
+    let refused = run(&mut own, DeviceCommand::On, Some(life(0, 1))).await.unwrap_err();
     assert!(refused.to_string().contains("reserved by another system (type 1h)"), "{refused}");
-    assert_ne!(reads(&mut own).await, Reading::On);
+    assert_ne!(reads(&mut own).await, DeviceReading::On);
     assert!(x.writes(0) && !a.writes(0));
 }
 
@@ -201,12 +216,12 @@ async fn silence_ends_by_the_deadline() {
     open(&b, &places, life(1, 1)).await;
     let mut of_a = device(&b, &places, 0, life(1, 1));
     tgt.freeze(true);
-    for command in [Command::Read, Command::Prove, Command::Off, Command::Read] {
+    for command in [DeviceCommand::Read, DeviceCommand::VerifyPath, DeviceCommand::Off, DeviceCommand::Read] {
         let deadline = Instant::now() + Duration::from_millis(100);
         let warrant = Warrant { whom: Some(life(0, 1)), ..deadline.into() };
         let outcome = in_time("a frozen target", &mut of_a, command, warrant).await;
         assert!(
-            matches!(outcome, Err(Failure::NoAnswer { .. } | Failure::Unreachable { .. })),
+            matches!(outcome, Err(DeviceError::NoAnswer { .. } | DeviceError::Unreachable { .. })),
             "{outcome:?}"
         );
     }
@@ -220,10 +235,10 @@ async fn a_target_that_is_gone_and_a_missing_disk_are_named() {
     let a = Host::new("a", &places, 1);
     tgt.stop();
     let mut own = device(&a, &places, 0, life(0, 1));
-    assert!(matches!(run(&mut own, Command::Read, None).await, Err(Failure::Unreachable { .. })));
+    assert!(matches!(run(&mut own, DeviceCommand::Read, None).await, Err(DeviceError::Unreachable { .. })));
     let elsewhere = [Place { name: "naa.6001405ffffffffffffffffffffffff1".into(), ..places[0].clone() }];
     let mut missing = device(&a, &elsewhere, 0, life(0, 1));
-    let why = run(&mut missing, Command::Prove, None).await.unwrap_err().to_string();
+    let why = run(&mut missing, DeviceCommand::VerifyPath, None).await.unwrap_err().to_string();
     assert!(why.contains("no path to the disk naa.6001405fff"), "{why}");
 }
 
@@ -250,7 +265,7 @@ async fn safe_2_each_order_is_checked_right_before_it_is_sent() {
         whom: Some(life(0, 1)),
         ..(Instant::now() + DEADLINE).into()
     };
-    assert_eq!(own.run(Command::On, warrant).await, Err(Failure::Cancelled));
+    assert_eq!(own.run(DeviceCommand::On, warrant).await, Err(DeviceError::Cancelled));
     assert_eq!(sent.load(Ordering::SeqCst), 1);
 }
 
@@ -286,19 +301,25 @@ async fn lio_a_lost_host_is_cut_on_every_path_and_reads_off_only_then() {
     open(&a, &places, life(0, 1)).await;
     open(&b, &places, life(1, 1)).await;
     let mut of_a = device(&b, &places, 0, life(1, 1));
-    assert_eq!(reads(&mut of_a).await, Reading::On);
-    assert_eq!(run(&mut of_a, Command::Off, Some(life(0, 1))).await, Ok(Response::Acknowledged));
-    assert_eq!(reads(&mut of_a).await, Reading::Off);
+    assert_eq!(reads(&mut of_a).await, DeviceReading::On);
+    assert_eq!(run(&mut of_a, DeviceCommand::Off, Some(life(0, 1))).await, Ok(DeviceResponse::Acknowledged));
+    assert_eq!(reads(&mut of_a).await, DeviceReading::Off);
     assert!((0..places.len() * 2).all(|path| !a.writes(path)), "a writes no more, by any path");
     assert!(b.writes(0));
-    assert_eq!(run(&mut of_a, Command::Off, Some(life(0, 1))).await, Ok(Response::AlreadySo));
-    assert_eq!(reads(&mut of_a).await, Reading::Off);
+    assert_eq!(
+        run(&mut of_a, DeviceCommand::Off, Some(life(0, 1))).await,
+        Ok(DeviceResponse::AlreadyInState)
+    );
+    assert_eq!(reads(&mut of_a).await, DeviceReading::Off);
     // Its next life opens its paths itself; the order for the one before finds nothing to take.
     open(&a, &places, life(0, 2)).await;
-    assert_eq!(run(&mut of_a, Command::Off, Some(life(0, 1))).await, Ok(Response::AlreadySo));
+    assert_eq!(
+        run(&mut of_a, DeviceCommand::Off, Some(life(0, 1))).await,
+        Ok(DeviceResponse::AlreadyInState)
+    );
     assert_eq!(
         reads(&mut of_a).await,
-        Reading::On,
+        DeviceReading::On,
         "a late order for an old life is no proof about the new one"
     );
     assert!(a.writes(0));
@@ -319,13 +340,13 @@ async fn lio_one_path_that_keeps_a_key_is_no_proof() {
     let key = Key::of(CLUSTER, life(0, 9)).to_string();
     let key = u64::from_str_radix(key.trim_start_matches("0x"), 16).unwrap().to_be_bytes();
     by_hand(&other, 0, REGISTER_AND_IGNORE, [0; 8], key);
-    assert_eq!(run(&mut of_a, Command::Off, Some(life(0, 1))).await, Ok(Response::Acknowledged));
-    assert_eq!(reads(&mut of_a).await, Reading::On, "the other path is open");
+    assert_eq!(run(&mut of_a, DeviceCommand::Off, Some(life(0, 1))).await, Ok(DeviceResponse::Acknowledged));
+    assert_eq!(reads(&mut of_a).await, DeviceReading::On, "the other path is open");
     assert!(!a.writes(0) && other.writes(0));
     // A rebooted host clears what its earlier lives have left.
     open(&a, &places, life(0, 2)).await;
-    assert_eq!(run(&mut of_a, Command::Off, Some(life(0, 2))).await, Ok(Response::Acknowledged));
-    assert_eq!(reads(&mut of_a).await, Reading::Off);
+    assert_eq!(run(&mut of_a, DeviceCommand::Off, Some(life(0, 2))).await, Ok(DeviceResponse::Acknowledged));
+    assert_eq!(reads(&mut of_a).await, DeviceReading::Off);
 }
 
 #[tokio::test]
@@ -337,12 +358,12 @@ async fn lio_the_holder_of_the_reservation_is_cut_and_the_reservation_stands() {
     open(&a, &places, life(0, 1)).await;
     open(&b, &places, life(1, 1)).await;
     let mut of_a = device(&b, &places, 0, life(1, 1));
-    assert_eq!(run(&mut of_a, Command::Off, Some(life(0, 1))).await, Ok(Response::Acknowledged));
-    assert_eq!(reads(&mut of_a).await, Reading::Off);
+    assert_eq!(run(&mut of_a, DeviceCommand::Off, Some(life(0, 1))).await, Ok(DeviceResponse::Acknowledged));
+    assert_eq!(reads(&mut of_a).await, DeviceReading::Off);
     assert!(!a.writes(0) && !c.writes(0) && b.writes(0));
     // A host that is not registered itself may not cut.
     let mut of_b = device(&c, &places, 1, life(2, 1));
-    let refused = run(&mut of_b, Command::Off, Some(life(1, 1))).await.unwrap_err();
+    let refused = run(&mut of_b, DeviceCommand::Off, Some(life(1, 1))).await.unwrap_err();
     assert!(refused.to_string().contains("is not registered, or another"), "{refused}");
-    assert_eq!(reads(&mut of_b).await, Reading::On);
+    assert_eq!(reads(&mut of_b).await, DeviceReading::On);
 }

@@ -20,7 +20,7 @@ use enforcing::points::nft;
 use enforcing::{Lab, SSHD, known_at, reads, run};
 use palisade_devices::nft::Nft;
 use palisade_devices::{Device as _, SendDeadline, Warrant};
-use palisade_ladder::{Command, Failure, Reading, Response};
+use palisade_ladder::{DeviceCommand, DeviceError, DeviceReading, DeviceResponse};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -38,13 +38,14 @@ async fn safe_4_another_host_key_is_another_host() {
     let lab = Lab::new();
     for (file, words) in [("other_known_hosts", "SHA256:"), ("empty_known_hosts", "ED25519")] {
         let mut stranger = device(&lab.ssh_with("id", file));
-        for command in [Command::Prove, Command::Off, Command::On, Command::Read] {
+        for command in [DeviceCommand::VerifyPath, DeviceCommand::Off, DeviceCommand::On, DeviceCommand::Read]
+        {
             let failure = run(&mut stranger, command).await.unwrap_err();
-            let Failure::WrongIdentity { expected, found } = &failure else { panic!("{failure}") };
+            let DeviceError::WrongIdentity { expected, found } = &failure else { panic!("{failure}") };
             assert!(expected.0.contains(file) && found.0.contains(words), "{failure}");
         }
     }
-    assert_eq!(reads(&mut device(&lab.ssh())).await, Reading::On);
+    assert_eq!(reads(&mut device(&lab.ssh())).await, DeviceReading::On);
 }
 
 #[tokio::test]
@@ -53,16 +54,19 @@ async fn a_key_that_is_not_let_in_is_a_refused_login() {
     let lab = Lab::new();
     for identity in ["other_id", "missing", "known_hosts"] {
         let failure =
-            run(&mut device(&lab.ssh_with(identity, "known_hosts")), Command::Off).await.unwrap_err();
+            run(&mut device(&lab.ssh_with(identity, "known_hosts")), DeviceCommand::Off).await.unwrap_err();
         assert!(
-            matches!(&failure, Failure::LoginRefused { at } if at.contains("Permission denied")),
+            matches!(&failure, DeviceError::LoginRefused { step: at } if at.contains("Permission denied")),
             "{failure}"
         );
     }
     // Not even the client itself takes a key that everybody can read.
     fs::set_permissions(lab.path("id"), std::os::unix::fs::PermissionsExt::from_mode(0o644)).unwrap();
-    let failure = run(&mut device(&lab.ssh()), Command::Prove).await.unwrap_err();
-    assert!(matches!(&failure, Failure::LoginRefused { at } if at.contains("UNPROTECTED")), "{failure}");
+    let failure = run(&mut device(&lab.ssh()), DeviceCommand::VerifyPath).await.unwrap_err();
+    assert!(
+        matches!(&failure, DeviceError::LoginRefused { step: at } if at.contains("UNPROTECTED")),
+        "{failure}"
+    );
 }
 
 #[tokio::test]
@@ -72,20 +76,20 @@ async fn a_login_without_a_shell_or_without_rights_is_told() {
     let key = fs::read_to_string(lab.path("id.pub")).unwrap();
     let with = |options: &str| fs::write(lab.path("authorized_keys"), format!("{options} {key}")).unwrap();
     with("restrict,command=\"echo no shell here >&2; exit 3\"");
-    let failure = run(&mut device(&lab.ssh()), Command::Off).await.unwrap_err();
+    let failure = run(&mut device(&lab.ssh()), DeviceCommand::Off).await.unwrap_err();
     assert!(
-        matches!(&failure, Failure::Refused { code } if code.contains("exit status 3: no shell here")),
+        matches!(&failure, DeviceError::Refused { code } if code.contains("exit status 3: no shell here")),
         "{failure}"
     );
     with("restrict,command=\"setpriv --reuid 65534 --clear-groups sh\"");
-    let failure = run(&mut device(&lab.ssh()), Command::Off).await.unwrap_err();
+    let failure = run(&mut device(&lab.ssh()), DeviceCommand::Off).await.unwrap_err();
     assert!(
-        matches!(&failure, Failure::PrivilegeTooLow { detail } if detail.contains("uid 65534")),
+        matches!(&failure, DeviceError::PrivilegeTooLow { detail } if detail.contains("uid 65534")),
         "{failure}"
     );
     // What a shell says of its own accord does not confuse.
     with("restrict,command=\"echo welcome; exec sh\"");
-    assert_eq!(reads(&mut device(&lab.ssh())).await, Reading::On);
+    assert_eq!(reads(&mut device(&lab.ssh())).await, DeviceReading::On);
 }
 
 /// Between the client and the host: passes everything on, and keeps back what the client says while `held`.
@@ -146,12 +150,12 @@ async fn safe_2_an_order_that_arrives_late_is_not_carried_out() {
     });
     let warrant =
         Warrant { send_deadline: Some(send_deadline), ..(Instant::now() + Duration::from_secs(3)).into() };
-    let failure = device_late.run(Command::Off, warrant).await.unwrap_err();
-    assert!(matches!(failure, Failure::NoAnswer { .. }), "{failure}");
+    let failure = device_late.run(DeviceCommand::Off, warrant).await.unwrap_err();
+    assert!(matches!(failure, DeviceError::NoAnswer { .. }), "{failure}");
     assert!(*proxy.held.borrow(), "the order was on its way");
     proxy.held.send_replace(false);
     proxy.ended.wait_for(|ended| *ended).await.unwrap();
-    assert_eq!(reads(&mut device(&lab.ssh())).await, Reading::On);
+    assert_eq!(reads(&mut device(&lab.ssh())).await, DeviceReading::On);
 }
 
 /// A connection that breaks off anywhere is no answer, and never off.
@@ -159,17 +163,17 @@ async fn safe_2_an_order_that_arrives_late_is_not_carried_out() {
 #[ignore = "needs root, openssh-server and nftables"]
 async fn half_an_answer_is_none() {
     let lab = Lab::new();
-    assert_eq!(run(&mut device(&lab.ssh()), Command::Off).await, Ok(Response::Acknowledged));
+    assert_eq!(run(&mut device(&lab.ssh()), DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
     let mut whole = 0;
     for bytes in (0..).map(|step| 400 + 400 * step) {
         let mut link = Link::start(&Place::any(), &Place::Address(SSHD.parse().unwrap())).await;
         link.goes(Fault::Ends(bytes)).await;
         let address = link.place.address();
         known_at(&lab, "known_wire", address);
-        let answer = run(&mut device(&lab.ssh_at(address, "id", "known_wire")), Command::Read).await;
+        let answer = run(&mut device(&lab.ssh_at(address, "id", "known_wire")), DeviceCommand::Read).await;
         match answer {
-            Err(Failure::Unreachable { .. } | Failure::Garbage { .. }) => {}
-            Ok(Response::Reads(Reading::Off)) => {
+            Err(DeviceError::Unreachable { .. } | DeviceError::MalformedResponse { .. }) => {}
+            Ok(DeviceResponse::Reading(DeviceReading::Off)) => {
                 whole = bytes;
                 break;
             }

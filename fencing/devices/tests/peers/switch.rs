@@ -18,7 +18,7 @@ use std::time::Duration;
 use outcome::within;
 use palisade_devices::switch::Switch;
 use palisade_devices::{Device as _, SendDeadline, Warrant};
-use palisade_ladder::{Command, Failure, Reading, Response};
+use palisade_ladder::{DeviceCommand, DeviceError, DeviceReading, DeviceResponse};
 use switch_peers::{
     AGENT, AUTH, DEADLINE, PRIV, agent, at_port, boot, boot_with, community, index, run, set_alias, tool,
     user, writer,
@@ -63,20 +63,20 @@ fn holds_for(looks: u64) -> Warrant {
 }
 
 /// Reads until it is so, as the ladder does: snmpd tells an interface's operational status some seconds late.
-async fn comes_to_read(device: &mut Switch, wanted: Reading) {
+async fn comes_to_read(device: &mut Switch, wanted: DeviceReading) {
     let until = Instant::now() + DEADLINE;
     loop {
-        match run(device, Command::Read).await {
-            Ok(Response::Reads(reading)) if reading == wanted => return,
-            Ok(Response::Reads(_)) => assert!(Instant::now() < until, "it never reads {wanted:?}"),
+        match run(device, DeviceCommand::Read).await {
+            Ok(DeviceResponse::Reading(reading)) if reading == wanted => return,
+            Ok(DeviceResponse::Reading(_)) => assert!(Instant::now() < until, "it never reads {wanted:?}"),
             other => panic!("{other:?}"),
         }
     }
 }
 
 async fn proven(device: &mut Switch) -> (String, bool) {
-    match run(device, Command::Prove).await {
-        Ok(Response::Proven(proven)) => (proven.identity.0, proven.may_fence),
+    match run(device, DeviceCommand::VerifyPath).await {
+        Ok(DeviceResponse::PathVerified(proven)) => (proven.identity.0, proven.may_fence),
         other => panic!("{other:?}"),
     }
 }
@@ -87,19 +87,19 @@ async fn a_port_is_closed_read_off_and_opened_by_every_login() {
     let _agent = agent().await;
     for login in [community("writer"), user("sha1", "sha1", AUTH, PRIV), user("sha2", "sha256", AUTH, PRIV)] {
         let mut device = at_port(AGENT, "sw1", "host-b", &login);
-        comes_to_read(&mut device, Reading::On).await;
+        comes_to_read(&mut device, DeviceReading::On).await;
         assert_eq!(proven(&mut device).await, ("host-b".to_owned(), true));
         assert!(is_open("sw1"), "a proof changes nothing");
-        assert_eq!(run(&mut device, Command::Off).await, Ok(Response::Acknowledged));
+        assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
         assert!(!is_open("sw1"));
-        comes_to_read(&mut device, Reading::Off).await;
-        assert_eq!(run(&mut device, Command::Off).await, Ok(Response::AlreadySo));
+        comes_to_read(&mut device, DeviceReading::Off).await;
+        assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::AlreadyInState));
         assert_eq!(proven(&mut device).await, ("host-b".to_owned(), true));
         assert!(!is_open("sw1"), "a proof changes nothing");
-        assert_eq!(run(&mut device, Command::On).await, Ok(Response::Acknowledged));
+        assert_eq!(run(&mut device, DeviceCommand::On).await, Ok(DeviceResponse::Acknowledged));
         assert!(is_open("sw1"));
-        comes_to_read(&mut device, Reading::On).await;
-        assert_eq!(run(&mut device, Command::On).await, Ok(Response::AlreadySo));
+        comes_to_read(&mut device, DeviceReading::On).await;
+        assert_eq!(run(&mut device, DeviceCommand::On).await, Ok(DeviceResponse::AlreadyInState));
     }
 }
 
@@ -110,15 +110,15 @@ async fn a_port_is_closed_read_off_and_opened_by_every_login() {
 async fn safe_4_a_port_without_a_link_is_not_off_and_one_that_is_opened_without_a_link_reads_on() {
     let _agent = agent().await;
     let mut far = at_port(AGENT, "far1", "host-c", &community("writer"));
-    assert_eq!(run(&mut far, Command::Off).await, Ok(Response::Acknowledged));
+    assert_eq!(run(&mut far, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
     let mut device = writer(AGENT);
     loses_its_link("sw1");
-    assert_eq!(run(&mut device, Command::Read).await, Ok(Response::Reads(Reading::On)));
-    assert_eq!(run(&mut device, Command::On).await, Ok(Response::AlreadySo));
-    assert_eq!(run(&mut device, Command::Off).await, Ok(Response::Acknowledged));
-    comes_to_read(&mut device, Reading::Off).await;
-    assert_eq!(run(&mut device, Command::On).await, Ok(Response::Acknowledged));
-    comes_to_read(&mut device, Reading::On).await;
+    assert_eq!(run(&mut device, DeviceCommand::Read).await, Ok(DeviceResponse::Reading(DeviceReading::On)));
+    assert_eq!(run(&mut device, DeviceCommand::On).await, Ok(DeviceResponse::AlreadyInState));
+    assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
+    comes_to_read(&mut device, DeviceReading::Off).await;
+    assert_eq!(run(&mut device, DeviceCommand::On).await, Ok(DeviceResponse::Acknowledged));
+    comes_to_read(&mut device, DeviceReading::On).await;
     loses_its_link("sw1");
     assert!(is_open("sw1"));
 }
@@ -130,8 +130,8 @@ async fn who_may_only_read_is_told_apart_and_refused() {
     for login in [community("reader"), user("viewer", "sha1", AUTH, PRIV)] {
         let mut device = at_port(AGENT, "sw1", "host-b", &login);
         assert_eq!(proven(&mut device).await, ("host-b".to_owned(), false));
-        let failure = run(&mut device, Command::Off).await.unwrap_err();
-        assert!(matches!(failure, Failure::PrivilegeTooLow { .. }), "{failure}");
+        let failure = run(&mut device, DeviceCommand::Off).await.unwrap_err();
+        assert!(matches!(failure, DeviceError::PrivilegeTooLow { .. }), "{failure}");
         assert!(is_open("sw1"));
     }
 }
@@ -143,21 +143,21 @@ async fn a_wrong_login_is_refused_where_snmp_can_say_so() {
     let _agent = agent().await;
     let second = Duration::from_secs(1);
     let mut stranger = at_port(AGENT, "sw1", "host-b", &community("nobody"));
-    let failure = within(&mut stranger, Command::Off, second).await.unwrap_err();
-    assert!(matches!(failure, Failure::NoAnswer { .. }), "{failure}");
+    let failure = within(&mut stranger, DeviceCommand::Off, second).await.unwrap_err();
+    assert!(matches!(failure, DeviceError::NoAnswer { .. }), "{failure}");
     for (login, at) in [
         (user("nobody", "sha1", AUTH, PRIV), "the user name"),
         (user("sha1", "sha1", "not the words", PRIV), "authentication"),
         (user("sha1", "sha256", AUTH, PRIV), "authentication"),
     ] {
         let mut device = at_port(AGENT, "sw1", "host-b", &login);
-        let failure = run(&mut device, Command::Off).await.unwrap_err();
-        assert!(matches!(&failure, Failure::LoginRefused { at: step } if step.contains(at)), "{failure}");
+        let failure = run(&mut device, DeviceCommand::Off).await.unwrap_err();
+        assert!(matches!(&failure, DeviceError::LoginRefused { step } if step.contains(at)), "{failure}");
     }
     // What cannot be decrypted is no message: snmpd drops some of it, and says so of some.
     let mut device = at_port(AGENT, "sw1", "host-b", &user("sha1", "sha1", AUTH, "not the words"));
-    let failure = within(&mut device, Command::Off, second).await.unwrap_err();
-    assert!(matches!(failure, Failure::NoAnswer { .. } | Failure::LoginRefused { .. }), "{failure}");
+    let failure = within(&mut device, DeviceCommand::Off, second).await.unwrap_err();
+    assert!(matches!(failure, DeviceError::NoAnswer { .. } | DeviceError::LoginRefused { .. }), "{failure}");
     assert!(is_open("sw1"));
 }
 
@@ -171,24 +171,25 @@ async fn another_port_and_an_order_without_a_quorum_are_left_alone() {
         at_port(AGENT, index("sw1"), "host-a", &community("writer")),
     );
     for mut stranger in [by_name, by_index] {
-        for command in [Command::Prove, Command::Off, Command::On, Command::Read] {
+        for command in [DeviceCommand::VerifyPath, DeviceCommand::Off, DeviceCommand::On, DeviceCommand::Read]
+        {
             let failure = run(&mut stranger, command).await.unwrap_err();
             assert!(
-                matches!(&failure, Failure::WrongIdentity { found, .. } if found.0 == "host-b"),
+                matches!(&failure, DeviceError::WrongIdentity { found, .. } if found.0 == "host-b"),
                 "{failure}"
             );
         }
     }
     let mut none = at_port(AGENT, "Gi1/0/12", "host-b", &community("writer"));
-    let failure = run(&mut none, Command::Off).await.unwrap_err();
-    assert!(matches!(&failure, Failure::Refused { code } if code.contains("no port")), "{failure}");
+    let failure = run(&mut none, DeviceCommand::Off).await.unwrap_err();
+    assert!(matches!(&failure, DeviceError::Refused { code } if code.contains("no port")), "{failure}");
     let mut device = writer(AGENT);
     for looks in [0, 1] {
-        let answer = device.run(Command::Off, holds_for(looks)).await;
-        assert_eq!(answer, Err(Failure::Cancelled), "{looks} looks");
+        let answer = device.run(DeviceCommand::Off, holds_for(looks)).await;
+        assert_eq!(answer, Err(DeviceError::Cancelled), "{looks} looks");
         assert!(is_open("sw1"));
     }
-    assert_eq!(device.run(Command::Off, holds_for(2)).await, Ok(Response::Acknowledged));
+    assert_eq!(device.run(DeviceCommand::Off, holds_for(2)).await, Ok(DeviceResponse::Acknowledged));
 }
 
 /// SAFE-4: after a boot the port's name stands at another index, and another port at its old one.
@@ -207,10 +208,10 @@ async fn a_port_is_looked_up_anew_in_each_command() {
     let _agent = boot().await;
     assert_eq!(index("sw9"), known);
     set_alias("sw9", "host-b");
-    let failure = run(&mut device, Command::Off).await.unwrap_err();
-    assert!(matches!(failure, Failure::WrongIdentity { .. }), "{failure}");
+    let failure = run(&mut device, DeviceCommand::Off).await.unwrap_err();
+    assert!(matches!(failure, DeviceError::WrongIdentity { .. }), "{failure}");
     set_alias("sw1", "host-b");
-    assert_eq!(run(&mut device, Command::Off).await, Ok(Response::Acknowledged));
+    assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
     assert!(is_open("sw9") && !is_open("sw1"));
 }
 
@@ -244,10 +245,10 @@ async fn a_switch_that_closes_no_port_by_snmp_is_no_matter_of_rights() {
     drop(agent().await);
     let _agent = boot_with(&format!("override 1.3.6.1.2.1.2.2.1.7.{} integer 1\n", index("sw1"))).await;
     set_alias("sw1", "host-b");
-    for command in [Command::Prove, Command::Off] {
+    for command in [DeviceCommand::VerifyPath, DeviceCommand::Off] {
         let failure = run(&mut writer(AGENT), command).await.unwrap_err();
         assert!(
-            matches!(&failure, Failure::Refused { code } if code.contains("Junos")),
+            matches!(&failure, DeviceError::Refused { code } if code.contains("Junos")),
             "{command:?}: {failure}"
         );
     }
@@ -304,12 +305,12 @@ async fn an_order_that_is_lost_is_sent_again_and_one_whose_answer_is_lost_is_not
     })
     .await;
     let mut device = writer(RELAY);
-    assert_eq!(run(&mut device, Command::Off).await, Ok(Response::Acknowledged));
+    assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
     assert!(!is_open("sw1"));
     let off: Vec<(Instant, Vec<u8>)> = order.try_iter().collect();
     assert_eq!(off.len(), 2);
     assert_eq!(off[0].1, off[1].1, "a copy, not another order");
-    assert_eq!(run(&mut device, Command::On).await, Ok(Response::Acknowledged));
+    assert_eq!(run(&mut device, DeviceCommand::On).await, Ok(DeviceResponse::Acknowledged));
     assert!(is_open("sw1"));
     let on: Vec<(Instant, Vec<u8>)> = order.try_iter().collect();
     assert_eq!(on.len(), 1, "the port said that it was done");
@@ -333,9 +334,9 @@ async fn an_order_is_in_doubt_when_its_port_becomes_another_ones() {
         !is_order
     })
     .await;
-    let failure = run(&mut writer(RELAY), Command::Off).await.unwrap_err();
+    let failure = run(&mut writer(RELAY), DeviceCommand::Off).await.unwrap_err();
     assert!(
-        matches!(&failure, Failure::Garbage { detail } if detail.contains("may have taken effect")),
+        matches!(&failure, DeviceError::MalformedResponse { detail } if detail.contains("may have taken effect")),
         "{failure}"
     );
     assert!(is_open("sw1"));
@@ -355,7 +356,7 @@ async fn safe_2_no_further_copy_leaves_once_the_quorum_is_lost() {
         !is_order
     })
     .await;
-    assert_eq!(writer(RELAY).run(Command::Off, holds_for(2)).await, Err(Failure::Cancelled));
+    assert_eq!(writer(RELAY).run(DeviceCommand::Off, holds_for(2)).await, Err(DeviceError::Cancelled));
     assert_eq!(order.try_iter().count(), 1);
     assert!(is_open("sw1"));
 }
@@ -388,7 +389,7 @@ async fn answers_to_other_questions_and_lost_ones_change_nothing() {
         }
     });
     let mut device = writer(RELAY);
-    comes_to_read(&mut device, Reading::On).await;
-    assert_eq!(run(&mut device, Command::Off).await, Ok(Response::Acknowledged));
-    comes_to_read(&mut device, Reading::Off).await;
+    comes_to_read(&mut device, DeviceReading::On).await;
+    assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
+    comes_to_read(&mut device, DeviceReading::Off).await;
 }

@@ -33,7 +33,7 @@ use palisade_config::{CipherSuite, Privilege};
 use palisade_devices::ipmi::Ipmi;
 use palisade_devices::ssh::{Enforcing, Point};
 use palisade_devices::{Device, SendDeadline, Warrant};
-use palisade_ladder::{Command, Failure, Reading, Response};
+use palisade_ladder::{DeviceCommand, DeviceError, DeviceReading, DeviceResponse};
 use redfish_peers::{Fake, Sushy, UUID};
 use switch_peers::{AUTH, PRIV, at_port, community, user};
 use tempfile::TempDir;
@@ -54,7 +54,7 @@ type Row = (Fault, Duration, &'static [&'static str]);
 /// Each command ends in time with one of the names. `begin` begins the fault anew.
 async fn each_is_named<D: Device>(kind: &str, row: Row, device: &mut D, mut begin: impl AsyncFnMut(&mut D)) {
     let (fault, wait, expected) = row;
-    for command in [Command::Prove, Command::Read, Command::Off] {
+    for command in [DeviceCommand::VerifyPath, DeviceCommand::Read, DeviceCommand::Off] {
         begin(device).await;
         let deadline = Instant::now() + wait;
         let answer = in_time(&format!("{kind}: {fault:?}"), device, command, deadline.into()).await;
@@ -63,17 +63,17 @@ async fn each_is_named<D: Device>(kind: &str, row: Row, device: &mut D, mut begi
     }
 }
 
-async fn run(device: &mut impl Device, command: Command) -> Result<Response, Failure> {
+async fn run(device: &mut impl Device, command: DeviceCommand) -> Result<DeviceResponse, DeviceError> {
     device.run(command, (Instant::now() + WAIT).into()).await
 }
 
 /// How much of its peer's answers a reading takes: of a device that is new, or has proven its path.
 async fn whole(device: &mut impl Device, is_warm: bool, condition: &Condition) -> usize {
     if is_warm {
-        assert!(run(device, Command::Prove).await.is_ok());
+        assert!(run(device, DeviceCommand::VerifyPath).await.is_ok());
     }
     let before = condition.passed();
-    assert_eq!(run(device, Command::Read).await, Ok(Response::Reads(Reading::On)));
+    assert_eq!(run(device, DeviceCommand::Read).await, Ok(DeviceResponse::Reading(DeviceReading::On)));
     condition.passed() - before
 }
 
@@ -107,15 +107,15 @@ async fn over_connections<D: Device>(
             let mut link = Link::start(near, peer).await;
             let mut device = device(&link.place);
             if is_warm {
-                assert!(run(&mut device, Command::Prove).await.is_ok(), "{kind}");
+                assert!(run(&mut device, DeviceCommand::VerifyPath).await.is_ok(), "{kind}");
             }
             each_is_named(kind, row, &mut device, async |_| link.goes(row.0).await).await;
             if row.0 == Fault::Closed {
                 link = Link::start(&link.place, peer).await;
             }
             link.goes(Fault::Passes).await;
-            let read = run(&mut device, Command::Read).await;
-            assert_eq!(read, Ok(Response::Reads(Reading::On)), "{kind}, after {:?}", row.0);
+            let read = run(&mut device, DeviceCommand::Read).await;
+            assert_eq!(read, Ok(DeviceResponse::Reading(DeviceReading::On)), "{kind}, after {:?}", row.0);
         }
     }
     an_order_whose_answer_breaks_off_is_in_doubt(kind, (near, peer), device).await;
@@ -145,13 +145,13 @@ async fn an_order_whose_answer_breaks_off_is_in_doubt<D: Device>(
         0
     });
     let warrant = Warrant { send_deadline: Some(send_deadline), ..(Instant::now() + WAIT).into() };
-    let answer = in_time(kind, &mut device(&link.place), Command::Off, warrant).await;
+    let answer = in_time(kind, &mut device(&link.place), DeviceCommand::Off, warrant).await;
     assert_eq!(LOOKS.with_borrow(|(looks, _)| *looks), 2, "{kind}");
     let Err(failure) = answer else { panic!("{kind}: {answer:?}") };
     assert!(["no answer", "unreachable", "garbage"].contains(&name(&failure)), "{kind}: {failure}");
     link.goes(Fault::Passes).await;
     // An order may also be half done: QEMU forgets a reset behind a stop when its client goes, and the machine reads on, paused.
-    for command in [Command::Off, Command::On] {
+    for command in [DeviceCommand::Off, DeviceCommand::On] {
         let answer = run(&mut device(&link.place), command).await;
         assert!(answer.is_ok(), "{kind}, {command:?} after it: {answer:?}");
     }
@@ -183,7 +183,7 @@ async fn over_datagrams<D: Device>(kind: &str, peer: SocketAddr, device: impl Fn
             let new_device = || device(address);
             let mut device = new_device();
             if is_warm {
-                assert!(run(&mut device, Command::Prove).await.is_ok(), "{kind}");
+                assert!(run(&mut device, DeviceCommand::VerifyPath).await.is_ok(), "{kind}");
             }
             each_is_named(kind, row, &mut device, async |device| {
                 // A driver keeps the steps of its login, so the halves of three commands can add up to a whole one.
@@ -207,9 +207,9 @@ async fn over_datagrams<D: Device>(kind: &str, peer: SocketAddr, device: impl Fn
             if proxy.is_some() {
                 condition.goes(Fault::Passes);
                 // Whether an order has reached the peer, its garbled answer does not say.
-                assert!(run(&mut device, Command::On).await.is_ok(), "{kind}, after {:?}", row.0);
-                let read = run(&mut device, Command::Read).await;
-                assert_eq!(read, Ok(Response::Reads(Reading::On)), "{kind}, after {:?}", row.0);
+                assert!(run(&mut device, DeviceCommand::On).await.is_ok(), "{kind}, after {:?}", row.0);
+                let read = run(&mut device, DeviceCommand::Read).await;
+                assert_eq!(read, Ok(DeviceResponse::Reading(DeviceReading::On)), "{kind}, after {:?}", row.0);
             }
         }
     }

@@ -2,7 +2,7 @@
 
 use palisade_core::action::DeviceOrder;
 use palisade_core::persisted::Saved;
-use palisade_ladder::Command;
+use palisade_ladder::DeviceCommand;
 use palisade_proto::{Incarnation, Time, WitnessRequest, WitnessRequestKind, WorkloadId};
 use serde::Serialize;
 
@@ -166,7 +166,7 @@ impl World {
         // The order that confirms a host off needs no quorum, and must not meet a member.
         let confirms = !self.is_admitted(order.host.index());
         let allowed = confirms || self.engines[by].as_ref().is_some_and(|engine| engine.is_coordinator(now));
-        if order.command == Command::Off && !allowed {
+        if order.command == DeviceCommand::Off && !allowed {
             let victim = NAMES[order.host.index()];
             self.fail(format!("SAFE-2: {} orders {victim} off without the standing to", NAMES[by]));
         }

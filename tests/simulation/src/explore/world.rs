@@ -10,7 +10,7 @@ use palisade_core::Engine;
 use palisade_core::action::{CopyReport, OrderId, Ticket, WorkloadReport};
 use palisade_core::config::{Cluster, Workload};
 use palisade_core::persisted::Saved;
-use palisade_ladder::{Command, Failure, Response};
+use palisade_ladder::{DeviceCommand, DeviceError, DeviceResponse};
 use palisade_proto::{
     Arbiter, ClockDrift, Duration, Heartbeat, Incarnation, Time, WitnessAnswer, WitnessRequest,
     WitnessRequestKind, WorkloadId,
@@ -42,7 +42,7 @@ pub(super) enum Input {
     Answer { to: usize, answer: WitnessAnswer },
     Durable { to: usize, ticket: Ticket },
     Done { to: usize, id: WorkloadId, report: WorkloadReport },
-    BmcSays { to: usize, order: OrderId, answer: Result<Response, Failure> },
+    BmcSays { to: usize, order: OrderId, answer: Result<DeviceResponse, DeviceError> },
     Copy { to: usize, report: CopyReport },
 }
 
@@ -78,7 +78,7 @@ pub(super) enum Later {
     BmcBack(usize),
     SeeGuest(usize),
     MigrationEnds,
-    BmcActs { by: usize, order: OrderId, host: usize, command: Command },
+    BmcActs { by: usize, order: OrderId, host: usize, command: DeviceCommand },
 }
 
 /// What becomes of what is sent on a way.

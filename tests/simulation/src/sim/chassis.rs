@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use palisade_core::owed_power;
 use palisade_core::record::Event as Record;
-use palisade_ladder::attempt::FLICKER;
-use palisade_ladder::{Command, Reading};
+use palisade_ladder::attempt::MAX_FALSE_OFF_DURATION;
+use palisade_ladder::{DeviceCommand, DeviceReading};
 
 use super::event::{Event, Given};
 use super::world::World;
@@ -48,14 +48,17 @@ struct Reader {
 
 impl Readers {
     /// Counts a command. Returns whether it is the second reading after an order to power off.
-    pub(super) fn count(&mut self, by: usize, command: Command) -> bool {
+    pub(super) fn count(&mut self, by: usize, command: DeviceCommand) -> bool {
         let reader = self.0.entry(by).or_default();
-        if command == Command::Off {
+        if command == DeviceCommand::Off {
             reader.was_wrong_before = reader.wrong_until.is_some();
             reader.seemed_off = reader.was_wrong_before;
         }
-        reader.readings =
-            if command == Command::Off { Some(0) } else { reader.readings.map(|readings| readings + 1) };
+        reader.readings = if command == DeviceCommand::Off {
+            Some(0)
+        } else {
+            reader.readings.map(|readings| readings + 1)
+        };
         reader.readings == Some(2)
     }
 }
@@ -68,11 +71,12 @@ pub(super) struct CutBy {
 }
 
 impl World {
-    pub(super) fn read_power(&mut self, host: usize, by: usize, given: Given) -> Reading {
+    pub(super) fn read_power(&mut self, host: usize, by: usize, given: Given) -> DeviceReading {
         let (now, mut rng) = (self.now, self.rng.aside(self.now));
         // The reader measures this time, and its clock may be fast.
-        let longest =
-            ms(FLICKER.0) * 1_000_000 / (1_000_000 + self.setup.clock_ppm[by].max(0) as u64) - ms(2);
+        let longest = ms(MAX_FALSE_OFF_DURATION.0) * 1_000_000
+            / (1_000_000 + self.setup.clock_ppm[by].max(0) as u64)
+            - ms(2);
         let machine = &mut self.machines[host];
         let reader = machine.readers.0.entry(by).or_default();
         reader.was_wrong_before &= reader.wrong_until.is_some() && self.setup.suspect >= 1000;
@@ -84,9 +88,9 @@ impl World {
         };
         if reader.wrong_until.is_some() {
             self.trace(|| format!("{}: its BMC reads off for a moment", NAMES[host]));
-            return Reading::Off;
+            return DeviceReading::Off;
         }
-        if machine.power { Reading::On } else { Reading::Off }
+        if machine.power { DeviceReading::On } else { DeviceReading::Off }
     }
 
     /// A BMC has accepted an order.

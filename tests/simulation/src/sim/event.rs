@@ -5,7 +5,7 @@ use std::collections::BinaryHeap;
 use std::sync::Arc;
 
 use palisade_core::action::{DeviceOrder, OrderId, Ticket};
-use palisade_ladder::{Failure, Response};
+use palisade_ladder::{DeviceError, DeviceResponse};
 use palisade_proto::{Heartbeat, Incarnation, WitnessAnswer, WitnessRequest, WorkloadId};
 
 use super::Micros;
@@ -73,7 +73,7 @@ pub(super) enum Event {
         to: usize,
         process: u64,
         order: OrderId,
-        answer: Result<Response, Failure>,
+        answer: Result<DeviceResponse, DeviceError>,
     },
     WorkloadDone {
         host: usize,

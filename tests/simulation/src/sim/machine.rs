@@ -6,7 +6,7 @@ use palisade_core::action::Ticket;
 use palisade_core::engine::Engine;
 use palisade_core::health::Board;
 use palisade_core::persisted::Saved;
-use palisade_ladder::Command;
+use palisade_ladder::DeviceCommand;
 use palisade_proto::{HostId, Incarnation, WorkloadId};
 
 use super::ailing::PROBES;
@@ -66,7 +66,7 @@ pub(super) struct Process {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Intent {
     /// To send this to the device that fences the host of this name.
-    Order(Command, String),
+    Order(DeviceCommand, String),
     /// To start this.
     Start(WorkloadId),
 }

@@ -1,7 +1,7 @@
 //! Hosts that operators keep out, in the middle of whatever else happens; and what nobody does to them meanwhile.
 
 use palisade_core::action::{DeviceOrder, Request};
-use palisade_ladder::Command;
+use palisade_ladder::DeviceCommand;
 use palisade_proto::{Duration, HostId};
 
 use super::faults::{BmcMode, Fault, Timeline};
@@ -72,9 +72,9 @@ impl World {
         let engine = &process.engine;
         let kept_out = engine.admin_state().maintenance.contains_key(&order.host);
         let wrong = match order.command {
-            Command::On => !self.is_path(order),
-            Command::Off => !engine.admitted() && !self.is_path(order),
-            Command::Read | Command::Prove => false,
+            DeviceCommand::On => !self.is_path(order),
+            DeviceCommand::Off => !engine.admitted() && !self.is_path(order),
+            DeviceCommand::Read | DeviceCommand::VerifyPath => false,
         };
         if kept_out && wrong {
             let host = NAMES[order.host.index()];

@@ -67,7 +67,7 @@ fn report(cluster: &Cluster, devices: &[Device], verdicts: &[Verdict]) -> String
         let host = cluster.host(device.fences).map_or("?", |host| &host.name);
         let (power, verdict) = match verdict {
             Ok(proven) => {
-                (power(proven.reads), format!("works: {} {}", device.kind.advice().proves, proven.identity))
+                (power(proven.reading), format!("works: {} {}", device.kind.advice().proves, proven.identity))
             }
             Err(error) => ("-", format!("NOT working: {error}")),
         };

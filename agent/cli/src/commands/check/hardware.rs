@@ -10,7 +10,7 @@ use clap::Args;
 use palisade_agent::{fences, identity, watchdog};
 use palisade_core::config::{Cluster, Device};
 use palisade_devices::survey::{Survey, Transcript, survey};
-use palisade_ladder::{Failure as DeviceFailure, Response};
+use palisade_ladder::{DeviceError as DeviceFailure, DeviceResponse};
 
 use crate::command::{Ended, Failure, failed, print, write_new};
 use crate::fence_paths::{power, reached, verdict};
@@ -97,7 +97,7 @@ fn tell(device: &Device, host: &str, Survey { answer, took, transcript }: Survey
     let findings = transcript.map(|transcript| transcript.findings);
     let model =
         findings.as_ref().map_or_else(|| format!("a device of kind `{}`", device.kind.name()), makers::model);
-    print(&format!("{}: OK, reads `{}` ({model})\n", device.name, power(proven.reads)));
+    print(&format!("{}: OK, reads `{}` ({model})\n", device.name, power(proven.reading)));
     // A proof takes up to six answers, and a fence needs three of them for one command if it has to log in.
     let slow = (took > Duration::from_millis(device.deadline.0)).then(|| {
         format!("it took {} ms with the login, which is more than its `deadline`. A fence may need a second try, unless you raise that setting", took.as_millis())
@@ -112,8 +112,8 @@ fn tell(device: &Device, host: &str, Survey { answer, took, transcript }: Survey
 /// The line of the report. The words of a failure may have an address or a UUID, so only its kind is told.
 fn row(device: &Device, Survey { answer, took, transcript }: &Survey) -> String {
     let result = match answer {
-        Ok(Response::Proven(proven)) if proven.may_fence => {
-            format!("login, identity and the reading `{}` in {} ms", power(proven.reads), took.as_millis())
+        Ok(DeviceResponse::PathVerified(proven)) if proven.may_fence => {
+            format!("login, identity and the reading `{}` in {} ms", power(proven.reading), took.as_millis())
         }
         Ok(_) | Err(DeviceFailure::PrivilegeTooLow { .. }) => "FAILED: the account may not switch".to_owned(),
         Err(DeviceFailure::NoAnswer { .. } | DeviceFailure::Unreachable { .. }) => {
@@ -125,7 +125,7 @@ fn row(device: &Device, Survey { answer, took, transcript }: &Survey) -> String 
         Err(DeviceFailure::WrongIdentity { .. }) => "FAILED: it has another identity".to_owned(),
         Err(
             DeviceFailure::Refused { .. }
-            | DeviceFailure::Garbage { .. }
+            | DeviceFailure::MalformedResponse { .. }
             | DeviceFailure::Cancelled
             | DeviceFailure::NotSent { .. }
             | DeviceFailure::NotReserved { .. },

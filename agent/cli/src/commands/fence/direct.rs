@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use palisade_agent::identity;
 use palisade_core::config::{Cluster, Device, FencingMode, Host};
-use palisade_ladder::{DeviceId, Effect};
+use palisade_ladder::{DeviceId, FenceEffect};
 use palisade_proto::HostId;
 
 use super::Options;
@@ -120,13 +120,13 @@ fn has_quorum(socket: &Path) -> Result<bool, Failure> {
 }
 
 /// One thing to take from the host, and the levels that do.
-type Chain = (Effect, BTreeMap<u8, Vec<DeviceId>>);
+type Chain = (FenceEffect, BTreeMap<u8, Vec<DeviceId>>);
 
 /// Power first, then whatever else cuts it off; without the levels that cannot be used from here, each with its reason. A level
 /// proves with all of its devices or not at all.
 fn chains(cluster: &Cluster, host: HostId) -> (Vec<Chain>, Vec<String>) {
     let (mut chains, mut left_out) = (Vec::new(), Vec::new());
-    for effect in [Effect::Power, Effect::Storage, Effect::Network] {
+    for effect in [FenceEffect::Power, FenceEffect::Storage, FenceEffect::Network] {
         let mut levels: BTreeMap<u8, Vec<DeviceId>> = BTreeMap::new();
         let devices = (0u16..).map(DeviceId).zip(&cluster.devices);
         let of_it = |device: &Device| device.fences == host && device.effect == effect;
@@ -182,11 +182,11 @@ fn risk(cluster: &Cluster, host: &Host, chains: &[Chain], left_out: &[String], q
     )
 }
 
-fn takes(effect: Effect) -> &'static str {
+fn takes(effect: FenceEffect) -> &'static str {
     match effect {
-        Effect::Power => "power",
-        Effect::Storage => "storage",
-        Effect::Network => "network",
+        FenceEffect::Power => "power",
+        FenceEffect::Storage => "storage",
+        FenceEffect::Network => "network",
     }
 }
 
@@ -268,7 +268,7 @@ addresses = ["10.77.1.2"]
         .unwrap();
         let (chains, left_out) = chains(&cluster, HostId::new(1).unwrap());
         let power = BTreeMap::from([(1, vec![DeviceId(0)])]);
-        assert_eq!(chains, [(Effect::Power, power)]);
+        assert_eq!(chains, [(FenceEffect::Power, power)]);
         assert!(
             left_out.len() == 1
                 && left_out[0].contains("wall-b: only the agents of the other hosts can use this device"),

@@ -7,7 +7,7 @@ use palisade_client::Status;
 use palisade_client::forecast::{Going, predict};
 use palisade_client::status::{Departure, FenceObstacle, PredictedWorkload, Prediction, Topic, Votes};
 use palisade_core::config::{Cluster, Device, FencingMode, Host};
-use palisade_ladder::Effect;
+use palisade_ladder::FenceEffect;
 
 use crate::command::{Ended, Failure, ago, print, table};
 use crate::files::configuration;
@@ -58,14 +58,14 @@ fn ladder(status: &Status, host: &Host, devices: &[&Device], is_out_of_reach: bo
     let mut rows = vec![["LEVEL", "CUTS", "DEVICE", "STARTS", "LAST CHECK"].map(str::to_owned).to_vec()];
     for device in devices {
         let takes = match device.effect {
-            Effect::Power => "power".to_owned(),
-            Effect::Storage => format!("storage {}", device.storage.join(", ")),
-            Effect::Network => "network".to_owned(),
+            FenceEffect::Power => "power".to_owned(),
+            FenceEffect::Storage => format!("storage {}", device.storage.join(", ")),
+            FenceEffect::Network => "network".to_owned(),
         };
         let begins = begins(devices, device);
         let path = status.fence_paths.iter().find(|path| path.device == device.name);
         let path = match path.map(|path| (path.proven_ms, path.error.as_deref())) {
-            _ if is_out_of_reach && device.effect == Effect::Power => {
+            _ if is_out_of_reach && device.effect == FenceEffect::Power => {
                 "NOT working: no other member is at its site".to_owned()
             }
             None if status.site_of(&status.host) != status.site_of(&host.name) => {
@@ -81,11 +81,12 @@ fn ladder(status: &Status, host: &Host, devices: &[&Device], is_out_of_reach: bo
 }
 
 fn begins(devices: &[&Device], device: &Device) -> &'static str {
-    let same = |other: &&&Device| (other.effect == Effect::Power) == (device.effect == Effect::Power);
+    let same =
+        |other: &&&Device| (other.effect == FenceEffect::Power) == (device.effect == FenceEffect::Power);
     let first = devices.iter().filter(same).map(|other| other.level).min() == Some(device.level);
     // Without a device for the power, that part of a fence has failed from the beginning.
-    let power_failed = devices.iter().all(|other| other.effect != Effect::Power).then_some(0);
-    match (first, device.effect == Effect::Power || Device::isolation_begins(devices, power_failed)) {
+    let power_failed = devices.iter().all(|other| other.effect != FenceEffect::Power).then_some(0);
+    match (first, device.effect == FenceEffect::Power || Device::isolation_begins(devices, power_failed)) {
         (true, true) => "at once",
         (true, false) => "if the power devices fail",
         (false, _) => "if the previous level fails",
@@ -123,7 +124,7 @@ fn workloads(cluster: &Cluster, there: Vec<PredictedWorkload>) -> String {
             .workload_named(&name)
             .into_iter()
             .flat_map(|workload| &workload.proofs)
-            .map(|effect| effect.proves().name());
+            .map(|effect| effect.proof_kind().name());
         let proofs = ["death"].into_iter().chain(isolation).collect::<Vec<_>>().join(", ");
         rows.push(vec![name, on, proofs]);
     }

@@ -20,7 +20,7 @@ fn a_server_of_haproxy_is_known_by_its_address_and_cuts_the_network() {
         assert_eq!(balancer.socket.to_string(), socket);
         assert_eq!((balancer.backend.as_str(), balancer.server.as_str()), ("web", "b"));
         assert_eq!(balancer.server_address.to_string(), "10.77.1.2");
-        assert_eq!((device.effect, device.deadline), (Effect::Network, Duration::secs(4)));
+        assert_eq!((device.effect, device.deadline), (FenceEffect::Network, Duration::secs(4)));
         let warned = |words: &str| cluster.warnings().iter().any(|warning| warning.contains(words));
         assert_eq!(
             (warned("no login over TCP"), warned("the HAProxy on the host that carries out the fence")),

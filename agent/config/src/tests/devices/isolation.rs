@@ -17,16 +17,16 @@ fn a_device_says_what_it_takes_and_a_workload_what_suffices() {
     let san = "level = 2\nproof = \"storage_revoked\"\nrace = true\nstorage = [\"images\"]";
     let cluster = with_isolation(san, images).unwrap_or_else(|error| panic!("{error}"));
     let devices: Vec<_> = cluster.devices_of(cluster.host_named("b").unwrap().id).collect();
-    assert_eq!((devices[0].effect, devices[0].race), (Effect::Power, false));
-    assert_eq!((devices[1].effect, devices[1].race), (Effect::Storage, true));
+    assert_eq!((devices[0].effect, devices[0].race), (FenceEffect::Power, false));
+    assert_eq!((devices[1].effect, devices[1].race), (FenceEffect::Storage, true));
     assert_eq!(devices[1].storage, ["images"]);
     let proofs = |workload: &str| {
         let cluster = with_isolation(san, workload).unwrap_or_else(|error| panic!("{error}"));
         let db = cluster.workloads.iter().find(|workload| workload.name == "db").unwrap();
         db.proofs.clone()
     };
-    assert_eq!(proofs(images), [Effect::Storage], "from its storage");
-    assert_eq!(proofs("proofs = [\"network_cut\"]"), [Effect::Network]);
+    assert_eq!(proofs(images), [FenceEffect::Storage], "from its storage");
+    assert_eq!(proofs("proofs = [\"network_cut\"]"), [FenceEffect::Network]);
     assert_eq!(proofs(&format!("{images}\nproofs = []")), []);
     assert_eq!(proofs(""), []);
     // Peers must agree on what a cut frees.

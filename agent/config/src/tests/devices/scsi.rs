@@ -27,7 +27,7 @@ fn reservations_take_the_logical_units_of_their_storage() {
             "uuid.e63ad639-d398-4bb1-9cb4-8f7abb3e6910"
         ]
     );
-    assert_eq!(device.effect, palisade_ladder::Effect::Storage);
+    assert_eq!(device.effect, palisade_ladder::FenceEffect::Storage);
     assert!(device.kind.opened_by_its_host() && device.kind.reads_soon());
     let other = with_reservations("luns = [\"naa.6001405aaaaaaaaaaaaaaaaaaaaaaaa2\"]", SCSI).unwrap();
     let unregistered = |cluster: &Cluster| -> Vec<String> {

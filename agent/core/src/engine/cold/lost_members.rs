@@ -4,7 +4,7 @@
 //! silent member reads `off`, they use the procedure of the cold start, which takes the power of no host. The same helps a quorum that has
 //! no member at the site which can reach a lost host's devices.
 
-use palisade_ladder::Proof;
+use palisade_ladder::FenceProof;
 use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{HostId, Incarnation, Time};
 use serde::{Deserialize, Serialize};
@@ -121,7 +121,7 @@ impl Engine {
             for device in &devices {
                 self.record_off_reading(*who, *device);
             }
-            if let Some(proof) = Proof::found_off(*who, devices, self.now) {
+            if let Some(proof) = FenceProof::from_cold_start(*who, devices, self.now) {
                 self.take_power_proof(proof);
             }
         }

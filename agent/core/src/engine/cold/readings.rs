@@ -1,7 +1,7 @@
 //! Reads the power of a host once a second, for a cold start or for an order whose fence was given up. Also reads it once before a fence.
 
-use palisade_ladder::attempt::FLICKER;
-use palisade_ladder::{Command, DeviceId, Effect, Failure, Reading, Response};
+use palisade_ladder::attempt::MAX_FALSE_OFF_DURATION;
+use palisade_ladder::{DeviceCommand, DeviceError, DeviceId, DeviceReading, DeviceResponse, FenceEffect};
 use palisade_proto::mutant::Mutant;
 use palisade_proto::{Duration, HostId, Incarnation, Time, mutant};
 
@@ -68,7 +68,7 @@ impl Engine {
                 devices.into_iter().filter_map(|device| Some((reader?, device)))
             {
                 let id = if reader == self.me.host {
-                    self.send_to_device(host, device, Command::Read, now.after(deadline), None)
+                    self.send_to_device(host, device, DeviceCommand::Read, now.after(deadline), None)
                 } else {
                     self.read_through(reader, host, device, now.after(deadline))
                 };
@@ -101,7 +101,8 @@ impl Engine {
                         .is_some_and(|device| !device.kind.verifies())
                 };
                 for (device, _) in self.first_level(host).into_iter().filter(is_quick).collect::<Vec<_>>() {
-                    let id = self.send_to_device(host, device, Command::Read, last.after(suspect), None);
+                    let id =
+                        self.send_to_device(host, device, DeviceCommand::Read, last.after(suspect), None);
                     let reads = self.cold.reads.entry(host).or_default();
                     reads.in_flight.insert(id, (device, self.now));
                     // SAFE-4: this reading follows the last one without a rest, so one wrong moment could give both.
@@ -113,7 +114,7 @@ impl Engine {
 
     /// Whether this device has read `off` since the last heartbeat of its host, and long enough ago.
     pub(in crate::engine) fn has_read_off_ahead(&self, host: HostId, device: DeviceId) -> bool {
-        let lasted = FLICKER.min(Duration(self.timing().suspect.0 * 2 / 5));
+        let lasted = MAX_FALSE_OFF_DURATION.min(Duration(self.timing().suspect.0 * 2 / 5));
         let sent = self.cold.reads.get(&host).and_then(|reads| reads.off.get(&device));
         sent.zip(self.accepted(host))
             .is_some_and(|(sent, last)| *sent > last.at && self.now >= sent.after(lasted))
@@ -143,7 +144,7 @@ impl Engine {
     pub(in crate::engine) fn first_level(&self, host: HostId) -> Vec<(DeviceId, Duration)> {
         let all = || {
             let devices = (0u16..).map(DeviceId).zip(&self.cluster.devices);
-            devices.filter(|(_, device)| device.fences == host && device.effect == Effect::Power)
+            devices.filter(|(_, device)| device.fences == host && device.effect == FenceEffect::Power)
         };
         let lowest = all().map(|(_, device)| device.level).min();
         all()
@@ -156,7 +157,7 @@ impl Engine {
     pub(in crate::engine) fn take_cold_reading(
         &mut self,
         order: OrderId,
-        answer: &Result<Response, Failure>,
+        answer: &Result<DeviceResponse, DeviceError>,
     ) -> bool {
         let longest_pause = self.timing().rejoin_hold.max(READ_REST.times(2));
         let Some(reads) = self.cold.reads.values_mut().find(|reads| reads.in_flight.contains_key(&order))
@@ -166,15 +167,15 @@ impl Engine {
         let Some((device, sent)) = reads.in_flight.remove(&order) else { return false };
         let reading = reading_of(answer);
         // A device that answers late has read late.
-        reads.next = reads.next.max(Some(self.now.after(FLICKER)));
-        reads.is_on = reading == Reading::On;
+        reads.next = reads.next.max(Some(self.now.after(MAX_FALSE_OFF_DURATION)));
+        reads.is_on = reading == DeviceReading::On;
         reads.last = Some(match answer {
-            Ok(Response::Reads(Reading::On)) => "is on".to_owned(),
-            Ok(Response::Reads(Reading::Off)) => "is off".to_owned(),
+            Ok(DeviceResponse::Reading(DeviceReading::On)) => "is on".to_owned(),
+            Ok(DeviceResponse::Reading(DeviceReading::Off)) => "is off".to_owned(),
             Ok(_) => "is unknown".to_owned(),
             Err(failure) => format!("cannot be read ({failure})"),
         });
-        if reading == Reading::Off {
+        if reading == DeviceReading::Off {
             reads.off.insert(device, sent);
             // SAFE-4: two readings that were under way together can come from one wrong moment, so only the last one counts.
             let overlaps = reads.in_flight.values().any(|(other, _)| *other == device);

@@ -1,7 +1,7 @@
 //! An operator's statement that a host is dead, on a host without a quorum. Such a host may be the one that is cut off, while the others
 //! go on. The witness would know, so the statement waits for it (PROTOCOL, "Death and shrinking").
 
-use palisade_ladder::Proof;
+use palisade_ladder::FenceProof;
 use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Duration, HostId, Incarnation, Time, WitnessVerdict};
 use serde::{Deserialize, Serialize};
@@ -117,7 +117,7 @@ impl Engine {
         let victims: Vec<Incarnation> =
             self.electorate.of_host(host).filter(|who| self.electorate.is_living(*who)).collect();
         for victim in victims {
-            self.bury(Proof::operator(victim, by.to_owned(), reason.to_owned(), self.now));
+            self.bury(FenceProof::from_operator(victim, by.to_owned(), reason.to_owned(), self.now));
         }
     }
 

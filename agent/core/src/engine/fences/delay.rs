@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use palisade_ladder::{DeviceId, Reading};
+use palisade_ladder::{DeviceId, DeviceReading};
 use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Duration, HostId, Incarnation, Time};
 use serde::{Deserialize, Serialize};
@@ -89,20 +89,20 @@ impl Engine {
         &mut self,
         host: HostId,
         device: DeviceId,
-        reading: Reading,
+        reading: DeviceReading,
         asked: Time,
     ) {
         let Some((who, absence)) = self.lost.delays.absent.iter_mut().find(|(who, _)| who.host == host)
         else {
             return;
         };
-        if reading == Reading::Unknown {
+        if reading == DeviceReading::Unknown {
             if asked >= absence.from {
                 absence.silent_devices.insert(device);
             }
             return;
         }
-        let has_returned = absence.silent_devices.remove(&device) && reading == Reading::On;
+        let has_returned = absence.silent_devices.remove(&device) && reading == DeviceReading::On;
         if has_returned
             && absence.renewed_until.is_none()
             && !mutant::is_active(Mutant::ReturnedDeviceFencesAtOnce)
@@ -116,7 +116,7 @@ impl Engine {
         let fence = self.fences.running.get(&who);
         let is_by_operator = fence.is_some_and(|fence| fence.authority != Authority::Coordinator);
         let is_being_isolated =
-            fence.and_then(|fence| fence.isolation.as_ref()).is_some_and(|it| it.has_cut());
+            fence.and_then(|fence| fence.isolation.as_ref()).is_some_and(|it| it.may_have_cut());
         // In the last three cases, the host cannot return unharmed any more.
         if is_by_operator || is_being_isolated || self.electorate.is_cut(who) || self.has_off_under_way(who) {
             return;

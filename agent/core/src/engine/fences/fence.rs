@@ -2,8 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use palisade_ladder::attempt::FLICKER;
-use palisade_ladder::{Abandoned, After, Command, DeviceId, Effect, Fence, Level, Opening, Plan};
+use palisade_ladder::attempt::MAX_FALSE_OFF_DURATION;
+use palisade_ladder::{
+    AbandonedFence, AfterFence, DeviceCommand, DeviceId, Fence, FenceEffect, FenceLevel, FencePlan,
+    FenceStartMode,
+};
 use palisade_proto::message::MemberPresence;
 use palisade_proto::mutant::Mutant;
 use palisade_proto::{HostId, Incarnation, Time, mutant};
@@ -207,12 +210,12 @@ impl Engine {
         for code in [AlarmCode::FenceFailed, AlarmCode::IsolationFailed] {
             self.alarms.clear(&mut self.actions, (who.host, code));
         }
-        let cut_in_vain = running.power.has_cut() && !running.power.has_proven();
-        let Abandoned { in_flight, settled_at, .. } = running.power.abandon(self.now);
+        let cut_in_vain = running.power.may_have_cut() && !running.power.has_proven();
+        let AbandonedFence { in_flight, settles_at: settled_at, .. } = running.power.abandon(self.now);
         if cut_in_vain && running.authority != Authority::OperatorOfOutsider {
             self.spend_budget(who);
         }
-        self.note_unsettled(who.host, Effect::Power, settled_at);
+        self.note_unsettled(who.host, FenceEffect::Power, settled_at);
         self.cancel(Purpose::Fence(who), true, &in_flight);
     }
 
@@ -221,7 +224,7 @@ impl Engine {
         let cluster = &self.cluster;
         let is_power = |device: DeviceId| {
             let device = cluster.devices.get(usize::from(device.0));
-            device.is_none_or(|device| device.effect == Effect::Power)
+            device.is_none_or(|device| device.effect == FenceEffect::Power)
         };
         self.fences
             .intended
@@ -290,11 +293,13 @@ impl Engine {
                 continue;
             }
             let may_cut = self.delay_ends(who).is_none() && self.budget_left(who) && self.one_stays_on();
-            let opening = if may_cut { Opening::LookFirst } else { Opening::OnlyIfOff };
+            let opening = if may_cut { FenceStartMode::ReadFirst } else { FenceStartMode::OnlyIfOff };
             match self.fences.running.get(&who) {
                 // A fence that could only look may cut now.
                 Some(running)
-                    if running.opening == Opening::OnlyIfOff && may_cut && !running.power.has_proven() =>
+                    if running.opening == FenceStartMode::OnlyIfOff
+                        && may_cut
+                        && !running.power.has_proven() =>
                 {
                     self.abandon(who)
                 }
@@ -342,7 +347,7 @@ impl Engine {
         &mut self,
         who: Incarnation,
         authority: Authority,
-        opening: Opening,
+        opening: FenceStartMode,
         because: String,
         reason: FenceReason,
     ) {
@@ -350,12 +355,12 @@ impl Engine {
         self.abandon(who);
         // An order to a silent device could arrive just when the device and its host return.
         let is_blind = authority == Authority::Coordinator
-            && opening == Opening::LookFirst
+            && opening == FenceStartMode::ReadFirst
             && self.has_silent_device(who);
-        let power_opening = if is_blind { Opening::OnlyIfRead } else { opening };
-        let plan = Plan {
-            follows_order: self.has_ordered_off(who),
-            ..self.plan(who.host, Effect::Power, power_opening)
+        let power_opening = if is_blind { FenceStartMode::OnlyAfterReading } else { opening };
+        let plan = FencePlan {
+            follows_earlier_off: self.has_ordered_off(who),
+            ..self.plan(who.host, FenceEffect::Power, power_opening)
         };
         self.fences.power.end_confirmation(who.host);
         self.forget_reading_ahead(who.host);
@@ -395,53 +400,57 @@ impl Engine {
     }
 
     pub(super) fn only_looks(&self, who: Incarnation) -> bool {
-        self.fences.running.get(&who).is_some_and(|running| running.opening == Opening::OnlyIfOff)
+        self.fences.running.get(&who).is_some_and(|running| running.opening == FenceStartMode::OnlyIfOff)
     }
 
     /// Of the devices that this host can reach.
     pub(in crate::engine) fn devices_of(
         &self,
         host: HostId,
-        effect: Effect,
+        effect: FenceEffect,
     ) -> impl Iterator<Item = (DeviceId, &Device)> {
         (0u16..).map(DeviceId).zip(&self.cluster.devices).filter(move |(_, device)| {
             device.fences == host && device.effect == effect && self.cluster.reaches(self.me.host, device)
         })
     }
 
-    pub(super) fn effect_of(&self, device: DeviceId) -> Effect {
-        self.cluster.devices.get(usize::from(device.0)).map_or(Effect::Power, |device| device.effect)
+    pub(super) fn effect_of(&self, device: DeviceId) -> FenceEffect {
+        self.cluster.devices.get(usize::from(device.0)).map_or(FenceEffect::Power, |device| device.effect)
     }
 
-    pub(super) fn plan(&self, host: HostId, effect: Effect, opening: Opening) -> Plan {
-        let mut levels: BTreeMap<u8, Level> = BTreeMap::new();
+    pub(super) fn plan(&self, host: HostId, effect: FenceEffect, opening: FenceStartMode) -> FencePlan {
+        let mut levels: BTreeMap<u8, FenceLevel> = BTreeMap::new();
         let reads_soon = self.devices_of(host, effect).all(|(_, device)| device.kind.reads_soon());
         // A look that is cut off tells nothing, and costs its time.
         let opening = match opening {
-            Opening::LookFirst if !reads_soon => Opening::CutAtOnce,
-            Opening::LookFirst | Opening::CutAtOnce | Opening::OnlyIfOff | Opening::OnlyIfRead => opening,
+            FenceStartMode::ReadFirst if !reads_soon => FenceStartMode::CutAtOnce,
+            FenceStartMode::ReadFirst
+            | FenceStartMode::CutAtOnce
+            | FenceStartMode::OnlyIfOff
+            | FenceStartMode::OnlyAfterReading => opening,
         };
         // During the delay, the reading ahead is the first of two, unless one error of the device could last for both.
-        let outlasts_error = self.timing().suspect.0 * 2 / 5 >= FLICKER.0;
-        let may_hurry = opening != Opening::OnlyIfOff || (self.timing().fence_delay.0 > 0 && outlasts_error);
+        let outlasts_error = self.timing().suspect.0 * 2 / 5 >= MAX_FALSE_OFF_DURATION.0;
+        let may_hurry =
+            opening != FenceStartMode::OnlyIfOff || (self.timing().fence_delay.0 > 0 && outlasts_error);
         for (id, device) in self.devices_of(host, effect) {
             let read_on = self.fences.paths.get(&id).is_some_and(|path| path.read_on);
             let mut planned = device.planned(id, read_on);
-            planned.has_read_off = may_hurry && self.has_read_off_ahead(host, id);
+            planned.read_off_before_fence = may_hurry && self.has_read_off_ahead(host, id);
             levels.entry(device.level).or_default().devices.push(planned);
         }
         let after_off = match self.cluster.fencing.after_off {
-            AfterOff::On => After::On,
-            AfterOff::Off => After::Off,
+            AfterOff::On => AfterFence::SwitchBackOn,
+            AfterOff::Off => AfterFence::StayOff,
         };
         let order_deadline = self.timing().order_deadline;
-        Plan {
+        FencePlan {
             effect,
             levels: levels.into_values().collect(),
-            opening,
+            start_mode: opening,
             after_off,
             order_deadline,
-            follows_order: false,
+            follows_earlier_off: false,
         }
     }
 
@@ -455,8 +464,8 @@ impl Engine {
             }
             self.begin_isolation(who);
             // An outcome may begin something (giving the power back) that orders in the same turn.
-            let beside = self.isolation_of(who.host).unwrap_or(Effect::Storage);
-            while self.drive_fence(who, Effect::Power) || self.drive_fence(who, beside) {
+            let beside = self.isolation_of(who.host).unwrap_or(FenceEffect::Storage);
+            while self.drive_fence(who, FenceEffect::Power) || self.drive_fence(who, beside) {
                 self.begin_isolation(who);
             }
             let Some(running) = self.fences.running.get(&who) else { continue };
@@ -467,21 +476,24 @@ impl Engine {
                 self.abandon(who);
                 continue;
             }
-            let wakes: Vec<Time> =
-                [&running.power].into_iter().chain(&running.isolation).filter_map(Fence::wake).collect();
+            let wakes: Vec<Time> = [&running.power]
+                .into_iter()
+                .chain(&running.isolation)
+                .filter_map(Fence::next_wakeup)
+                .collect();
             wakes.into_iter().for_each(|at| self.wake_at(at));
         }
         self.drive_restores();
     }
 
     /// One order or outcome of one chain of a fence; false when there is neither.
-    fn drive_fence(&mut self, who: Incarnation, effect: Effect) -> bool {
+    fn drive_fence(&mut self, who: Incarnation, effect: FenceEffect) -> bool {
         let now = self.now;
         let Some(chain) = self.fences.running.get_mut(&who).and_then(|running| running.chain(effect)) else {
             return false;
         };
         if let Some(order) = chain.poll_order(now) {
-            if order.command == Command::Off && effect == Effect::Power && !self.is_quorate(now) {
+            if order.command == DeviceCommand::Off && effect == FenceEffect::Power && !self.is_quorate(now) {
                 self.withdraw_order(who, order.device);
                 self.give_up_fence(who);
                 return false;
@@ -506,7 +518,7 @@ impl Engine {
     pub(in crate::engine) fn forget_devices(&mut self) {
         let running: Vec<Incarnation> = self.fences.running.keys().copied().collect();
         running.into_iter().for_each(|who| self.abandon(who));
-        let restores: Vec<(HostId, Effect)> = self.fences.restores.keys().copied().collect();
+        let restores: Vec<(HostId, FenceEffect)> = self.fences.restores.keys().copied().collect();
         restores.into_iter().for_each(|(host, effect)| self.drop_restore(host, effect));
         self.fences.opened.clear();
         // Orders to the devices of the previous configuration are awaited as if another host had sent them.

@@ -1,7 +1,7 @@
 //! Isolation (PROTOCOL, "Isolation"): a host that cannot be proven dead is cut from what it could harm. It stays counted, and whoever
 //! is cut never gets its paths back in that life.
 
-use palisade_ladder::{Abandoned, Effect, Fence, Proof};
+use palisade_ladder::{AbandonedFence, Fence, FenceEffect, FenceProof};
 use palisade_proto::message::MemberPresence;
 use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Heartbeat, HostId, Incarnation, WorkloadId};
@@ -13,8 +13,8 @@ use crate::record::{self, AlarmCode, Basis};
 
 impl Engine {
     /// The one way beside its power in which a host can be cut off.
-    pub(in crate::engine) fn isolation_of(&self, host: HostId) -> Option<Effect> {
-        self.cluster.devices_of(host).map(|device| device.effect).find(|effect| *effect != Effect::Power)
+    pub(in crate::engine) fn isolation_of(&self, host: HostId) -> Option<FenceEffect> {
+        self.cluster.devices_of(host).map(|device| device.effect).find(|effect| *effect != FenceEffect::Power)
     }
 
     /// Whether a host opens its own paths: once, in each life, before it is taken in.
@@ -63,7 +63,7 @@ impl Engine {
             return;
         }
         let devices =
-            [Effect::Power, effect].into_iter().flat_map(|effect| self.devices_of(who.host, effect));
+            [FenceEffect::Power, effect].into_iter().flat_map(|effect| self.devices_of(who.host, effect));
         let devices: Vec<_> = devices.map(|(_, device)| device).collect();
         if !crate::config::Device::isolation_begins(&devices, running.power_failed) {
             return;
@@ -76,9 +76,9 @@ impl Engine {
     }
 
     /// Takes a proof that the victim reaches its storage, or the network, no more.
-    pub(super) fn isolate(&mut self, proof: Proof) {
+    pub(super) fn isolate(&mut self, proof: FenceProof) {
         let victim = proof.victim();
-        if proof.spent_budget() {
+        if proof.counts_against_budget() {
             self.spend_budget(victim);
         }
         let event = record::Isolated {
@@ -122,7 +122,7 @@ impl Engine {
             }
             self.spend_budget(who);
             self.dirty = true;
-            let proof = self.isolation_of(who.host).map_or("isolation", |effect| effect.proves().name());
+            let proof = self.isolation_of(who.host).map_or("isolation", |effect| effect.proof_kind().name());
             let event = record::Isolated {
                 victim: self.host_life(who),
                 proof: proof.to_owned(),
@@ -164,16 +164,16 @@ impl Engine {
     pub(super) fn abandon_isolation(&mut self, who: Incarnation) {
         let isolation = self.fences.running.get_mut(&who).and_then(|running| running.isolation.take());
         let Some(fence) = isolation else { return };
-        let half = fence.has_cut() && !fence.has_proven();
-        if fence.has_cut() {
+        let half = fence.may_have_cut() && !fence.has_proven();
+        if fence.may_have_cut() {
             self.spend_budget(who);
         }
-        if fence.has_cut() || fence.has_proven() {
+        if fence.may_have_cut() || fence.has_proven() {
             // Opened once that life is dead.
             self.fences.closed.insert(who.host);
         }
         self.fences.wall_orders.remove(&who.host);
-        let Abandoned { in_flight, settled_at, .. } = fence.abandon(self.now);
+        let AbandonedFence { in_flight, settles_at: settled_at, .. } = fence.abandon(self.now);
         self.cancel(Purpose::Fence(who), false, &in_flight);
         if let Some(effect) = self.isolation_of(who.host) {
             self.note_unsettled(who.host, effect, settled_at);
@@ -194,7 +194,7 @@ impl Engine {
             .running
             .get(&who)
             .and_then(|running| running.isolation.as_ref())
-            .is_some_and(|isolation| isolation.has_cut() || isolation.has_proven());
+            .is_some_and(|isolation| isolation.may_have_cut() || isolation.has_proven());
         self.abandon_isolation(who);
         if let Some(effect) = self.isolation_of(who.host).filter(|_| began) {
             self.begin_restore(who.host, effect, who);

@@ -1,6 +1,6 @@
 //! What becomes of an operator's `fence` and `unfence`, so that the command can follow it. No decision depends on this.
 
-use palisade_ladder::Effect;
+use palisade_ladder::FenceEffect;
 use palisade_proto::{HostId, Incarnation, Time};
 
 use super::{Authority, Running};
@@ -72,7 +72,7 @@ impl Engine {
     }
 
     pub(in crate::engine) fn note_unfence(&mut self, host: HostId) {
-        let state = match self.devices_of(host, Effect::Power).next() {
+        let state = match self.devices_of(host, FenceEffect::Power).next() {
             Some(_) => ManualFenceState::PoweringOn,
             None => ManualFenceState::Allowed,
         };
@@ -80,9 +80,9 @@ impl Engine {
     }
 
     /// An attempt to give something back to a host has ended, with each device read or with a failure.
-    pub(super) fn note_restore_ends(&mut self, host: HostId, effect: Effect, reads_on: bool) {
+    pub(super) fn note_restore_ends(&mut self, host: HostId, effect: FenceEffect, reads_on: bool) {
         let Some(order) = self.fences.manual.get_mut(&host) else { return };
-        if effect == Effect::Power
+        if effect == FenceEffect::Power
             && [ManualFenceState::PoweringOn, ManualFenceState::StaysOff].contains(&order.state)
         {
             order.state = if reads_on { ManualFenceState::On } else { ManualFenceState::StaysOff };

@@ -17,7 +17,10 @@ mod unproven;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use palisade_ladder::{Command, DeviceId, Effect, Failure, Fence, Opening, Order, Reading, Response};
+use palisade_ladder::{
+    DeviceCommand, DeviceError, DeviceId, DeviceReading, DeviceResponse, Fence, FenceEffect, FenceStartMode,
+    LadderOrder,
+};
 use palisade_proto::{Duration, HostId, Incarnation, MAX_HOSTS, Seq, Time, VoteHistory};
 use serde::{Deserialize, Serialize};
 
@@ -39,11 +42,11 @@ const FIREWALL_REST_MAX: Duration = Duration::secs(60);
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Fences {
     running: BTreeMap<Incarnation, Running>,
-    restores: BTreeMap<(HostId, Effect), Restore>,
+    restores: BTreeMap<(HostId, FenceEffect), Restore>,
     /// Lives that are not counted yet whose paths read open, by an order that nothing of ours can undo any more.
     opened: BTreeSet<Incarnation>,
     /// Until when an order that was never answered may execute, of those that open or close the paths of a host.
-    unsettled: BTreeMap<(HostId, Effect), Time>,
+    unsettled: BTreeMap<(HostId, FenceEffect), Time>,
     /// Whose paths this host closed in a life that is dead, and has not opened since.
     closed: BTreeSet<HostId>,
     /// The state of this host's own firewall towards each other host.
@@ -57,7 +60,7 @@ pub(crate) struct Fences {
     paths: BTreeMap<DeviceId, Path>,
     /// The last reading of each device since its last order. The journal gets no repetitions.
     #[serde(default)]
-    recorded: BTreeMap<DeviceId, Reading>,
+    recorded: BTreeMap<DeviceId, DeviceReading>,
     /// The votes of this process for other hosts.
     #[serde(default)]
     votes: VoteHistory<MAX_HOSTS>,
@@ -127,7 +130,7 @@ struct Running {
     /// Its storage or its network; absent while power alone is tried, and where there is no such device.
     isolation: Option<Fence>,
     authority: Authority,
-    opening: Opening,
+    opening: FenceStartMode,
     /// The highest level of power that failed: what comes after it in the ladder may begin.
     power_failed: Option<u8>,
     /// The answers of the devices of the level that failed last.
@@ -135,10 +138,10 @@ struct Running {
 }
 
 impl Running {
-    fn chain(&mut self, effect: Effect) -> Option<&mut Fence> {
+    fn chain(&mut self, effect: FenceEffect) -> Option<&mut Fence> {
         match effect {
-            Effect::Power => Some(&mut self.power),
-            Effect::Storage | Effect::Network => self.isolation.as_mut(),
+            FenceEffect::Power => Some(&mut self.power),
+            FenceEffect::Storage | FenceEffect::Network => self.isolation.as_mut(),
         }
     }
 }
@@ -147,7 +150,7 @@ impl Running {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum Purpose {
     Fence(Incarnation),
-    Restore(HostId, Effect),
+    Restore(HostId, FenceEffect),
     Cold(HostId),
     /// To keep this life out by this host's own firewall, or to let its host through again.
     PeerFirewall(Incarnation),
@@ -165,14 +168,14 @@ impl Purpose {
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct Intended {
     purpose: Purpose,
-    order: Order,
+    order: LadderOrder,
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct Flight {
     purpose: Purpose,
     device: DeviceId,
-    command: Command,
+    command: DeviceCommand,
     attempt: u32,
     sent: Time,
     /// The order to power off that still stands if the device rejects this one.
@@ -211,7 +214,7 @@ struct PeerFirewall {
     /// Whether it is to be kept out. Else the wall goes, and then this.
     wanted: bool,
     /// Read from the firewall after the last change.
-    reads: Option<Reading>,
+    reads: Option<DeviceReading>,
     read_at: Time,
     /// When to do the next thing, or to look again.
     due: Time,
@@ -249,7 +252,7 @@ impl PeerFirewall {
     }
 
     fn stands(&self, now: Time) -> bool {
-        self.wanted && self.reads == Some(Reading::Off) && now < self.read_at.after(FIREWALL_STALE)
+        self.wanted && self.reads == Some(DeviceReading::Off) && now < self.read_at.after(FIREWALL_STALE)
     }
 
     /// Begins anew.
@@ -337,9 +340,12 @@ impl LostHosts {
 }
 
 /// What the answer to a reading says about the power. A failure says nothing.
-pub(super) fn reading_of(answer: &Result<Response, Failure>) -> Reading {
+pub(super) fn reading_of(answer: &Result<DeviceResponse, DeviceError>) -> DeviceReading {
     match answer {
-        Ok(Response::Reads(reading)) => *reading,
-        Ok(Response::Acknowledged | Response::AlreadySo | Response::Proven(_)) | Err(_) => Reading::Unknown,
+        Ok(DeviceResponse::Reading(reading)) => *reading,
+        Ok(
+            DeviceResponse::Acknowledged | DeviceResponse::AlreadyInState | DeviceResponse::PathVerified(_),
+        )
+        | Err(_) => DeviceReading::Unknown,
     }
 }

@@ -1,6 +1,9 @@
 //! How an order reaches a device: intent on the disk, the quorum checked, then sent; and what comes back.
 
-use palisade_ladder::{Command, DeviceId, Effect, Failure, Order, Proven, Reading, Response};
+use palisade_ladder::{
+    DeviceCommand, DeviceError, DeviceId, DeviceReading, DeviceResponse, FenceEffect, LadderOrder,
+    VerifiedFencePath,
+};
 use palisade_proto::message::MemberPresence;
 use palisade_proto::mutant::Mutant;
 use palisade_proto::{HostId, Incarnation, Time, mutant};
@@ -15,16 +18,16 @@ use crate::record::{self, AlarmCode, Hindrance, WithheldStep};
 impl Engine {
     /// SAFE-5: the intent is on the disk before a command that changes anything leaves. A reading changes nothing and waits
     /// for nothing.
-    pub(super) fn intend(&mut self, purpose: Purpose, order: Order) {
+    pub(super) fn intend(&mut self, purpose: Purpose, order: LadderOrder) {
         match order.command {
-            Command::Off | Command::On => {
+            DeviceCommand::Off | DeviceCommand::On => {
                 let event = record::OrderIntended {
                     victim: self.host_life(self.whom(purpose)),
                     device: self.device_name(order.device),
                     command: order.command,
                     attempt: order.attempt,
-                    owes_power: order.command == Command::Off
-                        && self.effect_of(order.device) == Effect::Power
+                    owes_power: order.command == DeviceCommand::Off
+                        && self.effect_of(order.device) == FenceEffect::Power
                         && self.would_cut_power(purpose),
                 };
                 let ticket = self.record_intent(event);
@@ -36,7 +39,7 @@ impl Engine {
                 }
                 self.fences.intended.insert(ticket, Intended { purpose, order });
             }
-            Command::Read | Command::Prove => self.dispatch(purpose, order),
+            DeviceCommand::Read | DeviceCommand::VerifyPath => self.dispatch(purpose, order),
         }
     }
 
@@ -63,10 +66,10 @@ impl Engine {
     }
 
     /// SAFE-2: whether an order that switches may be sent now.
-    fn may_switch(&self, purpose: Purpose, device: DeviceId, command: Command) -> bool {
+    fn may_switch(&self, purpose: Purpose, device: DeviceId, command: DeviceCommand) -> bool {
         match (purpose, command) {
-            (Purpose::Fence(victim), Command::Off) => {
-                let is_power = self.effect_of(device) == Effect::Power;
+            (Purpose::Fence(victim), DeviceCommand::Off) => {
+                let is_power = self.effect_of(device) == FenceEffect::Power;
                 let running = self
                     .fences
                     .running
@@ -80,24 +83,26 @@ impl Engine {
                 };
                 running.filter(is_harmless).is_some_and(|running| self.is_wanted(victim, &running.authority))
             }
-            (Purpose::Fence(victim), Command::On) => {
+            (Purpose::Fence(victim), DeviceCommand::On) => {
                 self.fences.running.contains_key(&victim) && self.is_quorate(self.now)
             }
-            (Purpose::Restore(host, Effect::Storage), Command::On)
+            (Purpose::Restore(host, FenceEffect::Storage), DeviceCommand::On)
                 if host == self.me.host && self.is_admitted() =>
             {
                 self.may_renew_reservation()
             }
-            (Purpose::Restore(host, effect), Command::On) => self.may_restore(host, effect),
-            (Purpose::Cold(host), Command::Off) => self.holds_consent(host) || self.may_confirm_off(host),
+            (Purpose::Restore(host, effect), DeviceCommand::On) => self.may_restore(host, effect),
+            (Purpose::Cold(host), DeviceCommand::Off) => {
+                self.holds_consent(host) || self.may_confirm_off(host)
+            }
             (Purpose::PeerFirewall(who), command) => self.may_switch_wall(who, command),
-            (Purpose::Restore(..), Command::Off)
-            | (Purpose::Cold(_), Command::On)
-            | (_, Command::Read | Command::Prove) => false,
+            (Purpose::Restore(..), DeviceCommand::Off)
+            | (Purpose::Cold(_), DeviceCommand::On)
+            | (_, DeviceCommand::Read | DeviceCommand::VerifyPath) => false,
         }
     }
 
-    fn send_order(&mut self, purpose: Purpose, order: Order) {
+    fn send_order(&mut self, purpose: Purpose, order: LadderOrder) {
         // SAFE-2: the quorum is checked immediately before each device command.
         let allowed = match purpose {
             Purpose::Fence(victim) if mutant::is_active(Mutant::StaleQuorum) => {
@@ -129,10 +134,11 @@ impl Engine {
         self.withhold(purpose.host(), (what, WithheldStep::Order), (why.to_owned(), reason));
     }
 
-    fn dispatch(&mut self, purpose: Purpose, order: Order) {
-        let cuts_power = order.command == Command::Off && self.effect_of(order.device) == Effect::Power;
+    fn dispatch(&mut self, purpose: Purpose, order: LadderOrder) {
+        let cuts_power =
+            order.command == DeviceCommand::Off && self.effect_of(order.device) == FenceEffect::Power;
         let earlier_off = cuts_power.then(|| self.note_off_sent(purpose, order.device)).flatten();
-        if cuts_power || matches!((purpose, order.command), (Purpose::Fence(_), Command::Off)) {
+        if cuts_power || matches!((purpose, order.command), (Purpose::Fence(_), DeviceCommand::Off)) {
             // SAFE-8: the fence counts also if this process does not live to see its result.
             self.save();
         }
@@ -141,7 +147,7 @@ impl Engine {
         }
         let stands = self.stands_until(purpose, order.command);
         let id = self.send_to_device(purpose.host(), order.device, order.command, order.deadline, stands);
-        let Order { device, command, attempt, .. } = order;
+        let LadderOrder { device, command, attempt, .. } = order;
         self.fences.flights.insert(
             id,
             Flight { purpose, device, command, attempt, sent: self.now, earlier_off, is_void: false },
@@ -165,7 +171,7 @@ impl Engine {
         &mut self,
         host: HostId,
         device: DeviceId,
-        command: Command,
+        command: DeviceCommand,
         deadline: Time,
         stands: Option<Time>,
     ) -> OrderId {
@@ -173,8 +179,8 @@ impl Engine {
         let id = OrderId(self.fences.next_order);
         let send_until = match command {
             // SAFE-2: without a quorum it may not be sent at all.
-            Command::Off | Command::On => Some(stands.unwrap_or(self.now)),
-            Command::Read | Command::Prove => None,
+            DeviceCommand::Off | DeviceCommand::On => Some(stands.unwrap_or(self.now)),
+            DeviceCommand::Read | DeviceCommand::VerifyPath => None,
         };
         let order = DeviceOrder { id, device, host, command, deadline, send_until };
         self.actions.push_back(Action::Device(order));
@@ -191,7 +197,8 @@ impl Engine {
     ) -> OrderId {
         self.fences.next_order += 1;
         let id = OrderId(self.fences.next_order);
-        let order = DeviceOrder { id, device, host, command: Command::Read, deadline, send_until: None };
+        let order =
+            DeviceOrder { id, device, host, command: DeviceCommand::Read, deadline, send_until: None };
         self.actions.push_back(Action::ReadThrough { neighbour, order });
         id
     }
@@ -224,18 +231,18 @@ impl Engine {
 
     /// How far this host's right to switch reaches: its quorum, or in a cold start the witness's consent to an off. To open its own
     /// paths, before it is anybody's peer, it needs nobody: that lasts as long as the order.
-    fn stands_until(&self, purpose: Purpose, command: Command) -> Option<Time> {
-        let opens_own = matches!(purpose, Purpose::Restore(host, Effect::Storage | Effect::Network)
+    fn stands_until(&self, purpose: Purpose, command: DeviceCommand) -> Option<Time> {
+        let opens_own = matches!(purpose, Purpose::Restore(host, FenceEffect::Storage | FenceEffect::Network)
             if host == self.me.host && self.opens_itself(host) && !self.is_admitted());
         if let Purpose::PeerFirewall(who) = purpose {
             self.wall_stands_until(who, command)
         } else if opens_own {
             Some(Time(u64::MAX))
         } else if matches!(purpose, Purpose::Cold(host) if self.may_confirm_off(host))
-            || matches!(purpose, Purpose::Restore(host, Effect::Power) if self.pays_without_quorum(host))
+            || matches!(purpose, Purpose::Restore(host, FenceEffect::Power) if self.pays_without_quorum(host))
         {
             Some(self.now.after(self.timing().lease))
-        } else if command == Command::Off && !self.is_admitted() {
+        } else if command == DeviceCommand::Off && !self.is_admitted() {
             self.cold.consent_until()
         } else {
             self.quorum.until()
@@ -243,15 +250,15 @@ impl Engine {
     }
 
     /// A device answered an order, or its deadline passed.
-    pub fn handle_device(&mut self, order: OrderId, answer: Result<Response, Failure>, now: Time) {
+    pub fn handle_device(&mut self, order: OrderId, answer: Result<DeviceResponse, DeviceError>, now: Time) {
         self.begin(now);
         if !self.take_cold_reading(order, &answer)
             && let Some(flight) = self.fences.flights.remove(&order)
         {
             let Flight { purpose, device, command, attempt, sent, .. } = flight;
-            if command == Command::Off && self.effect_of(device) == Effect::Power {
+            if command == DeviceCommand::Off && self.effect_of(device) == FenceEffect::Power {
                 self.note_off_answered(&flight, &answer);
-            } else if command == Command::Read {
+            } else if command == DeviceCommand::Read {
                 self.note_reading(device, reading_of(&answer), sent);
             }
             let event = record::OrderAnswered {
@@ -270,7 +277,7 @@ impl Engine {
                 self.record(event);
             }
             let now = self.now;
-            if let (Purpose::Cold(host), Command::Off) = (purpose, command) {
+            if let (Purpose::Cold(host), DeviceCommand::Off) = (purpose, command) {
                 self.cold.take_order(host, device, &answer, now);
             }
             if let Some(chain) = self.chain_of(purpose, device) {
@@ -284,11 +291,11 @@ impl Engine {
 
     /// Records a reading of `off` that was taken outside a fence. Such readings are too frequent to record each one.
     pub(in crate::engine) fn record_off_reading(&mut self, victim: Incarnation, device: DeviceId) {
-        let answer = Ok(Response::Reads(Reading::Off));
+        let answer = Ok(DeviceResponse::Reading(DeviceReading::Off));
         self.record(record::OrderAnswered {
             victim: self.host_life(victim),
             device: self.device_name(device),
-            command: Command::Read,
+            command: DeviceCommand::Read,
             answer: answer_in_words(&answer),
             took_ms: 0,
             code: Some((&answer).into()),
@@ -296,8 +303,8 @@ impl Engine {
     }
 
     /// Whether an answer belongs in the journal. A slow BMC is read ten times a second.
-    fn is_news(&mut self, device: DeviceId, answer: &Result<Response, Failure>) -> bool {
-        if let Ok(Response::Reads(reads @ (Reading::On | Reading::Unknown))) = answer {
+    fn is_news(&mut self, device: DeviceId, answer: &Result<DeviceResponse, DeviceError>) -> bool {
+        if let Ok(DeviceResponse::Reading(reads @ (DeviceReading::On | DeviceReading::Unknown))) = answer {
             return self.fences.recorded.insert(device, *reads) != Some(*reads);
         }
         self.fences.recorded.remove(&device);
@@ -305,9 +312,14 @@ impl Engine {
     }
 
     /// A fence path was tried without harm: it works, or why not.
-    pub fn handle_fence_path(&mut self, device: DeviceId, result: Result<Proven, Failure>, now: Time) {
+    pub fn handle_fence_path(
+        &mut self,
+        device: DeviceId,
+        result: Result<VerifiedFencePath, DeviceError>,
+        now: Time,
+    ) {
         self.begin(now);
-        if let Err(Failure::NotReserved { .. }) = result {
+        if let Err(DeviceError::NotReserved { .. }) = result {
             self.renew_reservation(device);
         }
         let path = self.fences.paths.entry(device).or_default();
@@ -315,8 +327,8 @@ impl Engine {
         let (error, reads) = match result {
             Ok(proven) if proven.may_fence => {
                 path.proven = Some(self.now);
-                path.read_on = proven.reads == Reading::On;
-                (None, Some(proven.reads))
+                path.read_on = proven.reading == DeviceReading::On;
+                (None, Some(proven.reading))
             }
             Ok(_) => (Some("the configured account lacks permission to fence hosts".to_owned()), None),
             Err(failure) => (Some(failure.to_string()), None),
@@ -334,11 +346,11 @@ impl Engine {
             self.alarms.clear(&mut self.actions, (device, AlarmCode::DeviceIdentity));
         }
         if let Some(configured) = self.cluster.devices.get(usize::from(device.0))
-            && configured.effect == Effect::Power
+            && configured.effect == FenceEffect::Power
         {
             let host = configured.fences;
             let asked = Time(self.now.0.saturating_sub(configured.deadline.0));
-            let reading = reads.unwrap_or(Reading::Unknown);
+            let reading = reads.unwrap_or(DeviceReading::Unknown);
             self.note_reading(device, reading, asked);
             self.note_tested_power(host, reading);
         }
@@ -349,12 +361,12 @@ impl Engine {
 
     /// A device that reads off what a member of the view surely has is not that member's, or has kept it from an earlier life. One that
     /// reads on what it was proven to have taken was opened by somebody else: a restart of nftables flushes its rules.
-    fn contradicts(&self, device: DeviceId, reads: Reading) -> Option<String> {
+    fn contradicts(&self, device: DeviceId, reads: DeviceReading) -> Option<String> {
         let (name, configured) = (self.device_name(device), self.cluster.devices.get(usize::from(device.0))?);
         let host = self.name(configured.fences);
         let is_cut = |who| self.electorate.is_living(who) && self.electorate.is_cut(who);
-        if reads == Reading::On
-            && configured.effect != Effect::Power
+        if reads == DeviceReading::On
+            && configured.effect != FenceEffect::Power
             && self.electorate.of_host(configured.fences).any(is_cut)
         {
             return Some(format!(
@@ -364,18 +376,18 @@ impl Engine {
         }
         let member = self.quorum.view().iter().any(|who| who.host == configured.fences);
         let what = match configured.effect {
-            Effect::Power => {
+            FenceEffect::Power => {
                 format!(
                     "fence device {name} reports {host} as off, but {host} is running: check the device's address and each power feed of {host}"
                 )
             }
-            Effect::Storage | Effect::Network => {
+            FenceEffect::Storage | FenceEffect::Network => {
                 format!(
                     "fence device {name} still isolates {host}, which is a member: on {host}, run `systemctl stop palisade`, then `systemctl start palisade`"
                 )
             }
         };
-        (member && reads == Reading::Off).then_some(what)
+        (member && reads == DeviceReading::Off).then_some(what)
     }
 
     /// Whether a cold start may send this host an order at all.
@@ -398,12 +410,12 @@ impl Engine {
     pub(in crate::engine) fn cold_off(&mut self, host: HostId, is_meant: impl Fn(DeviceId) -> bool) {
         let purpose = Purpose::Cold(host);
         let devices: Vec<(DeviceId, Time)> = self
-            .devices_of(host, Effect::Power)
+            .devices_of(host, FenceEffect::Power)
             .filter(|(id, _)| is_meant(*id))
             .map(|(id, device)| (id, self.now.after(device.power_timeout)))
             .collect();
         for (device, deadline) in devices {
-            self.intend(purpose, Order { device, command: Command::Off, deadline, attempt: 1 });
+            self.intend(purpose, LadderOrder { device, command: DeviceCommand::Off, deadline, attempt: 1 });
         }
     }
 

@@ -1,6 +1,8 @@
 //! The results of fences, and their consequences.
 
-use palisade_ladder::{Effect, Exhaustion, Failure, Outcome, Proof, Reading, Response};
+use palisade_ladder::{
+    DeviceError, DeviceReading, DeviceResponse, ExhaustionReason, FenceEffect, FenceOutcome, FenceProof,
+};
 use palisade_proto::mutant::Mutant;
 use palisade_proto::{HostId, Incarnation, Time, mutant};
 
@@ -10,27 +12,27 @@ use crate::engine::Engine;
 use crate::record::{self, AlarmCode, FenceFailure, Hindrance, WithheldStep};
 
 impl Engine {
-    pub(super) fn take_outcome(&mut self, who: Incarnation, effect: Effect, outcome: Outcome) {
+    pub(super) fn take_outcome(&mut self, who: Incarnation, effect: FenceEffect, outcome: FenceOutcome) {
         let key = match effect {
-            Effect::Power => (who.host, AlarmCode::FenceFailed),
-            Effect::Storage | Effect::Network => (who.host, AlarmCode::IsolationFailed),
+            FenceEffect::Power => (who.host, AlarmCode::FenceFailed),
+            FenceEffect::Storage | FenceEffect::Network => (who.host, AlarmCode::IsolationFailed),
         };
         let (name, now) = (self.name(who.host).to_owned(), self.now);
         match outcome {
-            Outcome::Proven(proof) => {
+            FenceOutcome::Proven(proof) => {
                 self.alarms.clear(&mut self.actions, key);
                 if mutant::is_active(Mutant::ProofNamesTheLiving) {
                     let now_there: Vec<Incarnation> = self.electorate.of_host(who.host).collect();
                     now_there.into_iter().for_each(|life| {
-                        self.bury(palisade_ladder::Proof::gossiped(life, who, false, now));
+                        self.bury(palisade_ladder::FenceProof::from_gossip(life, who, false, now));
                     });
                 }
-                if !proof.kills() {
+                if !proof.proves_death() {
                     return self.isolate(proof);
                 }
                 self.take_power_proof(proof);
             }
-            Outcome::Assumed { device } => {
+            FenceOutcome::AcknowledgedUnverified { device } => {
                 let what = format!("confirming that {name} is {}", proven_as(effect));
                 let why = format!(
                     "{} accepted the command, but did not report the new state",
@@ -38,11 +40,11 @@ impl Engine {
                 );
                 self.withhold(who.host, (what, WithheldStep::Proof), (why, Hindrance::NotConfirmed));
             }
-            Outcome::Withheld { device, reads } => {
+            FenceOutcome::WithheldByBudget { device, reading: reads } => {
                 let what = match effect {
-                    Effect::Power => format!("powering {name} off"),
-                    Effect::Storage => format!("isolating {name} from its storage"),
-                    Effect::Network => format!("isolating {name} from the network"),
+                    FenceEffect::Power => format!("powering {name} off"),
+                    FenceEffect::Storage => format!("isolating {name} from its storage"),
+                    FenceEffect::Network => format!("isolating {name} from the network"),
                 };
                 let (why, reason) = match self.one_stays_on() {
                     _ if self.delay_ends(who).is_some() => ("the host may still return", Hindrance::Delayed),
@@ -58,14 +60,14 @@ impl Engine {
                 );
                 self.withhold(who.host, (what, WithheldStep::Off), (why, reason));
             }
-            Outcome::WrongIdentity { device, failure } => {
+            FenceOutcome::WrongIdentity { device, error: failure } => {
                 let what = format!(
                     "fence device {} is not used ({failure}): correct its address or identity in the configuration",
                     self.device_name(device)
                 );
                 self.alarms.raise_for(&mut self.actions, (device, AlarmCode::DeviceIdentity), what);
             }
-            Outcome::LevelFailed { level, setbacks } => {
+            FenceOutcome::LevelFailed { level, failures: setbacks } => {
                 let level = self.level_number(who.host, effect, level);
                 let what = format!(
                     "confirming that {name} is {} with the fence devices of level {level}",
@@ -91,7 +93,7 @@ impl Engine {
                     told.join("; ")
                 };
                 if let Some(running) = self.fences.running.get_mut(&who) {
-                    if effect == Effect::Power {
+                    if effect == FenceEffect::Power {
                         running.power_failed = running.power_failed.max(Some(level));
                     }
                     running.setbacks.clone_from(&why);
@@ -99,23 +101,23 @@ impl Engine {
                 self.withhold(who.host, (what, WithheldStep::Proof), (why, Hindrance::NotConfirmed));
             }
             // Another member switches the power, and reports what becomes of that.
-            Outcome::Exhausted { .. }
-                if effect == Effect::Power && !self.cluster.reaches_power(self.me.host, who.host) =>
+            FenceOutcome::Exhausted { .. }
+                if effect == FenceEffect::Power && !self.cluster.reaches_power(self.me.host, who.host) =>
             {
                 if let Some(running) = self.fences.running.get_mut(&who) {
                     running.power_failed = Some(u8::MAX);
                 }
             }
-            Outcome::Exhausted { why, retry_at } => {
+            FenceOutcome::Exhausted { reason: why, retry_at } => {
                 let (why, code) = match why {
-                    Exhaustion::EveryLevelFailed => {
+                    ExhaustionReason::EveryLevelFailed => {
                         ("no fence device confirmed that the host is fenced", FenceFailure::NotConfirmed)
                     }
-                    Exhaustion::OrderDeadline => (
+                    ExhaustionReason::OrderDeadline => (
                         "the fence took longer than `order_deadline` in [timing] allows",
                         FenceFailure::TimeOver,
                     ),
-                    Exhaustion::NothingToTry => ("no fence device can be used", FenceFailure::NoDevice),
+                    ExhaustionReason::NothingToTry => ("no fence device can be used", FenceFailure::NoDevice),
                 };
                 let running = self.fences.running.get(&who);
                 let said = running.map(|running| running.setbacks.clone()).unwrap_or_default();
@@ -124,7 +126,7 @@ impl Engine {
                 let (victim, code) = (self.host_life(who), Some(code));
                 self.record(record::FenceFailed { victim, why: why.clone(), retry_in_ms, code, said });
                 if let Some(running) = self.fences.running.get_mut(&who)
-                    && effect == Effect::Power
+                    && effect == FenceEffect::Power
                 {
                     running.power_failed = Some(u8::MAX);
                 }
@@ -134,21 +136,21 @@ impl Engine {
                 }
                 let remedy = self.way_out(who);
                 let what = match effect {
-                    Effect::Power => format!(
+                    FenceEffect::Power => format!(
                         "{name} cannot be fenced ({why}). Workloads that may still run on {name} do not start on other hosts. {remedy}"
                     ),
-                    Effect::Storage | Effect::Network => {
+                    FenceEffect::Storage | FenceEffect::Network => {
                         format!("{name} cannot be isolated ({why}). {remedy}")
                     }
                 };
                 self.alarms.raise_for(&mut self.actions, key, what);
             }
             // Unless another device of this fence has failed.
-            Outcome::Restored { .. } if !self.alarms.stands(power_alarm(who.host)) => {
+            FenceOutcome::AccessRestored { .. } if !self.alarms.stands(power_alarm(who.host)) => {
                 self.note_powered_on(who.host);
             }
-            Outcome::Restored { .. } => {}
-            Outcome::NotRestored { device, setback } => {
+            FenceOutcome::AccessRestored { .. } => {}
+            FenceOutcome::AccessNotRestored { device, failure: setback } => {
                 let what = format!(
                     "{name} stays off, because {} could not power it on ({setback}): power it on by hand",
                     self.device_name(device)
@@ -161,14 +163,14 @@ impl Engine {
     }
 
     /// Takes the proof that a host is off, and decides whether the host is powered on again.
-    pub(in crate::engine) fn take_power_proof(&mut self, proof: Proof) {
+    pub(in crate::engine) fn take_power_proof(&mut self, proof: FenceProof) {
         let who = proof.victim();
         if self.electorate.is_living(who) {
             self.bury(proof);
         } else {
             self.record(self.death(&proof));
         }
-        let settled_at = self.fences.running.get(&who).map_or(self.now, |running| running.power.settled_at());
+        let settled_at = self.fences.running.get(&who).map_or(self.now, |running| running.power.settles_at());
         self.note_off_proven(who.host, settled_at);
         // Closed paths are opened before the host comes back. Otherwise, no other host could hear it.
         self.end_isolation(who);
@@ -201,40 +203,40 @@ impl Engine {
             && !self.has_repeated_order(who.host)
             && let Some(running) = self.fences.running.get_mut(&who)
         {
-            running.power.give_back(self.now);
+            running.power.begin_restore(self.now);
         }
     }
 
     /// How the configuration numbers the nth level of a chain.
-    fn level_number(&self, host: HostId, effect: Effect, nth: usize) -> u8 {
+    fn level_number(&self, host: HostId, effect: FenceEffect, nth: usize) -> u8 {
         let levels: std::collections::BTreeSet<u8> =
             self.devices_of(host, effect).map(|(_, device)| device.level).collect();
         levels.into_iter().nth(nth).unwrap_or(0)
     }
 }
 
-fn proven_as(effect: Effect) -> &'static str {
+fn proven_as(effect: FenceEffect) -> &'static str {
     match effect {
-        Effect::Power => "off",
-        Effect::Storage => "isolated from its storage",
-        Effect::Network => "isolated from the network",
+        FenceEffect::Power => "off",
+        FenceEffect::Storage => "isolated from its storage",
+        FenceEffect::Network => "isolated from the network",
     }
 }
 
-pub(super) fn answer_in_words(answer: &Result<Response, Failure>) -> String {
+pub(super) fn answer_in_words(answer: &Result<DeviceResponse, DeviceError>) -> String {
     match answer {
-        Ok(Response::Acknowledged) => "acknowledged".to_owned(),
-        Ok(Response::AlreadySo) => "the host was already in the requested state".to_owned(),
-        Ok(Response::Reads(reading)) => format!("reports {}", reading_in_words(*reading)),
-        Ok(Response::Proven(proven)) => format!("works, identity {}", proven.identity),
+        Ok(DeviceResponse::Acknowledged) => "acknowledged".to_owned(),
+        Ok(DeviceResponse::AlreadyInState) => "the host was already in the requested state".to_owned(),
+        Ok(DeviceResponse::Reading(reading)) => format!("reports {}", reading_in_words(*reading)),
+        Ok(DeviceResponse::PathVerified(proven)) => format!("works, identity {}", proven.identity),
         Err(failure) => failure.to_string(),
     }
 }
 
-fn reading_in_words(reading: Reading) -> &'static str {
+fn reading_in_words(reading: DeviceReading) -> &'static str {
     match reading {
-        Reading::On => "on",
-        Reading::Off => "off",
-        Reading::Unknown => "neither on nor off",
+        DeviceReading::On => "on",
+        DeviceReading::Off => "off",
+        DeviceReading::Unknown => "neither on nor off",
     }
 }

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use palisade_ladder::{Command, DeviceId, Failure, Order, Reading, Response};
+use palisade_ladder::{DeviceCommand, DeviceError, DeviceId, DeviceReading, DeviceResponse, LadderOrder};
 use palisade_proto::message::{IncarnationSet, MemberPresence};
 use palisade_proto::mutant::Mutant;
 use palisade_proto::wire::PEER_FIREWALL_VERSION;
@@ -110,7 +110,8 @@ impl Engine {
         }
         let asked = self.fences.walls.get(&who.host).and_then(|wall| wall.asked);
         // It is put up without a look first.
-        let wall = PeerFirewall { reads: Some(Reading::Unknown), asked, ..PeerFirewall::restored(who, now) };
+        let wall =
+            PeerFirewall { reads: Some(DeviceReading::Unknown), asked, ..PeerFirewall::restored(who, now) };
         self.fences.walls.insert(who.host, wall);
         self.dirty = true;
         // A restart of the agent must know whom the rules are against.
@@ -198,25 +199,25 @@ impl Engine {
         }
         let (against, wanted) = (wall.against, wall.wanted);
         let command = match (wanted, wall.reads) {
-            (false, Some(Reading::On)) => {
+            (false, Some(DeviceReading::On)) => {
                 self.fences.walls.remove(&host);
                 self.alarms.clear(&mut self.actions, wall_alarm(host));
                 self.dirty = true;
                 return;
             }
-            (_, None) | (true, Some(Reading::Off)) => Command::Read,
-            (true, Some(Reading::On | Reading::Unknown)) => Command::Off,
-            (false, Some(Reading::Off | Reading::Unknown)) => Command::On,
+            (_, None) | (true, Some(DeviceReading::Off)) => DeviceCommand::Read,
+            (true, Some(DeviceReading::On | DeviceReading::Unknown)) => DeviceCommand::Off,
+            (false, Some(DeviceReading::Off | DeviceReading::Unknown)) => DeviceCommand::On,
         };
         let may = match command {
-            Command::Off => self.may_wall(against),
+            DeviceCommand::Off => self.may_wall(against),
             // Of what an earlier life has left nobody here knows more than those who are members.
-            Command::On => {
+            DeviceCommand::On => {
                 against.id.0 != [0; 8]
                     || self.membership.presence() != MemberPresence::Joining
                     || self.hears_coordinator()
             }
-            Command::Read | Command::Prove => true,
+            DeviceCommand::Read | DeviceCommand::VerifyPath => true,
         };
         if !may {
             return self.wait_with_wall(host, self.timing().heartbeat);
@@ -224,10 +225,10 @@ impl Engine {
         let deadline = now.after(deadline);
         if let Some(wall) = self.fences.walls.get_mut(&host) {
             wall.asked = Some(deadline.after(FIREWALL_REST));
-            wall.switched |= command != Command::Read;
+            wall.switched |= command != DeviceCommand::Read;
         }
         self.wake_at(deadline.after(FIREWALL_REST));
-        self.intend(Purpose::PeerFirewall(against), Order { device, command, deadline, attempt: 1 });
+        self.intend(Purpose::PeerFirewall(against), LadderOrder { device, command, deadline, attempt: 1 });
     }
 
     fn wait_with_wall(&mut self, host: HostId, pause: Duration) {
@@ -258,24 +259,26 @@ impl Engine {
         self.electorate.is_living(who) && (lost || self.electorate.is_cut(who))
     }
 
-    pub(super) fn may_switch_wall(&self, who: Incarnation, command: Command) -> bool {
+    pub(super) fn may_switch_wall(&self, who: Incarnation, command: DeviceCommand) -> bool {
         let wall = self.fences.walls.get(&who.host).filter(|wall| wall.against == who);
         match command {
-            Command::Off => wall.is_some_and(|wall| wall.wanted) && self.may_wall(who),
-            Command::On => wall.is_some_and(|wall| !wall.wanted),
-            Command::Read | Command::Prove => false,
+            DeviceCommand::Off => wall.is_some_and(|wall| wall.wanted) && self.may_wall(who),
+            DeviceCommand::On => wall.is_some_and(|wall| !wall.wanted),
+            DeviceCommand::Read | DeviceCommand::VerifyPath => false,
         }
     }
 
     /// How far the right to switch it reaches: opening needs none, and neither does what is cut for good.
-    pub(super) fn wall_stands_until(&self, who: Incarnation, command: Command) -> Option<Time> {
+    pub(super) fn wall_stands_until(&self, who: Incarnation, command: DeviceCommand) -> Option<Time> {
         match command {
-            Command::Off
+            DeviceCommand::Off
                 if self.membership.presence() != MemberPresence::Joining && !self.electorate.is_cut(who) =>
             {
                 self.quorum.until()
             }
-            Command::Off | Command::On | Command::Read | Command::Prove => Some(Time(u64::MAX)),
+            DeviceCommand::Off | DeviceCommand::On | DeviceCommand::Read | DeviceCommand::VerifyPath => {
+                Some(Time(u64::MAX))
+            }
         }
     }
 
@@ -288,8 +291,8 @@ impl Engine {
     pub(super) fn take_wall_answer(
         &mut self,
         who: Incarnation,
-        command: Command,
-        answer: &Result<Response, Failure>,
+        command: DeviceCommand,
+        answer: &Result<DeviceResponse, DeviceError>,
     ) -> bool {
         let (now, heartbeat) = (self.now, self.timing().heartbeat);
         let name = self.name(who.host).to_owned();
@@ -298,68 +301,74 @@ impl Engine {
         let before = (wall.stands(now), wall.reads);
         // One that was raised or lowered meanwhile is looked at anew.
         let current = wall.against == who
-            && (command != Command::Off || wall.wanted)
-            && (command != Command::On || !wall.wanted);
-        let should = if wall.wanted { Reading::Off } else { Reading::On };
+            && (command != DeviceCommand::Off || wall.wanted)
+            && (command != DeviceCommand::On || !wall.wanted);
+        let should = if wall.wanted { DeviceReading::Off } else { DeviceReading::On };
         match answer {
             _ if !current => (wall.reads, wall.due) = (None, now),
-            Ok(Response::Reads(reading)) if *reading == should => {
+            Ok(DeviceResponse::Reading(reading)) if *reading == should => {
                 (wall.reads, wall.read_at, wall.rest, wall.switched) =
                     (Some(should), now, FIREWALL_REST, false);
                 wall.due = if wall.wanted { now.after(WATCH) } else { now };
             }
-            Ok(Response::Reads(reading)) => {
+            Ok(DeviceResponse::Reading(reading)) => {
                 (wall.reads, wall.due) = (Some(*reading), now);
                 if wall.switched {
                     wall.tire(now);
                 }
             }
-            Ok(Response::Acknowledged | Response::AlreadySo | Response::Proven(_)) => {
+            Ok(
+                DeviceResponse::Acknowledged
+                | DeviceResponse::AlreadyInState
+                | DeviceResponse::PathVerified(_),
+            ) => {
                 (wall.reads, wall.due) = (None, now);
             }
-            Err(Failure::Cancelled) => (wall.reads, wall.due) = (None, now.after(heartbeat)),
+            Err(DeviceError::Cancelled) => (wall.reads, wall.due) = (None, now.after(heartbeat)),
             Err(_) => {
                 (wall.reads, wall.switched) = (None, false);
                 wall.tire(now);
             }
         }
-        let news = before.1 != wall.reads && (wall.is_named() || wall.reads != Some(Reading::On));
+        let news = before.1 != wall.reads && (wall.is_named() || wall.reads != Some(DeviceReading::On));
         let (after, due) = (wall.stands(now), wall.due);
         self.dirty |= before.0 != after;
         self.wake_at(due);
-        let what = answer.as_ref().err().filter(|failure| **failure != Failure::Cancelled);
+        let what = answer.as_ref().err().filter(|failure| **failure != DeviceError::Cancelled);
         let what = what.map(|failure| {
             format!("this host cannot change its firewall rules for {name}: {failure}. Check that nftables is installed")
         });
         self.alarms.set(&mut self.actions, wall_alarm(who.host), what);
-        command != Command::Read || (answer.is_ok() && news)
+        command != DeviceCommand::Read || (answer.is_ok() && news)
     }
 
     /// Carries out an order for the firewalls of all hosts. The coordinator's own firewall is one of them.
-    pub(super) fn order_walls(&mut self, purpose: Purpose, order: Order) {
+    pub(super) fn order_walls(&mut self, purpose: Purpose, order: LadderOrder) {
         let host = purpose.host();
         let answer = match (purpose, order.command) {
-            (Purpose::Fence(victim), Command::Off) => {
+            (Purpose::Fence(victim), DeviceCommand::Off) => {
                 self.raise_wall(victim);
-                Ok(Response::Acknowledged)
+                Ok(DeviceResponse::Acknowledged)
             }
-            (Purpose::Restore(..), Command::On) => Ok(Response::Acknowledged),
-            (Purpose::Fence(victim), Command::Read) => Ok(Response::Reads(self.walls_read(victim))),
-            (Purpose::Restore(..), Command::Read) => Ok(Response::Reads(self.walls_open(host))),
-            (Purpose::Fence(_), Command::On | Command::Prove)
-            | (Purpose::Restore(..), Command::Off | Command::Prove)
-            | (Purpose::Cold(_) | Purpose::PeerFirewall(_), _) => Err(Failure::Cancelled),
+            (Purpose::Restore(..), DeviceCommand::On) => Ok(DeviceResponse::Acknowledged),
+            (Purpose::Fence(victim), DeviceCommand::Read) => {
+                Ok(DeviceResponse::Reading(self.walls_read(victim)))
+            }
+            (Purpose::Restore(..), DeviceCommand::Read) => Ok(DeviceResponse::Reading(self.walls_open(host))),
+            (Purpose::Fence(_), DeviceCommand::On | DeviceCommand::VerifyPath)
+            | (Purpose::Restore(..), DeviceCommand::Off | DeviceCommand::VerifyPath)
+            | (Purpose::Cold(_) | Purpose::PeerFirewall(_), _) => Err(DeviceError::Cancelled),
         };
-        if matches!(order.command, Command::Off | Command::On) {
+        if matches!(order.command, DeviceCommand::Off | DeviceCommand::On) {
             // SAFE-4: only what a host says after it has heard of this order is a reading of it.
             self.fences.wall_orders.insert(host, self.next_seq);
             self.dirty = true;
         }
         let wanted = match purpose {
-            Purpose::Restore(..) => Reading::On,
-            Purpose::Fence(_) | Purpose::Cold(_) | Purpose::PeerFirewall(_) => Reading::Off,
+            Purpose::Restore(..) => DeviceReading::On,
+            Purpose::Fence(_) | Purpose::Cold(_) | Purpose::PeerFirewall(_) => DeviceReading::Off,
         };
-        let answers = !matches!(&answer, Ok(Response::Reads(reading)) if *reading != wanted);
+        let answers = !matches!(&answer, Ok(DeviceResponse::Reading(reading)) if *reading != wanted);
         if answers {
             let event = record::OrderAnswered {
                 victim: self.host_life(self.whom(purpose)),
@@ -378,12 +387,12 @@ impl Engine {
     }
 
     /// SAFE-4: off is what this host and every other one that could serve the victim has read back, after the order.
-    fn walls_read(&self, victim: Incarnation) -> Reading {
+    fn walls_read(&self, victim: Incarnation) -> DeviceReading {
         let mine = self.fences.walls.get(&victim.host).filter(|wall| wall.against == victim);
         match mine {
-            None => Reading::On,
-            Some(wall) if wall.stands(self.now) && self.walls_lack(victim).is_empty() => Reading::Off,
-            Some(_) => Reading::Unknown,
+            None => DeviceReading::On,
+            Some(wall) if wall.stands(self.now) && self.walls_lack(victim).is_empty() => DeviceReading::Off,
+            Some(_) => DeviceReading::Unknown,
         }
     }
 
@@ -410,10 +419,12 @@ impl Engine {
     }
 
     /// On is what nobody who is counted says anything against, this host included, and after the order.
-    fn walls_open(&self, host: HostId) -> Reading {
+    fn walls_open(&self, host: HostId) -> DeviceReading {
         let mine = self.fences.walls.get(&host);
-        if mine.is_some_and(|wall| wall.is_named() || wall.reads.is_some_and(|reads| reads != Reading::On)) {
-            return Reading::Unknown;
+        if mine
+            .is_some_and(|wall| wall.is_named() || wall.reads.is_some_and(|reads| reads != DeviceReading::On))
+        {
+            return DeviceReading::Unknown;
         }
         let ordered = self.fences.wall_orders.get(&host);
         let open = |heartbeat: &Heartbeat| {
@@ -424,8 +435,8 @@ impl Engine {
         };
         let mut members = self.electorate.living().filter(|who| *who != self.me && who.host != host);
         match members.all(|who| self.heartbeat_of(who).is_some_and(open)) {
-            true => Reading::On,
-            false => Reading::Unknown,
+            true => DeviceReading::On,
+            false => DeviceReading::Unknown,
         }
     }
 

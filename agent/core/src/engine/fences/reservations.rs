@@ -3,8 +3,8 @@
 //! Decides: when this member registers again, and whose keys the reservation waits for. Never: that the reservation stands. Only the next
 //! test of the device says that.
 
-use palisade_ladder::attempt::SETTLE_DEADLINES;
-use palisade_ladder::{Command, DeviceId, Effect, Order};
+use palisade_ladder::attempt::SETTLE_DEADLINE_FACTOR;
+use palisade_ladder::{DeviceCommand, DeviceId, FenceEffect, LadderOrder};
 use palisade_proto::Incarnation;
 use palisade_proto::message::MemberPresence;
 
@@ -16,7 +16,7 @@ use crate::persisted::Outside;
 impl Engine {
     /// The test of a device has found a disk without a reservation.
     pub(super) fn renew_reservation(&mut self, device: DeviceId) {
-        let (host, effect) = (self.me.host, Effect::Storage);
+        let (host, effect) = (self.me.host, FenceEffect::Storage);
         let own = self.devices_of(host, effect).find(|(id, _)| *id == device);
         let Some(takes) = own.map(|(_, device)| device.deadline) else { return };
         // A command of the previous attempt may still arrive at the disk.
@@ -24,8 +24,9 @@ impl Engine {
         if is_unsettled || !self.may_renew_reservation() {
             return;
         }
-        self.note_unsettled(host, effect, self.now.after(takes.times(SETTLE_DEADLINES + 1)));
-        let order = Order { device, command: Command::On, deadline: self.now.after(takes), attempt: 1 };
+        self.note_unsettled(host, effect, self.now.after(takes.times(SETTLE_DEADLINE_FACTOR + 1)));
+        let order =
+            LadderOrder { device, command: DeviceCommand::On, deadline: self.now.after(takes), attempt: 1 };
         self.intend(Purpose::Restore(host, effect), order);
     }
 

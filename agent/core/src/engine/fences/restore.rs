@@ -2,8 +2,8 @@
 //!
 //! Paths have to be open before a host is admitted. When power is due is decided in `power`.
 
-use palisade_ladder::attempt::SETTLE_DEADLINES;
-use palisade_ladder::{Abandoned, Effect, Fence, Opening, Outcome};
+use palisade_ladder::attempt::SETTLE_DEADLINE_FACTOR;
+use palisade_ladder::{AbandonedFence, Fence, FenceEffect, FenceOutcome, FenceStartMode};
 use palisade_proto::mutant::Mutant;
 use palisade_proto::{Duration, HostId, Incarnation, Time, mutant};
 
@@ -15,12 +15,12 @@ use crate::engine::alarms::Key;
 use crate::record::AlarmCode;
 
 impl Engine {
-    pub(super) fn begin_restore(&mut self, host: HostId, effect: Effect, whom: Incarnation) {
+    pub(super) fn begin_restore(&mut self, host: HostId, effect: FenceEffect, whom: Incarnation) {
         let key = (host, effect);
-        if effect == Effect::Power && !self.cluster.reaches_power(self.me.host, host) {
+        if effect == FenceEffect::Power && !self.cluster.reaches_power(self.me.host, host) {
             return;
         }
-        if effect != Effect::Power && self.opens_itself(host) {
+        if effect != FenceEffect::Power && self.opens_itself(host) {
             // Its next life does, before it is taken in.
             self.fences.closed.remove(&host);
             return;
@@ -31,35 +31,35 @@ impl Engine {
             return;
         }
         let again_at = match effect {
-            Effect::Power => self.now,
-            Effect::Storage | Effect::Network => self.settled_before_us(host, effect),
+            FenceEffect::Power => self.now,
+            FenceEffect::Storage | FenceEffect::Network => self.settled_before_us(host, effect),
         };
         self.fences.restores.insert(key, Restore::new(whom, again_at));
     }
 
     /// Ends the restoration. The power stays owed to the host, and unanswered orders are awaited before anything relies on the result.
-    pub(super) fn drop_restore(&mut self, host: HostId, effect: Effect) {
+    pub(super) fn drop_restore(&mut self, host: HostId, effect: FenceEffect) {
         let Some(Restore { fence, whom, .. }) = self.fences.restores.remove(&(host, effect)) else { return };
         let mut settled_at = self.now;
         if let Some(fence) = fence {
-            let Abandoned { in_flight, settled_at: at, .. } = fence.abandon(self.now);
+            let AbandonedFence { in_flight, settles_at: at, .. } = fence.abandon(self.now);
             settled_at = settled_at.max(at);
-            self.cancel(Purpose::Restore(host, effect), effect == Effect::Power, &in_flight);
+            self.cancel(Purpose::Restore(host, effect), effect == FenceEffect::Power, &in_flight);
         }
         self.note_unsettled(host, effect, settled_at);
         self.alarms.clear(&mut self.actions, restore_alarm(host, effect));
         match effect {
-            Effect::Power => {}
-            Effect::Storage | Effect::Network
+            FenceEffect::Power => {}
+            FenceEffect::Storage | FenceEffect::Network
                 if self.electorate.is_dead(whom) || self.heartbeat_of(whom).is_none() =>
             {
                 self.fences.closed.insert(host);
             }
-            Effect::Storage | Effect::Network => {}
+            FenceEffect::Storage | FenceEffect::Network => {}
         }
     }
 
-    pub(super) fn note_unsettled(&mut self, host: HostId, effect: Effect, settled_at: Time) {
+    pub(super) fn note_unsettled(&mut self, host: HostId, effect: FenceEffect, settled_at: Time) {
         let until = self.fences.unsettled.entry((host, effect)).or_insert(settled_at);
         *until = (*until).max(settled_at);
     }
@@ -79,13 +79,13 @@ impl Engine {
 
     /// SAFE-2, and PROTOCOL "Isolation": "It is never opened again for that incarnation": not while a life of that host may be
     /// counted as cut.
-    pub(super) fn may_restore(&self, host: HostId, effect: Effect) -> bool {
+    pub(super) fn may_restore(&self, host: HostId, effect: FenceEffect) -> bool {
         match effect {
-            Effect::Power => self.may_power_on(host),
-            Effect::Storage | Effect::Network if self.opens_itself(host) => {
+            FenceEffect::Power => self.may_power_on(host),
+            FenceEffect::Storage | FenceEffect::Network if self.opens_itself(host) => {
                 host == self.me.host && self.may_open_own_paths()
             }
-            Effect::Storage | Effect::Network => {
+            FenceEffect::Storage | FenceEffect::Network => {
                 self.is_coordinator(self.now)
                     && self.cluster.fencing.mode == FencingMode::Enforce
                     && (self.electorate.of_host(host).all(|who| self.electorate.is_dead(who))
@@ -95,7 +95,7 @@ impl Engine {
     }
 
     pub(super) fn drive_restores(&mut self) {
-        let under_way: Vec<(HostId, Effect)> = self.fences.restores.keys().copied().collect();
+        let under_way: Vec<(HostId, FenceEffect)> = self.fences.restores.keys().copied().collect();
         for (host, effect) in under_way {
             if !self.may_restore(host, effect) {
                 self.drop_restore(host, effect);
@@ -112,7 +112,7 @@ impl Engine {
         }
     }
 
-    fn begin_again(&mut self, host: HostId, effect: Effect) {
+    fn begin_again(&mut self, host: HostId, effect: FenceEffect) {
         let (now, key) = (self.now, (host, effect));
         let Some(restore) = self.fences.restores.get(&key).filter(|restore| restore.fence.is_none()) else {
             return;
@@ -123,13 +123,13 @@ impl Engine {
         if now < again_at {
             return self.wake_at(again_at);
         }
-        let fence = Fence::restore(whom, self.plan(host, effect, Opening::LookFirst), now);
+        let fence = Fence::for_restore(whom, self.plan(host, effect, FenceStartMode::ReadFirst), now);
         if let Some(restore) = self.fences.restores.get_mut(&key) {
             (restore.fence, restore.failed) = (Some(fence), None);
         }
     }
 
-    fn drive_restore(&mut self, host: HostId, effect: Effect) -> bool {
+    fn drive_restore(&mut self, host: HostId, effect: FenceEffect) -> bool {
         let (now, key) = (self.now, (host, effect));
         let Some(fence) = self.fences.restores.get_mut(&key).and_then(|restore| restore.fence.as_mut())
         else {
@@ -140,7 +140,7 @@ impl Engine {
             return true;
         }
         let Some(outcome) = fence.poll_outcome() else { return false };
-        if let Outcome::NotRestored { device, setback } = outcome {
+        if let FenceOutcome::AccessNotRestored { device, failure: setback } = outcome {
             let failed = format!("{}: {setback}", self.device_name(device));
             if let Some(restore) = self.fences.restores.get_mut(&key) {
                 restore.failed = Some(failed);
@@ -149,18 +149,18 @@ impl Engine {
         true
     }
 
-    fn end_restore(&mut self, host: HostId, effect: Effect) {
+    fn end_restore(&mut self, host: HostId, effect: FenceEffect) {
         let (now, key) = (self.now, (host, effect));
         let alarm = restore_alarm(host, effect);
         let Some(restore) = self.fences.restores.get_mut(&key) else { return };
         let Some(fence) = &restore.fence else { return };
         if !fence.is_done() {
-            if let Some(at) = fence.wake() {
+            if let Some(at) = fence.next_wakeup() {
                 self.wake_at(at);
             }
             return;
         }
-        let settled_at = fence.settled_at();
+        let settled_at = fence.settles_at();
         if let Some(failed) = restore.failed.clone() {
             restore.fence = None;
             restore.again_at = now.after(restore.rest);
@@ -169,13 +169,15 @@ impl Engine {
             self.wake_at(again_at);
             self.note_unsettled(host, effect, settled_at);
             self.note_restore_ends(host, effect, false);
-            if effect == Effect::Power && self.is_debt_in_doubt(host) {
+            if effect == FenceEffect::Power && self.is_debt_in_doubt(host) {
                 return;
             }
             let name = self.name(host);
             let what = match effect {
-                Effect::Power => format!("{name} cannot be powered on again ({failed}): power it on by hand"),
-                Effect::Storage | Effect::Network => {
+                FenceEffect::Power => {
+                    format!("{name} cannot be powered on again ({failed}): power it on by hand")
+                }
+                FenceEffect::Storage | FenceEffect::Network => {
                     format!(
                         "{name} cannot rejoin the cluster, because its isolation cannot be ended ({failed}): repair the fence device"
                     )
@@ -189,7 +191,7 @@ impl Engine {
         if now < settled_at {
             return self.wake_at(settled_at);
         }
-        if effect != Effect::Power {
+        if effect != FenceEffect::Power {
             let whom = restore.whom;
             self.fences.opened.insert(whom);
             self.dirty |= whom == self.me;
@@ -197,7 +199,7 @@ impl Engine {
         }
         self.fences.restores.remove(&key);
         self.alarms.clear(&mut self.actions, alarm);
-        if effect == Effect::Power {
+        if effect == FenceEffect::Power {
             self.note_powered_on(host);
             self.alarms.clear(&mut self.actions, power_alarm(host));
         }
@@ -219,20 +221,20 @@ impl Engine {
 
     /// From when on nothing that a coordinator before this one sent to those devices can execute any more. What hosts do about their
     /// own firewalls they say themselves, until it is done.
-    fn settled_before_us(&self, host: HostId, effect: Effect) -> Time {
+    fn settled_before_us(&self, host: HostId, effect: FenceEffect) -> Time {
         let began = self.lost.coordinates_since.max(self.quorum.since()).unwrap_or(self.now);
         let sent = self.devices_of(host, effect).filter(|(_, device)| !device.kind.is_wall());
         let Some(longest) = sent.map(|(_, device)| device.deadline).max() else { return self.now };
-        let settles = longest.times(SETTLE_DEADLINES + 1);
+        let settles = longest.times(SETTLE_DEADLINE_FACTOR + 1);
         began.after(self.timing().rejoin_hold.max(settles))
     }
 }
 
-fn restore_alarm(host: HostId, effect: Effect) -> Key {
+fn restore_alarm(host: HostId, effect: FenceEffect) -> Key {
     let what = match effect {
-        Effect::Power => AlarmCode::PowerNotRestored,
-        Effect::Storage => AlarmCode::StorageNotRestored,
-        Effect::Network => AlarmCode::NetworkNotRestored,
+        FenceEffect::Power => AlarmCode::PowerNotRestored,
+        FenceEffect::Storage => AlarmCode::StorageNotRestored,
+        FenceEffect::Network => AlarmCode::NetworkNotRestored,
     };
     (host, what).into()
 }

@@ -1,6 +1,6 @@
 //! Hosts that are expected to join the cluster again: after a fence, after a power failure, or because an operator lets them return.
 
-use palisade_ladder::{Effect, Reading};
+use palisade_ladder::{DeviceReading, FenceEffect};
 use palisade_proto::message::MemberPresence;
 use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Duration, HostId, Incarnation};
@@ -30,22 +30,22 @@ impl Engine {
         self.lost.counts_from.insert(host, self.now);
         self.fences.power.end_confirmation(host);
         self.fences.power.owe_power(host, self.now);
-        self.begin_restore(host, Effect::Power, Incarnation::new(host, [0; 8]));
+        self.begin_restore(host, FenceEffect::Power, Incarnation::new(host, [0; 8]));
     }
 
     /// The regular test of a power device has read the power of its host.
-    pub(super) fn note_tested_power(&mut self, host: HostId, reading: Reading) {
+    pub(super) fn note_tested_power(&mut self, host: HostId, reading: DeviceReading) {
         let let_return = self.lost.counts_from.get(&host).filter(|_| self.lost.pardoned.contains(&host));
         let may_still_boot = let_return.is_some_and(|since| self.now < since.after(BACK_WITHIN));
         match reading {
             // The host may have been shutting down when it was powered on.
-            Reading::Off if may_still_boot && self.is_out(host) => {
+            DeviceReading::Off if may_still_boot && self.is_out(host) => {
                 self.fences.power.owe_power(host, self.now)
             }
-            Reading::On if !mutant::is_active(Mutant::StaysOffForEver) => {
+            DeviceReading::On if !mutant::is_active(Mutant::StaysOffForEver) => {
                 self.alarms.clear(&mut self.actions, power_alarm(host))
             }
-            Reading::On | Reading::Off | Reading::Unknown => {}
+            DeviceReading::On | DeviceReading::Off | DeviceReading::Unknown => {}
         }
     }
 

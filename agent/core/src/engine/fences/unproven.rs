@@ -1,7 +1,7 @@
 //! Why nothing proves that a lost host is off, and what helps. These are the words of alarms and of `palisade status`: each command that
 //! they name works in the state in which they are shown.
 
-use palisade_ladder::Reading;
+use palisade_ladder::DeviceReading;
 use palisade_proto::{HostId, Incarnation, Time};
 
 use crate::config::FencingMode;
@@ -57,17 +57,17 @@ impl Engine {
     /// fence devices were asked, since a host that is already off does not count towards the budget.
     fn why_spared(&self, who: Incarnation) -> Option<String> {
         let is_spared = self.only_looks(who) && self.one_stays_on() && self.delay_ends(who).is_none();
-        let reads = self.fences.running.get(&who).filter(|_| is_spared)?.power.reads();
+        let reads = self.fences.running.get(&who).filter(|_| is_spared)?.power.last_reading();
         let host = self.name(who.host);
         match reads {
-            Some(Reading::On) => Some(format!(
+            Some(DeviceReading::On) => Some(format!(
                 "The fence budget is spent, so the host is not powered off automatically: run `palisade fence {host}`"
             )),
-            Some(Reading::Unknown) => Some(format!(
+            Some(DeviceReading::Unknown) => Some(format!(
                 "The fence budget is spent, and no fence device reports whether the host is on. {}",
                 self.way_out(who)
             )),
-            Some(Reading::Off) | None => None,
+            Some(DeviceReading::Off) | None => None,
         }
     }
 
@@ -92,7 +92,11 @@ impl Engine {
             [one] => format!(", and workload {one} waits until it is off"),
             all => format!(", and workloads {} wait until it is off", all.join(", ")),
         };
-        let reads_on = self.fences.running.get(&who).is_some_and(|it| it.power.reads() == Some(Reading::On));
+        let reads_on = self
+            .fences
+            .running
+            .get(&who)
+            .is_some_and(|it| it.power.last_reading() == Some(DeviceReading::On));
         let remedy = match reads_on {
             true => format!("To power it off, run `palisade fence {host}`"),
             false => self.way_out(who),
@@ -107,7 +111,7 @@ impl Engine {
             true if let Some(end) = self.delay_ends(who) => Some(end),
             true if self.one_stays_on() => self.budget_free_at(),
             true => self.gap_expires_at(),
-            false => running.power.tries_again_at(),
+            false => running.power.retry_at(),
         }
     }
 

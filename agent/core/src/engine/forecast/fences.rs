@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use palisade_ladder::Effect;
+use palisade_ladder::FenceEffect;
 use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Duration, HostId, Incarnation};
 
@@ -32,7 +32,7 @@ impl Forecast<'_> {
             } else {
                 0
             });
-            let devices = cluster.devices_of(who.host).filter(|device| device.effect == Effect::Power);
+            let devices = cluster.devices_of(who.host).filter(|device| device.effect == FenceEffect::Power);
             let (working, failing): (Vec<&Device>, Vec<&Device>) =
                 devices.partition(|device| fence.devices.contains(&device.name));
             let time_to_proof = |device: &&Device| device.power_timeout.0 + device.min_off_time.0;
@@ -47,12 +47,13 @@ impl Forecast<'_> {
     fn fence(&self, who: Incarnation, orphans: &[&Workload]) -> PredictedFence {
         let engine = self.engine;
         let by = engine.switcher_among(self.survivors.iter().copied(), who.host);
-        let power = || engine.cluster.devices_of(who.host).filter(|device| device.effect == Effect::Power);
+        let power =
+            || engine.cluster.devices_of(who.host).filter(|device| device.effect == FenceEffect::Power);
         let obstacle = match by {
             _ if self.departure == Departure::Outage => Some(FenceObstacle::Unpowered),
             _ if power().next().is_none() => Some(FenceObstacle::NoDevice),
             None => Some(FenceObstacle::OutOfReach),
-            Some(by) => self.withheld_by(by).or_else(|| self.broken_ladder(by, who.host, Effect::Power)),
+            Some(by) => self.withheld_by(by).or_else(|| self.broken_ladder(by, who.host, FenceEffect::Power)),
         };
         let works = |device: &&Device| {
             self.departure != Departure::Outage && by.is_some_and(|by| self.broken_path(by, device).is_none())
@@ -89,7 +90,7 @@ impl Forecast<'_> {
     }
 
     /// A proof needs one level all of whose devices work. If there is none, this is the fault of the first level.
-    fn broken_ladder(&self, by: Incarnation, host: HostId, effect: Effect) -> Option<FenceObstacle> {
+    fn broken_ladder(&self, by: Incarnation, host: HostId, effect: FenceEffect) -> Option<FenceObstacle> {
         let devices = || self.engine.cluster.devices_of(host).filter(|device| device.effect == effect);
         let levels: BTreeSet<u8> = devices().map(|device| device.level).collect();
         let fault = |level: u8| {

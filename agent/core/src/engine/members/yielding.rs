@@ -2,7 +2,7 @@
 //!
 //! Never: a conclusion from silence (SAFE-11). The word of a life is a proof about this life alone.
 
-use palisade_ladder::Proof;
+use palisade_ladder::FenceProof;
 use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Duration, Incarnation, Time, WitnessVerdict};
 
@@ -22,7 +22,7 @@ impl Engine {
             if mutant::is_active(Mutant::SiteLeftByHost) {
                 self.bury_host(who.host);
             }
-            self.bury(Proof::left(who, self.now));
+            self.bury(FenceProof::from_leave(who, self.now));
         }
         self.settle();
     }

@@ -1,6 +1,6 @@
 //! The watchdog of a lost host, which is a proof once it must have reset that host.
 
-use palisade_ladder::Proof;
+use palisade_ladder::FenceProof;
 use palisade_proto::mutant::Mutant;
 use palisade_proto::{Duration, Heartbeat, Incarnation, Time, mutant};
 
@@ -16,7 +16,7 @@ impl Engine {
             .collect();
         for who in absent {
             let Some((from, bound)) = self.watchdog_runs_since(who) else { continue };
-            match Proof::watchdog_expired(who, self.now.since(from), bound, self.now) {
+            match FenceProof::from_watchdog_expiry(who, self.now.since(from), bound, self.now) {
                 Some(proof) => self.bury(proof),
                 None => self.wake_at(from.after(bound)),
             }

@@ -5,7 +5,7 @@ use palisade_core::record::{
     Basis, Dead, DeviceAnswer, FenceDecided, FenceFailed, Hindrance, HostLife, Isolated, OrderAnswered,
     OrderIntended, Withheld, WithheldStep,
 };
-use palisade_ladder::Command;
+use palisade_ladder::DeviceCommand;
 
 use super::super::clocks::span_ms;
 use super::super::extent::{Finder, Kind, Role};
@@ -19,11 +19,13 @@ fn happens_to(victim: &HostLife, finder: &Finder) -> Role {
 }
 
 /// An order to a fence device, or its answer. Only an order to switch off begins an incident.
-fn order(victim: &HostLife, command: Command, finder: &Finder) -> Role {
+fn order(victim: &HostLife, command: DeviceCommand, finder: &Finder) -> Role {
     match command {
-        Command::Off => happens_to(victim, finder),
-        Command::On | Command::Read | Command::Prove if victim.host == finder.host => Role::Joins,
-        Command::On | Command::Read | Command::Prove => Role::Unrelated,
+        DeviceCommand::Off => happens_to(victim, finder),
+        DeviceCommand::On | DeviceCommand::Read | DeviceCommand::VerifyPath if victim.host == finder.host => {
+            Role::Joins
+        }
+        DeviceCommand::On | DeviceCommand::Read | DeviceCommand::VerifyPath => Role::Unrelated,
     }
 }
 
@@ -51,18 +53,20 @@ impl InStory for OrderIntended {
 
     fn weight(&self, _: &Moment, _: &Weights<'_>) -> u8 {
         match self.command {
-            Command::Off => 8,
-            Command::On => 3,
-            Command::Read | Command::Prove => 2,
+            DeviceCommand::Off => 8,
+            DeviceCommand::On => 3,
+            DeviceCommand::Read | DeviceCommand::VerifyPath => 2,
         }
     }
 
     fn step(&self, writer: &str, _: &str) -> String {
         let device = &self.device;
         match self.command {
-            Command::Off => format!("{writer} records the command, then sends `off` to {device}"),
-            Command::On => format!("{writer} sends `on` to {device}"),
-            Command::Read | Command::Prove => format!("{writer} asks {device} for its state"),
+            DeviceCommand::Off => format!("{writer} records the command, then sends `off` to {device}"),
+            DeviceCommand::On => format!("{writer} sends `on` to {device}"),
+            DeviceCommand::Read | DeviceCommand::VerifyPath => {
+                format!("{writer} asks {device} for its state")
+            }
         }
     }
 }
@@ -74,9 +78,9 @@ impl InStory for OrderAnswered {
 
     fn weight(&self, _: &Moment, _: &Weights<'_>) -> u8 {
         match self.command {
-            Command::Off => 7,
-            Command::On => 2,
-            Command::Read | Command::Prove => match self.code {
+            DeviceCommand::Off => 7,
+            DeviceCommand::On => 2,
+            DeviceCommand::Read | DeviceCommand::VerifyPath => match self.code {
                 Some(DeviceAnswer::ReadsOff) => 7,
                 Some(DeviceAnswer::ReadsOn | DeviceAnswer::ReadsUnknown) => 3,
                 Some(
@@ -97,13 +101,13 @@ impl InStory for OrderAnswered {
         let is_reading =
             matches!(code, Some(DeviceAnswer::ReadsOn | DeviceAnswer::ReadsOff | DeviceAnswer::ReadsUnknown));
         match command {
-            Command::Off | Command::On if *code == Some(DeviceAnswer::Failed) => {
+            DeviceCommand::Off | DeviceCommand::On if *code == Some(DeviceAnswer::Failed) => {
                 format!("the command to {device} failed: {answer}")
             }
-            Command::Off => format!("{device} answers the `off` command after {took}: {answer}"),
-            Command::On => format!("{device} answers the `on` command after {took}: {answer}"),
-            Command::Read | Command::Prove if is_reading => format!("{device} {answer}"),
-            Command::Read | Command::Prove => format!("{device}: {answer}"),
+            DeviceCommand::Off => format!("{device} answers the `off` command after {took}: {answer}"),
+            DeviceCommand::On => format!("{device} answers the `on` command after {took}: {answer}"),
+            DeviceCommand::Read | DeviceCommand::VerifyPath if is_reading => format!("{device} {answer}"),
+            DeviceCommand::Read | DeviceCommand::VerifyPath => format!("{device}: {answer}"),
         }
     }
 }

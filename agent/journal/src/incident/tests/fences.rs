@@ -3,10 +3,10 @@ use super::*;
 #[test]
 fn a_fence_names_the_reason_the_proof_and_what_runs_again() {
     let journal = silent_b()
-        .answers(5, "b", "bmc-b", Command::Read, "reads on")
+        .answers(5, "b", "bmc-b", DeviceCommand::Read, "reads on")
         .orders(0, "b", "bmc-b")
-        .answers(200, "b", "bmc-b", Command::Off, "acknowledged")
-        .answers(35, "b", "bmc-b", Command::Read, "reads off")
+        .answers(200, "b", "bmc-b", DeviceCommand::Off, "acknowledged")
+        .answers(35, "b", "bmc-b", DeviceCommand::Read, "reads off")
         .proves(0, "b", "power_off", OFF)
         .runs(30, "db");
     let account = is_told(
@@ -45,13 +45,13 @@ fn the_wait_for_a_lost_host_is_told_whether_it_returns_or_not() {
 fn an_order_that_takes_effect_after_the_host_was_back_is_a_fence() {
     let left = || {
         let ordered =
-            silent_b().orders(0, "b", "bmc-b").answers(10, "b", "bmc-b", Command::Off, "acknowledged");
+            silent_b().orders(0, "b", "bmc-b").answers(10, "b", "bmc-b", DeviceCommand::Off, "acknowledged");
         let (proof, basis) = ("left".to_owned(), Some(record::Basis::Left { failed_probes: vec![] }));
         ordered.says(1_990, record::Dead { victim: who("b"), proof, evidence: String::new(), basis })
     };
     let rest = "at 14:04:10: unreachable for 1.03 s, decided by a (coordinator, quorate 2 of 3); b was back 2.00 s later and left the cluster, because the command could not be recalled";
     is_told(left(), "b", Cause::Left, &format!("b was ordered off {rest}"));
-    let off = left().answers(5_000, "b", "bmc-b", Command::Read, "reads off");
+    let off = left().answers(5_000, "b", "bmc-b", DeviceCommand::Read, "reads off");
     is_told(off, "b", Cause::Fenced, &format!("b was fenced {rest}; confirmed off by bmc-b 7.00 s later"));
 }
 
@@ -79,7 +79,7 @@ fn a_fence_that_failed_is_told_as_one_and_what_it_led_to() {
     let failed = || {
         silent_b()
             .orders(500, "b", "bmc-b")
-            .answers(4_000, "b", "bmc-b", Command::Off, "no answer within 4000 ms")
+            .answers(4_000, "b", "bmc-b", DeviceCommand::Off, "no answer within 4000 ms")
             .withholds(0, "taking b for dead by fence level 1", "bmc-b: no answer within 4000 ms")
             .fails(0, "b", why)
     };

@@ -15,7 +15,7 @@ fn incidents(journal: Journal) -> (Account, Vec<Account>) {
 /// `b` is lost, its fence may only look, and `b` comes back.
 fn given_up(journal: Journal) -> Journal {
     lost_b(journal)
-        .answers(80, "b", "bmc-b", Command::Read, "reads on")
+        .answers(80, "b", "bmc-b", DeviceCommand::Read, "reads on")
         .withholds(0, "cutting the power of b", "the fence budget is spent and bmc-b reads on")
         .views(1_100, &["a", "b", "c"])
         .withholds(1, "the fence of b goes no further", "it is back in the view")

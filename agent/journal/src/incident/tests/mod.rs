@@ -8,7 +8,7 @@ mod untyped;
 mod workloads;
 
 use palisade_core::record::{self, Event, HostLife, Lost, NamedWorkload, Subject, WorkloadState};
-use palisade_ladder::Command;
+use palisade_ladder::DeviceCommand;
 use palisade_proto::WorkloadId;
 
 use super::*;

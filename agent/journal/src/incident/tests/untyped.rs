@@ -48,7 +48,7 @@ fn what_a_device_answered_and_what_a_proof_rests_on() {
         ("reads off", DeviceAnswer::ReadsOff),
         ("no answer within 4000 ms", DeviceAnswer::Failed),
     ] {
-        let answered = a().answers(0, "b", "bmc-b", Command::Off, answer);
+        let answered = a().answers(0, "b", "bmc-b", DeviceCommand::Off, answer);
         let Event::OrderAnswered(record::OrderAnswered { code, .. }) = typed(answered) else { panic!() };
         assert_eq!(code, Some(expected), "{answer}");
     }
@@ -161,7 +161,7 @@ fn what_an_operator_asked_for_and_about_which_host() {
 /// A journal may be read by an older program than wrote it.
 #[test]
 fn a_code_of_a_later_version_keeps_the_record_readable() {
-    let mut journal = a().decides(0, "b", "x").answers(0, "b", "bmc-b", Command::Off, "x");
+    let mut journal = a().decides(0, "b", "x").answers(0, "b", "bmc-b", DeviceCommand::Off, "x");
     journal.entries[0].event["reason"] = serde_json::json!({ "code": "of_tomorrow", "ms": 7 });
     journal.entries[1].event["code"] = "of_tomorrow".into();
     let read = |at: usize| event(&journal.entries[at]).unwrap();

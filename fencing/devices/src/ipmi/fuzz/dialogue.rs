@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::time::Duration;
 
 use palisade_config::{CipherSuite, DeviceKind};
-use palisade_ladder::{Command, Failure, Reading, Response};
+use palisade_ladder::{DeviceCommand, DeviceError, DeviceReading, DeviceResponse};
 use palisade_proto::fuzz::{FuzzInput, assert_printable};
 use tokio::net::UdpSocket;
 use tokio::time::Instant;
@@ -70,10 +70,10 @@ async fn converse(device: &mut Ipmi, commands: &[u8], bmc: &RefCell<Bmc<'_>>) {
     let mut just_read = None;
     for command in commands {
         let command = match command % 4 {
-            0 => Command::Off,
-            1 => Command::Read,
-            2 => Command::Prove,
-            _ => Command::On,
+            0 => DeviceCommand::Off,
+            1 => DeviceCommand::Read,
+            2 => DeviceCommand::VerifyPath,
+            _ => DeviceCommand::On,
         };
         bmc.borrow_mut().told = BmcStatements::default();
         let began = Instant::now();
@@ -83,15 +83,20 @@ async fn converse(device: &mut Ipmi, commands: &[u8], bmc: &RefCell<Bmc<'_>>) {
         tokio::task::yield_now().await;
         assert!(took <= DEADLINE + Duration::from_millis(1), "{command:?} took {took:?}");
         judge(command, &result, just_read, &bmc.borrow());
-        just_read = if let Ok(Response::Reads(power)) = result { Some(power) } else { None };
+        just_read = if let Ok(DeviceResponse::Reading(power)) = result { Some(power) } else { None };
     }
     device.close(Instant::now() + DEADLINE).await;
 }
 
 /// `just_read` is the result of the previous command. It may explain a refusal, after which the ladder reads the power anew.
-fn judge(command: Command, result: &Result<Response, Failure>, just_read: Option<Reading>, bmc: &Bmc<'_>) {
-    let (told, on) = (&bmc.told, command == Command::On);
-    let wanted = if on { Reading::On } else { Reading::Off };
+fn judge(
+    command: DeviceCommand,
+    result: &Result<DeviceResponse, DeviceError>,
+    just_read: Option<DeviceReading>,
+    bmc: &Bmc<'_>,
+) {
+    let (told, on) = (&bmc.told, command == DeviceCommand::On);
+    let wanted = if on { DeviceReading::On } else { DeviceReading::Off };
     assert!(
         bmc.named_itself || told.ordered.is_empty(),
         "SAFE-4: a power command was sent to a BMC that had not proven its GUID"
@@ -102,27 +107,27 @@ fn judge(command: Command, result: &Result<Response, Failure>, just_read: Option
         told.ordered.len()
     );
     match command {
-        Command::Off | Command::On => assert!(told.ordered.iter().all(|ordered| *ordered == on)),
-        Command::Read | Command::Prove => assert!(
+        DeviceCommand::Off | DeviceCommand::On => assert!(told.ordered.iter().all(|ordered| *ordered == on)),
+        DeviceCommand::Read | DeviceCommand::VerifyPath => assert!(
             told.ordered.is_empty(),
             "a power command was sent, although only the power state was requested"
         ),
     }
     match result {
-        Ok(Response::Acknowledged) => assert!(
+        Ok(DeviceResponse::Acknowledged) => assert!(
             told.acknowledged.contains(&on),
             "the driver reported an acknowledgement that the BMC has not sent"
         ),
-        Ok(Response::AlreadySo) => assert!(
+        Ok(DeviceResponse::AlreadyInState) => assert!(
             told.readings.contains(&wanted) || just_read == Some(wanted),
             "SAFE-4: the driver reported a power state that the BMC has not sent"
         ),
-        Ok(Response::Reads(Reading::Unknown)) => {}
-        Ok(Response::Reads(power)) => assert!(
+        Ok(DeviceResponse::Reading(DeviceReading::Unknown)) => {}
+        Ok(DeviceResponse::Reading(power)) => assert!(
             told.readings.contains(power),
             "SAFE-4: the driver reported the power state {power:?}, which the BMC has not sent"
         ),
-        Ok(Response::Proven(proven)) => {
+        Ok(DeviceResponse::PathVerified(proven)) => {
             assert!(bmc.named_itself && proven.may_fence);
             assert_eq!(proven.identity.0, "a1".repeat(16));
         }

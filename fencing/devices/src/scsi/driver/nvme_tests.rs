@@ -45,7 +45,7 @@ struct Route(World, [u8; 16]);
 struct Of(World, Vec<[u8; 16]>);
 
 impl Fabric for Of {
-    fn paths(&self, lun: &str) -> Result<Vec<IoPath>, Failure> {
+    fn paths(&self, lun: &str) -> Result<Vec<IoPath>, DeviceError> {
         assert_eq!(lun, DISK);
         Ok(self.1.iter().map(|host| IoPath::Nvme(Box::new(Route(self.0.clone(), *host)))).collect())
     }
@@ -58,7 +58,7 @@ impl NvmePath for Route {
         "/dev/nvme0n1"
     }
 
-    fn command(&mut self, request: &NvmeRequest) -> Result<NvmeReply, Failure> {
+    fn command(&mut self, request: &NvmeRequest) -> Result<NvmeReply, DeviceError> {
         let mut state = self.0.state();
         let status = |status| Ok(NvmeReply { status, data: Vec::new() });
         let filled = |parts: &[(usize, &[u8])]| {
@@ -141,21 +141,28 @@ fn device(world: &World, paths: &[u8], host: u8, me: Incarnation) -> Scsi<Of> {
     Scsi::new(config, Some(Me { life: me, first_of_boot: true }), Of(world.clone(), paths))
 }
 
-async fn run(device: &mut Scsi<Of>, command: Command, whom: Incarnation) -> Result<Response, Failure> {
+async fn run(
+    device: &mut Scsi<Of>,
+    command: DeviceCommand,
+    whom: Incarnation,
+) -> Result<DeviceResponse, DeviceError> {
     let deadline = Instant::now() + Duration::from_secs(5);
     device.run(command, Warrant { whom: Some(whom), ..deadline.into() }).await
 }
 
 async fn open(world: &World, paths: &[u8], me: Incarnation) {
     let mut own = device(world, paths, me.host.number(), me);
-    assert_eq!(run(&mut own, Command::On, me).await, Ok(Response::Acknowledged));
-    assert_eq!(run(&mut own, Command::Read, me).await, Ok(Response::Reads(Reading::On)));
-    assert!(matches!(run(&mut own, Command::Prove, me).await, Ok(Response::Proven(_))));
+    assert_eq!(run(&mut own, DeviceCommand::On, me).await, Ok(DeviceResponse::Acknowledged));
+    assert_eq!(run(&mut own, DeviceCommand::Read, me).await, Ok(DeviceResponse::Reading(DeviceReading::On)));
+    assert!(matches!(
+        run(&mut own, DeviceCommand::VerifyPath, me).await,
+        Ok(DeviceResponse::PathVerified(_))
+    ));
 }
 
-const ACKNOWLEDGED: Result<Response, Failure> = Ok(Response::Acknowledged);
-const OFF: Result<Response, Failure> = Ok(Response::Reads(Reading::Off));
-const ON: Result<Response, Failure> = Ok(Response::Reads(Reading::On));
+const ACKNOWLEDGED: Result<DeviceResponse, DeviceError> = Ok(DeviceResponse::Acknowledged);
+const OFF: Result<DeviceResponse, DeviceError> = Ok(DeviceResponse::Reading(DeviceReading::Off));
+const ON: Result<DeviceResponse, DeviceError> = Ok(DeviceResponse::Reading(DeviceReading::On));
 
 #[tokio::test]
 async fn a_host_is_cut_by_its_key_and_its_next_life_replaces_what_is_left() {
@@ -163,17 +170,21 @@ async fn a_host_is_cut_by_its_key_and_its_next_life_replaces_what_is_left() {
     open(&world, &[0xa], life(0, 1)).await;
     open(&world, &[0xb], life(1, 1)).await;
     let mut of_a = device(&world, &[0xb], 0, life(1, 1));
-    assert_eq!(run(&mut of_a, Command::Read, life(0, 1)).await, ON);
-    assert_eq!(run(&mut of_a, Command::Off, life(0, 1)).await, ACKNOWLEDGED);
-    assert_eq!(run(&mut of_a, Command::Read, life(0, 1)).await, OFF);
+    assert_eq!(run(&mut of_a, DeviceCommand::Read, life(0, 1)).await, ON);
+    assert_eq!(run(&mut of_a, DeviceCommand::Off, life(0, 1)).await, ACKNOWLEDGED);
+    assert_eq!(run(&mut of_a, DeviceCommand::Read, life(0, 1)).await, OFF);
     assert_eq!(world.state().holder, Some([0xb; 16]), "the reservation stands, by another holder");
-    assert_eq!(run(&mut of_a, Command::Off, life(0, 1)).await, Ok(Response::AlreadySo));
+    assert_eq!(run(&mut of_a, DeviceCommand::Off, life(0, 1)).await, Ok(DeviceResponse::AlreadyInState));
     open(&world, &[0xa], life(0, 2)).await;
     // A reboot leaves the key of the life before.
     open(&world, &[0xa], life(0, 3)).await;
     assert_eq!(world.state().registered[&[0xa; 16]], Key::of("edge", life(0, 3)));
-    assert_eq!(run(&mut of_a, Command::Off, life(0, 2)).await, Ok(Response::AlreadySo), "a late order");
-    assert_eq!(run(&mut of_a, Command::Read, life(0, 2)).await, ON);
+    assert_eq!(
+        run(&mut of_a, DeviceCommand::Off, life(0, 2)).await,
+        Ok(DeviceResponse::AlreadyInState),
+        "a late order"
+    );
+    assert_eq!(run(&mut of_a, DeviceCommand::Read, life(0, 2)).await, ON);
 }
 
 /// Registrations are the host's: two paths have one, and are proven by it.
@@ -188,7 +199,7 @@ async fn two_paths_of_one_host_are_one_registration_and_of_two_identifiers_two()
     // One of them loses its key.
     world.state().registered.remove(&[0xc; 16]);
     let mut own = device(&world, &[0xa, 0xc], 0, life(0, 1));
-    let refused = run(&mut own, Command::Prove, life(0, 1)).await.unwrap_err().to_string();
+    let refused = run(&mut own, DeviceCommand::VerifyPath, life(0, 1)).await.unwrap_err().to_string();
     assert!(refused.contains("1 of 2 paths"), "{refused}");
 }
 
@@ -198,7 +209,7 @@ async fn a_host_that_has_anothers_identifier_is_refused_and_takes_nothing() {
     open(&world, &[0xa], life(0, 1)).await;
     let mut clone = device(&world, &[0xa], 1, life(1, 1));
     let orders = world.state().orders;
-    let refused = run(&mut clone, Command::On, life(1, 1)).await.unwrap_err().to_string();
+    let refused = run(&mut clone, DeviceCommand::On, life(1, 1)).await.unwrap_err().to_string();
     assert!(
         refused.contains("0a0a0a0a-0a0a-0a0a-0a0a-0a0a0a0a0a0a is also used by another host"),
         "{refused}"
@@ -207,7 +218,7 @@ async fn a_host_that_has_anothers_identifier_is_refused_and_takes_nothing() {
     assert_eq!(world.state().registered[&[0xa; 16]], Key::of("edge", life(0, 1)));
     // The other registers in between: the key is compared by the controller, too.
     *world.state() = State { fails: Some(CONFLICT), ..State::default() };
-    let refused = run(&mut clone, Command::On, life(1, 1)).await.unwrap_err().to_string();
+    let refused = run(&mut clone, DeviceCommand::On, life(1, 1)).await.unwrap_err().to_string();
     assert!(refused.contains("another host has just registered"), "{refused}");
 }
 
@@ -218,17 +229,17 @@ async fn a_cut_host_whose_identifier_another_registers_is_not_off() {
     open(&world, &[0xa], life(0, 1)).await;
     open(&world, &[0xb], life(1, 1)).await;
     let mut of_a = device(&world, &[0xb], 0, life(1, 1));
-    assert_eq!(run(&mut of_a, Command::Off, life(0, 1)).await, ACKNOWLEDGED);
-    assert_eq!(run(&mut of_a, Command::Read, life(0, 1)).await, OFF);
+    assert_eq!(run(&mut of_a, DeviceCommand::Off, life(0, 1)).await, ACKNOWLEDGED);
+    assert_eq!(run(&mut of_a, DeviceCommand::Read, life(0, 1)).await, OFF);
     // A clone of a, which was refused as long as a was there.
     open(&world, &[0xa], life(2, 1)).await;
-    for command in [Command::Read, Command::Prove] {
+    for command in [DeviceCommand::Read, DeviceCommand::VerifyPath] {
         let refused = run(&mut of_a, command, life(0, 1)).await.unwrap_err().to_string();
         assert!(refused.contains("is also used by another host"), "{command:?}: {refused}");
     }
     // Of the clone itself nothing is wrong.
     let mut of_clone = device(&world, &[0xb], 2, life(1, 1));
-    assert_eq!(run(&mut of_clone, Command::Read, life(2, 1)).await, ON);
+    assert_eq!(run(&mut of_clone, DeviceCommand::Read, life(2, 1)).await, ON);
 }
 
 #[tokio::test]
@@ -240,16 +251,16 @@ async fn a_disk_that_does_no_reservations_and_a_host_without_identifier_are_told
         let world = World::default();
         world.state().plain = plain;
         let mut own = device(&world, &[0xa], 0, life(0, 1));
-        for command in [Command::On, Command::Prove] {
+        for command in [DeviceCommand::On, DeviceCommand::VerifyPath] {
             let refused = run(&mut own, command, life(0, 1)).await.unwrap_err().to_string();
             assert!(refused.contains(words), "{command:?}: {refused}");
         }
-        let refused = run(&mut own, Command::Read, life(0, 1)).await.unwrap_err().to_string();
+        let refused = run(&mut own, DeviceCommand::Read, life(0, 1)).await.unwrap_err().to_string();
         assert!(refused.contains("Invalid Command Opcode"), "{refused}");
     }
     let world = World::default();
     let mut own = device(&world, &[0], 0, life(0, 1));
-    let refused = run(&mut own, Command::On, life(0, 1)).await.unwrap_err().to_string();
+    let refused = run(&mut own, DeviceCommand::On, life(0, 1)).await.unwrap_err().to_string();
     assert!(refused.contains("(Host Identifier): this host has no Host Identifier"), "{refused}");
     assert_eq!(world.state().orders, 0);
 }
@@ -264,12 +275,12 @@ async fn a_lost_order_is_in_doubt_and_a_busy_namespace_is_asked_again() {
     for (status, orders) in [(0x0371, 1), (0x0082, 8)] {
         world.state().fails = Some(status);
         world.state().orders = 0;
-        let outcome = run(&mut of_a, Command::Off, life(0, 1)).await;
-        assert_eq!(matches!(outcome, Err(Failure::Unreachable { .. })), orders == 1, "{outcome:?}");
+        let outcome = run(&mut of_a, DeviceCommand::Off, life(0, 1)).await;
+        assert_eq!(matches!(outcome, Err(DeviceError::Unreachable { .. })), orders == 1, "{outcome:?}");
         assert_eq!(world.state().orders, orders);
     }
     world.state().fails = None;
-    assert_eq!(run(&mut of_a, Command::Read, life(0, 1)).await, ON);
+    assert_eq!(run(&mut of_a, DeviceCommand::Read, life(0, 1)).await, ON);
 }
 
 #[tokio::test]
@@ -283,7 +294,7 @@ async fn members_register_and_reserve_again_on_a_namespace_that_has_lost_everyth
         Arc::make_mut(&mut own.config).users = users.clone().collect();
         let deadline = Instant::now() + Duration::from_secs(5);
         assert_eq!(
-            own.run(Command::On, Warrant { writers: writers.clone(), ..deadline.into() }).await,
+            own.run(DeviceCommand::On, Warrant { writers: writers.clone(), ..deadline.into() }).await,
             ACKNOWLEDGED
         );
     }

@@ -1,20 +1,20 @@
 //! Why a logical unit cannot be used as the configuration wants it, and what to do.
 
-use palisade_ladder::Failure;
+use palisade_ladder::DeviceError;
 
 use crate::scsi::io_path::IoPath;
 use crate::scsi::key::Key;
 use crate::scsi::meaning::HostIdentifier;
 
 /// Two hosts with one Host Identifier: one registrant.
-pub(super) fn shared(lun: &str, host: HostIdentifier, key: Key) -> Failure {
+pub(super) fn shared(lun: &str, host: HostIdentifier, key: Key) -> DeviceError {
     let code = format!(
         "{lun}: the Host Identifier {host} is also used by another host (key {key}). Give each host its own Host Identifier in /etc/nvme/hostid, reconnect the disk, and restart the agents. If no host uses the key any more, remove the key with `nvme resv-register --rrega=1 --iekey` on the host that registered it"
     );
-    Failure::Refused { code }
+    DeviceError::Refused { code }
 }
 
-pub(super) fn may_not_register(lun: &str, path: &IoPath) -> Failure {
+pub(super) fn may_not_register(lun: &str, path: &IoPath) -> DeviceError {
     let why = match path {
         IoPath::Scsi(_) => {
             "another system has reserved this disk, so this host cannot register. The other system must release the disk first"
@@ -23,16 +23,16 @@ pub(super) fn may_not_register(lun: &str, path: &IoPath) -> Failure {
             "another host has just registered with this host's Host Identifier. Give each host its own Host Identifier in /etc/nvme/hostid"
         }
     };
-    Failure::Refused { code: format!("{lun}: {why}") }
+    DeviceError::Refused { code: format!("{lun}: {why}") }
 }
 
-pub(super) fn other_kind(lun: &str, kind: u8) -> Failure {
+pub(super) fn other_kind(lun: &str, kind: u8) -> DeviceError {
     let code = format!("{lun} is reserved by another system (type {kind:x}h), which must release it first");
-    Failure::Refused { code }
+    DeviceError::Refused { code }
 }
 
 /// `unregistered`: the hosts that use the disk without a key.
-pub(super) fn not_reserved(lun: &str, unregistered: &[&str]) -> Failure {
+pub(super) fn not_reserved(lun: &str, unregistered: &[&str]) -> DeviceError {
     let lacks = match unregistered {
         [] => String::new(),
         hosts => format!(". Not registered: {}", hosts.join(", ")),
@@ -41,18 +41,20 @@ pub(super) fn not_reserved(lun: &str, unregistered: &[&str]) -> Failure {
         "{lun} is not reserved, so even a fenced host could write to it. The agents reserve it once each member has registered{lacks}. \
          If this lasts, run `systemctl stop palisade`, then `systemctl start palisade` on one host after the other"
     );
-    Failure::NotReserved { detail }
+    DeviceError::NotReserved { detail }
 }
 
-pub(super) fn half_registered(lun: &str) -> Failure {
-    Failure::NotReserved { detail: format!("{lun}: this host has not finished registering its paths again") }
+pub(super) fn half_registered(lun: &str) -> DeviceError {
+    DeviceError::NotReserved {
+        detail: format!("{lun}: this host has not finished registering its paths again"),
+    }
 }
 
-pub(super) fn not_own() -> Failure {
+pub(super) fn not_own() -> DeviceError {
     let code = "only the agent of the fenced host can register the paths from that host to the disks. On that host, run `systemctl stop palisade`, then `systemctl start palisade`";
-    Failure::Refused { code: code.to_owned() }
+    DeviceError::Refused { code: code.to_owned() }
 }
 
-pub(super) fn unnamed() -> Failure {
-    Failure::Refused { code: "only a running agent can carry out this command".into() }
+pub(super) fn unnamed() -> DeviceError {
+    DeviceError::Refused { code: "only a running agent can carry out this command".into() }
 }

@@ -7,7 +7,7 @@
 //! which keeps the others from reserving, and so from isolating it. When each path has that key, the host exchanges it for its own. The
 //! disk rejects that exchange on a path that is no longer registered.
 
-use palisade_ladder::{Failure, Response};
+use palisade_ladder::{DeviceError, DeviceResponse};
 
 use super::open::is_reserved;
 use super::{Job, Lun};
@@ -17,9 +17,9 @@ use crate::scsi::meaning::Out;
 
 impl Job<'_> {
     /// Does this member's part on each of its disks. One that fails does not hold up the others.
-    pub(super) fn renew(&self) -> Result<Response, Failure> {
+    pub(super) fn renew(&self) -> Result<DeviceResponse, DeviceError> {
         let mine = self.config.key_of(self.own_life()?.life);
-        let mut outcome = Ok(Response::Acknowledged);
+        let mut outcome = Ok(DeviceResponse::Acknowledged);
         for mut lun in self.luns()? {
             if let Err(failure) = self.renew_one(&mut lun, mine) {
                 outcome = Err(failure);
@@ -28,7 +28,7 @@ impl Job<'_> {
         outcome
     }
 
-    fn renew_one(&self, lun: &mut Lun<'_>, mine: Key) -> Result<(), Failure> {
+    fn renew_one(&self, lun: &mut Lun<'_>, mine: Key) -> Result<(), DeviceError> {
         let can = lun.capabilities(self)?;
         let of_host = self.config.keys();
         let provisional = of_host.provisional();

@@ -85,7 +85,7 @@ struct Route {
 struct Of(World, &'static str);
 
 impl Fabric for Of {
-    fn paths(&self, lun: &str) -> Result<Vec<super::IoPath>, Failure> {
+    fn paths(&self, lun: &str) -> Result<Vec<super::IoPath>, DeviceError> {
         let state = self.0.state();
         let ours = state.ways.iter().filter(|(name, of, _)| *of == lun && name.starts_with(self.1));
         let route = |name, lun| super::IoPath::Scsi(Box::new(Route { world: self.0.clone(), name, lun }));
@@ -98,13 +98,13 @@ impl Path for Route {
         self.name
     }
 
-    fn command(&mut self, request: &Request) -> Result<Reply, Failure> {
+    fn command(&mut self, request: &Request) -> Result<Reply, DeviceError> {
         let mut state = self.world.state();
         state.asked += 1;
         while *self.world.hangs.lock().unwrap() {
             state = self.world.state.1.wait(state).unwrap();
         }
-        let lost = || Err(Failure::Unreachable { error: "no answer".into() });
+        let lost = || Err(DeviceError::Unreachable { error: "no answer".into() });
         let order = !request.out.is_empty();
         let sent = state.orders.len();
         let way =
@@ -200,7 +200,11 @@ fn device(world: &World, paths: &'static str, luns: &[&str], host: u8, me: Incar
     Scsi::new(config, Some(Me { life: me, first_of_boot: true }), Of(world.clone(), paths))
 }
 
-async fn run(device: &mut Scsi<Of>, command: Command, whom: Incarnation) -> Result<Response, Failure> {
+async fn run(
+    device: &mut Scsi<Of>,
+    command: DeviceCommand,
+    whom: Incarnation,
+) -> Result<DeviceResponse, DeviceError> {
     let warrant = Warrant { whom: Some(whom), ..(Instant::now() + DEADLINE).into() };
     device.run(command, warrant).await
 }
@@ -215,7 +219,7 @@ async fn two_hosts(luns: &[&'static str], second: PathFault) -> (World, Scsi<Of>
     for (paths, host) in [("a", 0), ("b", 1)] {
         let me = life(host, 1);
         let mut own = device(&world, paths, luns, host, me);
-        assert_eq!(run(&mut own, Command::On, me).await, Ok(Response::Acknowledged));
+        assert_eq!(run(&mut own, DeviceCommand::On, me).await, Ok(DeviceResponse::Acknowledged));
     }
     for lun in luns {
         // First in the order in which paths are tried.
@@ -232,8 +236,11 @@ async fn two_hosts(luns: &[&'static str], second: PathFault) -> (World, Scsi<Of>
 async fn a_dead_path_does_not_keep_the_other_one_from_cutting() {
     for way in [PathFault::Dead, PathFault::LosesOrders, PathFault::Failover] {
         let (_world, mut of_a) = two_hosts(&LUN, way).await;
-        assert_eq!(run(&mut of_a, Command::Off, life(0, 1)).await, Ok(Response::Acknowledged));
-        assert_eq!(run(&mut of_a, Command::Read, life(0, 1)).await, Ok(Response::Reads(Reading::Off)));
+        assert_eq!(run(&mut of_a, DeviceCommand::Off, life(0, 1)).await, Ok(DeviceResponse::Acknowledged));
+        assert_eq!(
+            run(&mut of_a, DeviceCommand::Read, life(0, 1)).await,
+            Ok(DeviceResponse::Reading(DeviceReading::Off))
+        );
     }
 }
 
@@ -241,7 +248,7 @@ async fn a_dead_path_does_not_keep_the_other_one_from_cutting() {
 #[tokio::test]
 async fn a_path_that_did_not_say_whose_it_is_gets_no_order() {
     let (world, mut of_a) = two_hosts(&LUN[..1], PathFault::Late(1)).await;
-    assert_eq!(run(&mut of_a, Command::Off, life(0, 1)).await, Ok(Response::Acknowledged));
+    assert_eq!(run(&mut of_a, DeviceCommand::Off, life(0, 1)).await, Ok(DeviceResponse::Acknowledged));
     assert_eq!(
         world.state().orders,
         ["b2"],
@@ -253,25 +260,34 @@ async fn a_path_that_did_not_say_whose_it_is_gets_no_order() {
 async fn an_order_whose_answer_is_lost_is_in_doubt_and_the_reading_tells() {
     let (_world, mut of_a) = two_hosts(&LUN[..1], PathFault::LosesAnswers).await;
     // By b1 it was carried out; by b2 there is nothing left to take.
-    let outcome = run(&mut of_a, Command::Off, life(0, 1)).await;
-    assert!(matches!(outcome, Err(Failure::Unreachable { .. })), "{outcome:?}");
-    assert_eq!(run(&mut of_a, Command::Off, life(0, 1)).await, Ok(Response::AlreadySo));
-    assert_eq!(run(&mut of_a, Command::Read, life(0, 1)).await, Ok(Response::Reads(Reading::Off)));
+    let outcome = run(&mut of_a, DeviceCommand::Off, life(0, 1)).await;
+    assert!(matches!(outcome, Err(DeviceError::Unreachable { .. })), "{outcome:?}");
+    assert_eq!(run(&mut of_a, DeviceCommand::Off, life(0, 1)).await, Ok(DeviceResponse::AlreadyInState));
+    assert_eq!(
+        run(&mut of_a, DeviceCommand::Read, life(0, 1)).await,
+        Ok(DeviceResponse::Reading(DeviceReading::Off))
+    );
 }
 
 #[tokio::test]
 async fn a_host_that_lost_one_of_two_units_is_never_told_to_have_lost_none() {
     let (world, mut of_a) = two_hosts(&LUN, PathFault::Dead).await;
     world.state().units.get_mut(LUN[1]).unwrap().cannot_abort = true;
-    let outcome = run(&mut of_a, Command::Off, life(0, 1)).await.unwrap_err();
-    assert!(matches!(&outcome, Failure::Garbage { detail } if detail.contains("not from all")), "{outcome}");
+    let outcome = run(&mut of_a, DeviceCommand::Off, life(0, 1)).await.unwrap_err();
+    assert!(
+        matches!(&outcome, DeviceError::MalformedResponse { detail } if detail.contains("not from all")),
+        "{outcome}"
+    );
     assert_eq!(world.keys(LUN[0]).iter().filter(|key| **key == Key::of("edge", life(0, 1))).count(), 0);
-    assert_eq!(run(&mut of_a, Command::Read, life(0, 1)).await, Ok(Response::Reads(Reading::On)));
+    assert_eq!(
+        run(&mut of_a, DeviceCommand::Read, life(0, 1)).await,
+        Ok(DeviceResponse::Reading(DeviceReading::On))
+    );
     // With the first unit alone it is a plain refusal.
     let (world, mut of_a) = two_hosts(&LUN[..1], PathFault::Dead).await;
     world.state().units.get_mut(LUN[0]).unwrap().cannot_abort = true;
-    let outcome = run(&mut of_a, Command::Off, life(0, 1)).await;
-    assert!(matches!(outcome, Err(Failure::Refused { .. })), "{outcome:?}");
+    let outcome = run(&mut of_a, DeviceCommand::Off, life(0, 1)).await;
+    assert!(matches!(outcome, Err(DeviceError::Refused { .. })), "{outcome:?}");
 }
 
 #[tokio::test]
@@ -280,7 +296,10 @@ async fn a_host_does_not_begin_with_a_path_that_it_could_not_register() {
     world.path("a1", LUN[0], PathFault::Well);
     world.path("a2", LUN[0], PathFault::Dead);
     let mut own = device(&world, "a", &LUN[..1], 0, life(0, 1));
-    assert!(matches!(run(&mut own, Command::On, life(0, 1)).await, Err(Failure::Unreachable { .. })));
+    assert!(matches!(
+        run(&mut own, DeviceCommand::On, life(0, 1)).await,
+        Err(DeviceError::Unreachable { .. })
+    ));
     assert!(world.state().orders.is_empty());
 }
 
@@ -289,15 +308,25 @@ async fn what_earlier_lives_left_is_cleared_and_a_key_of_any_of_them_is_no_off()
     let (world, mut of_a) = two_hosts(&LUN[..1], PathFault::Dead).await;
     let old = Key::of("edge", life(0, 9));
     world.state().units.get_mut(LUN[0]).unwrap().registered.insert("a0", old);
-    assert_eq!(run(&mut of_a, Command::Off, life(0, 1)).await, Ok(Response::Acknowledged));
-    assert_eq!(run(&mut of_a, Command::Read, life(0, 1)).await, Ok(Response::Reads(Reading::On)), "by a0");
+    assert_eq!(run(&mut of_a, DeviceCommand::Off, life(0, 1)).await, Ok(DeviceResponse::Acknowledged));
+    assert_eq!(
+        run(&mut of_a, DeviceCommand::Read, life(0, 1)).await,
+        Ok(DeviceResponse::Reading(DeviceReading::On)),
+        "by a0"
+    );
     let mut own = device(&world, "a", &LUN[..1], 0, life(0, 2));
-    assert_eq!(run(&mut own, Command::On, life(0, 2)).await, Ok(Response::Acknowledged));
-    assert_eq!(run(&mut own, Command::Read, life(0, 2)).await, Ok(Response::Reads(Reading::On)));
+    assert_eq!(run(&mut own, DeviceCommand::On, life(0, 2)).await, Ok(DeviceResponse::Acknowledged));
+    assert_eq!(
+        run(&mut own, DeviceCommand::Read, life(0, 2)).await,
+        Ok(DeviceResponse::Reading(DeviceReading::On))
+    );
     assert!(!world.keys(LUN[0]).contains(&old));
     // A late order for the life before takes nothing from this one, and is no proof about it.
-    assert_eq!(run(&mut of_a, Command::Off, life(0, 1)).await, Ok(Response::AlreadySo));
-    assert_eq!(run(&mut of_a, Command::Read, life(0, 1)).await, Ok(Response::Reads(Reading::On)));
+    assert_eq!(run(&mut of_a, DeviceCommand::Off, life(0, 1)).await, Ok(DeviceResponse::AlreadyInState));
+    assert_eq!(
+        run(&mut of_a, DeviceCommand::Read, life(0, 1)).await,
+        Ok(DeviceResponse::Reading(DeviceReading::On))
+    );
 }
 
 #[tokio::test]
@@ -307,8 +336,8 @@ async fn a_command_that_hangs_in_the_kernel_is_joined_by_no_second() {
     *world.hangs.lock().unwrap() = true;
     for _ in 0..3 {
         let soon = Instant::now() + Duration::from_millis(20);
-        let outcome = of_a.run(Command::Read, soon.into()).await;
-        assert!(matches!(outcome, Err(Failure::NoAnswer { .. })), "{outcome:?}");
+        let outcome = of_a.run(DeviceCommand::Read, soon.into()).await;
+        assert!(matches!(outcome, Err(DeviceError::NoAnswer { .. })), "{outcome:?}");
     }
     assert!(world.state().asked <= 1);
     {
@@ -317,7 +346,10 @@ async fn a_command_that_hangs_in_the_kernel_is_joined_by_no_second() {
         *world.hangs.lock().unwrap() = false;
         world.state.1.notify_all();
     }
-    assert_eq!(run(&mut of_a, Command::Read, life(0, 1)).await, Ok(Response::Reads(Reading::On)));
+    assert_eq!(
+        run(&mut of_a, DeviceCommand::Read, life(0, 1)).await,
+        Ok(DeviceResponse::Reading(DeviceReading::On))
+    );
 }
 
 /// Hosts that became members without a key, in shadow mode or before they had the device, lose nothing while one after the other restarts.
@@ -335,20 +367,29 @@ async fn a_disk_in_use_is_reserved_by_the_last_host_that_registers() {
         // `palisade start` ends shadow mode only once every path works.
         let trial = ScsiConfig { in_shadow: true, ..config.clone() };
         let mut trial = Scsi::new(trial, None, Of(world.clone(), name));
-        let seen = run(&mut trial, Command::Prove, me).await;
-        assert!(matches!(seen, Ok(Response::Proven(Proven { reads: Reading::Unknown, .. }))), "{seen:?}");
+        let seen = run(&mut trial, DeviceCommand::VerifyPath, me).await;
+        assert!(
+            matches!(
+                seen,
+                Ok(DeviceResponse::PathVerified(VerifiedFencePath { reading: DeviceReading::Unknown, .. }))
+            ),
+            "{seen:?}"
+        );
         let me_again = Some(Me { life: me, first_of_boot: false });
         let mut own = Scsi::new(config, me_again, Of(world.clone(), name));
         let deadline = Instant::now() + DEADLINE;
         let warrant = Warrant { whom: Some(me), others_run: true, ..deadline.into() };
-        assert_eq!(own.run(Command::On, warrant).await, Ok(Response::Acknowledged));
-        assert_eq!(run(&mut own, Command::Read, me).await, Ok(Response::Reads(Reading::On)));
+        assert_eq!(own.run(DeviceCommand::On, warrant).await, Ok(DeviceResponse::Acknowledged));
+        assert_eq!(
+            run(&mut own, DeviceCommand::Read, me).await,
+            Ok(DeviceResponse::Reading(DeviceReading::On))
+        );
         assert_eq!(world.state().units[LUN[0]].holder, (name == "c").then_some("c"));
-        let proven = run(&mut own, Command::Prove, me).await;
+        let proven = run(&mut own, DeviceCommand::VerifyPath, me).await;
         match name {
             "a" => assert!(proven.unwrap_err().to_string().contains("Not registered: b, c.")),
             "b" => assert!(proven.unwrap_err().to_string().contains("Not registered: c.")),
-            _ => assert!(matches!(proven, Ok(Response::Proven(_)))),
+            _ => assert!(matches!(proven, Ok(DeviceResponse::PathVerified(_)))),
         }
     }
 }
@@ -372,9 +413,11 @@ fn own_device(world: &World, host: u8) -> Scsi<Of> {
 }
 
 /// `host` does its part, and counts these hosts as members.
-async fn renew(world: &World, host: u8, members: &[u8]) -> Result<Response, Failure> {
+async fn renew(world: &World, host: u8, members: &[u8]) -> Result<DeviceResponse, DeviceError> {
     let writers = members.iter().map(|host| life(*host, 1)).collect();
-    own_device(world, host).run(Command::On, Warrant { writers, ..(Instant::now() + DEADLINE).into() }).await
+    own_device(world, host)
+        .run(DeviceCommand::On, Warrant { writers, ..(Instant::now() + DEADLINE).into() })
+        .await
 }
 
 fn has_holder(world: &World) -> bool {
@@ -386,16 +429,16 @@ fn has_holder(world: &World) -> bool {
 async fn the_last_member_that_registers_again_reserves_the_disk() {
     let world = restarted_target();
     for host in [0, 0, 1] {
-        let tested = run(&mut own_device(&world, host), Command::Prove, life(host, 1)).await;
-        assert!(matches!(tested, Err(Failure::NotReserved { .. })), "{tested:?}");
-        assert_eq!(renew(&world, host, &[0, 1, 7]).await, Ok(Response::Acknowledged));
+        let tested = run(&mut own_device(&world, host), DeviceCommand::VerifyPath, life(host, 1)).await;
+        assert!(matches!(tested, Err(DeviceError::NotReserved { .. })), "{tested:?}");
+        assert_eq!(renew(&world, host, &[0, 1, 7]).await, Ok(DeviceResponse::Acknowledged));
         assert_eq!(has_holder(&world), host == 1);
     }
     assert_eq!(world.keys(LUN[0]), [0, 0, 1, 1].map(|host| Key::of("edge", life(host, 1))));
     // Only the reservation is lost.
     world.state().units.get_mut(LUN[0]).unwrap().holder = None;
     world.state().orders.clear();
-    assert_eq!(renew(&world, 0, &[0, 1]).await, Ok(Response::Acknowledged));
+    assert_eq!(renew(&world, 0, &[0, 1]).await, Ok(DeviceResponse::Acknowledged));
     assert!(has_holder(&world));
     assert_eq!(world.state().orders, ["a1"]);
 }
@@ -403,9 +446,9 @@ async fn the_last_member_that_registers_again_reserves_the_disk() {
 #[tokio::test]
 async fn safe_1_a_member_that_was_isolated_does_not_register_again() {
     let (world, mut of_a) = two_hosts(&LUN[..1], PathFault::Well).await;
-    assert_eq!(run(&mut of_a, Command::Off, life(0, 1)).await, Ok(Response::Acknowledged));
+    assert_eq!(run(&mut of_a, DeviceCommand::Off, life(0, 1)).await, Ok(DeviceResponse::Acknowledged));
     world.state().orders.clear();
-    assert_eq!(renew(&world, 0, &[0, 1]).await, Ok(Response::Acknowledged));
+    assert_eq!(renew(&world, 0, &[0, 1]).await, Ok(DeviceResponse::Acknowledged));
     assert!(world.state().orders.is_empty());
 }
 
@@ -416,14 +459,17 @@ async fn safe_1_a_late_command_of_a_member_never_undoes_its_isolation() {
         let world = restarted_target();
         world.state().holds_up_after = Some(sent);
         assert!(renew(&world, 0, &[0, 1]).await.is_err());
-        assert_eq!(renew(&world, 1, &[0, 1]).await, Ok(Response::Acknowledged));
+        assert_eq!(renew(&world, 1, &[0, 1]).await, Ok(DeviceResponse::Acknowledged));
         let mut of_a = device(&world, "b", &LUN[..1], 0, life(1, 1));
-        assert!(run(&mut of_a, Command::Off, life(0, 1)).await.is_ok());
-        let before = run(&mut of_a, Command::Read, life(0, 1)).await;
+        assert!(run(&mut of_a, DeviceCommand::Off, life(0, 1)).await.is_ok());
+        let before = run(&mut of_a, DeviceCommand::Read, life(0, 1)).await;
         let (path, request) = world.state().late.take().unwrap();
         world.state().units.get_mut(LUN[0]).unwrap().carry_out(path, LUN[0], &request);
-        let after = run(&mut of_a, Command::Read, life(0, 1)).await;
-        assert!(before != Ok(Response::Reads(Reading::Off)) || after == before, "after {sent} commands");
+        let after = run(&mut of_a, DeviceCommand::Read, life(0, 1)).await;
+        assert!(
+            before != Ok(DeviceResponse::Reading(DeviceReading::Off)) || after == before,
+            "after {sent} commands"
+        );
     }
 }
 
@@ -433,13 +479,19 @@ async fn a_member_that_was_interrupted_finishes_its_registration() {
         let world = restarted_target();
         world.state().holds_up_after = Some(sent);
         assert!(renew(&world, 0, &[0, 1]).await.is_err());
-        assert_eq!(renew(&world, 1, &[0, 1]).await, Ok(Response::Acknowledged));
+        assert_eq!(renew(&world, 1, &[0, 1]).await, Ok(DeviceResponse::Acknowledged));
         let mut own = own_device(&world, 0);
-        assert!(matches!(run(&mut own, Command::Prove, life(0, 1)).await, Err(Failure::NotReserved { .. })));
-        assert_eq!(renew(&world, 0, &[0, 1]).await, Ok(Response::Acknowledged));
-        let tested = run(&mut own, Command::Prove, life(0, 1)).await;
+        assert!(matches!(
+            run(&mut own, DeviceCommand::VerifyPath, life(0, 1)).await,
+            Err(DeviceError::NotReserved { .. })
+        ));
+        assert_eq!(renew(&world, 0, &[0, 1]).await, Ok(DeviceResponse::Acknowledged));
+        let tested = run(&mut own, DeviceCommand::VerifyPath, life(0, 1)).await;
         assert!(
-            matches!(tested, Ok(Response::Proven(Proven { reads: Reading::On, .. }))),
+            matches!(
+                tested,
+                Ok(DeviceResponse::PathVerified(VerifiedFencePath { reading: DeviceReading::On, .. }))
+            ),
             "{sent}: {tested:?}"
         );
     }
@@ -449,7 +501,7 @@ async fn a_member_that_was_interrupted_finishes_its_registration() {
 async fn no_disk_is_reserved_while_a_member_cannot_register_one_of_its_paths() {
     let world = restarted_target();
     world.path("a3", LUN[0], PathFault::Dead);
-    assert!(matches!(renew(&world, 0, &[0, 1]).await, Err(Failure::Unreachable { .. })));
-    assert_eq!(renew(&world, 1, &[0, 1]).await, Ok(Response::Acknowledged));
+    assert!(matches!(renew(&world, 0, &[0, 1]).await, Err(DeviceError::Unreachable { .. })));
+    assert_eq!(renew(&world, 1, &[0, 1]).await, Ok(DeviceResponse::Acknowledged));
     assert!(!has_holder(&world));
 }

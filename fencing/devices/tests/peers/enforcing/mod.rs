@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 use nix::sched::{CloneFlags, setns, unshare};
 use palisade_devices::ssh::{Enforcing, Point};
 use palisade_devices::{Device as _, SendDeadline, Warrant};
-use palisade_ladder::{Command, Failure, Reading, Response};
+use palisade_ladder::{DeviceCommand, DeviceError, DeviceReading, DeviceResponse};
 use tempfile::TempDir;
 
 pub const DEADLINE: Duration = Duration::from_secs(20);
@@ -195,13 +195,16 @@ fn appears(address: SocketAddr, by: &mut Running) {
     }
 }
 
-pub async fn run<P: Point>(device: &mut Enforcing<P>, command: Command) -> Result<Response, Failure> {
+pub async fn run<P: Point>(
+    device: &mut Enforcing<P>,
+    command: DeviceCommand,
+) -> Result<DeviceResponse, DeviceError> {
     device.run(command, (tokio::time::Instant::now() + DEADLINE).into()).await
 }
 
-pub async fn reads<P: Point>(device: &mut Enforcing<P>) -> Reading {
-    match run(device, Command::Read).await {
-        Ok(Response::Reads(reading)) => reading,
+pub async fn reads<P: Point>(device: &mut Enforcing<P>) -> DeviceReading {
+    match run(device, DeviceCommand::Read).await {
+        Ok(DeviceResponse::Reading(reading)) => reading,
         other @ (Ok(_) | Err(_)) => panic!("{other:?}"),
     }
 }

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 use palisade_devices::scsi::{Fabric, IoPath, Me, Path, Reply, Request, Scsi, ScsiConfig};
 use palisade_devices::{Device as _, Warrant};
-use palisade_ladder::{Command, Failure, Reading, Response};
+use palisade_ladder::{DeviceCommand, DeviceError, DeviceReading, DeviceResponse};
 use palisade_proto::{HostId, Incarnation};
 
 use crate::configured::reservations;
@@ -243,7 +243,7 @@ impl Host {
 }
 
 impl Fabric for Host {
-    fn paths(&self, lun: &str) -> Result<Vec<IoPath>, Failure> {
+    fn paths(&self, lun: &str) -> Result<Vec<IoPath>, DeviceError> {
         let ours = self.paths.iter().filter(|(place, ..)| place.name == lun);
         let route = |session, name: &String| {
             let before_order = Arc::clone(&self.before_order);
@@ -264,13 +264,13 @@ impl Path for Route {
         &self.name
     }
 
-    fn command(&mut self, request: &Request) -> Result<Reply, Failure> {
+    fn command(&mut self, request: &Request) -> Result<Reply, DeviceError> {
         if !request.out.is_empty() {
             (self.before_order)();
         }
         let mut session = self.session.lock().unwrap();
         session.stream.set_read_timeout(Some(request.within)).unwrap();
-        session.command(request).map_err(|error| Failure::Unreachable { error: error.to_string() })
+        session.command(request).map_err(|error| DeviceError::Unreachable { error: error.to_string() })
     }
 }
 
@@ -382,16 +382,16 @@ pub fn device(paths: &Host, places: &[Place], host: u8, me: Incarnation) -> Scsi
 
 pub async fn run(
     device: &mut Scsi<Host>,
-    command: Command,
+    command: DeviceCommand,
     whom: Option<Incarnation>,
-) -> Result<Response, Failure> {
+) -> Result<DeviceResponse, DeviceError> {
     let deadline = tokio::time::Instant::now() + DEADLINE;
     device.run(command, Warrant { whom, ..deadline.into() }).await
 }
 
-pub async fn reads(device: &mut Scsi<Host>) -> Reading {
-    match run(device, Command::Read, None).await {
-        Ok(Response::Reads(reading)) => reading,
+pub async fn reads(device: &mut Scsi<Host>) -> DeviceReading {
+    match run(device, DeviceCommand::Read, None).await {
+        Ok(DeviceResponse::Reading(reading)) => reading,
         other => panic!("{other:?}"),
     }
 }
@@ -399,6 +399,6 @@ pub async fn reads(device: &mut Scsi<Host>) -> Reading {
 /// Opens the paths of a life, as its agent does when it starts.
 pub async fn open(paths: &Host, places: &[Place], me: Incarnation) {
     let mut own = device(paths, places, me.host.number(), me);
-    assert_eq!(run(&mut own, Command::On, Some(me)).await, Ok(Response::Acknowledged));
-    assert_eq!(reads(&mut own).await, Reading::On);
+    assert_eq!(run(&mut own, DeviceCommand::On, Some(me)).await, Ok(DeviceResponse::Acknowledged));
+    assert_eq!(reads(&mut own).await, DeviceReading::On);
 }

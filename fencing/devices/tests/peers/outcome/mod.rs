@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use palisade_devices::{Device, Warrant};
-use palisade_ladder::{Command, Failure, Response};
+use palisade_ladder::{DeviceCommand, DeviceError, DeviceResponse};
 use tokio::time::{Instant, timeout_at};
 
 /// How much later than its deadline an answer may be there. Both are seen by one clock after everything that is ready has
@@ -19,9 +19,9 @@ const BLOCKS: Duration = Duration::from_secs(10);
 pub async fn in_time(
     what: &str,
     device: &mut impl Device,
-    command: Command,
+    command: DeviceCommand,
     warrant: Warrant,
-) -> Result<Response, Failure> {
+) -> Result<DeviceResponse, DeviceError> {
     let deadline = warrant.deadline;
     match timeout_at(deadline + SLACK, device.run(command, warrant)).await {
         Ok(answer) if Instant::now() < deadline + BLOCKS => answer,
@@ -30,50 +30,57 @@ pub async fn in_time(
 }
 
 /// Holds the device to a deadline after so much time.
-pub async fn within(device: &mut impl Device, command: Command, time: Duration) -> Result<Response, Failure> {
+pub async fn within(
+    device: &mut impl Device,
+    command: DeviceCommand,
+    time: Duration,
+) -> Result<DeviceResponse, DeviceError> {
     in_time("the device", device, command, (Instant::now() + time).into()).await
 }
 
-pub fn name(failure: &Failure) -> &'static str {
+pub fn name(failure: &DeviceError) -> &'static str {
     match failure {
-        Failure::NoAnswer { .. } => "no answer",
-        Failure::Unreachable { .. } => "unreachable",
-        Failure::LoginRefused { .. } => "login refused",
-        Failure::PrivilegeTooLow { .. } => "privilege too low",
-        Failure::WrongIdentity { .. } => "wrong identity",
-        Failure::NoCommonCipher { .. } => "no common cipher",
-        Failure::Refused { .. } => "refused",
-        Failure::Garbage { .. } => "garbage",
-        Failure::Cancelled => "cancelled",
-        Failure::NotReserved { .. } => "not reserved",
-        Failure::NotSent { .. } => "not sent",
+        DeviceError::NoAnswer { .. } => "no answer",
+        DeviceError::Unreachable { .. } => "unreachable",
+        DeviceError::LoginRefused { .. } => "login refused",
+        DeviceError::PrivilegeTooLow { .. } => "privilege too low",
+        DeviceError::WrongIdentity { .. } => "wrong identity",
+        DeviceError::NoCommonCipher { .. } => "no common cipher",
+        DeviceError::Refused { .. } => "refused",
+        DeviceError::MalformedResponse { .. } => "garbage",
+        DeviceError::Cancelled => "cancelled",
+        DeviceError::NotReserved { .. } => "not reserved",
+        DeviceError::NotSent { .. } => "not sent",
     }
 }
 
 /// Fences a host with `device` until the proof. `has_read_off`: the host was read before the fence, and was off. The ladder's clock jumps
 /// over each pause.
 pub async fn fence(device: &mut impl Device, has_read_off: bool) {
-    use palisade_ladder::{After, DeviceId, Effect, Fence, Level, Opening, Outcome, Plan, PlannedDevice};
+    use palisade_ladder::{
+        AfterFence, DeviceId, Fence, FenceEffect, FenceLevel, FenceOutcome, FencePlan, FenceStartMode,
+        PlannedDevice,
+    };
     use palisade_proto::{HostId, Incarnation, Time};
 
     let long = palisade_proto::Duration::secs(30);
     let planned = PlannedDevice {
         id: DeviceId(0),
-        deadline: long,
-        retries: 1,
-        doubted: false,
+        answer_timeout: long,
+        max_tries: 1,
+        needs_second_reading: false,
         power_timeout: long,
-        verifies: false,
-        has_read_off,
+        verifies_own_commands: false,
+        read_off_before_fence: has_read_off,
         min_off_time: palisade_proto::Duration(0),
     };
-    let plan = Plan {
-        effect: Effect::Power,
-        levels: vec![Level { devices: vec![planned] }],
-        opening: Opening::LookFirst,
-        after_off: After::Off,
+    let plan = FencePlan {
+        effect: FenceEffect::Power,
+        levels: vec![FenceLevel { devices: vec![planned] }],
+        start_mode: FenceStartMode::ReadFirst,
+        after_off: AfterFence::StayOff,
         order_deadline: long,
-        follows_order: false,
+        follows_earlier_off: false,
     };
     let mut now = Time(0);
     let mut fence = Fence::new(Incarnation::new(HostId::new(0).unwrap(), [1; 8]), plan, now);
@@ -81,9 +88,9 @@ pub async fn fence(device: &mut impl Device, has_read_off: bool) {
         let answer = within(device, order.command, Duration::from_millis(long.0)).await;
         fence.handle_answer(order.device, order.command, order.attempt, answer, now);
         if let Some(outcome) = fence.poll_outcome() {
-            return assert!(matches!(outcome, Outcome::Proven(_)), "{outcome:?}");
+            return assert!(matches!(outcome, FenceOutcome::Proven(_)), "{outcome:?}");
         }
-        now = fence.wake().unwrap();
+        now = fence.next_wakeup().unwrap();
     }
     panic!("the fence has ended without an outcome");
 }

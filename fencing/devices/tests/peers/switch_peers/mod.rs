@@ -16,7 +16,7 @@ use nix::sched::{CloneFlags, unshare};
 use palisade_config::{DeviceKind, SecretRef};
 use palisade_devices::switch::{Switch, SwitchConfig};
 use palisade_devices::{Device as _, Secret};
-use palisade_ladder::{Command, Failure, Response};
+use palisade_ladder::{DeviceCommand, DeviceError, DeviceResponse};
 use tempfile::TempDir;
 use tokio::time::Instant;
 
@@ -95,8 +95,8 @@ pub async fn boot_with(more: &str) -> Agent {
     // It listens once it answers; until then a port that is closed says so at once.
     let until = Instant::now() + DEADLINE;
     let mut probe = at_port(AGENT, 1, "x", &community("writer"));
-    while let Err(Failure::Unreachable { .. } | Failure::NoAnswer { .. }) =
-        run(&mut probe, Command::Read).await
+    while let Err(DeviceError::Unreachable { .. } | DeviceError::NoAnswer { .. }) =
+        run(&mut probe, DeviceCommand::Read).await
     {
         assert!(Instant::now() < until, "snmpd does not answer");
         tokio::task::yield_now().await;
@@ -132,6 +132,6 @@ pub fn writer(address: &str) -> Switch {
     at_port(address, "sw1", "host-b", &community("writer"))
 }
 
-pub async fn run(device: &mut Switch, command: Command) -> Result<Response, Failure> {
+pub async fn run(device: &mut Switch, command: DeviceCommand) -> Result<DeviceResponse, DeviceError> {
     device.run(command, (Instant::now() + DEADLINE).into()).await
 }

@@ -17,8 +17,9 @@ use palisade_core::record::{
 use palisade_devices::scsi::Me;
 use palisade_devices::{DeviceHandle, Warrant};
 use palisade_ladder::{
-    After, Command, DeviceId, Effect, Evidence, Failure as DeviceFailure, Fence, Level, OffReading, Opening,
-    Order, Outcome, Plan, Proof, Reading, Response,
+    AfterFence, DeviceCommand, DeviceError as DeviceFailure, DeviceId, DeviceReading, DeviceResponse, Fence,
+    FenceEffect, FenceLevel, FenceOutcome, FencePlan, FenceProof, FenceStartMode, LadderOrder, OffReading,
+    ProofEvidence,
 };
 use palisade_os::time;
 use palisade_proto::{HostId, Incarnation, Time};
@@ -48,8 +49,8 @@ pub(super) struct Direct<'a> {
 
 /// An order to a fence device, with its answer.
 struct Answered {
-    order: Order,
-    answer: Result<Response, DeviceFailure>,
+    order: LadderOrder,
+    answer: Result<DeviceResponse, DeviceFailure>,
     took: Duration,
 }
 
@@ -135,9 +136,9 @@ impl<'a> Direct<'a> {
     /// One run through the levels; `Err`: why it came to no proof.
     async fn run_chain(
         &mut self,
-        effect: Effect,
+        effect: FenceEffect,
         levels: &BTreeMap<u8, Vec<DeviceId>>,
-    ) -> Result<Result<Proof, String>, Failure> {
+    ) -> Result<Result<FenceProof, String>, Failure> {
         let mut fence = Fence::new(self.victim, self.plan(effect, levels), self.now());
         let mut setbacks = Vec::new();
         loop {
@@ -146,11 +147,11 @@ impl<'a> Direct<'a> {
             }
             while let Some(outcome) = fence.poll_outcome() {
                 match outcome {
-                    Outcome::Proven(proof) => {
+                    FenceOutcome::Proven(proof) => {
                         self.under_way.abort_all();
                         return Ok(Ok(proof));
                     }
-                    Outcome::Exhausted { .. } => {
+                    FenceOutcome::Exhausted { .. } => {
                         // The command does not try again by itself: the operator decides.
                         let _ = fence.abandon(self.now());
                         self.under_way.abort_all();
@@ -161,13 +162,13 @@ impl<'a> Direct<'a> {
                         };
                         return Ok(Err(format!("{}: {why}", takes(effect))));
                     }
-                    Outcome::LevelFailed { setbacks: found, .. } => {
+                    FenceOutcome::LevelFailed { failures: found, .. } => {
                         let told = found
                             .iter()
                             .map(|(id, setback)| format!("{}: {setback}", device_name(self.cluster, *id)));
                         setbacks.extend(told);
                     }
-                    Outcome::WrongIdentity { device, failure } => {
+                    FenceOutcome::WrongIdentity { device, error: failure } => {
                         let what = format!(
                             "{}: {failure}. No command was sent to this device. Correct its address or identity in cluster.toml",
                             device_name(self.cluster, device)
@@ -177,7 +178,7 @@ impl<'a> Direct<'a> {
                             Subject { device: Some(device_name(self.cluster, device)), ..Subject::default() };
                         self.record(record::Alarm { what, code: Some(AlarmCode::DeviceIdentity), about });
                     }
-                    Outcome::Assumed { device } => {
+                    FenceOutcome::AcknowledgedUnverified { device } => {
                         let why = format!(
                             "{} acknowledged the command, but its power state could not be read",
                             device_name(self.cluster, device)
@@ -190,33 +191,36 @@ impl<'a> Direct<'a> {
                             about: Subject { host: Some(self.who.host.clone()), ..Subject::default() },
                         });
                     }
-                    Outcome::Withheld { .. } | Outcome::Restored { .. } | Outcome::NotRestored { .. } => {}
+                    FenceOutcome::WithheldByBudget { .. }
+                    | FenceOutcome::AccessRestored { .. }
+                    | FenceOutcome::AccessNotRestored { .. } => {}
                 }
             }
             self.wait(&mut fence).await;
         }
     }
 
-    fn plan(&self, effect: Effect, levels: &BTreeMap<u8, Vec<DeviceId>>) -> Plan {
+    fn plan(&self, effect: FenceEffect, levels: &BTreeMap<u8, Vec<DeviceId>>) -> FencePlan {
         let device = |id: &DeviceId| self.cluster.devices.get(usize::from(id.0)).map(|device| (*id, device));
         let all = || levels.values().flatten().filter_map(device);
         // No earlier read has shown its state.
         let planned = |(id, device): (DeviceId, &Device)| device.planned(id, false);
-        let level =
-            |ids: &Vec<DeviceId>| Level { devices: ids.iter().filter_map(device).map(planned).collect() };
+        let level = |ids: &Vec<DeviceId>| FenceLevel {
+            devices: ids.iter().filter_map(device).map(planned).collect(),
+        };
         let looks = all().all(|(_, device)| device.kind.reads_soon());
-        Plan {
+        FencePlan {
             effect,
             levels: levels.values().map(level).collect(),
-            opening: if looks { Opening::LookFirst } else { Opening::CutAtOnce },
+            start_mode: if looks { FenceStartMode::ReadFirst } else { FenceStartMode::CutAtOnce },
             // Who gives it back is the cluster's to say, or the operator's.
-            after_off: After::Off,
+            after_off: AfterFence::StayOff,
             order_deadline: self.cluster.timing.order_deadline,
-            follows_order: false,
+            follows_earlier_off: false,
         }
     }
 
-    async fn send(&mut self, fence: &mut Fence, order: Order) -> Result<(), Failure> {
+    async fn send(&mut self, fence: &mut Fence, order: LadderOrder) -> Result<(), Failure> {
         let name = device_name(self.cluster, order.device);
         let handle = match self.handles.get(&order.device) {
             Some(Ok(handle)) => handle.clone(),
@@ -229,7 +233,7 @@ impl<'a> Direct<'a> {
             }
         };
         match order.command {
-            Command::Off | Command::On => {
+            DeviceCommand::Off | DeviceCommand::On => {
                 // SAFE-5: the intent is on the disk before the command leaves.
                 let victim = self.who.clone();
                 let (device, command, attempt) = (name.clone(), order.command, order.attempt);
@@ -237,7 +241,7 @@ impl<'a> Direct<'a> {
                     .await?;
                 self.say(&format!("{name}: sending off"));
             }
-            Command::Read | Command::Prove => {}
+            DeviceCommand::Read | DeviceCommand::VerifyPath => {}
         }
         if self.now() >= order.deadline {
             fence.withdraw(order.device, self.now());
@@ -256,7 +260,7 @@ impl<'a> Direct<'a> {
 
     /// Until a device answers, or the fence has something to do.
     async fn wait(&mut self, fence: &mut Fence) {
-        let wake = fence.wake().map_or(self.begun, |at| self.begun + Duration::from_millis(at.0));
+        let wake = fence.next_wakeup().map_or(self.begun, |at| self.begun + Duration::from_millis(at.0));
         let answered = tokio::select! {
             Some(answered) = self.under_way.join_next() => answered,
             () = tokio::time::sleep_until(wake.into()) => return fence.handle_time(self.now()),
@@ -272,12 +276,12 @@ impl<'a> Direct<'a> {
         fence.handle_answer(order.device, order.command, order.attempt, answer, self.now());
     }
 
-    fn proven(&mut self, proof: &Proof) -> ExitCode {
+    fn proven(&mut self, proof: &FenceProof) -> ExitCode {
         let name = self.who.host.clone();
         let (evidence, basis) = self.evidence(proof);
         let victim = self.who.clone();
         let kind = proof.kind().name().to_owned();
-        if proof.kills() {
+        if proof.proves_death() {
             self.record(record::Dead { victim, proof: kind.clone(), evidence: evidence.clone(), basis });
             print(&format!(
                 "\nPROVEN {kind}: {evidence}\nHost `{name}` is off, and stays off until you power it on. The cluster does not know this yet.\n\
@@ -299,9 +303,10 @@ impl<'a> Direct<'a> {
     }
 
     /// The evidence of a proof, in words and as a code.
-    fn evidence(&self, proof: &Proof) -> (String, Option<Basis>) {
+    fn evidence(&self, proof: &FenceProof) -> (String, Option<Basis>) {
         match proof.evidence() {
-            Evidence::PowerOff { readings, cut } | Evidence::Isolated { readings, cut } => {
+            ProofEvidence::PowerOff { readings, has_cut_power: cut }
+            | ProofEvidence::Isolated { readings, has_cut_path: cut } => {
                 let name = |reading: &OffReading| device_name(self.cluster, reading.device);
                 let read = readings.iter().map(|reading| {
                     let answer = if reading.already_off {
@@ -315,12 +320,12 @@ impl<'a> Direct<'a> {
                 let told = format!("{}{before}", read.collect::<Vec<_>>().join(", "));
                 (told, Some(Basis::Devices { devices: readings.iter().map(name).collect(), was_off: !cut }))
             }
-            Evidence::FoundOff { .. }
-            | Evidence::Left
-            | Evidence::Reborn { .. }
-            | Evidence::WatchdogExpired { .. }
-            | Evidence::Operator { .. }
-            | Evidence::Gossiped { .. } => (proof.to_string(), None),
+            ProofEvidence::FoundOff { .. }
+            | ProofEvidence::Left
+            | ProofEvidence::NewIncarnation { .. }
+            | ProofEvidence::WatchdogExpired { .. }
+            | ProofEvidence::Operator { .. }
+            | ProofEvidence::Gossiped { .. } => (proof.to_string(), None),
         }
     }
 
@@ -378,14 +383,14 @@ impl<'a> Direct<'a> {
     }
 }
 
-fn in_words(answer: &Result<Response, DeviceFailure>) -> String {
+fn in_words(answer: &Result<DeviceResponse, DeviceFailure>) -> String {
     match answer {
-        Ok(Response::Acknowledged) => "acknowledged".to_owned(),
-        Ok(Response::AlreadySo) => "already off".to_owned(),
-        Ok(Response::Reads(Reading::On)) => "reads on".to_owned(),
-        Ok(Response::Reads(Reading::Off)) => "reads off".to_owned(),
-        Ok(Response::Reads(Reading::Unknown)) => "reads unknown".to_owned(),
-        Ok(Response::Proven(proven)) => format!("works, identity {}", proven.identity),
+        Ok(DeviceResponse::Acknowledged) => "acknowledged".to_owned(),
+        Ok(DeviceResponse::AlreadyInState) => "already off".to_owned(),
+        Ok(DeviceResponse::Reading(DeviceReading::On)) => "reads on".to_owned(),
+        Ok(DeviceResponse::Reading(DeviceReading::Off)) => "reads off".to_owned(),
+        Ok(DeviceResponse::Reading(DeviceReading::Unknown)) => "reads unknown".to_owned(),
+        Ok(DeviceResponse::PathVerified(proven)) => format!("works, identity {}", proven.identity),
         Err(failure) => failure.to_string(),
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! Heartbeats name the orders under way, so that their victim leaves the cluster before it goes off, and is not admitted again meanwhile.
 
-use palisade_ladder::{Command, DeviceId, Effect, Failure, Reading, Response};
+use palisade_ladder::{DeviceCommand, DeviceError, DeviceId, DeviceReading, DeviceResponse, FenceEffect};
 use palisade_proto::message::{MemberPresence, PendingPowerOffs};
 use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::wire::{POWER_DEBT_VERSION, POWER_OFFS_VERSION};
@@ -24,12 +24,13 @@ impl Engine {
 
     /// Whether an order to power off that is sent now obliges the cluster to power the host on again.
     pub(in crate::engine::fences) fn would_cut_power(&self, purpose: Purpose) -> bool {
-        self.reading_before_order(purpose) != Some(Reading::Off) || self.may_be_powered_on(purpose.host())
+        self.reading_before_order(purpose) != Some(DeviceReading::Off)
+            || self.may_be_powered_on(purpose.host())
     }
 
-    fn reading_before_order(&self, purpose: Purpose) -> Option<Reading> {
+    fn reading_before_order(&self, purpose: Purpose) -> Option<DeviceReading> {
         match purpose {
-            Purpose::Fence(victim) => self.fences.running.get(&victim)?.power.reads(),
+            Purpose::Fence(victim) => self.fences.running.get(&victim)?.power.last_reading(),
             Purpose::Cold(host) => self.cold.last_reading(host),
             Purpose::Restore(..) | Purpose::PeerFirewall(_) => None,
         }
@@ -43,7 +44,7 @@ impl Engine {
     ) -> Option<OwnOff> {
         let victim = self.whom(purpose);
         let reading = self.reading_before_order(purpose);
-        let may_find_power = reading != Some(Reading::Off);
+        let may_find_power = reading != Some(DeviceReading::Off);
         // A member that an operator fences keeps running, because the operator waits for the proof by its power.
         let may_expect = may_find_power && !self.quorum.view().contains(&victim);
         let order = OwnOff {
@@ -52,7 +53,8 @@ impl Engine {
             sent: self.now,
             until: self.now.after(self.power_timeout(victim.host)),
             may_expect,
-            is_expected: may_expect && (reading == Some(Reading::On) || self.is_working_fence_agent(device)),
+            is_expected: may_expect
+                && (reading == Some(DeviceReading::On) || self.is_working_fence_agent(device)),
             is_repeated: may_find_power && self.reported_orders().is_possible(victim.host),
             may_find_power,
             cuts_power: self.would_cut_power(purpose),
@@ -70,7 +72,7 @@ impl Engine {
     pub(in crate::engine::fences) fn note_off_answered(
         &mut self,
         flight: &Flight,
-        answer: &Result<Response, Failure>,
+        answer: &Result<DeviceResponse, DeviceError>,
     ) {
         let host = flight.purpose.host();
         let until = self.now.after(self.power_timeout(host));
@@ -79,13 +81,13 @@ impl Engine {
     }
 
     /// A fence device has answered a reading that was `asked` at that time. A failure counts as `Unknown`.
-    pub(in crate::engine) fn note_reading(&mut self, device: DeviceId, reading: Reading, asked: Time) {
+    pub(in crate::engine) fn note_reading(&mut self, device: DeviceId, reading: DeviceReading, asked: Time) {
         let Some(configured) = self.cluster.devices.get(usize::from(device.0)) else { return };
         let host = configured.fences;
-        if configured.effect != Effect::Power || host == self.me.host {
+        if configured.effect != FenceEffect::Power || host == self.me.host {
             return;
         }
-        if reading == Reading::On {
+        if reading == DeviceReading::On {
             self.fences.power.host_mut(host).device_reads_on(device, asked, self.now);
         }
         self.note_reading_in_delay(host, device, reading, asked);
@@ -127,7 +129,7 @@ impl Engine {
             self.fences.power.host_mut(host).victim_answers(order.victim, heard);
         }
         let mut flights = self.fences.flights.values();
-        if flights.any(|flight| flight.device == order.device && flight.command == Command::Off) {
+        if flights.any(|flight| flight.device == order.device && flight.command == DeviceCommand::Off) {
             // The device may act at any time until it has answered.
             let until = self.now.after(self.power_timeout(host));
             for own in &mut self.fences.power.host_mut(host).orders {

@@ -16,7 +16,7 @@ impl Engine {
         let went_off = match proof {
             ProofKind::Left | ProofKind::PowerOff => true,
             ProofKind::Gossiped => self.has_left(who.host),
-            ProofKind::Reborn
+            ProofKind::NewIncarnation
             | ProofKind::WatchdogExpired
             | ProofKind::Operator
             | ProofKind::StorageRevoked

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use palisade_ladder::{Effect, Reading};
+use palisade_ladder::{DeviceReading, FenceEffect};
 use palisade_proto::message::MemberPresence;
 use palisade_proto::wire::POWER_DEBT_VERSION;
 use palisade_proto::{Duration, Heartbeat, HostId, Incarnation, Time};
@@ -67,7 +67,7 @@ impl Engine {
         let is_wanted = self.lost.pardoned.contains(&host) || self.cluster.fencing.after_off == AfterOff::On;
         let can_switch = self.cluster.host(host).is_some() && self.cluster.reaches_power(self.me.host, host);
         let has_failed =
-            self.fences.restores.get(&(host, Effect::Power)).is_some_and(|it| it.failed.is_some());
+            self.fences.restores.get(&(host, FenceEffect::Power)).is_some_and(|it| it.failed.is_some());
         if self.keeps_out(host) {
             self.leave_unpaid(host, "the host is in maintenance", Hindrance::Maintenance);
         } else if has_failed && self.is_debt_in_doubt(host) && self.now >= from.after(BACK_WITHIN) {
@@ -78,7 +78,7 @@ impl Engine {
             );
             self.alarms.raise_for(&mut self.actions, power_alarm(host), message);
         } else if !is_wanted || !can_switch {
-            self.drop_restore(host, Effect::Power);
+            self.drop_restore(host, FenceEffect::Power);
             self.fences.power.host_mut(host).cancel_debt();
         } else if self.has_shown_power(host, from) {
             self.note_powered_on(host);
@@ -89,7 +89,7 @@ impl Engine {
             && !self.is_quarantined(host)
             && self.may_power_on(host)
         {
-            self.begin_restore(host, Effect::Power, Incarnation::new(host, [0; 8]));
+            self.begin_restore(host, FenceEffect::Power, Incarnation::new(host, [0; 8]));
         }
     }
 
@@ -124,7 +124,7 @@ impl Engine {
         // SAFE-4: other hosts may be fencing a member, and do not read one feed again while they switch the next one.
         let mut levels = BTreeSet::new();
         let has_one_feed =
-            self.devices_of(host, Effect::Power).all(|(_, device)| levels.insert(device.level));
+            self.devices_of(host, FenceEffect::Power).all(|(_, device)| levels.insert(device.level));
         let absent = self.electorate.living().filter(|who| !self.quorum.view().contains(who));
         let may_be_running = absent.filter(|who| !self.fences.power.is_owed(who.host)).count();
         let others_may_have_quorum =
@@ -160,14 +160,14 @@ impl Engine {
     ) {
         let what = format!("powering {} on again", self.name(host));
         self.withhold(host, (what, WithheldStep::PowerBack), (why, reason));
-        self.drop_restore(host, Effect::Power);
+        self.drop_restore(host, FenceEffect::Power);
         self.fences.power.host_mut(host).cancel_debt();
     }
 
     /// The host has its power again: its devices read `on` after the order to power on, or it has sent a heartbeat.
     pub(in crate::engine::fences) fn note_powered_on(&mut self, host: HostId) {
-        self.drop_restore(host, Effect::Power);
-        self.note_restore_ends(host, Effect::Power, true);
+        self.drop_restore(host, FenceEffect::Power);
+        self.note_restore_ends(host, FenceEffect::Power, true);
         self.fences.power.host_mut(host).state = PowerState::PoweredOn(self.now);
         self.cold.forget_readings(host);
     }
@@ -176,7 +176,7 @@ impl Engine {
     pub(in crate::engine::fences) fn note_host_counted(&mut self, host: HostId) {
         match self.fences.power.state(host) {
             PowerState::PowerOnDue(from) if self.now < from || self.offs_under_way().is_possible(host) => {
-                self.drop_restore(host, Effect::Power);
+                self.drop_restore(host, FenceEffect::Power);
             }
             PowerState::PowerOnDue(_) => self.note_powered_on(host),
             PowerState::AwaitsMains | PowerState::ConfirmedOff => {
@@ -220,9 +220,10 @@ impl Engine {
     pub(in crate::engine) fn is_rebooting(&self, host: HostId) -> bool {
         let Some(power) = self.fences.power.hosts.get(&host) else { return self.may_still_be_booting(host) };
         match power.state {
-            PowerState::PoweredOn(_) => power.last_reading != Some(Reading::Off),
+            PowerState::PoweredOn(_) => power.last_reading != Some(DeviceReading::Off),
             PowerState::Untouched => {
-                let is_contradicted = matches!(power.last_reading, Some(Reading::Off | Reading::Unknown));
+                let is_contradicted =
+                    matches!(power.last_reading, Some(DeviceReading::Off | DeviceReading::Unknown));
                 self.may_still_be_booting(host) && !is_contradicted && !self.is_owed_by_any(host)
             }
             PowerState::PowerOnDue(_) | PowerState::AwaitsMains | PowerState::ConfirmedOff => false,
@@ -322,7 +323,7 @@ impl Engine {
     /// Whether an order of this cluster, and not a person, may have switched this incarnation off.
     pub(in crate::engine::fences) fn may_have_cut(&self, who: Incarnation) -> bool {
         let fence = self.fences.running.get(&who);
-        if self.may_be_powered_on(who.host) || fence.is_some_and(|fence| fence.power.has_cut()) {
+        if self.may_be_powered_on(who.host) || fence.is_some_and(|fence| fence.power.may_have_cut()) {
             return true;
         }
         let was_member = fence.is_none_or(|fence| fence.authority != Authority::OperatorOfOutsider);

@@ -12,7 +12,7 @@
 //! or the device's `power_timeout` has passed. The order changes the state when it ends, and not at all if the device never received it.
 
 use palisade_ladder::attempt::may_have_acted;
-use palisade_ladder::{DeviceId, Failure, Reading, Response};
+use palisade_ladder::{DeviceError, DeviceId, DeviceReading, DeviceResponse};
 use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Incarnation, Time};
 use serde::{Deserialize, Serialize};
@@ -44,7 +44,7 @@ pub(super) struct HostPower {
     /// Until when an order may strike even though the host has read `off`, because a BMC can run an order late or twice.
     pub(super) may_strike_until: Option<Time>,
     /// The last answer of the devices of the host's first level. A device that has failed counts as `Unknown`.
-    pub(super) last_reading: Option<Reading>,
+    pub(super) last_reading: Option<DeviceReading>,
 }
 
 impl HostPower {
@@ -88,13 +88,13 @@ impl HostPower {
     pub(super) fn order_answered(
         &mut self,
         device: DeviceId,
-        answer: &Result<Response, Failure>,
+        answer: &Result<DeviceResponse, DeviceError>,
         earlier: Option<OwnOff>,
         until: Time,
     ) {
         let Some(mut order) = self.take_order(device) else { return };
         let may_take_effect = match answer {
-            Ok(response) => *response != Response::AlreadySo,
+            Ok(response) => *response != DeviceResponse::AlreadyInState,
             Err(failure) => may_have_acted(failure),
         };
         if !may_take_effect {
@@ -146,23 +146,27 @@ impl HostPower {
     }
 
     /// Takes a reading of a device of the first level. `is_expected_to_join`: the host is no member, and has not left by its own will.
-    pub(super) fn reading(&mut self, reading: Reading, asked: Time, is_expected_to_join: bool) {
+    pub(super) fn reading(&mut self, reading: DeviceReading, asked: Time, is_expected_to_join: bool) {
         let previous = self.last_reading.replace(reading);
         match (self.state, reading) {
             // An outlet reads `on` although the cords are pulled, so only a change outweighs the operator's statement.
-            (PowerState::ConfirmedOff, Reading::On) if previous == Some(Reading::On) => {}
-            (PowerState::Untouched | PowerState::AwaitsMains | PowerState::ConfirmedOff, Reading::On) => {
+            (PowerState::ConfirmedOff, DeviceReading::On) if previous == Some(DeviceReading::On) => {}
+            (
+                PowerState::Untouched | PowerState::AwaitsMains | PowerState::ConfirmedOff,
+                DeviceReading::On,
+            ) => {
                 if is_expected_to_join {
                     self.state = PowerState::PoweredOn(asked);
                 }
             }
-            (PowerState::PoweredOn(_), Reading::On) => {
+            (PowerState::PoweredOn(_), DeviceReading::On) => {
                 self.may_strike_until.take_if(|until| asked >= *until);
             }
-            (PowerState::PoweredOn(_), Reading::Off) if self.may_strike_until.is_none() => {
+            (PowerState::PoweredOn(_), DeviceReading::Off) if self.may_strike_until.is_none() => {
                 self.state = PowerState::Untouched;
             }
-            (PowerState::PowerOnDue(_), Reading::On) | (_, Reading::Off | Reading::Unknown) => {}
+            (PowerState::PowerOnDue(_), DeviceReading::On)
+            | (_, DeviceReading::Off | DeviceReading::Unknown) => {}
         }
     }
 
