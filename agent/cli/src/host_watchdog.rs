@@ -99,7 +99,7 @@ pub(crate) fn keep_on_reboot() -> Result<(), String> {
 
 /// By libvirt's files, which also tell it on a host where libvirt is stopped or missing.
 pub(crate) fn running_guests() -> Result<Vec<String>, String> {
-    let files = file::names(Path::new(palisade_libvirt::RUNNING))?;
+    let files = file::names(Path::new(palisade_libvirt::STATUS_FOLDER))?;
     Ok(files.iter().filter_map(|name| name.strip_suffix(".xml")).map(str::to_owned).collect())
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use palisade_core::config::part::{HandOver, Libvirt, Systemd};
 use palisade_core::config::{Cluster, PartKind};
-use palisade_libvirt::{DomainRef, LIST_ALL};
+use palisade_libvirt::{DomainRef, LIST_ALL_ARGS};
 use palisade_os::program::{self, TimeLimit};
 use palisade_os::systemd::{SYSTEMCTL, unit_property};
 use palisade_os::wait::{self, Poll, Unreached};
@@ -40,10 +40,11 @@ pub(crate) fn release(cluster: &Cluster) -> Result<(), String> {
         }
         // If libvirt does not answer, the agent reports the setting.
         if let PartKind::Libvirt(Libvirt { domain, .. }) = &part.kind
-            && let Ok(all) = program::stdout(&mut program::command("virsh", &LIST_ALL), TimeLimit::QUESTION)
-            && let Some(domain) = DomainRef::in_list(&all, domain)
+            && let Ok(all) =
+                program::stdout(&mut program::command("virsh", &LIST_ALL_ARGS), TimeLimit::QUESTION)
+            && let Some(domain) = DomainRef::find_in_list(&all, domain)
         {
-            quietly("virsh", &domain.command(&["autostart", "--disable"]));
+            quietly("virsh", &domain.command_args(&["autostart", "--disable"]));
         }
         let Some(running) = part.kind.hand_over() else { continue };
         if !this_host::runs(&running)? {

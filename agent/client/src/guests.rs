@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use palisade_core::config::{Cluster, PartKind, SecretRef};
 use palisade_core::guest::GuestReading;
-use palisade_libvirt::RUNNING;
+use palisade_libvirt::STATUS_FOLDER;
 use palisade_os::secret::Key;
 use palisade_proto::HostId;
 use ring::hmac;
@@ -43,7 +43,7 @@ impl Guest {
 /// takes the processor from libvirt, and so makes the guest wait longer. False is always a safe answer, because the caller then asks libvirt.
 #[must_use]
 pub fn waits_in_migration(domain: &str) -> bool {
-    let status = std::fs::read_to_string(Path::new(RUNNING).join(format!("{domain}.xml")));
+    let status = std::fs::read_to_string(Path::new(STATUS_FOLDER).join(format!("{domain}.xml")));
     // A libvirt that has ended leaves the file behind.
     status
         .is_ok_and(|status| waiting_process(&status).is_some_and(|pid| Path::new("/proc").join(pid).exists()))
@@ -52,7 +52,7 @@ pub fn waits_in_migration(domain: &str) -> bool {
 /// Whether libvirt has noted that a migration has brought a guest to this host.
 #[must_use]
 pub fn has_arrived(domain: &str) -> bool {
-    let status = std::fs::read_to_string(Path::new(RUNNING).join(format!("{domain}.xml")));
+    let status = std::fs::read_to_string(Path::new(STATUS_FOLDER).join(format!("{domain}.xml")));
     status.is_ok_and(|status| status.contains("<domstatus state='running' reason='migrated'"))
 }
 

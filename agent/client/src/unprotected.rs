@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use palisade_core::config::Cluster;
-use palisade_libvirt::{RUNNING, mark, trial};
+use palisade_libvirt::{STATUS_FOLDER, trial_start, unprotected_mark};
 use palisade_os::file::{self, ReadError};
 use palisade_proto::HostId;
 
@@ -16,7 +16,7 @@ pub fn read(cluster: &Cluster, me: HostId) -> UnprotectedGuests {
     let own = cluster.workloads.iter().filter(|workload| workload.hosts.contains(&me));
     let protected: Vec<&str> =
         own.flat_map(|workload| workload.guests()).map(|guest| guest.domain.as_str()).collect();
-    running(Path::new(RUNNING), &protected)
+    running(Path::new(STATUS_FOLDER), &protected)
         .map_or_else(|error| UnprotectedGuests::Unreadable(error.to_string()), UnprotectedGuests::Running)
 }
 
@@ -24,12 +24,15 @@ fn running(folder: &Path, protected: &[&str]) -> Result<Vec<UnprotectedGuest>, R
     let mut guests = Vec::new();
     for file in file::names(folder)? {
         let Some(name) = file.strip_suffix(".xml") else { continue };
-        if name == trial::NAME || protected.contains(&name) {
+        if name == trial_start::DOMAIN_NAME || protected.contains(&name) {
             continue;
         }
         let status = file::text_or_empty(&folder.join(&file))?;
         if has_process(&status)? {
-            guests.push(UnprotectedGuest { name: name.to_owned(), is_ignored: mark::is_set(&status) });
+            guests.push(UnprotectedGuest {
+                name: name.to_owned(),
+                is_ignored: unprotected_mark::is_set(&status),
+            });
         }
     }
     guests.sort_by(|one, other| one.name.cmp(&other.name));

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use palisade_client::guests::{Guest, is_volume};
 use palisade_client::size;
 use palisade_core::guest::StatePlace;
-use palisade_libvirt::definition::Definition;
-use palisade_libvirt::{DomainRef, RUNNING, mark};
+use palisade_libvirt::definition::GuestDefinition;
+use palisade_libvirt::{DomainRef, STATUS_FOLDER, unprotected_mark};
 use palisade_os::destroy::{Owner as _, Private, remove_empty_folder};
 use palisade_os::file;
 use serde::{Deserialize, Serialize};
@@ -76,7 +76,9 @@ pub enum Fitness {
 /// # Errors
 /// libvirt does not answer.
 pub fn survey() -> Result<Vec<Found>, String> {
-    if palisade_os::program::find("virsh").is_none() || !Path::new(palisade_libvirt::DEFINITIONS).exists() {
+    if palisade_os::program::find("virsh").is_none()
+        || !Path::new(palisade_libvirt::DEFINITIONS_FOLDER).exists()
+    {
         return Ok(Vec::new());
     }
     let (active, autostarted) = (libvirt::list(&[])?, libvirt::list(&["--all", "--autostart"])?);
@@ -90,11 +92,11 @@ pub fn survey() -> Result<Vec<Found>, String> {
         })
     };
     let all = libvirt::list(&["--all"])?.into_iter();
-    all.filter(|(_, name)| name != palisade_libvirt::trial::NAME).map(found).collect()
+    all.filter(|(_, name)| name != palisade_libvirt::trial_start::DOMAIN_NAME).map(found).collect()
 }
 
 fn is_ignored(name: &str) -> Result<bool, String> {
-    Ok(mark::is_set(&file::text_or_empty(&Path::new(RUNNING).join(format!("{name}.xml")))?))
+    Ok(unprotected_mark::is_set(&file::text_or_empty(&Path::new(STATUS_FOLDER).join(format!("{name}.xml")))?))
 }
 
 /// Marks a guest of this host as meant to be unprotected, or removes that mark. This holds now, and after its next start.
@@ -103,8 +105,12 @@ fn is_ignored(name: &str) -> Result<bool, String> {
 /// libvirt does not answer, or no longer has the guest.
 pub fn set_ignored(name: &str, is_ignored: bool) -> Result<(), String> {
     let domain = Domain::read(name)?.ok_or_else(|| format!("libvirt no longer has the guest {name}"))?;
-    let set = mark::set(&domain.uuid.to_string());
-    let mut words = if is_ignored { set.iter().map(String::as_str).collect() } else { mark::REMOVE.to_vec() };
+    let set = unprotected_mark::set_args(&domain.uuid.to_string());
+    let mut words = if is_ignored {
+        set.iter().map(String::as_str).collect()
+    } else {
+        unprotected_mark::REMOVE_ARGS.to_vec()
+    };
     words.extend(domain.running.as_ref().map(|_| "--live"));
     words.extend(domain.lasting.as_ref().map(|_| "--config"));
     Ok(domain.order(&words).map(drop)?)
@@ -151,8 +157,8 @@ pub fn examine(guest: &Guest) -> Result<Candidate, String> {
         folder,
         marks,
         unwritable,
-        has: (definition.has_uefi, definition.tpm.is_some()),
-        is_tied: definition.passed_through() > 0,
+        has: (definition.has_uefi, definition.tpm_folder.is_some()),
+        is_tied: definition.passthrough_device_count() > 0,
         xml: definition.xml,
     })
 }
@@ -170,18 +176,18 @@ impl Candidate {
 }
 
 /// All that keeps this host from starting a guest that runs on another one.
-pub(crate) fn lacks(host: &Host, guest: &Definition) -> Option<Obstacle> {
+pub(crate) fn lacks(host: &Host, guest: &GuestDefinition) -> Option<Obstacle> {
     let obstacle = host.obstacle(guest, false);
     let is_storage = obstacle.as_ref().is_some_and(|obstacle| obstacle.is_storage);
     let doubt = Attempt::of(guest)
         .filter(|_| !is_storage)
         .and_then(|attempt| attempt.known().filter(Option::is_none).or_else(|| attempt.run(true))?);
-    let free =
-        crate::memory::for_guests(|_| false).filter(|free| *free < guest.memory && !guest.has_huge_pages);
+    let free = crate::memory::for_guests(|_| false)
+        .filter(|free| *free < guest.memory_bytes && !guest.has_huge_pages);
     let memory = free.map(|free| {
         format!(
             "it needs {} of memory, and only {} are left. To overcommit, write `memory` for the host",
-            size(guest.memory),
+            size(guest.memory_bytes),
             size(free)
         )
     });
@@ -206,7 +212,7 @@ pub fn judge(there: &str, candidates: &[Candidate], same_disks: &[PathBuf]) -> R
         {
             return Ok(Fitness::Apart(format!("it does not share {}", folder.display())));
         }
-        let guest = Definition::parse(&candidate.xml)?;
+        let guest = GuestDefinition::parse(&candidate.xml)?;
         let same: BTreeSet<PathBuf> = candidate.marked_folders().chain(same_disks.iter().cloned()).collect();
         let is_vouched = |path: &Path| identity::is_among(path, &same);
         if let Some(why) =
@@ -258,7 +264,7 @@ fn has_autostart(name: &str) -> Result<Option<DomainRef>, String> {
 
 fn disable_autostart(name: &str) -> Result<(), String> {
     let Some(uuid) = has_autostart(name)? else { return Ok(()) };
-    libvirt::virsh(&uuid.command(&["autostart", "--disable"]))?;
+    libvirt::virsh(&uuid.command_args(&["autostart", "--disable"]))?;
     has_autostart(name)?.map_or(Ok(()), |_| Err(format!("libvirt still starts {name} at boot")))
 }
 

@@ -30,9 +30,9 @@ pub fn capture(name: &str) -> Result<(PathBuf, Vec<u8>), String> {
     let domain = Domain::read(name)?.ok_or_else(|| format!("libvirt has no guest named {name}"))?;
     let running = domain.running.as_ref().ok_or_else(|| format!("{name} does not run"))?;
     // The backup has the disks of the running guest.
-    let guest = domain.lasting.as_ref().filter(|lasting| lasting.has_disks_of(running)).unwrap_or(running);
+    let guest = domain.lasting.as_ref().filter(|lasting| lasting.has_same_disks(running)).unwrap_or(running);
     let mut state = State {
-        definition: guest.without_backing_files(),
+        definition: guest.xml_without_backing_files(),
         snapshots: domain.snapshots(name)?,
         ..State::default()
     };
@@ -57,7 +57,7 @@ pub fn capture_stopped(name: &str) -> Result<(String, (PathBuf, Vec<u8>)), Strin
     let (folder, saved) = folder
         .zip(devices::present(&own)?)
         .ok_or_else(|| format!("this host has no saved state of {name}. Start it first"))?;
-    let definition = saved.definition()?.without_backing_files();
+    let definition = saved.definition()?.xml_without_backing_files();
     let State { variables, tpm, snapshots, .. } = saved;
     let state = State { definition, variables, tpm, snapshots, ..State::default() };
     Ok((saved.definition, (folder, state.encode()?)))
@@ -111,7 +111,7 @@ pub fn restore(
     let saved = state.definition()?;
     // libvirt takes an empty name for an empty drive.
     let ejected = plan::missing_media(&saved).into_iter().map(|disk| (disk.target.clone(), PathBuf::new()));
-    let definition = saved.with_images(&ejected.chain(images.iter().cloned()).collect::<Vec<_>>());
+    let definition = saved.xml_with_images(&ejected.chain(images.iter().cloned()).collect::<Vec<_>>());
     State {
         definition,
         series: place.series,

@@ -12,7 +12,7 @@ use std::time::SystemTime;
 
 use palisade_client::guests::{Guest, is_volume};
 use palisade_core::guest::StatePlace;
-use palisade_libvirt::definition::Definition;
+use palisade_libvirt::definition::GuestDefinition;
 use palisade_os::destroy::Owner;
 use palisade_os::time::from_unix_ms;
 use rules::Superseded;
@@ -132,7 +132,7 @@ impl Custody {
     }
 
     /// Where the state of this definition belongs.
-    pub(crate) fn folder_for(&self, guest: &Definition, present: Option<&Path>) -> PathBuf {
+    pub(crate) fn folder_for(&self, guest: &GuestDefinition, present: Option<&Path>) -> PathBuf {
         let images = self.host.images(guest);
         let folders =
             images.iter().filter_map(|(_, image)| image.path.parent()).chain(self.guest.storage.as_deref());
@@ -155,7 +155,11 @@ impl Custody {
     }
 
     /// Why a disk on this host may not be the one that the guest has used last, or that was restored, with the way out.
-    pub(crate) fn other_disk(&self, guest: &Definition, Saved { folder, state }: &Saved) -> Option<String> {
+    pub(crate) fn other_disk(
+        &self,
+        guest: &GuestDefinition,
+        Saved { folder, state }: &Saved,
+    ) -> Option<String> {
         let restored = state.restored_on.as_ref().filter(|_| state.claim.is_none());
         let there = state.claim.as_ref().map(|claim| &claim.host).or(restored.map(|on| &on.host))?;
         if *there == self.me {
@@ -179,13 +183,13 @@ impl Custody {
         other.or_else(|| self.host.smaller_device(self.name(), there, &state.sizes))
     }
 
-    pub(crate) fn disks_of(&self, guest: &Definition) -> Vec<Image> {
+    pub(crate) fn disks_of(&self, guest: &GuestDefinition) -> Vec<Image> {
         self.host.images(guest).into_iter().map(|(_, image)| image).collect()
     }
 
     /// A state for a guest that has none, or whose state is lost. The other hosts hear of it at once, so that they do not start the guest
     /// from a definition of their own, also if the state cannot be written.
-    fn begin(&self, guest: &Definition) -> Result<Saved, String> {
+    fn begin(&self, guest: &GuestDefinition) -> Result<Saved, String> {
         let series = self.own.place().map_or_else(unique, |place| Ok(place.series))?;
         let state = State { series, definition: guest.xml.clone(), ..State::default() };
         let saved = Saved { folder: self.folder_for(guest, None), state };
@@ -223,7 +227,7 @@ impl Custody {
     }
 
     /// SAFE-14: gives the state another definition. What belongs to a guest with another UUID is set aside first.
-    fn redefine(&self, state: &mut State, new: &Definition) -> Result<(), String> {
+    fn redefine(&self, state: &mut State, new: &GuestDefinition) -> Result<(), String> {
         if state.is_of_another(new)
             && (state.variables.is_some() || !state.tpm.is_empty() || !state.snapshots.is_empty())
         {
@@ -239,7 +243,7 @@ impl Custody {
     }
 
     /// Whether a guest that runs here has only the name of the one whose state a host has claimed.
-    pub(crate) fn is_namesake(&self, state: &State, running: &Definition) -> bool {
+    pub(crate) fn is_namesake(&self, state: &State, running: &GuestDefinition) -> bool {
         self.travels()
             && state.claim.is_some()
             && self.own.holds(state) == Ok(false)
@@ -288,7 +292,7 @@ impl Custody {
     }
 
     /// Saves all of a state that this host has claimed. Returns the guest as it runs.
-    pub(crate) fn save(&self, saved: &mut Saved) -> Result<Option<Definition>, String> {
+    pub(crate) fn save(&self, saved: &mut Saved) -> Result<Option<GuestDefinition>, String> {
         self.save_files(saved)?;
         let before = saved.state.clone();
         let domain = self.read_into(&mut saved.state)?;
@@ -311,7 +315,7 @@ impl Custody {
             let next = match (&domain.lasting, &domain.running) {
                 (Some(lasting), _) if self.travels() => lasting,
                 (None, Some(running)) if self.travels() => {
-                    let kept = if noted.uuid == running.uuid && noted.has_disks_of(running) {
+                    let kept = if noted.uuid == running.uuid && noted.has_same_disks(running) {
                         &noted
                     } else {
                         running
@@ -324,13 +328,15 @@ impl Custody {
                 (_, None) => return Ok(None),
             };
             self.redefine(state, next)?;
-            if !next.has_disks_of(&noted) {
+            if !next.has_same_disks(&noted) {
                 continue;
             }
             state.take_files(next, SystemTime::UNIX_EPOCH)?;
             let jobs = domain.running.iter().flat_map(|running| self.host.images(running));
-            (state.images, state.mirrors) =
-                (around, jobs.filter_map(|(disk, image)| Some((image.path, disk.mirror.clone()?))).collect());
+            (state.images, state.mirrors) = (
+                around,
+                jobs.filter_map(|(disk, image)| Some((image.path, disk.mirror_file.clone()?))).collect(),
+            );
             if let Some((_, sum)) =
                 self.file().ok().flatten().filter(|(file, _)| next.differences(file).is_empty())
             {

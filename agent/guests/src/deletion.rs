@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use palisade_client::guests::{Guest, is_volume};
-use palisade_libvirt::definition::{Definition, Disk};
+use palisade_libvirt::definition::{GuestDefinition, GuestDisk};
 use palisade_os::destroy::{Owner as _, remove_empty_folder};
 use palisade_os::file;
 use serde::{Deserialize, Serialize};
@@ -87,13 +87,13 @@ pub fn remains(guest: &Guest) -> Result<Remains, String> {
     })
 }
 
-fn has_lost_its_disks(host: &Host, guest: &Definition) -> bool {
-    let is_missing = |disk: &Disk| match host.path_of(&disk.source) {
+fn has_lost_its_disks(host: &Host, guest: &GuestDefinition) -> bool {
+    let is_missing = |disk: &GuestDisk| match host.path_of(&disk.source) {
         Ok(Some(path)) => file::exists(&path).is_ok_and(|exists| !exists),
         Err(Failure::Refused(why)) => why.contains("Storage volume not found"),
         Ok(None) | Err(Failure::Silent(_)) => false,
     };
-    let mut written = guest.disks.iter().filter(|disk| disk.is_written).peekable();
+    let mut written = guest.disks.iter().filter(|disk| disk.is_writable).peekable();
     written.peek().is_some() && written.all(is_missing)
 }
 
@@ -146,7 +146,8 @@ mod tests {
             ("<disk><source protocol='rbd' name='old'/></disk>".to_owned(), false),
             (String::new(), false),
         ] {
-            let guest = Definition::parse(&format!("<domain><devices>{disks}</devices></domain>")).unwrap();
+            let guest =
+                GuestDefinition::parse(&format!("<domain><devices>{disks}</devices></domain>")).unwrap();
             assert_eq!(has_lost_its_disks(&Host::default(), &guest), expected, "{disks}");
         }
     }

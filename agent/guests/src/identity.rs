@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use nix::sys::stat::{major, minor};
 use palisade_client::size;
-use palisade_libvirt::definition::Definition;
+use palisade_libvirt::definition::GuestDefinition;
 use palisade_os::file;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
@@ -155,9 +155,9 @@ pub(crate) fn is_among(disk: &Path, paths: &BTreeSet<PathBuf>) -> bool {
 }
 
 impl Host {
-    fn layers<'a>(&self, guest: &'a Definition) -> Vec<Layer<'a>> {
+    fn layers<'a>(&self, guest: &'a GuestDefinition) -> Vec<Layer<'a>> {
         let mut all = Vec::new();
-        for disk in guest.disks.iter().filter(|disk| disk.is_written) {
+        for disk in guest.disks.iter().filter(|disk| disk.is_writable) {
             let (target, path) = (disk.target.as_str(), self.path_of(&disk.source).ok().flatten());
             let image = path.clone().filter(|path| disk.format == "qcow2" && path.is_file());
             all.push(Layer { target, key: disk.source.to_string(), path, is_backing: false });
@@ -177,7 +177,7 @@ impl Host {
     /// So does a device while a restored image stands in for it.
     pub(crate) fn identities(
         &self,
-        guest: &Definition,
+        guest: &GuestDefinition,
         storage: &Storage,
         before: &BTreeMap<String, Identity>,
     ) -> BTreeMap<String, Identity> {
@@ -195,14 +195,14 @@ impl Host {
     /// Why a disk on this host may not be the one that the host `there` has.
     pub(crate) fn other_disk(
         &self,
-        guest: &Definition,
+        guest: &GuestDefinition,
         storage: &Storage,
         (there, identities): (&str, &BTreeMap<String, Identity>),
         is_vouched: impl Fn(&Path) -> bool,
     ) -> Option<String> {
         self.layers(guest).into_iter().find_map(|layer| {
             let (expected, path) = (identities.get(&layer.key)?, layer.path.as_ref()?);
-            let (target, shown, name) = (layer.target, path.display(), palisade_libvirt::in_shell(&guest.name));
+            let (target, shown, name) = (layer.target, path.display(), palisade_libvirt::quote_for_shell(&guest.name));
             match layer.identity(storage)?.is_same(expected) {
                 Some(true) => None,
                 None if is_vouched(path) => None,
@@ -237,7 +237,7 @@ impl Host {
     /// A path that leads to another device than when this host noted the `identities`.
     pub(crate) fn replaced_device(
         &self,
-        guest: &Definition,
+        guest: &GuestDefinition,
         identities: &BTreeMap<String, Identity>,
     ) -> Option<PathBuf> {
         let is_replaced = |layer: &Layer<'_>| {
@@ -250,7 +250,7 @@ impl Host {
     /// A disk of the `running` guest that no other host has compared, and that only this host may have.
     pub(crate) fn uncompared_disk(
         &self,
-        running: &Definition,
+        running: &GuestDefinition,
         storage: &Storage,
         compared: &BTreeMap<String, Identity>,
     ) -> Option<PathBuf> {
@@ -311,7 +311,7 @@ mod tests {
     #[test]
     fn safe_14_a_device_stays_known_while_its_guest_runs_on_the_restored_image() {
         let image = crate::backup::devices::image_for("erp", Path::new("/dev/sdb"), Path::new("/nowhere"));
-        let guest = Definition::parse(&format!(
+        let guest = GuestDefinition::parse(&format!(
             "<domain type='qemu'><name>erp</name><uuid>0f8fad5b-d9cb-469f-a165-70867728950e</uuid><memory>1024</memory><devices>\
              <disk type='file' device='disk'><source file='{}'/><target dev='vda'/></disk></devices></domain>",
             image.display()

@@ -21,7 +21,7 @@ use cluster::Cluster;
 use guest::{GuestThread, Message};
 use palisade_client::guests::{FromKeeper, Guest, ToKeeper, waits_in_migration};
 use palisade_core::guest::{GuestReading, Impact};
-use palisade_libvirt::RUNNING;
+use palisade_libvirt::STATUS_FOLDER;
 use palisade_os::sync::lock;
 use palisade_os::{file, wait};
 use unwritten::Unwritten;
@@ -260,10 +260,10 @@ impl Keeper {
         storage::add_fault(&mut reading, domain, &answers, || libvirt::running_definition(domain), most);
         if let Some(fault) = &mut reading.storage {
             // Without that folder, no guest runs.
-            let files = file::names(RUNNING.as_ref()).unwrap_or_default();
+            let files = file::names(STATUS_FOLDER.as_ref()).unwrap_or_default();
             let mut running = files.iter().filter_map(|file| file.strip_suffix(".xml"));
             fault.bystander = running
-                .find(|name| *name != palisade_libvirt::trial::NAME && !all.contains_key(*name))
+                .find(|name| *name != palisade_libvirt::trial_start::DOMAIN_NAME && !all.contains_key(*name))
                 .map(str::to_owned);
         }
         let Some(kept) = all.get_mut(domain) else { return };

@@ -8,8 +8,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use palisade_libvirt::definition::Definition;
-use palisade_libvirt::{DEFINITIONS, DomainRef, RUNNING, SYSTEM, connect, errors, is_silent, listed};
+use palisade_libvirt::definition::GuestDefinition;
+use palisade_libvirt::{
+    DEFINITIONS_FOLDER, DomainRef, STATUS_FOLDER, SYSTEM_URI, connect_args, extract_errors,
+    is_connection_error, parse_list,
+};
 use palisade_os::file;
 use palisade_os::program::{self, TimeLimit};
 use serde::{Deserialize, Serialize};
@@ -49,13 +52,13 @@ pub(crate) fn virsh<S: AsRef<std::ffi::OsStr>>(words: &[S]) -> Result<String, Fa
 
 fn virsh_within<S: AsRef<std::ffi::OsStr>>(limit: TimeLimit, words: &[S]) -> Result<String, Failure> {
     let mut command = Command::new("virsh");
-    command.args(connect(SYSTEM)).args(words).env("LC_ALL", "C");
+    command.args(connect_args(SYSTEM_URI)).args(words).env("LC_ALL", "C");
     let output = program::output(&mut command, limit).map_err(|error| Failure::Silent(error.to_string()))?;
     if output.status.success() {
         return Ok(output.stdout);
     }
-    let why = errors(&output.stderr);
-    Err(if is_silent(&why) {
+    let why = extract_errors(&output.stderr);
+    Err(if is_connection_error(&why) {
         Failure::Silent(format!("libvirt does not answer: {why}"))
     } else {
         Failure::Refused(why)
@@ -65,24 +68,24 @@ fn virsh_within<S: AsRef<std::ffi::OsStr>>(limit: TimeLimit, words: &[S]) -> Res
 /// The UUID and the name of each domain that `virsh list` shows with these options.
 pub(crate) fn list(options: &[&str]) -> Result<Vec<(DomainRef, String)>, Failure> {
     let all = virsh(&[&["list", "--uuid", "--name"], options].concat())?;
-    Ok(listed(&all).map(|(uuid, name)| (uuid, name.to_owned())).collect())
+    Ok(parse_list(&all).map(|(uuid, name)| (uuid, name.to_owned())).collect())
 }
 
 pub(crate) fn is_defined(name: &str) -> Result<bool, file::ReadError> {
-    file::exists(&Path::new(DEFINITIONS).join(format!("{name}.xml")))
+    file::exists(&Path::new(DEFINITIONS_FOLDER).join(format!("{name}.xml")))
 }
 
 /// Whether libvirt has written a guest's definition since its process began on this host.
 pub(crate) fn is_defined_since_start(name: &str) -> bool {
     let written =
         |folder, end| Path::new(folder).join(format!("{name}.{end}")).metadata().ok()?.modified().ok();
-    written(DEFINITIONS, "xml")
-        .zip(written(RUNNING, "pid"))
+    written(DEFINITIONS_FOLDER, "xml")
+        .zip(written(STATUS_FOLDER, "pid"))
         .is_some_and(|(defined, started)| defined > started)
 }
 
 fn running_file(name: &str) -> PathBuf {
-    Path::new(RUNNING).join(format!("{name}.xml"))
+    Path::new(STATUS_FOLDER).join(format!("{name}.xml"))
 }
 
 pub(crate) fn is_active(name: &str) -> bool {
@@ -90,24 +93,24 @@ pub(crate) fn is_active(name: &str) -> bool {
 }
 
 /// The guest as it runs, without a question to libvirt, which may hang on the guest's storage.
-pub(crate) fn running_definition(name: &str) -> Option<Definition> {
-    Definition::of_status(&fs::read_to_string(running_file(name)).ok()?)
+pub(crate) fn running_definition(name: &str) -> Option<GuestDefinition> {
+    GuestDefinition::from_status_xml(&fs::read_to_string(running_file(name)).ok()?)
 }
 
 /// The number of the guest's QEMU.
 pub(crate) fn process_of(name: &str) -> Option<u32> {
-    fs::read_to_string(Path::new(RUNNING).join(format!("{name}.pid"))).ok()?.trim().parse().ok()
+    fs::read_to_string(Path::new(STATUS_FOLDER).join(format!("{name}.pid"))).ok()?.trim().parse().ok()
 }
 
 /// The file with a guest's UEFI variables.
-pub(crate) fn variables_of(guest: &Definition) -> Option<PathBuf> {
+pub(crate) fn variables_of(guest: &GuestDefinition) -> Option<PathBuf> {
     let default = || Path::new(VARIABLES).join(format!("{}_VARS.fd", guest.name));
-    guest.has_uefi.then(|| guest.variables.clone().unwrap_or_else(default))
+    guest.has_uefi.then(|| guest.uefi_variables.clone().unwrap_or_else(default))
 }
 
 /// The folder with a guest's TPM.
-pub(crate) fn tpm_of(guest: &Definition) -> Option<PathBuf> {
-    Some(Path::new(TPMS).join(guest.uuid.as_ref()?).join(guest.tpm?))
+pub(crate) fn tpm_of(guest: &GuestDefinition) -> Option<PathBuf> {
+    Some(Path::new(TPMS).join(guest.uuid.as_ref()?).join(guest.tpm_folder?))
 }
 
 /// One entry in a guest's list of snapshots.
@@ -136,7 +139,8 @@ pub(crate) struct LastAnswer(RefCell<Option<([Signature; 2], Domain)>>);
 impl LastAnswer {
     /// Like [`Domain::read`], but asks libvirt only if something may have changed.
     pub(crate) fn or_read(&self, name: &str) -> Result<Option<Domain>, String> {
-        let files = [DEFINITIONS, RUNNING].map(|folder| signature([format!("{folder}/{name}.xml").into()]));
+        let files = [DEFINITIONS_FOLDER, STATUS_FOLDER]
+            .map(|folder| signature([format!("{folder}/{name}.xml").into()]));
         let known = self.0.take().and_then(|([lasting, running], domain)| match &files {
             [same, _] if *same != lasting => None,
             [_, same] if *same == running => Some(domain),
@@ -155,9 +159,9 @@ impl LastAnswer {
 pub(crate) struct Domain {
     pub(crate) uuid: DomainRef,
     /// The definition for its next start. `None`: it disappears when it stops.
-    pub(crate) lasting: Option<Definition>,
+    pub(crate) lasting: Option<GuestDefinition>,
     /// The guest as it runs.
-    pub(crate) running: Option<Definition>,
+    pub(crate) running: Option<GuestDefinition>,
 }
 
 impl Domain {
@@ -167,17 +171,18 @@ impl Domain {
             return Ok(None);
         }
         let Some(domain) = DomainRef::find(name, |words| virsh(words))? else { return Ok(None) };
-        let dump = |option| domain.command(&["dumpxml", "--security-info", option]).join(" ");
+        let dump = |option| domain.command_args(&["dumpxml", "--security-info", option]).join(" ");
         let both = virsh(&[format!("{}; {}", dump("--inactive"), dump("--migratable"))])?;
-        let mut texts = both.split_inclusive(END).map(|xml| Definition::parse(&format!("{}\n", xml.trim())));
+        let mut texts =
+            both.split_inclusive(END).map(|xml| GuestDefinition::parse(&format!("{}\n", xml.trim())));
         let (lasting, running) =
             texts.next().zip(texts.next()).ok_or("`virsh dumpxml` has not printed the definition")?;
         let (lasting, mut running) = (lasting?, running?);
         // The form for a migration leaves out block jobs.
         if file::text_or_empty(&running_file(name))?.contains("<mirror ") {
-            for disk in Definition::parse(&virsh(&[dump("")])?)?.disks {
+            for disk in GuestDefinition::parse(&virsh(&[dump("")])?)?.disks {
                 if let Some(same) = running.disks.iter_mut().find(|same| same.target == disk.target) {
-                    (same.mirror, same.copied_to) = (disk.mirror, disk.copied_to);
+                    (same.mirror_file, same.copy_destination) = (disk.mirror_file, disk.copy_destination);
                 }
             }
         }
@@ -190,12 +195,12 @@ impl Domain {
     }
 
     pub(crate) fn order(&self, words: &[&str]) -> Result<String, Failure> {
-        virsh(&self.uuid.command(words))
+        virsh(&self.uuid.command_args(words))
     }
 
     /// Gives the running guest another disk or another size, for a command of an operator.
     pub(crate) fn change_disk(&self, words: &[&str]) -> Result<String, Failure> {
-        virsh_within(DISK_CHANGE, &self.uuid.command(words))
+        virsh_within(DISK_CHANGE, &self.uuid.command_args(words))
     }
 
     /// Parents come before their children.

@@ -4,7 +4,7 @@
 
 use std::fs;
 
-use palisade_libvirt::{RUNNING, trial};
+use palisade_libvirt::{STATUS_FOLDER, trial_start};
 use palisade_os::file;
 
 /// The host keeps a sixteenth of its memory for itself and for QEMU's own needs, but at most this much.
@@ -19,11 +19,13 @@ struct Process {
 
 /// `None`: the kernel does not tell.
 pub(crate) fn for_guests(is_ours: impl Fn(&str) -> bool) -> Option<u64> {
-    let processes = file::list(RUNNING.as_ref()).ok()?.into_iter().filter_map(|path| {
+    let processes = file::list(STATUS_FOLDER.as_ref()).ok()?.into_iter().filter_map(|path| {
         let file = path.file_name()?.to_str()?;
         // A guest may end at any of these readings.
-        let (name, pid) =
-            (file.strip_suffix(".pid").filter(|name| *name != trial::NAME)?, fs::read_to_string(&path).ok()?);
+        let (name, pid) = (
+            file.strip_suffix(".pid").filter(|name| *name != trial_start::DOMAIN_NAME)?,
+            fs::read_to_string(&path).ok()?,
+        );
         let of_process = |file| fs::read_to_string(format!("/proc/{}/{file}", pid.trim())).ok();
         let (configured, resident) =
             (configured(&of_process("cmdline")?)?, number(&of_process("status")?, "VmRSS:")? << 10);

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use disks::{Disks, Used};
 use nix::net::if_::if_nametoindex;
-use palisade_libvirt::definition::{Definition, Disk, Need, Source};
+use palisade_libvirt::definition::{DiskSource, GuestDefinition, GuestDisk, HostRequirement};
 use palisade_libvirt::network;
 use palisade_os::file;
 use palisade_os::sync::lock;
@@ -74,10 +74,10 @@ impl Host {
     }
 
     /// The file or device of a disk. `None`: it has none.
-    pub(crate) fn path_of(&self, source: &Source) -> Result<Option<PathBuf>, Failure> {
+    pub(crate) fn path_of(&self, source: &DiskSource) -> Result<Option<PathBuf>, Failure> {
         match source {
-            Source::File(path) | Source::Device(path) => Ok(Some(path.clone())),
-            Source::Volume { pool, volume } => {
+            DiskSource::File(path) | DiskSource::Device(path) => Ok(Some(path.clone())),
+            DiskSource::Volume { pool, volume } => {
                 let path = || virsh(&["vol-path", "--pool", pool, "--vol", volume]);
                 // A pool does not know the volumes that another host has made.
                 let refreshed = |_| virsh(&["pool-refresh", "--pool", pool]).and_then(|_| path());
@@ -85,16 +85,17 @@ impl Host {
                     self.remembered(&source.to_string(), || path().or_else(refreshed))?.trim_end().into(),
                 ))
             }
-            Source::Network(_) | Source::Empty => Ok(None),
+            DiskSource::Network(_) | DiskSource::Empty => Ok(None),
         }
     }
 
     /// The image files that a guest writes to, each with its disk.
-    pub(crate) fn images<'a>(&self, guest: &'a Definition) -> Vec<(&'a Disk, Image)> {
-        let written = guest.disks.iter().filter(|disk| disk.is_written);
+    pub(crate) fn images<'a>(&self, guest: &'a GuestDefinition) -> Vec<(&'a GuestDisk, Image)> {
+        let written = guest.disks.iter().filter(|disk| disk.is_writable);
         let paths = written.filter_map(|disk| Some((disk, self.path_of(&disk.source).ok()??)));
-        let files = paths
-            .filter(|(disk, path)| !matches!(disk.source, Source::Device(_)) && !path.starts_with("/dev"));
+        let files = paths.filter(|(disk, path)| {
+            !matches!(disk.source, DiskSource::Device(_)) && !path.starts_with("/dev")
+        });
         let images: Vec<_> =
             files.map(|(disk, path)| (disk, Image { path, is_qcow2: disk.format == "qcow2" })).collect();
         let raw =
@@ -109,25 +110,27 @@ impl Host {
 
     /// All that this host lacks of what a trial start leaves out, the disks first. If the guest `gets_disks_later`, an earlier part may also
     /// provide files and interfaces.
-    pub(crate) fn obstacle(&self, guest: &Definition, gets_disks_later: bool) -> Option<Obstacle> {
+    pub(crate) fn obstacle(&self, guest: &GuestDefinition, gets_disks_later: bool) -> Option<Obstacle> {
         note_interfaces(guest);
         let gets_devices_later = gets_disks_later || has_hook();
         let missing =
             if gets_disks_later { Vec::new() } else { self.unreadable_disks(guest, gets_devices_later) };
-        let is_storage = missing.iter().any(|(disk, _)| disk.is_written);
-        let lacks = |need: &Need| match need {
-            Need::File(what, path) if !gets_disks_later => lacking(fs::metadata(path).map(drop))
+        let is_storage = missing.iter().any(|(disk, _)| disk.is_writable);
+        let lacks = |need: &HostRequirement| match need {
+            HostRequirement::File(what, path) if !gets_disks_later => lacking(fs::metadata(path).map(drop))
                 .map(|why| format!("its {what} {} {why}. Install or copy it", path.display())),
-            Need::Interface(name) if !gets_devices_later && if_nametoindex(name.as_str()).is_err() => {
+            HostRequirement::Interface(name)
+                if !gets_devices_later && if_nametoindex(name.as_str()).is_err() =>
+            {
                 Some(format!("the bridge or interface {name} does not exist. Create it"))
             }
-            Need::Device(what, path) if !gets_devices_later && !path.exists() => {
+            HostRequirement::PassthroughDevice(what, path) if !gets_devices_later && !path.exists() => {
                 Some(format!("the {what} is not there"))
             }
-            Need::Usb(vendor, product) if !has_usb_device(*vendor, *product) => {
+            HostRequirement::PassthroughUsb(vendor, product) if !has_usb_device(*vendor, *product) => {
                 Some(format!("the USB device {vendor:04x}:{product:04x} is not there"))
             }
-            Need::Network(name) => {
+            HostRequirement::Network(name) => {
                 let is_active = |active: Answer| {
                     active.and_then(|all| {
                         all.lines().any(|one| one == name).then(String::new).ok_or(Failure::Refused(all))
@@ -136,27 +139,30 @@ impl Host {
                 refusal(self.remembered(&format!("network {name}"), || is_active(virsh(&["net-list", "--name"]))))
                     .map(|_| format!("libvirt's network {name} is not active. Define it, and run `virsh net-autostart {name}` and `virsh net-start {name}`"))
             }
-            Need::Secret(uuid) => refusal(self.ask(&["secret-dumpxml", "--secret", uuid]))
+            HostRequirement::Secret(uuid) => refusal(self.ask(&["secret-dumpxml", "--secret", uuid]))
                 .map(|_| format!("libvirt lacks the secret {uuid}. Define it with its value")),
-            Need::File(..) | Need::Interface(_) | Need::Device(..) | Need::Usb(..) => None,
+            HostRequirement::File(..)
+            | HostRequirement::Interface(_)
+            | HostRequirement::PassthroughDevice(..)
+            | HostRequirement::PassthroughUsb(..) => None,
         };
         let lacks_tpm = || {
-            (guest.tpm.is_some() && palisade_os::program::find("swtpm").is_none())
+            (guest.tpm_folder.is_some() && palisade_os::program::find("swtpm").is_none())
                 .then(|| "its TPM needs the packages swtpm and swtpm-tools".to_owned())
         };
         let all = missing
             .into_iter()
             .map(|(_, why)| why)
-            .chain(guest.needs.iter().filter_map(lacks))
+            .chain(guest.requirements.iter().filter_map(lacks))
             .chain(lacks_tpm());
         all.reduce(|all, why| format!("{all}. Also, {why}")).map(|why| Obstacle { why, is_storage })
     }
 
     /// The disk itself, and then its backing files.
-    fn places_of(&self, disk: &Disk) -> Result<Vec<Place>, Failure> {
+    fn places_of(&self, disk: &GuestDisk) -> Result<Vec<Place>, Failure> {
         // The volume of a pool on Ceph has a name instead of a path.
         let Some(path) = self.path_of(&disk.source)?.filter(|path| path.is_absolute()) else {
-            return Ok(disk.remote.clone().map(Place::Remote).into_iter().collect());
+            return Ok(disk.network_disk.clone().map(Place::Remote).into_iter().collect());
         };
         let backing =
             Image { is_qcow2: disk.format == "qcow2" && path.is_file(), path: path.clone() }.chain();
@@ -166,15 +172,15 @@ impl Host {
     /// The disks that this host cannot read, the written ones first. All are read regularly from now on.
     fn unreadable_disks<'a>(
         &self,
-        guest: &'a Definition,
+        guest: &'a GuestDefinition,
         gets_devices_later: bool,
-    ) -> Vec<(&'a Disk, String)> {
-        let mut disks: Vec<&Disk> = guest.disks.iter().filter(|disk| !disk.is_optional).collect();
-        disks.sort_by_key(|disk| !disk.is_written);
+    ) -> Vec<(&'a GuestDisk, String)> {
+        let mut disks: Vec<&GuestDisk> = guest.disks.iter().filter(|disk| !disk.is_optional).collect();
+        disks.sort_by_key(|disk| !disk.is_writable);
         let mut unreadable = Vec::new();
         for disk in &disks {
-            let Disk { target, source, .. } = disk;
-            let comes_later = gets_devices_later && matches!(source, Source::Device(_));
+            let GuestDisk { target, source, .. } = disk;
+            let comes_later = gets_devices_later && matches!(source, DiskSource::Device(_));
             let places = match self.places_of(disk) {
                 Ok(places) => places,
                 Err(failure) => {
@@ -196,7 +202,7 @@ impl Host {
                 used.iter().find_map(|used| used.obstacle(&guest.name, &self.disks.answer(&used.place)));
             unreadable.extend(why.map(|why| (*disk, why)));
         }
-        let is_gone = |old: &Disk| disks.iter().all(|disk| disk.target != old.target);
+        let is_gone = |old: &GuestDisk| disks.iter().all(|disk| disk.target != old.target);
         self.disks.watch(&guest.name, |old| old.disk.as_ref().is_some_and(is_gone), Vec::new());
         unreadable
     }
@@ -204,14 +210,14 @@ impl Host {
     /// Lets the disks of a running guest be read before its state is, whose storage may hang.
     pub(crate) fn watch_running(&self, domain: &str) {
         let disks = crate::libvirt::running_definition(domain).into_iter().flat_map(|guest| guest.disks);
-        let used = disks.filter(|disk| disk.is_written).filter_map(|disk| {
+        let used = disks.filter(|disk| disk.is_writable).filter_map(|disk| {
             let place = match &disk.source {
-                Source::File(path) | Source::Device(path) => Place::Path(path.clone()),
-                Source::Network(_) | Source::Volume { .. } | Source::Empty => {
-                    Place::Remote(disk.remote.clone()?)
+                DiskSource::File(path) | DiskSource::Device(path) => Place::Path(path.clone()),
+                DiskSource::Network(_) | DiskSource::Volume { .. } | DiskSource::Empty => {
+                    Place::Remote(disk.network_disk.clone()?)
                 }
             };
-            let comes_later = matches!(disk.source, Source::Device(_)) && has_hook();
+            let comes_later = matches!(disk.source, DiskSource::Device(_)) && has_hook();
             Some(Used { place, disk: Some(disk), is_backing: false, comes_later })
         });
         self.disks.watch(domain, |_| false, used.collect());
@@ -221,7 +227,7 @@ impl Host {
     pub(crate) fn read_disks(&self, domain: &str) -> Option<String> {
         let all = self.disks.answers_of(domain).into_iter().map(|(used, _)| used);
         let mut local = all.filter(|used| {
-            matches!(used.place, Place::Path(_)) && used.disk.as_ref().is_some_and(|disk| disk.is_written)
+            matches!(used.place, Place::Path(_)) && used.disk.as_ref().is_some_and(|disk| disk.is_writable)
         });
         local.find_map(|used| used.obstacle(domain, &self.disks.read(&used.place).0))
     }
@@ -231,17 +237,19 @@ impl Host {
         let size = |(used, answer): (Used, _)| {
             let reading::Answer::Device(bytes) = answer else { return None };
             used.disk
-                .filter(|disk| disk.is_written && !used.is_backing)
+                .filter(|disk| disk.is_writable && !used.is_backing)
                 .map(|disk| (disk.source.to_string(), bytes))
         };
         self.disks.answers_of(domain).into_iter().filter_map(size).collect()
     }
 
     /// Why the guest has to wait for the lock on one of its images.
-    pub(crate) fn lock(&self, guest: &Definition) -> Option<String> {
+    pub(crate) fn lock(&self, guest: &GuestDefinition) -> Option<String> {
         // Several guests may write to a shared disk.
-        let mut own =
-            self.images(guest).into_iter().filter(|(disk, _)| disk.is_special.is_none() || disk.is_encrypted);
+        let mut own = self
+            .images(guest)
+            .into_iter()
+            .filter(|(disk, _)| disk.copy_obstacle.is_none() || disk.is_encrypted);
         let (disk, image) = own.find(|(_, image)| reading::is_locked(&image.path))?;
         Some(format!(
             "its disk {}, {}, is still locked. An NFS 4 server keeps the locks of a lost host until their lease ends, by default for 90 s. The guest starts when the lock has ended",
@@ -256,7 +264,7 @@ impl Used {
     pub(crate) fn obstacle(&self, domain: &str, answer: &reading::Answer) -> Option<String> {
         let is_missing = *answer == reading::Answer::Missing;
         let (place, why) = (&self.place, answer.fault().filter(|_| !(is_missing && self.comes_later))?);
-        let Some(Disk { target, is_written, .. }) = &self.disk else {
+        let Some(GuestDisk { target, is_writable: is_written, .. }) = &self.disk else {
             return Some(format!("its saved state {place} {why}. Check its storage"));
         };
         let way_out = match () {
@@ -264,7 +272,7 @@ impl Used {
             () if self.is_backing => "Mount its storage, or copy it".to_owned(),
             () if *is_written => format!(
                 "Mount its storage. If the guest was deleted, run `palisade guest remove {}`",
-                palisade_libvirt::in_shell(domain)
+                palisade_libvirt::quote_for_shell(domain)
             ),
             () => "Copy it to this host, or eject it".to_owned(),
         };
@@ -307,15 +315,18 @@ fn has_usb_device(vendor: u64, product: u64) -> bool {
 }
 
 /// Tells the host's checks which links the guest needs. If that fails, they find its bridges once it runs.
-fn note_interfaces(guest: &Definition) {
-    let link = |need: &Need| match need {
-        Need::Interface(name) => Some(name.clone()),
-        Need::Network(name) => {
-            network::host_bridge(&fs::read_to_string(format!("{}/{name}.xml", network::ACTIVE)).ok()?)
+fn note_interfaces(guest: &GuestDefinition) {
+    let link = |need: &HostRequirement| match need {
+        HostRequirement::Interface(name) => Some(name.clone()),
+        HostRequirement::Network(name) => {
+            network::host_bridge(&fs::read_to_string(format!("{}/{name}.xml", network::STATUS_FOLDER)).ok()?)
         }
-        Need::File(..) | Need::Secret(_) | Need::Device(..) | Need::Usb(..) => None,
+        HostRequirement::File(..)
+        | HostRequirement::Secret(_)
+        | HostRequirement::PassthroughDevice(..)
+        | HostRequirement::PassthroughUsb(..) => None,
     };
-    let names = guest.needs.iter().filter_map(link).map(|name| name + "\n");
+    let names = guest.requirements.iter().filter_map(link).map(|name| name + "\n");
     let (names, path) = (names.collect::<String>(), palisade_client::health::interfaces_file(&guest.name));
     if file::text_or_empty(&path).is_ok_and(|known| known != names) {
         drop(file::replace(&path, names.as_bytes(), file::Access::Private, file::Survives::Crash));

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use palisade_libvirt::processor::{self, Processor};
-use palisade_libvirt::{connect, errors, listed};
+use palisade_libvirt::processor::{self, GuestProcessor};
+use palisade_libvirt::{connect_args, extract_errors, parse_list};
 use palisade_os::destroy::{Owner as _, Private};
 use palisade_os::program::{self, TimeLimit};
 
@@ -26,7 +26,7 @@ pub fn uri_of(host: &str) -> String {
 /// A libvirt does not answer, or cannot compare its processor.
 pub fn misfits(from: &str, to: &str, guests: &[String]) -> Result<Misfits, String> {
     let mut misfits = Misfits::new();
-    for (Processor { hypervisor, xml }, names) in running(from, guests)? {
+    for (GuestProcessor { hypervisor_args: hypervisor, xml }, names) in running(from, guests)? {
         let xml = xml.map_or_else(|| of_host(from, &hypervisor), Ok)?;
         let Some(why) = lacks(to, &hypervisor, &xml)? else { continue };
         // libvirt's models have features that QEMU leaves out. The guest does without what its own host lacks too.
@@ -38,18 +38,18 @@ pub fn misfits(from: &str, to: &str, guests: &[String]) -> Result<Misfits, Strin
 }
 
 /// The guests by their processors. One `virsh` reads all of them.
-fn running(uri: &str, guests: &[String]) -> Result<BTreeMap<Processor, Vec<String>>, String> {
+fn running(uri: &str, guests: &[String]) -> Result<BTreeMap<GuestProcessor, Vec<String>>, String> {
     let list = virsh(uri, &["list", "--uuid", "--name"], &[])?;
-    let meant = listed(&list).filter(|(_, name)| guests.iter().any(|guest| guest == name));
-    let dumps: Vec<String> = meant.map(|(domain, _)| domain.command(&["dumpxml"]).join(" ")).collect();
-    let mut found: BTreeMap<Processor, Vec<String>> = BTreeMap::new();
+    let meant = parse_list(&list).filter(|(_, name)| guests.iter().any(|guest| guest == name));
+    let dumps: Vec<String> = meant.map(|(domain, _)| domain.command_args(&["dumpxml"]).join(" ")).collect();
+    let mut found: BTreeMap<GuestProcessor, Vec<String>> = BTreeMap::new();
     if dumps.is_empty() {
         return Ok(found);
     }
     // Only the outermost element of libvirt's XML ends at the beginning of a line.
     for xml in virsh(uri, &[&dumps.join("; ")], &[])?.trim().split_inclusive("\n</domain>") {
-        let (name, processor) =
-            Processor::of_guest(xml.trim()).ok_or("`virsh dumpxml` has not printed a definition")?;
+        let (name, processor) = GuestProcessor::from_guest_xml(xml.trim())
+            .ok_or("`virsh dumpxml` has not printed a definition")?;
         found.entry(processor).or_default().push(name);
     }
     Ok(found)
@@ -59,7 +59,7 @@ fn of_host(uri: &str, hypervisor: &[String]) -> Result<String, String> {
     // This command has another name for one option.
     let options: Vec<String> =
         hypervisor.iter().map(|option| option.replace("--emulator=", "--emulatorbin=")).collect();
-    let described = processor::of_host(&virsh(uri, &["domcapabilities"], &options)?);
+    let described = processor::host_processor_xml(&virsh(uri, &["domcapabilities"], &options)?);
     described.ok_or_else(|| "libvirt cannot describe the processor that it passes through".to_owned())
 }
 
@@ -72,13 +72,13 @@ fn lacks(uri: &str, hypervisor: &[String], xml: &str) -> Result<Option<String>, 
     drop(Private.remove(&scratch));
     match compared {
         Ok(_) => Ok(None),
-        Err(error) => processor::lacks(&error).map(|why| Some(why.to_owned())).ok_or(error),
+        Err(error) => processor::missing_features(&error).map(|why| Some(why.to_owned())).ok_or(error),
     }
 }
 
 fn virsh(uri: &str, words: &[&str], options: &[String]) -> Result<String, String> {
-    let mut command = program::command("virsh", &connect(uri));
+    let mut command = program::command("virsh", &connect_args(uri));
     command.args(words).args(options).env("LC_ALL", "C");
     let output = program::output(&mut command, VIRSH_TIMEOUT).map_err(|error| error.to_string())?;
-    if output.status.success() { Ok(output.stdout) } else { Err(errors(&output.stderr)) }
+    if output.status.success() { Ok(output.stdout) } else { Err(extract_errors(&output.stderr)) }
 }

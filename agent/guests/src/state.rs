@@ -14,7 +14,7 @@ pub(crate) use files::is_shared;
 use palisade_client::format::GUEST_STATE;
 use palisade_client::guests::is_volume;
 use palisade_core::guest::StatePlace;
-use palisade_libvirt::definition::Definition;
+use palisade_libvirt::definition::GuestDefinition;
 use palisade_os::destroy::{Owner as _, Private, remove_empty_folder};
 use palisade_os::file::{self, Access, Survives};
 use palisade_os::host;
@@ -106,18 +106,18 @@ impl State {
         GUEST_STATE.encode(self).map_err(|error| error.to_string())
     }
 
-    pub(crate) fn definition(&self) -> Result<Definition, String> {
-        Definition::parse(&self.definition).map_err(|why| format!("its saved definition is {why}"))
+    pub(crate) fn definition(&self) -> Result<GuestDefinition, String> {
+        GuestDefinition::parse(&self.definition).map_err(|why| format!("its saved definition is {why}"))
     }
 
     /// Whether it belongs to a guest with another UUID.
-    pub(crate) fn is_of_another(&self, guest: &Definition) -> bool {
+    pub(crate) fn is_of_another(&self, guest: &GuestDefinition) -> bool {
         let own = self.definition().ok().and_then(|own| own.uuid);
         own.zip(guest.uuid.as_ref()).is_some_and(|(own, other)| own != *other)
     }
 
     /// Takes another definition. A guest with another UUID gets nothing of this one.
-    pub(crate) fn redefine(&mut self, new: &Definition) {
+    pub(crate) fn redefine(&mut self, new: &GuestDefinition) {
         if self.is_of_another(new) {
             (self.variables, self.tpm, self.snapshots) = Default::default();
         }

@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use nix::ifaddrs::getifaddrs;
-use palisade_libvirt::RUNNING;
-use palisade_libvirt::definition::Definition;
-use palisade_libvirt::trial::{NAME, Trial};
+use palisade_libvirt::STATUS_FOLDER;
+use palisade_libvirt::definition::GuestDefinition;
+use palisade_libvirt::trial_start::{DOMAIN_NAME, TrialStartDefinition};
 use palisade_os::destroy::{Owner as _, Private};
 use palisade_os::file::{self, Access, Survives};
 use palisade_os::wait;
@@ -40,23 +40,23 @@ pub(crate) type Doubt = Option<String>;
 
 /// The trial of one definition on this host as it is now.
 pub(crate) struct Attempt {
-    trial: Trial,
+    trial: TrialStartDefinition,
     result: PathBuf,
 }
 
 impl Attempt {
-    pub(crate) fn of(guest: &Definition) -> Option<Self> {
-        let trial = Trial::of(&guest.xml, Path::new(libvirt::VARIABLES))?;
+    pub(crate) fn of(guest: &GuestDefinition) -> Option<Self> {
+        let trial = TrialStartDefinition::from_guest_xml(&guest.xml, Path::new(libvirt::VARIABLES))?;
         let changed = OF_HOST.map(|path| fs::metadata(path).and_then(|file| file.modified()).ok());
         let folders: Vec<bool> =
-            trial.files.iter().map(|file| file.parent().is_some_and(Path::is_dir)).collect();
+            trial.created_files.iter().map(|file| file.parent().is_some_and(Path::is_dir)).collect();
         let mut network = Vec::new();
-        if trial.listens {
+        if trial.has_listener {
             let addresses = getifaddrs().into_iter().flatten().filter_map(|one| one.address);
             network.extend(addresses.filter(|one| one.as_link_addr().is_none()).map(|one| one.to_string()));
             // A failure gives the result another name, and so only repeats the trial.
-            let files = file::names(Path::new(RUNNING)).unwrap_or_default().into_iter();
-            network.extend(files.filter(|name| name.ends_with(".pid") && !name.starts_with(NAME)));
+            let files = file::names(Path::new(STATUS_FOLDER)).unwrap_or_default().into_iter();
+            network.extend(files.filter(|name| name.ends_with(".pid") && !name.starts_with(DOMAIN_NAME)));
             network.sort();
         }
         let all = format!("{} {changed:?} {folders:?} {network:?}", trial.xml);
@@ -83,10 +83,10 @@ impl Attempt {
         } else {
             turn.try_lock().ok()?
         }
-        let has_ended = || wait::within(END_TIMEOUT, POLL_INTERVAL, || !libvirt::is_active(NAME));
+        let has_ended = || wait::within(END_TIMEOUT, POLL_INTERVAL, || !libvirt::is_active(DOMAIN_NAME));
         has_ended().then_some(())?;
         let xml = libvirt::written(&folder.join("trial.xml"), &self.trial.xml).ok()?;
-        if let Some(variables) = &self.trial.variables {
+        if let Some(variables) = &self.trial.uefi_variables {
             drop(File::create(variables).and_then(|file| file.set_len(FLASH_BYTES)));
         }
         let created = libvirt::virsh(&["create", "--paused", "--autodestroy", "--file", &xml]);
@@ -94,9 +94,9 @@ impl Attempt {
         // The next trial removes what is left.
         let results = file::list(folder).unwrap_or_default().into_iter();
         let outdated = results.filter(|path| age(path).is_some_and(|age| age > SUCCESS_LASTS));
-        let log = PathBuf::from(format!("/var/log/libvirt/qemu/{NAME}.log"));
+        let log = PathBuf::from(format!("/var/log/libvirt/qemu/{DOMAIN_NAME}.log"));
         self.trial
-            .files
+            .created_files
             .iter()
             .cloned()
             .chain([log])

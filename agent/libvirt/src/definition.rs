@@ -1,21 +1,21 @@
 //! What libvirt's XML says about a guest. Nothing here reads a file or asks libvirt.
 
-mod remote;
+mod network_disk;
 
 use std::ops::Range;
 use std::path::PathBuf;
 
-pub use remote::{Remote, Secret};
+pub use network_disk::{LibvirtSecret, NetworkDisk};
 use roxmltree::{Document, Node};
 
-use crate::xml::{attribute, child, children, devices, text};
+use crate::xml::{child, child_attribute, child_text, children, devices};
 
 /// SAFE-12: a definition is some ten KiB long.
-pub const XML_MAX: usize = 1 << 20;
+pub const MAX_XML_LEN: usize = 1 << 20;
 
 /// A definition with its text.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Definition {
+pub struct GuestDefinition {
     /// The whole text.
     pub xml: String,
     /// Empty if the definition has none.
@@ -23,32 +23,32 @@ pub struct Definition {
     /// As libvirt writes it: in lower case, with hyphens.
     pub uuid: Option<String>,
     /// In bytes.
-    pub memory: u64,
+    pub memory_bytes: u64,
     /// Whether its memory has to come from huge pages.
     pub has_huge_pages: bool,
     processors: u64,
     /// With the drives that it only reads.
-    pub disks: Vec<Disk>,
+    pub disks: Vec<GuestDisk>,
     interfaces: usize,
     /// The file of its UEFI variables, if the definition names it.
-    pub variables: Option<PathBuf>,
+    pub uefi_variables: Option<PathBuf>,
     /// Whether it boots by UEFI.
     pub has_uefi: bool,
     /// The folder of its emulated TPM below the one of its UUID.
-    pub tpm: Option<&'static str>,
+    pub tpm_folder: Option<&'static str>,
     /// What it needs of a host.
-    pub needs: Vec<Need>,
+    pub requirements: Vec<HostRequirement>,
 }
 
 /// A disk or a drive.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Disk {
+pub struct GuestDisk {
     /// Such as `vda`.
     pub target: String,
     /// Where its data is.
-    pub source: Source,
-    /// How QEMU reaches a [`Source::Network`].
-    pub remote: Option<Remote>,
+    pub source: DiskSource,
+    /// How QEMU reaches a [`DiskSource::Network`].
+    pub network_disk: Option<NetworkDisk>,
     /// Such as `qcow2`.
     pub format: String,
     /// libvirt numbers each image that it opens for a running guest.
@@ -58,22 +58,22 @@ pub struct Disk {
     /// QEMU encrypts the image. A backup has the data as the guest sees it.
     pub is_encrypted: bool,
     /// False for a CD-ROM, and for a disk that is read-only.
-    pub is_written: bool,
+    pub is_writable: bool,
     /// The guest also starts without it.
     pub is_optional: bool,
     /// Whether it is a drive for CDs or floppy disks, which may be empty.
     pub is_removable: bool,
     /// The file to which a block job writes, and which may replace the disk at any time.
-    pub mirror: Option<PathBuf>,
+    pub mirror_file: Option<PathBuf>,
     /// The file or device to which a block job copies the disk, with whether it has all data.
-    pub copied_to: Option<(PathBuf, bool)>,
+    pub copy_destination: Option<(PathBuf, bool)>,
     /// Why a copy of its blocks cannot take its place.
-    pub is_special: Option<&'static str>,
+    pub copy_obstacle: Option<&'static str>,
 }
 
 /// Where a disk is stored.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Source {
+pub enum DiskSource {
     /// An image.
     File(PathBuf),
     /// A block device.
@@ -93,7 +93,7 @@ pub enum Source {
 
 /// Something that the host must have, besides the disks.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Need {
+pub enum HostRequirement {
     /// What it is, and its path.
     File(&'static str, PathBuf),
     /// A bridge, or the interface under a macvtap.
@@ -103,9 +103,9 @@ pub enum Need {
     /// A secret of libvirt, by its UUID.
     Secret(String),
     /// A device that is passed through: what it is, and its path in sysfs.
-    Device(String, PathBuf),
+    PassthroughDevice(String, PathBuf),
     /// A USB device that is passed through, by the ids of its vendor and its product.
-    Usb(u64, u64),
+    PassthroughUsb(u64, u64),
 }
 
 /// Decimal, or hexadecimal after `0x`.
@@ -113,60 +113,66 @@ fn number(text: &str) -> Option<u64> {
     text.strip_prefix("0x").map_or_else(|| text.parse().ok(), |digits| u64::from_str_radix(digits, 16).ok())
 }
 
-impl Definition {
+impl GuestDefinition {
     /// Reads a definition, also as an editor has saved it.
     pub fn parse(xml: &str) -> Result<Self, String> {
         let xml = xml.trim_start_matches('\u{feff}');
         let document = Document::parse(xml).map_err(|error| format!("not valid XML: {error}"))?;
         let root = document.root_element();
         let os = child(root, "os");
-        let variables =
-            os.and_then(|os| text(os, "nvram").or_else(|| attribute(child(os, "nvram")?, "source", "file")));
+        let variables = os.and_then(|os| {
+            child_text(os, "nvram").or_else(|| child_attribute(child(os, "nvram")?, "source", "file"))
+        });
         let has_flash = os.is_some_and(|os| {
-            attribute(os, "loader", "type") == Some("pflash") || os.attribute("firmware") == Some("efi")
+            child_attribute(os, "loader", "type") == Some("pflash") || os.attribute("firmware") == Some("efi")
         });
         let tpm = emulated_tpms(root).find(|backend| child(*backend, "source").is_none());
         Ok(Self {
             xml: xml.to_owned(),
-            name: text(root, "name").unwrap_or_default().to_owned(),
-            uuid: text(root, "uuid").and_then(canonical_uuid),
-            memory: child(root, "memory").and_then(bytes).unwrap_or(0),
+            name: child_text(root, "name").unwrap_or_default().to_owned(),
+            uuid: child_text(root, "uuid").and_then(canonical_uuid),
+            memory_bytes: child(root, "memory").and_then(bytes).unwrap_or(0),
             has_huge_pages: child(root, "memoryBacking")
                 .is_some_and(|backing| child(backing, "hugepages").is_some()),
-            processors: text(root, "vcpu").and_then(number).unwrap_or(1),
-            disks: devices(root, "disk").map(disk).collect(),
+            processors: child_text(root, "vcpu").and_then(number).unwrap_or(1),
+            disks: devices(root, "disk").map(parse_disk).collect(),
             interfaces: devices(root, "interface").count(),
-            variables: variables.map(PathBuf::from),
+            uefi_variables: variables.map(PathBuf::from),
             has_uefi: has_flash || variables.is_some(),
-            tpm: tpm
+            tpm_folder: tpm
                 .map(|backend| if backend.attribute("version") == Some("1.2") { "tpm1.2" } else { "tpm2" }),
-            needs: needs(root),
+            requirements: needs(root),
         })
     }
 
     /// The guest as it runs, in the file in which libvirt keeps its status.
-    pub fn of_status(status: &str) -> Option<Self> {
+    pub fn from_status_xml(status: &str) -> Option<Self> {
         Self::parse(status.get(status.find("<domain ")?..status.rfind("</domstatus>")?)?).ok()
     }
 
     /// Whether both write to the same disks.
-    pub fn has_disks_of(&self, other: &Self) -> bool {
+    pub fn has_same_disks(&self, other: &Self) -> bool {
         self.includes_disks_of(other) && other.includes_disks_of(self)
     }
 
     /// Whether it writes to each disk that the other one writes to.
     #[must_use]
     pub fn includes_disks_of(&self, other: &Self) -> bool {
-        other.disks.iter().filter(|disk| disk.is_written).all(|disk| {
+        other.disks.iter().filter(|disk| disk.is_writable).all(|disk| {
             self.disks
                 .iter()
-                .any(|own| own.is_written && own.target == disk.target && own.source == disk.source)
+                .any(|own| own.is_writable && own.target == disk.target && own.source == disk.source)
         })
     }
 
     /// The devices of the host that are passed through.
-    pub fn passed_through(&self) -> usize {
-        self.needs.iter().filter(|need| matches!(need, Need::Device(..) | Need::Usb(..))).count()
+    pub fn passthrough_device_count(&self) -> usize {
+        self.requirements
+            .iter()
+            .filter(|need| {
+                matches!(need, HostRequirement::PassthroughDevice(..) | HostRequirement::PassthroughUsb(..))
+            })
+            .count()
     }
 
     /// What this guest has otherwise than the `file`. libvirt completes a file, so only what an administrator changes is compared.
@@ -175,7 +181,7 @@ impl Definition {
         let source = |of: &Self, target: &str| {
             of.disks.iter().find(|disk| disk.target == target).map(|disk| disk.source.clone())
         };
-        for Disk { target, source: own, .. } in &self.disks {
+        for GuestDisk { target, source: own, .. } in &self.disks {
             match source(file, target) {
                 None => found.push(format!("it has the disk {target}")),
                 Some(other) if other != *own => found.push(format!("its disk {target} is {own}")),
@@ -185,22 +191,27 @@ impl Definition {
         let lacks =
             file.disks.iter().filter(|disk| !disk.is_optional && source(self, &disk.target).is_none());
         found.extend(lacks.map(|disk| format!("it lacks the disk {}", disk.target)));
-        let mebibytes = |of: &Self| of.memory.div_ceil(1 << 20);
+        let mebibytes = |of: &Self| of.memory_bytes.div_ceil(1 << 20);
         let counts = [
             (mebibytes(self), mebibytes(file), "MiB of memory"),
             (self.processors, file.processors, "processors"),
             (self.interfaces as u64, file.interfaces as u64, "network interfaces"),
-            (self.passed_through() as u64, file.passed_through() as u64, "devices of the host"),
+            (
+                self.passthrough_device_count() as u64,
+                file.passthrough_device_count() as u64,
+                "devices of the host",
+            ),
         ];
         // libvirt works out the memory of a file that has only NUMA cells.
-        let differ =
-            counts.into_iter().filter(|(own, other, _)| own != other && (*other, file.memory) != (0, 0));
+        let differ = counts
+            .into_iter()
+            .filter(|(own, other, _)| own != other && (*other, file.memory_bytes) != (0, 0));
         found.extend(differ.map(|(own, other, what)| format!("it has {own} {what} instead of {other}")));
         found
     }
 
     /// The XML for a guest without a lasting definition. libvirt keeps its TPM only if it is told to, and finds the TPM by the UUID.
-    pub fn keeping_its_tpm(&self, uuid: Option<&str>) -> String {
+    pub fn xml_with_persistent_tpm(&self, uuid: Option<&str>) -> String {
         edited(&self.xml, |root| {
             let forgetful = emulated_tpms(root).filter(|backend| !backend.has_attribute("persistent_state"));
             let after_name = |backend: Node<'_, '_>| backend.range().start + "<backend".len();
@@ -217,12 +228,13 @@ impl Definition {
     }
 
     /// The XML in which the disks with these targets are these image files.
-    pub fn with_images(&self, images: &[(String, PathBuf)]) -> String {
+    pub fn xml_with_images(&self, images: &[(String, PathBuf)]) -> String {
         edited(&self.xml, |root| {
             let change = |disk: Node<'_, '_>| {
-                let (_, image) =
-                    images.iter().find(|(target, _)| attribute(disk, "target", "dev") == Some(target))?;
-                let source = format!("<source file='{}'/>", crate::description::escaped(image.to_str()?));
+                let (_, image) = images
+                    .iter()
+                    .find(|(target, _)| child_attribute(disk, "target", "dev") == Some(target))?;
+                let source = format!("<source file='{}'/>", crate::backup_xml::escape_xml(image.to_str()?));
                 Some([
                     (disk.attribute_node("type")?.range(), "type='file'".to_owned()),
                     (child(disk, "source")?.range(), source),
@@ -233,7 +245,7 @@ impl Definition {
     }
 
     /// The XML for restored disks, which have all their data themselves.
-    pub fn without_backing_files(&self) -> String {
+    pub fn xml_without_backing_files(&self) -> String {
         edited(&self.xml, |root| {
             let backing = devices(root, "disk")
                 .flat_map(|disk| children(disk, "backingStore").chain(children(disk, "mirror")));
@@ -242,7 +254,7 @@ impl Definition {
     }
 }
 
-impl std::fmt::Display for Source {
+impl std::fmt::Display for DiskSource {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::File(path) | Self::Device(path) => write!(f, "{}", path.display()),
@@ -283,40 +295,41 @@ fn bytes(memory: Node<'_, '_>) -> Option<u64> {
     number(memory.text()?.trim())?.checked_mul(base.checked_pow(power)?)
 }
 
-pub(crate) fn disk(node: Node<'_, '_>) -> Disk {
-    let of_source = |name| attribute(node, "source", name);
+pub(crate) fn parse_disk(node: Node<'_, '_>) -> GuestDisk {
+    let of_source = |name| child_attribute(node, "source", name);
     let source = match (
         of_source("pool").zip(of_source("volume")),
         of_source("file"),
         of_source("dev"),
         of_source("protocol"),
     ) {
-        (Some((pool, volume)), ..) => Source::Volume { pool: pool.to_owned(), volume: volume.to_owned() },
-        (None, Some(file), ..) if !file.is_empty() => Source::File(file.into()),
-        (None, _, Some(device), _) => Source::Device(device.into()),
+        (Some((pool, volume)), ..) => DiskSource::Volume { pool: pool.to_owned(), volume: volume.to_owned() },
+        (None, Some(file), ..) if !file.is_empty() => DiskSource::File(file.into()),
+        (None, _, Some(device), _) => DiskSource::Device(device.into()),
         (None, _, None, Some(protocol)) => {
-            Source::Network(format!("{protocol}:{}", of_source("name").unwrap_or_default()))
+            DiskSource::Network(format!("{protocol}:{}", of_source("name").unwrap_or_default()))
         }
-        (None, _, None, None) => Source::Empty,
+        (None, _, None, None) => DiskSource::Empty,
     };
     let is_written = child(node, "readonly").is_none() && node.attribute("device") != Some("cdrom");
     let is_encrypted = node.descendants().any(|inner| inner.has_tag_name("encryption"));
-    Disk {
-        target: attribute(node, "target", "dev").unwrap_or_default().to_owned(),
-        format: attribute(node, "driver", "type").unwrap_or("raw").to_owned(),
+    GuestDisk {
+        target: child_attribute(node, "target", "dev").unwrap_or_default().to_owned(),
+        format: child_attribute(node, "driver", "type").unwrap_or("raw").to_owned(),
         index: of_source("index").unwrap_or_default().to_owned(),
         has_backing: children(node, "backingStore").any(|backing| backing.has_children()),
         is_encrypted,
         is_optional: of_source("startupPolicy") == Some("optional"),
         is_removable: matches!(node.attribute("device"), Some("cdrom" | "floppy")),
-        mirror: child(node, "mirror")
-            .and_then(|mirror| attribute(mirror, "source", "file"))
+        mirror_file: child(node, "mirror")
+            .and_then(|mirror| child_attribute(mirror, "source", "file"))
             .map(PathBuf::from),
-        copied_to: child(node, "mirror").and_then(|mirror| {
-            let path = attribute(mirror, "source", "file").or_else(|| attribute(mirror, "source", "dev"))?;
+        copy_destination: child(node, "mirror").and_then(|mirror| {
+            let path = child_attribute(mirror, "source", "file")
+                .or_else(|| child_attribute(mirror, "source", "dev"))?;
             Some((path.into(), mirror.attribute("ready") == Some("yes")))
         }),
-        is_special: [
+        copy_obstacle: [
             (child(node, "shareable").is_some(), "is shared with other guests"),
             (node.attribute("device") == Some("lun"), "is a SCSI device that is passed through"),
             (is_encrypted, "is encrypted by QEMU, and its copy would not be"),
@@ -324,36 +337,38 @@ pub(crate) fn disk(node: Node<'_, '_>) -> Disk {
         ]
         .into_iter()
         .find_map(|(is, why)| is.then_some(why)),
-        is_written,
+        is_writable: is_written,
         source,
-        remote: Remote::of(node),
+        network_disk: NetworkDisk::parse(node),
     }
 }
 
-fn needs(root: Node<'_, '_>) -> Vec<Need> {
-    let (os, emulator) = (child(root, "os"), child(root, "devices").and_then(|all| text(all, "emulator")));
+fn needs(root: Node<'_, '_>) -> Vec<HostRequirement> {
+    let (os, emulator) =
+        (child(root, "os"), child(root, "devices").and_then(|all| child_text(all, "emulator")));
     let mut files = vec![("emulator", emulator)];
     files.extend(os.into_iter().flat_map(|os| {
         [
-            ("firmware", text(os, "loader")),
-            ("kernel", text(os, "kernel")),
-            ("initial RAM disk", text(os, "initrd")),
+            ("firmware", child_text(os, "loader")),
+            ("kernel", child_text(os, "kernel")),
+            ("initial RAM disk", child_text(os, "initrd")),
         ]
     }));
     files.extend(
-        devices(root, "filesystem").map(|shared| ("shared directory", attribute(shared, "source", "dir"))),
+        devices(root, "filesystem")
+            .map(|shared| ("shared directory", child_attribute(shared, "source", "dir"))),
     );
-    let files = files
-        .into_iter()
-        .filter_map(|(what, path)| Some(Need::File(what, path.filter(|path| path.starts_with('/'))?.into())));
-    let mut needs: Vec<Need> = files.collect();
+    let files = files.into_iter().filter_map(|(what, path)| {
+        Some(HostRequirement::File(what, path.filter(|path| path.starts_with('/'))?.into()))
+    });
+    let mut needs: Vec<HostRequirement> = files.collect();
 
     for interface in devices(root, "interface") {
-        let of_source = |name| attribute(interface, "source", name).map(str::to_owned);
+        let of_source = |name| child_attribute(interface, "source", name).map(str::to_owned);
         needs.extend(match interface.attribute("type") {
-            Some("network") => of_source("network").map(Need::Network),
-            Some("bridge") => of_source("bridge").map(Need::Interface),
-            Some("direct") => of_source("dev").map(Need::Interface),
+            Some("network") => of_source("network").map(HostRequirement::Network),
+            Some("bridge") => of_source("bridge").map(HostRequirement::Interface),
+            Some("direct") => of_source("dev").map(HostRequirement::Interface),
             Some("hostdev") => child(interface, "source").and_then(pci_device),
             Some(_) | None => None,
         });
@@ -366,29 +381,29 @@ fn needs(root: Node<'_, '_>) -> Vec<Need> {
             _ => None,
         }
     });
-    needs.extend(secrets.map(|uuid| Need::Secret(uuid.to_owned())));
+    needs.extend(secrets.map(|uuid| HostRequirement::Secret(uuid.to_owned())));
     needs
 }
 
-fn host_device(node: Node<'_, '_>) -> Option<Need> {
+fn host_device(node: Node<'_, '_>) -> Option<HostRequirement> {
     let source =
         child(node, "source").filter(|source| source.attribute("startupPolicy") != Some("optional"))?;
-    let id = |of, name| attribute(source, of, name).and_then(number);
+    let id = |of, name| child_attribute(source, of, name).and_then(number);
     match node.attribute("type")? {
         "pci" => pci_device(source),
         "usb" => id("vendor", "id")
             .zip(id("product", "id"))
-            .map(|(vendor, product)| Need::Usb(vendor, product))
+            .map(|(vendor, product)| HostRequirement::PassthroughUsb(vendor, product))
             .or_else(|| {
                 let (bus, device) = id("address", "bus").zip(id("address", "device"))?;
-                Some(Need::Device(
+                Some(HostRequirement::PassthroughDevice(
                     format!("USB device {device} of bus {bus}"),
                     format!("/dev/bus/usb/{bus:03}/{device:03}").into(),
                 ))
             }),
         "mdev" => {
-            let uuid = attribute(source, "address", "uuid")?;
-            Some(Need::Device(
+            let uuid = child_attribute(source, "address", "uuid")?;
+            Some(HostRequirement::PassthroughDevice(
                 format!("mediated device {uuid}"),
                 format!("/sys/bus/mdev/devices/{uuid}").into(),
             ))
@@ -397,12 +412,15 @@ fn host_device(node: Node<'_, '_>) -> Option<Need> {
     }
 }
 
-fn pci_device(source: Node<'_, '_>) -> Option<Need> {
-    let [domain, bus, slot, function] =
-        ["domain", "bus", "slot", "function"].map(|name| attribute(source, "address", name).and_then(number));
+fn pci_device(source: Node<'_, '_>) -> Option<HostRequirement> {
+    let [domain, bus, slot, function] = ["domain", "bus", "slot", "function"]
+        .map(|name| child_attribute(source, "address", name).and_then(number));
     let address =
         format!("{:04x}:{:02x}:{:02x}.{:x}", domain.unwrap_or(0), bus?, slot?, function.unwrap_or(0));
-    Some(Need::Device(format!("PCI device {address}"), format!("/sys/bus/pci/devices/{address}").into()))
+    Some(HostRequirement::PassthroughDevice(
+        format!("PCI device {address}"),
+        format!("/sys/bus/pci/devices/{address}").into(),
+    ))
 }
 
 #[cfg(test)]
@@ -420,21 +438,25 @@ mod tests {
 
     #[test]
     fn a_file_as_people_write_it_tells_what_the_guest_needs() {
-        let guest = Definition::parse(FILE).unwrap();
+        let guest = GuestDefinition::parse(FILE).unwrap();
         assert_eq!(
-            (guest.name.as_str(), guest.memory, guest.has_uefi, guest.tpm),
+            (guest.name.as_str(), guest.memory_bytes, guest.has_uefi, guest.tpm_folder),
             ("vm", 1 << 30, true, Some("tpm2"))
         );
         let needs = [
-            Need::Interface("br0".to_owned()),
-            Need::Device("PCI device 0000:3b:00.1".to_owned(), "/sys/bus/pci/devices/0000:3b:00.1".into()),
+            HostRequirement::Interface("br0".to_owned()),
+            HostRequirement::PassthroughDevice(
+                "PCI device 0000:3b:00.1".to_owned(),
+                "/sys/bus/pci/devices/0000:3b:00.1".into(),
+            ),
         ];
-        assert_eq!(guest.needs, needs);
+        assert_eq!(guest.requirements, needs);
         let kept =
-            Definition::parse(&guest.keeping_its_tpm(Some("3EF2C7A86B0B4A869A390F1C2B7D5E10"))).unwrap();
+            GuestDefinition::parse(&guest.xml_with_persistent_tpm(Some("3EF2C7A86B0B4A869A390F1C2B7D5E10")))
+                .unwrap();
         assert_eq!(kept.uuid.as_deref(), Some("3ef2c7a8-6b0b-4a86-9a39-0f1c2b7d5e10"));
         assert!(kept.xml.contains("<backend persistent_state='yes' type='emulator'/>"));
-        assert_eq!(kept.keeping_its_tpm(Some("other")), kept.xml);
+        assert_eq!(kept.xml_with_persistent_tpm(Some("other")), kept.xml);
     }
 
     #[test]
@@ -446,8 +468,8 @@ mod tests {
             ("<disk><encryption format='luks'/>", Some("is encrypted by QEMU, and its copy would not be")),
             ("<disk><transient/>", Some("loses its changes at each start")),
         ] {
-            let guest = Definition::parse(&FILE.replace("<disk device='disk'>", disk)).unwrap();
-            assert_eq!((guest.disks[0].is_written, guest.disks[0].is_special), (true, why), "{disk}");
+            let guest = GuestDefinition::parse(&FILE.replace("<disk device='disk'>", disk)).unwrap();
+            assert_eq!((guest.disks[0].is_writable, guest.disks[0].copy_obstacle), (true, why), "{disk}");
         }
     }
 
@@ -466,9 +488,9 @@ mod tests {
             ),
             ("<tpm>", "<interface type='user'/><tpm>", Some("it has 2 network interfaces instead of 1")),
         ] {
-            let running = Definition::parse(&FILE.replace(old, new)).unwrap();
+            let running = GuestDefinition::parse(&FILE.replace(old, new)).unwrap();
             assert_eq!(
-                running.differences(&Definition::parse(FILE).unwrap()),
+                running.differences(&GuestDefinition::parse(FILE).unwrap()),
                 Vec::from_iter(difference),
                 "{new}"
             );

@@ -3,8 +3,8 @@
 
 use std::fmt;
 
-/// The command whose answer [`DomainRef::in_list`] and [`listed`] read.
-pub const LIST_ALL: [&str; 4] = ["list", "--all", "--uuid", "--name"];
+/// The command whose answer [`DomainRef::find_in_list`] and [`parse_list`] read.
+pub const LIST_ALL_ARGS: [&str; 4] = ["list", "--all", "--uuid", "--name"];
 /// The length of a UUID with its hyphens.
 const UUID_LEN: usize = 36;
 
@@ -16,7 +16,7 @@ const UUID_LEN: usize = 36;
 pub struct DomainRef(String);
 
 impl DomainRef {
-    /// `None`: the name could stand for another guest. Run [`LIST_ALL`], and use [`DomainRef::in_list`].
+    /// `None`: the name could stand for another guest. Run [`LIST_ALL_ARGS`], and use [`DomainRef::find_in_list`].
     #[must_use]
     pub fn by_plain_name(name: &str) -> Option<Self> {
         (is_word(name) && !is_like_id(name) && name.len() != UUID_LEN).then(|| Self(name.to_owned()))
@@ -32,8 +32,8 @@ impl DomainRef {
 
     /// The guest with this name in the answer of `list --uuid --name`.
     #[must_use]
-    pub fn in_list(list: &str, name: &str) -> Option<Self> {
-        listed(list).find_map(|(domain, other)| (other == name).then_some(domain))
+    pub fn find_in_list(list: &str, name: &str) -> Option<Self> {
+        parse_list(list).find_map(|(domain, other)| (other == name).then_some(domain))
     }
 
     /// The guest with this name. `ask` runs a command of `virsh`, if the name is not plain. `None`: libvirt does not list such a guest.
@@ -43,13 +43,13 @@ impl DomainRef {
     pub fn find<E>(name: &str, ask: impl FnOnce(&[&str]) -> Result<String, E>) -> Result<Option<Self>, E> {
         match Self::by_plain_name(name) {
             Some(plain) => Ok(Some(plain)),
-            None => Ok(Self::in_list(&ask(&LIST_ALL)?, name)),
+            None => Ok(Self::find_in_list(&ask(&LIST_ALL_ARGS)?, name)),
         }
     }
 
     /// A command about this guest. `words` begins with the name of the command.
     #[must_use]
-    pub fn command<'a>(&'a self, words: &[&'a str]) -> Vec<&'a str> {
+    pub fn command_args<'a>(&'a self, words: &[&'a str]) -> Vec<&'a str> {
         [words, &["--domain", &self.0]].concat()
     }
 }
@@ -61,21 +61,21 @@ impl fmt::Display for DomainRef {
 }
 
 /// Each guest in the answer of `list --uuid --name`, by its UUID and with its name.
-pub fn listed(list: &str) -> impl Iterator<Item = (DomainRef, &str)> {
+pub fn parse_list(list: &str) -> impl Iterator<Item = (DomainRef, &str)> {
     let pairs = list.lines().filter_map(|line| line.trim().split_once(' '));
     pairs.filter_map(|(uuid, name)| Some((DomainRef::by_uuid(uuid)?, name.trim())))
 }
 
 /// A line for a shell that shuts a guest down. Unlike other commands, `domid` does not take a number for an id.
 #[must_use]
-pub fn shutdown_in_shell(name: &str) -> String {
-    let domain = if is_like_id(name) { format!("$(virsh domid {name})") } else { in_shell(name) };
+pub fn shutdown_shell_command(name: &str) -> String {
+    let domain = if is_like_id(name) { format!("$(virsh domid {name})") } else { quote_for_shell(name) };
     format!("virsh shutdown --domain {domain}")
 }
 
 /// The name of a guest as one word of a command that a person types.
 #[must_use]
-pub fn in_shell(name: &str) -> String {
+pub fn quote_for_shell(name: &str) -> String {
     if is_word(name) { name.to_owned() } else { format!("'{}'", name.replace('\'', r"'\''")) }
 }
 
@@ -101,11 +101,11 @@ mod tests {
         let looked_up = ["1", "007", "-0", "+1", MAIL, "my guest", "a;b", "büro"].map(|name| (name, OTHER));
         for (name, expected) in plain.into_iter().chain(looked_up) {
             let list = format!("warning: a b\n{MAIL} mail                          \n{OTHER} {name:30}\n");
-            let domain = DomainRef::find(name, |words| (words == LIST_ALL).then_some(list).ok_or(()))
+            let domain = DomainRef::find(name, |words| (words == LIST_ALL_ARGS).then_some(list).ok_or(()))
                 .unwrap()
                 .unwrap();
             assert_eq!(
-                domain.command(&["domstate", "--reason"]),
+                domain.command_args(&["domstate", "--reason"]),
                 ["domstate", "--reason", "--domain", expected]
             );
         }

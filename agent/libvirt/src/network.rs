@@ -2,20 +2,20 @@
 
 use roxmltree::Document;
 
-use crate::xml::{attribute, child};
+use crate::xml::{child, child_attribute};
 
 /// Has a file with the status of each active network.
-pub const ACTIVE: &str = "/run/libvirt/network";
+pub const STATUS_FOLDER: &str = "/run/libvirt/network";
 
 /// The host's own bridge for which a network stands, by its status. A bridge that libvirt has made has no uplink.
 #[must_use]
 pub fn host_bridge(status: &str) -> Option<String> {
     let document = Document::parse(status).ok()?;
     let network = child(document.root_element(), "network")?;
-    if attribute(network, "forward", "mode") != Some("bridge") {
+    if child_attribute(network, "forward", "mode") != Some("bridge") {
         return None;
     }
-    attribute(network, "bridge", "name").map(str::to_owned)
+    child_attribute(network, "bridge", "name").map(str::to_owned)
 }
 
 #[cfg(test)]

@@ -3,27 +3,27 @@
 
 use roxmltree::Document;
 
-use crate::xml::{attribute, child, children, text};
+use crate::xml::{child, child_attribute, child_text, children};
 
 /// The processor of a running guest.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Processor {
+pub struct GuestProcessor {
     /// The options of `domcapabilities` and `hypervisor-cpu-compare` that name the guest's hypervisor.
-    pub hypervisor: Vec<String>,
-    /// Its model and features, for `hypervisor-cpu-compare`. `None`: it is the processor of its host, which [`of_host`] reads.
+    pub hypervisor_args: Vec<String>,
+    /// Its model and features, for `hypervisor-cpu-compare`. `None`: it is the processor of its host, which [`host_processor_xml`] reads.
     pub xml: Option<String>,
 }
 
-impl Processor {
+impl GuestProcessor {
     /// The name and the processor of a guest, by `virsh dumpxml` while it runs. `None`: the text is not such a definition.
     #[must_use]
-    pub fn of_guest(xml: &str) -> Option<(String, Self)> {
+    pub fn from_guest_xml(xml: &str) -> Option<(String, Self)> {
         let document = Document::parse(xml).ok()?;
         let (root, os) = (document.root_element(), child(document.root_element(), "os")?);
         let options = [
             ("--virttype", root.attribute("type")),
-            ("--emulator", child(root, "devices").and_then(|devices| text(devices, "emulator"))),
-            ("--arch", attribute(os, "type", "arch")),
+            ("--emulator", child(root, "devices").and_then(|devices| child_text(devices, "emulator"))),
+            ("--arch", child_attribute(os, "type", "arch")),
         ];
         let hypervisor =
             options.into_iter().filter_map(|(option, value)| Some(format!("{option}={}", value?)));
@@ -35,13 +35,16 @@ impl Processor {
                 .filter(|part| ["model", "vendor", "feature"].contains(&part.tag_name().name()));
             element(parts.filter_map(|part| xml.get(part.range())))
         });
-        Some((text(root, "name")?.to_owned(), Self { hypervisor: hypervisor.collect(), xml: described }))
+        Some((
+            child_text(root, "name")?.to_owned(),
+            Self { hypervisor_args: hypervisor.collect(), xml: described },
+        ))
     }
 }
 
 /// The processor that a host passes through to its guests, by `virsh domcapabilities`. `None`: libvirt cannot describe it, as on ARM.
 #[must_use]
-pub fn of_host(capabilities: &str) -> Option<String> {
+pub fn host_processor_xml(capabilities: &str) -> Option<String> {
     let document = Document::parse(capabilities).ok()?;
     let mut modes = children(child(document.root_element(), "cpu")?, "mode");
     let model =
@@ -58,9 +61,9 @@ fn element<'a>(parts: impl Iterator<Item = &'a str>) -> String {
     format!("<cpu mode='custom' match='exact'>{}</cpu>", parts.collect::<String>())
 }
 
-/// What a host's processor lacks, in the [errors](crate::errors) of `hypervisor-cpu-compare --error`. `None`: the comparison has failed.
+/// What a host's processor lacks, in the [errors](crate::extract_errors) of `hypervisor-cpu-compare --error`. `None`: the comparison has failed.
 #[must_use]
-pub fn lacks(errors: &str) -> Option<&str> {
+pub fn missing_features(errors: &str) -> Option<&str> {
     let (_, why) = errors.split_once("the CPU is incompatible with host CPU")?;
     Some(why.strip_prefix(": ").unwrap_or("libvirt names no feature"))
 }
@@ -75,12 +78,12 @@ mod tests {
             let xml = format!(
                 "<domain type='kvm'><name>erp</name><os><type arch='x86_64'>hvm</type></os>{cpu}<devices><emulator>/qemu</emulator></devices></domain>"
             );
-            Processor::of_guest(&xml).unwrap().1
+            GuestProcessor::from_guest_xml(&xml).unwrap().1
         };
         let custom = of(
             "<cpu mode='custom' check='full'><model>EPYC</model><topology cores='2'/><feature policy='require' name='aes'/></cpu>",
         );
-        assert_eq!(custom.hypervisor, ["--virttype=kvm", "--emulator=/qemu", "--arch=x86_64"]);
+        assert_eq!(custom.hypervisor_args, ["--virttype=kvm", "--emulator=/qemu", "--arch=x86_64"]);
         assert_eq!(
             custom.xml.unwrap(),
             "<cpu mode='custom' match='exact'><model>EPYC</model><feature policy='require' name='aes'/></cpu>"
@@ -91,7 +94,7 @@ mod tests {
     #[test]
     fn the_processor_of_a_host_is_its_model_without_what_never_migrates() {
         let of = |mode: &str| {
-            of_host(&format!(
+            host_processor_xml(&format!(
                 "<domainCapabilities><cpu><mode name='host-passthrough'/>{mode}</cpu></domainCapabilities>"
             ))
         };
@@ -106,7 +109,7 @@ mod tests {
         let errors = format!(
             "Failed to compare hypervisor CPU with /run/x; the CPU is incompatible with host CPU: {why}"
         );
-        assert_eq!(lacks(&errors), Some(why));
-        assert_eq!(lacks("failed to connect to the hypervisor"), None);
+        assert_eq!(missing_features(&errors), Some(why));
+        assert_eq!(missing_features("failed to connect to the hypervisor"), None);
     }
 }

@@ -2,17 +2,17 @@
 
 /// The state of a guest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum State {
+pub enum DomainState {
     /// It has a process that may write.
     Active,
     /// Its system has suspended itself to memory.
-    Asleep,
+    SuspendedToMemory,
     /// It has a process whose processors stand still.
-    Paused(Pause),
+    Paused(PauseReason),
     /// It has no process, or libvirt does not know it.
     Off,
     /// It has no process, because its system has shut down.
-    ShutDown,
+    ShutDownByGuest,
     /// It has no process, because its memory was saved to a file.
     Saved,
     /// It has no process, because it was migrated to another host.
@@ -25,28 +25,28 @@ pub enum State {
 
 /// Why a guest is paused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Pause {
+pub enum PauseReason {
     /// A person or a program has paused it.
-    ByHand,
+    Manual,
     /// A disk has failed, or is full.
     StorageFailed,
     /// Its watchdog has expired, or its kernel has reported a panic.
-    Hangs,
+    WatchdogOrPanic,
     /// libvirt migrates, saves or starts it.
-    Passing,
+    Transient,
 }
 
-impl State {
+impl DomainState {
     /// By the answer of `domstate --reason`. `None`: the answer has no state.
     #[must_use]
-    pub fn with_reason(answer: &str) -> Option<Self> {
+    pub fn from_domstate(answer: &str) -> Option<Self> {
         state_and_reason(answer).map(|(state, reason)| Self::of(state, reason))
     }
 
     /// By the table of `list --all`, which has no reasons. `None`: the guest is not listed. The name must be ASCII: in the C locale,
     /// the table has `\xff` for any other byte.
     #[must_use]
-    pub fn in_table(table: &str, name: &str) -> Option<Self> {
+    pub fn from_list_table(table: &str, name: &str) -> Option<Self> {
         // The columns are apart by at least two spaces. A name may have single spaces.
         table.lines().find_map(|line| {
             let (rest, state) = line.trim().rsplit_once("  ")?;
@@ -56,7 +56,7 @@ impl State {
 
     /// By the end of the last process in a guest's log (`qemuLogOperation` and `qemuProcessStop` in libvirt's source). `None`: it has not ended.
     #[must_use]
-    pub fn in_log(log: &str) -> Option<Self> {
+    pub fn from_log(log: &str) -> Option<Self> {
         const END: &str = ": shutting down, reason=";
         let last = log.lines().rfind(|line| line.contains(END) || line.contains(": starting up "))?;
         Some(Self::of("shut off", last.split_once(END)?.1))
@@ -65,25 +65,25 @@ impl State {
     /// Whether the guest has no process.
     #[must_use]
     pub fn is_off(self) -> bool {
-        matches!(self, Self::Off | Self::ShutDown | Self::Saved | Self::MigratedAway)
+        matches!(self, Self::Off | Self::ShutDownByGuest | Self::Saved | Self::MigratedAway)
     }
 
     fn of(state: &str, reason: &str) -> Self {
         match (state, reason) {
             ("running" | "idle" | "in shutdown", _) => Self::Active,
             // After `api error`, libvirt has failed to end a pause of its own, and tries no more.
-            ("paused", "user" | "from snapshot" | "api error") => Self::Paused(Pause::ByHand),
-            ("paused", "I/O error") => Self::Paused(Pause::StorageFailed),
-            ("paused", "watchdog" | "crashed") => Self::Paused(Pause::Hangs),
+            ("paused", "user" | "from snapshot" | "api error") => Self::Paused(PauseReason::Manual),
+            ("paused", "I/O error") => Self::Paused(PauseReason::StorageFailed),
+            ("paused", "watchdog" | "crashed") => Self::Paused(PauseReason::WatchdogOrPanic),
             // `migrating`, `post-copy`, `post-copy failed`, `saving`, `dumping`, `creating snapshot`, `starting up`, `shutting down`, `unknown`
-            ("paused", _) => Self::Paused(Pause::Passing),
-            ("shut off", "shutdown") => Self::ShutDown,
+            ("paused", _) => Self::Paused(PauseReason::Transient),
+            ("shut off", "shutdown") => Self::ShutDownByGuest,
             ("shut off", "saved") => Self::Saved,
             ("shut off", "migrated") => Self::MigratedAway,
             // `destroyed`, `crashed`, `failed`, `from snapshot`, `daemon`, `unknown`
             ("shut off", _) => Self::Off,
             ("crashed", _) => Self::Crashed,
-            ("pmsuspended", _) => Self::Asleep,
+            ("pmsuspended", _) => Self::SuspendedToMemory,
             (_, _) => Self::Other,
         }
     }
@@ -91,7 +91,7 @@ impl State {
 
 /// Whether a guest runs, by the file in which libvirt notes its status (`virDomainObjFormat` in libvirt's source).
 #[must_use]
-pub fn runs_by_status(file: &str) -> bool {
+pub fn is_running_in_status_xml(file: &str) -> bool {
     file.contains("<domstatus state='running' ")
 }
 
@@ -121,27 +121,27 @@ mod tests {
     fn each_reason_has_its_meaning() {
         // The state, whether the guest has migrated, and whether it was never handed over.
         for (answer, expected) in [
-            ("running (booted)\n", (Some(State::Active), false, true)),
-            ("a warning\nrunning (unpaused)\n", (Some(State::Active), false, true)),
-            ("running (migrated)", (Some(State::Active), true, true)),
-            ("running (migration canceled)\n", (Some(State::Active), false, false)),
-            ("paused (migrating)", (Some(State::Paused(Pause::Passing)), false, false)),
-            ("paused (post-copy)", (Some(State::Paused(Pause::Passing)), true, false)),
-            ("paused (user)", (Some(State::Paused(Pause::ByHand)), false, false)),
-            ("paused (I/O error)\n", (Some(State::Paused(Pause::StorageFailed)), false, false)),
-            ("paused (watchdog)", (Some(State::Paused(Pause::Hangs)), false, false)),
-            ("shut off (shutdown)", (Some(State::ShutDown), false, false)),
-            ("shut off (migrated)", (Some(State::MigratedAway), true, false)),
-            ("shut off (saved)", (Some(State::Saved), false, false)),
-            ("shut off (from snapshot)", (Some(State::Off), false, false)),
-            ("paused (saving)", (Some(State::Paused(Pause::Passing)), false, false)),
-            ("paused (api error)", (Some(State::Paused(Pause::ByHand)), false, false)),
-            ("pmsuspended (unknown)", (Some(State::Asleep), false, false)),
-            ("dreaming (unknown)", (Some(State::Other), false, false)),
+            ("running (booted)\n", (Some(DomainState::Active), false, true)),
+            ("a warning\nrunning (unpaused)\n", (Some(DomainState::Active), false, true)),
+            ("running (migrated)", (Some(DomainState::Active), true, true)),
+            ("running (migration canceled)\n", (Some(DomainState::Active), false, false)),
+            ("paused (migrating)", (Some(DomainState::Paused(PauseReason::Transient)), false, false)),
+            ("paused (post-copy)", (Some(DomainState::Paused(PauseReason::Transient)), true, false)),
+            ("paused (user)", (Some(DomainState::Paused(PauseReason::Manual)), false, false)),
+            ("paused (I/O error)\n", (Some(DomainState::Paused(PauseReason::StorageFailed)), false, false)),
+            ("paused (watchdog)", (Some(DomainState::Paused(PauseReason::WatchdogOrPanic)), false, false)),
+            ("shut off (shutdown)", (Some(DomainState::ShutDownByGuest), false, false)),
+            ("shut off (migrated)", (Some(DomainState::MigratedAway), true, false)),
+            ("shut off (saved)", (Some(DomainState::Saved), false, false)),
+            ("shut off (from snapshot)", (Some(DomainState::Off), false, false)),
+            ("paused (saving)", (Some(DomainState::Paused(PauseReason::Transient)), false, false)),
+            ("paused (api error)", (Some(DomainState::Paused(PauseReason::Manual)), false, false)),
+            ("pmsuspended (unknown)", (Some(DomainState::SuspendedToMemory), false, false)),
+            ("dreaming (unknown)", (Some(DomainState::Other), false, false)),
             ("", (None, false, false)),
         ] {
             assert_eq!(
-                (State::with_reason(answer), has_migrated(answer), was_never_handed_over(answer)),
+                (DomainState::from_domstate(answer), has_migrated(answer), was_never_handed_over(answer)),
                 expected,
                 "{answer}"
             );
@@ -151,10 +151,16 @@ mod tests {
     #[test]
     fn a_guest_is_found_by_its_whole_name() {
         let table = "a warning\n 1    db old     running\n 12   7          paused\n -    db         shut off\n 3    new        dreaming\n";
-        let states = ["db", "7", "new", "1", "old"].map(|name| State::in_table(table, name));
+        let states = ["db", "7", "new", "1", "old"].map(|name| DomainState::from_list_table(table, name));
         assert_eq!(
             states,
-            [Some(State::Off), Some(State::Paused(Pause::Passing)), Some(State::Other), None, None]
+            [
+                Some(DomainState::Off),
+                Some(DomainState::Paused(PauseReason::Transient)),
+                Some(DomainState::Other),
+                None,
+                None
+            ]
         );
     }
 
@@ -171,8 +177,8 @@ mod tests {
         let logs =
             [[start, migrated, signal], [migrated, start, ""], [migrated, start, &crashed], ["", "", ""]];
         assert_eq!(
-            logs.map(|log| State::in_log(&log.concat())),
-            [Some(State::MigratedAway), None, Some(State::Off), None]
+            logs.map(|log| DomainState::from_log(&log.concat())),
+            [Some(DomainState::MigratedAway), None, Some(DomainState::Off), None]
         );
     }
 }

@@ -10,11 +10,11 @@ pub(crate) fn child<'a, 'i>(node: Node<'a, 'i>, name: &'a str) -> Option<Node<'a
     children(node, name).next()
 }
 
-pub(crate) fn attribute<'a>(node: Node<'a, '_>, of: &'a str, name: &str) -> Option<&'a str> {
+pub(crate) fn child_attribute<'a>(node: Node<'a, '_>, of: &'a str, name: &str) -> Option<&'a str> {
     child(node, of)?.attribute(name)
 }
 
-pub(crate) fn text<'a>(node: Node<'a, '_>, of: &'a str) -> Option<&'a str> {
+pub(crate) fn child_text<'a>(node: Node<'a, '_>, of: &'a str) -> Option<&'a str> {
     child(node, of)?.text().map(str::trim).filter(|text| !text.is_empty())
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use palisade_client::all_of;
 use palisade_core::config::Workload;
 use palisade_guests::processors::{self, Misfits, uri_of};
-use palisade_libvirt::SYSTEM;
+use palisade_libvirt::SYSTEM_URI;
 
 /// Follows the sentences about processors that do not fit.
 const REMEDY: &str = "To migrate live, give such a guest a processor model that all its hosts have, as `virsh hypervisor-cpu-baseline` finds it";
@@ -53,7 +53,7 @@ pub(crate) fn misfits(me: &str, moves: &[(&Workload, &str, &str)]) -> Vec<String
     for (workload, from, to) in moves.iter().filter(|(workload, ..)| workload.migrates()) {
         by_hosts.entry((from, to)).or_default().extend(workload.guests().map(|guest| guest.domain.clone()));
     }
-    let uri = |host: &str| if host == me { SYSTEM.to_owned() } else { uri_of(host) };
+    let uri = |host: &str| if host == me { SYSTEM_URI.to_owned() } else { uri_of(host) };
     let compare = |((from, to), guests): ((&str, &str), Vec<String>)| {
         Comparison { to: to.to_owned(), misfits: processors::misfits(&uri(from), &uri(to), &guests) }
             .warnings(|_| true)

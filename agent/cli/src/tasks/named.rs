@@ -143,7 +143,7 @@ tasks! {
     fn discard_guest(deleted: &Deleted) -> () { deleted.discard() }
     /// The inner error says why the processors were not compared.
     fn compare_processors(guests: &[String], to: &str) -> Result<Misfits, String> {
-        Ok(processors::misfits(palisade_libvirt::SYSTEM, &processors::uri_of(to), guests))
+        Ok(processors::misfits(palisade_libvirt::SYSTEM_URI, &processors::uri_of(to), guests))
     }
 
     fn guest_facts(name: &str) -> GuestFacts { copying::guest_facts(name) }

@@ -36,7 +36,7 @@ impl Libvirt {
     /// The domain's name as one word of a command that a person types.
     #[must_use]
     pub fn in_shell(&self) -> String {
-        palisade_libvirt::in_shell(&self.domain)
+        palisade_libvirt::quote_for_shell(&self.domain)
     }
 
     /// The domain of this name, with the default settings.
@@ -124,8 +124,8 @@ impl Kind for Libvirt {
             what: format!("domain {domain}"),
             ask: ["virsh", "-q", "list", "--state-running", "--name"].map(str::to_owned).to_vec(),
             runs: domain.clone(),
-            file: Some(format!("{}/{domain}.xml", palisade_libvirt::RUNNING)),
-            end: palisade_libvirt::shutdown_in_shell(domain),
+            file: Some(format!("{}/{domain}.xml", palisade_libvirt::STATUS_FOLDER)),
+            end: palisade_libvirt::shutdown_shell_command(domain),
         })
     }
 }

@@ -3,7 +3,7 @@
 //! A system that hangs keeps the agent's channel open, and does not answer. A closed channel means a boot, a shutdown or a stopped service,
 //! and a silent libvirt says nothing about the guest. Neither counts as a failure, because a failure restarts the guest.
 
-use palisade_libvirt::{DomainRef, LIST_ALL, SYSTEM};
+use palisade_libvirt::{DomainRef, LIST_ALL_ARGS, SYSTEM_URI};
 
 use super::libvirt::virsh;
 use super::sampler::{Duration, Look, ProbeContext, Sample, probe};
@@ -20,15 +20,15 @@ impl Look for probe::GuestAgent {
         };
         let mut domain = DomainRef::by_plain_name(&name);
         if domain.is_none() {
-            let all = context.ended(&virsh(SYSTEM, &LIST_ALL), timeout).await.ok();
-            domain = all.and_then(|(all, _)| DomainRef::in_list(&all.output, &name));
+            let all = context.ended(&virsh(SYSTEM_URI, &LIST_ALL_ARGS), timeout).await.ok();
+            domain = all.and_then(|(all, _)| DomainRef::find_in_list(&all.output, &name));
         }
         let Some(domain) = domain else {
             return Sample::Untaken("libvirt does not list the guest".to_owned());
         };
         let seconds = timeout.as_secs().max(1).to_string();
         let ping = ["qemu-agent-command", "--timeout", &seconds, "--cmd", r#"{"execute":"guest-ping"}"#];
-        let ping = virsh(SYSTEM, &domain.command(&ping));
+        let ping = virsh(SYSTEM_URI, &domain.command_args(&ping));
         match context.ended(&ping, timeout + LIBVIRT_NEEDS).await {
             Ok((ended, took_us)) if ended.status.success() => Sample::Answered { took_us },
             Ok((ended, _)) if SILENT.iter().any(|words| ended.output.contains(words)) => {
@@ -36,7 +36,7 @@ impl Look for probe::GuestAgent {
             }
             Ok((ended, _)) => Sample::Untaken(format!(
                 "{}. The guest needs the package qemu-guest-agent, and the channel org.qemu.guest_agent.0",
-                palisade_libvirt::errors(&ended.output)
+                palisade_libvirt::extract_errors(&ended.output)
             )),
             Err(_) => Sample::Untaken("libvirt does not answer".to_owned()),
         }

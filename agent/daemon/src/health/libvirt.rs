@@ -10,7 +10,7 @@ impl Look for probe::Libvirt {
 
 /// The command line of a probe that asks libvirt.
 pub(super) fn virsh(uri: &str, words: &[&str]) -> Vec<String> {
-    [&["/usr/bin/virsh"][..], &palisade_libvirt::connect(uri), words]
+    [&["/usr/bin/virsh"][..], &palisade_libvirt::connect_args(uri), words]
         .concat()
         .into_iter()
         .map(str::to_owned)

@@ -14,7 +14,7 @@ use nix::unistd::Pid;
 use palisade_client::guests::{Start, Step, unwritten_file, waits_in_migration};
 use palisade_core::config::part;
 use palisade_core::guest::Condition;
-use palisade_libvirt::{DomainRef, LIST_ALL, Pause, RUNNING, SYSTEM, State};
+use palisade_libvirt::{DomainRef, DomainState, LIST_ALL_ARGS, PauseReason, STATUS_FOLDER, SYSTEM_URI};
 use palisade_os::sync::lock;
 use tokio::sync::Mutex;
 use tokio::time::sleep;
@@ -97,17 +97,17 @@ impl Drive for Domain {
 
     /// One `virsh` does both. Each further one would delay the other guests of a lost host.
     async fn start_and_look(&self) -> Result<bool, StartError> {
-        match if self.has_no_process() { State::Off } else { self.state().await? } {
+        match if self.has_no_process() { DomainState::Off } else { self.state().await? } {
             // It arrived from the host that was lost a moment ago.
-            State::Active | State::Asleep => return Ok(false),
+            DomainState::Active | DomainState::SuspendedToMemory => return Ok(false),
             // A crashed guest keeps its name until it is destroyed.
-            State::Crashed => drop(self.virsh.order("destroy", &[], DESTROY).await?),
-            State::Off
-            | State::ShutDown
-            | State::Saved
-            | State::MigratedAway
-            | State::Paused(_)
-            | State::Other => {}
+            DomainState::Crashed => drop(self.virsh.order("destroy", &[], DESTROY).await?),
+            DomainState::Off
+            | DomainState::ShutDownByGuest
+            | DomainState::Saved
+            | DomainState::MigratedAway
+            | DomainState::Paused(_)
+            | DomainState::Other => {}
         }
         let start = self.host.keeper.ask(self.name(), Step::Prepare, self.limits.start).await?;
         *self.journey.lock().await = Journey::by_start(false);
@@ -127,16 +127,31 @@ impl Drive for Domain {
         let ended = async {
             loop {
                 match self.state().await {
-                    Ok(State::Off | State::ShutDown | State::Saved | State::MigratedAway) => return Ok(()),
+                    Ok(
+                        DomainState::Off
+                        | DomainState::ShutDownByGuest
+                        | DomainState::Saved
+                        | DomainState::MigratedAway,
+                    ) => return Ok(()),
                     // None of these can shut down.
-                    Ok(State::Crashed | State::Paused(Pause::StorageFailed | Pause::Hangs)) => {
+                    Ok(
+                        DomainState::Crashed
+                        | DomainState::Paused(PauseReason::StorageFailed | PauseReason::WatchdogOrPanic),
+                    ) => {
                         return self.destroy().await;
                     }
-                    Ok(State::Paused(Pause::ByHand)) => {
+                    Ok(DomainState::Paused(PauseReason::Manual)) => {
                         drop(self.virsh.order("resume", &[], STATUS_TIMEOUT).await)
                     }
-                    Ok(State::Asleep) => drop(self.virsh.order("dompmwakeup", &[], STATUS_TIMEOUT).await),
-                    Ok(State::Active | State::Paused(Pause::Passing) | State::Other) | Err(_) => {}
+                    Ok(DomainState::SuspendedToMemory) => {
+                        drop(self.virsh.order("dompmwakeup", &[], STATUS_TIMEOUT).await)
+                    }
+                    Ok(
+                        DomainState::Active
+                        | DomainState::Paused(PauseReason::Transient)
+                        | DomainState::Other,
+                    )
+                    | Err(_) => {}
                 }
                 sleep(SHUTDOWN_LOOK).await;
             }
@@ -191,15 +206,15 @@ impl Drive for Domain {
             *lock(&self.condition) = condition;
         }
         match state {
-            Ok(State::Active) => Observed::Running,
-            Ok(State::Paused(Pause::Hangs)) => Observed::Partly {
+            Ok(DomainState::Active) => Observed::Running,
+            Ok(DomainState::Paused(PauseReason::WatchdogOrPanic)) => Observed::Partly {
                 what: "the guest's watchdog has expired, or its kernel has reported a panic".to_owned(),
             },
-            Ok(State::Paused(Pause::ByHand | Pause::StorageFailed | Pause::Passing) | State::Asleep) => {
+            Ok(DomainState::Paused(PauseReason::Manual | PauseReason::StorageFailed | PauseReason::Transient) | DomainState::SuspendedToMemory) => {
                 Observed::Paused
             }
             // A crashed guest executes nothing and is destroyed before the next start.
-            Ok(State::Off | State::ShutDown | State::Saved | State::MigratedAway | State::Crashed) => {
+            Ok(DomainState::Off | DomainState::ShutDownByGuest | DomainState::Saved | DomainState::MigratedAway | DomainState::Crashed) => {
                 match creating {
                     None if self.journey.lock().await.is_saved => Observed::Paused,
                     None if self.leaves_writes().await => Observed::Unknown {
@@ -209,7 +224,7 @@ impl Drive for Domain {
                     Some(process) => Observed::Unknown { why: self.unanswered(process) },
                 }
             }
-            Ok(State::Other) => Observed::Unknown {
+            Ok(DomainState::Other) => Observed::Unknown {
                 why: format!(
                     "libvirt reports an unknown state of {0}. `virsh domstate {0}` shows it",
                     self.name()
@@ -220,14 +235,14 @@ impl Drive for Domain {
     }
 
     async fn autostart(&self) -> Autostart {
-        let (definitions, name) = (Path::new(palisade_libvirt::DEFINITIONS), self.name());
-        if self.virsh.uri == SYSTEM && unchanged::starts_at_next_boot(definitions, name) {
+        let (definitions, name) = (Path::new(palisade_libvirt::DEFINITIONS_FOLDER), self.name());
+        if self.virsh.uri == SYSTEM_URI && unchanged::starts_at_next_boot(definitions, name) {
             let what = format!(
                 "libvirt starts domain {name} at the next boot. Run `virsh autostart --once --disable` for it, so that only the agent starts it"
             );
             return Autostart::On { what };
         }
-        if self.virsh.uri == SYSTEM
+        if self.virsh.uri == SYSTEM_URI
             && self.last_state.has_answered()
             && unchanged::lacks_autostart(definitions, name)
         {
@@ -255,7 +270,7 @@ impl Drive for Domain {
     }
 
     async fn resume(&self) {
-        if self.state().await == Ok(State::Paused(Pause::StorageFailed)) {
+        if self.state().await == Ok(DomainState::Paused(PauseReason::StorageFailed)) {
             drop(self.virsh.order("resume", &[], STATUS_TIMEOUT).await);
             sleep(RESUMED).await;
         }
@@ -264,17 +279,18 @@ impl Drive for Domain {
 
 impl Domain {
     /// The state, without a question to libvirt where its files tell.
-    async fn look(&self) -> Result<State, String> {
-        if self.virsh.uri == SYSTEM && waits_in_migration(self.name()) {
-            return Ok(State::Paused(Pause::Passing));
+    async fn look(&self) -> Result<DomainState, String> {
+        if self.virsh.uri == SYSTEM_URI && waits_in_migration(self.name()) {
+            return Ok(DomainState::Paused(PauseReason::Transient));
         }
-        let answers = async { self.virsh.uri == SYSTEM && self.host.domains.answers(STATUS_TIMEOUT).await };
-        let has_left = || journey::logged_end(&self.virsh) == Some(State::MigratedAway);
+        let answers =
+            async { self.virsh.uri == SYSTEM_URI && self.host.domains.answers(STATUS_TIMEOUT).await };
+        let has_left = || journey::logged_end(&self.virsh) == Some(DomainState::MigratedAway);
         let ask = |age| self.host.domains.of(&self.virsh, self.settings.stays_off, age, STATUS_TIMEOUT);
-        self.last_state.or(Path::new(RUNNING), self.name(), answers, has_left, ask).await
+        self.last_state.or(Path::new(STATUS_FOLDER), self.name(), answers, has_left, ask).await
     }
 
-    async fn state(&self) -> Result<State, String> {
+    async fn state(&self) -> Result<DomainState, String> {
         self.host.domains.of(&self.virsh, self.settings.stays_off, Duration::ZERO, STATUS_TIMEOUT).await
     }
 
@@ -290,15 +306,15 @@ impl Domain {
 
     /// Whether this host's libvirt is known to have no process for the domain.
     fn has_no_process(&self) -> bool {
-        let folder = Path::new(RUNNING);
-        self.virsh.uri == SYSTEM
+        let folder = Path::new(STATUS_FOLDER);
+        self.virsh.uri == SYSTEM_URI
             && folder.is_dir()
             && matches!(folder.join(format!("{}.pid", self.name())).try_exists(), Ok(false))
     }
 
-    async fn condition_of(&self, state: State) -> Condition {
+    async fn condition_of(&self, state: DomainState) -> Condition {
         match state {
-            State::Paused(Pause::StorageFailed) => {
+            DomainState::Paused(PauseReason::StorageFailed) => {
                 // Such as `vda: no space`.
                 let errors = self.virsh.order("domblkerror", &[], STATUS_TIMEOUT).await.unwrap_or_default();
                 let errors: Vec<&str> = errors.lines().filter(|line| line.contains(": ")).collect();
@@ -308,16 +324,16 @@ impl Domain {
                     errors.join(", ")
                 })
             }
-            State::Paused(Pause::ByHand) => Condition::PausedByHand,
-            State::Asleep => Condition::Asleep,
-            State::ShutDown => Condition::ShutDown,
-            State::Active
-            | State::Paused(Pause::Hangs | Pause::Passing)
-            | State::Off
-            | State::Saved
-            | State::MigratedAway
-            | State::Crashed
-            | State::Other => Condition::Ordinary,
+            DomainState::Paused(PauseReason::Manual) => Condition::PausedByHand,
+            DomainState::SuspendedToMemory => Condition::Asleep,
+            DomainState::ShutDownByGuest => Condition::ShutDown,
+            DomainState::Active
+            | DomainState::Paused(PauseReason::WatchdogOrPanic | PauseReason::Transient)
+            | DomainState::Off
+            | DomainState::Saved
+            | DomainState::MigratedAway
+            | DomainState::Crashed
+            | DomainState::Other => Condition::Ordinary,
         }
     }
 
@@ -326,8 +342,8 @@ impl Domain {
         let was_saved = self.journey.lock().await.is_saved;
         self.journey.lock().await.give_up();
         if was_saved && journey::saved_memory(&self.virsh).exists() {
-            let list = self.virsh.run(&LIST_ALL, STATUS_TIMEOUT).await?;
-            if let Some(uuid) = DomainRef::in_list(&list, self.name()) {
+            let list = self.virsh.run(&LIST_ALL_ARGS, STATUS_TIMEOUT).await?;
+            if let Some(uuid) = DomainRef::find_in_list(&list, self.name()) {
                 self.create(&Start::Defined(uuid.to_string())).await?;
             }
         }
@@ -351,7 +367,7 @@ impl Domain {
         let (commands, xml) = match start {
             Start::Defined(uuid) => {
                 let domain = DomainRef::by_uuid(uuid).ok_or_else(|| format!("{uuid} is not a valid UUID"))?;
-                (domain.command(&["start"]).join(" "), "")
+                (domain.command_args(&["start"]).join(" "), "")
             }
             // `virsh` goes on after a command that fails. Unlike `start`, `create` can then not use an earlier definition.
             Start::Define(xml) => ("define /dev/stdin; create /dev/stdin".to_owned(), xml.as_str()),
@@ -399,7 +415,7 @@ impl Domain {
 
     async fn destroy(&self) -> Result<(), String> {
         // The process first: a libvirt daemon that hangs must not keep a guest alive.
-        let process = kill_process(Path::new(RUNNING), self.name());
+        let process = kill_process(Path::new(STATUS_FOLDER), self.name());
         match self.virsh.order("destroy", &[], DESTROY).await {
             Ok(_) => Ok(()),
             Err(why) => match (process, self.state().await) {

@@ -189,7 +189,7 @@ impl Options {
     pub fn new(run_dir: PathBuf) -> Self {
         let quorum = SendDeadline::new(0, || 0);
         let addresses = address::Shared::default();
-        let libvirt_uri = palisade_libvirt::SYSTEM.to_owned();
+        let libvirt_uri = palisade_libvirt::SYSTEM_URI.to_owned();
         Self { run_dir, libvirt_uri, quorum, addresses, caller: Caller::Agent }
     }
 

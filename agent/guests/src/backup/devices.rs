@@ -8,7 +8,7 @@ use std::io::{Seek as _, SeekFrom};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
-use palisade_libvirt::definition::Source;
+use palisade_libvirt::definition::DiskSource;
 use palisade_os::destroy::{Made, Owner as _, free_name};
 use palisade_os::program::TimeLimit::Unlimited;
 use palisade_os::program::{command, stdout};
@@ -104,7 +104,7 @@ pub fn keep(
         .iter()
         .flat_map(|domain| &domain.running)
         .flat_map(|guest| &guest.disks)
-        .find(|disk| disk.source == Source::File(image.to_owned()));
+        .find(|disk| disk.source == DiskSource::File(image.to_owned()));
     let (domain, disk) = domain
         .as_ref()
         .zip(disk)
@@ -113,7 +113,7 @@ pub fn keep(
     let mut opened =
         File::options().read(true).custom_flags(nix::libc::O_EXCL).open(device).map_err(at(device))?;
     let bytes = opened.seek(SeekFrom::End(0)).map_err(at(device))?;
-    match palisade_libvirt::capacity(&domain.order(&["domblkinfo", "--device", &disk.target])?) {
+    match palisade_libvirt::parse_disk_capacity(&domain.order(&["domblkinfo", "--device", &disk.target])?) {
         Some(restored) if restored == bytes => {}
         // QEMU copies only to a device of the same size.
         Some(restored) if restored < bytes => drop(domain.change_disk(&[

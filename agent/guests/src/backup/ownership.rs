@@ -6,8 +6,8 @@ use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use palisade_client::guests::Guest;
-use palisade_libvirt::definition::{Definition, Disk, Source};
-use palisade_libvirt::{DEFINITIONS, RUNNING};
+use palisade_libvirt::definition::{DiskSource, GuestDefinition, GuestDisk};
+use palisade_libvirt::{DEFINITIONS_FOLDER, STATUS_FOLDER};
 use palisade_os::file;
 
 use super::devices::{is_image_for, present};
@@ -30,7 +30,8 @@ pub fn check_device(me: &str, guest: Guest, device: &Path) -> Result<(), String>
         unread => return unread.map(drop),
     };
     let (name, mut definition) = (&custody.guest.domain, state.definition()?);
-    let path_of = |disk: &Disk| custody.host.path_of(&disk.source).ok().flatten().filter(|_| disk.is_written);
+    let path_of =
+        |disk: &GuestDisk| custody.host.path_of(&disk.source).ok().flatten().filter(|_| disk.is_writable);
     let is_it = |path: PathBuf| path == device || is_image_for(name, device, &path);
     definition.disks.retain(|disk| path_of(disk).is_some_and(is_it));
     let disk = definition.disks.first_mut().ok_or_else(|| {
@@ -39,12 +40,12 @@ pub fn check_device(me: &str, guest: Guest, device: &Path) -> Result<(), String>
             device.display()
         )
     })?;
-    if let Some(why) = disk.is_special {
+    if let Some(why) = disk.copy_obstacle {
         return Err(format!("disk {} {why}. Restore with --as DIR", disk.target));
     }
     // An interrupted restore may be repeated on another host, if that has the same device.
     if path_of(disk).is_some_and(|path| path != device) {
-        disk.source = Source::Device(device.to_owned());
+        disk.source = DiskSource::Device(device.to_owned());
     }
     let restored_on = state.restored_on.map(|on| RestoredOn { has_devices: false, ..on });
     let saved = Saved { folder, state: State { restored_on, ..state } };
@@ -59,7 +60,7 @@ pub fn check_device(me: &str, guest: Guest, device: &Path) -> Result<(), String>
 /// Another guest has one of them, or libvirt does not answer.
 pub fn check_other_guests(name: &str, paths: &[PathBuf]) -> Result<(), String> {
     let host = Host::default();
-    let uses = |guest: &Definition, path: &Path| {
+    let uses = |guest: &GuestDefinition, path: &Path| {
         let mut disks = guest.disks.iter().filter_map(|disk| host.path_of(&disk.source).ok()?);
         disks.any(|disk| file_or_device(&disk) == file_or_device(path))
     };
@@ -99,7 +100,7 @@ fn file_or_device(path: &Path) -> Option<(u64, Option<u64>)> {
 
 fn known_guests() -> Result<BTreeSet<String>, String> {
     let mut all = BTreeSet::new();
-    for (folder, suffix) in [(DEFINITIONS, ".xml"), (RUNNING, ".xml"), (OWN, "")] {
+    for (folder, suffix) in [(DEFINITIONS_FOLDER, ".xml"), (STATUS_FOLDER, ".xml"), (OWN, "")] {
         all.extend(
             file::names(Path::new(folder))?
                 .iter()
@@ -107,6 +108,6 @@ fn known_guests() -> Result<BTreeSet<String>, String> {
                 .map(str::to_owned),
         );
     }
-    all.remove(palisade_libvirt::trial::NAME);
+    all.remove(palisade_libvirt::trial_start::DOMAIN_NAME);
     Ok(all)
 }

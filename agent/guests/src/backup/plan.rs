@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use palisade_client::guests::Guest;
-use palisade_libvirt::definition::{Definition, Disk, Source};
+use palisade_libvirt::definition::{DiskSource, GuestDefinition, GuestDisk};
 
 use super::devices::present;
 use crate::libvirt::Failure;
@@ -21,23 +21,24 @@ pub fn check_origin(guest: &Guest, state: Option<&[u8]>, paths: &[&Path]) -> Res
     // A damaged state is a reason for a restore, and only fails to vouch for the backup.
     let now = present(&own).unwrap_or_default().map(|state| state.definition);
     let in_file = guest.xml.as_deref().map(palisade_os::file::text_or_empty).transpose()?;
-    let mut known: Vec<Definition> =
-        now.iter().chain(&in_file).filter_map(|xml| Definition::parse(xml).ok()).collect();
+    let mut known: Vec<GuestDefinition> =
+        now.iter().chain(&in_file).filter_map(|xml| GuestDefinition::parse(xml).ok()).collect();
     if let Some(bytes) = state {
         let saved = State::decode(bytes)?.definition()?;
         if own.is_sealed(bytes) {
             known.push(saved);
-        } else if guest.xml.is_none() && known.iter().all(|known| known.without_backing_files() != saved.xml)
+        } else if guest.xml.is_none()
+            && known.iter().all(|known| known.xml_without_backing_files() != saved.xml)
         {
             return Err(format!(
                 "the backup has another definition of {name}, which no present key of this cluster has sealed"
             ));
         }
     }
-    let disks = known.iter().flat_map(|known| &known.disks).filter(|disk| disk.is_written);
+    let disks = known.iter().flat_map(|known| &known.disks).filter(|disk| disk.is_writable);
     let mut places: Vec<PathBuf> = vec![own.unshared()];
     for disk in disks {
-        let Source::File(image) = &disk.source else { continue };
+        let DiskSource::File(image) = &disk.source else { continue };
         places.extend([image.clone(), image.with_file_name(BESIDE_DISKS).join(name)]);
     }
     places.extend(own.place().map(|place| place.folder.into()).or(guest.configured_state()));
@@ -60,9 +61,9 @@ pub fn check_start(guest: &Guest, state: &[u8]) -> Result<Vec<String>, String> {
         return Ok(Vec::new());
     }
     let mut saved = State::decode(state)?.definition()?;
-    let ejected: Vec<Disk> = missing_media(&saved).into_iter().cloned().collect();
-    saved.disks.retain(|disk| !disk.is_written && ejected.iter().all(|one| one.target != disk.target));
-    let remark = |Disk { target, source, .. }: &Disk| {
+    let ejected: Vec<GuestDisk> = missing_media(&saved).into_iter().cloned().collect();
+    saved.disks.retain(|disk| !disk.is_writable && ejected.iter().all(|one| one.target != disk.target));
+    let remark = |GuestDisk { target, source, .. }: &GuestDisk| {
         format!("Drive {target} stays empty, because {source} no longer exists.")
     };
     match Host::default().obstacle(&saved, guest.gets_disks_later) {
@@ -72,12 +73,12 @@ pub fn check_start(guest: &Guest, state: &[u8]) -> Result<Vec<String>, String> {
 }
 
 /// The drives whose medium is gone. A guest seldom needs its installation medium again.
-pub(super) fn missing_media(guest: &Definition) -> Vec<&Disk> {
-    let is_gone = |disk: &&Disk| match Host::default().path_of(&disk.source) {
+pub(super) fn missing_media(guest: &GuestDefinition) -> Vec<&GuestDisk> {
+    let is_gone = |disk: &&GuestDisk| match Host::default().path_of(&disk.source) {
         Ok(path) => {
             path.is_some_and(|path| path.is_absolute() && path.try_exists().is_ok_and(|exists| !exists))
         }
         Err(failure) => matches!(failure, Failure::Refused(_)),
     };
-    guest.disks.iter().filter(|disk| disk.is_removable && !disk.is_written).filter(is_gone).collect()
+    guest.disks.iter().filter(|disk| disk.is_removable && !disk.is_writable).filter(is_gone).collect()
 }

@@ -5,7 +5,7 @@ use std::io::{Seek as _, SeekFrom};
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
-use palisade_libvirt::definition::{Definition, Disk, Source};
+use palisade_libvirt::definition::{DiskSource, GuestDefinition, GuestDisk};
 use serde::{Deserialize, Serialize};
 
 use super::blank::NewBlocks;
@@ -58,7 +58,7 @@ pub struct Progress {
 }
 
 /// A guest, and its definition as it runs.
-fn running(name: &str) -> Result<(Domain, Definition), String> {
+fn running(name: &str) -> Result<(Domain, GuestDefinition), String> {
     let domain = Domain::read(name)?;
     domain
         .and_then(|mut domain| domain.running.take().map(|running| (domain, running)))
@@ -71,12 +71,12 @@ fn number(answer: &str, name: &str) -> Option<u64> {
 }
 
 fn capacity(domain: &Domain, disk: &str) -> Result<u64, String> {
-    palisade_libvirt::capacity(&domain.order(&["domblkinfo", "--device", disk])?)
+    palisade_libvirt::parse_disk_capacity(&domain.order(&["domblkinfo", "--device", disk])?)
         .ok_or_else(|| format!("libvirt does not tell the size of disk {disk}"))
 }
 
-fn minor_of(source: &Source) -> Option<u32> {
-    let (Source::File(path) | Source::Device(path)) = source else { return None };
+fn minor_of(source: &DiskSource) -> Option<u32> {
+    let (DiskSource::File(path) | DiskSource::Device(path)) = source else { return None };
     // The device of a resource that is down has no file.
     let path = path.canonicalize().unwrap_or_else(|_| path.clone());
     path.to_str()?.strip_prefix("/dev/drbd")?.parse().ok()
@@ -85,9 +85,9 @@ fn minor_of(source: &Source) -> Option<u32> {
 /// Each disk of a guest that is on one of these volumes, or in the file to which that volume has moved: its present name, and that file.
 pub fn places_of(name: &str, files: &[(u32, PathBuf)]) -> Result<Vec<(String, PathBuf)>, String> {
     let guest = Domain::read(name)?.and_then(|domain| domain.running.or(domain.lasting));
-    let place = |disk: &Disk| {
+    let place = |disk: &GuestDisk| {
         let is_it = |(minor, file): &&(u32, PathBuf)| {
-            minor_of(&disk.source) == Some(*minor) || disk.source == Source::File(file.clone())
+            minor_of(&disk.source) == Some(*minor) || disk.source == DiskSource::File(file.clone())
         };
         Some((disk.target.clone(), files.iter().find(is_it)?.1.clone()))
     };
@@ -102,8 +102,8 @@ pub fn places_of(name: &str, files: &[(u32, PathBuf)]) -> Result<Vec<(String, Pa
 /// Reads the running guest with this name.
 pub fn guest_facts(name: &str) -> Result<GuestFacts, String> {
     let (domain, guest) = running(name)?;
-    let written = || guest.disks.iter().filter(|disk| disk.is_written && disk.source != Source::Empty);
-    let facts = |disk: &Disk| {
+    let written = || guest.disks.iter().filter(|disk| disk.is_writable && disk.source != DiskSource::Empty);
+    let facts = |disk: &GuestDisk| {
         Ok(DiskFacts {
             name: disk.target.clone(),
             source: disk.source.to_string(),
@@ -114,14 +114,14 @@ pub fn guest_facts(name: &str) -> Result<GuestFacts, String> {
     let special = written().find_map(|disk| {
         Some(format!(
             "its disk {} {}. Detach that disk, or use shared storage",
-            disk.target, disk.is_special?
+            disk.target, disk.copy_obstacle?
         ))
     });
     let objections = [
         (written().next().is_none(), "it has no disk that it writes to. Run the command without --copy"),
         (domain.lasting.is_none(), "libvirt forgets it when it stops. Define it with `virsh define`"),
         (
-            domain.lasting.as_ref().is_some_and(|next| !next.has_disks_of(&guest)),
+            domain.lasting.as_ref().is_some_and(|next| !next.has_same_disks(&guest)),
             "it gets other disks at its next start. Shut it down and start it first",
         ),
         (
@@ -135,7 +135,7 @@ pub fn guest_facts(name: &str) -> Result<GuestFacts, String> {
         drives: guest.disks.iter().map(|disk| disk.target.clone()).collect(),
         objection: special
             .or_else(|| objections.into_iter().find_map(|(stands, why)| stands.then(|| why.to_owned()))),
-        is_tied: guest.passed_through() > 0,
+        is_tied: guest.passthrough_device_count() > 0,
         variables_bytes: libvirt::variables_of(&guest)
             .and_then(|path| fs::metadata(path).ok())
             .map_or(0, |file| file.len()),
@@ -146,14 +146,14 @@ pub fn guest_facts(name: &str) -> Result<GuestFacts, String> {
 
 /// The disks that are not at their places yet.
 fn elsewhere<'a>(
-    guest: &'a Definition,
+    guest: &'a GuestDefinition,
     places: &'a [(String, PathBuf)],
-) -> impl Iterator<Item = (&'a Disk, &'a PathBuf)> {
+) -> impl Iterator<Item = (&'a GuestDisk, &'a PathBuf)> {
     let each = places
         .iter()
         .filter_map(|(name, place)| Some((guest.disks.iter().find(|disk| disk.target == *name)?, place)));
     each.filter(
-        |(disk, place)| !matches!(&disk.source, Source::File(path) | Source::Device(path) if path == *place),
+        |(disk, place)| !matches!(&disk.source, DiskSource::File(path) | DiskSource::Device(path) if path == *place),
     )
 }
 
@@ -180,8 +180,8 @@ pub fn copy(name: &str, places: &[(String, PathBuf)], begins: bool) -> Result<Pr
     let (mut progress, mut is_ready) = (Progress::default(), true);
     for (disk, place) in elsewhere(guest, places) {
         let (target, path) = (disk.target.as_str(), place.display().to_string());
-        is_ready &= disk.copied_to.as_ref().is_some_and(|(_, is_ready)| *is_ready);
-        match &disk.copied_to {
+        is_ready &= disk.copy_destination.as_ref().is_some_and(|(_, is_ready)| *is_ready);
+        match &disk.copy_destination {
             Some((other, _)) if other != place => {
                 return Err(format!(
                     "another job copies disk {target} to {}. Let it end first",
@@ -269,7 +269,7 @@ pub fn offer(layout: &Layout, disk: &str) -> Result<String, String> {
             format!(
                 "libvirt does not attach the new disk: {}. If the guest has no free PCI slot, add a controller `pcie-root-port` with `virsh edit` and restart the guest, or attach the disk with `virsh attach-disk {} {path} sdz --targetbus scsi --cache none --persistent`. Then run the same command again",
                 String::from(why),
-                palisade_libvirt::in_shell(layout.domain())
+                palisade_libvirt::quote_for_shell(layout.domain())
             )
         })?),
     }
@@ -285,12 +285,11 @@ pub fn offer(layout: &Layout, disk: &str) -> Result<String, String> {
 fn attached_as<'a>(
     disk: &str,
     is_unused: bool,
-    running: &'a Definition,
-    lasting: Option<&Definition>,
+    running: &'a GuestDefinition,
+    lasting: Option<&GuestDefinition>,
     is_volume: impl Fn(&Path) -> bool,
 ) -> Result<Option<&'a str>, String> {
-    let is_on_volume =
-        |one: &&Disk| matches!(&one.source, Source::File(path) | Source::Device(path) if is_volume(path));
+    let is_on_volume = |one: &&GuestDisk| matches!(&one.source, DiskSource::File(path) | DiskSource::Device(path) if is_volume(path));
     if let Some(attached) = running.disks.iter().find(is_on_volume) {
         return Ok(Some(&attached.target));
     }
@@ -332,7 +331,7 @@ mod tests {
                 format!("<disk><source dev='{device}'/><target dev='{target}'/></disk>")
             };
             let disks: String = disks.iter().map(disk).collect();
-            Definition::parse(&format!(
+            GuestDefinition::parse(&format!(
                 "<domain><name>vm</name><memory>1024</memory><devices>{disks}</devices></domain>"
             ))
             .unwrap()

@@ -6,7 +6,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use palisade_drbd::{Connection, Disk, Error, State, Volumes};
-use palisade_libvirt::definition::Definition;
+use palisade_libvirt::definition::GuestDefinition;
 use palisade_os::destroy::{Content, Owned, Owner as _, Private};
 use palisade_os::file::{self, Access, Survives};
 use palisade_os::program::TimeLimit::Unlimited;
@@ -149,8 +149,8 @@ pub fn host_facts(name: &str, xml: Option<&str>) -> Result<HostFacts, String> {
 
 fn lacks(xml: &str) -> Result<Option<String>, String> {
     libvirt::list(&[])?;
-    let mut guest = Definition::parse(xml)?;
-    guest.disks.retain(|disk| !disk.is_written);
+    let mut guest = GuestDefinition::parse(xml)?;
+    guest.disks.retain(|disk| !disk.is_writable);
     Ok(crate::adoption::lacks(&Host::default(), &guest).map(|obstacle| obstacle.why))
 }
 

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use palisade_libvirt::definition::Definition;
+use palisade_libvirt::definition::GuestDefinition;
 
 use crate::libvirt::Domain;
 use crate::state::State;
@@ -44,8 +44,8 @@ impl<'a> Superseded<'a> {
 /// disk of the file has become a backing file of the saved definition.
 pub(super) fn has_gone_on(
     state: &State,
-    saved: &Definition,
-    (file, sum): (&Definition, &str),
+    saved: &GuestDefinition,
+    (file, sum): (&GuestDefinition, &str),
     is_on_snapshot: bool,
 ) -> bool {
     let is_file_unchanged = state.origin.as_deref() == Some(sum) || state.claim.is_none();
@@ -55,17 +55,17 @@ pub(super) fn has_gone_on(
 /// The definition for the next start of a guest that has arrived, if libvirt's `lasting` one is from its last stay here. A guest that is new
 /// to Palisade may just wait for its next boot with other disks. So may one that was given a further disk since its arrival.
 pub(super) fn instead_of_outdated<'a>(
-    lasting: &Definition,
+    lasting: &GuestDefinition,
     is_written_since_arrival: bool,
-    running: &'a Definition,
-    claimed: Option<&'a Definition>,
-) -> Option<&'a Definition> {
+    running: &'a GuestDefinition,
+    claimed: Option<&'a GuestDefinition>,
+) -> Option<&'a GuestDefinition> {
     if is_written_since_arrival && lasting.includes_disks_of(running) {
         return None;
     }
     let claimed =
-        claimed.filter(|claimed| !lasting.has_disks_of(running) && !lasting.has_disks_of(claimed))?;
-    Some(if claimed.has_disks_of(running) { claimed } else { running })
+        claimed.filter(|claimed| !lasting.has_same_disks(running) && !lasting.has_same_disks(claimed))?;
+    Some(if claimed.has_same_disks(running) { claimed } else { running })
 }
 
 /// Of the `possible` folders for a state, the one that it gets. It stays in its `present` folder for as long as a disk lies beside it.
@@ -85,8 +85,8 @@ mod tests {
     /// `virsh dumpxml` of libvirt 9.0.
     const DUMPED: &str = include_str!("../../tests/answers/dumpxml.xml");
 
-    fn on(image: &str) -> Definition {
-        Definition::parse(&DUMPED.replace("erp.qcow2", image)).unwrap()
+    fn on(image: &str) -> GuestDefinition {
+        GuestDefinition::parse(&DUMPED.replace("erp.qcow2", image)).unwrap()
     }
 
     #[test]
@@ -95,7 +95,7 @@ mod tests {
         let uuid = saved.uuid.clone().unwrap();
         let state = State { definition: saved.xml.clone(), ..State::default() };
         let namesake =
-            Definition::parse(&DUMPED.replace(&uuid, "00000000-0000-4000-8000-000000000001")).unwrap();
+            GuestDefinition::parse(&DUMPED.replace(&uuid, "00000000-0000-4000-8000-000000000001")).unwrap();
         // Whether it is undefined, and if so, whether its definition is set aside.
         for (lasting, running, expected) in [
             (Some(saved.clone()), None, Ok(Some(false))),
@@ -156,7 +156,7 @@ mod tests {
         let disk =
             "<disk type='file' device='disk'><source file='/srv/more'/><target dev='vdz'/></disk></devices>";
         let (running, more) =
-            (on("erp.qcow2"), Definition::parse(&DUMPED.replace("</devices>", disk)).unwrap());
+            (on("erp.qcow2"), GuestDefinition::parse(&DUMPED.replace("</devices>", disk)).unwrap());
         assert_eq!(instead_of_outdated(&more, true, &running, Some(&running)), None);
         assert_eq!(instead_of_outdated(&more, false, &running, Some(&running)), Some(&running));
     }

@@ -5,7 +5,7 @@ use std::io::Read as _;
 use std::time::Instant;
 
 use palisade_client::guests::Start;
-use palisade_libvirt::definition::{Definition, XML_MAX};
+use palisade_libvirt::definition::{GuestDefinition, MAX_XML_LEN};
 use ring::digest::{SHA256, digest};
 
 use super::{Custody, Saved, rules};
@@ -16,16 +16,16 @@ use crate::{at, images};
 
 impl Custody {
     /// The file `xml`, and its SHA-256. `None`: the guest has no such file.
-    pub(crate) fn file(&self) -> Result<Option<(Definition, String)>, String> {
+    pub(crate) fn file(&self) -> Result<Option<(GuestDefinition, String)>, String> {
         let Some(path) = &self.guest.xml else { return Ok(None) };
         let mut text = String::new();
         File::open(path)
-            .and_then(|file| file.take(XML_MAX as u64 + 1).read_to_string(&mut text))
+            .and_then(|file| file.take(MAX_XML_LEN as u64 + 1).read_to_string(&mut text))
             .map_err(at(path))?;
-        if text.len() > XML_MAX {
+        if text.len() > MAX_XML_LEN {
             return Err(at(path)("not the definition of a guest: larger than 1 MiB"));
         }
-        let file = Definition::parse(&text).map_err(at(path))?;
+        let file = GuestDefinition::parse(&text).map_err(at(path))?;
         if file.name != self.name() {
             // Under another name it would run unseen.
             return Err(at(path)(format!(
@@ -38,10 +38,10 @@ impl Custody {
     }
 
     /// The definition for the next start on this host.
-    pub(crate) fn next_definition(&self, state: Option<&State>) -> Result<Definition, String> {
+    pub(crate) fn next_definition(&self, state: Option<&State>) -> Result<GuestDefinition, String> {
         let saved = state.map(State::definition).transpose()?;
         if let Some((file, sum)) = self.file()? {
-            let has_gone_on = |saved: &Definition| {
+            let has_gone_on = |saved: &GuestDefinition| {
                 let (own, of_file) = (self.disks_of(saved), self.disks_of(&file));
                 let is_on_snapshot = own
                     .iter()
@@ -67,7 +67,7 @@ impl Custody {
     }
 
     /// Why the definition may be older than the disks, with the way out.
-    pub(crate) fn doubt(&self, guest: &Definition, state: Option<&State>) -> Option<String> {
+    pub(crate) fn doubt(&self, guest: &GuestDefinition, state: Option<&State>) -> Option<String> {
         let none = State::default();
         let State { images, mirrors, claim, came_with_disks, .. } = state.unwrap_or(&none);
         // The operator has given up the newer images.
@@ -121,12 +121,14 @@ impl Custody {
         let mut saved = found.map_or_else(|| self.begin(&guest), Ok)?;
         if let Some((file, sum)) = self.file()? {
             let before = saved.state.definition()?;
-            if !before.has_disks_of(&guest) {
+            if !before.has_same_disks(&guest) {
                 saved.state.snapshots.clear();
             }
             saved.state.origin = if guest == file { Some(sum) } else { saved.state.origin };
-            let keeps_uuid = guest.tpm.is_some() || !saved.state.snapshots.is_empty();
-            guest = Definition::parse(&guest.keeping_its_tpm(before.uuid.as_deref().filter(|_| keeps_uuid)))?;
+            let keeps_uuid = guest.tpm_folder.is_some() || !saved.state.snapshots.is_empty();
+            guest = GuestDefinition::parse(
+                &guest.xml_with_persistent_tpm(before.uuid.as_deref().filter(|_| keeps_uuid)),
+            )?;
         }
         let is_defined = self.travels() && libvirt::is_defined(self.name())?;
         self.redefine(&mut saved.state, &guest)?;

@@ -5,7 +5,7 @@ use std::fs;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
-use palisade_libvirt::definition::Remote;
+use palisade_libvirt::definition::NetworkDisk;
 use palisade_os::file;
 
 use crate::libvirt;
@@ -77,7 +77,7 @@ pub(super) fn connections_of(pid: u32) -> Vec<Connection> {
 }
 
 /// Whether a running guest has a connection that works to the port of this disk.
-pub(super) fn reaches(domain: &str, disk: &Remote) -> bool {
+pub(super) fn reaches(domain: &str, disk: &NetworkDisk) -> bool {
     let is_its = |socket: &Socket| disk.servers.iter().any(|(_, port)| *port == socket.ends.1.port());
     libvirt::process_of(domain)
         .is_some_and(|pid| sockets_of(pid).iter().any(|socket| socket.works && is_its(socket)))

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use palisade_client::guests::{FromKeeper, Start, Step, is_volume, waits_in_migration};
 use palisade_core::guest::GuestReading;
-use palisade_libvirt::definition::Definition;
-use palisade_libvirt::{DEFINITIONS, RUNNING};
+use palisade_libvirt::definition::GuestDefinition;
+use palisade_libvirt::{DEFINITIONS_FOLDER, STATUS_FOLDER};
 use palisade_os::file;
 use palisade_os::sync::lock;
 
@@ -59,7 +59,7 @@ pub(super) struct GuestThread {
     seen: Signature,
     saved_files: Signature,
     /// The guest as it ran at the last save.
-    running: Option<Definition>,
+    running: Option<GuestDefinition>,
     /// The guest's process that is being migrated away. libvirt's definition is no longer saved then.
     released: Option<u32>,
     /// When it was prepared for a start, until the first save.
@@ -215,7 +215,7 @@ impl GuestThread {
     }
 
     /// The lock that a start has met, for as long as the guest waits for it.
-    fn awaited_lock(&self, guest: &Definition) -> Option<String> {
+    fn awaited_lock(&self, guest: &GuestDefinition) -> Option<String> {
         let (cluster, workload) = (lock(&self.keeper.cluster), &self.custody.guest.workload);
         let waits =
             self.awaits_lock && !cluster.running.contains(workload) && !cluster.stopped.contains(workload);
@@ -247,13 +247,16 @@ impl GuestThread {
     fn signature(&self) -> Signature {
         let (file, snapshots) = (format!("{}.xml", self.name()), Path::new(SNAPSHOTS).join(self.name()));
         let watch = |folder: &Path, file: &str| self.keeper.watches.add(self.name(), folder, file);
-        [DEFINITIONS, RUNNING].into_iter().for_each(|folder| watch(Path::new(folder), &file));
+        [DEFINITIONS_FOLDER, STATUS_FOLDER].into_iter().for_each(|folder| watch(Path::new(folder), &file));
         watch(Path::new(SNAPSHOTS), self.name());
         watch(&snapshots, "");
         // A failure changes the signature, and the reading of the snapshots then reports it.
         let snapshots = file::list(&snapshots).unwrap_or_default();
         signature(
-            [DEFINITIONS, RUNNING].map(|folder| Path::new(folder).join(&file)).into_iter().chain(snapshots),
+            [DEFINITIONS_FOLDER, STATUS_FOLDER]
+                .map(|folder| Path::new(folder).join(&file))
+                .into_iter()
+                .chain(snapshots),
         )
     }
 
@@ -417,7 +420,7 @@ impl GuestThread {
                 reading.memory = if guest.has_huge_pages {
                     0
                 } else {
-                    guest.memory.max(self.running.as_ref().map_or(0, |running| running.memory))
+                    guest.memory_bytes.max(self.running.as_ref().map_or(0, |running| running.memory_bytes))
                 };
                 let obstacle = custody.host.obstacle(&guest, custody.guest.gets_disks_later);
                 reading.has_lost_storage = obstacle.as_ref().is_some_and(|obstacle| obstacle.is_storage);
@@ -441,7 +444,10 @@ impl GuestThread {
                 let is_unshared = found.as_ref().is_ok_and(|saved| {
                     saved.as_ref().is_some_and(|saved| saved.folder == custody.own.unshared())
                 });
-                if is_active && is_unshared && (custody.travels() || guest.has_uefi || guest.tpm.is_some()) {
+                if is_active
+                    && is_unshared
+                    && (custody.travels() || guest.has_uefi || guest.tpm_folder.is_some())
+                {
                     let why = "it has no image file beside which its state could lie. Write a shared directory as `state` into its table `libvirt`";
                     reading.unsaved = Some(why.to_owned());
                 }

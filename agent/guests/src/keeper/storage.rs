@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use nix::sys::stat::{major, minor};
 use palisade_core::guest::{GuestReading, Impact, StorageFault};
-use palisade_libvirt::definition::Definition;
+use palisade_libvirt::definition::GuestDefinition;
 use palisade_os::file;
 
 use crate::needs::disks::Used;
@@ -26,13 +26,13 @@ pub(super) fn add_fault(
     reading: &mut GuestReading,
     domain: &str,
     answers: &[(Used, Answer)],
-    running: impl FnOnce() -> Option<Definition>,
+    running: impl FnOnce() -> Option<GuestDefinition>,
     most: impl Fn(&Place, &Answer) -> Impact,
 ) {
     let faults = answers.iter().filter(|(used, answer)| {
         // Without a CD, or with a missing file that is not needed yet, the guest has an obstacle of its own, or none.
         let matters = *answer != Answer::Missing || (reading.has_lost_storage && !used.comes_later);
-        matters && answer.fault().is_some() && used.disk.as_ref().is_none_or(|disk| disk.is_written)
+        matters && answer.fault().is_some() && used.disk.as_ref().is_none_or(|disk| disk.is_writable)
     });
     let faults: Vec<_> = faults.collect();
     let running = (!faults.is_empty()).then(running).flatten();
@@ -51,11 +51,11 @@ pub(super) fn add_fault(
     reading.storage = Some(StorageFault { name: used.place.storage(), why, impact, bystander: None });
 }
 
-fn impact(used: &Used, answer: &Answer, running: Option<&Definition>) -> Impact {
+fn impact(used: &Used, answer: &Answer, running: Option<&GuestDefinition>) -> Impact {
     // A block job may have moved the disk away from its failing storage.
     let is_in_use = used.disk.as_ref().zip(running).is_some_and(|(disk, running)| {
         running.disks.iter().any(|own| {
-            (&own.source, &own.remote) == (&disk.source, &disk.remote)
+            (&own.source, &own.network_disk) == (&disk.source, &disk.network_disk)
                 && (own.has_backing || !used.is_backing)
         })
     });
@@ -124,9 +124,11 @@ mod tests {
         }
     }
 
-    fn guest(source: &str) -> Definition {
-        Definition::parse(&format!("<domain><devices><disk><source {source}/></disk></devices></domain>"))
-            .unwrap()
+    fn guest(source: &str) -> GuestDefinition {
+        GuestDefinition::parse(&format!(
+            "<domain><devices><disk><source {source}/></disk></devices></domain>"
+        ))
+        .unwrap()
     }
 
     #[test]
@@ -149,7 +151,7 @@ mod tests {
         ] {
             let disk = guest(source).disks.remove(0);
             let place = disk
-                .remote
+                .network_disk
                 .clone()
                 .map_or_else(|| Place::Path(disk.source.to_string().into()), Place::Remote);
             let used = Used { place, disk: Some(disk), is_backing: false, comes_later: false };

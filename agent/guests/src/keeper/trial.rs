@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use palisade_libvirt::definition::Definition;
+use palisade_libvirt::definition::GuestDefinition;
 use palisade_os::sync::lock;
 
 use super::Keeper;
@@ -22,7 +22,12 @@ pub(super) struct TrialStart {
 
 impl TrialStart {
     /// What speaks against the start of this definition. `None` for `guest`: no trial is needed.
-    pub(super) fn doubt(&mut self, guest: Option<&Definition>, workload: &str, keeper: &Keeper) -> Doubt {
+    pub(super) fn doubt(
+        &mut self,
+        guest: Option<&GuestDefinition>,
+        workload: &str,
+        keeper: &Keeper,
+    ) -> Doubt {
         let attempt = guest.and_then(Attempt::of);
         let known = attempt.as_ref().map_or(Some(None), Attempt::known);
         let has_other_host = lock(&keeper.cluster).down.get(workload).copied();

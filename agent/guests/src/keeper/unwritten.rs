@@ -34,7 +34,7 @@ impl Unwritten {
     pub(super) fn begin<'a>(domain: &str, places: impl Iterator<Item = &'a Used>) -> Option<Self> {
         let mut new = Self { pid: libvirt::process_of(domain)?, ..Self::default() };
         for used in
-            places.filter(|used| used.disk.as_ref().is_some_and(|disk| disk.is_written) && !used.is_backing)
+            places.filter(|used| used.disk.as_ref().is_some_and(|disk| disk.is_writable) && !used.is_backing)
         {
             match &used.place {
                 Place::Path(path) => new.files.push(path.clone()),

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use palisade_libvirt::definition::Disk;
+use palisade_libvirt::definition::GuestDisk;
 use palisade_os::sync::lock;
 
 use super::reading::{Answer, Place, failure_of_open_files};
@@ -24,7 +24,7 @@ const SILENT: Duration = Duration::from_secs(10);
 pub(crate) struct Used {
     pub(crate) place: Place,
     /// `None`: it is the guest's state.
-    pub(crate) disk: Option<Disk>,
+    pub(crate) disk: Option<GuestDisk>,
     pub(crate) is_backing: bool,
     /// A hook of libvirt may make it just before the start. Then the other hosts cannot read it in advance.
     pub(crate) comes_later: bool,
@@ -110,8 +110,7 @@ impl Disks {
     /// Whether the other hosts would have noticed by now if this disk failed for them too. They read the disks of a server in turn.
     pub(crate) fn is_old_fault(&self, place: &Place) -> bool {
         let (known, Place::Remote(remote)) = (self.known(), place) else { return true };
-        let is_beside =
-            |other: &Place| matches!(other, Place::Remote(other) if other.storage == remote.storage);
+        let is_beside = |other: &Place| matches!(other, Place::Remote(other) if other.storage_label == remote.storage_label);
         let working = known.entries.iter().filter(|(other, entry)| is_beside(other) && !entry.is_faulty());
         let round = READ_INTERVAL * u32::try_from(working.count()).unwrap_or(0);
         known
@@ -157,7 +156,8 @@ impl Disks {
         let mut servers = BTreeMap::<&str, (Duration, bool)>::new();
         for (place, entry) in &known.entries {
             if let Place::Remote(remote) = place {
-                let (youngest, is_faulty) = servers.entry(&remote.storage).or_insert((Duration::MAX, false));
+                let (youngest, is_faulty) =
+                    servers.entry(&remote.storage_label).or_insert((Duration::MAX, false));
                 (*youngest, *is_faulty) = (age(entry).min(*youngest), *is_faulty || entry.is_faulty());
             }
         }
@@ -165,7 +165,7 @@ impl Disks {
         idle.sort_by_key(|(_, entry)| entry.begun);
         idle.retain(|(place, entry)| match place {
             Place::Remote(remote) => {
-                servers.get_mut(remote.storage.as_str()).is_some_and(|(youngest, is_faulty)| {
+                servers.get_mut(remote.storage_label.as_str()).is_some_and(|(youngest, is_faulty)| {
                     age(entry) >= READ_INTERVAL
                         && (*is_faulty || (*youngest >= READ_INTERVAL && !std::mem::take(youngest).is_zero()))
                 })
@@ -194,7 +194,7 @@ impl Disks {
 
 #[cfg(test)]
 mod tests {
-    use palisade_libvirt::definition::Remote;
+    use palisade_libvirt::definition::NetworkDisk;
 
     use super::*;
 
@@ -231,10 +231,10 @@ mod tests {
     #[test]
     fn a_server_is_asked_for_all_its_disks_only_after_a_failure() {
         let disk = |name: &str| {
-            Place::Remote(Remote {
-                storage: "nbd://nas".to_owned(),
+            Place::Remote(NetworkDisk {
+                storage_label: "nbd://nas".to_owned(),
                 servers: Vec::new(),
-                options: Some(name.to_owned()),
+                image_options: Some(name.to_owned()),
                 secret: None,
             })
         };

@@ -13,7 +13,7 @@ use nix::libc;
 use nix::sys::stat::major;
 use nix::sys::statfs::{NFS_SUPER_MAGIC, statfs};
 use nix::unistd::{Gid, Uid, setfsgid, setfsuid};
-use palisade_libvirt::definition::{Remote, Secret};
+use palisade_libvirt::definition::{LibvirtSecret, NetworkDisk};
 use palisade_os::file;
 use palisade_os::program::{self, Group, TimeLimit};
 
@@ -56,7 +56,7 @@ const LOCKED_BYTES: [libc::off_t; 2] = [101, 201];
 pub(crate) enum Place {
     /// An image or a device.
     Path(PathBuf),
-    Remote(Remote),
+    Remote(NetworkDisk),
     /// The file with a guest's state.
     State(PathBuf),
 }
@@ -79,7 +79,7 @@ impl Place {
     /// The name that all disks on its storage share.
     pub(crate) fn storage(&self) -> String {
         let folder = match self {
-            Self::Remote(remote) => return remote.storage.clone(),
+            Self::Remote(remote) => return remote.storage_label.clone(),
             Self::Path(path) => path.parent(),
             Self::State(path) => path
                 .ancestors()
@@ -89,7 +89,7 @@ impl Place {
         folder.unwrap_or(Path::new("/")).display().to_string()
     }
 
-    /// `is_written`: a guest on this host has it open.
+    /// `is_writable`: a guest on this host has it open.
     pub(crate) fn read(&self, is_written: bool) -> Answer {
         match self {
             Self::Path(path) => {
@@ -107,7 +107,7 @@ impl std::fmt::Display for Place {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Path(path) | Self::State(path) => write!(f, "{}", path.display()),
-            Self::Remote(remote) => write!(f, "on {}", remote.storage),
+            Self::Remote(remote) => write!(f, "on {}", remote.storage_label),
         }
     }
 }
@@ -210,9 +210,11 @@ pub(crate) fn is_locked(path: &Path) -> bool {
 }
 
 /// `None`: this program cannot open the disk. It may lack `qemu-io`, the secret or the server's address, which a running guest does not need.
-fn read_remote(remote: &Remote) -> Option<Answer> {
-    let mut command =
-        program::command("qemu-io", &["-r", "-c", "read 0 512", "--image-opts", remote.options.as_ref()?]);
+fn read_remote(remote: &NetworkDisk) -> Option<Answer> {
+    let mut command = program::command(
+        "qemu-io",
+        &["-r", "-c", "read 0 512", "--image-opts", remote.image_options.as_ref()?],
+    );
     let (input, mut secret) = io::pipe().ok()?;
     if let Some(name) = &remote.secret {
         command.args(["--object", "secret,id=secret,format=base64,file=/dev/stdin"]);
@@ -236,10 +238,10 @@ fn read_remote(remote: &Remote) -> Option<Answer> {
 }
 
 /// In Base64. libvirt does not give a private secret.
-fn value_of(secret: &Secret) -> Option<String> {
+fn value_of(secret: &LibvirtSecret) -> Option<String> {
     let uuid = match secret {
-        Secret::Uuid(uuid) => uuid.clone(),
-        Secret::Usage(usage) => {
+        LibvirtSecret::Uuid(uuid) => uuid.clone(),
+        LibvirtSecret::Usage(usage) => {
             let all = virsh(&["secret-list"]).ok()?;
             let mut rows = all.lines().filter_map(|line| line.trim().split_once(' '));
             rows.find(|(_, its)| its.trim() == usage)?.0.to_owned()
@@ -249,7 +251,7 @@ fn value_of(secret: &Secret) -> Option<String> {
 }
 
 /// A server that takes a connection proves nothing about the disk.
-fn connect(remote: &Remote) -> Answer {
+fn connect(remote: &NetworkDisk) -> Answer {
     let mut answer = Answer::Unknown;
     for (host, port) in &remote.servers {
         // A name that is not resolved may only have a fault of DNS, which a running guest does not need.
@@ -302,7 +304,12 @@ mod tests {
     fn a_disk_that_only_qemu_can_open_fails_only_without_its_server() {
         let server = TcpListener::bind("127.0.0.1:0").unwrap();
         let servers = vec![("127.0.0.1".to_owned(), server.local_addr().unwrap().port())];
-        let disk = Place::Remote(Remote { storage: String::new(), servers, options: None, secret: None });
+        let disk = Place::Remote(NetworkDisk {
+            storage_label: String::new(),
+            servers,
+            image_options: None,
+            secret: None,
+        });
         assert_eq!(disk.read(false), Answer::Unknown);
         drop(server);
         assert!(matches!(disk.read(false), Answer::Failed(_)));

@@ -8,7 +8,7 @@ use std::time::SystemTime;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use palisade_libvirt::definition::Definition;
+use palisade_libvirt::definition::GuestDefinition;
 use palisade_os::destroy::{CopiedTo, Owner as _};
 use palisade_os::file::{self, Access, ReadError, Survives};
 use palisade_os::host;
@@ -29,13 +29,13 @@ fn files_in(folder: Option<&Path>) -> Result<Vec<(String, PathBuf)>, ReadError> 
 
 impl State {
     /// The files that libvirt has on this host for a guest.
-    pub(crate) fn files_of(guest: &Definition) -> Result<Vec<PathBuf>, ReadError> {
+    pub(crate) fn files_of(guest: &GuestDefinition) -> Result<Vec<PathBuf>, ReadError> {
         let tpm = files_in(libvirt::tpm_of(guest).as_deref())?;
         Ok(libvirt::variables_of(guest).into_iter().chain(tpm.into_iter().map(|(_, path)| path)).collect())
     }
 
     /// Takes the files of this host that were written after `since`. A missing file changes nothing: libvirt deletes files by itself.
-    pub(crate) fn take_files(&mut self, guest: &Definition, since: SystemTime) -> Result<(), ReadError> {
+    pub(crate) fn take_files(&mut self, guest: &GuestDefinition, since: SystemTime) -> Result<(), ReadError> {
         let read = |path: &Path| -> Result<Option<String>, ReadError> {
             // What root may not read lies on NFS, where the other hosts have it too.
             let bytes = file::read_if_exists(path).or_else(ReadError::empty_if_denied)?;
@@ -81,7 +81,7 @@ impl State {
     }
 
     /// Why the UEFI variables are not written to the file that the definition names. The state lies in `folder`.
-    pub(crate) fn misplaced_variables(&self, guest: &Definition, folder: &Path) -> Option<String> {
+    pub(crate) fn misplaced_variables(&self, guest: &GuestDefinition, folder: &Path) -> Option<String> {
         let path = libvirt::variables_of(guest).filter(|_| self.variables.is_some())?;
         let is_plain = path.is_absolute() && path.iter().all(|name| name != "..");
         let place = path.parent().and_then(|place| place.canonicalize().ok());
@@ -108,7 +108,7 @@ impl State {
     /// Gives the files to this host's libvirt, which sets their owner at the start. The state lies in `folder`.
     pub(crate) fn give_files(
         &self,
-        guest: &Definition,
+        guest: &GuestDefinition,
         folder: &Path,
         own: &LocalGuestState,
     ) -> Result<(), String> {

@@ -18,7 +18,9 @@ use std::process::Command;
 use std::time::Duration;
 
 use palisade_client::jobs::Cause;
-use palisade_libvirt::{DomainRef, Pause, RUNNING, SYSTEM, State, connect, description};
+use palisade_libvirt::{
+    DomainRef, DomainState, PauseReason, STATUS_FOLDER, SYSTEM_URI, backup_xml, connect_args,
+};
 use palisade_os::{file, wait};
 use serde_json::{Value, json};
 
@@ -35,7 +37,7 @@ const SOCKET: &str = "virtnbdbackup.";
 
 fn virsh(words: &[&str]) -> Command {
     let mut command = Command::new("virsh");
-    command.args(connect(SYSTEM)).args(words).env("LC_ALL", "C");
+    command.args(connect_args(SYSTEM_URI)).args(words).env("LC_ALL", "C");
     command
 }
 
@@ -46,7 +48,7 @@ fn domain(name: &str) -> Result<DomainRef, String> {
 
 /// A command of `virsh` about the guest with this name.
 pub(super) fn virsh_for(name: &str, words: &[&str]) -> Result<Command, String> {
-    Ok(virsh(&domain(name)?.command(words)))
+    Ok(virsh(&domain(name)?.command_args(words)))
 }
 
 /// Asks libvirt about a guest, also when the run has to end.
@@ -69,30 +71,30 @@ pub(crate) fn destroy(name: &str) -> Result<(), String> {
 
 /// The socket of the backup job that this process begins. AppArmor and SELinux let QEMU make a socket only in the guest's own folder.
 pub(super) fn socket(name: &str) -> Result<PathBuf, String> {
-    let path = Path::new(RUNNING).join(format!("{name}.xml"));
+    let path = Path::new(STATUS_FOLDER).join(format!("{name}.xml"));
     let status = fs::read_to_string(&path)
         .map_err(|error| format!("{name} does not run ({}: {error})", path.display()))?;
-    let folder = description::private_folder(&status)
-        .ok_or_else(|| format!("{} names no `libDir`", path.display()))?;
+    let folder =
+        backup_xml::socket_folder(&status).ok_or_else(|| format!("{} names no `libDir`", path.display()))?;
     Ok(folder.join(format!("{SOCKET}{}", std::process::id())))
 }
 
 /// The images to which running guests write, as far as they lie in these paths.
 pub(super) fn live_images(paths: &[PathBuf]) -> Result<Vec<PathBuf>, String> {
-    if paths.is_empty() || !file::names(RUNNING.as_ref())?.iter().any(|name| name.ends_with(".xml")) {
+    if paths.is_empty() || !file::names(STATUS_FOLDER.as_ref())?.iter().any(|name| name.ends_with(".xml")) {
         return Ok(Vec::new());
     }
     let mut images = Vec::new();
     let running = || answer(&mut virsh(&["list", "--uuid"]));
     for uuid in running()?.split_whitespace() {
         let Some(domain) = DomainRef::by_uuid(uuid) else { continue };
-        let xml = match answer(&mut virsh(&domain.command(&["dumpxml"]))) {
+        let xml = match answer(&mut virsh(&domain.command_args(&["dumpxml"]))) {
             Ok(xml) => xml,
             // The guest has ended since it was listed.
             Err(_) if !running()?.contains(uuid) => continue,
             Err(why) => return Err(why),
         };
-        let disks = description::disks_by(&xml, export::path_of)?.0;
+        let disks = backup_xml::disks_to_save(&xml, export::path_of)?.0;
         images.extend(disks.into_iter().filter_map(|disk| disk.file.canonicalize().ok()));
     }
     let saved = |image: &PathBuf| {
@@ -106,7 +108,7 @@ pub(super) fn live_images(paths: &[PathBuf]) -> Result<Vec<PathBuf>, String> {
 /// Asks about a running guest. `None`: it does not run.
 fn ask_running(name: &str, words: &[&str]) -> Result<Option<String>, String> {
     ask(name, words).map(Some).or_else(|why| {
-        match Path::new(RUNNING).join(format!("{name}.xml")).try_exists() {
+        match Path::new(STATUS_FOLDER).join(format!("{name}.xml")).try_exists() {
             Ok(false) => Ok(None),
             Ok(true) | Err(_) => Err(why),
         }
@@ -163,7 +165,9 @@ pub(crate) fn release(name: &str) -> Result<(), String> {
 fn end_backup(name: &str) -> Result<(), String> {
     let has_one = || {
         let job = backup_job(name).map_err(|why| format!("{name} may still have a backup job: {why}"))?;
-        Ok::<_, String>(job.and_then(|job| description::socket(&job)).is_some_and(|one| may_end(&one)))
+        Ok::<_, String>(
+            job.and_then(|job| backup_xml::backup_job_socket(&job)).is_some_and(|one| may_end(&one)),
+        )
     };
     if !has_one()? {
         return Ok(());
@@ -177,7 +181,8 @@ fn end_backup(name: &str) -> Result<(), String> {
     let is_paused = || {
         let state = ask_running(name, &["domstate", "--reason"])?;
         Ok::<_, String>(
-            state.and_then(|state| State::with_reason(&state)) == Some(State::Paused(Pause::StorageFailed)),
+            state.and_then(|state| DomainState::from_domstate(&state))
+                == Some(DomainState::Paused(PauseReason::StorageFailed)),
         )
     };
     if is_paused()? {

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use nix::time::{ClockId, clock_gettime};
 use palisade_client::guests::has_arrived;
 use palisade_core::guest::Condition;
-use palisade_libvirt::{Pause, SYSTEM, State, has_migrated};
+use palisade_libvirt::{DomainState, PauseReason, SYSTEM_URI, has_migrated};
 
 use super::super::STATUS_TIMEOUT;
 use super::virsh::Virsh;
@@ -45,28 +45,28 @@ impl Journey {
     }
 
     /// Takes the state of each look.
-    pub(super) async fn follow(&mut self, virsh: &Virsh, state: State) -> Condition {
+    pub(super) async fn follow(&mut self, virsh: &Virsh, state: DomainState) -> Condition {
         let has_process = !state.is_off();
         // libvirt says `starting up` at the beginning of a migration too. The reason is known when the guest runs.
-        if self.had_process == Some(false) && state == State::Paused(Pause::Passing) {
+        if self.had_process == Some(false) && state == DomainState::Paused(PauseReason::Transient) {
             self.is_by_migration = false;
             return Condition::Arrived;
         }
         let logged = (!has_process && self.had_process != Some(false)).then(|| logged_end(virsh)).flatten();
-        let has_left = logged == Some(State::MigratedAway);
+        let has_left = logged == Some(DomainState::MigratedAway);
         let is_saved = match (self.had_process, has_process) {
             (_, true) => false,
             (Some(false), false) => self.is_saved && (!self.is_managed || saved_memory(virsh).exists()),
-            (Some(true), false) => logged == Some(State::Saved) && !self.is_given_up,
+            (Some(true), false) => logged == Some(DomainState::Saved) && !self.is_given_up,
             (None, false) => {
-                logged == Some(State::Saved) && !self.is_given_up && was_saved_in_this_boot(virsh)
+                logged == Some(DomainState::Saved) && !self.is_given_up && was_saved_in_this_boot(virsh)
             }
         };
         let is_by_migration = match (self.had_process, has_process) {
             (Some(true), true) | (Some(false), false) => self.is_by_migration,
             (None, true) => false,
             (Some(false), true) => {
-                (virsh.uri == SYSTEM && has_arrived(&virsh.name)) || says_migration(virsh).await
+                (virsh.uri == SYSTEM_URI && has_arrived(&virsh.name)) || says_migration(virsh).await
             }
             // A domain that is not persistent is gone with its process, and libvirt forgets the reasons when it restarts.
             (Some(true), false) => has_left || says_migration(virsh).await,
@@ -108,13 +108,13 @@ fn was_saved_in_this_boot(virsh: &Virsh) -> bool {
     age.zip(clock_gettime(ClockId::CLOCK_BOOTTIME).ok()).is_some_and(|(age, uptime)| age < uptime.into())
 }
 
-pub(super) fn logged_end(virsh: &Virsh) -> Option<State> {
+pub(super) fn logged_end(virsh: &Virsh) -> Option<DomainState> {
     let end = || {
         let mut file = File::open(format!("{LOGS}/{}.log", virsh.name))?;
         file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(LOG_END)))?;
         let mut end = Vec::new();
         file.take(LOG_END).read_to_end(&mut end).map(|_| end)
     };
-    let end = (virsh.uri == SYSTEM).then(end)?.ok()?;
-    State::in_log(&String::from_utf8_lossy(&end))
+    let end = (virsh.uri == SYSTEM_URI).then(end)?.ok()?;
+    DomainState::from_log(&String::from_utf8_lossy(&end))
 }

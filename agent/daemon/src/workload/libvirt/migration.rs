@@ -4,7 +4,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use palisade_client::guests::Step;
-use palisade_libvirt::{RUNNING, SYSTEM, State, was_never_handed_over};
+use palisade_libvirt::{DomainState, STATUS_FOLDER, SYSTEM_URI, was_never_handed_over};
 use palisade_os::sync::lock;
 use tokio::time::{Instant, sleep};
 
@@ -28,7 +28,7 @@ const UNLIMITED: Duration = Duration::from_secs(30 * 24 * 3600);
 
 impl Domain {
     pub(super) async fn migrate_to(&self, to: &str, progress: Progress<'_>) -> Result<(), MigrateError> {
-        if self.look().await.map_err(MigrateError::NotBegun)? != State::Active {
+        if self.look().await.map_err(MigrateError::NotBegun)? != DomainState::Active {
             return Err(MigrateError::NotBegun(format!("{} is paused, or does not run", self.name())));
         }
         self.end_backup().await;
@@ -52,8 +52,8 @@ impl Domain {
         let begun = Instant::now();
         let is_job = |job: String| job.contains("<domainbackup");
         // The status of a guest has its job (`qemuDomainObjPrivateXMLFormatBackups` in libvirt's source).
-        let status = std::fs::read_to_string(format!("{RUNNING}/{}.xml", self.name()));
-        if self.virsh.uri == SYSTEM && !status.map_or(true, is_job) {
+        let status = std::fs::read_to_string(format!("{STATUS_FOLDER}/{}.xml", self.name()));
+        if self.virsh.uri == SYSTEM_URI && !status.map_or(true, is_job) {
             return;
         }
         while self.virsh.order("backup-dumpxml", &[], STATUS_TIMEOUT).await.is_ok_and(is_job) {

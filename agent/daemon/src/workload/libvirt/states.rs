@@ -4,7 +4,7 @@
 
 use std::time::{Duration, Instant};
 
-use palisade_libvirt::{DomainRef, LIST_ALL, State};
+use palisade_libvirt::{DomainRef, DomainState, LIST_ALL_ARGS};
 use tokio::sync::Mutex;
 
 use super::ping;
@@ -65,32 +65,33 @@ impl States {
         asks_why_off: bool,
         age: Duration,
         timeout: Duration,
-    ) -> Result<State, String> {
+    ) -> Result<DomainState, String> {
         if !virsh.name.is_ascii() {
             return Self::by_uuid(virsh, timeout).await;
         }
         let listed = self
             .states
             .read(virsh.run(&["list", "--all"], timeout), age, timeout, |list| {
-                State::in_table(list, &virsh.name)
+                DomainState::from_list_table(list, &virsh.name)
             })
             .await?;
-        let Some(listed) = listed else { return Ok(State::Off) };
-        if !(matches!(listed, State::Paused(_)) || (listed == State::Off && asks_why_off)) {
+        let Some(listed) = listed else { return Ok(DomainState::Off) };
+        if !(matches!(listed, DomainState::Paused(_)) || (listed == DomainState::Off && asks_why_off)) {
             return Ok(listed);
         }
         // The domain may be gone since.
         let answer = virsh.order("domstate", &["--reason"], timeout).await;
-        Ok(answer.ok().and_then(|answer| State::with_reason(&answer)).unwrap_or(listed))
+        Ok(answer.ok().and_then(|answer| DomainState::from_domstate(&answer)).unwrap_or(listed))
     }
 
     /// For a domain whose name the table of all domains does not show as it is.
-    async fn by_uuid(virsh: &Virsh, timeout: Duration) -> Result<State, String> {
-        let Some(domain) = DomainRef::in_list(&virsh.run(&LIST_ALL, timeout).await?, &virsh.name) else {
-            return Ok(State::Off);
+    async fn by_uuid(virsh: &Virsh, timeout: Duration) -> Result<DomainState, String> {
+        let Some(domain) = DomainRef::find_in_list(&virsh.run(&LIST_ALL_ARGS, timeout).await?, &virsh.name)
+        else {
+            return Ok(DomainState::Off);
         };
-        let answer = virsh.run(&domain.command(&["domstate", "--reason"]), timeout).await?;
-        Ok(State::with_reason(&answer).unwrap_or(State::Other))
+        let answer = virsh.run(&domain.command_args(&["domstate", "--reason"]), timeout).await?;
+        Ok(DomainState::from_domstate(&answer).unwrap_or(DomainState::Other))
     }
 
     /// The UUID of the domain, if libvirt starts it at boot.
@@ -101,7 +102,7 @@ impl States {
     ) -> Result<Option<DomainRef>, String> {
         let ask = virsh.run(&["list", "--all", "--autostart", "--uuid", "--name"], timeout);
         self.autostarted
-            .read(ask, Duration::ZERO, timeout, |list| DomainRef::in_list(list, &virsh.name))
+            .read(ask, Duration::ZERO, timeout, |list| DomainRef::find_in_list(list, &virsh.name))
             .await
     }
 }

@@ -11,7 +11,7 @@ use std::path::Path;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use palisade_libvirt::{State, runs_by_status};
+use palisade_libvirt::{DomainState, is_running_in_status_xml};
 use palisade_os::sync::lock;
 
 /// libvirt is asked so often all the same, because it may hang at one guest only.
@@ -46,8 +46,8 @@ impl Files {
         }
     }
 
-    fn state(self) -> State {
-        if self == Self::Missing { State::Off } else { State::Active }
+    fn state(self) -> DomainState {
+        if self == Self::Missing { DomainState::Off } else { DomainState::Active }
     }
 }
 
@@ -58,20 +58,19 @@ pub(super) struct LastState(Mutex<Option<(Instant, Files)>>);
 impl LastState {
     /// The state of the guest whose files are in `folder`, by `ask` if anything may have changed, or unless libvirt `answers`. `ask` gets
     /// the age that its answer may have. `has_left` tells whether the guest's log ends with a migration to another host.
-    pub(super) async fn or<F: Future<Output = Result<State, String>>>(
+    pub(super) async fn or<F: Future<Output = Result<DomainState, String>>>(
         &self,
         folder: &Path,
         name: &str,
         answers: impl Future<Output = bool>,
         has_left: impl FnOnce() -> bool,
         ask: impl Fn(Duration) -> F,
-    ) -> Result<State, String> {
+    ) -> Result<DomainState, String> {
         let (now, last) = (Files::read(folder, name), || lock(&self.0));
         let is_noted = |files| match files {
             Files::Missing => has_left(),
-            Files::Of(..) => {
-                fs::read_to_string(folder.join(format!("{name}.xml"))).is_ok_and(|file| runs_by_status(&file))
-            }
+            Files::Of(..) => fs::read_to_string(folder.join(format!("{name}.xml")))
+                .is_ok_and(|file| is_running_in_status_xml(&file)),
         };
         let before = *last();
         if let Some(((at, before), files)) = before.zip(now)
@@ -142,17 +141,20 @@ mod tests {
                 .unwrap()
         };
         assert_eq!(
-            [State::Other, State::Off, State::Active].map(look),
-            [State::Other, State::Off, State::Off]
+            [DomainState::Other, DomainState::Off, DomainState::Active].map(look),
+            [DomainState::Other, DomainState::Off, DomainState::Off]
         );
         write("erp.pid", &std::process::id().to_string());
         write("erp.xml", "");
         assert_eq!(
-            [State::Off, State::Active, State::Off].map(look),
-            [State::Off, State::Active, State::Active]
+            [DomainState::Off, DomainState::Active, DomainState::Off].map(look),
+            [DomainState::Off, DomainState::Active, DomainState::Active]
         );
         write("erp.xml", "");
-        assert_eq!([State::Crashed, State::Active].map(look), [State::Crashed, State::Active]);
+        assert_eq!(
+            [DomainState::Crashed, DomainState::Active].map(look),
+            [DomainState::Crashed, DomainState::Active]
+        );
         assert!(
             run(last.or(
                 dir.path(),
@@ -163,23 +165,23 @@ mod tests {
             ))
             .is_err()
         );
-        assert_eq!(look(State::Active), State::Active);
+        assert_eq!(look(DomainState::Active), DomainState::Active);
         let runs = "<domstatus state='running' reason='migrated' pid='1'>";
         write("erp.xml", runs);
-        assert_eq!(look(State::Other), State::Active, "libvirt has noted the change");
+        assert_eq!(look(DomainState::Other), DomainState::Active, "libvirt has noted the change");
         write("erp.pid", "0");
-        assert_eq!(look(State::Off), State::Off);
+        assert_eq!(look(DomainState::Off), DomainState::Off);
         write("erp.pid", &std::process::id().to_string());
-        assert_eq!(look(State::Other), State::Other, "the files were wrong at the last look");
-        for (is_logged, expected) in [(false, State::Other), (true, State::Off)] {
+        assert_eq!(look(DomainState::Other), DomainState::Other, "the files were wrong at the last look");
+        for (is_logged, expected) in [(false, DomainState::Other), (true, DomainState::Off)] {
             write("erp.pid", &std::process::id().to_string());
             write("erp.xml", runs);
-            assert_eq!(look(State::Active), State::Active);
+            assert_eq!(look(DomainState::Active), DomainState::Active);
             for file in ["erp.pid", "erp.xml"] {
                 palisade_testing::remove_file(dir.path().join(file)).unwrap();
             }
             has_left.set(is_logged);
-            assert_eq!(look(State::Other), expected);
+            assert_eq!(look(DomainState::Other), expected);
         }
     }
 }

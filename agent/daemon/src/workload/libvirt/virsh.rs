@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use palisade_libvirt::{DomainRef, LIST_ALL, connect, errors};
+use palisade_libvirt::{DomainRef, LIST_ALL_ARGS, connect_args, extract_errors};
 
 use super::super::process::{Ended, Output, Program, RunError, run};
 
@@ -25,10 +25,11 @@ impl Virsh {
         let began = Instant::now();
         let domain = match DomainRef::by_plain_name(&self.name) {
             Some(plain) => plain,
-            None => DomainRef::in_list(&self.run(&LIST_ALL, timeout).await?, &self.name)
+            None => DomainRef::find_in_list(&self.run(&LIST_ALL_ARGS, timeout).await?, &self.name)
                 .ok_or_else(|| format!("libvirt has no domain named {}", self.name))?,
         };
-        self.run(&domain.command(&[&[command], more].concat()), timeout.saturating_sub(began.elapsed())).await
+        self.run(&domain.command_args(&[&[command], more].concat()), timeout.saturating_sub(began.elapsed()))
+            .await
     }
 
     pub(super) async fn run(&self, arguments: &[&str], timeout: Duration) -> Result<String, String> {
@@ -38,7 +39,7 @@ impl Virsh {
     }
 
     pub(super) fn argv(&self, arguments: &[&str]) -> Vec<String> {
-        let all = ["virsh"].into_iter().chain(connect(&self.uri)).chain(arguments.iter().copied());
+        let all = ["virsh"].into_iter().chain(connect_args(&self.uri)).chain(arguments.iter().copied());
         all.map(str::to_owned).collect()
     }
 
@@ -47,7 +48,7 @@ impl Virsh {
         if ended.status.success() {
             return Ok(ended.output);
         }
-        Err(format!("virsh {command} {}: {}: {}", self.name, ended.how(), errors(&ended.output)))
+        Err(format!("virsh {command} {}: {}: {}", self.name, ended.how(), extract_errors(&ended.output)))
     }
 
     /// Whether this domain runs after the commands of [`then_list`]. Their exit status is only that of the list.
@@ -58,7 +59,7 @@ impl Virsh {
         if runs || !printed.contains("error: ") {
             return Ok(runs);
         }
-        Err(format!("virsh {command} {}: {}", self.name, errors(printed)))
+        Err(format!("virsh {command} {}: {}", self.name, extract_errors(printed)))
     }
 }
 

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use palisade_libvirt::description::{self, WrittenDisk};
+use palisade_libvirt::backup_xml::{self, WritableDisk};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -29,7 +29,7 @@ pub(crate) struct Guest<'a> {
     name: &'a str,
     /// Another one after each start.
     id: String,
-    pub(crate) disks: Vec<WrittenDisk>,
+    pub(crate) disks: Vec<WritableDisk>,
     /// The targets of the disks that the guest only reads.
     pub(crate) read_only: Vec<String>,
     /// The size of each disk, by its target.
@@ -67,7 +67,7 @@ impl Node {
     }
 
     /// From version 10.1 on, libvirt opens a raw image without a node for its format.
-    pub(super) fn of<'a>(disk: &WrittenDisk, all: &'a [Self]) -> Option<&'a Self> {
+    pub(super) fn of<'a>(disk: &WritableDisk, all: &'a [Self]) -> Option<&'a Self> {
         let named = |kind| all.iter().find(|node| node.node_name == format!("libvirt-{}-{kind}", disk.index));
         named("format").or_else(|| named("storage"))
     }
@@ -76,7 +76,7 @@ impl Node {
 impl<'a> Guest<'a> {
     pub(crate) fn read(name: &'a str, run: &Run<'_>) -> Result<Self, Stopped> {
         let ask = |words: &[&str]| run.ask(&mut virsh_for(name, words)?);
-        let (disks, read_only) = description::disks(&ask(&["dumpxml"])?)?;
+        let (disks, read_only) = backup_xml::file_disks_to_save(&ask(&["dumpxml"])?)?;
         let nodes = Node::all(name, run)?;
         let mut guest = Self {
             name,
@@ -100,11 +100,11 @@ impl<'a> Guest<'a> {
         Ok(guest)
     }
 
-    fn node(&self, disk: &WrittenDisk) -> Option<&Node> {
+    fn node(&self, disk: &WritableDisk) -> Option<&Node> {
         Node::of(disk, &self.nodes)
     }
 
-    fn bitmap(&self, disk: &WrittenDisk, name: &str) -> Option<&Bitmap> {
+    fn bitmap(&self, disk: &WritableDisk, name: &str) -> Option<&Bitmap> {
         self.node(disk)?.dirty_bitmaps.iter().find(|bitmap| bitmap.name == name && bitmap.recording)
     }
 
@@ -115,7 +115,7 @@ impl<'a> Guest<'a> {
 
     /// Why virtnbdbackup cannot make a checkpoint, so that each backup is a full one.
     pub(crate) fn prevents_checkpoints(&self) -> Option<String> {
-        let holds_bitmaps = |disk: &WrittenDisk| {
+        let holds_bitmaps = |disk: &WritableDisk| {
             let version = self.node(disk).and_then(|node| node.image.pointer("/format-specific/data/compat"));
             disk.format == "qcow2" && version.is_none_or(|version| version != "0.10")
         };
@@ -133,7 +133,7 @@ impl<'a> Guest<'a> {
 
     /// At least so many bytes of each disk have changed since a backup. `None`: the guest's checkpoints do not count from this backup.
     pub(crate) fn changed_since(&self, id: &str, number: u32) -> Option<BTreeMap<String, u64>> {
-        let changed = |disk: &WrittenDisk| {
+        let changed = |disk: &WritableDisk| {
             let (mark, bitmap) =
                 (self.bitmap(disk, &format!("{MARK}{id}"))?, self.bitmap(disk, &checkpoint(number))?);
             // A bitmap that was cleared or made anew has fewer blocks. The last block of a disk may be shorter.

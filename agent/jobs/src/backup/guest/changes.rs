@@ -7,8 +7,8 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use palisade_libvirt::definition::Definition;
-use palisade_libvirt::description::WrittenDisk;
+use palisade_libvirt::backup_xml::WritableDisk;
+use palisade_libvirt::definition::GuestDefinition;
 use serde_json::json;
 
 use super::bitmaps::{Node, monitor};
@@ -42,8 +42,8 @@ impl Changes {
         let mut changes = Self { bitmap: format!("{prefix}{last}"), nodes: BTreeMap::new() };
         let nodes = Node::all(export.name, run)?;
         // Another guest's writes, and SCSI commands that are passed through, reach no bitmap.
-        let mut special = Definition::parse(&export.xml)?.disks;
-        special.retain(|disk| disk.is_special.is_some() && !disk.is_encrypted);
+        let mut special = GuestDefinition::parse(&export.xml)?.disks;
+        special.retain(|disk| disk.copy_obstacle.is_some() && !disk.is_encrypted);
         let mut actions = Vec::new();
         for disk in export.disks.iter().filter(|disk| special.iter().all(|one| one.target != disk.target)) {
             let Some(Node { node_name, dirty_bitmaps, .. }) = Node::of(disk, &nodes) else { continue };
@@ -65,7 +65,7 @@ impl Changes {
     /// The parts of a disk that may have changed. `None`: all of it. Call this while libvirt's job runs, whose server shows the bitmap.
     pub(crate) fn of(
         &self,
-        disk: &WrittenDisk,
+        disk: &WritableDisk,
         export: &Export<'_>,
         run: &Run<'_>,
     ) -> Result<Option<Vec<Range<u64>>>, Stopped> {

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
-use palisade_libvirt::definition::Source;
-use palisade_libvirt::description::{self, WrittenDisk, escaped};
+use palisade_libvirt::backup_xml::{self, WritableDisk, escape_xml};
+use palisade_libvirt::definition::DiskSource;
 use palisade_os::destroy::WORK_MARK;
 
 use super::freeze::{FileSystems, thaw};
@@ -24,7 +24,7 @@ pub(crate) const NETWORK: &str = "/dev/network";
 pub(crate) struct Export<'a> {
     pub(super) name: &'a str,
     pub(crate) xml: String,
-    pub(crate) disks: Vec<WrittenDisk>,
+    pub(crate) disks: Vec<WritableDisk>,
     /// The size of each disk, by its target.
     pub(crate) sizes: BTreeMap<String, u64>,
 }
@@ -32,14 +32,14 @@ pub(crate) struct Export<'a> {
 impl<'a> Export<'a> {
     pub(crate) fn read(name: &'a str, run: &Run<'_>) -> Result<Self, Stopped> {
         let xml = run.ask(&mut virsh_for(name, &["dumpxml"])?)?;
-        let (disks, _) = description::disks_by(&xml, path_of)?;
+        let (disks, _) = backup_xml::disks_to_save(&xml, path_of)?;
         if disks.is_empty() {
             return Err(format!("{name} has no disk that it writes to. Remove its backup").into());
         }
         let mut sizes = BTreeMap::new();
-        for WrittenDisk { target, .. } in &disks {
+        for WritableDisk { target, .. } in &disks {
             let answer = run.ask(&mut virsh_for(name, &["domblkinfo", "--device", target])?)?;
-            let size = palisade_libvirt::capacity(&answer)
+            let size = palisade_libvirt::parse_disk_capacity(&answer)
                 .ok_or_else(|| format!("libvirt does not report the size of disk {target}"))?;
             sizes.insert(target.clone(), size);
         }
@@ -48,13 +48,13 @@ impl<'a> Export<'a> {
 
     /// Begins libvirt's job. A [`Guard`](super::guard::Guard) has to end it.
     pub(crate) fn begin(&self, run: &Run<'_>) -> Result<(), Stopped> {
-        let socket = escaped(&socket(self.name)?.to_string_lossy());
+        let socket = escape_xml(&socket(self.name)?.to_string_lossy());
         let mut job =
             format!("<domainbackup mode='pull'><server transport='unix' socket='{socket}'/><disks>");
-        for WrittenDisk { target, .. } in &self.disks {
+        for WritableDisk { target, .. } in &self.disks {
             let scratch = format!("{SCRATCH}/backup-{}{WORK_MARK}{target}", std::process::id());
             leftovers::remove(Path::new(&scratch))?;
-            let (target, scratch) = (escaped(target), escaped(&scratch));
+            let (target, scratch) = (escape_xml(target), escape_xml(&scratch));
             let _ = write!(
                 job,
                 "<disk name='{target}' backup='yes' type='file'><scratch file='{scratch}'/></disk>"
@@ -86,25 +86,25 @@ impl<'a> Export<'a> {
     }
 
     /// Where the job serves a disk.
-    pub(crate) fn address(&self, disk: &WrittenDisk) -> Result<Address, String> {
+    pub(crate) fn address(&self, disk: &WritableDisk) -> Result<Address, String> {
         Ok(Address { socket: socket(self.name)?, name: disk.target.clone() })
     }
 }
 
 /// The files and devices of this host that hold these disks.
-pub(crate) fn paths(disks: Vec<WrittenDisk>) -> Vec<PathBuf> {
+pub(crate) fn paths(disks: Vec<WritableDisk>) -> Vec<PathBuf> {
     let paths = disks.into_iter().map(|disk| disk.file).filter(|path| !path.starts_with(NETWORK));
     paths.map(|path| path.canonicalize().unwrap_or(path)).collect()
 }
 
-pub(super) fn path_of(target: &str, source: &Source) -> Result<PathBuf, String> {
+pub(super) fn path_of(target: &str, source: &DiskSource) -> Result<PathBuf, String> {
     let path = match source {
-        Source::File(path) | Source::Device(path) => path.to_owned(),
-        Source::Volume { pool, volume } => {
+        DiskSource::File(path) | DiskSource::Device(path) => path.to_owned(),
+        DiskSource::Volume { pool, volume } => {
             let path = super::answer(&mut virsh(&["vol-path", "--pool", pool, "--vol", volume]))?;
             path.trim_end_matches('\n').into()
         }
-        Source::Network(_) | Source::Empty => PathBuf::new(),
+        DiskSource::Network(_) | DiskSource::Empty => PathBuf::new(),
     };
     Ok(Some(path).filter(|path| path.is_absolute()).unwrap_or_else(|| Path::new(NETWORK).join(target)))
 }

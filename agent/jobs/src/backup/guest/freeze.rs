@@ -1,6 +1,6 @@
 //! The file systems of a guest, which its agent freezes while a backup begins. They count as thawed only when the agent says so.
 
-use palisade_libvirt::description;
+use palisade_libvirt::backup_xml;
 use serde_json::Value;
 
 use super::{ask, ask_running};
@@ -19,7 +19,7 @@ impl FileSystems {
     pub(super) fn read(name: &str) -> Self {
         let question = r#"{"execute":"guest-fsfreeze-status"}"#;
         match ask_running(name, &["dumpxml"]) {
-            Ok(Some(xml)) if description::has_agent(&xml) => {
+            Ok(Some(xml)) if backup_xml::has_guest_agent(&xml) => {
                 Self::of(ask(name, &["qemu-agent-command", "--timeout", "5", "--cmd", question]))
             }
             Ok(Some(_) | None) => Self::OutOfReach,

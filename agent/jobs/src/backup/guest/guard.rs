@@ -18,7 +18,7 @@ use nix::fcntl::{FallocateFlags, fallocate};
 use nix::sys::statvfs::statvfs;
 use palisade_client::jobs::Cause;
 use palisade_client::size;
-use palisade_libvirt::{SYSTEM, connect, description};
+use palisade_libvirt::{SYSTEM_URI, backup_xml, connect_args};
 use palisade_os::destroy::{Made, NoData, Owner as _};
 
 use super::freeze::{FileSystems, thaw};
@@ -152,9 +152,9 @@ impl<'a> Guard<'a> {
             // If libvirt does not answer, the next look asks again.
             let job = backup_job(self.name)
                 .unwrap_or_default()
-                .filter(|job| description::socket(job).is_some_and(|one| self.socket == *one));
+                .filter(|job| backup_xml::backup_job_socket(job).is_some_and(|one| self.socket == *one));
             let Some(job) = job else { return Ok(()) };
-            self.scratch_files.get_or_init(|| description::scratch_files(&job));
+            self.scratch_files.get_or_init(|| backup_xml::scratch_files(&job));
         }
         let files = self.scratch_files.get().into_iter().flatten();
         has_room(files.filter_map(|(target, file)| reserve(file, *self.sizes.get(target)?)).sum())
@@ -202,7 +202,7 @@ impl<'a> Guard<'a> {
 /// Unlike the other programs of a run, this one does not die with the job.
 fn last_resort(name: &str, socket: &Path) -> Result<Child, String> {
     let mut shell = Command::new("/bin/sh");
-    let (connection, guest) = (connect(SYSTEM).join(" "), domain(name)?.command(&[]).join(" "));
+    let (connection, guest) = (connect_args(SYSTEM_URI).join(" "), domain(name)?.command_args(&[]).join(" "));
     shell
         .args(["-c", LAST_RESORT, &connection, &guest])
         .arg(socket.file_name().unwrap_or_default())

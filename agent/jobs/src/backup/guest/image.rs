@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use palisade_libvirt::description::WrittenDisk;
+use palisade_libvirt::backup_xml::WritableDisk;
 use serde_json::Value;
 
 use super::nbd::{Connection, Request, Server};
@@ -30,7 +30,7 @@ impl<'a> Image<'a> {
     /// Creates an empty image. `options` are those of `qemu-img create`.
     pub(crate) fn create(
         path: &'a Path,
-        disk: &'a WrittenDisk,
+        disk: &'a WritableDisk,
         bytes: u64,
         options: &[String],
         socket: PathBuf,

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 
 use palisade_core::config::Workload;
 use palisade_guests::backup as state;
-use palisade_libvirt::definition::Source;
-use palisade_libvirt::description::{self, WrittenDisk};
+use palisade_libvirt::backup_xml::{self, WritableDisk};
+use palisade_libvirt::definition::DiskSource;
 use palisade_os::destroy::{Owner as _, Private, remove_empty_folder};
 
 use crate::at;
@@ -31,7 +31,7 @@ pub(crate) fn ownership(file: &Path) -> Option<Ownership> {
 pub(crate) fn state(
     domain: &str,
     bytes: &[u8],
-    disks: &[WrittenDisk],
+    disks: &[WritableDisk],
     fetch: &Fetch<'_>,
 ) -> Result<(), String> {
     let target = fetch.target();
@@ -49,7 +49,7 @@ pub(crate) fn state(
 
 /// Restores a disk. `write` gets the path of the new image, and a socket for qemu-nbd.
 pub(crate) fn disk(
-    disk: &WrittenDisk,
+    disk: &WritableDisk,
     saved: Option<Ownership>,
     fetch: &Fetch<'_>,
     run: &Run<'_>,
@@ -77,12 +77,12 @@ fn give_to_guest(image: &Path, wanted: Option<Ownership>) -> std::io::Result<()>
 }
 
 /// These disks, after they were restored below a folder.
-pub(crate) fn moved(disks: Vec<WrittenDisk>, folder: &Path) -> Vec<WrittenDisk> {
-    disks.into_iter().map(|disk| WrittenDisk { file: below(folder, &disk.file), ..disk }).collect()
+pub(crate) fn moved(disks: Vec<WritableDisk>, folder: &Path) -> Vec<WritableDisk> {
+    disks.into_iter().map(|disk| WritableDisk { file: below(folder, &disk.file), ..disk }).collect()
 }
 
 /// After a snapshot or a block copy, the guest starts from other files than a backup has, unless its definition is restored too.
-pub(crate) fn check_is_used(domain: &str, disk: &WrittenDisk, gets_state: bool) -> Result<(), String> {
+pub(crate) fn check_is_used(domain: &str, disk: &WritableDisk, gets_state: bool) -> Result<(), String> {
     if disk.is_encrypted {
         return Err(format!(
             "disk {} is encrypted, and a restored image is not. Restore with `--as`, and encrypt the image with `qemu-img convert`",
@@ -100,15 +100,15 @@ pub(crate) fn check_is_used(domain: &str, disk: &WrittenDisk, gets_state: bool) 
         None if gets_state => return Ok(()),
         None => (state::saved_definition(domain), "the definition in libvirt".to_owned()),
     };
-    let path = |_: &str, source: &Source| match source {
-        Source::File(path) | Source::Device(path) => Ok(path.into()),
+    let path = |_: &str, source: &DiskSource| match source {
+        DiskSource::File(path) | DiskSource::Device(path) => Ok(path.into()),
         // A pool is not asked, since it may be stopped together with the guest.
-        Source::Volume { .. } | Source::Network(_) | Source::Empty => Ok(disk.file.clone()),
+        DiskSource::Volume { .. } | DiskSource::Network(_) | DiskSource::Empty => Ok(disk.file.clone()),
     };
     let Some(xml) = xml.filter(|xml| !xml.is_empty()) else { return Ok(()) };
     let unreadable =
         |why| format!("{whose} cannot be read: {why}. Correct that first, or restore with `--as`");
-    let disks = description::disks_by(&xml, path).map_err(unreadable)?.0;
+    let disks = backup_xml::disks_to_save(&xml, path).map_err(unreadable)?.0;
     match disks.iter().find(|one| one.target == disk.target) {
         Some(used) if (&used.file, &used.format) != (&disk.file, &disk.format) => Err(format!(
             "the backup has disk {} as the {} image {}, but {whose} starts the guest from the {} image {}. So the guest would not get the restored data. Correct that first, or restore with `--as`",

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
 use palisade_client::span;
-use palisade_libvirt::description::{self, WrittenDisk};
-use palisade_libvirt::{DomainRef, SYSTEM, State};
+use palisade_libvirt::backup_xml::{self, WritableDisk};
+use palisade_libvirt::{DomainRef, DomainState, SYSTEM_URI};
 use palisade_os::file;
 use palisade_os::program::Running;
 use palisade_os::time::ms;
@@ -61,7 +61,7 @@ pub(crate) fn daemon() -> Result<PathBuf, String> {
 /// Starts a guest like the one of this description with the `disks` and the `state` that were restored below `scratch`, and lets the check ask it.
 pub(crate) fn try_out(
     xml: &str,
-    disks: &[WrittenDisk],
+    disks: &[WritableDisk],
     state: Option<&Path>,
     scratch: &Path,
     check: &Check<'_>,
@@ -72,7 +72,7 @@ pub(crate) fn try_out(
     let (file, console) = (own.join("guest.xml"), own.join("console"));
     let variables = state.map(|state| state.join(palisade_guests::backup::VARIABLES));
     let variables = variables.filter(|file| file.exists()).unwrap_or_else(|| scratch.join("nvram"));
-    let xml = description::for_proof(xml, &name, disks, &variables, &console)?;
+    let xml = backup_xml::xml_for_restore_test(xml, &name, disks, &variables, &console)?;
     for disk in disks {
         lchown(&disk.file, Some(0), Some(0)).map_err(at(&disk.file))?;
     }
@@ -84,24 +84,24 @@ pub(crate) fn try_out(
     let variables = [
         ("PALISADE_GUEST", name.as_ref()),
         ("PALISADE_CONSOLE", console.as_os_str()),
-        ("LIBVIRT_DEFAULT_URI", SYSTEM.as_ref()),
+        ("LIBVIRT_DEFAULT_URI", SYSTEM_URI.as_ref()),
     ];
     check.ask(&sandbox, &variables, run)?;
     let in_sandbox = |words: &[&str]| run.ask(&mut sandbox.command(&virsh(words))?);
     let domain = DomainRef::find(&name, in_sandbox)?
         .ok_or_else(|| "the restored virtual machine has stopped".to_owned())?;
     let ask = |words: &[&str]| {
-        let answer = in_sandbox(&domain.command(words));
+        let answer = in_sandbox(&domain.command_args(words));
         answer.map_err(|why| why.beginning_with("the restored virtual machine has stopped"))
     };
     let begun = Instant::now();
     loop {
         let state = ask(&["domstate", "--reason"])?;
-        if State::with_reason(&state) != Some(State::Active) {
+        if DomainState::from_domstate(&state) != Some(DomainState::Active) {
             return Err(format!("the restored virtual machine is {}", state.trim()).into());
         }
         let Some(timeout) = check.boot_timeout() else { return Ok(()) };
-        if has_written(&ask(&["domblkstat"])?) || description::has_agent(&ask(&["dumpxml"])?) {
+        if has_written(&ask(&["domblkstat"])?) || backup_xml::has_guest_agent(&ask(&["dumpxml"])?) {
             return Ok(());
         }
         if begun.elapsed() > timeout {

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use palisade_client::Status;
 use palisade_core::config::BackupTool;
-use palisade_libvirt::description::{self, WrittenDisk};
+use palisade_libvirt::backup_xml::{self, WritableDisk};
 
 use super::export::{NETWORK, path_of};
 use super::nbd::Server;
@@ -16,7 +16,7 @@ use crate::run::Run;
 /// A guest as it would start next.
 pub(crate) struct StoppedGuest {
     pub(crate) xml: String,
-    pub(crate) disks: Vec<WrittenDisk>,
+    pub(crate) disks: Vec<WritableDisk>,
     /// The folder of its state, and the state.
     pub(crate) state: (PathBuf, Vec<u8>),
 }
@@ -24,7 +24,7 @@ pub(crate) struct StoppedGuest {
 impl StoppedGuest {
     pub(crate) fn read(name: &str) -> Result<Self, String> {
         let (xml, state) = palisade_guests::backup::capture_stopped(name)?;
-        let (disks, _) = description::disks_by(&xml, path_of)?;
+        let (disks, _) = backup_xml::disks_to_save(&xml, path_of)?;
         match disks.iter().find(|disk| disk.is_encrypted || disk.file.starts_with(NETWORK)) {
             Some(disk) => {
                 Err(format!("only the running guest can read disk {}. Start {name} first", disk.target))
@@ -35,7 +35,7 @@ impl StoppedGuest {
 }
 
 /// Serves a disk, and returns its size.
-pub(crate) fn serve(disk: &WrittenDisk, run: &Run<'_>) -> Result<(Server, u64), Stopped> {
+pub(crate) fn serve(disk: &WritableDisk, run: &Run<'_>) -> Result<(Server, u64), Stopped> {
     let socket = Path::new(RUNS).join(format!("{}-{}.nbd", std::process::id(), disk.target));
     // This host may have cached blocks of a device that another host has written since.
     let cache = if disk.file.is_file() { "--cache=writeback" } else { "--cache=none" };

@@ -26,7 +26,7 @@ use intact::Intact;
 use nix::unistd::{AccessFlags, access};
 use palisade_client::jobs::Cause;
 use palisade_core::config::Repository;
-use palisade_libvirt::description;
+use palisade_libvirt::backup_xml;
 use palisade_os::destroy::{Owner as _, Private};
 
 use super::{Fetch, Fetched, Identity, Saved, Snapshot, Tool};
@@ -133,7 +133,7 @@ impl Tool for VirtNbdBackup<'_> {
     }
 
     fn sources(&self, run: &Run<'_>) -> Result<Vec<PathBuf>, Stopped> {
-        let disks = description::disks(&run.ask(&mut virsh_for(self.domain, &["dumpxml"])?)?)?.0;
+        let disks = backup_xml::file_disks_to_save(&run.ask(&mut virsh_for(self.domain, &["dumpxml"])?)?)?.0;
         Ok(disks.into_iter().map(|disk| disk.file.canonicalize().unwrap_or(disk.file)).collect())
     }
 
@@ -242,7 +242,7 @@ impl Tool for VirtNbdBackup<'_> {
         let (folder, point) = self.chains().named(&snapshot.id)?;
         let (xml, state) =
             (point.xml(&folder, run)?, point.state.as_ref().map(|state| super::below(scratch, state)));
-        let disks = guest::restore::moved(description::disks(&xml)?.0, scratch);
+        let disks = guest::restore::moved(backup_xml::file_disks_to_save(&xml)?.0, scratch);
         scratch::try_out(&xml, &disks, state.as_deref(), scratch, check, run)
     }
 

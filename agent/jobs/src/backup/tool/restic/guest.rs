@@ -15,7 +15,7 @@ use archive::{FILE, Head, SavedDisk};
 use mounted::Mounted;
 use palisade_client::jobs::Cause;
 use palisade_core::config::Repository;
-use palisade_libvirt::description;
+use palisade_libvirt::backup_xml;
 
 use super::{ReadLock, Restic};
 use crate::backup::fuse::{self, ReadFailure, ShownFile};
@@ -266,7 +266,7 @@ impl Tool for ResticGuest<'_> {
     fn use_copy(&self, snapshot: &Snapshot, folder: &Path, run: &Run<'_>) -> Result<Option<String>, Stopped> {
         let Some(Head { contents, state, .. }) = self.head(snapshot, run)? else { return Ok(None) };
         let name = format!("{}-restored-{}", self.domain, snapshot.short_id());
-        let xml = description::for_second(
+        let xml = backup_xml::xml_for_second_guest(
             &contents.description,
             &name,
             &restore::moved(contents.disks()?, folder),

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use palisade_client::format::GUEST_REPOSITORY;
-use palisade_libvirt::description;
+use palisade_libvirt::backup_xml;
 use palisade_os::destroy::{self, Owner as _, remove_empty_folder};
 use palisade_os::file::{self, Access, ReadError, Survives};
 use serde::{Deserialize, Serialize};
@@ -156,7 +156,7 @@ impl Chains<'_> {
     pub(super) fn without_note(&self, chain: &str, number: u32) -> Option<(SystemTime, Vec<PathBuf>)> {
         let paths = [Some(number), None].map(|number| self.folder(chain).join(names::description(number)));
         let path = paths.iter().find(|path| path.exists())?;
-        let disks = description::disks(&fs::read_to_string(path).ok()?).ok()?.0;
+        let disks = backup_xml::file_disks_to_save(&fs::read_to_string(path).ok()?).ok()?.0;
         let files: Vec<_> = disks.into_iter().map(|disk| disk.file).collect();
         let is_sound = !files.is_empty() && files.iter().all(|file| is_plain(file));
         fs::metadata(path).ok()?.modified().ok().filter(|_| is_sound).map(|time| (time, files))
@@ -197,7 +197,7 @@ impl Chains<'_> {
         let descriptions: Vec<_> = names.iter().filter(|name| names::is_description(name)).cloned().collect();
         // Without its description, the boot files of a damaged backup stay.
         let of_guest =
-            |name| description::boot_files(&fs::read_to_string(folder.join(name)).unwrap_or_default());
+            |name| backup_xml::boot_files(&fs::read_to_string(folder.join(name)).unwrap_or_default());
         let mut boot_files: Vec<String> = descriptions.iter().flat_map(of_guest).collect();
         boot_files.dedup();
         let notes = numbers_in(&names).into_iter().rev().map(note);

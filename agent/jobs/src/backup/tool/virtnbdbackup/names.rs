@@ -1,6 +1,6 @@
 //! The names that virtnbdbackup gives its files. A file with another name was put there by hand, and is never deleted.
 
-use palisade_libvirt::description::WrittenDisk;
+use palisade_libvirt::backup_xml::WritableDisk;
 
 use super::stream::Layer;
 use crate::backup::guest::bitmaps::checkpoint;
@@ -36,7 +36,7 @@ pub(super) fn boot_file(name: &str, number: Option<u32>) -> String {
     number.map_or_else(|| name.to_owned(), |number| format!("{name}.{}", checkpoint(number)))
 }
 
-pub(super) fn layer(disk: &WrittenDisk, number: Option<u32>) -> Layer {
+pub(super) fn layer(disk: &WritableDisk, number: Option<u32>) -> Layer {
     let is_raw = disk.format == "raw";
     let level = match number.filter(|_| !is_raw) {
         None => COPY.to_owned(),

@@ -5,7 +5,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use palisade_libvirt::description;
+use palisade_libvirt::backup_xml;
 
 use super::blocks::Blocks;
 use super::intact::{self, Intact};
@@ -42,7 +42,7 @@ impl Next {
         point.description = names::description(self.number);
         let path = folder.join(&point.description);
         let xml = fs::read_to_string(&path).map_err(at(&path))?;
-        if description::disks(&xml)?.0 != guest.disks {
+        if backup_xml::file_disks_to_save(&xml)?.0 != guest.disks {
             return Err(format!(
                 "the backup is incomplete: {} names other disks than the guest has",
                 path.display()
@@ -78,7 +78,7 @@ impl Next {
         }
         let settings = guest.disks.iter().map(|disk| names::image_settings(&disk.target, self.number));
         let boot_files =
-            description::boot_files(&xml).into_iter().map(|name| names::boot_file(&name, self.number));
+            backup_xml::boot_files(&xml).into_iter().map(|name| names::boot_file(&name, self.number));
         for name in settings
             .chain(boot_files)
             .chain([point.description.clone(), names::state(self.number)])

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use palisade_client::format::GUEST_REPOSITORY;
-use palisade_libvirt::description::{self, WrittenDisk};
+use palisade_libvirt::backup_xml::{self, WritableDisk};
 use serde::{Deserialize, Serialize};
 
 use super::names;
@@ -91,15 +91,15 @@ impl Point {
     }
 
     /// A disk as the description has it.
-    pub(super) fn disk(&self, folder: &Path, target: &str, run: &Run<'_>) -> Result<WrittenDisk, Stopped> {
+    pub(super) fn disk(&self, folder: &Path, target: &str, run: &Run<'_>) -> Result<WritableDisk, Stopped> {
         let (path, xml) = (folder.join(&self.description), self.xml(folder, run)?);
-        let disks = description::disks(&xml).map_err(|why| damaged(&path, &why))?.0;
+        let disks = backup_xml::file_disks_to_save(&xml).map_err(|why| damaged(&path, &why))?.0;
         let disk = disks.into_iter().find(|disk| disk.target == target);
         Ok(disk.ok_or_else(|| damaged(&path, &format!("it has no disk {target}")))?)
     }
 
     /// The files of a disk in the order of the chain. They follow from the numbers, so that no file can be left out, and no file time counts.
-    pub(super) fn layers(&self, disk: &WrittenDisk) -> Vec<Layer> {
+    pub(super) fn layers(&self, disk: &WritableDisk) -> Vec<Layer> {
         let has_checkpoint = names::number_of_description(&self.description).is_some();
         (0..=self.number()).map(|number| names::layer(disk, has_checkpoint.then_some(number))).collect()
     }

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use palisade_libvirt::description::WrittenDisk;
+use palisade_libvirt::backup_xml::WritableDisk;
 use serde_json::Value;
 
 use super::point::Point;
@@ -19,7 +19,7 @@ use crate::run::Run;
 pub(super) fn disk(
     folder: &Path,
     point: &Point,
-    disk: &WrittenDisk,
+    disk: &WritableDisk,
     target: &Path,
     socket: PathBuf,
     run: &Run<'_>,
@@ -68,7 +68,7 @@ fn write(image: &mut Image<'_>, piece: &Piece<'_>, end: u64, is_new: bool) -> Re
 }
 
 /// The settings of the saved qcow2 image, as far as they are known. The new image has neither a backing file nor a separate data file.
-fn options(folder: &Path, point: &Point, disk: &WrittenDisk) -> Vec<String> {
+fn options(folder: &Path, point: &Point, disk: &WritableDisk) -> Vec<String> {
     let name = names::image_settings(&disk.target, names::number_of_description(&point.description));
     let info: Value =
         serde_json::from_slice(&fs::read(folder.join(name)).unwrap_or_default()).unwrap_or_default();

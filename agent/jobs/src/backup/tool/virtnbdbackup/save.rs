@@ -155,7 +155,7 @@ impl VirtNbdBackup<'_> {
     ) -> Result<(), Stopped> {
         let mut command = Command::new("virtnbdbackup");
         command
-            .args(["--noprogress", "--uri", palisade_libvirt::SYSTEM])
+            .args(["--noprogress", "--uri", palisade_libvirt::SYSTEM_URI])
             .arg(format!("--domain={}", self.domain));
         command.arg("--output").arg(folder).arg("--socketfile").arg(guest::socket(self.domain)?);
         command

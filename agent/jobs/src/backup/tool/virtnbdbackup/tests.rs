@@ -24,7 +24,7 @@ fn chains<'a>(root: &Path, own: &'a Maker) -> Chains<'a> {
 fn old_chain(chains: &Chains<'_>, chain: &str) -> Point {
     let (folder, mut point) = (chains.folder(chain), Point::default());
     fs::create_dir_all(&folder).unwrap();
-    let disk = description::disks(XML).unwrap().0.remove(0);
+    let disk = backup_xml::file_disks_to_save(XML).unwrap().0.remove(0);
     for (number, bytes, runs) in [
         (0, 4 * MIB, vec![(0, 4 << 20, 1)]),
         (1, 3 * MIB, vec![(0, 1 << 20, 0), (MIB, 512, 2)]),

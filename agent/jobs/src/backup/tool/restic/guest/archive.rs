@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::path::PathBuf;
 
 use palisade_client::format::GUEST_ARCHIVE;
-use palisade_libvirt::description::{self, WrittenDisk};
+use palisade_libvirt::backup_xml::{self, WritableDisk};
 use serde::{Deserialize, Serialize};
 
 use super::pieces;
@@ -79,8 +79,8 @@ impl SavedDisk {
 
 impl Contents {
     /// The disks at the paths that they had.
-    pub(super) fn disks(&self) -> Result<Vec<WrittenDisk>, String> {
-        let disks = description::disks_by(&self.description, |target, _| {
+    pub(super) fn disks(&self) -> Result<Vec<WritableDisk>, String> {
+        let disks = backup_xml::disks_to_save(&self.description, |target, _| {
             let saved = self.disks.iter().find(|disk| disk.target == target);
             saved.map(|disk| disk.path.clone()).ok_or_else(|| format!("the backup lacks disk {target}"))
         });

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::SystemTime;
 
-use palisade_libvirt::description::WrittenDisk;
+use palisade_libvirt::backup_xml::WritableDisk;
 
 use super::archive::{Contents, Head, SavedDisk};
 use super::baseline::{self, Baseline};
@@ -124,7 +124,7 @@ fn or_full_read<T: Default>(result: Result<T, Stopped>) -> Result<T, Stopped> {
 }
 
 impl Saving<'_> {
-    fn add_disk(&mut self, disk: &WrittenDisk, bytes: u64, address: &Address) -> Result<(), Stopped> {
+    fn add_disk(&mut self, disk: &WritableDisk, bytes: u64, address: &Address) -> Result<(), Stopped> {
         const ONLY_ZEROS: u64 = 2;
         let target = &disk.target;
         let mut with_data = BTreeSet::new();

@@ -3,7 +3,7 @@
 
 use roxmltree::Node;
 
-use crate::xml::{attribute, child, children};
+use crate::xml::{child, child_attribute, children};
 
 /// The ports of the protocols, if the definition names none. A monitor of Ceph may listen at either one.
 const PORTS: [(&str, &[u16]); 8] = [
@@ -19,28 +19,28 @@ const PORTS: [(&str, &[u16]); 8] = [
 
 /// The server and the name of a network disk.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Remote {
+pub struct NetworkDisk {
     /// The protocol with its server, or with the pool of Ceph.
-    pub storage: String,
+    pub storage_label: String,
     /// The hosts and TCP ports of which one has to answer.
     pub servers: Vec<(String, u16)>,
     /// For `qemu-io --image-opts`, which gets the secret as the object `secret`. `None`: only QEMU under libvirt can open the disk.
-    pub options: Option<String>,
+    pub image_options: Option<String>,
     /// Its password or key.
-    pub secret: Option<Secret>,
+    pub secret: Option<LibvirtSecret>,
 }
 
 /// A secret of libvirt.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Secret {
+pub enum LibvirtSecret {
     /// By its UUID.
     Uuid(String),
     /// By its kind and its name, as `virsh secret-list` shows them.
     Usage(String),
 }
 
-impl Remote {
-    pub(super) fn of(disk: Node<'_, '_>) -> Option<Self> {
+impl NetworkDisk {
+    pub(super) fn parse(disk: Node<'_, '_>) -> Option<Self> {
         let source = child(disk, "source")?;
         let (protocol, name) = (source.attribute("protocol")?, source.attribute("name").unwrap_or_default());
         let usual = PORTS.iter().find(|(known, _)| *known == protocol).map_or(&[][..], |(_, ports)| ports);
@@ -55,9 +55,13 @@ impl Remote {
         let login = child(source, "auth").or_else(|| child(disk, "auth"));
         let secret = login.and_then(|login| child(login, "secret")).and_then(|secret| {
             let usage = || {
-                Some(Secret::Usage(format!("{} {}", secret.attribute("type")?, secret.attribute("usage")?)))
+                Some(LibvirtSecret::Usage(format!(
+                    "{} {}",
+                    secret.attribute("type")?,
+                    secret.attribute("usage")?
+                )))
             };
-            secret.attribute("uuid").map(|uuid| Secret::Uuid(uuid.to_owned())).or_else(usage)
+            secret.attribute("uuid").map(|uuid| LibvirtSecret::Uuid(uuid.to_owned())).or_else(usage)
         });
         let place = match servers.first() {
             Some((host, _)) if protocol != "rbd" => host,
@@ -68,7 +72,7 @@ impl Remote {
         let option = |(key, value): &(String, String)| format!("{key}={}", value.replace(',', ",,"));
         let options = options(source, user, servers.first())
             .map(|all| all.iter().map(option).collect::<Vec<_>>().join(","));
-        Some(Self { storage: format!("{protocol}://{place}"), servers, options, secret })
+        Some(Self { storage_label: format!("{protocol}://{place}"), servers, image_options: options, secret })
     }
 }
 
@@ -99,7 +103,10 @@ fn options(
             );
             set("target", Some(target));
             set("lun", Some(lun));
-            set("initiator-name", child(source, "initiator").and_then(|one| attribute(one, "iqn", "name")));
+            set(
+                "initiator-name",
+                child(source, "initiator").and_then(|one| child_attribute(one, "iqn", "name")),
+            );
             set("user", user);
             set("password-secret", user.map(|_| "secret"));
         }
@@ -110,7 +117,7 @@ fn options(
             set("pool", Some(pool));
             set("namespace", namespace);
             set("image", Some(image));
-            set("conf", attribute(source, "config", "file"));
+            set("conf", child_attribute(source, "config", "file"));
             set("user", user);
             set("key-secret", user.map(|_| "secret"));
             for (at, host) in children(source, "host").enumerate() {
@@ -126,11 +133,11 @@ fn options(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::definition::Definition;
+    use crate::definition::GuestDefinition;
 
-    fn remote(source: &str) -> Remote {
+    fn remote(source: &str) -> NetworkDisk {
         let xml = format!("<domain><devices><disk type='network'>{source}</disk></devices></domain>");
-        Definition::parse(&xml).unwrap().disks[0].remote.clone().unwrap()
+        GuestDefinition::parse(&xml).unwrap().disks[0].network_disk.clone().unwrap()
     }
 
     #[test]
@@ -172,11 +179,11 @@ mod tests {
             ),
         ] {
             let found = remote(source);
-            assert_eq!((found.storage.as_str(), found.options.as_deref()), (storage, options));
+            assert_eq!((found.storage_label.as_str(), found.image_options.as_deref()), (storage, options));
             assert_eq!(found.servers.iter().map(|(_, port)| *port).collect::<Vec<_>>(), ports);
         }
         let login =
             "<source protocol='iscsi'><auth username='u'><secret type='iscsi' usage='san'/></auth></source>";
-        assert_eq!(remote(login).secret, Some(Secret::Usage("iscsi san".to_owned())));
+        assert_eq!(remote(login).secret, Some(LibvirtSecret::Usage("iscsi san".to_owned())));
     }
 }

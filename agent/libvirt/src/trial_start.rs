@@ -4,11 +4,11 @@ use std::path::{Path, PathBuf};
 
 use roxmltree::{Document, Node};
 
-use crate::description::escaped;
-use crate::xml::{attribute, child};
+use crate::backup_xml::escape_xml;
+use crate::xml::{child, child_attribute};
 
 /// The name of each trial in libvirt. It also begins the names of the trial's files.
-pub const NAME: &str = ".palisade-trial";
+pub const DOMAIN_NAME: &str = ".palisade-trial";
 /// Each trial has this UUID, so AppArmor keeps one profile for all of them.
 pub const UUID: &str = "70616c69-7361-4465-8074-7269616c0001";
 const MACHINE: [&str; 13] = [
@@ -43,21 +43,21 @@ const CHARACTER_DEVICES: [&str; 4] = ["serial", "console", "parallel", "channel"
 
 /// A trial start.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Trial {
+pub struct TrialStartDefinition {
     /// Its definition.
     pub xml: String,
     /// The files and sockets that it makes beside those of the guest.
-    pub files: Vec<PathBuf>,
+    pub created_files: Vec<PathBuf>,
     /// The file for its UEFI variables. It is made beforehand, because a real start gets the variables from the saved state.
-    pub variables: Option<PathBuf>,
+    pub uefi_variables: Option<PathBuf>,
     /// Whether it listens at an address or a port of its own choice.
-    pub listens: bool,
+    pub has_listener: bool,
 }
 
-impl Trial {
+impl TrialStartDefinition {
     /// `nvram` is libvirt's folder for UEFI variables. `None`: the text is not XML.
     #[must_use]
-    pub fn of(xml: &str, nvram: &Path) -> Option<Self> {
+    pub fn from_guest_xml(xml: &str, nvram: &Path) -> Option<Self> {
         let document = Document::parse(xml).ok()?;
         let (root, mut trial, mut text) = (document.root_element(), Self::default(), String::new());
         let whole = |node: Node<'_, '_>| xml.get(node.range()).unwrap_or_default();
@@ -68,24 +68,24 @@ impl Trial {
         if let Some(os) = child(root, "os") {
             let firmware = os
                 .attribute("firmware")
-                .map(|kind| format!(" firmware='{}'", escaped(kind)))
+                .map(|kind| format!(" firmware='{}'", escape_xml(kind)))
                 .unwrap_or_default();
             text += &format!("<os{firmware}>");
             text.extend(
                 os.children().filter(|node| is_any(node, &["type", "firmware", "loader"])).map(whole),
             );
-            let file = nvram.join(format!("{NAME}_VARS.fd"));
-            let is_raw = attribute(os, "loader", "format").is_none_or(|format| format == "raw");
-            trial.variables =
-                Some(file.clone()).filter(|_| is_raw && attribute(os, "loader", "type") == Some("pflash"));
-            if trial.variables.is_some() || !firmware.is_empty() || child(os, "nvram").is_some() {
-                trial.files.extend([file.with_extension("qcow2"), file]);
+            let file = nvram.join(format!("{DOMAIN_NAME}_VARS.fd"));
+            let is_raw = child_attribute(os, "loader", "format").is_none_or(|format| format == "raw");
+            trial.uefi_variables = Some(file.clone())
+                .filter(|_| is_raw && child_attribute(os, "loader", "type") == Some("pflash"));
+            if trial.uefi_variables.is_some() || !firmware.is_empty() || child(os, "nvram").is_some() {
+                trial.created_files.extend([file.with_extension("qcow2"), file]);
             }
             text += "</os>";
         }
         text += "<devices>";
         for device in child(root, "devices").into_iter().flat_map(|all| all.children()) {
-            let is_server = attribute(device, "source", "mode") == Some("bind");
+            let is_server = child_attribute(device, "source", "mode") == Some("bind");
             let is_harmless = match device.attribute("type") {
                 _ if is_any(&device, &DEVICES) => {
                     child(device, "source").is_none() && device.attribute("type") != Some("file")
@@ -97,15 +97,16 @@ impl Trial {
             };
             if let Some(own) = is_harmless.then(|| trial.with_own_files(device, xml)).flatten() {
                 let listens = ["listen", "address"].iter().any(|name| own.contains(&format!("{name}=")));
-                trial.listens |= (is_any(&device, &["graphics"])
+                trial.has_listener |= (is_any(&device, &["graphics"])
                     && (listens || device.attribute("autoport") == Some("no")))
                     || device.attribute("type") == Some("tcp");
                 text += &own;
             }
         }
-        let kind = escaped(root.attribute("type").unwrap_or("kvm"));
-        trial.xml =
-            format!("<domain type='{kind}'><name>{NAME}</name><uuid>{UUID}</uuid>{text}</devices></domain>");
+        let kind = escape_xml(root.attribute("type").unwrap_or("kvm"));
+        trial.xml = format!(
+            "<domain type='{kind}'><name>{DOMAIN_NAME}</name><uuid>{UUID}</uuid>{text}</devices></domain>"
+        );
         Some(trial)
     }
 
@@ -122,16 +123,16 @@ impl Trial {
             {
                 return None;
             }
-            let own = path.with_file_name(NAME);
+            let own = path.with_file_name(DOMAIN_NAME);
             text.replace_range(
                 one.range().start - start..one.range().end - start,
-                &format!("{}='{}'", one.name(), escaped(own.to_str()?)),
+                &format!("{}='{}'", one.name(), escape_xml(own.to_str()?)),
             );
             // One trial cannot open a file twice. libvirt adds the console of a serial port by itself.
-            if self.files.contains(&own) {
+            if self.created_files.contains(&own) {
                 return None;
             }
-            self.files.push(own);
+            self.created_files.push(own);
         }
         Some(text)
     }
@@ -150,9 +151,9 @@ mod tests {
             <serial type='file'><source path='/var/log/a&amp;b/live'/></serial><console type='file'><source path='/var/log/a&amp;b/live'/></console>\
             <serial type='dev'><source path='/dev/live'/></serial><serial type='tcp'><source mode='connect' host='live'/></serial>\
             <graphics type='vnc' port='5910' autoport='no'/></devices><qemu:commandline><qemu:arg value='live'/></qemu:commandline></domain>";
-        let trial = Trial::of(guest, Path::new("/nvram")).unwrap();
+        let trial = TrialStartDefinition::from_guest_xml(guest, Path::new("/nvram")).unwrap();
         assert!(
-            !trial.xml.contains("live") && Document::parse(&trial.xml).is_ok() && trial.listens,
+            !trial.xml.contains("live") && Document::parse(&trial.xml).is_ok() && trial.has_listener,
             "{}",
             trial.xml
         );
@@ -161,6 +162,9 @@ mod tests {
         {
             assert!(trial.xml.contains(needed), "{needed}: {}", trial.xml);
         }
-        assert!(trial.files.contains(&"/var/log/a&b/.palisade-trial".into()) && trial.variables.is_some());
+        assert!(
+            trial.created_files.contains(&"/var/log/a&b/.palisade-trial".into())
+                && trial.uefi_variables.is_some()
+        );
     }
 }

@@ -7,13 +7,13 @@ const NAMESPACE: &str = "urn:palisade:ignored";
 
 /// The command of `virsh` that marks the guest with this UUID, without `--live` and `--config`.
 #[must_use]
-pub fn set(uuid: &str) -> [String; 7] {
+pub fn set_args(uuid: &str) -> [String; 7] {
     ["metadata", "--uri", NAMESPACE, "--key", "palisade", "--set", &format!("<ignored>{uuid}</ignored>")]
         .map(str::to_owned)
 }
 
 /// The command of `virsh` that removes the mark, without `--live` and `--config`.
-pub const REMOVE: [&str; 4] = ["metadata", "--uri", NAMESPACE, "--remove"];
+pub const REMOVE_ARGS: [&str; 4] = ["metadata", "--uri", NAMESPACE, "--remove"];
 
 /// Whether the XML that libvirt has written of a guest has the mark. Each status asks this, so the text is not parsed.
 #[must_use]
