@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use discard::Discardable;
 use palisade_client::copies::{CopyDetails, CopySettings, keeper_socket, minors_file};
 use palisade_core::action::{CopyOrder, CopyReport};
-use palisade_drbd::{Connection, Disk, State};
+use palisade_drbd::{ConnectionState, DiskState, ResourceState};
 use palisade_os::destroy::{Owner as _, Private};
 use palisade_proto::HostId;
 use peer::{Answer, Peer};
@@ -53,7 +53,7 @@ pub(crate) struct Drbd {
     folder: Option<PathBuf>,
     /// The last report about the disk.
     found: Option<CopyReport>,
-    last: Option<State>,
+    last: Option<ResourceState>,
     peer: Peer,
     is_listening: bool,
     /// The hosts that writes wait for. `None`: the engine has not said so yet.
@@ -176,11 +176,11 @@ impl Drbd {
     }
 
     /// Whether nothing has happened since the last full look.
-    fn is_calm(&self, state: State, now: Instant) -> bool {
+    fn is_calm(&self, state: ResourceState, now: Instant) -> bool {
         now < self.next_full_look
             && self.promotion.is_none()
             && (!self.allows_two || (state.is_primary && state.peer_is_primary))
-            && self.last.is_some_and(|last| state.is_as_complete_as(last))
+            && self.last.is_some_and(|last| state.is_in_sync_with_roles_of(last))
     }
 
     fn tell_minors(&self) -> Result<(), String> {
@@ -197,7 +197,7 @@ impl Drbd {
     }
 
     /// The state at some time from `since` on, and that time.
-    fn read(&mut self, since: Instant) -> Result<(Instant, Option<State>), String> {
+    fn read(&mut self, since: Instant) -> Result<(Instant, Option<ResourceState>), String> {
         if let Some((_, why)) = self.unreadable.as_ref().filter(|(at, _)| since < *at + TRY_AGAIN) {
             return Err(why.clone());
         }
@@ -237,15 +237,15 @@ impl Store for Drbd {
         let name = &self.resource.name;
         let state = self.resource.state()?;
         let state = state.ok_or_else(|| format!("run `drbdadm up {name}` on both hosts first"))?;
-        let is_new = state.disk == Disk::Inconsistent && state.peer_disk == Disk::Inconsistent;
+        let is_new = state.disk == DiskState::Inconsistent && state.peer_disk == DiskState::Inconsistent;
         match state.disk {
-            Disk::UpToDate | Disk::Consistent => {}
+            DiskState::UpToDate | DiskState::Consistent => {}
             // The first copy of a new pair: neither host has any data yet, and each sees that of the other.
-            Disk::Inconsistent if is_new && state.connection == Connection::Connected => {
+            DiskState::Inconsistent if is_new && state.connection == ConnectionState::Connected => {
                 self.resource.adm(&["primary", "--force"])?;
                 self.resource.adm(&["secondary"])?;
             }
-            Disk::Absent | Disk::Inconsistent | Disk::Outdated | Disk::Unknown => {
+            DiskState::Absent | DiskState::Inconsistent | DiskState::Outdated | DiskState::Unknown => {
                 return Err(format!(
                     "the disk of DRBD resource {name} on this host is not complete. Connect both hosts first, and see `cat /proc/drbd`"
                 ));
@@ -314,7 +314,9 @@ impl Store for Drbd {
                 if waits {
                     // From its first write on, DRBD waits for the other host or for the handler.
                     self.known_objection()?;
-                } else if waited && is_primary && !self.resource.state()?.is_some_and(State::depends_on_peer)
+                } else if waited
+                    && is_primary
+                    && !self.resource.state()?.is_some_and(ResourceState::depends_on_peer)
                 {
                     // DRBD itself notices only after 10 seconds that the other host is silent.
                     self.resource.adm(&["disconnect", "--force"])?;
@@ -352,18 +354,18 @@ impl Store for Drbd {
         self.known_objection()?;
         let name = &self.resource.name;
         let state = self.resource.state()?.ok_or_else(|| format!("DRBD resource {name} is not up"))?;
-        if state.disk <= Disk::Inconsistent {
+        if state.disk <= DiskState::Inconsistent {
             return Err(format!("the disk of DRBD resource {name} is not complete on this host"));
         }
         let accepts_loss =
             std::mem::take(&mut self.accepts_loss) && self.waits_for.as_ref().is_some_and(Vec::is_empty);
-        if state.disk == Disk::Outdated && !accepts_loss {
+        if state.disk == DiskState::Outdated && !accepts_loss {
             return Err(format!(
                 "DRBD knows that the disk of resource {name} lacks writes on this host. Start the other host, or accept the loss by `palisade workload start` with --accept-loss"
             ));
         }
         // An operator has accepted the loss of the writes that this disk lacks.
-        self.promotion = Some(Promotion::begin(&self.resource, state.disk == Disk::Outdated));
+        self.promotion = Some(Promotion::begin(&self.resource, state.disk == DiskState::Outdated));
         self.following = None;
         self.other.reported = None;
         self.instruct_handlers(true);
@@ -394,7 +396,7 @@ impl Store for Drbd {
         }
         let end = Instant::now() + CLOSING;
         while self.resource.is_primary()? {
-            if self.resource.state()?.is_some_and(|state| state.is_frozen) {
+            if self.resource.state()?.is_some_and(|state| state.is_io_frozen) {
                 self.fail_frozen_writes()?;
             }
             match self.resource.demote() {
@@ -408,7 +410,7 @@ impl Store for Drbd {
 
     /// Nothing waits for what a complete standby sees.
     fn time_to_next_look(&self) -> Duration {
-        let is_standby = self.last.is_some_and(|last| !last.is_primary && last.is_complete());
+        let is_standby = self.last.is_some_and(|last| !last.is_primary && last.is_in_sync());
         if is_standby && !self.allows_two { FULL_LOOK / 2 } else { POLL_INTERVAL }
     }
 
@@ -431,7 +433,7 @@ impl Store for Drbd {
             return Ok(());
         }
         self.tell_minors()?;
-        let Some(state) = state.filter(|state| state.disk != Disk::Absent || state.is_primary) else {
+        let Some(state) = state.filter(|state| state.disk != DiskState::Absent || state.is_primary) else {
             return self.attach(agent);
         };
         self.note_lost_connection(state);

@@ -12,7 +12,7 @@ const VERSION: &str = "8.4.";
 
 /// The state of a disk, the worst one first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Disk {
+pub enum DiskState {
     /// It is not attached, or it has failed.
     Absent,
     /// It has been synchronised only in part.
@@ -29,7 +29,7 @@ pub enum Disk {
 
 /// The state of the connection to the other host, the worst one first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Connection {
+pub enum ConnectionState {
     /// DRBD does not try to reach the other host.
     StandAlone,
     /// DRBD tries to reach the other host.
@@ -40,62 +40,62 @@ pub enum Connection {
 
 /// All volumes of one resource together: the worst state counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct State {
+pub struct ResourceState {
     /// The connection to the other host.
-    pub connection: Connection,
+    pub connection: ConnectionState,
     /// This host may write.
     pub is_primary: bool,
     /// The other host may write.
     pub peer_is_primary: bool,
     /// This host's disk.
-    pub disk: Disk,
+    pub disk: DiskState,
     /// The other host's disk.
-    pub peer_disk: Disk,
+    pub peer_disk: DiskState,
     /// Reads and writes wait, because the other host is lost and `fence-peer` has not succeeded.
-    pub is_frozen: bool,
+    pub is_io_frozen: bool,
     /// A request waits for the other host.
-    pub is_unanswered: bool,
+    pub awaits_peer: bool,
     /// A request waits for this host's disk.
     pub awaits_disk: bool,
     /// The disks are being compared.
     pub is_verifying: bool,
     /// The hosts are connected, and neither compare nor synchronise their disks.
-    pub is_settled: bool,
+    pub is_connected_and_idle: bool,
     /// No disk is attached, or being attached.
     pub is_diskless: bool,
     /// KiB that were sent and written since the start of the resource.
-    pub progress: u64,
+    pub progress_kib: u64,
     /// KiB that the other host lacks.
-    pub behind: u64,
+    pub out_of_sync_kib: u64,
 }
 
-impl State {
+impl ResourceState {
     /// Each write is on both disks before it is acknowledged.
-    pub fn is_complete(&self) -> bool {
-        self.disk == Disk::UpToDate && self.peer_has_all()
+    pub fn is_in_sync(&self) -> bool {
+        self.disk == DiskState::UpToDate && self.is_peer_in_sync()
     }
 
     /// Each write is on the other host's disk before it is acknowledged.
-    pub fn peer_has_all(self) -> bool {
-        self.connection == Connection::Connected && self.peer_disk == Disk::UpToDate
+    pub fn is_peer_in_sync(self) -> bool {
+        self.connection == ConnectionState::Connected && self.peer_disk == DiskState::UpToDate
     }
 
     /// Both copies are complete, and each has the role that it had before.
-    pub fn is_as_complete_as(self, before: Self) -> bool {
-        self.is_complete()
-            && before.is_complete()
+    pub fn is_in_sync_with_roles_of(self, before: Self) -> bool {
+        self.is_in_sync()
+            && before.is_in_sync()
             && (self.is_primary, self.peer_is_primary) == (before.is_primary, before.peer_is_primary)
     }
 
     /// Reads and writes would fail without the connection.
     pub fn depends_on_peer(self) -> bool {
-        self.disk <= Disk::Inconsistent && self.peer_has_all()
+        self.disk <= DiskState::Inconsistent && self.is_peer_in_sync()
     }
 }
 
 /// Why the state of DRBD is unknown.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Error {
+pub enum DrbdStateError {
     /// The module is not loaded. Unlike the other errors, this proves that no volume is primary.
     NotLoaded,
     /// `/proc/drbd` cannot be read or understood, for this reason.
@@ -104,7 +104,7 @@ pub enum Error {
     Unsupported(String),
 }
 
-impl fmt::Display for Error {
+impl fmt::Display for DrbdStateError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NotLoaded => f.write_str(
@@ -119,8 +119,8 @@ impl fmt::Display for Error {
     }
 }
 
-impl From<Error> for String {
-    fn from(error: Error) -> Self {
+impl From<DrbdStateError> for String {
+    fn from(error: DrbdStateError) -> Self {
         error.to_string()
     }
 }
@@ -129,31 +129,35 @@ impl From<Error> for String {
 ///
 /// # Errors
 /// It does not.
-pub fn check_version(version: &str) -> Result<(), Error> {
-    if version.starts_with(VERSION) { Ok(()) } else { Err(Error::Unsupported(version.trim().to_owned())) }
+pub fn check_version(version: &str) -> Result<(), DrbdStateError> {
+    if version.starts_with(VERSION) {
+        Ok(())
+    } else {
+        Err(DrbdStateError::Unsupported(version.trim().to_owned()))
+    }
 }
 
 /// All volumes of this host at one moment, by the numbers of their devices. A device that is not configured has no state.
 #[derive(Debug)]
-pub struct Volumes(BTreeMap<u32, Option<State>>);
+pub struct VolumeStates(BTreeMap<u32, Option<ResourceState>>);
 
-impl Volumes {
+impl VolumeStates {
     /// The present state.
     ///
     /// # Errors
     /// The supported module is not loaded, or its state cannot be read.
-    pub fn read() -> Result<Self, Error> {
+    pub fn read() -> Result<Self, DrbdStateError> {
         Self::read_in(Path::new(PROC))
     }
 
-    fn read_in(proc: &Path) -> Result<Self, Error> {
+    fn read_in(proc: &Path) -> Result<Self, DrbdStateError> {
         match fs::read_to_string(proc.join("drbd")) {
             Ok(text) => Self::parse(&text),
             // The file is also missing if /proc is not mounted, or shows only processes. Every kernel has /proc/version.
             Err(error) if error.kind() == io::ErrorKind::NotFound && proc.join("version").exists() => {
-                Err(Error::NotLoaded)
+                Err(DrbdStateError::NotLoaded)
             }
-            Err(error) => Err(Error::Unreadable(error.to_string())),
+            Err(error) => Err(DrbdStateError::Unreadable(error.to_string())),
         }
     }
 
@@ -161,7 +165,7 @@ impl Volumes {
     ///
     /// # Errors
     /// The text comes from another module, or has a device whose state cannot be parsed.
-    pub fn parse(text: &str) -> Result<Self, Error> {
+    pub fn parse(text: &str) -> Result<Self, DrbdStateError> {
         check_version(text.lines().next().unwrap_or_default().trim_start_matches("version: "))?;
         let mut volumes = BTreeMap::new();
         for (line, counters) in text.lines().zip(text.lines().skip(1).chain([""])) {
@@ -172,7 +176,7 @@ impl Volumes {
                     volumes.insert(minor, state);
                 }
                 Ok(_) | Err(_) => {
-                    return Err(Error::Unreadable(format!("unexpected line `{}`", line.trim())));
+                    return Err(DrbdStateError::Unreadable(format!("unexpected line `{}`", line.trim())));
                 }
             }
         }
@@ -198,24 +202,24 @@ impl Volumes {
 
     /// The state of these volumes together. `None`: one of them is not configured.
     #[must_use]
-    pub fn together(&self, minors: &[u32]) -> Option<State> {
-        let mut all: Option<State> = None;
+    pub fn combined_state(&self, minors: &[u32]) -> Option<ResourceState> {
+        let mut all: Option<ResourceState> = None;
         for minor in minors {
             let volume = (*self.0.get(minor)?)?;
-            all = Some(all.map_or(volume, |all| State {
+            all = Some(all.map_or(volume, |all| ResourceState {
                 connection: all.connection.min(volume.connection),
                 is_primary: all.is_primary || volume.is_primary,
                 peer_is_primary: all.peer_is_primary || volume.peer_is_primary,
                 disk: all.disk.min(volume.disk),
                 peer_disk: all.peer_disk.min(volume.peer_disk),
-                is_frozen: all.is_frozen || volume.is_frozen,
-                is_unanswered: all.is_unanswered || volume.is_unanswered,
+                is_io_frozen: all.is_io_frozen || volume.is_io_frozen,
+                awaits_peer: all.awaits_peer || volume.awaits_peer,
                 awaits_disk: all.awaits_disk || volume.awaits_disk,
                 is_verifying: all.is_verifying || volume.is_verifying,
-                is_settled: all.is_settled && volume.is_settled,
+                is_connected_and_idle: all.is_connected_and_idle && volume.is_connected_and_idle,
                 is_diskless: all.is_diskless || volume.is_diskless,
-                progress: all.progress + volume.progress,
-                behind: all.behind + volume.behind,
+                progress_kib: all.progress_kib + volume.progress_kib,
+                out_of_sync_kib: all.out_of_sync_kib + volume.out_of_sync_kib,
             }));
         }
         all
@@ -223,7 +227,7 @@ impl Volumes {
 }
 
 /// Reads two lines, such as ` 0: cs:Connected ro:Primary/Secondary ds:UpToDate/UpToDate C r-----` with its counters.
-fn volume(state: &str, counters: &str) -> Option<State> {
+fn volume(state: &str, counters: &str) -> Option<ResourceState> {
     let field = |line: &'_ str, name: &str| {
         line.split_whitespace().find_map(|word| word.strip_prefix(name)).map(str::to_owned)
     };
@@ -234,36 +238,36 @@ fn volume(state: &str, counters: &str) -> Option<State> {
     let count = |name: &str| field(counters, name).and_then(|count| count.parse::<u64>().ok()).unwrap_or(0);
     // An unconfigured minor has no roles.
     let ((role, peer_role), (disk, peer_disk)) = (pair("ro:")?, pair("ds:")?);
-    Some(State {
+    Some(ResourceState {
         connection: match field(state, "cs:")?.as_str() {
-            "StandAlone" => Connection::StandAlone,
+            "StandAlone" => ConnectionState::StandAlone,
             "Disconnecting" | "Unconnected" | "Timeout" | "BrokenPipe" | "NetworkFailure"
-            | "ProtocolError" | "TearDown" | "WFConnection" | "WFReportParams" => Connection::Connecting,
-            _ => Connection::Connected,
+            | "ProtocolError" | "TearDown" | "WFConnection" | "WFReportParams" => ConnectionState::Connecting,
+            _ => ConnectionState::Connected,
         },
         is_primary: role == "Primary",
         peer_is_primary: peer_role == "Primary",
         disk: disk_state(&disk),
         peer_disk: disk_state(&peer_disk),
-        is_frozen: state.split_whitespace().next_back().is_some_and(|flags| flags.starts_with('s')),
-        is_unanswered: count("pe:") > 0,
+        is_io_frozen: state.split_whitespace().next_back().is_some_and(|flags| flags.starts_with('s')),
+        awaits_peer: count("pe:") > 0,
         awaits_disk: count("lo:") > 0,
         is_verifying: field(state, "cs:")?.starts_with("Verify"),
-        is_settled: field(state, "cs:")? == "Connected",
+        is_connected_and_idle: field(state, "cs:")? == "Connected",
         is_diskless: disk == "Diskless",
-        progress: count("ns:") + count("dw:"),
-        behind: count("oos:"),
+        progress_kib: count("ns:") + count("dw:"),
+        out_of_sync_kib: count("oos:"),
     })
 }
 
-fn disk_state(name: &str) -> Disk {
+fn disk_state(name: &str) -> DiskState {
     match name {
-        "UpToDate" => Disk::UpToDate,
-        "Consistent" => Disk::Consistent,
-        "DUnknown" => Disk::Unknown,
-        "Outdated" => Disk::Outdated,
-        "Inconsistent" => Disk::Inconsistent,
-        _ => Disk::Absent,
+        "UpToDate" => DiskState::UpToDate,
+        "Consistent" => DiskState::Consistent,
+        "DUnknown" => DiskState::Unknown,
+        "Outdated" => DiskState::Outdated,
+        "Inconsistent" => DiskState::Inconsistent,
+        _ => DiskState::Absent,
     }
 }
 
@@ -276,18 +280,18 @@ mod tests {
     #[test]
     fn safe_1_only_a_missing_file_means_that_the_module_is_not_loaded() {
         let proc = tempfile::tempdir().unwrap();
-        let error = || Volumes::read_in(proc.path()).unwrap_err();
-        assert!(matches!(error(), Error::Unreadable(_)), "/proc is not mounted");
+        let error = || VolumeStates::read_in(proc.path()).unwrap_err();
+        assert!(matches!(error(), DrbdStateError::Unreadable(_)), "/proc is not mounted");
         fs::write(proc.path().join("version"), "Linux").unwrap();
-        assert_eq!(error(), Error::NotLoaded);
+        assert_eq!(error(), DrbdStateError::NotLoaded);
         fs::create_dir(proc.path().join("drbd")).unwrap();
-        assert!(matches!(error(), Error::Unreadable(_)));
+        assert!(matches!(error(), DrbdStateError::Unreadable(_)));
     }
 
     #[test]
     fn safe_1_a_device_in_an_unknown_format_is_not_taken_for_unconfigured() {
         let text = format!("{HEAD} 0: cs:Connected st:Primary/Secondary ds:UpToDate/UpToDate C r-----\n");
-        assert!(matches!(Volumes::parse(&text), Err(Error::Unreadable(_))));
+        assert!(matches!(VolumeStates::parse(&text), Err(DrbdStateError::Unreadable(_))));
     }
 
     #[test]
@@ -299,24 +303,27 @@ mod tests {
              \x202: cs:WFConnection ro:Primary/Unknown ds:UpToDate/DUnknown C s-----\n    ns:0 nr:0 dw:0 dr:0 al:1 bm:0 lo:0 pe:0 ua:0 ap:1 ep:1 wo:f oos:0\n\
              \x2010: cs:Unconfigured\n"
         );
-        let volumes = Volumes::parse(&text).unwrap();
+        let volumes = VolumeStates::parse(&text).unwrap();
         assert_eq!((volumes.minors().collect::<Vec<_>>(), volumes.has_primary()), (vec![0, 1, 2, 10], true));
-        let of = |minors: &[u32]| volumes.together(minors);
+        let of = |minors: &[u32]| volumes.combined_state(minors);
         let first = of(&[0]).unwrap();
-        assert!(first.is_complete() && first.is_primary && !first.is_frozen && !first.is_unanswered);
+        assert!(first.is_in_sync() && first.is_primary && !first.is_io_frozen && !first.awaits_peer);
         let both = of(&[0, 1]).unwrap();
-        assert!(!both.is_complete() && both.is_unanswered);
-        assert_eq!((both.peer_disk, both.progress, both.behind), (Disk::Inconsistent, 5106, 3808));
+        assert!(!both.is_in_sync() && both.awaits_peer);
+        assert_eq!(
+            (both.peer_disk, both.progress_kib, both.out_of_sync_kib),
+            (DiskState::Inconsistent, 5106, 3808)
+        );
         let lost = of(&[0, 2]).unwrap();
-        assert_eq!((lost.connection, lost.peer_disk), (Connection::Connecting, Disk::Unknown));
-        assert!(lost.is_frozen && !lost.is_complete());
+        assert_eq!((lost.connection, lost.peer_disk), (ConnectionState::Connecting, DiskState::Unknown));
+        assert!(lost.is_io_frozen && !lost.is_in_sync());
         for minors in [&[10][..], &[0, 10], &[7], &[]] {
             assert_eq!(of(minors), None, "{minors:?}");
         }
-        assert!(first.is_settled && !both.is_settled && !lost.is_settled);
+        assert!(first.is_connected_and_idle && !both.is_connected_and_idle && !lost.is_connected_and_idle);
         assert!(matches!(
-            Volumes::parse("version: 9.1.7 (api:2/proto:110-121)\n"),
-            Err(Error::Unsupported(_))
+            VolumeStates::parse("version: 9.1.7 (api:2/proto:110-121)\n"),
+            Err(DrbdStateError::Unsupported(_))
         ));
     }
 }

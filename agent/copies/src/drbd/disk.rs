@@ -6,7 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use palisade_drbd::{Disk, State};
+use palisade_drbd::{DiskState, ResourceState};
 use palisade_os::destroy::{Owner as _, Private, rename};
 use palisade_os::file;
 use palisade_proto::replication::{ReplicaState, SyncSet};
@@ -54,9 +54,9 @@ impl Drbd {
     }
 
     /// Reports what the disk is worth, if that has changed.
-    pub(super) fn report_disk(&mut self, disk: Disk, agent: &Agent) -> Result<(), String> {
+    pub(super) fn report_disk(&mut self, disk: DiskState, agent: &Agent) -> Result<(), String> {
         let mut file = self.file()?;
-        if file.state == ReplicaState::Usable && disk <= Disk::Inconsistent {
+        if file.state == ReplicaState::Usable && disk <= DiskState::Inconsistent {
             file.state = ReplicaState::Partial;
         }
         let found = file.report();
@@ -73,7 +73,7 @@ impl Drbd {
             self.last.take().is_some_and(|last| !last.is_primary && last.peer_is_primary);
         "waits for its disk".clone_into(&mut self.details.does);
         let attached = if Instant::now() < self.next_try { Ok(()) } else { self.try_to_attach() };
-        attached.and(self.report_disk(Disk::Absent, agent))
+        attached.and(self.report_disk(DiskState::Absent, agent))
     }
 
     fn try_to_attach(&mut self) -> Result<(), String> {
@@ -92,7 +92,9 @@ impl Drbd {
         attached?;
         self.has_tried = false;
         // A new disk has no data that could be outdated.
-        if self.has_missed_writes && self.resource.state()?.is_some_and(|new| new.disk > Disk::Inconsistent) {
+        if self.has_missed_writes
+            && self.resource.state()?.is_some_and(|new| new.disk > DiskState::Inconsistent)
+        {
             self.resource.adm(&["outdate"])?;
         }
         self.folder = Some(self.folder()?);
@@ -100,20 +102,20 @@ impl Drbd {
     }
 
     /// Notices that the disk of a primary has failed, and that it is complete again.
-    pub(super) fn look_at_disk(&mut self, state: State, agent: &Agent) -> Result<(), String> {
-        if state.disk == Disk::Absent {
+    pub(super) fn look_at_disk(&mut self, state: ResourceState, agent: &Agent) -> Result<(), String> {
+        if state.disk == DiskState::Absent {
             self.folder = self.folder.take().or_else(|| self.last_folder());
-        } else if self.last.is_none_or(|last| last.disk == Disk::Absent) {
+        } else if self.last.is_none_or(|last| last.disk == DiskState::Absent) {
             // It may be another disk than before.
             self.folder = Some(self.folder()?);
         }
         let before = self.last.replace(state);
-        if state.is_complete() && (state.is_primary || state.peer_is_primary) {
+        if state.is_in_sync() && (state.is_primary || state.peer_is_primary) {
             self.has_missed_writes = false;
         }
-        if !state.is_primary || state.disk > Disk::Inconsistent {
+        if !state.is_primary || state.disk > DiskState::Inconsistent {
             self.disk_problem = None;
-            if state.is_primary && state.is_complete() {
+            if state.is_primary && state.is_in_sync() {
                 // An administrator may have attached the disk again.
                 self.write_state(ReplicaState::Partial, ReplicaState::Usable)?;
             }
@@ -128,9 +130,9 @@ impl Drbd {
         // The agent's folder may be on the same failed controller, so the report does not wait for the file.
         self.report_disk(state.disk, agent)?;
         // Without the other disk no write succeeds. Then this disk lacks nothing if it comes back.
-        let was_copied =
-            before.map_or(self.file()?.sync_set.complete_replicas.len() > 1, |before| before.peer_has_all());
-        self.has_missed_writes |= state.peer_has_all() || was_copied;
+        let was_copied = before
+            .map_or(self.file()?.sync_set.complete_replicas.len() > 1, |before| before.is_peer_in_sync());
+        self.has_missed_writes |= state.is_peer_in_sync() || was_copied;
         if self.has_missed_writes {
             self.write_state(ReplicaState::Usable, ReplicaState::Partial)
         } else {

@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use palisade_client::copies::open_mark;
 use palisade_core::action::CopyReport;
-use palisade_drbd::{Connection, State};
+use palisade_drbd::{ConnectionState, ResourceState};
 use palisade_os::destroy::{Owner as _, Private};
 use palisade_os::file;
 
@@ -29,7 +29,7 @@ impl Drbd {
         if !self
             .resource
             .state()?
-            .is_some_and(|state| state.is_complete() && state.peer_is_primary && !state.is_primary)
+            .is_some_and(|state| state.is_in_sync() && state.peer_is_primary && !state.is_primary)
         {
             return Err("it is not a complete standby that is connected to its primary".to_owned());
         }
@@ -61,30 +61,30 @@ impl Drbd {
     }
 
     /// A kill may end without closing the copy, and the agent's looks take an open copy for stopped. So the engine hears of it again.
-    pub(super) fn look_at_open(&mut self, state: State, now: Instant, agent: &Agent) {
+    pub(super) fn look_at_open(&mut self, state: ResourceState, now: Instant, agent: &Agent) {
         if now > self.told_open + REPORT_AGAIN {
             self.told_open = now;
             agent.report(CopyReport::Opened);
         }
-        if state.connection == Connection::Connected {
+        if state.connection == ConnectionState::Connected {
             self.peer.was_connected(now);
         }
         "is open for a guest that migrates to this host".clone_into(&mut self.details.does);
     }
 
     /// The other host may have allowed two primaries for both, and can no longer take that back. DRBD refuses a host whose setting differs.
-    pub(super) fn note_lost_connection(&mut self, state: State) {
-        self.allows_two |= state.connection == Connection::Connecting
-            && self.last.is_some_and(|last| last.connection == Connection::Connected);
+    pub(super) fn note_lost_connection(&mut self, state: ResourceState) {
+        self.allows_two |= state.connection == ConnectionState::Connecting
+            && self.last.is_some_and(|last| last.connection == ConnectionState::Connected);
     }
 
     /// Without a connection, the next one gets its settings from the configuration.
-    pub(super) fn forbid_two_primaries(&mut self, state: State) {
+    pub(super) fn forbid_two_primaries(&mut self, state: ResourceState) {
         // A takeover must not wait for this, and DRBD changes no setting during a promotion.
-        let is_busy = self.promotion.is_some() || state.is_frozen;
+        let is_busy = self.promotion.is_some() || state.is_io_frozen;
         let has_two = state.is_primary && state.peer_is_primary;
         if self.allows_two && !is_busy && !has_two && !self.is_open() {
-            self.allows_two = state.connection != Connection::StandAlone
+            self.allows_two = state.connection != ConnectionState::StandAlone
                 && self.resource.adm(&["net-options", "--allow-two-primaries=no"]).is_err();
         }
     }

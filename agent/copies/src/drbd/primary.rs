@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use palisade_core::action::CopyReport;
-use palisade_drbd::{Connection, State};
+use palisade_drbd::{ConnectionState, ResourceState};
 
 use super::{Drbd, REPORT_AGAIN, TRY_AGAIN};
 use crate::link::Agent;
@@ -16,22 +16,22 @@ const STALLED: Duration = Duration::from_secs(1);
 impl Drbd {
     pub(super) fn look_at_primary(
         &mut self,
-        state: State,
+        state: ResourceState,
         now: Instant,
         agent: &Agent,
     ) -> Result<(), String> {
         let (host, name) = self.other_host()?;
         let waits = self.waits_for.as_ref().is_none_or(|hosts| !hosts.is_empty());
-        if state.connection == Connection::Connected {
+        if state.connection == ConnectionState::Connected {
             self.peer.was_connected(now);
         }
-        if !self.resource.awaits_peer(state) || state.progress != self.other.moved.0 {
-            self.other.moved = (state.progress, now);
+        if !self.resource.awaits_peer(state) || state.progress_kib != self.other.moved.0 {
+            self.other.moved = (state.progress_kib, now);
         }
-        let hangs = state.connection == Connection::Connected
+        let hangs = state.connection == ConnectionState::Connected
             && !state.depends_on_peer()
             && now > self.other.moved.1 + STALLED;
-        let follows = state.peer_has_all() && !hangs;
+        let follows = state.is_peer_in_sync() && !hangs;
         if follows {
             self.other.followed = now;
             if let Some(order) = self.asked_to_wait.take() {
@@ -49,11 +49,11 @@ impl Drbd {
             agent.report(if follows { CopyReport::Follows(host) } else { CopyReport::Lags(host) });
         }
         self.details.behind.clear();
-        if state.connection == Connection::Connected {
+        if state.connection == ConnectionState::Connected {
             // Rounded, so that people are not told of each block.
-            self.details.behind.insert(host, state.behind >> 10 << 20);
+            self.details.behind.insert(host, state.out_of_sync_kib >> 10 << 20);
         }
-        self.details.does = match (state.is_primary, state.is_frozen) {
+        self.details.does = match (state.is_primary, state.is_io_frozen) {
             (false, _) => {
                 format!("becomes the primary when the cluster knows what the replica on {name} is worth")
             }
@@ -65,20 +65,20 @@ impl Drbd {
             }
             (true, false) => "is the primary".to_owned(),
         };
-        if state.connection != Connection::StandAlone {
+        if state.connection != ConnectionState::StandAlone {
             (self.has_tried, self.address_problem) = (false, None);
         }
         if now < self.next_try || !state.is_primary {
             return Ok(());
         }
-        if state.connection == Connection::StandAlone {
+        if state.connection == ConnectionState::StandAlone {
             self.next_try = now + TRY_AGAIN;
             // The first attempt follows the loss of the other host, when all resources are busy.
             if std::mem::replace(&mut self.has_tried, true) {
                 self.check_address()?;
             }
             self.resource.adm(&["connect"])?;
-        } else if state.is_frozen && !waits && !self.peer.is_asking() {
+        } else if state.is_io_frozen && !waits && !self.peer.is_asking() {
             // The handler has ended before its time.
             self.next_try = now + TRY_AGAIN;
             self.resource.adm(&["resume-io"])?;

@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpListener};
 use std::process::Command;
 use std::time::SystemTime;
 
-use palisade_drbd::{State, Volumes};
+use palisade_drbd::{ResourceState, VolumeStates};
 use palisade_os::program::{self, ErrorKind, TimeLimit};
 
 use super::settings;
@@ -63,19 +63,19 @@ impl Resource {
         Ok(self.minors.get_or_init(|| minors))
     }
 
-    pub(super) fn state(&self) -> Result<Option<State>, String> {
+    pub(super) fn state(&self) -> Result<Option<ResourceState>, String> {
         state::read(self.minors()?)
     }
 
     /// Whether any volume of this resource is primary. An error means that this is unknown.
     pub(super) fn is_primary(&self) -> Result<bool, String> {
-        state::is_primary(Volumes::read(), || self.minors())
+        state::is_primary(VolumeStates::read(), || self.minors())
     }
 
     /// Whether at least one volume is up, and none is primary.
     pub(super) fn has_only_secondaries(&self) -> Result<bool, String> {
         let each = self.minors()?.iter().map(|minor| state::read(&[*minor]));
-        let up: Vec<State> = each.filter_map(Result::transpose).collect::<Result<_, _>>()?;
+        let up: Vec<ResourceState> = each.filter_map(Result::transpose).collect::<Result<_, _>>()?;
         Ok(!up.is_empty() && up.iter().all(|volume| !volume.is_primary))
     }
 
@@ -180,10 +180,10 @@ impl Resource {
     }
 
     /// Whether a write waits for the other host. The requests of a scrub are unanswered too, also while they wait for this host's own disk.
-    pub(super) fn awaits_peer(&self, state: State) -> bool {
+    pub(super) fn awaits_peer(&self, state: ResourceState) -> bool {
         let writes =
             || self.minors().is_ok_and(|minors| minors.iter().any(|minor| state::is_writing(*minor)));
-        state.is_unanswered && (!state.is_verifying || (!state.awaits_disk && writes()))
+        state.awaits_peer && (!state.is_verifying || (!state.awaits_disk && writes()))
     }
 }
 

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use palisade_core::action::CopyReport;
-use palisade_drbd::{Connection, Disk, State};
+use palisade_drbd::{ConnectionState, DiskState, ResourceState};
 use palisade_proto::replication::{ReplicaState, SyncSet};
 
 use super::discard::Discardable;
@@ -17,12 +17,12 @@ const AFTER_REFUSAL: Duration = Duration::from_secs(30);
 impl Drbd {
     pub(super) fn look_at_standby(
         &mut self,
-        state: State,
+        state: ResourceState,
         now: Instant,
         agent: &Agent,
     ) -> Result<(), String> {
         self.details.behind.clear();
-        if state.is_complete() && state.peer_is_primary {
+        if state.is_in_sync() && state.peer_is_primary {
             self.is_remade = false;
             self.discardable = None;
             self.details.problem = None;
@@ -34,16 +34,16 @@ impl Drbd {
         }
         let (_, name) = self.other_host()?;
         self.details.does = match state.connection {
-            Connection::Connected if state.disk <= Disk::Inconsistent => {
+            ConnectionState::Connected if state.disk <= DiskState::Inconsistent => {
                 format!("is synchronised with {name}")
             }
-            Connection::Connected => format!("follows {name}"),
-            Connection::StandAlone | Connection::Connecting => format!("waits for {name}"),
+            ConnectionState::Connected => format!("follows {name}"),
+            ConnectionState::StandAlone | ConnectionState::Connecting => format!("waits for {name}"),
         };
-        if state.connection == Connection::Connected {
+        if state.connection == ConnectionState::Connected {
             (self.has_tried, self.address_problem) = (false, None);
         }
-        if state.connection != Connection::StandAlone || now < self.next_try {
+        if state.connection != ConnectionState::StandAlone || now < self.next_try {
             return Ok(());
         }
         self.next_try = now + TRY_AGAIN;

@@ -5,37 +5,37 @@ use std::process::Command;
 use std::sync::Mutex;
 use std::time::Instant;
 
-use palisade_drbd::{Error, State, Volumes, check_version};
+use palisade_drbd::{DrbdStateError, ResourceState, VolumeStates, check_version};
 use palisade_os::program::{self, TimeLimit};
 use palisade_os::sync::lock;
 
 /// The present state. `None` if the resource has not been brought up.
-pub(super) fn read(minors: &[u32]) -> Result<Option<State>, String> {
+pub(super) fn read(minors: &[u32]) -> Result<Option<ResourceState>, String> {
     read_since(minors, Instant::now()).map(|(_, state)| state)
 }
 
 /// The state at some time from `since` on, and that time. The file has all resources of the host, so they share their readings.
-pub(super) fn read_since(minors: &[u32], since: Instant) -> Result<(Instant, Option<State>), String> {
-    static LAST: Mutex<Option<(Instant, Volumes)>> = Mutex::new(None);
+pub(super) fn read_since(minors: &[u32], since: Instant) -> Result<(Instant, Option<ResourceState>), String> {
+    static LAST: Mutex<Option<(Instant, VolumeStates)>> = Mutex::new(None);
     let mut last = lock(&LAST);
     let (at, volumes) = match &mut *last {
         Some(reading) if reading.0 >= since => reading,
-        old => old.insert((Instant::now(), Volumes::read()?)),
+        old => old.insert((Instant::now(), VolumeStates::read()?)),
     };
-    Ok((*at, volumes.together(minors)))
+    Ok((*at, volumes.combined_state(minors)))
 }
 
 /// Whether a reading shows a resource as primary. SAFE-1: an error means that this is unknown.
 ///
 /// Finding the resource's `minors` runs a program, so it is skipped on a host that has no primary at all.
 pub(super) fn is_primary<'a>(
-    reading: Result<Volumes, Error>,
+    reading: Result<VolumeStates, DrbdStateError>,
     minors: impl FnOnce() -> Result<&'a [u32], String>,
 ) -> Result<bool, String> {
     match reading {
         Ok(volumes) => Ok(volumes.has_primary() && volumes.has_primary_among(minors()?)),
-        Err(Error::NotLoaded) => Ok(false),
-        Err(error @ (Error::Unreadable(_) | Error::Unsupported(_))) => Err(error.into()),
+        Err(DrbdStateError::NotLoaded) => Ok(false),
+        Err(error @ (DrbdStateError::Unreadable(_) | DrbdStateError::Unsupported(_))) => Err(error.into()),
     }
 }
 
@@ -47,7 +47,9 @@ pub(super) fn is_writing(minor: u32) -> bool {
 
 /// Whether the module is the supported one: the loaded module, or else the one that `modprobe` would load.
 pub(super) fn check_module() -> Result<(), String> {
-    if let Some(loaded) = Some(Volumes::read().map(drop)).filter(|loaded| *loaded != Err(Error::NotLoaded)) {
+    if let Some(loaded) =
+        Some(VolumeStates::read().map(drop)).filter(|loaded| *loaded != Err(DrbdStateError::NotLoaded))
+    {
         return Ok(loaded?);
     }
     let installed =
@@ -69,14 +71,18 @@ mod tests {
     #[test]
     fn safe_1_a_resource_is_secondary_only_if_the_kernel_proves_it() {
         let no_configuration = || Err("drbdadm has failed".to_owned());
-        assert_eq!(is_primary(Err(Error::NotLoaded), no_configuration), Ok(false));
+        assert_eq!(is_primary(Err(DrbdStateError::NotLoaded), no_configuration), Ok(false));
         let secondary = PRIMARY.replace("ro:Primary", "ro:Secondary");
-        assert_eq!(is_primary(Volumes::parse(&secondary), no_configuration), Ok(false));
-        assert_eq!(is_primary(Volumes::parse(PRIMARY), || Ok(&[1, 2])), Ok(false));
-        assert_eq!(is_primary(Volumes::parse(PRIMARY), || Ok(&[0, 1])), Ok(true), "one volume is down");
+        assert_eq!(is_primary(VolumeStates::parse(&secondary), no_configuration), Ok(false));
+        assert_eq!(is_primary(VolumeStates::parse(PRIMARY), || Ok(&[1, 2])), Ok(false));
+        assert_eq!(is_primary(VolumeStates::parse(PRIMARY), || Ok(&[0, 1])), Ok(true), "one volume is down");
 
-        assert!(is_primary(Volumes::parse(PRIMARY), no_configuration).is_err());
-        assert!(is_primary(Volumes::parse("version: 9.1.7 (api:2/proto:110-121)\n"), || Ok(&[0])).is_err());
-        assert!(is_primary(Err(Error::Unreadable("Permission denied".to_owned())), || Ok(&[0])).is_err());
+        assert!(is_primary(VolumeStates::parse(PRIMARY), no_configuration).is_err());
+        assert!(
+            is_primary(VolumeStates::parse("version: 9.1.7 (api:2/proto:110-121)\n"), || Ok(&[0])).is_err()
+        );
+        assert!(
+            is_primary(Err(DrbdStateError::Unreadable("Permission denied".to_owned())), || Ok(&[0])).is_err()
+        );
     }
 }

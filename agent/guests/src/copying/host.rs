@@ -5,7 +5,7 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use palisade_drbd::{Connection, Disk, Error, State, Volumes};
+use palisade_drbd::{ConnectionState, DiskState, DrbdStateError, ResourceState, VolumeStates};
 use palisade_libvirt::definition::GuestDefinition;
 use palisade_os::destroy::{Content, Owned, Owner as _, Private};
 use palisade_os::file::{self, Access, Survives};
@@ -95,10 +95,10 @@ pub fn host_facts(name: &str, xml: Option<&str>) -> Result<HostFacts, String> {
         program::find(program)
             .ok_or_else(|| format!("the program {program} is missing. Install the package {package}"))?;
     }
-    if Volumes::read().is_err_and(|error| error == Error::NotLoaded) {
+    if VolumeStates::read().is_err_and(|error| error == DrbdStateError::NotLoaded) {
         stdout(&mut command("modprobe", &["drbd"]), Unlimited).map_err(|why| format!("the running kernel has no module for DRBD ({why}). After an upgrade of the kernel, reboot first"))?;
     }
-    let running = Volumes::read()?;
+    let running = VolumeStates::read()?;
     if stdout(&mut systemctl(&["is-enabled", "drbd.service"]), Unlimited)
         .is_ok_and(|state| state.trim() == "enabled")
     {
@@ -133,7 +133,7 @@ pub fn host_facts(name: &str, xml: Option<&str>) -> Result<HostFacts, String> {
             .map(state_of_all)
             .transpose()?
             .flatten()
-            .is_some_and(|state| state.disk == Disk::Absent),
+            .is_some_and(|state| state.disk == DiskState::Absent),
         layout,
         lacks,
         node: file::text_or_empty(Path::new("/proc/sys/kernel/hostname"))?.trim().to_owned(),
@@ -174,12 +174,12 @@ pub(super) fn adm(layout: &Layout, words: &[&str], volume: Option<usize>) -> Res
 }
 
 /// `None`: the volume is not configured.
-fn state_of(volume: &Volume) -> Result<Option<State>, String> {
-    Ok(Volumes::read()?.together(&[volume.minor]))
+fn state_of(volume: &Volume) -> Result<Option<ResourceState>, String> {
+    Ok(VolumeStates::read()?.combined_state(&[volume.minor]))
 }
 
 fn has_device(volume: &Volume) -> Result<bool, String> {
-    Ok(Volumes::read()?.minors().any(|minor| minor == volume.minor))
+    Ok(VolumeStates::read()?.minors().any(|minor| minor == volume.minor))
 }
 
 /// Makes the logical volumes of the host `me`, or enlarges them, and attaches the new ones to DRBD.
@@ -290,7 +290,7 @@ fn attach(layout: &Layout) -> Result<(), String> {
         }
     }
     // The command comes here only before the workload exists, or while both copies are complete.
-    if state_of_all(layout)?.is_some_and(|state| state.connection == Connection::StandAlone) {
+    if state_of_all(layout)?.is_some_and(|state| state.connection == ConnectionState::StandAlone) {
         adm(layout, &["connect"], None)?;
     }
     Ok(())
@@ -298,19 +298,21 @@ fn attach(layout: &Layout) -> Result<(), String> {
 
 /// Declares the volumes as equal that have no data on either host. Returns whether both hosts then have all volumes.
 pub fn connect(layout: &Layout) -> Result<bool, String> {
-    let is_new = |state: State| {
-        state.is_settled && (state.disk, state.peer_disk) == (Disk::Inconsistent, Disk::Inconsistent)
+    let is_new = |state: ResourceState| {
+        state.is_connected_and_idle
+            && (state.disk, state.peer_disk) == (DiskState::Inconsistent, DiskState::Inconsistent)
     };
     for (number, volume) in layout.volumes.iter().enumerate() {
         if state_of(volume)?.is_some_and(is_new) {
             adm(layout, &["new-current-uuid", "--clear-bitmap"], Some(number))?;
         }
     }
-    Ok(state_of_all(layout)?.is_some_and(|state| state.is_complete()))
+    Ok(state_of_all(layout)?.is_some_and(|state| state.is_in_sync()))
 }
 
-fn state_of_all(layout: &Layout) -> Result<Option<State>, String> {
-    Ok(Volumes::read()?.together(&layout.volumes.iter().map(|volume| volume.minor).collect::<Vec<_>>()))
+fn state_of_all(layout: &Layout) -> Result<Option<ResourceState>, String> {
+    Ok(VolumeStates::read()?
+        .combined_state(&layout.volumes.iter().map(|volume| volume.minor).collect::<Vec<_>>()))
 }
 
 /// Writes the resource into the configuration of DRBD.

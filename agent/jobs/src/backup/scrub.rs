@@ -7,7 +7,7 @@ use std::time::Duration;
 use palisade_client::jobs::Cause;
 use palisade_client::{OrderBody, Status};
 use palisade_core::config::{ScrubBy, Verb};
-use palisade_drbd::Volumes;
+use palisade_drbd::VolumeStates;
 use palisade_postgres::files::CORRUPT_FILE;
 
 use super::database::{Database, write_as_postgres};
@@ -122,17 +122,17 @@ fn drbd(resource: &str, workload: &str, run: &Run<'_>) -> Result<(), Stopped> {
     let minors: Vec<u32> =
         drbdadm("sh-minor")?.lines().filter_map(|minor| minor.trim().parse().ok()).collect();
     loop {
-        let state = Volumes::read().map_err(String::from)?.together(&minors);
+        let state = VolumeStates::read().map_err(String::from)?.combined_state(&minors);
         if state.is_some_and(|state| state.is_verifying) {
             run.pause(POLL_INTERVAL)?;
             continue;
         }
-        let Some(state) = state.filter(|state| state.is_settled) else {
+        let Some(state) = state.filter(|state| state.is_connected_and_idle) else {
             return Err("the hosts lost their connection before DRBD had compared their disks"
                 .to_owned()
                 .into());
         };
-        return match state.behind {
+        return match state.out_of_sync_kib {
             0 => Ok(()),
             kib => Err(Stopped::failed(
                 Cause::Corrupt,

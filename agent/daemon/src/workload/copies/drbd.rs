@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use palisade_client::copies::{CopyCommand, KeepResource, SIGN_OF_LIFE_INTERVAL, minors_file, open_mark};
 use palisade_core::config::part;
-use palisade_drbd::Volumes;
+use palisade_drbd::VolumeStates;
 use palisade_os::sync::lock;
 use tokio::net::UnixStream;
 use tokio::sync::Mutex;
@@ -133,7 +133,7 @@ impl Resource {
     fn is_primary(&self) -> Option<bool> {
         let minors = std::fs::read_to_string(minors_file(&self.copied.socket)).unwrap_or_default();
         // SAFE-1: after a failed reading, `palisade keep-copy status` decides, and reports the reason if it cannot tell either.
-        is_primary(&Volumes::read().ok()?, &minors)
+        is_primary(&VolumeStates::read().ok()?, &minors)
     }
 }
 
@@ -185,12 +185,12 @@ impl Drive for Resource {
 }
 
 /// Whether one of the devices with these numbers is primary. `None`: the kernel's answer does not tell.
-fn is_primary(volumes: &Volumes, minors: &str) -> Option<bool> {
+fn is_primary(volumes: &VolumeStates, minors: &str) -> Option<bool> {
     if !volumes.has_primary() {
         return Some(false);
     }
     let minors: Vec<u32> = minors.lines().map(|minor| minor.parse().ok()).collect::<Option<_>>()?;
-    Some(volumes.together(&minors)?.is_primary)
+    Some(volumes.combined_state(&minors)?.is_primary)
 }
 
 #[cfg(test)]
@@ -211,10 +211,10 @@ mod tests {
             ("1\n0\n", None),
             ("", None),
         ] {
-            assert_eq!(is_primary(&Volumes::parse(text).unwrap(), minors), is, "{minors:?}");
+            assert_eq!(is_primary(&VolumeStates::parse(text).unwrap(), minors), is, "{minors:?}");
         }
         assert_eq!(
-            is_primary(&Volumes::parse(&text.replace("ro:Primary/", "ro:Secondary/")).unwrap(), ""),
+            is_primary(&VolumeStates::parse(&text.replace("ro:Primary/", "ro:Secondary/")).unwrap(), ""),
             Some(false)
         );
     }
