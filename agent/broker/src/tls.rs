@@ -76,7 +76,7 @@ pub fn load(tls: &BrokerTls, print: &mut digest::Context) -> Result<Arc<ClientCo
     let not_a_ca =
         |error: rustls::Error| TlsError::Certificate { path: tls.ca.clone(), error: error.to_string() };
     let builder = believing(certificates(&tls.ca, print)?).map_err(not_a_ca)?;
-    let Some((path, reference)) = tls.client() else {
+    let Some((path, reference)) = tls.client_identity() else {
         return Ok(Arc::new(builder.with_no_client_auth()));
     };
     let chain = certificates(path, print)?;

@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::Duration;
 
-use palisade_client::jobs::{JobFiles, Progress};
+use palisade_client::jobs::{JobFiles, JobProgress};
 use palisade_client::{SOCKET, Status, all_of, size, time};
 use palisade_core::config::{Backup, BackupTask, Cluster, Host};
 use palisade_jobs::backup::BackupHere;
@@ -126,7 +126,7 @@ impl Backups {
 /// The retention of an earlier release knows neither pins nor backups by hand.
 pub(crate) fn warn_of_older_hosts(backup: &BackupHere) {
     let Ok(status) = socket::status(Path::new(SOCKET)) else { return };
-    if backup.settings.keep.is_none() || backup.workload.is_none() {
+    if backup.settings.retention.is_none() || backup.workload.is_none() {
         return;
     }
     for host in status.view.iter().filter(|host| **host != status.host) {
@@ -173,7 +173,7 @@ pub(crate) fn covered_guests(cluster: &Cluster) -> Vec<String> {
     let (mut saved, mut left_out) = (Vec::new(), Vec::new());
     for workload in cluster.workloads.iter().filter(|workload| workload.has_guest()) {
         match cluster.backups.iter().find(|backup| backup.workload == Some(workload.id)) {
-            Some(backup) if backup.is_of_guests() => saved.push(workload.name.clone()),
+            Some(backup) if backup.is_guest_backup() => saved.push(workload.name.clone()),
             Some(own) => left_out.push(format!("{} (saved by backup `{}`)", workload.name, own.name)),
             None => left_out.push(format!("{} (not saved)", workload.name)),
         }
@@ -190,11 +190,13 @@ pub(crate) fn covered_guests(cluster: &Cluster) -> Vec<String> {
 pub(crate) fn create_repositories(backup: &BackupHere, anew: bool) -> Result<(), Failure> {
     let created = backup.create_repositories(anew).map_err(|why| Failure::failed(why.to_string()))?;
     let repositories = &backup.settings.repositories;
-    let is_table = backup.settings.is_of_guests() && backup.workload.is_none();
-    for repository in repositories.iter().filter(|repository| created.contains(&repository.place)) {
+    let is_table = backup.settings.is_guest_backup() && backup.workload.is_none();
+    for repository in repositories.iter().filter(|repository| created.contains(&repository.location)) {
         print(&match is_table {
-            true => format!("prepared {} for the repositories of the guests\n", repository.written),
-            false => format!("created the repository {}\n", repository.place),
+            true => {
+                format!("prepared {} for the repositories of the guests\n", repository.configured_location)
+            }
+            false => format!("created the repository {}\n", repository.location),
         });
     }
     if !created.is_empty() && repositories.iter().any(|repository| repository.password.is_some()) {
@@ -259,7 +261,7 @@ pub(crate) fn wait_for_backups(workload: &str) {
     let mut all = backups.status.iter().flat_map(|status| &status.workloads);
     let Some(host) = all.find(|one| one.name == workload).and_then(|one| one.on.first()) else { return };
     for backup in backups.cluster.backups.iter().filter(|backup| backup.workload == id) {
-        let job = BackupTask::Save.job(&backup.name);
+        let job = BackupTask::Save.job_name(&backup.name);
         let runs = || match *host == backups.host {
             true => JobFiles(&job).runs(),
             false => socket::status_at(Path::new(SOCKET), host)
@@ -297,7 +299,7 @@ pub(crate) fn running(status: &Status) -> String {
 }
 
 /// How far a run is: `saving [######----] 60 % of 1.2 GiB`.
-pub(crate) fn bar(Progress { step, done_bytes, total_bytes, .. }: &Progress) -> String {
+pub(crate) fn bar(JobProgress { step, done_bytes, total_bytes, .. }: &JobProgress) -> String {
     const CELLS: u64 = 20;
     let step = if step.is_empty() { "beginning" } else { step };
     // restic still counts the files while it saves the first ones.
@@ -316,7 +318,7 @@ mod tests {
     #[test]
     fn a_bar_shows_how_far_a_run_is() {
         let bar = |done_bytes, total_bytes| {
-            bar(&Progress { step: "saving".to_owned(), done_bytes, total_bytes, unchanged_ms: None })
+            bar(&JobProgress { step: "saving".to_owned(), done_bytes, total_bytes, unchanged_ms: None })
         };
         assert_eq!(bar(0, 0), "saving");
         assert_eq!(bar(3 << 29, 3 << 30), "saving [##########----------] 50 % of 3.0 GiB");

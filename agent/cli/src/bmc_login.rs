@@ -390,11 +390,11 @@ fn prove(host: DraftHost, password: &[u8]) -> Result<(), Refusal> {
     })?;
     let load = |_: &SecretRef| Ok(Secret::new(password.to_vec()));
     let around =
-        Surroundings { load: &load, read: &read, cluster: &cluster, fences: device.fences, me: None };
+        Surroundings { load: &load, read: &read, cluster: &cluster, fences: device.target_host, me: None };
     let access = Access::to(device, &around).map_err(refused)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| refused(error.to_string()))?;
-    match runtime.block_on(access.prove(Duration::from_millis(device.deadline.0))) {
+    match runtime.block_on(access.prove(Duration::from_millis(device.answer_timeout.0))) {
         Ok(DeviceResponse::PathVerified(proven)) if proven.may_fence => Ok(()),
         Ok(DeviceResponse::PathVerified(_)) => {
             Err(refused("the BMC account lacks permission to control power. Give the account operator privilege in the BMC".to_owned()))
@@ -403,7 +403,7 @@ fn prove(host: DraftHost, password: &[u8]) -> Result<(), Refusal> {
             "internal error: the driver of the fence device gave an unexpected answer".to_owned(),
         )),
         Err(failure) => {
-            let why = format!("{failure}{}", hint(device.kind.advice(), &failure));
+            let why = format!("{failure}{}", hint(device.kind.hints(), &failure));
             Err((failure, why))
         }
     }

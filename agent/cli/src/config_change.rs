@@ -9,7 +9,7 @@ pub(crate) mod outdated;
 mod push;
 
 use palisade_agent::run::in_force;
-use palisade_core::config::{ConfigError, Edit, Written};
+use palisade_core::config::{ConfigEditor, ConfigError, ConfigWithText};
 
 pub(crate) use self::push::{
     Agree, Reports, distribute, missing_key, packed, push, push_confirmed, push_with,
@@ -20,7 +20,7 @@ use crate::terminal;
 
 /// A new `cluster.toml`, and the lines by which it differs from the present one.
 pub(crate) struct Changed {
-    pub(crate) written: Written,
+    pub(crate) written: ConfigWithText,
     pub(crate) lines: String,
 }
 
@@ -34,9 +34,9 @@ pub(crate) enum EditError {
 
 /// The file that a command changes and pushes. Earlier edits go with it, so the operator hears what protection they take away.
 /// The command's own question covers these warnings too, and comes after it has checked its arguments.
-pub(crate) fn file_to_push() -> Result<Written, Failure> {
+pub(crate) fn file_to_push() -> Result<ConfigWithText, Failure> {
     let file = written()?;
-    let losses = in_force().map(|used| used.cluster().losses(file.cluster())).unwrap_or_default();
+    let losses = in_force().map(|used| used.cluster().protection_losses(file.cluster())).unwrap_or_default();
     for loss in losses {
         eprintln!("warning: this also pushes an earlier edit of cluster.toml, by which {loss}");
     }
@@ -45,21 +45,21 @@ pub(crate) fn file_to_push() -> Result<Written, Failure> {
 
 /// Applies `change` to the text of `before`, and validates the result. Error messages call the edited text `file_name`.
 pub(crate) fn apply_edit(
-    before: &Written,
+    before: &ConfigWithText,
     file_name: &str,
-    change: impl FnOnce(&mut Edit<'_>),
+    change: impl FnOnce(&mut ConfigEditor<'_>),
 ) -> Result<Changed, EditError> {
-    let mut edit = Edit::of(before.text()).ok_or(EditError::InvalidToml)?;
+    let mut edit = ConfigEditor::parse(before.text()).ok_or(EditError::InvalidToml)?;
     change(&mut edit);
-    let written = Written::parse(&edit.text(), file_name).map_err(EditError::InvalidResult)?;
-    Ok(Changed { written, lines: edit.lines() })
+    let written = ConfigWithText::parse(&edit.edited_text(), file_name).map_err(EditError::InvalidResult)?;
+    Ok(Changed { written, lines: edit.diff() })
 }
 
 /// Returns the configuration after one change, and the lines that differ. The error is a reason for the caller's own message.
 pub(crate) fn changed(
-    before: &Written,
-    change: impl FnOnce(&mut Edit<'_>),
-) -> Result<(Written, String), String> {
+    before: &ConfigWithText,
+    change: impl FnOnce(&mut ConfigEditor<'_>),
+) -> Result<(ConfigWithText, String), String> {
     match apply_edit(before, CONFIG, change) {
         Ok(Changed { written, lines }) => Ok((written, lines)),
         Err(EditError::InvalidToml) => Err("cluster.toml cannot be changed".to_owned()),
@@ -68,15 +68,18 @@ pub(crate) fn changed(
 }
 
 /// Changes the text of `cluster.toml`. If that fails, the operator is told to edit and push the file by hand.
-pub(crate) fn edited(before: &Written, change: impl FnOnce(&mut Edit<'_>)) -> Result<Changed, Failure> {
+pub(crate) fn edited(
+    before: &ConfigWithText,
+    change: impl FnOnce(&mut ConfigEditor<'_>),
+) -> Result<Changed, Failure> {
     edited_with_advice(before, "Change the file by hand, then run `palisade push`", change)
 }
 
 /// Changes the text of `cluster.toml`. If that fails, the error message ends with `advice`.
 pub(crate) fn edited_with_advice(
-    before: &Written,
+    before: &ConfigWithText,
     advice: &str,
-    change: impl FnOnce(&mut Edit<'_>),
+    change: impl FnOnce(&mut ConfigEditor<'_>),
 ) -> Result<Changed, Failure> {
     apply_edit(before, "the new cluster.toml", change).map_err(|error| {
         let why = match error {
@@ -89,7 +92,7 @@ pub(crate) fn edited_with_advice(
 
 /// Shows the changes and what they bring with them, and asks once. `before` is the file of this host without the changes.
 pub(crate) fn agree(
-    before: &Written,
+    before: &ConfigWithText,
     lines: &str,
     effects: &[String],
     reports: &Reports,

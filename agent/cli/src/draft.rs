@@ -157,10 +157,10 @@ impl DraftHost {
     /// Takes over how the other hosts log in to its BMC. Returns the files that they need for this.
     pub(crate) fn take_login(&mut self, found: Found) -> Vec<Made> {
         let Some((login, password)) = found else { return Vec::new() };
-        let mut made = vec![(password_file(&self.name).into(), parcel::SECRET, password)];
+        let mut made = vec![(password_file(&self.name).into(), parcel::SECRET_MODE, password)];
         if let Bmc::Redfish(service) = &login {
             let certificate = service.certificate.clone().into_bytes().into();
-            made.push((certificate_file(&self.name).into(), parcel::OPEN, certificate));
+            made.push((certificate_file(&self.name).into(), parcel::PUBLIC_MODE, certificate));
         }
         self.bmc = Some(login);
         made
@@ -381,7 +381,10 @@ mod tests {
         let text = draft().text();
         let cluster = Cluster::parse(&text, "x").unwrap_or_else(|error| panic!("{error}\n{text}"));
         assert_eq!(cluster.fencing.mode, FencingMode::Shadow);
-        assert_eq!((cluster.timing.fence_delay.0, cluster.tolerance().network), (10_000, None));
+        assert_eq!(
+            (cluster.timing.fence_delay.0, cluster.outage_tolerance().all_hosts_cut_off),
+            (10_000, None)
+        );
         assert_eq!((cluster.hosts.len(), cluster.devices.len(), cluster.workloads.len()), (4, 3, 1));
         assert_eq!(cluster.workloads[0].hosts[0], cluster.host_named("b").unwrap().id);
         assert!(cluster.witness.is_some() && cluster.hazards.is_empty() && cluster.watchdog.is_none());
@@ -398,7 +401,7 @@ mod tests {
             let text = Draft { independent_links, ..draft() }.text()
                 + "[watchdog]\ndevice = \"/dev/watchdog0\"\nruns_while_frozen = true\n";
             let cluster = Cluster::parse(&text, "x").unwrap_or_else(|error| panic!("{error}\n{text}"));
-            assert_eq!(cluster.timing.grace.0, grace_ms);
+            assert_eq!(cluster.timing.quorum_loss_grace.0, grace_ms);
             assert_eq!(cluster.tolerance_advice(), None);
         }
     }

@@ -74,7 +74,7 @@ pub(crate) fn begin(kind: DrillKind, about: &str, options: &DrillOptions) -> End
         wait::pause(POLL_INTERVAL * 10);
         outlook = look()?;
     }
-    orders::send(socket, kind.verb(), &OrderBody::new(about, &options.reason))?;
+    orders::send(socket, kind.order_kind(), &OrderBody::new(about, &options.reason))?;
     let Some(number) =
         socket::status(socket)?.newest_drill().and_then(NoteHead::drill).filter(|_| !options.no_wait)
     else {

@@ -170,7 +170,7 @@ fn bars(effect: &Effect<'_>, status: &Status) -> Vec<String> {
     let bar = |(name, migration): (&str, &MigrationStatus)| {
         let (step, total_bytes) = (format!("{name} migrates to {}", migration.to), migration.total);
         let done_bytes = total_bytes.saturating_sub(migration.remaining);
-        crate::backups::bar(&jobs::Progress { step, done_bytes, total_bytes, unchanged_ms: None })
+        crate::backups::bar(&jobs::JobProgress { step, done_bytes, total_bytes, unchanged_ms: None })
     };
     effect.migrations(status).into_iter().map(bar).collect()
 }

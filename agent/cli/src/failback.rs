@@ -9,7 +9,7 @@ use clap::Args;
 use palisade_client::home::{Away, away};
 use palisade_client::retry::add_retries;
 use palisade_client::{SOCKET, Status, all_of};
-use palisade_core::config::{Cluster, Verb};
+use palisade_core::config::{Cluster, OrderKind};
 use palisade_os::wait;
 
 use crate::command::{Ended, Failure, print};
@@ -135,6 +135,6 @@ fn bring_home(cluster: &Cluster, name: &str, reason: &str) -> Result<(), Failure
         }
     };
     let moved = effect::moved(name, Some(&home));
-    orders::give_to(Verb::Move, name, &home, reason)?;
+    orders::give_to(OrderKind::Move, name, &home, reason)?;
     Waiting::default().until(moved).map(drop)
 }

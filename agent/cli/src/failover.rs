@@ -4,7 +4,7 @@ use std::path::Path;
 
 use clap::Args;
 use palisade_client::SOCKET;
-use palisade_core::config::Verb;
+use palisade_core::config::OrderKind;
 
 use crate::command::{Ended, Failure};
 use crate::effect::{self, Waiting};
@@ -41,7 +41,7 @@ pub(crate) fn run(Options { on, to, restart, waiting }: &Options) -> Ended {
         crate::backups::wait_for_backups(&on.workload);
     }
     let moved = effect::moved(&on.workload, to.as_deref().filter(|to| !to.is_empty()));
-    let verb = if *restart { Verb::MoveOrRestart } else { Verb::Move };
+    let verb = if *restart { OrderKind::MoveOrRestart } else { OrderKind::Move };
     orders::give_to(verb, &on.workload, to.as_deref().unwrap_or_default(), &on.reason)
         .map_err(|refused| with_lacks(refused, &on.workload, to.as_deref()))?;
     waiting.until(moved)

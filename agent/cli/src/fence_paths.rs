@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use palisade_agent::{fences, identity};
-use palisade_core::config::{Advice, Cluster, Device};
+use palisade_core::config::{Cluster, Device, DeviceHints};
 use palisade_devices::Access;
 use palisade_ladder::{DeviceError as DeviceFailure, DeviceReading, DeviceResponse, VerifiedFencePath};
 
@@ -17,7 +17,7 @@ pub(crate) type Verdict = Result<VerifiedFencePath, String>;
 pub(crate) fn gaps_of(cluster: &Cluster, devices: &[Device]) -> Result<Vec<String>, Failure> {
     let me = identity::host_in(cluster).map(|host| host.id);
     let others: Vec<Device> =
-        reached(cluster, devices).filter(|device| Some(device.fences) != me).cloned().collect();
+        reached(cluster, devices).filter(|device| Some(device.target_host) != me).cloned().collect();
     let tried = others.iter().zip(verdicts(cluster, &others)?);
     Ok(tried
         .filter_map(|(device, verdict)| Some(format!("device `{}`: {}", device.name, verdict.err()?)))
@@ -27,7 +27,7 @@ pub(crate) fn gaps_of(cluster: &Cluster, devices: &[Device]) -> Result<Vec<Strin
 /// The devices that this host is meant to reach. With `power_from = "site"`, the other site checks its own.
 pub(crate) fn reached<'a>(cluster: &'a Cluster, devices: &'a [Device]) -> impl Iterator<Item = &'a Device> {
     let me = identity::host_in(cluster).map(|host| host.id);
-    devices.iter().filter(move |device| me.is_none_or(|me| cluster.reaches(me, device)))
+    devices.iter().filter(move |device| me.is_none_or(|me| cluster.can_reach_device(me, device)))
 }
 
 pub(crate) fn verdicts(cluster: &Cluster, devices: &[Device]) -> Result<Vec<Verdict>, Failure> {
@@ -63,7 +63,7 @@ async fn prove_all(cluster: &Cluster, devices: &[Device]) -> Vec<Verdict> {
 }
 
 async fn prove(device: Device, access: Result<Access, String>) -> Verdict {
-    verdict(&device, access?.prove(Duration::from_millis(device.deadline.0)).await)
+    verdict(&device, access?.prove(Duration::from_millis(device.answer_timeout.0)).await)
 }
 
 /// What the answer of a device to a proof means.
@@ -72,27 +72,27 @@ pub(crate) fn verdict(device: &Device, answer: Result<DeviceResponse, DeviceFail
         Ok(DeviceResponse::PathVerified(proven)) if proven.may_fence => Ok(proven),
         Ok(DeviceResponse::PathVerified(_)) => Err(format!(
             "the device answers, but cannot fence the host. To fix this, {}",
-            device.kind.advice().right
+            device.kind.hints().no_permission
         )),
         Ok(DeviceResponse::Acknowledged | DeviceResponse::AlreadyInState | DeviceResponse::Reading(_)) => {
             Err("internal error: the driver of the fence device gave an unexpected answer".to_owned())
         }
-        Err(failure) => Err(format!("{failure}{}", hint(device.kind.advice(), &failure))),
+        Err(failure) => Err(format!("{failure}{}", hint(device.kind.hints(), &failure))),
     }
 }
 
 /// The way out of a failure, if its message does not name it.
-pub(crate) fn hint(advice: Advice, failure: &DeviceFailure) -> String {
+pub(crate) fn hint(advice: DeviceHints, failure: &DeviceFailure) -> String {
     match failure {
         DeviceFailure::NoAnswer { .. } => {
-            format!(". {}, and that the device's `deadline` is long enough", advice.silent)
+            format!(". {}, and that the device's `deadline` is long enough", advice.no_answer)
         }
         DeviceFailure::Unreachable { .. } => {
-            format!(". {}, and that this host has a route to the device", advice.silent)
+            format!(". {}, and that this host has a route to the device", advice.no_answer)
         }
-        DeviceFailure::WrongIdentity { .. } => format!(". To fix this, {}", advice.identity),
+        DeviceFailure::WrongIdentity { .. } => format!(". To fix this, {}", advice.wrong_identity),
         DeviceFailure::NoCommonCipher { .. } => ". Try `cipher_suite = 3`".to_owned(),
-        DeviceFailure::PrivilegeTooLow { .. } => format!(". To fix this, {}", advice.right),
+        DeviceFailure::PrivilegeTooLow { .. } => format!(". To fix this, {}", advice.no_permission),
         DeviceFailure::LoginRefused { .. }
         | DeviceFailure::Refused { .. }
         | DeviceFailure::NotSent { .. }

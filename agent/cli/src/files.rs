@@ -6,7 +6,7 @@ use std::sync::Once;
 use clap::Args;
 /// The configuration, unless a command names another.
 pub(crate) use palisade_client::CONFIG;
-use palisade_core::config::{Cluster, Written};
+use palisade_core::config::{Cluster, ConfigWithText};
 use palisade_os::config_file::{self, accepted};
 
 use super::command::Failure;
@@ -64,6 +64,6 @@ pub(crate) fn checked_configuration(path: &Path) -> Result<Cluster, Failure> {
 }
 
 /// This host's `cluster.toml` together with its text, for a command that changes or pushes it. An invalid file is an error.
-pub(crate) fn written() -> Result<Written, Failure> {
+pub(crate) fn written() -> Result<ConfigWithText, Failure> {
     config_file::load_with_text(Path::new(CONFIG)).map_err(Failure::usage)
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use palisade_client::status::{CopiesStatus, CopyRole, Status};
 use palisade_client::{OrderBody, SOCKET};
-use palisade_core::config::Verb;
+use palisade_core::config::OrderKind;
 use palisade_os::wait;
 
 use crate::command::{Failure, print};
@@ -38,7 +38,7 @@ impl<'a> NewGeneration<'a> {
         let generation = Self { workload, host, previous: read_copies(workload, host)?.generation };
         let mut accepted = Ok(String::new());
         wait::within(ORDER_TIMEOUT, ORDER_INTERVAL, || {
-            accepted = socket::give(Path::new(SOCKET), Verb::NewGeneration, &body, |name, known| {
+            accepted = socket::give(Path::new(SOCKET), OrderKind::NewGeneration, &body, |name, known| {
                 orders::unknown_name("workload", name, known)
             });
             accepted.is_ok()

@@ -1,6 +1,6 @@
 //! The commands with which a person returns the services of workloads to a host, once no agent runs them any more.
 
-use palisade_core::config::part::{Address, Command, Drbd, Libvirt, Ocf, OwnCopy, Postgres, Systemd};
+use palisade_core::config::part::{Address, Command, CustomReplica, Drbd, Libvirt, Ocf, Postgres, Systemd};
 use palisade_core::config::{Cluster, Host, PartKind};
 
 /// What remains to be done on this host after the removal of Palisade. Empty if the host has run no workloads.
@@ -40,7 +40,8 @@ pub(crate) fn command(part: &PartKind) -> String {
             "rm /etc/postgresql/{version}/{name}/conf.d/palisade.conf /etc/postgresql/{version}/{name}/palisade.pass && pg_ctlcluster {version} {name} start && pg_ctlcluster {version} {name} promote"
         ),
         PartKind::Drbd(Drbd { resource }) => format!("drbdadm up {resource} && drbdadm primary {resource}"),
-        PartKind::Command(Command { start, .. }) | PartKind::OwnCopy(OwnCopy { promote: start, .. }) => {
+        PartKind::Command(Command { start, .. })
+        | PartKind::CustomReplica(CustomReplica { promote: start, .. }) => {
             start.iter().map(|text| word(text)).collect::<Vec<_>>().join(" ")
         }
         PartKind::Ocf(Ocf { provider, agent, options, .. }) => {
@@ -50,7 +51,7 @@ pub(crate) fn command(part: &PartKind) -> String {
                 options.collect::<Vec<_>>().join(", ")
             )
         }
-        PartKind::Address(Address { ip, prefix, .. }) => {
+        PartKind::Address(Address { ip, prefix_len: prefix, .. }) => {
             format!("# add the address {ip}/{prefix} to the network configuration")
         }
     }

@@ -53,7 +53,7 @@ pub(crate) fn cluster_machines() -> Result<Option<(String, Vec<String>)>, String
     }
     let written = accepted::load_usable(Path::new(CONFIG))?.written;
     let cluster = written.cluster();
-    Ok(Some((cluster.name.clone(), cluster.hosts.iter().map(|host| host.machine.to_string()).collect())))
+    Ok(Some((cluster.name.clone(), cluster.hosts.iter().map(|host| host.machine_id.to_string()).collect())))
 }
 
 /// Fails unless the agent has stopped in order, or has never run in this boot. Otherwise its workloads may run on, and its watchdog too.
@@ -124,14 +124,14 @@ struct InitFiles(Vec<PathBuf>);
 impl InitFiles {
     fn of(cluster: &Cluster) -> Self {
         let mut paths: Vec<PathBuf> = Vec::new();
-        for (_, secret, is_key) in parcel::secrets(cluster) {
+        for (_, secret, is_key) in parcel::all_secrets(cluster) {
             if let (SecretRef::File(path), true) = (secret, is_key) {
                 paths.push(path.clone());
             }
         }
         let of_bmcs =
             cluster.hosts.iter().flat_map(|host| [password_file(&host.name), certificate_file(&host.name)]);
-        let named = parcel::files(cluster);
+        let named = parcel::required_files(cluster);
         let reserved = of_bmcs.map(PathBuf::from).chain(BROKER_FILES.map(PathBuf::from));
         paths.extend(reserved.filter(|path| named.iter().any(|(named, _)| named == path)));
         // `palisade keygen witness` writes this copy of the witness key.
@@ -139,7 +139,7 @@ impl InitFiles {
 
         let repositories = || cluster.backup_tables().flat_map(|backup| &backup.repositories);
         let is_for_backup = |path: &PathBuf| {
-            let mut secrets = repositories().flat_map(|one| one.password.iter().chain(&one.environment));
+            let mut secrets = repositories().flat_map(|one| one.password.iter().chain(&one.environment_file));
             secrets.any(|secret| matches!(secret, SecretRef::File(file) if file == path))
         };
         paths.retain(|path| path.parent() == Some(Path::new(SETTINGS)) && !is_for_backup(path));

@@ -5,7 +5,7 @@ pub(crate) mod trial;
 use std::path::{Path, PathBuf};
 
 use palisade_agent::watchdog::{self, Tested};
-use palisade_core::config::{Cluster, Watchdog};
+use palisade_core::config::{Cluster, WatchdogSettings};
 use palisade_os::file::{self, Access, Survives};
 use palisade_os::program::{self, TimeLimit};
 use palisade_os::systemd::unit_property;
@@ -67,8 +67,9 @@ pub(crate) fn facts(configuration: &str) -> Result<WatchdogFacts, String> {
             Test::Reset { after_ms: last.ran_ms, needs_margin_s: None }
         }
     });
-    let obstacle =
-        watchdog::runs_while_frozen(&settings.device, settings.never_paused).err().map(|why| why.to_string());
+    let obstacle = watchdog::runs_while_frozen(&settings.device, settings.hosts_never_paused)
+        .err()
+        .map(|why| why.to_string());
     let is_setting_up = unit_property(UNIT, "ActiveState")?.as_deref() == Some("active");
     Ok(WatchdogFacts { boot, test, obstacle, is_setting_up })
 }
@@ -107,7 +108,7 @@ pub(crate) fn test(configuration: &str) -> Result<(), String> {
     trial::test(Some(&settings(configuration)?), true).map(drop).map_err(|failure| failure.message)
 }
 
-fn settings(configuration: &str) -> Result<Watchdog, String> {
+fn settings(configuration: &str) -> Result<WatchdogSettings, String> {
     let cluster = Cluster::parse(configuration, CONFIG).map_err(|error| error.to_string())?;
     cluster.watchdog.clone().ok_or_else(|| "internal error: the configuration has no [watchdog]".to_owned())
 }

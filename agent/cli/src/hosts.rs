@@ -88,7 +88,7 @@ enum Installed {
 impl Purpose {
     /// For a command that only pushes this configuration. The hosts go by the one that they use.
     pub(crate) fn push(new: &Cluster) -> Self {
-        if new.agents_push || in_force().is_some_and(|used| used.cluster().agents_push) {
+        if new.allows_agent_push || in_force().is_some_and(|used| used.cluster().allows_agent_push) {
             Self::Push
         } else {
             Self::Any
@@ -435,7 +435,7 @@ pub(crate) fn of_cluster(cluster: &Cluster) -> Result<Vec<Host>, Failure> {
         ))
     })?;
     let hosts = cluster.hosts.iter().map(|host| {
-        let address = host.links.first().map(|link| link.ip().to_string());
+        let address = host.link_addresses.first().map(|link| link.ip().to_string());
         let by_name = Some(host.name.clone()).filter(|name| is_known(name));
         let at = if host.id == me.id { None } else { by_name.or(address) };
         Host { name: host.name.clone(), at }

@@ -133,14 +133,14 @@ pub(crate) fn names(config: &Path) -> Names {
     let Ok(usable) = load_usable(config) else { return Names::default() };
     let cluster = usable.written.cluster();
     let host = |device: &palisade_core::config::Device| {
-        Some((device.name.clone(), cluster.host(device.fences)?.name.clone()))
+        Some((device.name.clone(), cluster.host(device.target_host)?.name.clone()))
     };
     let workload = |workload: &Workload| {
         let hosts = workload.hosts.iter().filter_map(|id| Some(cluster.host(*id)?.name.clone()));
         let earlier = workload.start_after.iter().filter_map(|id| Some(cluster.workload(*id)?.name.clone()));
         let needs = Needs {
             hosts: hosts.collect(),
-            storages: workload.storage.clone(),
+            storages: workload.required_storages.clone(),
             workloads: earlier.collect(),
         };
         (workload.name.clone(), needs)

@@ -72,7 +72,7 @@ pub(crate) fn of(text: &str, arrived: impl Fn(&Path) -> Option<String>) -> Losse
     let unfenced = fence_paths::gaps_of(&new, &changed(before.cluster(), &new, text, arrived));
     let unfenced = unfenced.unwrap_or_default().into_iter();
     here.extend(unfenced.map(|why| format!("this host cannot use a changed fence device: {why}")));
-    Losses { all: before.cluster().losses(&new), here }
+    Losses { all: before.cluster().protection_losses(&new), here }
 }
 
 /// The devices that are reached in another way than before, or by another password.
@@ -84,7 +84,7 @@ fn changed(
 ) -> Vec<Device> {
     // Files that have arrived do not have their own names yet.
     let mut text = text.to_owned();
-    for (path, _) in parcel::files(new) {
+    for (path, _) in parcel::required_files(new) {
         if let Some(arrived) = arrived(&path) {
             for quote in ['"', '\''] {
                 let quoted = |path: &str| format!("{quote}{path}{quote}");

@@ -35,8 +35,8 @@ pub(crate) fn obstacle(cluster: &Cluster, name: &str, seen: &HostFacts) -> Optio
     let theirs = seen.configuration.as_deref().and_then(|text| Cluster::parse(text, "").ok());
     let own = MachineId::parse(&seen.machine);
     let others = |theirs: &Cluster| {
-        let mut hosts = theirs.hosts.iter().filter(|host| Some(host.machine) != own);
-        hosts.any(|host| cluster.host_of_machine(host.machine).is_some())
+        let mut hosts = theirs.hosts.iter().filter(|host| Some(host.machine_id) != own);
+        hosts.any(|host| cluster.host_of_machine(host.machine_id).is_some())
     };
     let is_ours = theirs.is_some_and(|theirs| theirs.name == cluster.name && others(&theirs));
     (!is_ours && !is_free(seen.configuration.as_deref())).then(|| {
@@ -49,8 +49,9 @@ pub(crate) fn obstacle(cluster: &Cluster, name: &str, seen: &HostFacts) -> Optio
 /// Why this host cannot log in to the BMC of the host `name`, which stands at `site`.
 pub(crate) fn far_bmc(cluster: &Cluster, name: &str, site: Option<&str>) -> Option<String> {
     let me = palisade_agent::identity::host_in(cluster)?;
-    let site =
-        cluster.site_named(site?).filter(|site| cluster.fencing.power_from_own_site && !site.has(me.id))?;
+    let site = cluster
+        .site_named(site?)
+        .filter(|site| cluster.fencing.power_devices_site_local && !site.contains(me.id))?;
     let way_out = match cluster.hosts_at(site).find(|host| host.name != name) {
         Some(near) => format!("Run the same command on {}", near.name),
         None => format!("Write its settings into {CONFIG} by hand, then run the command without --bmc"),

@@ -78,7 +78,7 @@ pub(crate) fn parts(cluster: &Cluster) -> (Vec<String>, Vec<String>) {
                 PartKind::Drbd(Drbd { resource }) => {
                     wrong.extend(palisade_copies::check_drbd(resource).err().map(told));
                 }
-                PartKind::OwnCopy(copy) => {
+                PartKind::CustomReplica(copy) => {
                     wrong.extend(palisade_copies::check_own(copy).into_iter().map(told));
                 }
                 PartKind::Systemd(_)
@@ -114,7 +114,9 @@ fn secrets(cluster: &Cluster, files: SecretFiles) -> (Vec<String>, Vec<String>) 
             }
             return;
         }
-        if let (SecretRef::Credential(name), None) = (secret, std::env::var_os("CREDENTIALS_DIRECTORY")) {
+        if let (SecretRef::SystemdCredential(name), None) =
+            (secret, std::env::var_os("CREDENTIALS_DIRECTORY"))
+        {
             notes.push(format!(
                 "{whose}: not checked, because systemd gives credential `{name}` only to palisade.service"
             ));
@@ -141,7 +143,7 @@ fn secrets(cluster: &Cluster, files: SecretFiles) -> (Vec<String>, Vec<String>) 
             Err(error) => faults.push(format!("{whose}: {error}")),
         }
     };
-    for (whose, secret, is_key) in parcel::secrets(cluster) {
+    for (whose, secret, is_key) in parcel::all_secrets(cluster) {
         check(whose, secret, is_key);
     }
     // Both repositories of a backup may have the same file.
@@ -154,7 +156,7 @@ fn secrets(cluster: &Cluster, files: SecretFiles) -> (Vec<String>, Vec<String>) 
     }
     for device in &cluster.devices {
         let (Some(max), Some((what, password))) =
-            (device.kind.password_max(), device.kind.secrets().into_iter().next())
+            (device.kind.max_password_bytes(), device.kind.secrets().into_iter().next())
         else {
             continue;
         };
@@ -215,7 +217,7 @@ fn unusable(cluster: &Cluster, device: &Device) -> Option<String> {
         let mut command = Command::new("ssh-keygen");
         program::output(command.args(arguments).env("LC_ALL", "C"), TimeLimit::QUESTION).ok()
     };
-    if let SecretRef::File(key) = &ssh.identity {
+    if let SecretRef::File(key) = &ssh.identity_file {
         let output = keygen(&["-y".as_ref(), "-P".as_ref(), "".as_ref(), "-f".as_ref(), key.as_os_str()])?;
         if !output.status.success() {
             let key = key.display();
@@ -225,7 +227,7 @@ fn unusable(cluster: &Cluster, device: &Device) -> Option<String> {
             ));
         }
     }
-    let host = ssh.known_as();
+    let host = ssh.known_hosts_name();
     let found = keygen(&["-F".as_ref(), host.as_ref(), "-f".as_ref(), ssh.known_hosts.as_os_str()])?;
     (!found.status.success()).then(|| {
         let (port, ip, known) = (ssh.address.port(), ssh.address.ip(), ssh.known_hosts.display());
@@ -240,7 +242,7 @@ fn unsafe_here(cluster: &Cluster) -> Vec<String> {
     let Some(me) = identity::host_in(cluster) else { return Vec::new() };
     let watchdog = cluster.watchdog.as_ref().filter(|watchdog| watchdog.runs_while_frozen);
     let proves_nothing =
-        watchdog.and_then(|dog| watchdog::runs_while_frozen(&dog.device, dog.never_paused).err());
+        watchdog.and_then(|dog| watchdog::runs_while_frozen(&dog.device, dog.hosts_never_paused).err());
     fences::others_with_our_bmc(cluster, me.id)
         .into_iter()
         .chain(proves_nothing.map(|why| format!("[watchdog] {why}")))

@@ -10,8 +10,8 @@ use palisade_client::effect::{Effect, FenceOrder};
 use palisade_client::routes::{self, AgentError};
 use palisade_client::status::{HostState, Status, WorkloadStatus};
 use palisade_client::{OrderBody, SOCKET};
-use palisade_core::config::order::Names;
-use palisade_core::config::{Verb, nearest};
+use palisade_core::config::order::SubjectKind;
+use palisade_core::config::{OrderKind, closest_names};
 
 use super::command::{Ended, Failure, NO_REASON, print};
 use super::effect::Waiting;
@@ -52,23 +52,23 @@ pub(crate) struct EndOptions {
 }
 
 /// Gives an order about a host or a workload, or about all hosts if `name` is empty. The operator first hears what the order takes away.
-pub(crate) fn give(verb: Verb, name: &str, reason: &str, yes: bool) -> Ended {
+pub(crate) fn give(verb: OrderKind, name: &str, reason: &str, yes: bool) -> Ended {
     send_accepted(Path::new(SOCKET), verb, &OrderBody::new(name, reason), yes)
 }
 
 /// Gives an order that lasts for a time.
-pub(crate) fn give_for(verb: Verb, name: &str, length: &str, reason: &str, yes: bool) -> Ended {
+pub(crate) fn give_for(verb: OrderKind, name: &str, length: &str, reason: &str, yes: bool) -> Ended {
     let body = OrderBody { length_ms: milliseconds(length)?, ..OrderBody::new(name, reason) };
     send_accepted(Path::new(SOCKET), verb, &body, yes)
 }
 
 /// Gives an order that names the host to which a workload moves.
-pub(crate) fn give_to(verb: Verb, name: &str, to: &str, reason: &str) -> Ended {
+pub(crate) fn give_to(verb: OrderKind, name: &str, to: &str, reason: &str) -> Ended {
     send(Path::new(SOCKET), verb, &OrderBody { to: to.to_owned(), ..OrderBody::new(name, reason) })
 }
 
 /// An order that can lose data. The operator reads what is lost, and has to agree, by `yes` or on a terminal.
-pub(crate) fn give_agreed(verb: Verb, body: &OrderBody, yes: bool) -> Ended {
+pub(crate) fn give_agreed(verb: OrderKind, body: &OrderBody, yes: bool) -> Ended {
     check_reason(&body.reason)?;
     let socket = Path::new(SOCKET);
     let losses = losses(socket, verb, body);
@@ -80,7 +80,7 @@ pub(crate) fn give_agreed(verb: Verb, body: &OrderBody, yes: bool) -> Ended {
     send(socket, verb, body)
 }
 
-fn send_accepted(socket: &Path, verb: Verb, body: &OrderBody, yes: bool) -> Ended {
+fn send_accepted(socket: &Path, verb: OrderKind, body: &OrderBody, yes: bool) -> Ended {
     check_reason(&body.reason)?;
     terminal::accept(&losses(socket, verb, body), yes)?;
     send(socket, verb, body)
@@ -94,7 +94,7 @@ pub(crate) fn check_reason(reason: &str) -> Result<(), Failure> {
 }
 
 /// The protection that the order would take away.
-pub(crate) fn losses(socket: &Path, verb: Verb, body: &OrderBody) -> Vec<String> {
+pub(crate) fn losses(socket: &Path, verb: OrderKind, body: &OrderBody) -> Vec<String> {
     routes::losses(verb, body)
         .send(socket)
         .map_or_else(|error| unknown_losses(&error), |answer| answer.losses)
@@ -110,7 +110,7 @@ fn unknown_losses(error: &AgentError) -> Vec<String> {
         .collect()
 }
 
-pub(crate) fn send(socket: &Path, verb: Verb, body: &OrderBody) -> Ended {
+pub(crate) fn send(socket: &Path, verb: OrderKind, body: &OrderBody) -> Ended {
     send_quietly(socket, verb, body)?;
     if verb.warning.is_some() && !verb.is_for_jobs() {
         print_how_to_follow(&body.host);
@@ -123,37 +123,41 @@ pub(crate) fn print_how_to_follow(name: &str) {
 }
 
 /// Prints only the agent's answer.
-fn send_quietly(socket: &Path, verb: Verb, body: &OrderBody) -> Result<(), Failure> {
+fn send_quietly(socket: &Path, verb: OrderKind, body: &OrderBody) -> Result<(), Failure> {
     let OrderBody { host: name, to, .. } = body;
-    let message = socket::give(socket, verb, body, |missing, known| match verb.names() {
-        Names::Workload if to.is_empty() || missing != to => unknown_name("workload", name, known),
-        Names::Workload => unknown(to, known),
-        Names::Site => unknown_name("site", name, known),
-        Names::Host | Names::Plan | Names::Backup | Names::Nothing => unknown(name, known),
+    let message = socket::give(socket, verb, body, |missing, known| match verb.subject_kind() {
+        SubjectKind::Workload if to.is_empty() || missing != to => unknown_name("workload", name, known),
+        SubjectKind::Workload => unknown(to, known),
+        SubjectKind::Site => unknown_name("site", name, known),
+        SubjectKind::Host | SubjectKind::Plan | SubjectKind::Backup | SubjectKind::Nothing => {
+            unknown(name, known)
+        }
     })?;
     print(&format!("{message}\n"));
     Ok(())
 }
 
 /// Gives the order `fence` or `unfence`, for which the operator types the host's name, and follows it to its end.
-pub(crate) fn give_typed(verb: Verb, options: &TypedOrder, waiting: &Waiting) -> Ended {
+pub(crate) fn give_typed(verb: OrderKind, options: &TypedOrder, waiting: &Waiting) -> Ended {
     let (order, sent) = typed_on(Path::new(SOCKET), verb, options)?;
     if !waiting.waits() {
         print_how_to_follow(&options.host);
     }
-    waiting
-        .until_since(if verb == Verb::Fence { Effect::Fenced(order) } else { Effect::PoweredOn(order) }, sent)
+    waiting.until_since(
+        if verb == OrderKind::Fence { Effect::Fenced(order) } else { Effect::PoweredOn(order) },
+        sent,
+    )
 }
 
 /// The accepted order, and when it was sent.
 fn typed_on<'a>(
     socket: &Path,
-    verb: Verb,
+    verb: OrderKind,
     options: &'a TypedOrder,
 ) -> Result<(FenceOrder<'a>, Instant), Failure> {
     let TypedOrder { host, reason, yes } = options;
     check_reason(reason)?;
-    let fences = verb == Verb::Fence;
+    let fences = verb == OrderKind::Fence;
     let status = look(socket, verb, options).map_err(|failure| {
         let no_agent = fences && palisade_client::is_absent(socket);
         failure.with(no_agent, "To fence the host without an agent, add --direct. The command first explains the risk, and how to accept it")
@@ -173,14 +177,14 @@ fn typed_on<'a>(
 }
 
 /// Shows the operator the effects of an order before it is given. A wrong name or a missing agent is reported at once.
-fn look(socket: &Path, verb: Verb, options: &TypedOrder) -> Result<Status, Failure> {
+fn look(socket: &Path, verb: OrderKind, options: &TypedOrder) -> Result<Status, Failure> {
     let status = socket::status(socket)?;
     warn(&status, verb, &options.host, options.yes)?;
     Ok(status)
 }
 
 /// Shows the operator the effects of an order, by a status that was read already.
-pub(crate) fn warn(status: &Status, verb: Verb, host: &str, yes: bool) -> Result<(), Failure> {
+pub(crate) fn warn(status: &Status, verb: OrderKind, host: &str, yes: bool) -> Result<(), Failure> {
     known(status, host)?;
     if !yes {
         let warning = verb.warning.unwrap_or_default().replace("{}", host);
@@ -220,7 +224,7 @@ pub(crate) fn unknown(host: &str, known: &[String]) -> Failure {
 }
 
 pub(crate) fn unknown_name(what: &str, name: &str, known: &[String]) -> Failure {
-    let near = nearest(name, known.iter().map(String::as_str));
+    let near = closest_names(name, known.iter().map(String::as_str));
     let meant =
         if near.is_empty() { String::new() } else { format!(" Did you mean `{}`?", near.join("` or `")) };
     Failure::usage(format!("there is no {what} `{name}`.{meant} Configured: {}", known.join(", ")))
@@ -287,7 +291,7 @@ mod tests {
     use palisade_agent::testing::TempDir;
     use palisade_agent::testing::agent::agent;
 
-    fn order(verb: Verb, host: &str) -> Ended {
+    fn order(verb: OrderKind, host: &str) -> Ended {
         let options = TypedOrder { host: host.to_owned(), reason: "disk on fire".to_owned(), yes: true };
         typed_on(&agent(&TempDir::new()), verb, &options).map(|_| ExitCode::SUCCESS)
     }
@@ -295,11 +299,11 @@ mod tests {
     #[test]
     #[ignore = "needs root"]
     fn an_order_is_taken_refused_or_about_nobody() {
-        assert_eq!(order(Verb::Fence, "b").unwrap(), ExitCode::SUCCESS);
+        assert_eq!(order(OrderKind::Fence, "b").unwrap(), ExitCode::SUCCESS);
         for (verb, host, status, message) in [
-            (Verb::Fence, "c", 1, "rejected: c is healthy"),
-            (Verb::Fence, "q", 2, "there is no host `q`. Configured: a, b, c"),
-            (Verb::Unfence, "b", 1, "the agent is stopping"),
+            (OrderKind::Fence, "c", 1, "rejected: c is healthy"),
+            (OrderKind::Fence, "q", 2, "there is no host `q`. Configured: a, b, c"),
+            (OrderKind::Unfence, "b", 1, "the agent is stopping"),
         ] {
             let failure = order(verb, host).unwrap_err();
             assert_eq!((failure.status, failure.message.as_str()), (status, message));
@@ -312,18 +316,21 @@ mod tests {
         let dir = TempDir::new();
         let socket = agent(&dir);
         let run = |verb, name: &str| send_accepted(&socket, verb, &OrderBody::new(name, "a new disk"), false);
-        for (verb, name) in
-            [(Verb::Drain, "b"), (Verb::MaintenanceOff, "b"), (Verb::Arm, ""), (Verb::Stop, "db")]
-        {
+        for (verb, name) in [
+            (OrderKind::Drain, "b"),
+            (OrderKind::MaintenanceOff, "b"),
+            (OrderKind::Arm, ""),
+            (OrderKind::Stop, "db"),
+        ] {
             assert_eq!(run(verb, name).unwrap(), ExitCode::SUCCESS);
         }
-        let unknown = run(Verb::Stop, "q").unwrap_err();
+        let unknown = run(OrderKind::Stop, "q").unwrap_err();
         assert_eq!(
             (unknown.status, unknown.message.as_str()),
             (2, "there is no workload `q`. Configured: db")
         );
-        assert_eq!(run(Verb::Drain, "q").unwrap_err().status, 2);
-        for (verb, name) in [(Verb::MaintenanceOn, "b"), (Verb::Disarm, "")] {
+        assert_eq!(run(OrderKind::Drain, "q").unwrap_err().status, 2);
+        for (verb, name) in [(OrderKind::MaintenanceOn, "b"), (OrderKind::Disarm, "")] {
             let body = OrderBody { length_ms: 14_400_000, ..OrderBody::new(name, "a new board") };
             assert_eq!(send_accepted(&socket, verb, &body, false).unwrap(), ExitCode::SUCCESS);
             for length in ["", "30", "min", "-1h", "0h", "soon"] {
@@ -344,7 +351,7 @@ mod tests {
     fn without_an_agent_nothing_is_typed() {
         let dir = TempDir::new();
         let options = TypedOrder { host: "b".to_owned(), reason: "x".to_owned(), yes: false };
-        let failure = typed_on(&dir.path().join("agent.sock"), Verb::Fence, &options).unwrap_err();
+        let failure = typed_on(&dir.path().join("agent.sock"), OrderKind::Fence, &options).unwrap_err();
         assert!(
             failure.status == 1 && failure.message.contains("no agent runs on this host"),
             "{}",

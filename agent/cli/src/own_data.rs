@@ -61,7 +61,7 @@ pub(crate) fn of_workload(workload: &Workload) -> Result<Vec<String>, String> {
         .parts
         .iter()
         .any(|part| matches!(&part.kind, PartKind::Ocf(ocf) if ocf.agent == "Filesystem"));
-    if workload.copies_data() || mounts {
+    if workload.is_replicated() || mounts {
         return Ok(Vec::new());
     }
     let mut places = Vec::new();

@@ -4,7 +4,9 @@ use std::path::{Path, PathBuf};
 
 use zeroize::Zeroizing;
 
-pub(crate) use palisade_core::config::files::{OPEN, SECRET, broker_certificates, files, secrets};
+pub(crate) use palisade_core::config::referenced_files::{
+    PUBLIC_MODE, SECRET_MODE, all_secrets, broker_certificates, required_files,
+};
 
 /// A new file that every host gets: its path, its mode and its content.
 pub(crate) type Made = (PathBuf, u32, Zeroizing<Vec<u8>>);
@@ -73,8 +75,8 @@ mod tests {
 
     #[test]
     fn a_parcel_arrives_whole_or_not_at_all() {
-        let key = Packed { path: Path::new("/etc/a key"), mode: SECRET, content: b"5a\n5a\n" };
-        let empty = Packed { path: Path::new("/x"), mode: OPEN, content: b"" };
+        let key = Packed { path: Path::new("/etc/a key"), mode: SECRET_MODE, content: b"5a\n5a\n" };
+        let empty = Packed { path: Path::new("/x"), mode: PUBLIC_MODE, content: b"" };
         let parcel = pack(&[key, empty, key]);
         assert_eq!(parcel.capacity(), parcel.len());
         assert_eq!(unpack(&parcel).unwrap(), [key, empty, key]);

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant, SystemTime};
 use clap::Args;
 use palisade_client::plans::{PlanRun, Question, RunState, StepRun, StepState};
 use palisade_client::{OrderBody, RestorePoint, SOCKET};
-use palisade_core::config::{Cluster, Plan, Verb};
+use palisade_core::config::{Cluster, OrderKind, Plan};
 use palisade_jobs::plan;
 
 use crate::command::{Ended, Failure, print};
@@ -53,7 +53,7 @@ impl Choice {
 
 /// Gives an order about a plan, with the data that the plan restores, and the question that the order answers.
 pub(crate) fn give(
-    verb: Verb,
+    verb: OrderKind,
     name: &str,
     at: Option<RestorePoint>,
     question: Option<Question>,
@@ -65,7 +65,7 @@ pub(crate) fn give(
 /// Ends a plan, and waits until no program of its step is left.
 pub(crate) fn stop(name: &str, question: Option<Question>, reason: &str) -> Ended {
     let body = OrderBody { question, ..OrderBody::new(name, reason) };
-    socket::give(Path::new(SOCKET), Verb::PlanStop, &body, |_, known| orders::unknown(name, known))?;
+    socket::give(Path::new(SOCKET), OrderKind::PlanStop, &body, |_, known| orders::unknown(name, known))?;
     let begun = Instant::now();
     let run =
         drills::follow(&plan::note(name), |run: &PlanRun| run.ends_on.is_none() || begun.elapsed() > ENDS)?;
@@ -129,13 +129,13 @@ impl Following {
             match &run.state {
                 RunState::Asks(question) if run.asks_time() && terminal::is_interactive() => {
                     let point = ask_time(question)?.ok_or_else(|| Failure::failed(run.summary()))?;
-                    give(Verb::PlanNext, name, Some(point), run.question(), &run.reason)?;
+                    give(OrderKind::PlanNext, name, Some(point), run.question(), &run.reason)?;
                 }
                 RunState::Asks(question)
                     if terminal::is_interactive()
                         && terminal::agrees(&format!("{question} Type yes to continue: "))? =>
                 {
-                    give(Verb::PlanNext, name, None, run.question(), "yes")?;
+                    give(OrderKind::PlanNext, name, None, run.question(), "yes")?;
                 }
                 RunState::Done | RunState::Undone => {
                     print(&format!("{}\n", run.summary()));

@@ -8,7 +8,7 @@ use std::path::{Component, Path, PathBuf};
 use std::process::Command;
 
 use palisade_agent::recording::without_withheld;
-use palisade_core::config::Withheld;
+use palisade_core::config::RedactedConfig;
 use palisade_os::file;
 use palisade_os::program::{self, TimeLimit};
 use zeroize::Zeroizing;
@@ -59,7 +59,7 @@ pub(crate) fn collect() -> Vec<File> {
     let mut files: Vec<File> = OUTPUTS.into_iter().map(output).collect();
     let (mut notes, redaction) = (String::new(), secrets::of_this_host());
     for path in secrets::SETTINGS.map(Path::new) {
-        match secrets::settings(path).map(|text| Some(Withheld::of(&text)?.shown())) {
+        match secrets::settings(path).map(|text| Some(RedactedConfig::parse(&text)?.display_text())) {
             Some(Some(text)) => files.extend(path.file_name().map(|name| (name.into(), text.into_bytes()))),
             Some(None) => notes += &format!("{} is left out: it is not valid TOML\n", path.display()),
             None => {}
@@ -116,7 +116,7 @@ pub(crate) fn pack(files: &[File]) -> Zeroizing<Vec<u8>> {
         &paths
             .iter()
             .zip(files)
-            .map(|(path, (_, content))| Packed { path, mode: parcel::SECRET, content })
+            .map(|(path, (_, content))| Packed { path, mode: parcel::SECRET_MODE, content })
             .collect::<Vec<_>>(),
     )
 }

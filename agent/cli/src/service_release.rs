@@ -3,7 +3,7 @@
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use palisade_core::config::part::{HandOver, Libvirt, Systemd};
+use palisade_core::config::part::{HandOverInstructions, Libvirt, Systemd};
 use palisade_core::config::{Cluster, PartKind};
 use palisade_libvirt::{DomainRef, LIST_ALL_ARGS};
 use palisade_os::program::{self, TimeLimit};
@@ -46,12 +46,12 @@ pub(crate) fn release(cluster: &Cluster) -> Result<(), String> {
         {
             quietly("virsh", &domain.command_args(&["autostart", "--disable"]));
         }
-        let Some(running) = part.kind.hand_over() else { continue };
+        let Some(running) = part.kind.hand_over_instructions() else { continue };
         if !this_host::runs(&running)? {
             continue;
         }
-        quietly("sh", &["-c", &running.end]);
-        let HandOver { what, end, .. } = &running;
+        quietly("sh", &["-c", &running.stop_command]);
+        let HandOverInstructions { description: what, stop_command: end, .. } = &running;
         let read = || match this_host::runs(&running) {
             Ok(false) => Poll::Done(()),
             Ok(true) => Poll::Pending(format!(

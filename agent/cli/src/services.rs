@@ -148,7 +148,7 @@ fn is_active(unit: &str) -> Result<bool, String> {
 }
 
 fn is_running(part: &PartKind) -> Result<bool, String> {
-    part.hand_over().map_or(Ok(false), |hand_over| this_host::runs(&hand_over))
+    part.hand_over_instructions().map_or(Ok(false), |hand_over| this_host::runs(&hand_over))
 }
 
 pub(crate) fn workload_in(configuration: &str, name: &str) -> Result<Workload, String> {

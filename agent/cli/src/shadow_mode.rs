@@ -1,7 +1,7 @@
 //! Ends shadow mode, in which fences are only recorded.
 
 use palisade_client::all_of;
-use palisade_core::config::Written;
+use palisade_core::config::ConfigWithText;
 
 use crate::command::{Failure, print};
 use crate::config_change::push;
@@ -9,8 +9,13 @@ use crate::fence_paths;
 use crate::hosts::Hosts;
 
 /// Pushes the configuration with fencing enforced, and reports the hosts that no fence device can power off.
-pub(crate) fn enforce(hosts: &Hosts, written: &Written, reason: &str, yes: bool) -> Result<(), Failure> {
-    push(hosts, written.cluster(), written.enforcing().as_bytes(), Some(reason), yes)?;
+pub(crate) fn enforce(
+    hosts: &Hosts,
+    written: &ConfigWithText,
+    reason: &str,
+    yes: bool,
+) -> Result<(), Failure> {
+    push(hosts, written.cluster(), written.text_with_enforce_mode().as_bytes(), Some(reason), yes)?;
     let cluster = written.cluster();
     let (unprovable, unfenced) = (fence_paths::unprovable(cluster), fence_paths::unfenced(cluster));
     if !unprovable.is_empty() {

@@ -5,14 +5,14 @@ use std::path::Path;
 use palisade_client::routes::{self, Request};
 use palisade_client::verdict::Judged;
 use palisade_client::{OrderBody, Outcome, Status};
-use palisade_core::config::Verb;
+use palisade_core::config::OrderKind;
 
 use super::command::Failure;
 
 /// Gives the agent an order; what it says of it. `unknown` makes a sentence of a name that is not configured, and of those that are.
 pub(crate) fn give(
     socket: &Path,
-    verb: Verb,
+    verb: OrderKind,
     body: &OrderBody,
     unknown: impl FnOnce(&str, &[String]) -> Failure,
 ) -> Result<String, Failure> {

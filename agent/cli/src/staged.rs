@@ -8,7 +8,7 @@ use palisade_agent::identity;
 use palisade_agent::run::in_force;
 use palisade_agent::workload::{CanStart, Reading};
 use palisade_client::guests::is_volume;
-use palisade_core::config::part::{HandOver, Systemd};
+use palisade_core::config::part::{HandOverInstructions, Systemd};
 use palisade_core::config::{Cluster, Part, PartKind, Workload};
 use palisade_jobs::secrets::SecretFiles;
 use palisade_os::destroy::{Made, Owner as _, free_name};
@@ -39,7 +39,7 @@ pub(crate) struct Staged {
 /// replaced, and what may keep a workload from starting here.
 pub(crate) fn stage(files: &[Packed<'_>], config: &Path) -> Result<Vec<String>, Failure> {
     let (mut notes, mut lent) = (Vec::new(), Vec::new());
-    let named = in_force().map(|used| parcel::files(used.cluster()));
+    let named = in_force().map(|used| parcel::required_files(used.cluster()));
     let is_unnamed =
         |path: &Path| named.as_ref().is_some_and(|named| named.iter().all(|(one, _)| one != path));
     for file in files {
@@ -54,7 +54,7 @@ pub(crate) fn stage(files: &[Packed<'_>], config: &Path) -> Result<Vec<String>, 
             )),
             Fate::New => {
                 let mode = match fs::metadata(file.path) {
-                    Ok(there) if file.mode != parcel::SECRET => there.mode() & 0o7777,
+                    Ok(there) if file.mode != parcel::SECRET_MODE => there.mode() & 0o7777,
                     Ok(_) | Err(_) => file.mode,
                 };
                 let new = staged.stage(file.content, mode).map_err(|error| failed(file.path.display(), &error))?;
@@ -140,23 +140,24 @@ fn running_additions(new: &Cluster) -> Vec<String> {
         old.workloads
             .iter()
             .flat_map(|workload| &workload.parts)
-            .any(|was| was.kind.starts_the_same(&part.kind))
+            .any(|was| was.kind.starts_same_resource(&part.kind))
     };
-    let grows = |workload: &&Workload| old.workload(workload.id).is_some_and(|old| workload.may_follow(old));
+    let grows =
+        |workload: &&Workload| old.workload(workload.id).is_some_and(|old| workload.can_replace_running(old));
     let of = |workload: &Workload| -> Vec<String> {
         let added = workload.parts.iter().filter(|part| {
-            !is_known(part) && !part.kind.copies_data() && !runs_on_own_volumes(&new, workload, part)
+            !is_known(part) && !part.kind.is_replicated() && !runs_on_own_volumes(&new, workload, part)
         });
         let name = &workload.name;
-        let fault = |part: HandOver| match this_host::runs(&part) {
+        let fault = |part: HandOverInstructions| match this_host::runs(&part) {
             Ok(false) => None,
             Ok(true) => Some(format!(
                 "{} is added to workload {name}, but already runs on this host. First run `{}`",
-                part.what, part.end
+                part.description, part.stop_command
             )),
             Err(why) => Some(why),
         };
-        added.filter_map(|part| part.kind.hand_over()).filter_map(fault).collect()
+        added.filter_map(|part| part.kind.hand_over_instructions()).filter_map(fault).collect()
     };
     new.workloads.iter().filter(grows).flat_map(of).collect()
 }
@@ -168,7 +169,7 @@ fn runs_on_own_volumes(cluster: &Cluster, workload: &Workload, part: &Part) -> b
         let status = status_of(&workload.name).ok()??;
         Some(status.runs_on()? == identity::host_in(cluster)?.name.as_str())
     };
-    guest.state.as_deref().is_some_and(is_volume) && runs_here() == Some(true)
+    guest.state_path.as_deref().is_some_and(is_volume) && runs_here() == Some(true)
 }
 
 /// Whether systemd reports that a unit does not exist.
@@ -221,7 +222,7 @@ fn missing_units(cluster: &Cluster, is_missing: impl Fn(&str) -> Result<bool, St
 /// Puts a secret in the place of an earlier one.
 pub(crate) fn replace(path: &Path, secret: &[u8]) -> Result<(), Failure> {
     let file = StagedFile::of(path);
-    file.stage(secret, parcel::SECRET)
+    file.stage(secret, parcel::SECRET_MODE)
         .and_then(|_| file.take())
         .map_err(|error| failed(path.display(), &error))?;
     file.finish();
@@ -270,8 +271,8 @@ mod tests {
         fs::write(&config, &old).unwrap();
         let (key, name) = ("5a".repeat(32), at("new.key"));
         let sent = [
-            Packed { path: &name, mode: parcel::SECRET, content: key.as_bytes() },
-            Packed { path: &config, mode: parcel::OPEN, content: new.as_bytes() },
+            Packed { path: &name, mode: parcel::SECRET_MODE, content: key.as_bytes() },
+            Packed { path: &config, mode: parcel::PUBLIC_MODE, content: new.as_bytes() },
         ];
         let names = || -> Vec<String> {
             let entries = palisade_testing::read_dir(dir.path()).unwrap();

@@ -15,7 +15,7 @@ use palisade_client::verdict::{
     Condition, Judged, Problem, Verdict, could_start_on, outlook, unhealthy_probe_in_words, without_watchdog,
 };
 use palisade_client::versions;
-use palisade_core::health::Verdict as Grade;
+use palisade_core::health::ProbeVerdict as Grade;
 
 use crate::command::{Ended, Failure, ago, print, span, table};
 use crate::socket;

@@ -3,7 +3,7 @@
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Command, Error};
-use palisade_core::config::nearest;
+use palisade_core::config::closest_names;
 
 /// Commands of other cluster software, and what does their work here.
 const GUESSES: [(&str, &str); 19] = [
@@ -106,7 +106,7 @@ fn similar(command: &Command, name: &str) -> Vec<String> {
         near.extend(names().filter(|known| known.starts_with(name)).map(str::to_owned));
     }
     if near.is_empty() {
-        near.extend(nearest(name, names()).into_iter().map(str::to_owned));
+        near.extend(closest_names(name, names()).into_iter().map(str::to_owned));
     }
     near
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use nix::ifaddrs::getifaddrs;
 use nix::net::if_::InterfaceFlags;
-use palisade_core::config::part::HandOver;
+use palisade_core::config::part::HandOverInstructions;
 use palisade_core::config::{Cluster, Workload};
 use palisade_os::config_file;
 use palisade_os::program::{self, ErrorKind, Output, TimeLimit};
@@ -79,14 +79,15 @@ fn ask(program: &str, arguments: &[&str]) -> Result<Option<Output>, String> {
 /// The configuration without the parts of workloads that exist only at the other site.
 pub(crate) fn parts_here(cluster: &Cluster) -> Arc<Cluster> {
     let whole = Arc::new(cluster.clone());
-    palisade_agent::identity::host_in(cluster).map_or_else(|| Arc::clone(&whole), |me| whole.on_host(me.id))
+    palisade_agent::identity::host_in(cluster)
+        .map_or_else(|| Arc::clone(&whole), |me| whole.with_parts_at_site_of(me.id))
 }
 
 /// The parts of workloads that run on this host, each with its workload and how it is ended.
-pub(crate) fn running(cluster: &Cluster) -> Result<Vec<(&Workload, HandOver)>, String> {
+pub(crate) fn running(cluster: &Cluster) -> Result<Vec<(&Workload, HandOverInstructions)>, String> {
     let mut running = Vec::new();
     for workload in &cluster.workloads {
-        for part in workload.parts.iter().filter_map(|part| part.kind.hand_over()) {
+        for part in workload.parts.iter().filter_map(|part| part.kind.hand_over_instructions()) {
             if runs(&part)? {
                 running.push((workload, part));
             }
@@ -96,7 +97,15 @@ pub(crate) fn running(cluster: &Cluster) -> Result<Vec<(&Workload, HandOver)>, S
 }
 
 /// Whether a part runs on this host now. A program that is not installed runs nothing.
-pub(crate) fn runs(HandOver { what, ask: question, runs, file, .. }: &HandOver) -> Result<bool, String> {
+pub(crate) fn runs(
+    HandOverInstructions {
+        description: what,
+        status_command: question,
+        running_output: runs,
+        running_file: file,
+        ..
+    }: &HandOverInstructions,
+) -> Result<bool, String> {
     let question: Vec<&str> = question.iter().map(String::as_str).collect();
     let Some((program, arguments)) = question.split_first() else { return Ok(false) };
     let unknown = |why| format!("this host cannot tell whether {what} runs: {why}");
@@ -134,7 +143,13 @@ mod tests {
             ("kill -9 $$", "/missing", None),
         ] {
             let (ask, file) = (["sh", "-c", script].map(str::to_owned).to_vec(), Some(file.to_owned()));
-            let part = HandOver { what: String::new(), ask, runs: "db".to_owned(), file, end: String::new() };
+            let part = HandOverInstructions {
+                description: String::new(),
+                status_command: ask,
+                running_output: "db".to_owned(),
+                running_file: file,
+                stop_command: String::new(),
+            };
             assert_eq!(runs(&part).ok(), expected, "{script}");
         }
     }

@@ -47,7 +47,7 @@ pub(crate) fn board_text(cluster: &Cluster) -> Result<Zeroizing<String>, secret:
         "# Cluster {name}, for the witness only: this file contains the key that the cluster and the witness share.\n\
          name = \"{name}\"\nlease = \"{}ms\"\ndrift = \"{}\"\nhosts = {}\nkeys = [\n",
         timing.lease.0,
-        percent(timing.drift),
+        percent(timing.clock_drift),
         // The witness of the first release knows no cluster of one.
         cluster.hosts.len().max(2),
     );

@@ -64,7 +64,7 @@ pub const COPY_FILE: &str = "palisade-copy.json";
 /// By this text, the program that keeps a copy finds the data of a part: a name, or all settings of a part of kind `copy`.
 #[must_use]
 pub fn data(kind: &PartKind) -> String {
-    let PartKind::OwnCopy(copy) = kind else { return kind.which() };
+    let PartKind::CustomReplica(copy) = kind else { return kind.instance_name() };
     // Such settings consist of texts and numbers, which can always be written. systemd would take `${NAME}` for a variable.
     serde_json::to_string(copy).unwrap_or_default().replace('$', "\\u0024")
 }

@@ -9,7 +9,7 @@ mod kills;
 use std::path::Path;
 use std::time::Duration;
 
-use palisade_core::config::Verb;
+use palisade_core::config::OrderKind;
 use palisade_core::record::AlarmCode;
 
 use crate::order::Wanted;
@@ -120,23 +120,23 @@ impl<'a> Effect<'a> {
         let (name, to) = (wanted.name.as_str(), Some(wanted.to.as_str()).filter(|to| !to.is_empty()));
         let moved = || Self::Moved { workload: name, from: before.clone(), to, left: false };
         let effects = [
-            (Verb::Stop, Self::Stopped(name)),
-            (Verb::Start, Self::Runs(name)),
-            (Verb::MoveOrRestart, moved()),
-            (Verb::Move, moved()),
-            (Verb::Drain, Self::Drained(name)),
-            (Verb::Undrain, Self::Undrained(name)),
-            (Verb::MaintenanceOn, Self::Out(name)),
-            (Verb::MaintenanceOff, Self::Member(name)),
-            (Verb::Fence, Self::Fenced(FenceOrder::new(name, before.clone()))),
-            (Verb::Confirm, Self::Confirmed { host: name, life: before.clone() }),
-            (Verb::Unfence, Self::Returned(FenceOrder::new(name, None))),
-            (Verb::Arm, Self::Armed(true)),
-            (Verb::Disarm, Self::Armed(false)),
-            (Verb::Unmanage, Self::Unmanaged(name)),
-            (Verb::Manage, Self::Managed(name)),
-            (Verb::SiteAway, Self::Away(name)),
-            (Verb::SiteBack, Self::SiteOpen(name)),
+            (OrderKind::Stop, Self::Stopped(name)),
+            (OrderKind::Start, Self::Runs(name)),
+            (OrderKind::MoveOrRestart, moved()),
+            (OrderKind::Move, moved()),
+            (OrderKind::Drain, Self::Drained(name)),
+            (OrderKind::Undrain, Self::Undrained(name)),
+            (OrderKind::MaintenanceOn, Self::Out(name)),
+            (OrderKind::MaintenanceOff, Self::Member(name)),
+            (OrderKind::Fence, Self::Fenced(FenceOrder::new(name, before.clone()))),
+            (OrderKind::Confirm, Self::Confirmed { host: name, life: before.clone() }),
+            (OrderKind::Unfence, Self::Returned(FenceOrder::new(name, None))),
+            (OrderKind::Arm, Self::Armed(true)),
+            (OrderKind::Disarm, Self::Armed(false)),
+            (OrderKind::Unmanage, Self::Unmanaged(name)),
+            (OrderKind::Manage, Self::Managed(name)),
+            (OrderKind::SiteAway, Self::Away(name)),
+            (OrderKind::SiteBack, Self::SiteOpen(name)),
         ];
         effects.into_iter().find_map(|(known, effect)| (known == wanted.verb).then_some(effect))
     }

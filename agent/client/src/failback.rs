@@ -63,10 +63,10 @@ impl Watch {
             seen.fit_since_ms = is_fit.then(|| seen.fit_since_ms.unwrap_or(now_ms));
             let failback = away.workload.failback.as_ref()?;
             let has_waited =
-                seen.fit_since_ms.is_some_and(|since| now_ms.saturating_sub(since) >= failback.after.0);
+                seen.fit_since_ms.is_some_and(|since| now_ms.saturating_sub(since) >= failback.delay.0);
             if has_waited
                 && !is_busy
-                && local.is_some_and(|(day, minute)| failback.hours.contain(day, minute))
+                && local.is_some_and(|(day, minute)| failback.time_window.contains(day, minute))
             {
                 due = due.or_else(|| Some(name.clone()));
             }

@@ -82,7 +82,8 @@ pub fn is_volume(state: &Path) -> bool {
 pub fn guests_of(cluster: &Cluster, me: HostId) -> Vec<Guest> {
     let mut guests = Vec::new();
     for workload in cluster.workloads.iter().filter(|workload| workload.hosts.contains(&me)) {
-        let storage = cluster.storages.iter().find(|storage| workload.storage.first() == Some(&storage.name));
+        let storage =
+            cluster.storages.iter().find(|storage| workload.required_storages.first() == Some(&storage.name));
         // A guest does not mount anything for another one.
         let after = workload.start_after.iter().filter_map(|id| cluster.workload(*id));
         let mut gets_disks_later = after.into_iter().any(|earlier| !earlier.has_guest());
@@ -92,14 +93,14 @@ pub fn guests_of(cluster: &Cluster, me: HostId) -> Vec<Guest> {
                     domain: guest.domain.clone(),
                     workload: workload.name.clone(),
                     xml: guest.xml.clone(),
-                    state: guest.state.clone(),
+                    state: guest.state_path.clone(),
                     storage: storage.map(|storage| storage.path.clone()),
                     gets_disks_later,
                 });
             }
             // The devices of a standby are there too, and such a guest needs nothing else from that part.
             let has_devices = matches!(part.kind, PartKind::Drbd(_))
-                && workload.guests().all(|guest| guest.state.as_deref().is_some_and(is_volume));
+                && workload.guests().all(|guest| guest.state_path.as_deref().is_some_and(is_volume));
             gets_disks_later |=
                 !has_devices && !matches!(part.kind, PartKind::Libvirt(_) | PartKind::Address(_));
         }

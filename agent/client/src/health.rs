@@ -8,7 +8,7 @@ mod findings;
 mod round;
 pub mod summary;
 
-use palisade_core::config::Level;
+use palisade_core::config::ProbeLevel;
 use serde::{Deserialize, Serialize};
 
 pub use findings::{Accepted, Alarm, Findings};
@@ -269,7 +269,7 @@ pub struct CheckResult {
     /// Its name, such as `smart`.
     pub check: String,
     /// Its level in monitoring.
-    pub level: Level,
+    pub level: ProbeLevel,
     /// The time until its next run.
     pub every_ms: u64,
     /// `false`: the reading has failed, so a part that is missing here may still exist.

@@ -59,7 +59,7 @@ impl Away<'_> {
     #[must_use]
     pub fn effect(&self) -> String {
         let Self { workload, on, home } = self;
-        match workload.migrates() {
+        match workload.can_migrate() {
             true => format!("{} migrates live from {on} to {home}", workload.name),
             false => format!("{} stops on {on}, and starts on {home}", workload.name),
         }

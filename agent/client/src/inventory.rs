@@ -94,19 +94,22 @@ impl From<&Cluster> for Inventory {
     fn from(cluster: &Cluster) -> Self {
         let mut all = Self { confirm_needs_key: !cluster.operators.is_empty(), ..Self::default() };
         for host in &cluster.hosts {
-            all.links.insert(host.name.clone(), host.links.len());
+            all.links.insert(host.name.clone(), host.link_addresses.len());
         }
         for workload in &cluster.workloads {
-            let parts =
-                workload.parts.iter().map(|part| (part.kind.name().to_owned(), part.kind.which())).collect();
+            let parts = workload
+                .parts
+                .iter()
+                .map(|part| (part.kind.name().to_owned(), part.kind.instance_name()))
+                .collect();
             let hosts =
                 workload.hosts.iter().filter_map(|id| Some(cluster.host(*id)?.name.clone())).collect();
             let one = WorkloadInventory {
                 parts,
                 hosts,
                 home: cluster.home_host(workload).map(|host| host.name.clone()),
-                storage: workload.storage.clone(),
-                memory: workload.memory,
+                storage: workload.required_storages.clone(),
+                memory: workload.memory_bytes,
             };
             all.workloads.insert(workload.name.clone(), one);
         }

@@ -12,7 +12,7 @@ use std::time::Duration;
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
 use nix::time::{ClockId, clock_gettime};
-pub use palisade_core::config::job::{Cause, JobStatus, Progress, Proof};
+pub use palisade_core::config::job::{JobFailureCause, JobProgress, JobStatus, PassedRestoreTest};
 use palisade_os::destroy::{Owner as _, Private};
 use palisade_os::file::{self, Access, Survives};
 use palisade_os::host;
@@ -126,7 +126,7 @@ pub struct JobMemory {
     /// The day on which unused data was last removed from each repository, by its place.
     pub pruned_day: BTreeMap<String, u64>,
     /// The last successful proofs by restoring, the oldest first.
-    pub proofs: Vec<Proof>,
+    pub proofs: Vec<PassedRestoreTest>,
 }
 
 /// How a run ended.
@@ -142,7 +142,7 @@ pub struct RunEnd {
     pub warning: Option<String>,
     /// The kind of the failure or warning.
     #[serde(default)]
-    pub cause: Option<Cause>,
+    pub cause: Option<JobFailureCause>,
     /// Its result in words.
     #[serde(default)]
     pub result: String,
@@ -154,7 +154,7 @@ pub struct LastRun {
     /// How long ago it began. Absent: the job has never run.
     pub begun_ms: Option<u64>,
     /// How far it is, while it is under way.
-    pub progress: Option<Progress>,
+    pub progress: Option<JobProgress>,
     /// Its end.
     pub end: Option<RunEnd>,
 }
@@ -169,7 +169,11 @@ impl JobRecord {
             None => {
                 let why =
                     "the last run was interrupted, because its process was killed or the host restarted";
-                Some(RunEnd { failure: Some(why.to_owned()), cause: Some(Cause::Other), ..RunEnd::default() })
+                Some(RunEnd {
+                    failure: Some(why.to_owned()),
+                    cause: Some(JobFailureCause::Other),
+                    ..RunEnd::default()
+                })
             }
         }
     }
@@ -179,7 +183,7 @@ impl JobRecord {
 #[derive(Serialize, Deserialize)]
 struct ProgressFile {
     #[serde(flatten)]
-    progress: Progress,
+    progress: JobProgress,
     /// When the bytes last changed, in a step that counts them.
     #[serde(default)]
     changed: Option<Moment>,
@@ -256,18 +260,18 @@ impl JobFiles<'_> {
         let end = record.last_end(progress.is_some()).unwrap_or_default();
         let mut status = JobStatus {
             name: self.0.to_owned(),
-            every_ms: plan.every_ms,
-            not_here: plan.not_here,
+            interval_ms: plan.every_ms,
+            not_run_here_reason: plan.not_here,
             workload: plan.workload,
             progress,
-            succeeded_ms: record.succeeded.and_then(|begun| Moment::now().since(&begun)).map(ms),
+            last_success_ago_ms: record.succeeded.and_then(|begun| Moment::now().since(&begun)).map(ms),
             failure: end.failure,
             warning: end.warning,
             cause: end.cause,
             result: Some(end.result).filter(|result| !result.is_empty()),
-            proof: record.memory.proofs.pop(),
+            last_restore_test: record.memory.proofs.pop(),
         };
-        status.cause = status.stalled_ms().map(|_| Cause::Stalled).or(status.cause);
+        status.cause = status.stalled_ms().map(|_| JobFailureCause::Stalled).or(status.cause);
         Ok(status)
     }
 
@@ -285,12 +289,12 @@ impl JobFiles<'_> {
 
     /// How far the run is that is under way. `None`: there is none.
     #[must_use]
-    pub fn progress(&self) -> Option<Progress> {
+    pub fn progress(&self) -> Option<JobProgress> {
         self.runs().then(|| {
             let Ok(Some(ProgressFile { progress, changed })) = JOB.read(&self.file(RUNS, "progress")) else {
-                return Progress::default();
+                return JobProgress::default();
             };
-            Progress {
+            JobProgress {
                 unchanged_ms: changed.and_then(|changed| Moment::now().since(&changed)).map(ms),
                 ..progress
             }
@@ -301,7 +305,7 @@ impl JobFiles<'_> {
     ///
     /// # Errors
     /// /run is full.
-    pub fn tell(&self, progress: &Progress, counts: bool) -> io::Result<()> {
+    pub fn tell(&self, progress: &JobProgress, counts: bool) -> io::Result<()> {
         let file = ProgressFile { progress: progress.clone(), changed: counts.then(Moment::now) };
         replace(&self.file(RUNS, "progress"), &JOB.encode(&file)?, Survives::Crash)
     }
@@ -395,7 +399,7 @@ pub fn plans_of_this_boot() -> io::Result<Vec<String>> {
 /// # Errors
 /// /run/palisade cannot be read.
 pub fn saving() -> io::Result<Vec<String>> {
-    let jobs = of_this_boot(&palisade_core::config::BackupTask::Save.job(""))?;
+    let jobs = of_this_boot(&palisade_core::config::BackupTask::Save.job_name(""))?;
     Ok(jobs.into_iter().filter(|job| JobFiles(job).runs()).collect())
 }
 

@@ -1,7 +1,7 @@
 //! Notes: small documents of `palisade-jobs` that every member keeps on its disk. The agents store them and pass them on, and know only
 //! their heads. `drills`, `plans` and `notices` have their contents.
 
-use palisade_core::config::Verb;
+use palisade_core::config::OrderKind;
 use palisade_core::record;
 use serde::{Deserialize, Serialize};
 
@@ -87,7 +87,7 @@ pub enum JobsRequest {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct JobsOrder {
     /// Which.
-    pub verb: Verb,
+    pub verb: OrderKind,
     /// Its host, workload or plan.
     pub name: String,
     /// The operator's words.

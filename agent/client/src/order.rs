@@ -5,8 +5,8 @@
 pub mod signed;
 pub mod waiting;
 
-use palisade_core::config::order::{About, Given, Names, Request, Verb};
-use palisade_core::config::{Cluster, Orders};
+use palisade_core::config::order::{OrderArguments, OrderKind, OrderRequest, OrderSubject, SubjectKind};
+use palisade_core::config::{Cluster, SignedOrderSettings};
 use palisade_proto::Duration;
 use serde::{Deserialize, Serialize};
 
@@ -32,15 +32,15 @@ pub fn one_line(reason: &str) -> Result<String, String> {
 }
 
 /// How many operators have to give an order. The choice of the data begins a plan's restore, so it also needs as many as `plan-run` does.
-pub fn operators_needed(orders: &Orders, verb: Verb, at: Option<&RestorePoint>) -> usize {
-    orders.signatures(verb).max(at.map_or(1, |_| orders.signatures(Verb::PlanRun)))
+pub fn operators_needed(orders: &SignedOrderSettings, verb: OrderKind, at: Option<&RestorePoint>) -> usize {
+    orders.required_signatures(verb).max(at.map_or(1, |_| orders.required_signatures(OrderKind::PlanRun)))
 }
 
 /// An order, not checked against the configuration yet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Wanted {
     /// The order.
-    pub verb: Verb,
+    pub verb: OrderKind,
     /// The host's or the workload's name; empty where it is about all of them.
     pub name: String,
     /// The host that a workload moves to, or whose copy or backup is meant; empty where none is named, and for anything else.
@@ -62,36 +62,52 @@ impl Wanted {
     /// The fault of the order.
     pub fn checked(self) -> Result<Self, String> {
         let named = is_name(&self.name);
-        match self.verb.names() {
-            Names::Nothing if !self.name.is_empty() => {
+        match self.verb.subject_kind() {
+            SubjectKind::Nothing if !self.name.is_empty() => {
                 return Err("this command applies to all hosts: leave out the name".to_owned());
             }
-            Names::Host | Names::Workload | Names::Plan | Names::Site | Names::Backup if !named => {
+            SubjectKind::Host
+            | SubjectKind::Workload
+            | SubjectKind::Plan
+            | SubjectKind::Site
+            | SubjectKind::Backup
+                if !named =>
+            {
                 return Err(format!(
                     "the name of the host, site, workload, backup or plan must be 1 to {NAME_MAX} letters, digits, dots, underscores and hyphens"
                 ));
             }
-            Names::Nothing | Names::Host | Names::Workload | Names::Plan | Names::Site | Names::Backup => {}
+            SubjectKind::Nothing
+            | SubjectKind::Host
+            | SubjectKind::Workload
+            | SubjectKind::Plan
+            | SubjectKind::Site
+            | SubjectKind::Backup => {}
         }
-        let takes_host =
-            matches!(self.verb, Verb::Move | Verb::MoveOrRestart | Verb::RebuildCopy | Verb::NewGeneration)
-                || self.verb.is_copy_task()
-                || self.verb.task().is_some();
+        let takes_host = matches!(
+            self.verb,
+            OrderKind::Move | OrderKind::MoveOrRestart | OrderKind::RebuildReplica | OrderKind::NewGeneration
+        ) || self.verb.is_replica_task()
+            || self.verb.backup_task().is_some();
         if !self.to.is_empty() && (!takes_host || !is_name(&self.to)) {
             return Err(
                 "`to` must be the name of a host, and is allowed only when a workload is moved, or in a command about a replica or a backup".to_owned()
             );
         }
-        if self.at.is_some() && ![Verb::PlanRun, Verb::PlanNext, Verb::PlanAgain].contains(&self.verb) {
+        if self.at.is_some()
+            && ![OrderKind::PlanRun, OrderKind::PlanNext, OrderKind::PlanAgain].contains(&self.verb)
+        {
             return Err(
                 "only `plan-run`, `plan-next` and `plan-again` accept a time to restore to (--at or `at`)"
                     .to_owned(),
             );
         }
-        if self.question.is_some() && (self.verb.names() != Names::Plan || self.verb == Verb::PlanRun) {
+        if self.question.is_some()
+            && (self.verb.subject_kind() != SubjectKind::Plan || self.verb == OrderKind::PlanRun)
+        {
             return Err("only an answer to a plan accepts a question (--question or `question`)".to_owned());
         }
-        match (self.verb.lasts, self.length_ms > 0) {
+        match (self.verb.has_duration, self.length_ms > 0) {
             (true, false) => {
                 return Err("this command needs a length of time (--for, or `length_ms` above 0)".to_owned());
             }
@@ -116,9 +132,9 @@ impl Wanted {
     pub fn words(&self) -> String {
         let data = self.at.as_ref().map(|point| format!(" with {}", point.words()));
         let question = self.question.map(|question| format!(", in answer to question {question}"));
-        let joint = if matches!(self.verb, Verb::Move | Verb::MoveOrRestart) { "to" } else { "on" };
+        let joint = if matches!(self.verb, OrderKind::Move | OrderKind::MoveOrRestart) { "to" } else { "on" };
         let host = if self.to.is_empty() { String::new() } else { format!(" {joint} {}", self.to) };
-        self.verb.words.replace("{}", &self.name)
+        self.verb.journal_template.replace("{}", &self.name)
             + &host
             + &data.unwrap_or_default()
             + &question.unwrap_or_default()
@@ -128,7 +144,7 @@ impl Wanted {
     ///
     /// # Errors
     /// There is nothing of that name.
-    pub fn request(self, cluster: &Cluster, by: String) -> Result<Request, Outcome> {
+    pub fn request(self, cluster: &Cluster, by: String) -> Result<OrderRequest, Outcome> {
         let Self { verb, name, to, length_ms, reason, at: _, question: _ } = self;
         let host = |name: &str| {
             let known = || cluster.hosts.iter().map(|host| host.name.clone()).collect();
@@ -141,17 +157,19 @@ impl Wanted {
             found.ok_or_else(|| Outcome::UnknownHost { name: name.to_owned(), known: known() })
         };
         let to = if to.is_empty() { None } else { Some(host(&to)?) };
-        let given = Given { to, length: Duration(length_ms), reason, by };
-        Ok(match verb.about {
-            About::Host(request) => request(host(&name)?, given),
-            About::Workload(request) => request(workload(&name)?, given),
-            About::Site(request) if cluster.site_named(&name).is_some() => request(name, given),
-            About::Site(_) => {
+        let given = OrderArguments { target_host: to, duration: Duration(length_ms), reason, ordered_by: by };
+        Ok(match verb.subject {
+            OrderSubject::Host(request) => request(host(&name)?, given),
+            OrderSubject::Workload(request) => request(workload(&name)?, given),
+            OrderSubject::Site(request) if cluster.site_named(&name).is_some() => request(name, given),
+            OrderSubject::Site(_) => {
                 let known = cluster.sites.iter().map(|site| site.name.clone()).collect();
                 return Err(Outcome::UnknownHost { name, known });
             }
-            About::All(request) => request(given),
-            About::Jobs(_) => return Err(Outcome::refused("palisade-jobs has to carry out this command")),
+            OrderSubject::Cluster(request) => request(given),
+            OrderSubject::ForJobsService(_) => {
+                return Err(Outcome::refused("palisade-jobs has to carry out this command"));
+            }
         })
     }
 }

@@ -5,7 +5,7 @@ mod question;
 use std::collections::BTreeMap;
 use std::fmt;
 
-use palisade_core::config::{Plan, Step, UpdateStep};
+use palisade_core::config::{Plan, PlanStep, UpdateStep};
 use serde::{Deserialize, Serialize};
 
 use crate::RestorePoint;
@@ -48,61 +48,63 @@ pub struct StepText {
 
 impl From<&Plan> for PlanText {
     fn from(plan: &Plan) -> Self {
-        let step = |step: &Step| {
-            let program = if let Step::Run(program) = step { Some(program) } else { None };
+        let step = |step: &PlanStep| {
+            let program = if let PlanStep::RunProgram(program) = step { Some(program) } else { None };
             StepText {
                 words: step.to_string(),
                 command: step.command(&plan.name).as_deref().map(command_line),
-                done: program.and_then(|program| program.done.as_deref()).map(command_line),
+                done: program.and_then(|program| program.done_check.as_deref()).map(command_line),
                 undo: program.and_then(|program| program.undo.as_deref()).map(command_line),
                 warning: warning(step),
             }
         };
         Self {
             name: plan.name.clone(),
-            about: plan.about.clone(),
+            about: plan.description.clone(),
             steps: plan.steps.iter().map(step).collect(),
-            asks_time: plan.asks_time(),
+            asks_time: plan.asks_restore_time(),
         }
     }
 }
 
-fn warning(step: &Step) -> Option<String> {
+fn warning(step: &PlanStep) -> Option<String> {
     let kept = "The present data is renamed, and stays on the disk.";
     Some(match step {
-        Step::PowerOff => {
+        PlanStep::PowerOff => {
             "This stops all workloads, and shuts down all hosts. The web UI goes down with them.".to_owned()
         }
-        Step::Restore(name) => {
+        PlanStep::Restore(name) => {
             format!(
                 "This stops the workload, and replaces its live data by the newest data of backup {name}. {kept}"
             )
         }
-        Step::RestoreChosen(name) => {
+        PlanStep::RestoreChosen(name) => {
             format!(
                 "This stops the workload, and replaces its live data by the chosen data of backup {name}. {kept}"
             )
         }
-        Step::Stop(name) => format!("This stops workload {name}."),
-        Step::ReplaceHost(name) => format!("This replaces the keys and the configuration on host {name}."),
-        Step::Update(name, UpdateStep::Install) => {
+        PlanStep::Stop(name) => format!("This stops workload {name}."),
+        PlanStep::ReplaceHost(name) => {
+            format!("This replaces the keys and the configuration on host {name}.")
+        }
+        PlanStep::UpdateHost(name, UpdateStep::Install) => {
             format!("This moves the workloads off {name}, installs its updates, and may reboot it.")
         }
-        Step::Start(_)
-        | Step::Update(..)
-        | Step::ProtectGuests
-        | Step::Resume(_)
-        | Step::Move(..)
-        | Step::Drain(_)
-        | Step::Undrain(_)
-        | Step::Backup(_)
-        | Step::Prove(_)
-        | Step::AskTime(_)
-        | Step::Run(_)
-        | Step::Ask(_)
-        | Step::Notify(_)
-        | Step::RotateKeys
-        | Step::Upgrade(..) => return None,
+        PlanStep::Start(_)
+        | PlanStep::UpdateHost(..)
+        | PlanStep::ProtectGuests
+        | PlanStep::WaitUnlessStopped(_)
+        | PlanStep::Move(..)
+        | PlanStep::Drain(_)
+        | PlanStep::Undrain(_)
+        | PlanStep::Backup(_)
+        | PlanStep::RestoreTest(_)
+        | PlanStep::AskRestoreTime(_)
+        | PlanStep::RunProgram(_)
+        | PlanStep::AskOperator(_)
+        | PlanStep::Notify(_)
+        | PlanStep::RotateKeys
+        | PlanStep::UpgradePostgres(..) => return None,
     })
 }
 
@@ -153,7 +155,7 @@ impl fmt::Display for StepState {
 /// One step in a run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StepRun {
-    /// [`Step::key`]. A host of release 0.3 drops it when it changes the run.
+    /// [`PlanStep::storage_key`]. A host of release 0.3 drops it when it changes the run.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub key: String,
     /// Of its programs or its text, which the key leaves out. A host of an earlier release drops it when it changes the run.
@@ -180,8 +182,8 @@ impl StepRun {
 
     /// Whether it stands for this step. Without a key, only its words can tell.
     #[must_use]
-    pub fn is(&self, step: &Step) -> bool {
-        if self.key.is_empty() { self.words == step.to_string() } else { self.key == step.key() }
+    pub fn is(&self, step: &PlanStep) -> bool {
+        if self.key.is_empty() { self.words == step.to_string() } else { self.key == step.storage_key() }
     }
 }
 

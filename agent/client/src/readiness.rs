@@ -86,8 +86,8 @@ impl Readiness {
             Some(LastDrill { number: head.drill()?, time_ms: head.time_ms, verdict: head.state.clone() })
         });
         let restores = status.jobs.iter().filter_map(|job| {
-            let backup = job.name.strip_prefix(&BackupTask::Prove.job(""))?.to_owned();
-            Some(LastRestore { backup, time_ms: job.proof.as_ref()?.time_ms })
+            let backup = job.name.strip_prefix(&BackupTask::RestoreTest.job_name(""))?.to_owned();
+            Some(LastRestore { backup, time_ms: job.last_restore_test.as_ref()?.started_unix_ms })
         });
         Self {
             score: u8::try_from(score).unwrap_or(100),

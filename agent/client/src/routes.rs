@@ -3,7 +3,7 @@
 use std::fmt;
 use std::path::Path;
 
-use palisade_core::config::Verb;
+use palisade_core::config::OrderKind;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
@@ -77,7 +77,7 @@ fn read_judged(answer: &Response, host: Option<&str>) -> Result<(Judged, String)
 }
 
 /// Gives an order.
-pub fn order(verb: Verb, body: &OrderBody) -> Request<Outcome> {
+pub fn order(verb: OrderKind, body: &OrderBody) -> Request<Outcome> {
     Request::post(verb.path.to_owned(), body)
 }
 
@@ -94,7 +94,7 @@ impl ConfirmOptions {
     /// The path of a confirmation with these options.
     #[must_use]
     pub fn path(&self) -> String {
-        let path = Verb::Confirm.path;
+        let path = OrderKind::Confirm.path;
         if self.even_if_on {
             format!("{path}?even_if_on=true")
         } else if self.along_with.is_empty() {
@@ -111,7 +111,7 @@ pub fn confirm(body: &OrderBody, options: &ConfirmOptions) -> Request<Outcome> {
 }
 
 /// The protection that an order would take away. The order is not given.
-pub fn losses(verb: Verb, body: &OrderBody) -> Request<Losses> {
+pub fn losses(verb: OrderKind, body: &OrderBody) -> Request<Losses> {
     Request::post(format!("{}{LOSSES}", verb.path), body)
 }
 

@@ -210,7 +210,7 @@ pub fn signer<'a>(
     let key =
         of_ed25519(key).ok_or(no("the key is not an Ed25519 key. Make one with `ssh-keygen -t ed25519`"))?;
     let signature = of_ed25519(signature).ok_or(no("the signature is not an Ed25519 signature"))?;
-    let operator = operators.iter().find(|operator| operator.key == key).ok_or(Refusal::NoOperator)?;
+    let operator = operators.iter().find(|operator| operator.public_key == key).ok_or(Refusal::NoOperator)?;
     let mut signed = MAGIC.to_vec();
     for part in [purpose.as_bytes(), b"", hash, hashed.as_ref()] {
         signed.extend(u32::try_from(part.len()).unwrap_or(u32::MAX).to_be_bytes());

@@ -9,8 +9,8 @@ use std::path::Path;
 use std::str::FromStr;
 use std::time::SystemTime;
 
-use palisade_core::config::Verb;
-use palisade_core::config::order::Reach;
+use palisade_core::config::OrderKind;
+use palisade_core::config::order::OrderAccess;
 use palisade_os::time::from_unix_seconds;
 use ring::digest;
 use ring::rand::{SecureRandom as _, SystemRandom};
@@ -47,16 +47,18 @@ pub enum Role {
 impl Role {
     /// The least role that may give this order. `None`: only root may.
     #[must_use]
-    pub fn needed_for(verb: Verb) -> Option<Self> {
-        match verb.reach {
-            Reach::Root => (verb == Verb::Confirm).then_some(Self::Admin),
-            Reach::Page | Reach::Broker => Some(if verb.is_drill() { Self::Drill } else { Self::Operate }),
+    pub fn needed_for(verb: OrderKind) -> Option<Self> {
+        match verb.access {
+            OrderAccess::Root => (verb == OrderKind::Confirm).then_some(Self::Admin),
+            OrderAccess::WebPage | OrderAccess::Broker => {
+                Some(if verb.is_drill() { Self::Drill } else { Self::Operate })
+            }
         }
     }
 
     /// Whether it may give this order.
     #[must_use]
-    pub fn may_give(self, verb: Verb) -> bool {
+    pub fn may_give(self, verb: OrderKind) -> bool {
         Self::needed_for(verb).is_some_and(|needed| self >= needed)
     }
 }

@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 
 use toml::Spanned;
 
+use crate::config_reader::{ConfigReader, SpannedText, printable};
 use crate::error::ConfigError;
 use crate::secret::{RawSecret, SecretRef};
 use crate::setting::Setting;
-use crate::source::{Source, Text, shown};
 
 /// An MQTT broker: `mqtt://HOST[:PORT]`, or `mqtts://HOST[:PORT]` for TLS.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,14 +39,14 @@ impl fmt::Display for Broker {
 pub struct BrokerTls {
     /// The certificates of whoever may have signed the broker's, in PEM form. Nobody else is believed.
     pub ca: PathBuf,
-    pub(crate) client: Option<(PathBuf, SecretRef)>,
+    pub(crate) client_cert_and_key: Option<(PathBuf, SecretRef)>,
 }
 
 impl BrokerTls {
     /// This host's certificate with those that lead to its CA, in PEM form, and where its private key lies.
     #[must_use]
-    pub fn client(&self) -> Option<(&Path, &SecretRef)> {
-        self.client.as_ref().map(|(certificate, key)| (certificate.as_path(), key))
+    pub fn client_identity(&self) -> Option<(&Path, &SecretRef)> {
+        self.client_cert_and_key.as_ref().map(|(certificate, key)| (certificate.as_path(), key))
     }
 }
 
@@ -61,23 +61,23 @@ pub struct Login {
 }
 
 pub(crate) const BROKER: Setting =
-    Setting::needed("broker", "mqtt:// or mqtts:// address", "\"mqtts://broker.lan\"")
-        .means("the MQTT broker");
+    Setting::required("broker", "mqtt:// or mqtts:// address", "\"mqtts://broker.lan\"")
+        .with_description("the MQTT broker");
 pub(crate) const CA: Setting = Setting::new("ca", "path", "needed with mqtts://", "\"/etc/palisade/ca.pem\"")
-    .means("PEM file of the CA that signed the broker's certificate");
+    .with_description("PEM file of the CA that signed the broker's certificate");
 pub(crate) const CERTIFICATE: Setting =
     Setting::new("certificate", "path", "none", "\"/etc/palisade/a.pem\"")
-        .means("PEM file of this host's certificate, if the broker requires one");
+        .with_description("PEM file of this host's certificate, if the broker requires one");
 pub(crate) const KEY: Setting = Setting::new("key", "secret", "none", "{ file = \"/etc/palisade/a.key\" }")
-    .means("the private key that belongs to `certificate`");
+    .with_description("the private key that belongs to `certificate`");
 pub(crate) const USERNAME: Setting =
-    Setting::new("username", "text", "none", "\"palisade\"").means("the user name for the broker");
+    Setting::new("username", "text", "none", "\"palisade\"").with_description("the user name for the broker");
 pub(crate) const PASSWORD: Setting =
     Setting::new("password", "secret", "none", "{ file = \"/etc/palisade/mqtt.pass\" }")
-        .means("the password for the broker");
+        .with_description("the password for the broker");
 
-impl Source<'_> {
-    pub(crate) fn broker(&self, text: &Text, tls: &RawTls<'_>) -> Result<Broker, ConfigError> {
+impl ConfigReader<'_> {
+    pub(crate) fn read_broker(&self, text: &SpannedText, tls: &RawTls<'_>) -> Result<Broker, ConfigError> {
         if text.get_ref().contains('@') {
             // SAFE-6
             let what = "the address of a broker cannot contain a user name or a password";
@@ -85,7 +85,7 @@ impl Source<'_> {
             return Err(self.error(text.span(), what, help).without_excerpt());
         }
         let Some((secure, host, port)) = broker(text.get_ref()) else {
-            let what = format!("`{}` is not a valid broker address", shown(text.get_ref()));
+            let what = format!("`{}` is not a valid broker address", printable(text.get_ref()));
             let help = "write \"mqtt://HOST\" or \"mqtt://HOST:PORT\", or with TLS \"mqtts://HOST\"";
             return Err(self.error(text.span(), what, help));
         };
@@ -101,15 +101,15 @@ impl Source<'_> {
         Ok(Broker { host: host.to_owned(), port, tls })
     }
 
-    pub(crate) fn login(
+    pub(crate) fn read_login(
         &self,
-        username: Option<&Text>,
+        username: Option<&SpannedText>,
         password: Option<&Spanned<RawSecret>>,
     ) -> Result<Option<Login>, ConfigError> {
         match (username, password) {
             (None, None) => Ok(None),
             (Some(username), Some(password)) => {
-                let password = self.secret(password)?;
+                let password = self.read_secret(password)?;
                 Ok(Some(Login { username: username.get_ref().clone(), password }))
             }
             (Some(username), None) => {
@@ -125,7 +125,7 @@ impl Source<'_> {
     /// Never half of it: what asks for TLS without saying who is believed is refused, and so is the opposite.
     fn broker_tls(
         &self,
-        broker: &Text,
+        broker: &SpannedText,
         secure: bool,
         raw: &RawTls<'_>,
     ) -> Result<Option<BrokerTls>, ConfigError> {
@@ -147,7 +147,9 @@ impl Source<'_> {
         };
         let client = match (raw.certificate, raw.key) {
             (None, None) => None,
-            (Some(certificate), Some(key)) => Some((self.absolute(certificate)?, self.secret(key)?)),
+            (Some(certificate), Some(key)) => {
+                Some((self.read_absolute_path(certificate)?, self.read_secret(key)?))
+            }
             (Some(certificate), None) => {
                 let help = "add key = { file = \"...\" }";
                 return Err(self.error(certificate.span(), "`certificate` needs a `key`", help));
@@ -157,14 +159,14 @@ impl Source<'_> {
                 return Err(self.error(key.span(), "`key` needs a `certificate`", help));
             }
         };
-        Ok(Some(BrokerTls { ca: self.absolute(ca)?, client }))
+        Ok(Some(BrokerTls { ca: self.read_absolute_path(ca)?, client_cert_and_key: client }))
     }
 }
 
 /// The TLS settings of a table.
 pub(crate) struct RawTls<'a> {
-    pub(crate) ca: Option<&'a Text>,
-    pub(crate) certificate: Option<&'a Text>,
+    pub(crate) ca: Option<&'a SpannedText>,
+    pub(crate) certificate: Option<&'a SpannedText>,
     pub(crate) key: Option<&'a Spanned<RawSecret>>,
 }
 

@@ -5,38 +5,38 @@ use std::net::IpAddr;
 use sha2::{Digest, Sha256};
 
 /// Every value with its length before it, so that no two configurations write the same bytes.
-pub(crate) struct Canonical(pub(crate) Sha256);
+pub(crate) struct CanonicalHasher(pub(crate) Sha256);
 
-impl Canonical {
-    pub(crate) fn number(&mut self, number: u64) {
+impl CanonicalHasher {
+    pub(crate) fn write_number(&mut self, number: u64) {
         self.0.update(number.to_le_bytes());
     }
 
-    pub(crate) fn text(&mut self, text: &str) {
-        self.number(text.len() as u64);
+    pub(crate) fn write_text(&mut self, text: &str) {
+        self.write_number(text.len() as u64);
         self.0.update(text.as_bytes());
     }
 
-    pub(crate) fn list<T>(
+    pub(crate) fn write_list<T>(
         &mut self,
         items: impl ExactSizeIterator<Item = T>,
         mut item: impl FnMut(&mut Self, T),
     ) {
-        self.number(items.len() as u64);
+        self.write_number(items.len() as u64);
         items.for_each(|value| item(self, value));
     }
 
-    pub(crate) fn names(&mut self, names: &[String]) {
+    pub(crate) fn write_names(&mut self, names: &[String]) {
         let mut sorted: Vec<&str> = names.iter().map(String::as_str).collect();
         sorted.sort_unstable();
-        self.list(sorted.into_iter(), |canonical, name| canonical.text(name));
+        self.write_list(sorted.into_iter(), |canonical, name| canonical.write_text(name));
     }
 
-    pub(crate) fn addresses(&mut self, addresses: &[IpAddr]) {
-        self.list(addresses.iter(), |canonical, address| canonical.text(&address.to_string()));
+    pub(crate) fn write_addresses(&mut self, addresses: &[IpAddr]) {
+        self.write_list(addresses.iter(), |canonical, address| canonical.write_text(&address.to_string()));
     }
 
-    pub(crate) fn bytes(&mut self, bytes: &[u8]) {
+    pub(crate) fn write_bytes(&mut self, bytes: &[u8]) {
         self.0.update(bytes);
     }
 }

@@ -8,66 +8,66 @@ use palisade_proto::{Duration, HostId, WorkloadId};
 use serde::Deserialize;
 use toml::Spanned;
 
-use crate::backup::{Backup, GuestBackup};
+use crate::backup::{AllGuestsBackup, Backup};
+use crate::config_reader::{ConfigReader, SpannedNumber, SpannedText, printable};
 use crate::device::Device;
-use crate::drills::Drills;
+use crate::drills::DrillSettings;
 use crate::error::ConfigError;
-use crate::fencing::{AfterOff, Fencing, FencingMode};
-use crate::hazard::Hazard;
-use crate::health::{Health, HostChecks};
+use crate::fencing::{FencingMode, FencingSettings, PowerAfterFence};
+use crate::hazard::ConfigHazard;
+use crate::health::{HealthSettings, HostCheckSettings};
 use crate::host::Host;
 use crate::machine::MachineId;
-use crate::notify::Channel;
+use crate::notify::NotifyChannel;
 use crate::operator::Operator;
-use crate::orders::Orders;
 use crate::plan::Plan;
 use crate::probe::{Probe, ProbeId};
-use crate::reminders::Reminders;
-use crate::secret::{KeyRef, RawKey, keys};
-use crate::setting::{Setting, Table};
+use crate::reminders::SecretAgeReminders;
+use crate::secret::{KeyRef, RawKey, keys_setting};
+use crate::setting::{Setting, SettingsTable};
+use crate::signed_orders::SignedOrderSettings;
 use crate::site::Site;
-use crate::source::{Number, Source, Text, shown};
 use crate::storage::Storage;
 use crate::telemetry::Telemetry;
-use crate::timing::{Profile, Timing};
-use crate::update::Update;
-use crate::watchdog::Watchdog;
-use crate::witness::Witness;
+use crate::timing::{Timing, TimingProfile};
+use crate::update::UpdateSettings;
+use crate::watchdog::WatchdogSettings;
+use crate::witness::WitnessSettings;
 use crate::workload::Workload;
 
 /// The longest name of a cluster.
 const CLUSTER_NAME_MAX: usize = 32;
 /// Many UPS report a low battery two minutes before it is empty.
-pub(crate) const POWER_DOWN_WITHIN: Duration = Duration::secs(120);
+pub(crate) const DEFAULT_POWER_DOWN_TIMEOUT: Duration = Duration::secs(120);
 
-pub(crate) const TABLE: Table = Table::new(
+pub(crate) const TABLE: SettingsTable = SettingsTable::new(
         "[cluster]",
         "Settings for the whole cluster.",
         &[
-            Setting::needed("name", "1 to 32 of a-z, 0-9 and -", "\"edge-a\"")
-                .means("the cluster's name, also in MQTT topics"),
+            Setting::required("name", "1 to 32 of a-z, 0-9 and -", "\"edge-a\"")
+                .with_description("the cluster's name, also in MQTT topics"),
             Setting::new("profile", "default, fast or wan", "default", "\"fast\"")
-                .means("which default values the settings in [timing] have. Use `fast` only with a low-latency network and broker, and `wan` for two sites with a round trip of up to 200 ms"),
-            Setting::new("on_quorum_loss", "stop or keep", "stop or keep", "\"keep\"").means(
+                .with_description("which default values the settings in [timing] have. Use `fast` only with a low-latency network and broker, and `wan` for two sites with a round trip of up to 200 ms"),
+            Setting::new("on_quorum_loss", "stop or keep", "stop or keep", "\"keep\"").with_description(
                 "what a host without quorum does with its workloads after `grace`: stop kills the workloads, and keep lets them run. The default is keep if the file has `fence_delay`, no [watchdog], and no device that isolates. [watchdog] cannot be used with keep",
             ),
-            Setting::new("direct_cable", "true or false", "false", "true").means(
+            Setting::new("direct_cable", "true or false", "false", "true").with_description(
                 "write `true` if two hosts are connected by a cable without a switch. `palisade confirm` then also works while the link is down",
             ),
             Setting::new("preferred_site", "site", "none", "\"north\"")
-                .means("the site that goes on if only the link between the two sites breaks, unless only the other site has an in-sync replica of a workload"),
-            Setting::new("power_down_within", "time", "2min", "\"5min\"").means(
+                .with_description("the site that goes on if only the link between the two sites breaks, unless only the other site has an in-sync replica of a workload"),
+            Setting::new("power_down_within", "time", "2min", "\"5min\"").with_description(
                 "how long the workloads may take to stop when a UPS runs out. The rest is then killed, and the host shuts down. Make it shorter than the battery lasts from `upsmon`'s order on",
             ),
-            Setting::new("push_by", "ssh or agents", "ssh", "\"agents\"").means(
+            Setting::new("push_by", "ssh or agents", "ssh", "\"agents\"").with_description(
                 "with `agents`, a host accepts the files of `palisade push` from the agents of the other hosts. A person with the cluster key can then run any program as root on every host",
             ),
             Setting::new("web_url", "URL", "none", "\"https://ha.example.org:9754\"")
-                .means("where people open the cluster's page. Each notification links to it"),
-            Setting::new("revision", "0 to 4294967295", "0", "3").means(
+                .with_description("where people open the cluster's page. Each notification links to it"),
+            Setting::new("revision", "0 to 4294967295", "0", "3").with_description(
                 "`palisade push` raises it when it goes on without a host that is off. That host cannot join before it has the same revision",
             ),
-            keys("[ { id = 1, file = \"/etc/palisade/cluster.key\" } ]"),
+            keys_setting("[ { id = 1, file = \"/etc/palisade/cluster.key\" } ]"),
         ],
     );
 
@@ -78,17 +78,17 @@ pub struct Cluster {
     /// The cluster's name: `[a-z0-9-]{1,32}`; part of every MQTT topic.
     pub name: String,
     /// Which set of timing defaults the file asked for.
-    pub profile: Profile,
+    pub profile: TimingProfile,
     /// The treatment of workloads on a host that loses its quorum (SAFE-3).
     pub on_quorum_loss: OnQuorumLoss,
     /// Whether `on_quorum_loss` is `stop` by default, and would be `keep` without the watchdog.
-    pub stops_only_for_watchdog: bool,
+    pub stop_implied_by_watchdog: bool,
     /// Whether the hosts are joined by a cable without a switch: its link goes down with the other host.
-    pub direct_cable: bool,
+    pub has_direct_cable: bool,
     /// Whether a host accepts a configuration from the agents of the other hosts.
-    pub agents_push: bool,
+    pub allows_agent_push: bool,
     /// How long the workloads may take to stop when a UPS runs out.
-    pub power_down_within: Duration,
+    pub power_down_timeout: Duration,
     /// The URL of the page, for notifications.
     pub web_url: Option<String>,
     /// It rises with each change that a host has missed, and is part of the digest.
@@ -100,15 +100,15 @@ pub struct Cluster {
     /// Whether `grace` is short only because each host has two links, although the file does not say that they are independent.
     pub assumes_independent_links: bool,
     /// The hardware watchdog of each host, where there is one; never together with [`OnQuorumLoss::Keep`].
-    pub watchdog: Option<Watchdog>,
+    pub watchdog: Option<WatchdogSettings>,
     /// The witness, where there is one.
-    pub witness: Option<Witness>,
+    pub witness: Option<WitnessSettings>,
     /// Where telemetry goes, if anywhere.
     pub telemetry: Option<Telemetry>,
     /// Where each host answers monitoring over TCP, for reading alone; nowhere unless it is said.
-    pub monitoring: Option<SocketAddr>,
+    pub metrics_address: Option<SocketAddr>,
     /// Limits on fencing (SAFE-8) and what follows a fence.
-    pub fencing: Fencing,
+    pub fencing: FencingSettings,
     /// The hosts by rising id: 2 to 32 of them.
     pub hosts: Vec<Host>,
     /// None or two, by their names.
@@ -122,28 +122,28 @@ pub struct Cluster {
     /// The backups in the order of the file, and then those of `guest_backup`.
     pub backups: Vec<Backup>,
     /// The table that saves all virtual machines.
-    pub guest_backup: Option<GuestBackup>,
+    pub guest_backup: Option<AllGuestsBackup>,
     /// The channels for notifications.
-    pub channels: Vec<Channel>,
+    pub notify_channels: Vec<NotifyChannel>,
     /// When drills may begin.
-    pub drills: Drills,
+    pub drills: DrillSettings,
     /// The plans of the file. [`Cluster::all_plans`] adds the shipped ones.
     pub plans: Vec<Plan>,
     /// How hosts are updated.
-    pub update: Update,
+    pub update: UpdateSettings,
     /// How old secrets may become.
-    pub reminders: Reminders,
+    pub reminders: SecretAgeReminders,
     /// Whose signature counts under a statement that a host is dead; when there is one, nobody else's word does.
     pub operators: Vec<Operator>,
     /// Whether remote orders are taken, and how.
-    pub orders: Option<Orders>,
-    pub(crate) health: Health,
+    pub signed_orders: Option<SignedOrderSettings>,
+    pub(crate) health: HealthSettings,
     /// How each host checks its own parts.
-    pub host_checks: HostChecks,
+    pub host_checks: HostCheckSettings,
     /// The probes of the file, then those that every host has.
     pub probes: Vec<Probe>,
     /// Everything of the kind, in the order of the file.
-    pub hazards: Vec<Hazard>,
+    pub hazards: Vec<ConfigHazard>,
 }
 
 impl Cluster {
@@ -152,30 +152,30 @@ impl Cluster {
     pub fn none() -> Arc<Self> {
         Arc::new(Self {
             name: String::new(),
-            profile: Profile::default(),
+            profile: TimingProfile::default(),
             on_quorum_loss: OnQuorumLoss::default(),
-            stops_only_for_watchdog: false,
-            direct_cable: false,
-            agents_push: false,
-            power_down_within: POWER_DOWN_WITHIN,
+            stop_implied_by_watchdog: false,
+            has_direct_cable: false,
+            allows_agent_push: false,
+            power_down_timeout: DEFAULT_POWER_DOWN_TIMEOUT,
             web_url: None,
             revision: 0,
             keys: Vec::new(),
-            timing: Timing::of(Profile::default()),
+            timing: Timing::for_profile(TimingProfile::default()),
             assumes_independent_links: false,
             watchdog: None,
             witness: None,
             telemetry: None,
-            monitoring: None,
-            fencing: Fencing {
+            metrics_address: None,
+            fencing: FencingSettings {
                 budget: 0,
                 budget_window: Duration(0),
-                after_off: AfterOff::Off,
+                after_off: PowerAfterFence::Off,
                 mode: FencingMode::Enforce,
                 quarantine_after: 0,
                 quarantine_window: Duration(0),
-                ends_power_failure: false,
-                power_from_own_site: false,
+                powers_on_after_outage: false,
+                power_devices_site_local: false,
             },
             hosts: Vec::new(),
             sites: Vec::new(),
@@ -184,15 +184,15 @@ impl Cluster {
             workloads: Vec::new(),
             backups: Vec::new(),
             guest_backup: None,
-            channels: Vec::new(),
-            drills: Drills::default(),
+            notify_channels: Vec::new(),
+            drills: DrillSettings::default(),
             plans: Vec::new(),
-            update: Update::default(),
-            reminders: Reminders::default(),
+            update: UpdateSettings::default(),
+            reminders: SecretAgeReminders::default(),
             operators: Vec::new(),
-            orders: None,
-            health: Health::default(),
-            host_checks: HostChecks::default(),
+            signed_orders: None,
+            health: HealthSettings::default(),
+            host_checks: HostCheckSettings::default(),
             probes: Vec::new(),
             hazards: Vec::new(),
         })
@@ -202,11 +202,11 @@ impl Cluster {
     ///
     /// # Errors
     /// The reason why a reload cannot replace `old` with this configuration.
-    pub fn follows(&self, old: &Self) -> Result<(), String> {
+    pub fn check_reload_from(&self, old: &Self) -> Result<(), String> {
         if self.name != old.name {
             return Err(format!("the cluster's name changed from {} to {}", old.name, self.name));
         }
-        if self.timing.lease != old.timing.lease || self.timing.drift != old.timing.drift {
+        if self.timing.lease != old.timing.lease || self.timing.clock_drift != old.timing.clock_drift {
             return Err("`lease` and `drift` can be changed only while all agents are stopped".to_owned());
         }
         Ok(())
@@ -218,8 +218,8 @@ impl Cluster {
         let mut rest = other.clone();
         rest.watchdog.clone_from(&self.watchdog);
         rest.on_quorum_loss = self.on_quorum_loss;
-        rest.stops_only_for_watchdog = self.stops_only_for_watchdog;
-        rest.timing.grace = self.timing.grace;
+        rest.stop_implied_by_watchdog = self.stop_implied_by_watchdog;
+        rest.timing.quorum_loss_grace = self.timing.quorum_loss_grace;
         rest.assumes_independent_links = self.assumes_independent_links;
         self.watchdog != other.watchdog && *self == rest
     }
@@ -239,12 +239,12 @@ impl Cluster {
     /// The host that is this machine.
     #[must_use]
     pub fn host_of_machine(&self, machine: MachineId) -> Option<&Host> {
-        self.hosts.iter().find(|host| host.machine == machine)
+        self.hosts.iter().find(|host| host.machine_id == machine)
     }
 
     /// The devices that fence one host, in the order of the file; [`Device::level`] orders them for a fence.
     pub fn devices_of(&self, host: HostId) -> impl Iterator<Item = &Device> {
-        self.devices.iter().filter(move |device| device.fences == host)
+        self.devices.iter().filter(move |device| device.target_host == host)
     }
 
     /// The probe with this short name.
@@ -284,9 +284,9 @@ pub enum OnQuorumLoss {
 impl Cluster {
     /// Whether clients no longer reach a host once its network is cut, whichever level of its devices has proven that.
     #[must_use]
-    pub fn keeps_clients_out(&self, host: HostId) -> bool {
+    pub fn isolation_blocks_clients(&self, host: HostId) -> bool {
         let devices = || self.devices_of(host).filter(|device| device.effect == FenceEffect::Network);
-        let keeps = |level| devices().any(|device| device.level == level && device.kind.keeps_clients_out());
+        let keeps = |level| devices().any(|device| device.level == level && device.kind.blocks_clients());
         devices().all(|device| keeps(device.level))
     }
 }
@@ -294,41 +294,41 @@ impl Cluster {
 impl Cluster {
     /// Why a fence device must not be used, if it must not.
     #[must_use]
-    pub fn refused_device(&self, id: DeviceId) -> Option<&Hazard> {
-        self.hazards.iter().find(|hazard| hazard.device == Some(id))
+    pub fn device_hazard(&self, id: DeviceId) -> Option<&ConfigHazard> {
+        self.hazards.iter().find(|hazard| hazard.blocked_device == Some(id))
     }
 
     /// Why a workload must not be started, if it must not.
     #[must_use]
-    pub fn held_back(&self, id: WorkloadId) -> Option<&Hazard> {
-        self.hazards.iter().find(|hazard| hazard.holds.contains(&id))
+    pub fn workload_hazard(&self, id: WorkloadId) -> Option<&ConfigHazard> {
+        self.hazards.iter().find(|hazard| hazard.blocked_workloads.contains(&id))
     }
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
 pub(crate) struct RawCluster {
-    pub(crate) name: Text,
-    pub(crate) profile: Option<Text>,
-    pub(crate) on_quorum_loss: Option<Text>,
+    pub(crate) name: SpannedText,
+    pub(crate) profile: Option<SpannedText>,
+    pub(crate) on_quorum_loss: Option<SpannedText>,
     #[serde(default)]
     pub(crate) direct_cable: bool,
-    pub(crate) preferred_site: Option<Text>,
-    pub(crate) power_down_within: Option<Text>,
-    pub(crate) push_by: Option<Text>,
-    pub(crate) web_url: Option<Text>,
-    pub(crate) revision: Option<Number>,
+    pub(crate) preferred_site: Option<SpannedText>,
+    pub(crate) power_down_within: Option<SpannedText>,
+    pub(crate) push_by: Option<SpannedText>,
+    pub(crate) web_url: Option<SpannedText>,
+    pub(crate) revision: Option<SpannedNumber>,
     pub(crate) keys: Spanned<Vec<RawKey>>,
 }
 
-impl Source<'_> {
-    pub(crate) fn cluster_name(&self, raw: &RawCluster) -> Result<String, ConfigError> {
+impl ConfigReader<'_> {
+    pub(crate) fn read_cluster_name(&self, raw: &RawCluster) -> Result<String, ConfigError> {
         let name = raw.name.get_ref();
         let allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
         if (1..=CLUSTER_NAME_MAX).contains(&name.len()) && name.bytes().all(allowed) {
             return Ok(name.clone());
         }
-        let what = format!("`{}` is not a valid cluster name", shown(name));
+        let what = format!("`{}` is not a valid cluster name", printable(name));
         Err(self.error(raw.name.span(), what, "use 1 to 32 lower-case letters, digits and hyphens"))
     }
 }

@@ -6,17 +6,17 @@ use palisade_proto::Duration;
 
 /// One inequality between time-outs that does not hold.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Contradiction {
+pub struct TimingContradiction {
     left: String,
     value: Duration,
-    relation: Relation,
+    relation: BoundComparison,
     right: String,
     bound: Duration,
     /// The settings that take part, the likeliest culprit first.
     pub(crate) settings: Vec<String>,
 }
 
-impl fmt::Display for Contradiction {
+impl fmt::Display for TimingContradiction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { left, value, relation, right, bound, .. } = self;
         write!(f, "{left} ({value}) must be {relation} {right} = {bound}")
@@ -24,14 +24,14 @@ impl fmt::Display for Contradiction {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Relation {
+pub(crate) enum BoundComparison {
     AtLeast,
     AtMost,
     Above,
     Below,
 }
 
-impl Relation {
+impl BoundComparison {
     fn holds(self, value: Duration, bound: Duration) -> bool {
         match self {
             Self::AtLeast => value >= bound,
@@ -42,7 +42,7 @@ impl Relation {
     }
 }
 
-impl fmt::Display for Relation {
+impl fmt::Display for BoundComparison {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::AtLeast => "at least",
@@ -55,18 +55,18 @@ impl fmt::Display for Relation {
 
 /// The inequalities that do not hold, in the order of the protocol's list.
 #[derive(Default)]
-pub(crate) struct Findings(pub(crate) Vec<Contradiction>);
+pub(crate) struct TimingContradictions(pub(crate) Vec<TimingContradiction>);
 
-impl Findings {
+impl TimingContradictions {
     pub(crate) fn require(
         &mut self,
         (left, value): (&str, Duration),
-        relation: Relation,
+        relation: BoundComparison,
         (right, bound): (&str, Duration),
         settings: &[&str],
     ) {
         if !relation.holds(value, bound) {
-            self.0.push(Contradiction {
+            self.0.push(TimingContradiction {
                 left: left.to_owned(),
                 value,
                 relation,

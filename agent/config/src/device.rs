@@ -5,7 +5,7 @@
 //! two, and a line in `kinds!`.
 
 mod agent;
-mod clash;
+mod conflict;
 mod haproxy;
 mod hypervisor;
 mod ipmi;
@@ -13,13 +13,13 @@ mod kind;
 mod lun;
 mod nft;
 mod plug;
+mod raw;
 mod read;
 mod redfish;
 mod route;
 mod scsi;
 mod ssh;
 mod switch;
-mod written;
 
 use std::ops::Deref;
 
@@ -27,24 +27,24 @@ pub use agent::FenceAgent;
 pub use haproxy::{HaProxy, HaProxySocket};
 pub use hypervisor::{Hypervisor, HypervisorTransport};
 pub use ipmi::{CipherSuite, Ipmi, Privilege};
-pub use kind::{Advice, Facts};
-use kind::{Clash, Kind, Pair};
+use kind::{DeviceConflict, DeviceDefinition, DevicePair};
+pub use kind::{DeviceHints, DeviceProperties};
 pub use lun::{Lun, LunTarget};
 pub use nft::Nft;
 use palisade_ladder::{DeviceId, FenceEffect, PlannedDevice};
 use palisade_proto::{Duration, HostId};
 pub use plug::{Plug, PlugModel};
+use raw::CheckContext;
+pub(crate) use raw::{RawDevice, SETTINGS, TABLE};
 pub(crate) use read::DEVICES_MAX;
-pub use redfish::{Redfish, RedfishAuth, Tls};
+pub use redfish::{Redfish, RedfishAuth, RedfishTls};
 pub use route::Route;
 pub use scsi::Scsi;
-pub use ssh::Ssh;
+pub use ssh::SshSettings;
 pub use switch::{SnmpAuth, SnmpLogin, Switch, SwitchPort};
 use toml::de::ValueDeserializer;
-use written::At;
-pub(crate) use written::{RawDevice, SETTINGS, TABLE};
 
-use crate::canonical::Canonical;
+use crate::canonical::CanonicalHasher;
 use crate::error::ConfigError;
 use crate::setting::Setting;
 
@@ -58,23 +58,23 @@ pub struct Device {
     /// Its name in messages and commands.
     pub name: String,
     /// The host whose power (or paths) it cuts.
-    pub fences: HostId,
+    pub target_host: HostId,
     /// Devices of one level run together; lower levels first.
     pub level: u8,
     /// How long the answer to one command may take.
-    pub deadline: Duration,
+    pub answer_timeout: Duration,
     /// How long the device may take to power its host off. Zero for a device that isolates.
     pub power_timeout: Duration,
     /// How long the device must report `off` before the host counts as off. Zero unless the device cuts the mains.
     pub min_off_time: Duration,
     /// The most tries of one command within an order, the first included.
-    pub retries: u32,
+    pub max_tries: u32,
     /// The thing that it takes from the host, and whose loss its reading proves. All devices of a level have the same effect.
     pub effect: FenceEffect,
     /// Whether its level begins together with the power's, instead of when a level before it has failed.
-    pub race: bool,
+    pub races_with_power: bool,
     /// The storages that the host cannot reach any more once this device reads off; only of one that takes storage.
-    pub storage: Vec<String>,
+    pub blocked_storages: Vec<String>,
     /// The kind of device, with its address and its login.
     pub kind: DeviceKind,
 }
@@ -83,7 +83,7 @@ impl Device {
     /// Whether the fence of a host has come to its isolation: at once in a race, or where its level comes first; else once every level of power
     /// before it has failed. `devices` are those of the host, and `power_failed` is the last level of power that has failed.
     #[must_use]
-    pub fn isolation_begins(devices: &[&Self], power_failed: Option<u8>) -> bool {
+    pub fn is_isolation_due(devices: &[&Self], power_failed: Option<u8>) -> bool {
         let (power, isolating): (Vec<&Self>, Vec<&Self>) =
             devices.iter().partition(|device| device.effect == FenceEffect::Power);
         let Some(first) = isolating.iter().map(|device| device.level).min() else { return false };
@@ -91,13 +91,13 @@ impl Device {
             Some(last) => power_failed >= Some(last),
             None => !power.is_empty() || power_failed.is_some(),
         };
-        is_due || isolating.iter().any(|device| device.race)
+        is_due || isolating.iter().any(|device| device.races_with_power)
     }
 
     /// This device in the plan of a fence. `read_on`: it has reported `on` when it was last asked.
     #[must_use]
-    pub fn planned(&self, id: DeviceId, read_on: bool) -> PlannedDevice {
-        let &Self { deadline, retries, power_timeout, min_off_time, .. } = self;
+    pub fn to_planned(&self, id: DeviceId, read_on: bool) -> PlannedDevice {
+        let &Self { answer_timeout: deadline, max_tries: retries, power_timeout, min_off_time, .. } = self;
         let doubted = self.effect == FenceEffect::Power && !read_on;
         PlannedDevice {
             id,
@@ -105,14 +105,14 @@ impl Device {
             max_tries: retries,
             needs_second_reading: doubted,
             power_timeout,
-            verifies_own_commands: self.kind.verifies(),
+            verifies_own_commands: self.kind.verifies_own_commands(),
             read_off_before_fence: false,
             min_off_time,
         }
     }
 
     /// The value of `power_timeout` unless it is written.
-    pub(crate) fn usual_power_timeout(kind: &DeviceKind, deadline: Duration) -> Duration {
+    pub(crate) fn default_power_timeout(kind: &DeviceKind, deadline: Duration) -> Duration {
         if kind.effect() == FenceEffect::Power { kind.power_timeout().max(deadline) } else { Duration(0) }
     }
 
@@ -123,12 +123,12 @@ impl Device {
 }
 
 /// A kind as the reader of the file needs it.
-pub(crate) struct Entry {
+pub(crate) struct DeviceKindEntry {
     pub(crate) name: &'static str,
     pub(crate) settings: &'static [Setting],
-    pub(crate) deadline: Duration,
-    pub(crate) retries: u32,
-    read: fn(ValueDeserializer<'_>, &At<'_>) -> Result<DeviceKind, ConfigError>,
+    pub(crate) default_answer_timeout: Duration,
+    pub(crate) default_max_tries: u32,
+    read: fn(ValueDeserializer<'_>, &CheckContext<'_>) -> Result<DeviceKind, ConfigError>,
 }
 
 macro_rules! kinds {
@@ -140,7 +140,7 @@ macro_rules! kinds {
         }
 
         impl Deref for DeviceKind {
-            type Target = dyn Facts;
+            type Target = dyn DeviceProperties;
 
             fn deref(&self) -> &Self::Target {
                 match self { $( Self::$kind(settings) => settings, )+ }
@@ -151,31 +151,31 @@ macro_rules! kinds {
             /// The value of the setting `kind`.
             #[must_use]
             pub fn name(&self) -> &'static str {
-                match self { $( Self::$kind(_) => <$kind as Kind>::NAME, )+ }
+                match self { $( Self::$kind(_) => <$kind as DeviceDefinition>::NAME, )+ }
             }
 
-            pub(crate) fn digest(&self, canonical: &mut Canonical) {
-                match self { $( Self::$kind(settings) => settings.digest(canonical), )+ }
+            pub(crate) fn digest(&self, canonical: &mut CanonicalHasher) {
+                match self { $( Self::$kind(settings) => settings.write_digest(canonical), )+ }
             }
 
             pub(crate) fn warning(&self) -> Option<String> {
                 match self { $( Self::$kind(settings) => settings.warning(), )+ }
             }
 
-            fn clash(&self, earlier: &Self, pair: &Pair<'_>) -> Option<Clash> {
+            fn conflict_with(&self, earlier: &Self, pair: &DevicePair<'_>) -> Option<DeviceConflict> {
                 match (self, earlier) {
-                    $( (Self::$kind(settings), Self::$kind(earlier)) => settings.clash(earlier, pair), )+
+                    $( (Self::$kind(settings), Self::$kind(earlier)) => settings.conflict_with(earlier, pair), )+
                     _ => None,
                 }
             }
         }
 
-        pub(crate) const KINDS: &[Entry] = &[
-            $( Entry {
+        pub(crate) const KINDS: &[DeviceKindEntry] = &[
+            $( DeviceKindEntry {
                 name: $kind::NAME,
                 settings: $kind::SETTINGS,
-                deadline: $kind::DEADLINE,
-                retries: $kind::RETRIES,
+                default_answer_timeout: $kind::DEADLINE,
+                default_max_tries: $kind::RETRIES,
                 read: |own, at| $kind::read(own, at).map(DeviceKind::$kind),
             }, )+
         ];

@@ -6,12 +6,12 @@ use palisade_proto::Duration;
 use serde::{Deserialize, Serialize};
 use toml::Spanned;
 
+use crate::config_reader::{ConfigReader, SpannedText, parse_duration, printable};
 use crate::error::ConfigError;
-use crate::hours::{DAY_MIN, DAYS, Hours};
-use crate::order::Verb;
+use crate::order::OrderKind;
 use crate::probe::digest;
-use crate::setting::{Setting, Table};
-use crate::source::{Source, Text, duration, shown};
+use crate::setting::{Setting, SettingsTable};
+use crate::time_window::{DAYS, MINUTES_PER_DAY, TimeWindow};
 
 /// A typical interval, for hints.
 const EVERY: Duration = Duration::secs(30 * 24 * 3600);
@@ -23,38 +23,38 @@ const KINDS: [(&str, DrillKind); 4] = [
     ("site", DrillKind::Site),
 ];
 
-pub(crate) const TABLE: Table = Table::new(
+pub(crate) const TABLE: SettingsTable = SettingsTable::new(
     "[drills]",
     "When drills may cause a fault on purpose, and their schedule.",
     &[
         Setting::new("hours", "HH:MM-HH:MM", "at any time", "\"02:00-04:00\"")
-            .means("a drill begins only between these times of day, in the host's time zone"),
+            .with_description("a drill begins only between these times of day, in the host's time zone"),
         Setting::new("days", "list of mon, tue, wed, thu, fri, sat and sun", "every day", "[\"tue\", \"wed\"]")
-            .means("a drill begins only in the `hours` that begin on these days"),
-        Setting::new("every", "1min to 3650days", "no schedule", "\"30d\"").means("a drill begins by itself so often. It needs `hours`"),
+            .with_description("a drill begins only in the `hours` that begin on these days"),
+        Setting::new("every", "1min to 3650days", "no schedule", "\"30d\"").with_description("a drill begins by itself so often. It needs `hours`"),
         Setting::new("kinds", "list of host, link, workload and site", "[\"host\"]", "[\"host\", \"workload\"]")
-            .means("the faults of the schedule, which takes each host, workload or site in turn"),
+            .with_description("the faults of the schedule, which takes each host, workload or site in turn"),
         Setting::new("announce", "time, or never", "24h", "\"48h\"")
-            .means("a drill of the schedule is announced so long before. With `never`, it begins at a random time within the `hours`"),
+            .with_description("a drill of the schedule is announced so long before. With `never`, it begins at a random time within the `hours`"),
         Setting::new("without_margin", "true or false", "false", "true")
-            .means("with `true`, a drill may take a host away although the cluster would not survive the loss of another host meanwhile"),
+            .with_description("with `true`, a drill may take a host away although the cluster would not survive the loss of another host meanwhile"),
         Setting::new("clients_on", "machine, as ssh takes it", "the host that leads the drill", "\"probe@monitor.example.org\"")
-            .means("the clients of a drill run on this machine outside the cluster. It needs the package palisade, and root on each host must log in without a password"),
+            .with_description("the clients of a drill run on this machine outside the cluster. It needs the package palisade, and root on each host must log in without a password"),
     ],
 );
 
 /// The settings for drills.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Drills {
+pub struct DrillSettings {
     /// When a drill may begin.
-    pub hours: Hours,
+    pub hours: TimeWindow,
     /// Absent if drills begin only by an order.
     pub schedule: Option<DrillSchedule>,
     /// A drill may take the last host that the quorum can spare.
-    pub without_margin: bool,
+    pub allows_zero_margin: bool,
     /// The machine outside the cluster on which the clients run, as ssh takes it.
-    pub clients_on: Option<String>,
+    pub client_machine: Option<String>,
 }
 
 /// The drills that begin by themselves.
@@ -62,20 +62,20 @@ pub struct Drills {
 #[non_exhaustive]
 pub struct DrillSchedule {
     /// How often.
-    pub every: Duration,
+    pub interval: Duration,
     /// Never empty.
     pub kinds: Vec<DrillKind>,
     /// How long before people are told. `None`: they are not.
-    pub announce: Option<Duration>,
+    pub announce_before: Option<Duration>,
 }
 
 impl DrillSchedule {
     /// The settings as the note of the schedule stores them. The text never changes, or each upgrade would move the next drill.
     #[must_use]
-    pub fn key(&self, hours: &Hours) -> String {
-        let Self { every, kinds, announce } = self;
-        let Hours { from, until, days } = hours;
-        let until = if *until == 0 { DAY_MIN } else { *until };
+    pub fn storage_key(&self, hours: &TimeWindow) -> String {
+        let Self { interval: every, kinds, announce_before: announce } = self;
+        let TimeWindow { start_minute: from, end_minute: until, weekdays: days } = hours;
+        let until = if *until == 0 { MINUTES_PER_DAY } else { *until };
         let days: Vec<&str> =
             DAYS.iter().filter(|(_, day)| days.contains(day)).map(|(name, _)| *name).collect();
         let days = if days.is_empty() { String::new() } else { format!(" on {}", days.join(", ")) };
@@ -87,11 +87,11 @@ impl DrillSchedule {
             DrillKind::SiteCut => "SiteCut",
         });
         let fields = [
-            ("every", digest::duration(*every)),
-            ("kinds", digest::list(kinds.map(str::to_owned))),
-            ("announce", digest::optional(announce.map(digest::duration))),
+            ("every", digest::format_duration(*every)),
+            ("kinds", digest::format_list(kinds.map(str::to_owned))),
+            ("announce", digest::format_option(announce.map(digest::format_duration))),
         ];
-        let settings = digest::fields("DrillSchedule", &fields);
+        let settings = digest::format_struct("DrillSchedule", &fields);
         format!("{:02}:{:02} to {:02}:{:02}{days} {settings}", from / 60, from % 60, until / 60, until % 60)
     }
 }
@@ -118,13 +118,13 @@ impl DrillKind {
 
     /// The order that begins such a drill.
     #[must_use]
-    pub fn verb(self) -> Verb {
+    pub fn order_kind(self) -> OrderKind {
         match self {
-            Self::Host => Verb::DrillHost,
-            Self::Link => Verb::DrillLink,
-            Self::Workload => Verb::DrillWorkload,
-            Self::Site => Verb::DrillSite,
-            Self::SiteCut => Verb::DrillSiteCut,
+            Self::Host => OrderKind::DrillHost,
+            Self::Link => OrderKind::DrillLink,
+            Self::Workload => OrderKind::DrillWorkload,
+            Self::Site => OrderKind::DrillSite,
+            Self::SiteCut => OrderKind::DrillSiteCut,
         }
     }
 }
@@ -132,52 +132,61 @@ impl DrillKind {
 /// What the recovery of a workload has to reach.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Target {
+pub struct RecoveryTarget {
     /// The longest time without an answer.
-    pub recovery: Option<Duration>,
+    pub max_downtime: Option<Duration>,
     /// The longest time whose writes may be lost.
-    pub loss: Option<Duration>,
+    pub max_loss: Option<Duration>,
     /// Where a drill connects as a client, instead of the workload's `check`.
-    pub client: Option<SocketAddr>,
+    pub client_address: Option<SocketAddr>,
     /// The administrator's own client, which succeeds if the workload works. Never together with `client`.
-    pub program: Option<Vec<String>>,
+    pub client_program: Option<Vec<String>>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
 pub(crate) struct RawDrills {
-    hours: Option<Text>,
-    days: Option<Spanned<Vec<Text>>>,
-    every: Option<Text>,
-    kinds: Option<Spanned<Vec<Text>>>,
-    announce: Option<Text>,
+    hours: Option<SpannedText>,
+    days: Option<Spanned<Vec<SpannedText>>>,
+    every: Option<SpannedText>,
+    kinds: Option<Spanned<Vec<SpannedText>>>,
+    announce: Option<SpannedText>,
     #[serde(default)]
     without_margin: bool,
-    clients_on: Option<Text>,
+    clients_on: Option<SpannedText>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
-pub(crate) struct RawTarget {
-    recovery: Option<Text>,
-    loss: Option<Text>,
-    client: Option<Text>,
-    program: Option<Spanned<Vec<Text>>>,
+pub(crate) struct RawRecoveryTarget {
+    recovery: Option<SpannedText>,
+    loss: Option<SpannedText>,
+    client: Option<SpannedText>,
+    program: Option<Spanned<Vec<SpannedText>>>,
 }
 
-impl Source<'_> {
-    pub(crate) fn drills(&self, raw: &RawDrills) -> Result<Drills, ConfigError> {
-        let hours = self.hours(raw.hours.as_ref(), raw.days.as_ref())?;
+impl ConfigReader<'_> {
+    pub(crate) fn read_drills(&self, raw: &RawDrills) -> Result<DrillSettings, ConfigError> {
+        let hours = self.read_time_window(raw.hours.as_ref(), raw.days.as_ref())?;
         let clients_on = raw.clients_on.as_ref().map(|text| self.ssh_machine(text)).transpose()?;
-        Ok(Drills { hours, schedule: self.schedule(raw)?, without_margin: raw.without_margin, clients_on })
+        Ok(DrillSettings {
+            hours,
+            schedule: self.schedule(raw)?,
+            allows_zero_margin: raw.without_margin,
+            client_machine: clients_on,
+        })
     }
 
-    fn ssh_machine(&self, text: &Text) -> Result<String, ConfigError> {
+    fn ssh_machine(&self, text: &SpannedText) -> Result<String, ConfigError> {
         let name = text.get_ref();
         let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-@:".contains(&byte);
         if name.is_empty() || name.starts_with('-') || !name.bytes().all(plain) {
             let help = "write the machine as for ssh, such as \"probe@monitor.example.org\". Put options into root's ~/.ssh/config";
-            return Err(self.error(text.span(), format!("`{}` is not a valid machine", shown(name)), help));
+            return Err(self.error(
+                text.span(),
+                format!("`{}` is not a valid machine", printable(name)),
+                help,
+            ));
         }
         Ok(name.clone())
     }
@@ -196,26 +205,30 @@ impl Source<'_> {
             return Err(self.error(every.span(), "a schedule of drills needs `hours`", help));
         }
         let kinds =
-            raw.kinds.as_ref().map(|kinds| self.choices(kinds, "kind of drill", &KINDS)).transpose()?;
+            raw.kinds.as_ref().map(|kinds| self.read_choices(kinds, "kind of drill", &KINDS)).transpose()?;
         let announce = match &raw.announce {
             Some(text) if text.get_ref().eq_ignore_ascii_case("never") => None,
-            Some(text) => Some(self.long_time(text, ANNOUNCE)?),
+            Some(text) => Some(self.read_long_duration(text, ANNOUNCE)?),
             None => Some(ANNOUNCE),
         };
         Ok(Some(DrillSchedule {
-            every: self.long_time(every, EVERY)?,
+            interval: self.read_long_duration(every, EVERY)?,
             kinds: kinds.unwrap_or_else(|| vec![DrillKind::Host]),
-            announce,
+            announce_before: announce,
         }))
     }
 
     /// `max_loss` is that of the same workload.
-    pub(crate) fn target(&self, raw: &RawTarget, max_loss: Duration) -> Result<Target, ConfigError> {
-        let loss = |text: &Text| {
-            let loss = if duration(text.get_ref()) == Some(Duration(0)) {
+    pub(crate) fn read_recovery_target(
+        &self,
+        raw: &RawRecoveryTarget,
+        max_loss: Duration,
+    ) -> Result<RecoveryTarget, ConfigError> {
+        let loss = |text: &SpannedText| {
+            let loss = if parse_duration(text.get_ref()) == Some(Duration(0)) {
                 Duration(0)
             } else {
-                self.duration(text)?
+                self.read_duration(text)?
             };
             if loss < max_loss {
                 let what = format!(
@@ -232,11 +245,15 @@ impl Source<'_> {
                 "remove one of them",
             ));
         }
-        Ok(Target {
-            program: raw.program.as_ref().map(|words| self.words(words)).transpose()?,
-            recovery: raw.recovery.as_ref().map(|text| self.duration(text)).transpose()?,
-            loss: raw.loss.as_ref().map(loss).transpose()?,
-            client: raw.client.as_ref().map(|text| self.address(text, "address of a service")).transpose()?,
+        Ok(RecoveryTarget {
+            client_program: raw.program.as_ref().map(|words| self.read_command(words)).transpose()?,
+            max_downtime: raw.recovery.as_ref().map(|text| self.read_duration(text)).transpose()?,
+            max_loss: raw.loss.as_ref().map(loss).transpose()?,
+            client_address: raw
+                .client
+                .as_ref()
+                .map(|text| self.read_address(text, "address of a service"))
+                .transpose()?,
         })
     }
 }

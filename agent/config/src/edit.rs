@@ -18,28 +18,28 @@ use crate::quote_toml;
 const RETIRED: &str = "# The id ";
 
 /// A value of the file, with its place.
-type Value<'a> = Spanned<DeValue<'a>>;
+type TomlValue<'a> = Spanned<DeValue<'a>>;
 
 /// The text of a configuration, with the changes so far.
 #[derive(Debug)]
-pub struct Edit<'a> {
+pub struct ConfigEditor<'a> {
     text: &'a str,
     root: DeTable<'a>,
     /// Parts of the text, each with the text that takes its place.
     changes: Vec<(Range<usize>, String)>,
 }
 
-impl<'a> Edit<'a> {
+impl<'a> ConfigEditor<'a> {
     /// `None`: the text is not valid TOML.
     #[must_use]
-    pub fn of(text: &'a str) -> Option<Self> {
+    pub fn parse(text: &'a str) -> Option<Self> {
         Some(Self { text, root: DeTable::parse(text).ok()?.into_inner(), changes: Vec::new() })
     }
 
     /// The lowest id that no host has or had. If none is left, one that a removed host had.
     #[must_use]
     pub fn free_host_id(&self) -> Option<u8> {
-        let number = |host: &Value<'_>| field(host, "id")?.get_ref().as_integer()?.as_str().parse().ok();
+        let number = |host: &TomlValue<'_>| field(host, "id")?.get_ref().as_integer()?.as_str().parse().ok();
         let present: Vec<u8> = self.tables("host").iter().filter_map(number).collect();
         let retired = self.text.lines().filter_map(|line| line.trim().strip_prefix(RETIRED));
         let retired: Vec<u8> = retired.filter_map(|rest| rest.split(' ').next()?.parse().ok()).collect();
@@ -49,37 +49,39 @@ impl<'a> Edit<'a> {
 
     /// Adds the `[[host]]` and the `[[device]]` of a new host where the file has those of the others: together, or hosts and devices apart.
     pub fn add_host(&mut self, host: &str, device: &str) {
-        let end = |kind| self.tables(kind).iter().map(end_of).max();
+        let end = |kind| self.tables(kind).iter().map(table_end).max();
         let (hosts, devices) = (end("host").unwrap_or(self.text.len()), end("device"));
         let first_device = self.tables("device").first().map(|device| device.span().start);
         match devices {
             Some(devices) if self.tables("host").len() > 1 && first_device > Some(hosts) => {
-                self.add_below(hosts, host);
-                self.add_below(devices, device);
+                self.insert_below(hosts, host);
+                self.insert_below(devices, device);
             }
-            Some(_) | None => self.add_below(hosts.max(devices.unwrap_or(0)), &format!("{host}\n{device}")),
+            Some(_) | None => {
+                self.insert_below(hosts.max(devices.unwrap_or(0)), &format!("{host}\n{device}"))
+            }
         }
     }
 
     /// Lets a workload run on this host too, which becomes the last choice.
-    pub fn allow(&mut self, workload: &str, host: &str) {
-        let hosts = self.named("workload", workload).and_then(|workload| field(workload, "hosts"));
+    pub fn allow_on_host(&mut self, workload: &str, host: &str) {
+        let hosts = self.table_named("workload", workload).and_then(|workload| field(workload, "hosts"));
         let change = hosts.map(|hosts| self.with_item(hosts, &quote_toml(host))).unwrap_or_default();
         self.changes.extend(change);
     }
 
     /// Whether a host of this name was removed from the file.
     #[must_use]
-    pub fn had_host(&self, name: &str) -> bool {
+    pub fn has_removed_host(&self, name: &str) -> bool {
         let mut retired = self.text.lines().filter(|line| line.trim().starts_with(RETIRED));
         retired.any(|line| line.contains(&format!(" belonged to host {name}. ")))
     }
 
     /// Removes hosts, their fence devices, and their names from all lists of hosts. A comment keeps each id from being used again.
     pub fn remove_hosts(&mut self, names: &[&str]) {
-        let is_one = |value: Option<&Value<'_>>| text_of(value).is_some_and(|name| names.contains(&name));
+        let is_one = |value: Option<&TomlValue<'_>>| text_of(value).is_some_and(|name| names.contains(&name));
         let mut changes = Vec::new();
-        let goes = |host: &Value<'_>| is_one(field(host, "name"));
+        let goes = |host: &TomlValue<'_>| is_one(field(host, "name"));
         for (host, lines) in self.places(self.tables("host"), goes) {
             let id = field(host, "id").and_then(|id| self.text.get(id.span())).unwrap_or_default();
             let name = text_of(field(host, "name")).unwrap_or_default();
@@ -88,16 +90,17 @@ impl<'a> Edit<'a> {
             // A comment would swallow the rest of the line.
             changes.push((lines, if self.is_inline(host) { String::new() } else { note }));
         }
-        let mut gone = self.without(self.tables("device"), |device| is_one(field(device, "fences")));
+        let mut gone =
+            self.item_removal_spans(self.tables("device"), |device| is_one(field(device, "fences")));
         // A probe that no host runs is not valid.
-        let is_unused = |probe: &Value<'_>| {
-            field(probe, "on").is_some_and(|on| items(Some(on)).iter().all(|host| is_one(Some(host))))
+        let is_unused = |probe: &TomlValue<'_>| {
+            field(probe, "on").is_some_and(|on| list_items(Some(on)).iter().all(|host| is_one(Some(host))))
         };
-        gone.extend(self.without(self.tables("probe"), is_unused));
+        gone.extend(self.item_removal_spans(self.tables("probe"), is_unused));
         let probes = self.tables("probe").iter().filter(|probe| !is_unused(probe));
         let lists = probes.map(|probe| field(probe, "on"));
         for list in self.tables("workload").iter().map(|workload| field(workload, "hosts")).chain(lists) {
-            gone.extend(self.without(items(list), |host| is_one(Some(host))));
+            gone.extend(self.item_removal_spans(list_items(list), |host| is_one(Some(host))));
         }
         changes.extend(gone.into_iter().map(|place| (place, String::new())));
         self.changes.extend(changes);
@@ -105,17 +108,18 @@ impl<'a> Edit<'a> {
 
     /// Adds a workload with a new id. `rest` are the lines of its table after its id.
     pub fn add_workload(&mut self, rest: &str) {
-        let number = |table: &Value<'_>| field(table, "id")?.get_ref().as_integer()?.as_str().parse().ok();
+        let number =
+            |table: &TomlValue<'_>| field(table, "id")?.get_ref().as_integer()?.as_str().parse().ok();
         let present: Vec<u8> = self.tables("workload").iter().filter_map(number).collect();
         let id = (1..=u8::MAX).find(|id| !present.contains(id)).unwrap_or_default();
-        let end = self.tables("workload").iter().map(end_of).max().unwrap_or(self.text.len());
-        self.add_below(end, &format!("[[workload]]\nid = {id}\n{rest}"));
+        let end = self.tables("workload").iter().map(table_end).max().unwrap_or(self.text.len());
+        self.insert_below(end, &format!("[[workload]]\nid = {id}\n{rest}"));
     }
 
     /// Turns the part of a workload that has this setting with this text, such as `systemd = "db.service"`, into another one. False: there is
     /// no such part, or it is not written in one place.
     pub fn replace_part(&mut self, workload: &str, old: (&str, &str), new: &str) -> bool {
-        let Some(table) = self.named("workload", workload) else { return false };
+        let Some(table) = self.table_named("workload", workload) else { return false };
         let parts = field(table, "parts").and_then(|parts| parts.get_ref().as_array());
         let parts = parts.map(|parts| parts.iter().as_slice()).unwrap_or_default();
         let place = parts.iter().chain([table]).find_map(|part| {
@@ -131,10 +135,10 @@ impl<'a> Edit<'a> {
     }
 
     /// Gives a workload one more part, as its last one. `only` is the setting of its part if it has no list `parts`, such as `systemd`. Call
-    /// this before [`Edit::replace_part`]. False: the parts are not written in one place.
+    /// this before [`ConfigEditor::replace_part`]. False: the parts are not written in one place.
     pub fn add_part(&mut self, workload: &str, only: &str, new: &str) -> bool {
-        let Some(table) = self.named("workload", workload) else { return false };
-        let is_whole = |(key, value): &(&Spanned<_>, &Value<'_>)| {
+        let Some(table) = self.table_named("workload", workload) else { return false };
+        let is_whole = |(key, value): &(&Spanned<_>, &TomlValue<'_>)| {
             self.text.get(key.span().end..value.span().start).is_some_and(|between| between.trim() == "=")
         };
         let written = |key: &str| table.get_ref().as_table()?.get_key_value(key).filter(is_whole);
@@ -151,8 +155,8 @@ impl<'a> Edit<'a> {
     }
 
     /// Gives a setting of the table with this name another value, which is written as in the file.
-    pub fn set(&mut self, kind: &str, name: &str, key: &str, value: &str) {
-        let Some(table) = self.named(kind, name) else { return };
+    pub fn set_value(&mut self, kind: &str, name: &str, key: &str, value: &str) {
+        let Some(table) = self.table_named(kind, name) else { return };
         let change = match field(table, key) {
             Some(old) if self.text.get(old.span()) == Some(value) => return,
             Some(old) => (old.span(), value.to_owned()),
@@ -199,13 +203,13 @@ impl<'a> Edit<'a> {
 
     /// The new text.
     #[must_use]
-    pub fn text(&self) -> String {
+    pub fn edited_text(&self) -> String {
         self.changed(0..self.text.len())
     }
 
     /// The changed lines: those that go with a `-`, the new ones with a `+`.
     #[must_use]
-    pub fn lines(&self) -> String {
+    pub fn diff(&self) -> String {
         let mut places: Vec<Range<usize>> = Vec::new();
         let mut ranges: Vec<&Range<usize>> = self.changes.iter().map(|(range, _)| range).collect();
         ranges.sort_by_key(|range| range.start);
@@ -256,17 +260,17 @@ impl<'a> Edit<'a> {
         text + self.text.get(at..part.end).unwrap_or_default()
     }
 
-    fn tables(&self, kind: &str) -> &[Value<'a>] {
-        items(self.root.get(kind))
+    fn tables(&self, kind: &str) -> &[TomlValue<'a>] {
+        list_items(self.root.get(kind))
     }
 
-    fn named(&self, kind: &str, name: &str) -> Option<&Value<'a>> {
+    fn table_named(&self, kind: &str, name: &str) -> Option<&TomlValue<'a>> {
         self.tables(kind)
             .iter()
             .find(|table| field(table, "name").and_then(|its| its.get_ref().as_str()) == Some(name))
     }
 
-    fn is_inline(&self, table: &Value<'_>) -> bool {
+    fn is_inline(&self, table: &TomlValue<'_>) -> bool {
         self.text.get(table.span()).is_some_and(|text| text.starts_with('{'))
     }
 
@@ -282,7 +286,7 @@ impl<'a> Edit<'a> {
             .map_or(self.text.len(), |newline| at + newline + 1)
     }
 
-    fn add_below(&mut self, end: usize, tables: &str) {
+    fn insert_below(&mut self, end: usize, tables: &str) {
         let at = self.line_end(end);
         let gap =
             if self.text.get(..at).is_some_and(|before| before.ends_with('\n')) { "\n" } else { "\n\n" };
@@ -292,11 +296,11 @@ impl<'a> Edit<'a> {
     /// The items of a list that go, each with its place. The items may be tables with headers.
     fn places<'v>(
         &self,
-        list: &'v [Value<'a>],
-        goes: impl Fn(&Value<'_>) -> bool,
-    ) -> Vec<(&'v Value<'a>, Range<usize>)> {
+        list: &'v [TomlValue<'a>],
+        goes: impl Fn(&TomlValue<'_>) -> bool,
+    ) -> Vec<(&'v TomlValue<'a>, Range<usize>)> {
         let last_kept = list.iter().rposition(|item| !goes(item));
-        let place = |(index, item): (usize, &'v Value<'a>)| match self.has_header(item) {
+        let place = |(index, item): (usize, &'v TomlValue<'a>)| match self.has_header(item) {
             true => (item, self.whole(list, item)),
             false => (item, self.item(list, index, last_kept > Some(index))),
         };
@@ -304,17 +308,21 @@ impl<'a> Edit<'a> {
     }
 
     /// The text to delete for these items of a list.
-    fn without(&self, list: &[Value<'a>], goes: impl Fn(&Value<'_>) -> bool) -> Vec<Range<usize>> {
+    fn item_removal_spans(
+        &self,
+        list: &[TomlValue<'a>],
+        goes: impl Fn(&TomlValue<'_>) -> bool,
+    ) -> Vec<Range<usize>> {
         let with_gap = |(item, place)| if self.has_header(item) { self.without_gap(place) } else { place };
         self.places(list, goes).into_iter().map(with_gap).collect()
     }
 
-    fn has_header(&self, item: &Value<'_>) -> bool {
+    fn has_header(&self, item: &TomlValue<'_>) -> bool {
         item.get_ref().as_table().is_some() && !self.is_inline(item)
     }
 
     /// The text to delete for one setting of a table.
-    fn setting(&self, table: &Value<'_>, key: &str) -> Option<Range<usize>> {
+    fn setting_removal_span(&self, table: &TomlValue<'_>, key: &str) -> Option<Range<usize>> {
         let (key, value) = table.get_ref().as_table()?.get_key_value(key)?;
         let (start, end) = (key.span().start, value.span().end);
         let (before, after) =
@@ -328,17 +336,17 @@ impl<'a> Edit<'a> {
 
     /// The lines of a table, with the comment directly above it. Above the first of several tables, of which no other has a comment, the
     /// comment is about all of them, and stays.
-    fn whole(&self, tables: &[Value<'_>], table: &Value<'_>) -> Range<usize> {
+    fn whole(&self, tables: &[TomlValue<'_>], table: &TomlValue<'_>) -> Range<usize> {
         let (header, commented) = (self.line_start(table.span().start), self.comment(table));
         let mut others = tables.iter().filter(|other| other.span() != table.span()).peekable();
         let is_first = others.peek().is_some_and(|other| other.span().start > header);
         let is_heading =
             is_first && others.all(|other| self.comment(other) == self.line_start(other.span().start));
-        (if is_heading { header } else { commented })..self.line_end(end_of(table))
+        (if is_heading { header } else { commented })..self.line_end(table_end(table))
     }
 
     /// Where the comment directly above a table begins.
-    fn comment(&self, table: &Value<'_>) -> usize {
+    fn comment(&self, table: &TomlValue<'_>) -> usize {
         let mut start = self.line_start(table.span().start);
         while start > 0 {
             let above = self.line_start(start - 1);
@@ -368,7 +376,7 @@ impl<'a> Edit<'a> {
     }
 
     /// One item of a list with its comma, and with its line if it has one for itself. `is_followed`: a later item stays.
-    fn item(&self, items: &[Value<'_>], index: usize, is_followed: bool) -> Range<usize> {
+    fn item(&self, items: &[TomlValue<'_>], index: usize, is_followed: bool) -> Range<usize> {
         let span = |index: usize| items.get(index).map(Spanned::span);
         let Some(item) = span(index) else { return 0..0 };
         let lines = self.line_start(item.start)..self.line_end(item.end);
@@ -387,7 +395,7 @@ impl<'a> Edit<'a> {
     }
 
     /// The changes that add an item at the end of a list, in a line of its own if the last item has one.
-    fn with_item(&self, list: &Value<'_>, item: &str) -> Vec<(Range<usize>, String)> {
+    fn with_item(&self, list: &TomlValue<'_>, item: &str) -> Vec<(Range<usize>, String)> {
         let last = list.get_ref().as_array().and_then(|items| items.iter().last()).map(Spanned::span);
         let Some(last) = last else {
             let open = list.span().start + 1;
@@ -405,30 +413,30 @@ impl<'a> Edit<'a> {
     }
 }
 
-fn field<'v, 'a>(table: &'v Value<'a>, key: &str) -> Option<&'v Value<'a>> {
+fn field<'v, 'a>(table: &'v TomlValue<'a>, key: &str) -> Option<&'v TomlValue<'a>> {
     table.get_ref().as_table()?.get(key)
 }
 
-fn items<'v, 'a>(list: Option<&'v Value<'a>>) -> &'v [Value<'a>] {
+fn list_items<'v, 'a>(list: Option<&'v TomlValue<'a>>) -> &'v [TomlValue<'a>] {
     let list = list.and_then(|list| list.get_ref().as_array());
     list.map(|list: &DeArray<'_>| list.iter().as_slice()).unwrap_or_default()
 }
 
-fn text_of<'v>(value: Option<&'v Value<'_>>) -> Option<&'v str> {
+fn text_of<'v>(value: Option<&'v TomlValue<'_>>) -> Option<&'v str> {
     value?.get_ref().as_str()
 }
 
 /// Whether this is the text, or a table with it.
-fn has_text(value: &Value<'_>, text: &str) -> bool {
-    let is_it = |value: &Value<'_>| value.get_ref().as_str() == Some(text);
+fn has_text(value: &TomlValue<'_>, text: &str) -> bool {
+    let is_it = |value: &TomlValue<'_>| value.get_ref().as_str() == Some(text);
     is_it(value) || value.get_ref().as_table().is_some_and(|table| table.values().any(is_it))
 }
 
 /// The place after the last setting of a table, which has only its header as its span.
-fn end_of(value: &Value<'_>) -> usize {
+fn table_end(value: &TomlValue<'_>) -> usize {
     let inner = match value.get_ref() {
-        DeValue::Table(table) => table.values().map(end_of).max(),
-        DeValue::Array(items) => items.iter().map(end_of).max(),
+        DeValue::Table(table) => table.values().map(table_end).max(),
+        DeValue::Array(items) => items.iter().map(table_end).max(),
         DeValue::String(_)
         | DeValue::Integer(_)
         | DeValue::Float(_)

@@ -3,39 +3,39 @@
 use core::fmt;
 use core::ops::Range;
 
-use crate::contradiction::Contradiction;
-use crate::exposed::may_hold_secret;
+use crate::contradiction::TimingContradiction;
+use crate::secret_detection::may_hold_secret;
 
 /// The most characters of a line that a message shows.
 const EXCERPT_MAX: usize = 120;
 
 /// A configuration that does not check. Displayed as a whole message of several lines, without a final newline.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ConfigError(pub(super) Box<Mistake>);
+pub struct ConfigError(pub(super) Box<ConfigErrorDetails>);
 
 /// The parts of the message.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Mistake {
+pub(super) struct ConfigErrorDetails {
     pub(super) file: String,
-    pub(super) place: Option<Excerpt>,
-    pub(super) what: String,
+    pub(super) excerpt: Option<SourceExcerpt>,
+    pub(super) message: String,
     pub(super) first_use: Option<(String, usize)>,
-    pub(super) also: Vec<String>,
+    pub(super) notes: Vec<String>,
     pub(super) help: String,
-    pub(super) contradictions: Vec<Contradiction>,
+    pub(super) contradictions: Vec<TimingContradiction>,
 }
 
 impl ConfigError {
     /// Line and column, both from 1, the column in characters; `None` where no single place is to blame.
     #[must_use]
     pub fn line_column(&self) -> Option<(usize, usize)> {
-        self.0.place.as_ref().map(|place| (place.line, place.column))
+        self.0.excerpt.as_ref().map(|place| (place.line, place.column))
     }
 
     /// The fault, in one line and without the place.
     #[must_use]
-    pub fn what(&self) -> &str {
-        &self.0.what
+    pub fn message(&self) -> &str {
+        &self.0.message
     }
 
     /// If something is used twice: what that is, and the line of its first use.
@@ -46,19 +46,19 @@ impl ConfigError {
 
     /// The way out.
     #[must_use]
-    pub fn fix(&self) -> &str {
+    pub fn help(&self) -> &str {
         &self.0.help
     }
 
     /// The time-outs that contradict one another (SAFE-10), if that is what is wrong.
     #[must_use]
-    pub fn contradictions(&self) -> &[Contradiction] {
+    pub fn contradictions(&self) -> &[TimingContradiction] {
         &self.0.contradictions
     }
 
     /// The error without the text of its line.
     pub(super) fn without_excerpt(mut self) -> Self {
-        if let Some(place) = &mut self.0.place {
+        if let Some(place) = &mut self.0.excerpt {
             place.excerpt = None;
         }
         self
@@ -67,7 +67,7 @@ impl ConfigError {
     /// The error with the text of its line, up to a byte of the whole text.
     pub(super) fn with_excerpt_until(mut self, text: &str, end: usize) -> Self {
         let start = text.get(..end).and_then(|before| before.rfind('\n')).map_or(0, |at| at + 1);
-        if let (Some(place), Some(part)) = (&mut self.0.place, text.get(start..end)) {
+        if let (Some(place), Some(part)) = (&mut self.0.excerpt, text.get(start..end)) {
             place.excerpt = place.excerpt.is_some().then(|| excerpt(part));
         }
         self
@@ -76,13 +76,13 @@ impl ConfigError {
 
 impl fmt::Display for ConfigError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.0.place {
+        match &self.0.excerpt {
             Some(place) => {
-                write!(f, "{}:{}:{}: {}{place}", self.0.file, place.line, place.column, self.0.what)?
+                write!(f, "{}:{}:{}: {}{place}", self.0.file, place.line, place.column, self.0.message)?
             }
-            None => write!(f, "{}: {}", self.0.file, self.0.what)?,
+            None => write!(f, "{}: {}", self.0.file, self.0.message)?,
         }
-        for also in &self.0.also {
+        for also in &self.0.notes {
             write!(f, "\n  and: {also}")?;
         }
         write!(f, "\n  fix: {}", self.0.help)
@@ -93,7 +93,7 @@ impl std::error::Error for ConfigError {}
 
 /// A place in the text with the line that it stands in.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Excerpt {
+pub(super) struct SourceExcerpt {
     line: usize,
     column: usize,
     excerpt: Option<String>,
@@ -105,9 +105,9 @@ fn excerpt(line: &str) -> String {
     line.chars().take(EXCERPT_MAX).map(|char| if char.is_control() { ' ' } else { char }).collect()
 }
 
-impl Excerpt {
+impl SourceExcerpt {
     /// The place of a byte range; a range outside of the text is its end.
-    pub(super) fn of(text: &str, span: &Range<usize>) -> Self {
+    pub(super) fn from_span(text: &str, span: &Range<usize>) -> Self {
         let before = text.get(..span.start).unwrap_or(text);
         let line = 1 + before.matches('\n').count();
         let line_start = before.rfind('\n').map_or(0, |at| at + 1);
@@ -126,17 +126,17 @@ impl Excerpt {
         Self { line, column, excerpt, carets }
     }
 
-    pub(super) fn line(&self) -> usize {
+    pub(super) fn line_number(&self) -> usize {
         self.line
     }
 
     /// Whether a message may repeat the line.
-    pub(super) fn is_shown(&self) -> bool {
+    pub(super) fn is_printable(&self) -> bool {
         self.excerpt.is_some()
     }
 }
 
-impl fmt::Display for Excerpt {
+impl fmt::Display for SourceExcerpt {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Some(excerpt) = &self.excerpt else { return Ok(()) };
         let margin = self.line.to_string().len();

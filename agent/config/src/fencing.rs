@@ -3,44 +3,44 @@
 use palisade_proto::Duration;
 use serde::Deserialize;
 
+use crate::config_reader::{ConfigReader, SpannedNumber, SpannedText};
 use crate::error::ConfigError;
-use crate::setting::{Setting, Table};
-use crate::source::{Number, Source, Text};
+use crate::setting::{Setting, SettingsTable};
 
-pub(crate) const TABLE: Table = Table::new(
+pub(crate) const TABLE: SettingsTable = SettingsTable::new(
         "[fencing]",
         "Limits of automatic fencing.",
         &[
             Setting::new("mode", "enforce or shadow", "enforce", "\"shadow\"")
-                .means("in shadow mode, fences are only recorded, and no host is switched off"),
+                .with_description("in shadow mode, fences are only recorded, and no host is switched off"),
             Setting::new("budget", "1 to 31", "half of the hosts", "2")
-                .means("how many automatic fences may begin within `budget_window`"),
+                .with_description("how many automatic fences may begin within `budget_window`"),
             Setting::new("budget_window", "time", "10min", "\"10min\"")
-                .means("the period for which `budget` limits the number of fences"),
+                .with_description("the period for which `budget` limits the number of fences"),
             Setting::new("after_off", "on or off", "on", "\"off\"")
-                .means("whether a fenced host is powered on again"),
+                .with_description("whether a fenced host is powered on again"),
             Setting::new("after_power_failure", "on or off", "off", "\"on\"")
-                .means("whether hosts that are off because of a power failure are powered on when the power is back"),
-            Setting::new("power_from", "cluster or site", "cluster", "\"site\"").means(
+                .with_description("whether hosts that are off because of a power failure are powered on when the power is back"),
+            Setting::new("power_from", "cluster or site", "cluster", "\"site\"").with_description(
                 "which hosts can reach the BMCs and other power switches of a host. With site, only hosts of the same site use them",
             ),
             Setting::new("quarantine_after", "0 to 4", "3", "0")
-                .means("a host that is fenced this many times within `quarantine_window` stays off until you run `palisade unfence`. 0 disables this limit"),
+                .with_description("a host that is fenced this many times within `quarantine_window` stays off until you run `palisade unfence`. 0 disables this limit"),
             Setting::new("quarantine_window", "time", "1h", "\"1h\"")
-                .means("the period in which fences are counted for `quarantine_after`"),
+                .with_description("the period in which fences are counted for `quarantine_after`"),
         ],
     );
 
 /// Limits on fencing and what follows a fence.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Fencing {
+pub struct FencingSettings {
     /// The most automatic fences within [`Self::budget_window`] (SAFE-8); at least 1, half of the hosts by default.
     pub budget: u32,
     /// The window in which the budget counts.
     pub budget_window: Duration,
     /// The treatment of the power once the host is proven off.
-    pub after_off: AfterOff,
+    pub after_off: PowerAfterFence,
     /// Whether fences are ordered, or only recorded.
     pub mode: FencingMode,
     /// So many fences of one host within [`Self::quarantine_window`] keep it out until an operator lets it return (SAFE-8);
@@ -49,9 +49,9 @@ pub struct Fencing {
     /// The window in which the fences of one host count.
     pub quarantine_window: Duration,
     /// Whether hosts that are off because of a power failure are powered on after it.
-    pub ends_power_failure: bool,
+    pub powers_on_after_outage: bool,
     /// Whether the devices that switch the power of a host can be reached only from its own site.
-    pub power_from_own_site: bool,
+    pub power_devices_site_local: bool,
 }
 
 /// Whether fences are ordered.
@@ -66,7 +66,7 @@ pub enum FencingMode {
 
 /// The treatment of a fenced host's power.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum AfterOff {
+pub enum PowerAfterFence {
     /// Give it back, so that the host can return; never to one that has left.
     #[default]
     On,
@@ -77,59 +77,66 @@ pub enum AfterOff {
 #[derive(Deserialize, Default)]
 #[serde(deny_unknown_fields, expecting = "a table")]
 pub(crate) struct RawFencing {
-    budget: Option<Number>,
-    budget_window: Option<Text>,
-    after_off: Option<Text>,
-    after_power_failure: Option<Text>,
-    mode: Option<Text>,
-    pub(crate) power_from: Option<Text>,
-    quarantine_after: Option<Number>,
-    quarantine_window: Option<Text>,
+    budget: Option<SpannedNumber>,
+    budget_window: Option<SpannedText>,
+    after_off: Option<SpannedText>,
+    after_power_failure: Option<SpannedText>,
+    mode: Option<SpannedText>,
+    pub(crate) power_from: Option<SpannedText>,
+    quarantine_after: Option<SpannedNumber>,
+    quarantine_window: Option<SpannedText>,
 }
 
-impl Source<'_> {
-    pub(crate) fn fencing(&self, raw: &RawFencing, hosts: usize) -> Result<Fencing, ConfigError> {
+impl ConfigReader<'_> {
+    pub(crate) fn read_fencing(
+        &self,
+        raw: &RawFencing,
+        hosts: usize,
+    ) -> Result<FencingSettings, ConfigError> {
         // SAFE-8: by default at most floor(n/2) fences in 10 minutes.
         let budget = match &raw.budget {
-            Some(budget) => self.number(budget, 1..=31, "fencing.budget")?,
+            Some(budget) => self.read_number(budget, 1..=31, "fencing.budget")?,
             None => u32::try_from(hosts / 2).unwrap_or(1).max(1),
         };
         let after_off = match &raw.after_off {
-            Some(text) => {
-                self.choice(text, "`after_off`", &[("on", AfterOff::On), ("off", AfterOff::Off)])?
-            }
-            None => AfterOff::On,
+            Some(text) => self.read_choice(
+                text,
+                "`after_off`",
+                &[("on", PowerAfterFence::On), ("off", PowerAfterFence::Off)],
+            )?,
+            None => PowerAfterFence::On,
         };
-        let budget_window = self.duration_or(raw.budget_window.as_ref(), Duration::secs(600))?;
+        let budget_window = self.read_duration_or(raw.budget_window.as_ref(), Duration::secs(600))?;
         let mode = match &raw.mode {
             Some(text) => {
                 let modes = [("enforce", FencingMode::Enforce), ("shadow", FencingMode::Shadow)];
-                self.choice(text, "fencing mode", &modes)?
+                self.read_choice(text, "fencing mode", &modes)?
             }
             None => FencingMode::Enforce,
         };
         let quarantine_after = match &raw.quarantine_after {
-            Some(fences) => self.number(fences, 0..=4, "fencing.quarantine_after")?,
+            Some(fences) => self.read_number(fences, 0..=4, "fencing.quarantine_after")?,
             None => 3,
         };
-        let quarantine_window = self.duration_or(raw.quarantine_window.as_ref(), Duration::secs(3600))?;
+        let quarantine_window =
+            self.read_duration_or(raw.quarantine_window.as_ref(), Duration::secs(3600))?;
         let ends_power_failure = match &raw.after_power_failure {
-            Some(text) => self.choice(text, "`after_power_failure`", &[("on", true), ("off", false)])?,
+            Some(text) => self.read_choice(text, "`after_power_failure`", &[("on", true), ("off", false)])?,
             None => false,
         };
         let power_from_own_site = match &raw.power_from {
-            Some(text) => self.choice(text, "`power_from`", &[("cluster", false), ("site", true)])?,
+            Some(text) => self.read_choice(text, "`power_from`", &[("cluster", false), ("site", true)])?,
             None => false,
         };
-        Ok(Fencing {
+        Ok(FencingSettings {
             budget,
             budget_window,
             after_off,
             mode,
             quarantine_after,
             quarantine_window,
-            ends_power_failure,
-            power_from_own_site,
+            powers_on_after_outage: ends_power_failure,
+            power_devices_site_local: power_from_own_site,
         })
     }
 }

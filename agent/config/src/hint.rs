@@ -3,12 +3,12 @@
 
 use core::ops::Range;
 
+use crate::config_reader::{ConfigReader, printable};
 use crate::error::ConfigError;
 use crate::part::KINDS;
-use crate::reference::tables_with;
-use crate::setting::{Setting, nearest, one_of};
-use crate::shape::{settings_of, table_named};
-use crate::source::{Source, shown};
+use crate::reference::tables_with_setting;
+use crate::schema_check::{settings_of, table_named};
+use crate::setting::{Setting, closest_names, format_choices};
 
 /// A name that more tables have says nothing about the table that was meant.
 const OWNERS_MAX: usize = 2;
@@ -55,9 +55,9 @@ struct Section<'t> {
     around: Option<&'t str>,
 }
 
-impl<'t> Source<'t> {
+impl<'t> ConfigReader<'t> {
     /// An unknown key directly below the header of a table, and the settings that can stand there.
-    pub(crate) fn unknown_in_table(&self, span: Range<usize>, key: &str, here: &[Setting]) -> ConfigError {
+    pub(crate) fn unknown_key_error(&self, span: Range<usize>, key: &str, here: &[Setting]) -> ConfigError {
         let written = self.section(span.start).map(|section| section.written).unwrap_or_default();
         let mut holders: Vec<&Setting> =
             here.iter().filter(|one| inner_keys(one).any(|own| own == key)).collect();
@@ -66,21 +66,27 @@ impl<'t> Source<'t> {
         }
         let holders: Vec<&str> = holders.iter().map(|holder| holder.name).collect();
         let names: Vec<&str> = here.iter().map(|setting| setting.name).collect();
-        let near = nearest(key, names.iter().copied());
+        let near = closest_names(key, names.iter().copied());
         let near_inside = here.iter().filter(|one| written.contains(&one.name)).find_map(|one| {
-            let near = nearest(key, inner_keys(one)).first().copied()?;
+            let near = closest_names(key, inner_keys(one)).first().copied()?;
             Some(format!("did you mean `{near}` in `{}`?", one.name))
         });
-        let owners = Some(tables_with(key)).filter(|owners| (1..=OWNERS_MAX).contains(&owners.len()));
+        let owners = Some(tables_with_setting(key)).filter(|owners| (1..=OWNERS_MAX).contains(&owners.len()));
         let elsewhere =
             owners.map(|owners| format!("it is meant for {}, move it there", owners.join(" or ")));
         let help = match (near.as_slice(), holders.as_slice(), elsewhere) {
-            ([], [_, ..], _) => format!("move it into {}", one_of(&holders)),
+            ([], [_, ..], _) => format!("move it into {}", format_choices(&holders)),
             ([_, ..], [_, ..], _) => {
-                format!("did you mean {}? Otherwise, move it into {}", one_of(&near), one_of(&holders))
+                format!(
+                    "did you mean {}? Otherwise, move it into {}",
+                    format_choices(&near),
+                    format_choices(&holders)
+                )
             }
-            ([_, ..], [], None) => format!("did you mean {}?", one_of(&near)),
-            ([_, ..], [], Some(elsewhere)) => format!("did you mean {}? If {elsewhere}", one_of(&near)),
+            ([_, ..], [], None) => format!("did you mean {}?", format_choices(&near)),
+            ([_, ..], [], Some(elsewhere)) => {
+                format!("did you mean {}? If {elsewhere}", format_choices(&near))
+            }
             ([], [], None) => near_inside.unwrap_or_else(|| valid(&names)),
             ([], [], Some(elsewhere)) => {
                 near_inside.unwrap_or_else(|| format!("if {elsewhere}. Otherwise, {}", valid(&names)))
@@ -90,7 +96,12 @@ impl<'t> Source<'t> {
     }
 
     /// An unknown key in a table within a table, and the settings that can stand there.
-    pub(crate) fn unknown(&self, span: Range<usize>, key: &str, here: &[&str]) -> ConfigError {
+    pub(crate) fn unknown_nested_key_error(
+        &self,
+        span: Range<usize>,
+        key: &str,
+        here: &[&str],
+    ) -> ConfigError {
         let outside = self.section(span.start).and_then(|section| {
             // A part is a thing of its own, never a setting that has slipped into other braces.
             let mut outer =
@@ -105,10 +116,10 @@ impl<'t> Source<'t> {
             let other = outer.find(|one| has(one, key) && !here.iter().any(|own| has(one, own)))?;
             Some(format!("move it into `{}`", other.name))
         });
-        let help = match (nearest(key, here.iter().copied()).as_slice(), outside) {
+        let help = match (closest_names(key, here.iter().copied()).as_slice(), outside) {
             ([], None) => valid(here),
             ([], Some(outside)) => format!("{outside}. Otherwise, {}", valid(here)),
-            (near, _) => format!("did you mean {}?", one_of(near)),
+            (near, _) => format!("did you mean {}?", format_choices(near)),
         };
         self.not_a_setting(span, key, here, help)
     }
@@ -118,7 +129,7 @@ impl<'t> Source<'t> {
         let help = other.map_or(help, |(.., hint)| (*hint).to_owned());
         // SAFE-6: what follows an unknown key may be a secret.
         let end = span.end;
-        self.error(span, format!("`{}` is not a valid setting here", shown(key)), help)
+        self.error(span, format!("`{}` is not a valid setting here", printable(key)), help)
             .with_excerpt_until(self.text, end)
     }
 
@@ -190,7 +201,7 @@ fn first_key(text: &str) -> (&str, &str) {
 /// The settings within a setting that is a table or a list of tables, as far as the reference names them.
 fn inner_keys(setting: &Setting) -> impl Iterator<Item = &'static str> + use<> {
     let of_example = setting.example.split(" = ").filter_map(|before| before.rsplit(' ').next());
-    let of_meaning = setting.meaning.split('`').skip(1).step_by(2);
+    let of_meaning = setting.description.split('`').skip(1).step_by(2);
     let has_tables = setting.example.contains('{');
     let is_key =
         move |word: &&str| has_tables && word.chars().all(|char| char.is_ascii_lowercase() || char == '_');

@@ -28,7 +28,7 @@ enum IsolationObstacle<'a> {
 impl Cluster {
     /// Whether another host may start the workload once `host` is isolated, whichever level of its devices has proven that.
     #[must_use]
-    pub fn isolation_frees(&self, host: HostId, workload: &Workload) -> bool {
+    pub fn isolation_allows_failover(&self, host: HostId, workload: &Workload) -> bool {
         self.isolation_obstacle(host, workload).is_none()
     }
 
@@ -36,24 +36,24 @@ impl Cluster {
         let Some(device) = self.isolating_devices(host).next() else {
             return Some(IsolationObstacle::NoDevice);
         };
-        if workload.copies_data() {
+        if workload.is_replicated() {
             return Some(IsolationObstacle::ReplicatedData);
         }
         if device.effect == FenceEffect::Storage
             && let Some(storage) =
-                workload.storage.iter().find(|storage| !self.every_level_blocks(host, storage))
+                workload.required_storages.iter().find(|storage| !self.every_level_blocks(host, storage))
         {
             return Some(IsolationObstacle::StorageNotBlocked(storage));
         }
         // SAFE-1: a host that only other hosts or routers block still answers clients.
         if device.effect == FenceEffect::Network
             && workload.has_address()
-            && !self.keeps_clients_out(host)
+            && !self.isolation_blocks_clients(host)
             && !mutant::is_active(Mutant::WallFreesAddress)
         {
             return Some(IsolationObstacle::ClientsReachHost);
         }
-        if !workload.proofs.contains(&device.effect) {
+        if !workload.accepted_isolation.contains(&device.effect) {
             return Some(IsolationObstacle::ProofNotAccepted(device.effect));
         }
         None
@@ -67,7 +67,7 @@ impl Cluster {
     fn every_level_blocks(&self, host: HostId, storage: &String) -> bool {
         let level_blocks = |level| {
             self.isolating_devices(host)
-                .any(|device| device.level == level && device.storage.contains(storage))
+                .any(|device| device.level == level && device.blocked_storages.contains(storage))
         };
         self.isolating_devices(host).all(|device| level_blocks(device.level))
     }
@@ -103,9 +103,12 @@ impl Cluster {
 
     /// Whether a device blocks some of the workload's storage, and the owner has not ruled that proof out.
     fn expects_storage_fencing(&self, host: HostId, workload: &Workload) -> bool {
-        let is_declined = workload.has_written_proofs && !workload.proofs.contains(&FenceEffect::Storage);
-        let mut blocked = self.isolating_devices(host).flat_map(|device| &device.storage);
-        !is_declined && !workload.copies_data() && blocked.any(|storage| workload.storage.contains(storage))
+        let is_declined =
+            workload.has_explicit_isolation && !workload.accepted_isolation.contains(&FenceEffect::Storage);
+        let mut blocked = self.isolating_devices(host).flat_map(|device| &device.blocked_storages);
+        !is_declined
+            && !workload.is_replicated()
+            && blocked.any(|storage| workload.required_storages.contains(storage))
     }
 }
 
@@ -123,7 +126,7 @@ impl IsolationObstacle<'_> {
             Self::ProofNotAccepted(FenceEffect::Network) => {
                 "If the workload reaches all shared data over the network, write proofs = [\"network_cut\"]. Otherwise add a [watchdog]"
             }
-            Self::ProofNotAccepted(FenceEffect::Storage) if workload.storage.is_empty() => {
+            Self::ProofNotAccepted(FenceEffect::Storage) if workload.required_storages.is_empty() => {
                 "The workload has no `storage`. Name the storage that holds its data, or add a [watchdog]"
             }
             Self::ProofNotAccepted(FenceEffect::Storage) if workload.has_address() => {

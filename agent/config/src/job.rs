@@ -15,29 +15,33 @@ pub struct JobStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub workload: Option<String>,
     /// How often it should run.
-    pub every_ms: u64,
+    #[serde(rename = "every_ms")]
+    pub interval_ms: u64,
     /// Why this host does not run it at present.
-    pub not_here: Option<String>,
+    #[serde(rename = "not_here")]
+    pub not_run_here_reason: Option<String>,
     /// Absent while no run is under way.
-    pub progress: Option<Progress>,
+    pub progress: Option<JobProgress>,
     /// How long ago the last successful run began.
-    pub succeeded_ms: Option<u64>,
+    #[serde(rename = "succeeded_ms")]
+    pub last_success_ago_ms: Option<u64>,
     /// Why the last run failed.
     pub failure: Option<String>,
     /// What is wrong although the last run succeeded.
     pub warning: Option<String>,
     /// The kind of the failure or warning.
-    pub cause: Option<Cause>,
+    pub cause: Option<JobFailureCause>,
     /// The result of the last run in words.
     pub result: Option<String>,
     /// What the last successful proof by restoring has measured.
-    pub proof: Option<Proof>,
+    #[serde(rename = "proof")]
+    pub last_restore_test: Option<PassedRestoreTest>,
 }
 
 /// How far a run is.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Progress {
+pub struct JobProgress {
     /// What it does now.
     pub step: String,
     /// So many bytes are done.
@@ -51,13 +55,15 @@ pub struct Progress {
 /// A backup that was restored and has answered.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Proof {
+pub struct PassedRestoreTest {
     /// When the proof began, in ms since 1970.
-    pub time_ms: u64,
+    #[serde(rename = "time_ms")]
+    pub started_unix_ms: u64,
     /// The backup, as the tool names it.
     pub snapshot: String,
     /// How old the restored data was: so much would have been lost.
-    pub loss_ms: u64,
+    #[serde(rename = "loss_ms")]
+    pub data_age_ms: u64,
     /// From the begin of the restore to the answer of the copy.
     pub recovery_ms: u64,
 }
@@ -65,17 +71,19 @@ pub struct Proof {
 /// The kinds of trouble that monitoring tells apart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Cause {
+pub enum JobFailureCause {
     /// The repository does not answer.
     Unreachable,
     /// A disk has no room.
     Full,
     /// The password does not open the repository.
-    Password,
+    #[serde(rename = "password")]
+    WrongPassword,
     /// Another program has locked the repository.
     Locked,
     /// A backup is less than half as large as the one before.
-    Shrank,
+    #[serde(rename = "shrank")]
+    BackupShrank,
     /// Stored or live data is damaged.
     Corrupt,
     /// The run makes no progress.

@@ -18,8 +18,8 @@ impl MachineId {
         if lengths != [8, 4, 4, 4, 12] && lengths != [32] {
             return None;
         }
-        let bytes = hex(&groups.concat())?;
-        (!is_blank(&bytes)).then_some(Self(bytes))
+        let bytes = parse_hex(&groups.concat())?;
+        (!is_blank_uuid(&bytes)).then_some(Self(bytes))
     }
 
     /// The sixteen bytes in the order of the text.
@@ -48,12 +48,12 @@ impl fmt::Debug for MachineId {
 }
 
 /// Thirty-two hexadecimal digits as sixteen bytes.
-pub(crate) fn hex(text: &str) -> Option<[u8; 16]> {
+pub(crate) fn parse_hex(text: &str) -> Option<[u8; 16]> {
     hex::FromHex::from_hex(text).ok()
 }
 
 /// A name that names nobody.
-pub(crate) fn is_blank(bytes: &[u8; 16]) -> bool {
+pub(crate) fn is_blank_uuid(bytes: &[u8; 16]) -> bool {
     DeviceIdentity(hex_digits(*bytes)).is_blank()
 }
 

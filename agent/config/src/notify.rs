@@ -11,77 +11,77 @@ use palisade_proto::Duration;
 use serde::{Deserialize, Serialize};
 use toml::Spanned;
 
+use crate::config_reader::{ConfigReader, SeenValues, SpannedText};
 use crate::error::ConfigError;
 use crate::secret::{RawSecret, SecretRef};
-use crate::setting::{Setting, Table};
-use crate::source::{Occurrences, Source, Text};
-pub use mail::{Mail, Relay};
+use crate::setting::{Setting, SettingsTable};
+pub use mail::{Mail, SmtpRelay};
 use webhook::RawWebhook;
-pub use webhook::{Piece, Webhook, WebhookFormat, Worded, is_webhook_url};
+pub use webhook::{MaybeSecret, TemplatePiece, Webhook, WebhookFormat, is_webhook_url};
 
 /// The most channels of a cluster (SAFE-12): the hosts keep what each one has answered.
 const CHANNELS_MAX: usize = 8;
 const REPEAT: Duration = Duration::secs(15 * 60);
 const PING_EVERY: Duration = Duration::secs(60);
 
-pub(crate) const TABLE: Table = Table::new(
+pub(crate) const TABLE: SettingsTable = SettingsTable::new(
     "[[notify]]",
     "A channel for notifications. Each channel needs exactly one of `mail`, `webhook`, `command` and `ping`.",
     &[
-        Setting::needed("name", "name", "\"night\"").means("the channel's name in messages and commands"),
+        Setting::required("name", "name", "\"night\"").with_description("the channel's name in messages and commands"),
         Setting::new("mail", "list of mail addresses", "needed without another way", "[\"ops@example.org\"]")
-            .means("sends a mail to these addresses by the host's `sendmail`, or by `smtp`"),
-        Setting::new("from", "mail address", "chosen by `sendmail`", "\"palisade@example.org\"").means("the sender of the mail. `smtp` needs it"),
+            .with_description("sends a mail to these addresses by the host's `sendmail`, or by `smtp`"),
+        Setting::new("from", "mail address", "chosen by `sendmail`", "\"palisade@example.org\"").with_description("the sender of the mail. `smtp` needs it"),
         Setting::new("smtp", "smtp:// or smtps:// address", "none", "\"smtp://mail.example.org:587\"")
-            .means("the relay that takes the mail. smtp:// needs STARTTLS if there is a `username` or a `ca`, and is not encrypted otherwise"),
-        Setting::new("username", "text", "none", "\"palisade\"").means("the login at the relay"),
-        Setting::new("password", "secret", "needed with username", "{ file = \"/etc/palisade/smtp.pass\" }").means("its password"),
+            .with_description("the relay that takes the mail. smtp:// needs STARTTLS if there is a `username` or a `ca`, and is not encrypted otherwise"),
+        Setting::new("username", "text", "none", "\"palisade\"").with_description("the login at the relay"),
+        Setting::new("password", "secret", "needed with username", "{ file = \"/etc/palisade/smtp.pass\" }").with_description("its password"),
         Setting::new("webhook", "table", "needed without another way", "{ url = \"https://chat.example.org/hooks/ops\" }")
-            .means("posts to this `url` by `curl`. If the URL contains a secret, write it into a file, and name the `file` or the `credential` instead"),
+            .with_description("posts to this `url` by `curl`. If the URL contains a secret, write it into a file, and name the `file` or the `credential` instead"),
         Setting::new("format", "json, slack, discord, teams, telegram, ntfy, pagerduty or alertmanager", "by the URL, or else json", "\"slack\"")
-            .means("the service behind the webhook"),
+            .with_description("the service behind the webhook"),
         Setting::new("routing_key", "secret", "needed for pagerduty", "{ file = \"/etc/palisade/pagerduty.key\" }")
-            .means("the integration key of the service in PagerDuty"),
+            .with_description("the integration key of the service in PagerDuty"),
         Setting::new("template", "text", "none", "\"{{subject}}\"")
-            .means("the body of the request, instead of a `format`. It can contain {{id}}, {{cluster}}, {{state}}, {{event}}, {{subject}} and {{text}}"),
+            .with_description("the body of the request, instead of a `format`. It can contain {{id}}, {{cluster}}, {{state}}, {{event}}, {{subject}} and {{text}}"),
         Setting::new("headers", "table", "none", "{ Authorization = { file = \"/etc/palisade/chat.token\" } }")
-            .means("more headers of the request. Each value is a text or a secret"),
-        Setting::new("proxy", "URL", "none", "\"http://proxy.lan:3128\"").means("the proxy for a webhook or a ping"),
-        Setting::new("ca", "path", "those of the system", "\"/etc/palisade/ca.pem\"").means("the certificates by which the server or the relay is known"),
+            .with_description("more headers of the request. Each value is a text or a secret"),
+        Setting::new("proxy", "URL", "none", "\"http://proxy.lan:3128\"").with_description("the proxy for a webhook or a ping"),
+        Setting::new("ca", "path", "those of the system", "\"/etc/palisade/ca.pem\"").with_description("the certificates by which the server or the relay is known"),
         Setting::new("ping", "table", "needed without another way", "{ url = \"https://monitor.example.org/ping/shop\" }")
-            .means("gets this URL regularly while no incident with one of the `events` is open, so that a server elsewhere notices a dead cluster"),
+            .with_description("gets this URL regularly while no incident with one of the `events` is open, so that a server elsewhere notices a dead cluster"),
         Setting::new("command", "command", "needed without another way", "[\"/usr/local/bin/send-sms\"]")
-            .means("runs this program, with the message as JSON on its standard input"),
+            .with_description("runs this program, with the message as JSON on its standard input"),
         Setting::new("events", "list of down, lost, alarm, drill and plan", "all, or down for a ping", "[\"down\", \"lost\"]")
-            .means("which events are sent to this channel"),
+            .with_description("which events are sent to this channel"),
         Setting::new("repeat", "time, or never", "15min, or 1min for a ping", "\"1h\"")
-            .means("an incident that is not over is sent again after this time, until an operator acknowledges it"),
+            .with_description("an incident that is not over is sent again after this time, until an operator acknowledges it"),
     ],
 );
 
 /// One way to reach people.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Channel {
+pub struct NotifyChannel {
     /// Its name in messages and commands.
     pub name: String,
     /// How a message is sent.
-    pub by: SentBy,
+    pub transport: NotifyTransport,
     /// The events that it gets; never empty.
     pub events: Vec<NotifyEvent>,
     /// After how long an incident is sent again. `None`: never.
-    pub repeat: Option<Duration>,
+    pub repeat_interval: Option<Duration>,
 }
 
 /// How a message is sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum SentBy {
+pub enum NotifyTransport {
     /// By mail.
     Mail(Mail),
     /// By a POST.
     Webhook(Webhook),
     /// No message is sent, but a regular GET while all is well.
-    Ping(Webhook),
+    HealthPing(Webhook),
     /// By this program.
     Command(Vec<String>),
 }
@@ -91,9 +91,11 @@ pub enum SentBy {
 #[serde(rename_all = "snake_case")]
 pub enum NotifyEvent {
     /// A workload is down, or a host has no quorum.
-    Down,
+    #[serde(rename = "down")]
+    WorkloadOrQuorumDown,
     /// A host was lost and is proven dead.
-    Lost,
+    #[serde(rename = "lost")]
+    HostLost,
     /// Any other problem.
     Alarm,
     /// A drill is announced, or has ended.
@@ -109,28 +111,32 @@ impl fmt::Display for NotifyEvent {
 }
 
 const EVENTS: [(&str, NotifyEvent); 5] = [
-    ("down", NotifyEvent::Down),
-    ("lost", NotifyEvent::Lost),
+    ("down", NotifyEvent::WorkloadOrQuorumDown),
+    ("lost", NotifyEvent::HostLost),
     ("alarm", NotifyEvent::Alarm),
     ("drill", NotifyEvent::Drill),
     ("plan", NotifyEvent::Plan),
 ];
 
-impl Channel {
+impl NotifyChannel {
     /// The name of the job that sends its messages.
     #[must_use]
-    pub fn job(&self) -> String {
+    pub fn job_name(&self) -> String {
         format!("notify-{}", self.name)
     }
 
     /// Its request, if it makes one.
     #[must_use]
     pub fn webhook(&self) -> Option<&Webhook> {
-        if let SentBy::Webhook(webhook) | SentBy::Ping(webhook) = &self.by { Some(webhook) } else { None }
+        if let NotifyTransport::Webhook(webhook) | NotifyTransport::HealthPing(webhook) = &self.transport {
+            Some(webhook)
+        } else {
+            None
+        }
     }
 
-    fn relay(&self) -> Option<&Relay> {
-        if let SentBy::Mail(mail) = &self.by { mail.relay.as_ref() } else { None }
+    fn relay(&self) -> Option<&SmtpRelay> {
+        if let NotifyTransport::Mail(mail) = &self.transport { mail.relay.as_ref() } else { None }
     }
 
     /// Its secrets, each with its name.
@@ -150,35 +156,38 @@ impl Channel {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
 pub(crate) struct RawChannel {
-    name: Text,
-    mail: Option<Spanned<Vec<Text>>>,
-    from: Option<Text>,
-    smtp: Option<Text>,
-    username: Option<Text>,
+    name: SpannedText,
+    mail: Option<Spanned<Vec<SpannedText>>>,
+    from: Option<SpannedText>,
+    smtp: Option<SpannedText>,
+    username: Option<SpannedText>,
     password: Option<Spanned<RawSecret>>,
     webhook: Option<Spanned<RawWebhook>>,
-    format: Option<Text>,
+    format: Option<SpannedText>,
     routing_key: Option<Spanned<RawSecret>>,
-    template: Option<Text>,
+    template: Option<SpannedText>,
     headers: Option<Spanned<BTreeMap<String, Spanned<toml::Value>>>>,
-    proxy: Option<Text>,
-    ca: Option<Text>,
+    proxy: Option<SpannedText>,
+    ca: Option<SpannedText>,
     ping: Option<Spanned<RawWebhook>>,
-    command: Option<Spanned<Vec<Text>>>,
-    events: Option<Spanned<Vec<Text>>>,
-    repeat: Option<Text>,
+    command: Option<Spanned<Vec<SpannedText>>>,
+    events: Option<Spanned<Vec<SpannedText>>>,
+    repeat: Option<SpannedText>,
 }
 
-impl Source<'_> {
-    pub(crate) fn channels(&self, raw: &[Spanned<RawChannel>]) -> Result<Vec<Channel>, ConfigError> {
+impl ConfigReader<'_> {
+    pub(crate) fn read_channels(
+        &self,
+        raw: &[Spanned<RawChannel>],
+    ) -> Result<Vec<NotifyChannel>, ConfigError> {
         if let Some(one) = raw.get(CHANNELS_MAX) {
             let what = format!("the file has more than {CHANNELS_MAX} channels for notifications");
             return Err(self.error(one.span(), what, "write several recipients into one `mail`"));
         }
-        let mut names = Occurrences::new();
+        let mut names = SeenValues::new();
         let channel = |raw: &RawChannel| {
-            let name = self.label(&raw.name, "channel")?;
-            self.once(
+            let name = self.read_safe_name(&raw.name, "channel")?;
+            self.check_unique(
                 &mut names,
                 name.clone(),
                 raw.name.span(),
@@ -186,25 +195,25 @@ impl Source<'_> {
                 "write another name",
             )?;
             let events = match &raw.events {
-                Some(events) => self.choices(events, "event", &EVENTS)?,
-                None if raw.ping.is_some() => vec![NotifyEvent::Down],
+                Some(events) => self.read_choices(events, "event", &EVENTS)?,
+                None if raw.ping.is_some() => vec![NotifyEvent::WorkloadOrQuorumDown],
                 None => EVENTS.map(|(_, event)| event).to_vec(),
             };
             let repeat = match &raw.repeat {
-                text if raw.ping.is_some() => Some(self.duration_or(text.as_ref(), PING_EVERY)?),
+                text if raw.ping.is_some() => Some(self.read_duration_or(text.as_ref(), PING_EVERY)?),
                 Some(text) if text.get_ref().eq_ignore_ascii_case("never") => None,
-                text => Some(self.duration_or(text.as_ref(), REPEAT)?),
+                text => Some(self.read_duration_or(text.as_ref(), REPEAT)?),
             };
-            Ok(Channel { by: self.sent_by(raw)?, name, events, repeat })
+            Ok(NotifyChannel { transport: self.sent_by(raw)?, name, events, repeat_interval: repeat })
         };
         raw.iter().map(Spanned::get_ref).map(channel).collect()
     }
 
-    fn sent_by(&self, raw: &RawChannel) -> Result<SentBy, ConfigError> {
+    fn sent_by(&self, raw: &RawChannel) -> Result<NotifyTransport, ConfigError> {
         let (is_mail, is_relayed, is_webhook) =
             (raw.mail.is_some(), raw.smtp.is_some(), raw.webhook.is_some());
         let is_request = is_webhook || raw.ping.is_some();
-        let text = |text: &Option<Text>| text.as_ref().map(Spanned::span);
+        let text = |text: &Option<SpannedText>| text.as_ref().map(Spanned::span);
         for (name, place, is_used, needs) in [
             ("from", text(&raw.from), is_mail, "`mail`"),
             ("smtp", text(&raw.smtp), is_mail, "`mail`"),
@@ -224,10 +233,10 @@ impl Source<'_> {
             }
         }
         match (&raw.mail, &raw.webhook, &raw.ping, &raw.command) {
-            (Some(to), None, None, None) => self.mail(to, raw).map(SentBy::Mail),
-            (None, Some(url), None, None) => self.webhook(url, raw).map(SentBy::Webhook),
-            (None, None, Some(url), None) => self.webhook(url, raw).map(SentBy::Ping),
-            (None, None, None, Some(words)) => self.words(words).map(SentBy::Command),
+            (Some(to), None, None, None) => self.read_mail(to, raw).map(NotifyTransport::Mail),
+            (None, Some(url), None, None) => self.read_webhook(url, raw).map(NotifyTransport::Webhook),
+            (None, None, Some(url), None) => self.read_webhook(url, raw).map(NotifyTransport::HealthPing),
+            (None, None, None, Some(words)) => self.read_command(words).map(NotifyTransport::Command),
             _ => {
                 let what = format!(
                     "channel `{}` needs exactly one of `mail`, `webhook`, `command` and `ping`",
@@ -242,7 +251,7 @@ impl Source<'_> {
 #[cfg(test)]
 mod tests {
     use crate::cluster::Cluster;
-    use crate::files;
+    use crate::referenced_files;
 
     fn parse(settings: &str) -> Result<Cluster, String> {
         let text = format!(
@@ -292,7 +301,7 @@ mod tests {
                 "/k /u /r /h /c",
             ),
         ] {
-            let files = files::files(&parse(settings).unwrap());
+            let files = referenced_files::required_files(&parse(settings).unwrap());
             assert_eq!(
                 files.iter().map(|(path, _)| path.display().to_string()).collect::<Vec<_>>().join(" "),
                 expected

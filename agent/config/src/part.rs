@@ -9,27 +9,27 @@ mod compose;
 mod container;
 mod copy;
 mod drbd;
+mod exclusive_resource;
 mod libvirt;
 mod ocf;
 mod postgres;
+mod raw;
 mod systemd;
-mod thing;
-mod written;
 
 use palisade_proto::Duration;
 use serde::Deserialize as _;
 use serde::de::DeserializeOwned;
 use toml::de::ValueDeserializer;
 
+use crate::config_reader::ConfigReader;
 use crate::error::ConfigError;
 use crate::probe::Probe;
 use crate::setting::Setting;
-use crate::source::Source;
 
 pub use container::{ContainerEngine, ContainerSet};
-pub(crate) use thing::{Starts, Thing};
-pub(crate) use written::PARTS_MAX;
-pub(crate) use written::{PARTS, RawPart};
+pub(crate) use exclusive_resource::{ExclusiveResource, ExclusiveResources};
+pub(crate) use raw::PARTS_MAX;
+pub(crate) use raw::{PARTS_KEY, RawPart};
 
 /// One part of a workload.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,7 +42,7 @@ pub struct Part {
     /// How long a graceful stop may take; `None`: as long as its unit or agent says.
     pub stop_timeout: Option<Duration>,
     /// Whether the file has that time.
-    pub(crate) is_stop_timeout_written: bool,
+    pub(crate) has_explicit_stop_timeout: bool,
     /// The check whether this part answers.
     pub check: Option<Probe>,
     /// The only site at which this part exists.
@@ -51,39 +51,39 @@ pub struct Part {
 
 /// How a person hands over a part that runs without the agent.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct HandOver {
+pub struct HandOverInstructions {
     /// A description for people.
-    pub what: String,
+    pub description: String,
     /// The program that tells whether it runs, with its arguments.
-    pub ask: Vec<String>,
+    pub status_command: Vec<String>,
     /// A line that this program prints if the part runs.
-    pub runs: String,
+    pub running_output: String,
     /// A file that exists while the part runs, for a program that fails without its daemon.
-    pub file: Option<String>,
+    pub running_file: Option<String>,
     /// The shell command that ends it for good.
-    pub end: String,
+    pub stop_command: String,
 }
 
 /// A kind of part: how its table is read and checked.
-pub(crate) trait Kind: Sized {
+pub(crate) trait PartDefinition: Sized {
     /// Its key in `[[workload]]`.
     const NAME: &'static str;
     /// The setting that its table may be shortened to: `systemd = "db.service"`.
-    const SHORT: Option<&'static str> = None;
+    const SHORTHAND_SETTING: Option<&'static str> = None;
     /// Its table as it stands in the file.
     const EXAMPLE: &'static str;
     /// A description for the reference of the settings.
-    const MEANING: &'static str;
+    const DESCRIPTION: &'static str;
     /// How long a start and a stop may take where nothing is written; `None`: as long as the part itself says.
-    const TIME_OUTS: [Option<Duration>; 2] = [Some(Duration::secs(30)), Some(Duration::secs(60))];
+    const DEFAULT_TIMEOUTS: [Option<Duration>; 2] = [Some(Duration::secs(30)), Some(Duration::secs(60))];
 
     /// The table as it is written.
     type Raw: DeserializeOwned;
 
-    fn check(raw: &Self::Raw, source: &Source<'_>) -> Result<Self, ConfigError>;
+    fn from_raw(raw: &Self::Raw, source: &ConfigReader<'_>) -> Result<Self, ConfigError>;
 
     /// SAFE-1: what two workloads must not both start.
-    fn starts(raw: &Self::Raw) -> Starts;
+    fn exclusive_resources(raw: &Self::Raw) -> ExclusiveResources;
 
     /// Which one it is among others of its kind, for people; empty: nothing tells it from them.
     fn title(&self) -> String {
@@ -91,39 +91,43 @@ pub(crate) trait Kind: Sized {
     }
 
     /// Whether it may move to another host without an end.
-    fn migrates(&self) -> bool {
+    fn can_migrate(&self) -> bool {
         false
     }
 
     /// SAFE-1: whether a host without its storage still does harm with it.
-    fn harms_without_storage(&self) -> bool {
+    fn is_harmful_without_storage(&self) -> bool {
         false
     }
 
     /// Whether each host of the workload keeps a copy of its data.
-    fn copies_data(&self) -> bool {
+    fn is_replicated(&self) -> bool {
         false
     }
 
     /// `None`: only its own programs know whether it runs.
-    fn hand_over(&self) -> Option<HandOver> {
+    fn hand_over_instructions(&self) -> Option<HandOverInstructions> {
         None
     }
 
-    fn read(table: ValueDeserializer<'_>, source: &Source<'_>) -> Result<(Self, Starts), ConfigError> {
+    fn read(
+        table: ValueDeserializer<'_>,
+        source: &ConfigReader<'_>,
+    ) -> Result<(Self, ExclusiveResources), ConfigError> {
         let raw = Self::Raw::deserialize(table).map_err(|error| source.toml_error(&error))?;
-        Ok((Self::check(&raw, source)?, Self::starts(&raw)))
+        Ok((Self::from_raw(&raw, source)?, Self::exclusive_resources(&raw)))
     }
 }
 
-type Read = fn(ValueDeserializer<'_>, &Source<'_>) -> Result<(PartKind, Starts), ConfigError>;
+type Read =
+    fn(ValueDeserializer<'_>, &ConfigReader<'_>) -> Result<(PartKind, ExclusiveResources), ConfigError>;
 
 /// A kind as the reader of the file needs it.
-pub(crate) struct Entry {
+pub(crate) struct PartKindEntry {
     pub(crate) name: &'static str,
     pub(crate) setting: Setting,
-    pub(crate) short: Option<&'static str>,
-    time_outs: [Option<Duration>; 2],
+    pub(crate) shorthand_setting: Option<&'static str>,
+    default_timeouts: [Option<Duration>; 2],
     read: Read,
 }
 
@@ -147,46 +151,46 @@ macro_rules! kinds {
             /// Its kind, and which one it is, for people: `ocf heartbeat:nginx`.
             #[must_use]
             pub fn title(&self) -> String {
-                format!("{} {}", self.name(), self.which()).trim_end().to_owned()
+                format!("{} {}", self.name(), self.instance_name()).trim_end().to_owned()
             }
 
             /// Which one it is among others of its kind: `heartbeat:nginx`.
             #[must_use]
-            pub fn which(&self) -> String {
+            pub fn instance_name(&self) -> String {
                 match self { $( Self::$kind(part) => part.title(), )+ }
             }
 
             /// Whether it may move to another host without an end.
             #[must_use]
-            pub fn migrates(&self) -> bool {
-                match self { $( Self::$kind(part) => part.migrates(), )+ }
+            pub fn can_migrate(&self) -> bool {
+                match self { $( Self::$kind(part) => part.can_migrate(), )+ }
             }
 
             /// SAFE-1: whether a host without its storage still does harm with it.
             #[must_use]
-            pub fn harms_without_storage(&self) -> bool {
-                match self { $( Self::$kind(part) => part.harms_without_storage(), )+ }
+            pub fn is_harmful_without_storage(&self) -> bool {
+                match self { $( Self::$kind(part) => part.is_harmful_without_storage(), )+ }
             }
 
             /// Whether each host of the workload keeps a copy of its data.
             #[must_use]
-            pub fn copies_data(&self) -> bool {
-                match self { $( Self::$kind(part) => part.copies_data(), )+ }
+            pub fn is_replicated(&self) -> bool {
+                match self { $( Self::$kind(part) => part.is_replicated(), )+ }
             }
 
             /// How a person hands it over to the agent, if it can be seen without its own programs.
             #[must_use]
-            pub fn hand_over(&self) -> Option<HandOver> {
-                match self { $( Self::$kind(part) => part.hand_over(), )+ }
+            pub fn hand_over_instructions(&self) -> Option<HandOverInstructions> {
+                match self { $( Self::$kind(part) => part.hand_over_instructions(), )+ }
             }
         }
 
-        pub(crate) const KINDS: &[Entry] = &[
-            $( Entry {
+        pub(crate) const KINDS: &[PartKindEntry] = &[
+            $( PartKindEntry {
                 name: $kind::NAME,
-                setting: Setting::new($kind::NAME, "table", "none", $kind::EXAMPLE).means($kind::MEANING),
-                short: $kind::SHORT,
-                time_outs: $kind::TIME_OUTS,
+                setting: Setting::new($kind::NAME, "table", "none", $kind::EXAMPLE).with_description($kind::DESCRIPTION),
+                shorthand_setting: $kind::SHORTHAND_SETTING,
+                default_timeouts: $kind::DEFAULT_TIMEOUTS,
                 read: |table, source| {
                     $kind::read(table, source).map(|(part, starts)| (PartKind::$kind(part), starts))
                 },
@@ -214,5 +218,5 @@ kinds! { $
     address::Address,
     postgres::Postgres,
     drbd::Drbd,
-    copy::OwnCopy,
+    copy::CustomReplica,
 }

@@ -10,14 +10,14 @@ use toml::Spanned;
 
 use crate::backup::Backup;
 use crate::cluster::Cluster;
+use crate::config_reader::{ConfigReader, SeenValues, SpannedText};
 use crate::error::ConfigError;
 use crate::host::Host;
-use crate::setting::{Setting, Table};
-use crate::source::{Occurrences, Source, Text};
+use crate::setting::{Setting, SettingsTable};
 use crate::workload::Workload;
 use step::RawStep;
-pub use step::{Program, Step};
-pub use update::{UpdateStep, update_plan};
+pub use step::{PlanStep, ProgramStep};
+pub use update::{UpdateStep, update_plan_name};
 pub use upgrade::UpgradeStep;
 
 /// The most plans in the file (SAFE-12): each host keeps the last run of each.
@@ -26,17 +26,17 @@ pub(crate) const PLANS_MAX: usize = 64;
 pub(crate) const STEPS_MAX: usize = 100;
 
 /// The shipped plan that shuts the hosts down.
-pub const POWER_DOWN: &str = "power-down";
+pub const POWER_DOWN_PLAN: &str = "power-down";
 /// The job that looks whether the plans could run.
-pub const CHECK_PLANS: &str = "check-plans";
+pub const CHECK_PLANS_JOB: &str = "check-plans";
 
-pub(crate) const TABLE: Table = Table::new(
+pub(crate) const TABLE: SettingsTable = SettingsTable::new(
     "[[plan]]",
     "A list of steps that `palisade plan run` carries out, also if a host is lost meanwhile.",
     &[
-        Setting::needed("name", "name", "\"new-index\"").means("the plan's name. A plan with the name of a shipped plan replaces that one"),
-        Setting::new("about", "text", "none", "\"Rebuilds the search index of the shop\"").means("what the plan is for"),
-        Setting::needed("steps", "list of tables", "[ { stop = \"shop\" }, { run = [\"/usr/local/bin/reindex\"] }, { start = \"shop\" } ]").means(
+        Setting::required("name", "name", "\"new-index\"").with_description("the plan's name. A plan with the name of a shipped plan replaces that one"),
+        Setting::new("about", "text", "none", "\"Rebuilds the search index of the shop\"").with_description("what the plan is for"),
+        Setting::required("steps", "list of tables", "[ { stop = \"shop\" }, { run = [\"/usr/local/bin/reindex\"] }, { start = \"shop\" } ]").with_description(
             "each step has one of `stop`, `start`, `move`, `drain`, `undrain`, `backup`, `prove`, `restore`, `run`, `ask` and `notify`. /usr/share/doc/palisade/manual/reference/plans.md describes them",
         ),
     ],
@@ -49,16 +49,16 @@ pub struct Plan {
     /// Its name in messages and commands.
     pub name: String,
     /// What it is for; may be empty.
-    pub about: String,
+    pub description: String,
     /// Never empty.
-    pub steps: Vec<Step>,
+    pub steps: Vec<PlanStep>,
 }
 
 impl Plan {
     /// Whether it asks to which time it restores.
     #[must_use]
-    pub fn asks_time(&self) -> bool {
-        self.steps.iter().any(|step| matches!(step, Step::AskTime(_)))
+    pub fn asks_restore_time(&self) -> bool {
+        self.steps.iter().any(|step| matches!(step, PlanStep::AskRestoreTime(_)))
     }
 }
 
@@ -67,31 +67,31 @@ impl Cluster {
     #[must_use]
     pub fn all_plans(&self) -> Vec<Plan> {
         let is_kept = |shipped: &Plan| self.plans.iter().all(|own| own.name != shipped.name);
-        self.plans.iter().cloned().chain(shipped::plans(self).into_iter().filter(is_kept)).collect()
+        self.plans.iter().cloned().chain(shipped::shipped_plans(self).into_iter().filter(is_kept)).collect()
     }
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
 pub(crate) struct RawPlan {
-    name: Text,
-    about: Option<Text>,
+    name: SpannedText,
+    about: Option<SpannedText>,
     steps: Spanned<Vec<Spanned<RawStep>>>,
 }
 
 /// The things that steps can name.
-pub(crate) struct Named<'a> {
+pub(crate) struct PlanContext<'a> {
     pub(crate) hosts: &'a [Host],
     pub(crate) workloads: &'a [Workload],
     pub(crate) backups: &'a [Backup],
     pub(crate) has_channel: bool,
 }
 
-impl Source<'_> {
-    pub(crate) fn plans(
+impl ConfigReader<'_> {
+    pub(crate) fn read_plans(
         &self,
         raw: &[Spanned<RawPlan>],
-        named: &Named<'_>,
+        named: &PlanContext<'_>,
     ) -> Result<Vec<Plan>, ConfigError> {
         if let Some(one) = raw.get(PLANS_MAX) {
             return Err(self.error(
@@ -100,10 +100,10 @@ impl Source<'_> {
                 "remove a plan",
             ));
         }
-        let mut names = Occurrences::new();
+        let mut names = SeenValues::new();
         let plan = |raw: &RawPlan| {
-            let name = self.label(&raw.name, "plan")?;
-            self.once(
+            let name = self.read_safe_name(&raw.name, "plan")?;
+            self.check_unique(
                 &mut names,
                 name.clone(),
                 raw.name.span(),
@@ -115,9 +115,10 @@ impl Source<'_> {
                 let what = format!("plan `{name}` has {} steps", steps.len());
                 return Err(self.error(raw.steps.span(), what, format!("write 1 to {STEPS_MAX} steps")));
             }
-            let about = raw.about.as_ref().map(|text| self.line(text)).transpose()?.unwrap_or_default();
-            let steps = steps.iter().map(|step| self.step(step, named)).collect::<Result<_, _>>()?;
-            Ok(Plan { name, about, steps })
+            let about =
+                raw.about.as_ref().map(|text| self.read_single_line(text)).transpose()?.unwrap_or_default();
+            let steps = steps.iter().map(|step| self.read_step(step, named)).collect::<Result<_, _>>()?;
+            Ok(Plan { name, description: about, steps })
         };
         raw.iter().map(Spanned::get_ref).map(plan).collect()
     }

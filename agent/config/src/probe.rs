@@ -24,23 +24,23 @@ mod tcp;
 mod unit;
 mod upsc;
 
-pub(crate) use check::CHECK;
+pub(crate) use check::CHECK_KEY;
 pub use http::HttpServer;
 use palisade_proto::{Duration, HostId};
-use read::At;
-pub(crate) use read::{Has, PROBES_MAX, RawProbe, SETTINGS, TABLE};
+use read::CheckContext;
+pub(crate) use read::{PROBES_MAX, ProbeTargets, RawProbe, SETTINGS, TABLE};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 pub use upsc::UpsStatus;
 
 use crate::error::ConfigError;
-use crate::health::{Health, Level, Policy};
+use crate::health::{FailurePolicy, HealthSettings, ProbeLevel};
 use crate::host::Host;
-use crate::sample::{Finding, Sample, Verdict};
+use crate::sample::{ProbeFinding, ProbeSample, ProbeVerdict};
 use crate::setting::Setting;
 
 /// A kind: its settings, how they are read and checked, and what a sample means.
-pub(crate) trait Kind: Sized {
+pub(crate) trait ProbeDefinition: Sized {
     /// As `kind` says it.
     const NAME: &'static str;
     /// All values of `kind`, if one file holds several kinds.
@@ -48,12 +48,12 @@ pub(crate) trait Kind: Sized {
     /// Its own settings, beyond those that every probe has.
     const SETTINGS: &'static [Setting] = &[];
     /// Of a kind that can be the `check` of a workload: the setting that is written there beside the kind's name.
-    const CHECK: Option<&'static str> = None;
+    const CHECK_SETTING: Option<&'static str> = None;
 
-    fn check(at: &At<'_>) -> Result<Self, ConfigError>;
+    fn from_raw(at: &CheckContext<'_>) -> Result<Self, ConfigError>;
 
     /// Those that every host has unless the file has its own.
-    fn usual(_has: &Has<'_>) -> Vec<Self> {
+    fn default_probes(_has: &ProbeTargets<'_>) -> Vec<Self> {
         Vec::new()
     }
 
@@ -62,24 +62,24 @@ pub(crate) trait Kind: Sized {
     }
 
     /// The name of one that every host has.
-    fn usual_name(&self) -> String {
+    fn default_name(&self) -> String {
         self.name().to_owned()
     }
 
-    fn level(&self) -> Level {
-        Level::L2
+    fn level(&self) -> ProbeLevel {
+        ProbeLevel::Readiness
     }
 
     /// Whether a failure only raises an alarm unless `on_failure` says otherwise.
-    fn reports(&self) -> bool {
+    fn is_report_only(&self) -> bool {
         false
     }
 
     /// The settings that all hosts of the cluster must have alike, in a text that never changes. A new setting may appear only if it is used.
-    fn digest(&self) -> String;
+    fn digest_text(&self) -> String;
 
     /// The meaning of a sample, apart from the time that it took.
-    fn grade(&self, sample: &Sample) -> Finding {
+    fn grade(&self, sample: &ProbeSample) -> ProbeFinding {
         sample.grade()
     }
 
@@ -89,21 +89,21 @@ pub(crate) trait Kind: Sized {
     }
 
     /// Settings that an earlier release accepted, and whose effect differs from their obvious meaning.
-    fn confusing(&self) -> Option<Confusing> {
+    fn misleading_settings(&self) -> Option<MisleadingSettings> {
         None
     }
 }
 
 /// The settings concerned, what is wrong, and the way out.
-pub(crate) type Confusing = ([&'static str; 2], String, &'static str);
+pub(crate) type MisleadingSettings = ([&'static str; 2], String, &'static str);
 
 /// A kind as the reader of the file needs it.
-pub(crate) struct Entry {
+pub(crate) struct ProbeKindEntry {
     pub(crate) names: &'static [&'static str],
     pub(crate) settings: &'static [Setting],
-    check: Option<&'static str>,
-    read: fn(&At<'_>) -> Result<ProbeKind, ConfigError>,
-    usual: fn(&Has<'_>) -> Vec<ProbeKind>,
+    check_setting: Option<&'static str>,
+    read: fn(&CheckContext<'_>) -> Result<ProbeKind, ConfigError>,
+    default_probes: fn(&ProbeTargets<'_>) -> Vec<ProbeKind>,
 }
 
 macro_rules! kinds {
@@ -116,13 +116,13 @@ macro_rules! kinds {
             $( #[doc = concat!("See [`", stringify!($kind), "`].")] $kind($kind), )+
         }
 
-        pub(crate) const KINDS: &[Entry] = &[
-            $( Entry {
+        pub(crate) const KINDS: &[ProbeKindEntry] = &[
+            $( ProbeKindEntry {
                 names: $kind::NAMES,
                 settings: $kind::SETTINGS,
-                check: $kind::CHECK,
-                read: |at| $kind::check(at).map(ProbeKind::$kind),
-                usual: |has| $kind::usual(has).into_iter().map(ProbeKind::$kind).collect(),
+                check_setting: $kind::CHECK_SETTING,
+                read: |at| $kind::from_raw(at).map(ProbeKind::$kind),
+                default_probes: |has| $kind::default_probes(has).into_iter().map(ProbeKind::$kind).collect(),
             }, )+
         ];
 
@@ -167,16 +167,16 @@ impl ProbeKind {
         with_probe!(self, kind => kind.storage())
     }
 
-    pub(crate) fn usual_name(&self) -> String {
-        with_probe!(self, kind => kind.usual_name())
+    pub(crate) fn default_name(&self) -> String {
+        with_probe!(self, kind => kind.default_name())
     }
 
-    pub(crate) fn digest(&self) -> String {
-        with_probe!(self, kind => kind.digest())
+    pub(crate) fn digest_text(&self) -> String {
+        with_probe!(self, kind => kind.digest_text())
     }
 
-    pub(crate) fn confusing(&self) -> Option<Confusing> {
-        with_probe!(self, kind => kind.confusing())
+    pub(crate) fn misleading_settings(&self) -> Option<MisleadingSettings> {
+        with_probe!(self, kind => kind.misleading_settings())
     }
 }
 
@@ -188,7 +188,7 @@ pub struct ProbeId(pub u32);
 impl ProbeId {
     /// That of a probe with this name.
     #[must_use]
-    pub fn of(name: &str) -> Self {
+    pub fn from_name(name: &str) -> Self {
         let hash = Sha256::digest(name.as_bytes());
         Self(hash.iter().take(4).fold(0, |id, byte| id << 8 | u32::from(*byte)))
     }
@@ -201,70 +201,76 @@ pub struct Probe {
     /// Its permanent name on the wire.
     pub id: ProbeId,
     /// It stands in the file, and is none of those that every host has.
-    pub(super) written: bool,
+    pub(super) is_explicit: bool,
     /// Its name in messages and commands.
     pub name: String,
     /// A common name for probes that test the same thing by several addresses.
-    pub cause: Option<String>,
+    pub common_cause: Option<String>,
     /// By what a failure is told to the other hosts: SAFE-8 takes failures of one cause for failures of one probe.
-    pub told_as: ProbeId,
+    pub announced_id: ProbeId,
     /// The level that it belongs to.
-    pub level: Level,
+    pub level: ProbeLevel,
     /// The kind of probe, with its settings.
     pub kind: ProbeKind,
-    pub(super) on: Vec<HostId>,
+    pub(super) hosts: Vec<HostId>,
     /// How often.
-    pub every: Duration,
+    pub interval: Duration,
     /// No answer within this is a failure.
     pub timeout: Duration,
     /// An answer that takes longer is `Degraded`.
-    pub(super) slow: Option<Duration>,
+    pub(super) slow_threshold: Option<Duration>,
     /// So many failures in a row make a verdict.
-    pub after: u32,
+    pub failure_threshold: u32,
     /// So many good samples in a row take it back.
-    pub back: u32,
+    pub recovery_threshold: u32,
     /// The reaction to a failure.
-    pub on_failure: Policy,
+    pub on_failure: FailurePolicy,
     /// The policy that goes into the configuration's digest, if the first release had another default: hosts of both releases form one cluster.
-    pub(super) digest_as: Option<Policy>,
+    pub(super) digest_policy: Option<FailurePolicy>,
 }
 
 impl Probe {
     /// One of which nothing is written but its kind.
-    fn usual(name: String, level: Option<Level>, kind: ProbeKind, health: &Health, hosts: &[Host]) -> Self {
-        let (usual_level, reports) = with_probe!(&kind, kind => (kind.level(), kind.reports()));
+    fn with_defaults(
+        name: String,
+        level: Option<ProbeLevel>,
+        kind: ProbeKind,
+        health: &HealthSettings,
+        hosts: &[Host],
+    ) -> Self {
+        let (usual_level, reports) = with_probe!(&kind, kind => (kind.level(), kind.is_report_only()));
         let level = level.unwrap_or(usual_level);
-        let every = level.of(health.every);
-        let on_failure = if reports { Policy::Report } else { level.of(health.on_failure) };
-        let id = ProbeId::of(&name);
+        let every = level.select(health.intervals);
+        let on_failure = if reports { FailurePolicy::Report } else { level.select(health.on_failure) };
+        let id = ProbeId::from_name(&name);
         Self {
             id,
-            written: false,
+            is_explicit: false,
             name,
-            cause: None,
-            told_as: id,
+            common_cause: None,
+            announced_id: id,
             level,
             kind,
-            on: hosts.iter().map(|host| host.id).collect(),
-            every,
-            timeout: usual_timeout(every),
-            slow: None,
-            after: health.after,
-            back: health.back,
+            hosts: hosts.iter().map(|host| host.id).collect(),
+            interval: every,
+            timeout: default_timeout(every),
+            slow_threshold: None,
+            failure_threshold: health.failure_threshold,
+            recovery_threshold: health.recovery_threshold,
             on_failure,
-            digest_as: None,
+            digest_policy: None,
         }
     }
 
     /// Whether other hosts have to know of a failure: it may lead to something, here or at another probe of its cause.
     #[must_use]
-    pub fn is_told(&self) -> bool {
-        self.on_failure > Policy::Report || self.cause.is_some()
+    pub fn is_announced(&self) -> bool {
+        self.on_failure > FailurePolicy::Report || self.common_cause.is_some()
     }
 
     /// Whether a failure says something about the host's ability to run workloads. A missing backup does not.
     #[must_use]
-    pub fn judges_the_host(&self) -> bool {
+    pub fn affects_host_health(&self) -> bool {
         !matches!(self.kind, ProbeKind::Job(_))
     }
 
@@ -276,20 +282,22 @@ impl Probe {
 
     /// Whether this reason of its verdict is that the UPS has no mains.
     #[must_use]
-    pub fn lacks_mains(&self, why: &str) -> bool {
-        self.watches_mains() && upsc::NO_MAINS.iter().any(|cause| why.contains(cause))
+    pub fn is_mains_failure(&self, why: &str) -> bool {
+        self.watches_mains() && upsc::NO_MAINS_REASONS.iter().any(|cause| why.contains(cause))
     }
 
     /// Whether it is looked at on `host`.
     #[must_use]
-    pub fn is_on(&self, host: HostId) -> bool {
-        self.on.contains(&host)
+    pub fn runs_on(&self, host: HostId) -> bool {
+        self.hosts.contains(&host)
     }
 
     /// From the first failure to the verdict, at most: every sample up to the last in the row, and the last one's time-out.
     #[must_use]
-    pub fn verdict_within(&self) -> Duration {
-        Duration(self.every.0.saturating_mul(u64::from(self.after)).saturating_add(self.timeout.0))
+    pub fn max_time_to_verdict(&self) -> Duration {
+        Duration(
+            self.interval.0.saturating_mul(u64::from(self.failure_threshold)).saturating_add(self.timeout.0),
+        )
     }
 
     /// The storage that it looks at, if it is one of those that workloads name.
@@ -300,38 +308,44 @@ impl Probe {
 
     /// Grades one sample. A healthy answer that takes longer than `slow` is degraded.
     #[must_use]
-    pub fn judge(&self, sample: &Sample) -> Finding {
+    pub fn grade(&self, sample: &ProbeSample) -> ProbeFinding {
         let found = with_probe!(&self.kind, kind => kind.grade(sample));
-        if let (Some(slow), Some(took_us)) = (self.slow, sample.took_us())
+        if let (Some(slow), Some(took_us)) = (self.slow_threshold, sample.took_us())
             && took_us > slow.0.saturating_mul(1000)
-            && found.grade == Verdict::Healthy
+            && found.verdict == ProbeVerdict::Healthy
         {
-            return Finding::degraded(format!("the check took {} ms, more than {slow}", took_us / 1000));
+            return ProbeFinding::degraded(format!("the check took {} ms, more than {slow}", took_us / 1000));
         }
         found
     }
 
     /// Whether the means to look are lacking, also by the word of a program: to ask again soon would not help.
     #[must_use]
-    pub fn has_no_means(&self, sample: &Sample) -> bool {
-        let by_program =
-            || matches!(sample, Sample::Exit { .. }) && self.judge(sample).grade == Verdict::Unknown;
-        matches!(sample, Sample::Untaken(_)) || by_program()
+    pub fn is_unavailable(&self, sample: &ProbeSample) -> bool {
+        let by_program = || {
+            matches!(sample, ProbeSample::Exit { .. }) && self.grade(sample).verdict == ProbeVerdict::Unknown
+        };
+        matches!(sample, ProbeSample::NotMeasurable(_)) || by_program()
     }
 }
 
 impl crate::Cluster {
     /// Adds the probe `bmc` that each host had before version 0.5.0, which their recordings name.
-    pub(crate) fn add_former_probes(&mut self) {
+    pub(crate) fn add_legacy_probes(&mut self) {
         if self.probes.iter().all(|probe| !matches!(probe.kind, ProbeKind::Bmc(_))) {
-            let probe =
-                Probe::usual(Bmc::NAME.to_owned(), None, ProbeKind::Bmc(Bmc), &self.health, &self.hosts);
+            let probe = Probe::with_defaults(
+                Bmc::NAME.to_owned(),
+                None,
+                ProbeKind::Bmc(Bmc),
+                &self.health,
+                &self.hosts,
+            );
             self.probes.push(probe);
         }
     }
 }
 
 /// Ten seconds, or what passes until the next look.
-fn usual_timeout(every: Duration) -> Duration {
+fn default_timeout(every: Duration) -> Duration {
     every.min(Duration::secs(10))
 }

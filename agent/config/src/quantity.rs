@@ -4,8 +4,8 @@ use core::ops::RangeInclusive;
 
 use palisade_proto::Duration;
 
+use crate::config_reader::{ConfigReader, SpannedText, printable};
 use crate::error::ConfigError;
-use crate::source::{Source, Text, shown};
 
 const MINUTE: u64 = 60_000;
 const HOUR: u64 = 60 * MINUTE;
@@ -24,18 +24,22 @@ type Units = [(&'static str, u64)];
 const TIMES: &Units = &[("ms", 1), ("s", 1000), ("min", MINUTE), ("h", HOUR), ("d", DAY)];
 const SIZES: &Units = &[("KiB", 1 << 10), ("MiB", 1 << 20), ("GiB", 1 << 30), ("TiB", 1 << 40)];
 
-impl Source<'_> {
+impl ConfigReader<'_> {
     /// A time of up to a day.
-    pub(crate) fn duration(&self, text: &Text) -> Result<Duration, ConfigError> {
+    pub(crate) fn read_duration(&self, text: &SpannedText) -> Result<Duration, ConfigError> {
         let written = text.get_ref();
         let units = "write a whole number with its unit: ms, s, min or h, such as";
         let help = format!("{units} \"200ms\" or \"10min\"");
-        let Some(length) = duration(written) else {
+        let Some(length) = parse_duration(written) else {
             let range = 1..=DURATION_MAX.0;
             let example = self.example_at(text.span().start).unwrap_or("10s");
-            let number = with_unit(written, example, &range).map(|time| format!("{units} \"{time}\""));
+            let number = suggest_unit(written, example, &range).map(|time| format!("{units} \"{time}\""));
             let help = number.or_else(|| self.meant_time(text, &range)).unwrap_or(help);
-            return Err(self.error(text.span(), format!("`{}` is not a valid time", shown(written)), help));
+            return Err(self.error(
+                text.span(),
+                format!("`{}` is not a valid time", printable(written)),
+                help,
+            ));
         };
         if length == Duration(0) {
             let help = self.never(text).unwrap_or(help);
@@ -47,33 +51,37 @@ impl Source<'_> {
         Ok(length)
     }
 
-    pub(crate) fn duration_or(
+    pub(crate) fn read_duration_or(
         &self,
-        text: Option<&Text>,
+        text: Option<&SpannedText>,
         default: Duration,
     ) -> Result<Duration, ConfigError> {
-        text.map_or(Ok(default), |text| self.duration(text))
+        text.map_or(Ok(default), |text| self.read_duration(text))
     }
 
     /// A time of up to ten years. `usual` is a typical value.
-    pub(crate) fn long_time(&self, text: &Text, usual: Duration) -> Result<Duration, ConfigError> {
-        self.time_within(text, Duration(MINUTE)..=Duration(10 * YEAR), usual)
+    pub(crate) fn read_long_duration(
+        &self,
+        text: &SpannedText,
+        usual: Duration,
+    ) -> Result<Duration, ConfigError> {
+        self.read_duration_within(text, Duration(MINUTE)..=Duration(10 * YEAR), usual)
     }
 
     /// A time that may be longer than a day. `usual` is a typical value.
-    pub(crate) fn time_within(
+    pub(crate) fn read_duration_within(
         &self,
-        text: &Text,
+        text: &SpannedText,
         range: RangeInclusive<Duration>,
         usual: Duration,
     ) -> Result<Duration, ConfigError> {
         let (written, range) = (text.get_ref(), range.start().0..=range.end().0);
         let (least, most) = (spelled(*range.start(), TIMES), spelled(*range.end(), TIMES));
-        let Some(length) = duration(written).filter(|length| range.contains(&length.0)) else {
+        let Some(length) = parse_duration(written).filter(|length| range.contains(&length.0)) else {
             let usual = spelled(usual.0, TIMES);
             let example = self.example_at(text.span().start).unwrap_or(&usual);
             let mut likely: Vec<String> =
-                [example, &usual].iter().filter_map(|near| with_unit(written, near, &range)).collect();
+                [example, &usual].iter().filter_map(|near| suggest_unit(written, near, &range)).collect();
             likely.dedup();
             let such_as = if likely.is_empty() { example.to_owned() } else { likely.join("\" or \"") };
             let help = self.meant_time(text, &range).unwrap_or_else(|| {
@@ -81,7 +89,7 @@ impl Source<'_> {
             });
             return Err(self.error(
                 text.span(),
-                format!("`{}` is not a valid time here", shown(written)),
+                format!("`{}` is not a valid time here", printable(written)),
                 help,
             ));
         };
@@ -91,20 +99,24 @@ impl Source<'_> {
             let help = minutes_or_months(number, &range).unwrap_or_else(|| {
                 format!("write \"{number}min\" if you mean minutes. The longest possible time is \"{most}\"")
             });
-            self.doubt(self.error(text.span(), format!("{what}, and `m` never stands for months"), help));
+            self.defer_error(self.error(
+                text.span(),
+                format!("{what}, and `m` never stands for months"),
+                help,
+            ));
         }
         Ok(length)
     }
 
     /// The hint for a time in another spelling, such as `1.5h`, `3 months` or `daily`, if that time is within the range.
-    fn meant_time(&self, text: &Text, range: &RangeInclusive<u64>) -> Option<String> {
+    fn meant_time(&self, text: &SpannedText, range: &RangeInclusive<u64>) -> Option<String> {
         if let Some((number, "M", "")) = quantity(text.get_ref().trim()) {
             let minutes = range.contains(&number.checked_mul(MINUTE)?);
             return minutes_or_months(number, range)
                 .or_else(|| minutes.then(|| format!("write \"{number}min\"")));
         }
         let written = text.get_ref().trim().to_ascii_lowercase();
-        let has_at = self.setting_at(text.span().start).is_some_and(|one| one.meaning.contains("`at`"));
+        let has_at = self.setting_at(text.span().start).is_some_and(|one| one.description.contains("`at`"));
         if has_at && written.contains([':', '*']) {
             return Some(
                 "write a time of day as `at`, such as at = \"02:00\", and the weekdays as `days`".to_owned(),
@@ -132,17 +144,21 @@ impl Source<'_> {
     }
 
     /// The hint for a value that is meant to switch off a setting that has a word for this.
-    fn never(&self, text: &Text) -> Option<String> {
+    fn never(&self, text: &SpannedText) -> Option<String> {
         let written = text.get_ref().trim().to_ascii_lowercase();
         let is_off = ["off", "no", "none", "false", "once", "0"].contains(&&*written)
-            || duration(&written) == Some(Duration(0));
+            || parse_duration(&written) == Some(Duration(0));
         let setting = self.setting_at(text.span().start).filter(|_| is_off)?;
-        (setting.value.ends_with("never") || setting.meaning.contains("`\"never\"`"))
+        (setting.allowed_values.ends_with("never") || setting.description.contains("`\"never\"`"))
             .then(|| "write \"never\"".to_owned())
     }
 
     /// A size within a range, in bytes.
-    pub(crate) fn size(&self, text: &Text, range: RangeInclusive<u64>) -> Result<u64, ConfigError> {
+    pub(crate) fn read_size(
+        &self,
+        text: &SpannedText,
+        range: RangeInclusive<u64>,
+    ) -> Result<u64, ConfigError> {
         let written = text.get_ref();
         let what = match size(written) {
             Some(bytes) if range.contains(&bytes) => return Ok(bytes),
@@ -163,11 +179,11 @@ impl Source<'_> {
         let near = decimal(written.trim(), factor).map(|bytes| bytes.next_multiple_of(1 << 10));
         let near = near.filter(|bytes| range.contains(bytes)).map(|bytes| spelled(bytes, SIZES));
         let example = self.example_at(text.span().start).unwrap_or("1GiB");
-        let help = match near.or_else(|| with_unit(written, example, &range)) {
+        let help = match near.or_else(|| suggest_unit(written, example, &range)) {
             Some(near) => format!("write \"{near}\", or {help}"),
             None => format!("write {help}"),
         };
-        Err(self.error(text.span(), format!("`{}` {what}", shown(written)), help))
+        Err(self.error(text.span(), format!("`{}` {what}", printable(written)), help))
     }
 }
 
@@ -180,7 +196,7 @@ fn minutes_or_months(number: u64, range: &RangeInclusive<u64>) -> Option<String>
 /// `200ms`, `10 min`, `1h 30min`, `2 weeks`: whole numbers, each with its unit, in upper or lower case. The configuration and the command line
 /// take the same. `1M` may be a minute or a month, so it is neither.
 #[must_use]
-pub fn duration(text: &str) -> Option<Duration> {
+pub fn parse_duration(text: &str) -> Option<Duration> {
     let mut rest = text.trim();
     let mut length = 0u64;
     if rest.is_empty() {
@@ -237,16 +253,16 @@ fn spelled(amount: u64, units: &Units) -> String {
 }
 
 /// The units that suit a setting with this example, for people. `None`: the example is neither a time nor a size.
-pub(crate) fn units_like(example: &str) -> Option<&'static str> {
+pub(crate) fn units_for_example(example: &str) -> Option<&'static str> {
     let of_time = |Duration(ms)| if ms < DAY { "ms, s, min or h" } else { "min, h, d or w" };
-    duration(example).map(of_time).or_else(|| size(example).map(|_| "KiB, MiB, GiB or TiB"))
+    parse_duration(example).map(of_time).or_else(|| size(example).map(|_| "KiB, MiB, GiB or TiB"))
 }
 
 /// A bare number with the unit that brings it closest to the setting's example, within a range.
-pub(crate) fn with_unit(number: &str, example: &str, range: &RangeInclusive<u64>) -> Option<String> {
+pub(crate) fn suggest_unit(number: &str, example: &str, range: &RangeInclusive<u64>) -> Option<String> {
     let number: u64 = number.trim().parse().ok()?;
     let (usual, units) =
-        duration(example).map(|usual| (usual.0, TIMES)).or_else(|| Some((size(example)?, SIZES)))?;
+        parse_duration(example).map(|usual| (usual.0, TIMES)).or_else(|| Some((size(example)?, SIZES)))?;
     let amounts = units.iter().filter_map(|(name, factor)| Some((name, number.checked_mul(*factor)?)));
     let ratio = |amount: u64| u128::from(amount.max(usual)) * 100 / u128::from(amount.min(usual).max(1));
     let (name, _) =
@@ -272,12 +288,12 @@ mod tests {
             ("5S", 5000),
             ("0s", 0),
         ] {
-            assert_eq!(duration(text), Some(Duration(ms)), "{text}");
+            assert_eq!(parse_duration(text), Some(Duration(ms)), "{text}");
         }
         for text in
             ["", " ", "1", "s", "1.5s", "-1s", "1M", "1month", "99999999999999999999s", "1sx", "１s", "1h30"]
         {
-            assert_eq!(duration(text), None, "{text}");
+            assert_eq!(parse_duration(text), None, "{text}");
         }
     }
 

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 /// The state of what a probe looks at. The order is by severity, except for `Unknown`, which has none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Verdict {
+pub enum ProbeVerdict {
     /// As it should be.
     Healthy,
     /// It serves, worse than it should.
@@ -19,7 +19,7 @@ pub enum Verdict {
     Unknown,
 }
 
-impl fmt::Display for Verdict {
+impl fmt::Display for ProbeVerdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Healthy => "healthy",
@@ -32,33 +32,33 @@ impl fmt::Display for Verdict {
 
 /// The grade of one sample, and why in words; empty when it is healthy.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Finding {
+pub struct ProbeFinding {
     /// The verdict.
-    pub grade: Verdict,
+    pub verdict: ProbeVerdict,
     /// Why it is not healthy.
-    pub why: String,
+    pub reason: String,
 }
 
-impl Finding {
+impl ProbeFinding {
     /// All is well.
     #[must_use]
     pub fn healthy() -> Self {
-        Self { grade: Verdict::Healthy, why: String::new() }
+        Self { verdict: ProbeVerdict::Healthy, reason: String::new() }
     }
 
     /// It serves, but.
     pub fn degraded(why: impl Into<String>) -> Self {
-        Self { grade: Verdict::Degraded, why: why.into() }
+        Self { verdict: ProbeVerdict::Degraded, reason: why.into() }
     }
 
     /// It does not serve.
     pub fn failed(why: impl Into<String>) -> Self {
-        Self { grade: Verdict::Failed, why: why.into() }
+        Self { verdict: ProbeVerdict::Failed, reason: why.into() }
     }
 
     /// It cannot be told.
     pub fn unknown(why: impl Into<String>) -> Self {
-        Self { grade: Verdict::Unknown, why: why.into() }
+        Self { verdict: ProbeVerdict::Unknown, reason: why.into() }
     }
 
     /// As bad as the worst of what was found.
@@ -74,7 +74,7 @@ impl Finding {
 
 /// One look at one thing. Times are in microseconds.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Sample {
+pub enum ProbeSample {
     /// A connection was accepted, or an echo came back.
     Answered {
         /// From the request to the answer.
@@ -96,52 +96,52 @@ pub enum Sample {
         /// How long it ran.
         took_us: u64,
         /// The first line of what it said.
-        said: String,
+        first_line: String,
     },
     /// A systemd unit's `ActiveState`.
-    Unit {
+    UnitState {
         /// `active`, `failed`, `inactive`, ...
         state: String,
     },
     /// So many processes have the name.
-    Processes(u32),
+    ProcessCount(u32),
     /// A small file was written and synced.
-    Written {
+    FileWritten {
         /// Both together.
         took_us: u64,
     },
     /// How full the host is.
-    Capacity(Capacity),
+    Capacity(CapacitySample),
     /// The kernel's own word on its clock (`adjtimex(2)`).
     Clock {
         /// Whether something disciplines it.
         synchronised: bool,
         /// The most that it may be off.
-        error_us: u64,
+        max_error_us: u64,
     },
     /// What the host's own checks have found at its BMC.
-    Bmc(Finding),
+    Bmc(ProbeFinding),
     /// The state of a job of `palisade-jobs`.
     Job(JobSample),
     /// A sample for each job of the guests, in their order.
-    Jobs(Vec<Sample>),
+    GuestJobs(Vec<ProbeSample>),
     /// The answer of the engine to a question about the cluster.
-    Cluster(Finding),
+    Cluster(ProbeFinding),
     /// The look itself has not come back; no second one was begun.
     Hung {
         /// For so long.
-        for_ms: u64,
+        duration_ms: u64,
     },
     /// It could not be looked at: a missing tool, a permission, a thread that could not start.
-    Untaken(String),
+    NotMeasurable(String),
 }
 
-impl Sample {
+impl ProbeSample {
     /// How long what was asked took to answer, in µs.
     #[must_use]
     pub fn took_us(&self) -> Option<u64> {
         let (Self::Answered { took_us }
-        | Self::Written { took_us }
+        | Self::FileWritten { took_us }
         | Self::Http { took_us, .. }
         | Self::Exit { took_us, .. }) = self
         else {
@@ -152,67 +152,69 @@ impl Sample {
 
     /// The states of jobs that it has.
     pub fn jobs(&self) -> impl Iterator<Item = &crate::job::JobStatus> {
-        let all = if let Self::Jobs(all) = self { all } else { std::slice::from_ref(self) };
-        all.iter().filter_map(|one| if let Self::Job(sample) = one { Some(&*sample.job) } else { None })
+        let all = if let Self::GuestJobs(all) = self { all } else { std::slice::from_ref(self) };
+        all.iter().filter_map(|one| if let Self::Job(sample) = one { Some(&*sample.status) } else { None })
     }
 
     /// The verdict without the limits and words that some kinds of probe add.
-    pub(crate) fn grade(&self) -> Finding {
+    pub(crate) fn grade(&self) -> ProbeFinding {
         match self {
-            Self::Refused(why) => Finding::failed(why),
-            Self::Untaken(why) => Finding::unknown(why),
+            Self::Refused(why) => ProbeFinding::failed(why),
+            Self::NotMeasurable(why) => ProbeFinding::unknown(why),
             // A host that waits for this answer would wait for ever, so it counts as a failure.
-            Self::Hung { for_ms } => Finding::failed(format!("the check has not finished after {for_ms} ms")),
-            Self::Answered { .. } | Self::Written { .. } => Finding::healthy(),
-            Self::Http { status: 200..=299, .. } => Finding::healthy(),
-            Self::Http { status, .. } => {
-                Finding::failed(format!("the server answers with HTTP status {status}"))
+            Self::Hung { duration_ms: for_ms } => {
+                ProbeFinding::failed(format!("the check has not finished after {for_ms} ms"))
             }
-            Self::Processes(0) => Finding::failed("the process is not running"),
-            Self::Processes(_) => Finding::healthy(),
-            Self::Unit { state } => unit(state),
-            Self::Exit { code, said, .. } => exit(*code, said),
+            Self::Answered { .. } | Self::FileWritten { .. } => ProbeFinding::healthy(),
+            Self::Http { status: 200..=299, .. } => ProbeFinding::healthy(),
+            Self::Http { status, .. } => {
+                ProbeFinding::failed(format!("the server answers with HTTP status {status}"))
+            }
+            Self::ProcessCount(0) => ProbeFinding::failed("the process is not running"),
+            Self::ProcessCount(_) => ProbeFinding::healthy(),
+            Self::UnitState { state } => unit(state),
+            Self::Exit { code, first_line: said, .. } => exit(*code, said),
             Self::Cluster(finding) | Self::Bmc(finding) => finding.clone(),
-            Self::Capacity(_) | Self::Clock { .. } | Self::Job(_) | Self::Jobs(_) => {
-                Finding::unknown("the agent got the result of another kind of probe")
+            Self::Capacity(_) | Self::Clock { .. } | Self::Job(_) | Self::GuestJobs(_) => {
+                ProbeFinding::unknown("the agent got the result of another kind of probe")
             }
         }
     }
 }
 
 /// `ActiveState` of org.freedesktop.systemd1(5).
-fn unit(state: &str) -> Finding {
+fn unit(state: &str) -> ProbeFinding {
     match state {
-        "active" | "reloading" | "refreshing" => Finding::healthy(),
+        "active" | "reloading" | "refreshing" => ProbeFinding::healthy(),
         "activating" | "deactivating" | "maintenance" => {
-            Finding::degraded(format!("the systemd unit is {state}"))
+            ProbeFinding::degraded(format!("the systemd unit is {state}"))
         }
-        "inactive" | "failed" => Finding::failed(format!("the systemd unit is {state}")),
-        other => Finding::unknown(format!("the systemd unit has the unknown state `{other}`")),
+        "inactive" | "failed" => ProbeFinding::failed(format!("the systemd unit is {state}")),
+        other => ProbeFinding::unknown(format!("the systemd unit has the unknown state `{other}`")),
     }
 }
 
 /// The exit statuses of monitoring plug-ins: 0 OK, 1 warning, 2 critical, 3 unknown.
-fn exit(code: Option<i32>, said: &str) -> Finding {
+fn exit(code: Option<i32>, said: &str) -> ProbeFinding {
     let words = |what: &str| if said.is_empty() { what.to_owned() } else { said.to_owned() };
     match code {
-        Some(0) => Finding::healthy(),
-        Some(1) => Finding::degraded(words("the program ended with exit status 1")),
-        Some(3) => Finding::unknown(words("the program ended with exit status 3")),
-        Some(code) => Finding::failed(words(&format!("the program ended with exit status {code}"))),
-        None => Finding::failed(words("a signal killed the program")),
+        Some(0) => ProbeFinding::healthy(),
+        Some(1) => ProbeFinding::degraded(words("the program ended with exit status 1")),
+        Some(3) => ProbeFinding::unknown(words("the program ended with exit status 3")),
+        Some(code) => ProbeFinding::failed(words(&format!("the program ended with exit status {code}"))),
+        None => ProbeFinding::failed(words("a signal killed the program")),
     }
 }
 
 /// Names a number that is measured again and again, such as `memory used`.
-pub type Metric = String;
+pub type MetricName = String;
 
-/// The metric of [`Capacity::corrected_memory_errors`].
-pub const MEMORY_ERRORS: &str = "corrected memory errors";
+/// The metric of [`CapacitySample::corrected_memory_errors`].
+pub const MEMORY_ERRORS_METRIC: &str = "corrected memory errors";
 
 /// How full a host is. What could not be read is absent.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Capacity {
+pub struct CapacitySample {
     /// One-minute load average for each processor, in 1/1000.
     pub load_permille: Option<u32>,
     /// Memory that is not available, in 1/1000 of all.
@@ -228,9 +230,9 @@ pub struct Capacity {
     pub corrected_memory_errors: Option<u64>,
 }
 
-impl Capacity {
+impl CapacitySample {
     /// Every number in it, by its name.
-    pub fn metrics(&self) -> impl Iterator<Item = (Metric, f64)> {
+    pub fn metrics(&self) -> impl Iterator<Item = (MetricName, f64)> {
         let percent = |permille: u32| f64::from(permille) / 10.0;
         let load = self.load_permille.map(|load| ("load".to_owned(), percent(load)));
         let memory = self.memory_permille.map(|memory| ("memory".to_owned(), percent(memory)));
@@ -242,7 +244,8 @@ impl Capacity {
             (format!("temperature {name}"), *now as f64 / 1000.0)
         };
         let temperatures: Vec<_> = self.temperature_millicelsius.iter().map(degrees).collect();
-        let errors = self.corrected_memory_errors.map(|errors| (MEMORY_ERRORS.to_owned(), errors as f64));
+        let errors =
+            self.corrected_memory_errors.map(|errors| (MEMORY_ERRORS_METRIC.to_owned(), errors as f64));
         load.into_iter()
             .chain(memory)
             .chain(named("pressure", &self.pressure_permille))
@@ -256,7 +259,7 @@ impl Capacity {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JobSample {
     /// Whether `palisade-jobs` runs, which starts the jobs.
-    pub is_scheduled: bool,
+    pub has_scheduler: bool,
     /// Its last run, and the one that is under way.
-    pub job: Box<crate::job::JobStatus>,
+    pub status: Box<crate::job::JobStatus>,
 }

@@ -7,8 +7,8 @@ use serde::Deserialize;
 use serde::de::{Deserializer, Error, SeqAccess, Visitor};
 use toml::Spanned;
 
+use crate::config_reader::{ConfigReader, SpannedText, printable};
 use crate::error::ConfigError;
-use crate::source::{Source, Text, shown};
 
 const MINUTE_MS: u64 = 60_000;
 const DAY_MIN: u64 = 24 * 60;
@@ -23,26 +23,26 @@ pub enum Schedule {
     /// So long after the begin of its last run.
     Every(Duration),
     /// At times of day, in the host's time zone.
-    At(Times),
+    At(WeeklyTimes),
 }
 
 /// The times of the week at which a job runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Times {
+pub struct WeeklyTimes {
     /// Since midnight, ascending. Never empty.
-    pub minutes: Vec<u16>,
+    pub minutes_of_day: Vec<u16>,
     /// Monday is 0, ascending. Never empty.
-    pub days: Vec<u8>,
+    pub weekdays: Vec<u8>,
     /// A time is left out until about so long has passed since the last run. At least a day.
-    pub every: Option<Duration>,
+    pub min_interval: Option<Duration>,
 }
 
 impl Schedule {
     /// The longest time from one run to the next.
     #[must_use]
-    pub fn longest(&self) -> Duration {
-        let Times { minutes, days, every } = match self {
+    pub fn longest_gap(&self) -> Duration {
+        let WeeklyTimes { minutes_of_day: minutes, weekdays: days, min_interval: every } = match self {
             Self::Every(every) => return *every,
             Self::At(times) => times,
         };
@@ -59,8 +59,8 @@ impl Schedule {
 
 impl fmt::Display for Schedule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Times { minutes, days, every } = match self {
-            Self::Every(every) => return write!(f, "every {}", interval(*every)),
+        let WeeklyTimes { minutes_of_day: minutes, weekdays: days, min_interval: every } = match self {
+            Self::Every(every) => return write!(f, "every {}", format_interval(*every)),
             Self::At(times) => times,
         };
         let times: Vec<String> = minutes.iter().map(|at| format!("{:02}:{:02}", at / 60, at % 60)).collect();
@@ -68,8 +68,8 @@ impl fmt::Display for Schedule {
         match (every, names.len() == DAYS.len()) {
             (None, true) => f.write_str("every day")?,
             (None, false) => write!(f, "every {}", names.join(", "))?,
-            (Some(every), true) => write!(f, "every {}", interval(*every))?,
-            (Some(every), false) => write!(f, "every {} on {}", interval(*every), names.join(", "))?,
+            (Some(every), true) => write!(f, "every {}", format_interval(*every))?,
+            (Some(every), false) => write!(f, "every {} on {}", format_interval(*every), names.join(", "))?,
         }
         write!(f, " at {}", times.join(", "))
     }
@@ -77,7 +77,7 @@ impl fmt::Display for Schedule {
 
 /// A time in its largest whole unit, as it follows "every": `hour`, `90 minutes`, `7 days`.
 #[must_use]
-pub fn interval(time: Duration) -> String {
+pub fn format_interval(time: Duration) -> String {
     let units = [(DAY_MS, "day"), (60 * MINUTE_MS, "hour"), (MINUTE_MS, "minute"), (1000, "second")];
     match units.into_iter().find(|(unit, _)| time.0.is_multiple_of(*unit)) {
         Some((unit, name)) if time.0 == unit => name.to_owned(),
@@ -111,13 +111,13 @@ impl<'de> Deserialize<'de> for RawTimes {
     }
 }
 
-impl Source<'_> {
+impl ConfigReader<'_> {
     /// `every` is the checked value of the setting, with its place. Without any setting, the job runs every `usual`.
-    pub(crate) fn job_schedule(
+    pub(crate) fn read_schedule(
         &self,
         every: Option<Spanned<Duration>>,
         at: Option<&Spanned<RawTimes>>,
-        days: Option<&Spanned<Vec<Text>>>,
+        days: Option<&Spanned<Vec<SpannedText>>>,
         usual: Duration,
     ) -> Result<Schedule, ConfigError> {
         let Some(at) = at else {
@@ -139,7 +139,7 @@ impl Source<'_> {
         }
         let minute = |text: &String| {
             let wrong =
-                || self.error(at.span(), format!("`{}` is not a valid time of day", shown(text)), help);
+                || self.error(at.span(), format!("`{}` is not a valid time of day", printable(text)), help);
             minute_of_day(text).ok_or_else(wrong)
         };
         let mut minutes = written.iter().map(minute).collect::<Result<Vec<_>, _>>()?;
@@ -149,23 +149,23 @@ impl Source<'_> {
             let help = "remove `every`, or write whole days, such as every = \"28d\". For several runs a day, write a list of times in `at`";
             return Err(self.error(every.span(), "with `at`, `every` must be whole days", help));
         }
-        let days = days.map_or_else(|| Ok((0..7).collect()), |days| self.days(days))?;
+        let days = days.map_or_else(|| Ok((0..7).collect()), |days| self.read_weekdays(days))?;
         let every = every.map(Spanned::into_inner).filter(|every| every.0 > DAY_MS);
-        Ok(Schedule::At(Times { minutes, days, every }))
+        Ok(Schedule::At(WeeklyTimes { minutes_of_day: minutes, weekdays: days, min_interval: every }))
     }
 
     /// Days of the week, such as `mon` or `Monday`, ascending. Monday is 0.
-    pub(crate) fn days(&self, list: &Spanned<Vec<Text>>) -> Result<Vec<u8>, ConfigError> {
+    pub(crate) fn read_weekdays(&self, list: &Spanned<Vec<SpannedText>>) -> Result<Vec<u8>, ConfigError> {
         const SHORT: [(&str, u8); 7] =
             [("mon", 0), ("tue", 1), ("wed", 2), ("thu", 3), ("fri", 4), ("sat", 5), ("sun", 6)];
-        let short = |text: &Text| {
+        let short = |text: &SpannedText| {
             let lower = text.get_ref().trim().to_ascii_lowercase();
             let begun = lower.trim_end_matches(['s', '.']);
             let is_day = DAYS.iter().any(|day| day.to_ascii_lowercase().starts_with(begun));
             Spanned::new(text.span(), begun.get(..3).filter(|_| is_day).unwrap_or(&lower).to_owned())
         };
         let list = Spanned::new(list.span(), list.get_ref().iter().map(short).collect());
-        let mut days = self.choices(&list, "day", &SHORT)?;
+        let mut days = self.read_choices(&list, "day", &SHORT)?;
         days.sort_unstable();
         days.dedup();
         Ok(days)

@@ -7,9 +7,9 @@ use std::path::PathBuf;
 use serde::Deserialize;
 use toml::Spanned;
 
+use crate::config_reader::{ConfigReader, SeenValues, SpannedNumber, SpannedText};
 use crate::error::ConfigError;
 use crate::setting::Setting;
-use crate::source::{Number, Occurrences, Source, Text};
 
 /// The most keys of one rotation: the old one, the new one, and room for a mistake.
 const KEYS_MAX: usize = 4;
@@ -20,14 +20,14 @@ pub enum SecretRef {
     /// An absolute path to a file of root's with mode 0600 or less.
     File(PathBuf),
     /// The name of a systemd credential, in `$CREDENTIALS_DIRECTORY`.
-    Credential(String),
+    SystemdCredential(String),
 }
 
 impl fmt::Display for SecretRef {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::File(path) => write!(f, "file {}", path.display()),
-            Self::Credential(name) => write!(f, "credential {name}"),
+            Self::SystemdCredential(name) => write!(f, "credential {name}"),
         }
     }
 }
@@ -45,61 +45,61 @@ pub struct KeyRef {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table that names the file of the key")]
 pub(crate) struct RawKey {
-    id: Number,
-    file: Option<Text>,
-    credential: Option<Text>,
+    id: SpannedNumber,
+    file: Option<SpannedText>,
+    credential: Option<SpannedText>,
 }
 
 #[derive(Clone, Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table that names the file of the secret")]
 pub(crate) struct RawSecret {
-    file: Option<Text>,
-    credential: Option<Text>,
+    file: Option<SpannedText>,
+    credential: Option<SpannedText>,
 }
 
 /// The setting `keys` of a table.
-pub(crate) const fn keys(example: &'static str) -> Setting {
-    Setting::needed("keys", "list of keys", example).means(
+pub(crate) const fn keys_setting(example: &'static str) -> Setting {
+    Setting::required("keys", "list of keys", example).with_description(
         "keys for the encrypted messages. The first key encrypts, and all keys decrypt. To change the key, add the new key at the end on every host, then move the new key to the first place",
     )
 }
 
-impl Source<'_> {
-    pub(crate) fn keys(&self, span: Range<usize>, raw: &[RawKey]) -> Result<Vec<KeyRef>, ConfigError> {
+impl ConfigReader<'_> {
+    pub(crate) fn read_keys(&self, span: Range<usize>, raw: &[RawKey]) -> Result<Vec<KeyRef>, ConfigError> {
         if !(1..=KEYS_MAX).contains(&raw.len()) {
             let help = format!("write 1 to {KEYS_MAX} keys: the first one encrypts, and all of them decrypt");
             return Err(self.error(span, format!("`keys` has {} entries", raw.len()), help));
         }
-        let mut ids = Occurrences::new();
+        let mut ids = SeenValues::new();
         let mut keys = Vec::with_capacity(raw.len());
         for raw in raw {
-            let id: u8 = self.number(&raw.id, 0..=255, "key id")?;
+            let id: u8 = self.read_number(&raw.id, 0..=255, "key id")?;
             let help = "write another id for the new key";
-            self.once(&mut ids, id, raw.id.span(), &format!("key id {id}"), help)?;
-            let secret = self.secret_of(raw.id.span(), raw.file.as_ref(), raw.credential.as_ref())?;
+            self.check_unique(&mut ids, id, raw.id.span(), &format!("key id {id}"), help)?;
+            let secret = self.read_secret_ref(raw.id.span(), raw.file.as_ref(), raw.credential.as_ref())?;
             keys.push(KeyRef { id, secret });
         }
         Ok(keys)
     }
 
-    pub(crate) fn secret(&self, raw: &Spanned<RawSecret>) -> Result<SecretRef, ConfigError> {
-        self.secret_of(raw.span(), raw.get_ref().file.as_ref(), raw.get_ref().credential.as_ref())
+    pub(crate) fn read_secret(&self, raw: &Spanned<RawSecret>) -> Result<SecretRef, ConfigError> {
+        self.read_secret_ref(raw.span(), raw.get_ref().file.as_ref(), raw.get_ref().credential.as_ref())
     }
 
-    pub(crate) fn secret_of(
+    pub(crate) fn read_secret_ref(
         &self,
         span: Range<usize>,
-        file: Option<&Text>,
-        credential: Option<&Text>,
+        file: Option<&SpannedText>,
+        credential: Option<&SpannedText>,
     ) -> Result<SecretRef, ConfigError> {
         match (file, credential) {
             // SAFE-6: the text may be the secret itself, so these errors do not repeat it.
-            (Some(file), None) => self.absolute(file).map(SecretRef::File).map_err(|_| {
+            (Some(file), None) => self.read_absolute_path(file).map(SecretRef::File).map_err(|_| {
                 let help = "write the secret into a file that belongs to root and has mode 0600, and write the whole path of this file, beginning with a slash";
                 self.error(file.span(), "`file` is not an absolute path", help).without_excerpt()
             }),
             // The name becomes part of a path: a label has no slash.
-            (None, Some(name)) => self.label(name, "credential").map(SecretRef::Credential).map_err(|_| {
+            (None, Some(name)) => self.read_safe_name(name, "credential").map(SecretRef::SystemdCredential).map_err(|_| {
                 let help = "write the name of a systemd credential: 1 to 64 letters, digits, dots, underscores and hyphens";
                 self.error(name.span(), "`credential` is not a valid name", help).without_excerpt()
             }),

@@ -6,13 +6,13 @@ pub struct Setting {
     /// Its key.
     pub name: &'static str,
     /// The possible values, with their unit.
-    pub value: &'static str,
+    pub allowed_values: &'static str,
     /// The value if it is left out. `None`: it must be written.
     pub default: Option<&'static str>,
     /// As it stands in the file.
     pub example: &'static str,
     /// Its effect.
-    pub meaning: &'static str,
+    pub description: &'static str,
 }
 
 impl Setting {
@@ -22,15 +22,15 @@ impl Setting {
         default: &'static str,
         example: &'static str,
     ) -> Self {
-        Self { name, value, default: Some(default), example, meaning: "" }
+        Self { name, allowed_values: value, default: Some(default), example, description: "" }
     }
 
-    pub(crate) const fn needed(name: &'static str, value: &'static str, example: &'static str) -> Self {
-        Self { name, value, default: None, example, meaning: "" }
+    pub(crate) const fn required(name: &'static str, value: &'static str, example: &'static str) -> Self {
+        Self { name, allowed_values: value, default: None, example, description: "" }
     }
 
-    pub(crate) const fn means(self, meaning: &'static str) -> Self {
-        Self { meaning, ..self }
+    pub(crate) const fn with_description(self, meaning: &'static str) -> Self {
+        Self { description: meaning, ..self }
     }
 
     /// This setting for a kind that can do without it.
@@ -41,26 +41,26 @@ impl Setting {
 
 /// A table of the file.
 #[derive(Clone, Copy, Debug)]
-pub struct Table {
+pub struct SettingsTable {
     /// As it stands in the file, with its brackets.
     pub header: &'static str,
     /// The kinds whose own settings these are; none: those of every kind.
-    pub kinds: &'static [&'static str],
+    pub applies_to_kinds: &'static [&'static str],
     /// Its purpose.
-    pub about: &'static str,
+    pub description: &'static str,
     /// Its settings.
     pub settings: &'static [Setting],
 }
 
-impl Table {
+impl SettingsTable {
     pub(crate) const fn new(header: &'static str, about: &'static str, settings: &'static [Setting]) -> Self {
-        Self { header, kinds: &[], about, settings }
+        Self { header, applies_to_kinds: &[], description: about, settings }
     }
 
     /// The title of a table that holds for some kinds alone.
     #[must_use]
-    pub fn of_kinds(&self) -> Option<String> {
-        let kinds: Vec<String> = self.kinds.iter().map(|kind| format!("\"{kind}\"")).collect();
+    pub fn kinds_title(&self) -> Option<String> {
+        let kinds: Vec<String> = self.applies_to_kinds.iter().map(|kind| format!("\"{kind}\"")).collect();
         (!kinds.is_empty()).then(|| format!("kind = {}", kinds.join(" or ")))
     }
 }
@@ -70,7 +70,7 @@ const OFFERED: usize = 4;
 
 /// The known names that somebody most likely meant: all those that are equally close.
 #[must_use]
-pub fn nearest<'a>(written: &str, names: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
+pub fn closest_names<'a>(written: &str, names: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
     let plain = |name: &str| name.to_ascii_lowercase().replace(['-', ' '], "_");
     let written = plain(written);
     let mut names: Vec<&str> = names.collect();
@@ -98,7 +98,7 @@ pub fn nearest<'a>(written: &str, names: impl Iterator<Item = &'a str>) -> Vec<&
 }
 
 /// `a`, `b` or `c`.
-pub(crate) fn one_of(names: &[&str]) -> String {
+pub(crate) fn format_choices(names: &[&str]) -> String {
     let quoted: Vec<String> = names.iter().map(|name| format!("`{name}`")).collect();
     match quoted.split_last() {
         Some((last, [])) => last.clone(),

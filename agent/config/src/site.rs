@@ -7,14 +7,14 @@ use palisade_proto::{HostId, QuorumThreshold};
 use serde::{Deserialize, Serialize};
 use toml::Spanned;
 
-use crate::canonical::Canonical;
+use crate::canonical::CanonicalHasher;
 use crate::cluster::Cluster;
+use crate::config_reader::{ConfigReader, SpannedText};
 use crate::error::ConfigError;
-use crate::file::RawFile;
+use crate::file::RawConfigFile;
 use crate::host::{Host, RawHost};
 use crate::part::PartKind;
-use crate::source::{Source, Text};
-use crate::warning::is_at;
+use crate::warning::is_host_address;
 use crate::workload::Workload;
 
 /// One of the two sites of a cluster.
@@ -24,7 +24,7 @@ pub struct Site {
     /// Its name in messages and commands.
     pub name: String,
     /// Its hosts: one bit for each host id.
-    pub hosts: u32,
+    pub host_mask: u32,
     /// Whether it goes on if only the link between the sites breaks, and both sites can run the data.
     pub is_preferred: bool,
 }
@@ -32,8 +32,8 @@ pub struct Site {
 impl Site {
     /// Whether this host stands there.
     #[must_use]
-    pub fn has(&self, host: HostId) -> bool {
-        self.hosts >> host.number() & 1 == 1
+    pub fn contains(&self, host: HostId) -> bool {
+        self.host_mask >> host.number() & 1 == 1
     }
 }
 
@@ -43,7 +43,7 @@ pub struct SiteLayout([u32; 2]);
 
 impl SiteLayout {
     /// How many votes are a quorum if these hosts are the voters.
-    pub fn needed(self, voters: impl IntoIterator<Item = HostId>) -> QuorumThreshold {
+    pub fn votes_needed(self, voters: impl IntoIterator<Item = HostId>) -> QuorumThreshold {
         let Self([one, other]) = self;
         let (mut at_one, mut at_other, mut unknown) = (0, 0, 0);
         for host in voters {
@@ -70,13 +70,13 @@ impl SiteLayout {
 
 /// Why the witness would be lost together with a site.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum SharedFate {
+pub enum WitnessSharedFate {
     /// Its broker runs on this host of the site.
-    OnHost(String),
+    BrokerOnHost(String),
     /// Its broker has the address of this workload, which runs only while the cluster has a quorum.
-    InWorkload(String),
+    BrokerInWorkload(String),
     /// Its broker is in a network of the site that the other site does not have. It may still stand elsewhere.
-    InNetwork(IpAddr),
+    BrokerInSiteNetwork(IpAddr),
 }
 
 /// Whether two addresses are in one network of the usual size.
@@ -91,39 +91,40 @@ fn are_near(one: IpAddr, other: IpAddr) -> bool {
 impl Cluster {
     /// Whether the witness depends on this site, as far as the addresses show. `broker` are the addresses of its broker.
     #[must_use]
-    pub fn witness_shares_fate(&self, site: &Site, broker: &[IpAddr]) -> Option<SharedFate> {
+    pub fn witness_shares_fate(&self, site: &Site, broker: &[IpAddr]) -> Option<WitnessSharedFate> {
         let place = &self.witness.as_ref()?.broker.host;
-        let has =
-            |host: &&Host| is_at(host, place) || host.links.iter().any(|link| broker.contains(&link.ip()));
+        let has = |host: &&Host| {
+            is_host_address(host, place) || host.link_addresses.iter().any(|link| broker.contains(&link.ip()))
+        };
         if let Some(host) = self.hosts_at(site).find(has) {
-            return Some(SharedFate::OnHost(host.name.clone()));
+            return Some(WitnessSharedFate::BrokerOnHost(host.name.clone()));
         }
         let serves =
             |workload: &&Workload| workload.addresses_at_all_sites().any(|(ip, _)| broker.contains(&ip));
         if let Some(workload) = self.workloads.iter().find(serves) {
-            return Some(SharedFate::InWorkload(workload.name.clone()));
+            return Some(WitnessSharedFate::BrokerInWorkload(workload.name.clone()));
         }
         let is_near = |address: IpAddr, is_there: bool| {
-            let hosts = self.hosts.iter().filter(|host| site.has(host.id) == is_there);
-            hosts.flat_map(|host| &host.links).any(|link| are_near(link.ip(), address))
+            let hosts = self.hosts.iter().filter(|host| site.contains(host.id) == is_there);
+            hosts.flat_map(|host| &host.link_addresses).any(|link| are_near(link.ip(), address))
         };
         broker
             .iter()
             .find(|address| is_near(**address, true) && !is_near(**address, false))
             .copied()
-            .map(SharedFate::InNetwork)
+            .map(WitnessSharedFate::BrokerInSiteNetwork)
     }
 
     /// The site of a host. `None`: the cluster has no sites, or no such host.
     #[must_use]
     pub fn site_of(&self, host: HostId) -> Option<&Site> {
-        self.sites.iter().find(|site| site.has(host))
+        self.sites.iter().find(|site| site.contains(host))
     }
 
     /// The site at which this host does not stand.
     #[must_use]
     pub fn other_site(&self, host: HostId) -> Option<&Site> {
-        self.sites.iter().find(|site| !site.has(host))
+        self.sites.iter().find(|site| !site.contains(host))
     }
 
     /// The site with this name.
@@ -134,70 +135,73 @@ impl Cluster {
 
     /// The hosts of a site.
     pub fn hosts_at<'a>(&'a self, site: &'a Site) -> impl Iterator<Item = &'a Host> {
-        self.hosts.iter().filter(|host| site.has(host.id))
+        self.hosts.iter().filter(|host| site.contains(host.id))
     }
 
     /// The site of the workload's first host.
     #[must_use]
-    pub fn home_of(&self, workload: &Workload) -> Option<&Site> {
+    pub fn home_site(&self, workload: &Workload) -> Option<&Site> {
         self.site_of(*workload.hosts.first()?)
     }
 
     /// Whether the link between the sites lies between two hosts.
     #[must_use]
-    pub fn are_apart(&self, one: HostId, other: HostId) -> bool {
-        self.site_of(one).is_some_and(|site| !site.has(other))
+    pub fn are_at_different_sites(&self, one: HostId, other: HostId) -> bool {
+        self.site_of(one).is_some_and(|site| !site.contains(other))
     }
 
     /// Whether the host `from` can reach the devices that switch the power of `host`.
     #[must_use]
-    pub fn reaches_power(&self, from: HostId, host: HostId) -> bool {
-        !(self.fencing.power_from_own_site && self.are_apart(from, host))
+    pub fn can_reach_power_devices(&self, from: HostId, host: HostId) -> bool {
+        !(self.fencing.power_devices_site_local && self.are_at_different_sites(from, host))
     }
 
     /// Whether the host `from` can reach a fence device.
     #[must_use]
-    pub fn reaches(&self, from: HostId, device: &crate::Device) -> bool {
-        device.effect != palisade_ladder::FenceEffect::Power || self.reaches_power(from, device.fences)
+    pub fn can_reach_device(&self, from: HostId, device: &crate::Device) -> bool {
+        device.effect != palisade_ladder::FenceEffect::Power
+            || self.can_reach_power_devices(from, device.target_host)
     }
 
     /// How many votes are a quorum if these hosts are the voters.
-    pub fn needed(&self, voters: impl IntoIterator<Item = HostId>) -> QuorumThreshold {
-        self.site_layout().needed(voters)
+    pub fn votes_needed(&self, voters: impl IntoIterator<Item = HostId>) -> QuorumThreshold {
+        self.site_layout().votes_needed(voters)
     }
 
     /// Which hosts stand together.
     #[must_use]
     pub fn site_layout(&self) -> SiteLayout {
-        SiteLayout([0, 1].map(|at| self.sites.get(at).map_or(0, |site| site.hosts)))
+        SiteLayout([0, 1].map(|at| self.sites.get(at).map_or(0, |site| site.host_mask)))
     }
 
     /// The configuration as one host uses it: its workloads have only the parts that exist at its site. The digest is the same.
     #[must_use]
-    pub fn on_host(self: &Arc<Self>, host: HostId) -> Arc<Self> {
+    pub fn with_parts_at_site_of(self: &Arc<Self>, host: HostId) -> Arc<Self> {
         let Some(site) = self.site_of(host) else { return Arc::clone(self) };
         let mut here = Self::clone(self);
         for workload in &mut here.workloads {
-            workload.keep_parts_at(&site.name);
+            workload.retain_parts_at(&site.name);
         }
         Arc::new(here)
     }
 
     /// Why a copy of this workload's data is older than its `max_loss` by the time that watchdogs prove a site dead.
     #[must_use]
-    pub fn max_loss_ends_early(&self, workload: &Workload) -> Option<String> {
+    pub fn max_loss_warning(&self, workload: &Workload) -> Option<String> {
         let timing = &self.timing;
         let times = [
-            self.watchdog.as_ref()?.bound(timing.drift),
-            timing.drift.add_margin(timing.patience()),
-            timing.suspect,
+            self.watchdog.as_ref()?.reset_bound(timing.clock_drift),
+            timing.clock_drift.add_margin(timing.watchdog_grace()),
+            timing.suspect_after,
         ];
         let bound = times.iter().fold(0_u64, |sum, time| sum.saturating_add(time.0));
-        let lags =
-            workload.is_async || workload.parts.iter().any(|part| matches!(part.kind, PartKind::OwnCopy(_)));
-        let is_spread =
-            workload.hosts.iter().any(|one| workload.hosts.iter().any(|other| self.are_apart(*one, *other)));
-        (lags && is_spread && (1..=bound).contains(&workload.max_loss.0)).then(|| {
+        let lags = workload.replicates_async
+            || workload.parts.iter().any(|part| matches!(part.kind, PartKind::CustomReplica(_)));
+        let is_spread = workload
+            .hosts
+            .iter()
+            .any(|one| workload.hosts.iter().any(|other| self.are_at_different_sites(*one, *other)));
+        (lags && is_spread && (1..=bound).contains(&workload.max_data_loss.0)).then(|| {
             format!(
                 "`max_loss` counts until the hosts of a lost site are confirmed off, which takes their watchdogs {} s. Make it longer than that",
                 bound.div_ceil(1000)
@@ -206,29 +210,29 @@ impl Cluster {
     }
 }
 
-impl Canonical {
+impl CanonicalHasher {
     /// Adds the sites. Without them it adds nothing, so that hosts of a version without them agree.
-    pub(crate) fn sites(&mut self, cluster: &Cluster) {
+    pub(crate) fn write_sites(&mut self, cluster: &Cluster) {
         if cluster.sites.is_empty() {
             return;
         }
-        self.text("sites");
-        self.list(cluster.sites.iter(), |canonical, site| {
-            canonical.text(&site.name);
-            canonical.number(u64::from(site.hosts));
-            canonical.number(u64::from(site.is_preferred));
+        self.write_text("sites");
+        self.write_list(cluster.sites.iter(), |canonical, site| {
+            canonical.write_text(&site.name);
+            canonical.write_number(u64::from(site.host_mask));
+            canonical.write_number(u64::from(site.is_preferred));
         });
-        self.number(u64::from(cluster.fencing.power_from_own_site));
+        self.write_number(u64::from(cluster.fencing.power_devices_site_local));
     }
 }
 
-impl Source<'_> {
+impl ConfigReader<'_> {
     /// No site or two, by their names.
-    pub(crate) fn sites(&self, raw: &RawFile, hosts: &[Host]) -> Result<Vec<Site>, ConfigError> {
+    pub(crate) fn read_sites(&self, raw: &RawConfigFile, hosts: &[Host]) -> Result<Vec<Site>, ConfigError> {
         let written = || raw.host.iter().map(Spanned::get_ref);
         let Some(first) = written().find_map(|host| host.site.as_ref()) else {
-            self.needs_sites("preferred_site", raw.cluster.preferred_site.as_ref(), &[])?;
-            self.needs_sites(
+            self.require_sites("preferred_site", raw.cluster.preferred_site.as_ref(), &[])?;
+            self.require_sites(
                 "power_from",
                 raw.fencing.power_from.as_ref().filter(|text| text.get_ref() == "site"),
                 &[],
@@ -248,11 +252,11 @@ impl Source<'_> {
         names.sort_unstable();
         let preferred = raw.cluster.preferred_site.as_ref();
         let preferred =
-            preferred.map(|text| self.reference(text, "site", &names, |name| name)).transpose()?;
+            preferred.map(|text| self.resolve_name(text, "site", &names, |name| name)).transpose()?;
         let site = |name: &String| {
             let there = hosts.iter().filter(|host| host.site.as_ref() == Some(name));
             let hosts = there.fold(0, |bits, host| bits | 1 << host.id.number());
-            Site { name: name.clone(), hosts, is_preferred: preferred == Some(name) }
+            Site { name: name.clone(), host_mask: hosts, is_preferred: preferred == Some(name) }
         };
         Ok(names.iter().map(site).collect())
     }
@@ -284,10 +288,10 @@ impl Source<'_> {
     }
 
     /// Refuses a setting that would have no effect.
-    pub(crate) fn needs_sites(
+    pub(crate) fn require_sites(
         &self,
         name: &str,
-        text: Option<&Text>,
+        text: Option<&SpannedText>,
         sites: &[Site],
     ) -> Result<(), ConfigError> {
         match text.filter(|_| sites.is_empty()) {
@@ -346,9 +350,9 @@ parts = [
     fn a_host_uses_only_the_parts_of_its_site() {
         let cluster = Arc::new(Cluster::parse(SOUND, "test").unwrap());
         let shop = &cluster.workloads[0];
-        assert!(cluster.home_of(shop).is_some_and(|home| home.name == "south") && shop.stays_at_home);
+        assert!(cluster.home_site(shop).is_some_and(|home| home.name == "south") && shop.stays_at_home_site);
         for (host, address) in [("a", "10.1.0.50"), ("b", "10.2.0.50")] {
-            let here = cluster.on_host(cluster.host_named(host).unwrap().id);
+            let here = cluster.with_parts_at_site_of(cluster.host_named(host).unwrap().id);
             assert_eq!(here.workloads[0].addresses().map(|ip| ip.to_string()).collect::<Vec<_>>(), [address]);
             assert_eq!(here.digest(), cluster.digest());
         }
@@ -356,7 +360,7 @@ parts = [
         let allowed = allowed + "[watchdog]\ndevice = \"/dev/watchdog0\"\nruns_while_frozen = true\n";
         for (max_loss, is_early) in [("10s", true), ("1min", false)] {
             let cluster = Cluster::parse(&allowed.replace("10s", max_loss), "test").unwrap();
-            assert!(!cluster.workloads[0].stays_at_home);
+            assert!(!cluster.workloads[0].stays_at_home_site);
             assert_eq!(cluster.warnings().iter().any(|warning| warning.contains("watchdogs 34 s")), is_early);
         }
     }
@@ -364,11 +368,11 @@ parts = [
     #[test]
     fn a_witness_that_goes_with_a_site_is_found() {
         let cluster = Cluster::parse(SOUND, "test").unwrap();
-        let near = |address: &str| Some(SharedFate::InNetwork(address.parse().unwrap()));
-        let shop = Some(SharedFate::InWorkload("shop".to_owned()));
+        let near = |address: &str| Some(WitnessSharedFate::BrokerInSiteNetwork(address.parse().unwrap()));
+        let shop = Some(WitnessSharedFate::BrokerInWorkload("shop".to_owned()));
         for (broker, north, south) in [
             ("10.0.2.1", None, None),
-            ("10.1.0.1", Some(SharedFate::OnHost("a".to_owned())), None),
+            ("10.1.0.1", Some(WitnessSharedFate::BrokerOnHost("a".to_owned())), None),
             ("10.2.0.9", None, near("10.2.0.9")),
             ("10.2.0.50", shop.clone(), shop),
         ] {

@@ -6,23 +6,25 @@ use palisade_ladder::DeviceIdentity;
 use serde::Deserialize;
 use toml::Spanned;
 
+use crate::config_reader::{ConfigReader, SeenValues, SpannedText, printable};
 use crate::error::ConfigError;
-use crate::setting::{Setting, Table};
-use crate::source::{Occurrences, Source, Text, shown};
+use crate::setting::{Setting, SettingsTable};
 
 /// The most storages of a cluster.
 pub(crate) const STORAGES_MAX: usize = 64;
 /// The most logical units of one storage.
 const LUNS_MAX: usize = 32;
 
-pub(crate) const TABLE: Table = Table::new(
+pub(crate) const TABLE: SettingsTable = SettingsTable::new(
     "[[storage]]",
     "Storage that workloads need.",
     &[
-        Setting::needed("name", "name", "\"images\"").means("the storage's name in workloads and devices"),
-        Setting::needed("path", "path", "\"/srv/images\"").means("where the storage is mounted on each host"),
+        Setting::required("name", "name", "\"images\"")
+            .with_description("the storage's name in workloads and devices"),
+        Setting::required("path", "path", "\"/srv/images\"")
+            .with_description("where the storage is mounted on each host"),
         Setting::new("luns", "list", "none", "[\"naa.6001405123456789\"]")
-            .means("the logical units of the storage, for devices of kind \"scsi\""),
+            .with_description("the logical units of the storage, for devices of kind \"scsi\""),
     ],
 );
 
@@ -42,14 +44,14 @@ pub struct Storage {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
 pub(crate) struct RawStorage {
-    name: Text,
-    path: Text,
+    name: SpannedText,
+    path: SpannedText,
     #[serde(default)]
-    luns: Vec<Text>,
+    luns: Vec<SpannedText>,
 }
 
-impl Source<'_> {
-    pub(crate) fn storages(&self, raw: &[Spanned<RawStorage>]) -> Result<Vec<Storage>, ConfigError> {
+impl ConfigReader<'_> {
+    pub(crate) fn read_storages(&self, raw: &[Spanned<RawStorage>]) -> Result<Vec<Storage>, ConfigError> {
         if let Some(storage) = raw.get(STORAGES_MAX) {
             let help = "remove the storages that no workload needs";
             return Err(self.error(
@@ -58,12 +60,12 @@ impl Source<'_> {
                 help,
             ));
         }
-        let mut names = Occurrences::new();
+        let mut names = SeenValues::new();
         let mut storages = Vec::with_capacity(raw.len());
         for raw in raw.iter().map(Spanned::get_ref) {
-            let name = self.label(&raw.name, "storage")?;
+            let name = self.read_safe_name(&raw.name, "storage")?;
             let help = "write another name";
-            self.once(&mut names, name.clone(), raw.name.span(), &format!("storage `{name}`"), help)?;
+            self.check_unique(&mut names, name.clone(), raw.name.span(), &format!("storage `{name}`"), help)?;
             let mut luns: Vec<String> = Vec::with_capacity(raw.luns.len());
             if let Some(lun) = raw.luns.get(LUNS_MAX) {
                 let what = format!("storage `{name}` has more than {LUNS_MAX} logical units");
@@ -84,16 +86,16 @@ impl Source<'_> {
                 }
                 luns.push(lun);
             }
-            storages.push(Storage { name, path: self.absolute(&raw.path)?, luns });
+            storages.push(Storage { name, path: self.read_absolute_path(&raw.path)?, luns });
         }
         Ok(storages)
     }
 
-    fn lun(&self, text: &Text) -> Result<String, ConfigError> {
+    fn lun(&self, text: &SpannedText) -> Result<String, ConfigError> {
         if let Some(DeviceIdentity(lun)) = DeviceIdentity::parse_lun(text.get_ref()) {
             return Ok(lun);
         }
-        let what = format!("`{}` is not a valid name of a logical unit", shown(text.get_ref()));
+        let what = format!("`{}` is not a valid name of a logical unit", printable(text.get_ref()));
         let help = "write the output of `cat /sys/block/sdX/device/wwid`, such as \"naa.6001405123456789\", or for NVMe that of `cat \
                     /sys/block/nvmeXnY/wwid`";
         Err(self.error(text.span(), what, help))

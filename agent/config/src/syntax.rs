@@ -5,19 +5,19 @@ use std::ops::Range;
 
 use palisade_proto::broker::find_unicode_space;
 
+use crate::config_reader::{ConfigReader, printable};
 use crate::error::ConfigError;
-use crate::form::{Form, is_space, rewritten};
-use crate::setting::nearest;
-use crate::shape::{all_tables, nearest_tables, settings_of, table_named};
-use crate::source::{Source, shown};
+use crate::schema_check::{closest_tables, format_table_headers, settings_of, table_named};
+use crate::setting::closest_names;
+use crate::value_type::{ValueType, is_space, suggest_rewrite};
 
 const QUOTES: [char; 7] = ['\u{201c}', '\u{201d}', '\u{201e}', '\u{2018}', '\u{2019}', '\u{ab}', '\u{bb}'];
 
-impl Source<'_> {
+impl ConfigReader<'_> {
     /// An error of the TOML reader about the text itself.
     pub(crate) fn syntax_error(&self, error: &toml::de::Error) -> ConfigError {
         let Some(span) = error.span() else {
-            return self.placeless("the file is not valid TOML", "correct the TOML syntax");
+            return self.error_without_span("the file is not valid TOML", "correct the TOML syntax");
         };
         if error.message().starts_with("duplicate key") {
             return self.duplicate(span);
@@ -44,8 +44,8 @@ impl Source<'_> {
         let known = self.setting_above(start, key);
         let guess = if raw.starts_with('[') { "[\"value\"]" } else { "\"value\"" };
         let (name, example) = known.unwrap_or((key, guess));
-        let wanted = Form::of(example);
-        let help = rewritten(name, example, raw);
+        let wanted = ValueType::from_example(example);
+        let help = suggest_rewrite(name, example, raw);
         let is_entry = code.starts_with(['{', '"', '[']) && code.len() > 1;
         if is_entry && (key.is_empty() || !code.contains('=')) {
             let is_quoted = code.matches('"').count().is_multiple_of(2);
@@ -78,17 +78,17 @@ impl Source<'_> {
         } else if line.contains(QUOTES) {
             "the line has typographic quotation marks".to_owned()
         } else if !code.contains('=') {
-            format!("there is no `=` after `{}`", shown(key))
+            format!("there is no `=` after `{}`", printable(key))
         } else if has('"') % 2 == 1 || has('\'') % 2 == 1 {
             "a quotation mark is missing".to_owned()
         } else if has('[') != has(']') || has('{') != has('}') {
-            format!("a bracket is missing in the value of `{}`", shown(name))
+            format!("a bracket is missing in the value of `{}`", printable(name))
         } else if raw.is_empty() {
-            format!("`{}` has no value", shown(name))
-        } else if known.is_some() && !raw.starts_with('[') && (wanted != Form::Text || has('"') == 0) {
-            format!("`{name}` must be {}", wanted.in_words())
+            format!("`{}` has no value", printable(name))
+        } else if known.is_some() && !raw.starts_with('[') && (wanted != ValueType::Text || has('"') == 0) {
+            format!("`{name}` must be {}", wanted.describe())
         } else {
-            format!("the value of `{}` is not written correctly", shown(name))
+            format!("the value of `{}` is not written correctly", printable(name))
         };
         (what, help)
     }
@@ -103,7 +103,7 @@ impl Source<'_> {
         let mut lines = above.chain(after.lines().take_while(|line| !is_header(line)));
         let kind = lines.find_map(|line| line.trim().strip_prefix("kind")?.split('"').nth(1));
         let settings = settings_of(table.header, kind);
-        let name = nearest(key, settings.iter().map(|setting| setting.name)).first().copied()?;
+        let name = closest_names(key, settings.iter().map(|setting| setting.name)).first().copied()?;
         let setting = settings.iter().find(|setting| setting.name == name)?;
         Some((setting.name, setting.example))
     }
@@ -123,7 +123,7 @@ impl Source<'_> {
         }
         let line = self.line_at(span.start);
         let is_header = self.text.get(line).is_some_and(|line| line.trim_start().starts_with('['));
-        let key = shown(self.text.get(span.clone()).unwrap_or_default());
+        let key = printable(self.text.get(span.clone()).unwrap_or_default());
         let help = match is_header {
             true => "write all settings of the table below one header",
             false => {
@@ -195,9 +195,9 @@ fn header(line: &str) -> Option<(String, String)> {
     let name = header_name(line).or_else(|| is_bare.then(|| bare.to_owned()))?;
     let first = name.split('.').next().unwrap_or_default();
     let what = "the header of a table is not written correctly".to_owned();
-    let help = match nearest_tables(first).as_slice() {
+    let help = match closest_tables(first).as_slice() {
         [_, ..] if name.contains('.') => format!("write [{name}]"),
-        [] => format!("valid tables are: {}", all_tables()),
+        [] => format!("valid tables are: {}", format_table_headers()),
         near => format!("write {}", near.join(" or ")),
     };
     Some((what, help))

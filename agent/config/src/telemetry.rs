@@ -4,10 +4,10 @@ use serde::Deserialize;
 use toml::Spanned;
 
 use crate::broker::{BROKER, Broker, CA, CERTIFICATE, KEY, Login, PASSWORD, RawTls, USERNAME};
+use crate::config_reader::{ConfigReader, SpannedText};
 use crate::error::ConfigError;
 use crate::secret::RawSecret;
-use crate::setting::{Setting, Table};
-use crate::source::{Source, Text};
+use crate::setting::{Setting, SettingsTable};
 
 /// The least that telemetry's spool may take: some thousands of events.
 const SPOOL_MIN: u64 = 1024 * 1024;
@@ -16,13 +16,13 @@ const SPOOL_MAX: u64 = 4096 * 1024 * 1024;
 /// The default size of the spool: days of incidents.
 const SPOOL: u64 = 64 * 1024 * 1024;
 
-pub(crate) const TABLE: Table = Table::new(
+pub(crate) const TABLE: SettingsTable = SettingsTable::new(
     "[telemetry]",
     "Events and health for central monitoring, by MQTT.",
     &[
         BROKER,
         Setting::new("spool", "1MiB to 4096MiB", "64MiB", "\"256MiB\"")
-            .means("the disk space for events while the broker is unreachable"),
+            .with_description("the disk space for events while the broker is unreachable"),
         CA,
         CERTIFICATE,
         KEY,
@@ -46,24 +46,24 @@ pub struct Telemetry {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
 pub(crate) struct RawTelemetry {
-    broker: Text,
-    spool: Option<Text>,
-    ca: Option<Text>,
-    certificate: Option<Text>,
+    broker: SpannedText,
+    spool: Option<SpannedText>,
+    ca: Option<SpannedText>,
+    certificate: Option<SpannedText>,
     key: Option<Spanned<RawSecret>>,
-    username: Option<Text>,
+    username: Option<SpannedText>,
     password: Option<Spanned<RawSecret>>,
 }
 
-impl Source<'_> {
-    pub(crate) fn telemetry(&self, raw: &RawTelemetry) -> Result<Telemetry, ConfigError> {
-        let login = self.login(raw.username.as_ref(), raw.password.as_ref())?;
+impl ConfigReader<'_> {
+    pub(crate) fn read_telemetry(&self, raw: &RawTelemetry) -> Result<Telemetry, ConfigError> {
+        let login = self.read_login(raw.username.as_ref(), raw.password.as_ref())?;
         let spool_bytes = match &raw.spool {
-            Some(text) => self.size(text, SPOOL_MIN..=SPOOL_MAX)?,
+            Some(text) => self.read_size(text, SPOOL_MIN..=SPOOL_MAX)?,
             None => SPOOL,
         };
         let tls =
             RawTls { ca: raw.ca.as_ref(), certificate: raw.certificate.as_ref(), key: raw.key.as_ref() };
-        Ok(Telemetry { broker: self.broker(&raw.broker, &tls)?, login, spool_bytes })
+        Ok(Telemetry { broker: self.read_broker(&raw.broker, &tls)?, login, spool_bytes })
     }
 }

@@ -40,8 +40,9 @@ fn shadow_mode_ends_with_one_word_of_the_file() {
         let file = |part: &str| {
             if part.starts_with('[') { format!("{rest}\n{part}") } else { format!("{part}\n{rest}") }
         };
-        let written = Written::parse(&file(before), "x").unwrap_or_else(|error| panic!("{before}: {error}"));
-        assert_eq!(written.enforcing(), file(after));
+        let written =
+            ConfigWithText::parse(&file(before), "x").unwrap_or_else(|error| panic!("{before}: {error}"));
+        assert_eq!(written.text_with_enforce_mode(), file(after));
     }
 }
 
@@ -154,11 +155,11 @@ fn a_sound_file_gives_what_it_says() {
     let DeviceKind::Ipmi(ipmi) = &device.kind else { panic!("a BMC") };
     assert_eq!(ipmi.guid.0, "a123456789abcdefa123456789abcde2");
     assert_eq!(ipmi.cipher_suite, CipherSuite::Suite3);
-    assert_eq!(ipmi.password, SecretRef::Credential("bmc-b".to_owned()));
-    assert_eq!((device.deadline, device.retries, device.level), (Duration::secs(4), 3, 1));
+    assert_eq!(ipmi.password, SecretRef::SystemdCredential("bmc-b".to_owned()));
+    assert_eq!((device.answer_timeout, device.max_tries, device.level), (Duration::secs(4), 3, 1));
     assert_eq!(cluster.fencing.budget, 2);
     assert_eq!(
-        cluster.watchdog.as_ref().map(|watchdog| watchdog.bound(ClockDrift { ppm: 10_000 })),
+        cluster.watchdog.as_ref().map(|watchdog| watchdog.reset_bound(ClockDrift { ppm: 10_000 })),
         Some(Duration::ms(32_300))
     );
     assert_eq!(
@@ -231,8 +232,8 @@ fn safe_1_two_workloads_that_start_the_same_thing_are_a_hazard() {
     ] {
         let cluster = two(started);
         let [hazard] = cluster.hazards.as_slice() else { panic!("{started}: {:?}", cluster.hazards) };
-        assert!(hazard.error().what().starts_with(what) && hazard.error().line_column().is_some());
-        let held = cluster.workloads.iter().filter(|workload| cluster.held_back(workload.id).is_some());
+        assert!(hazard.error().message().starts_with(what) && hazard.error().line_column().is_some());
+        let held = cluster.workloads.iter().filter(|workload| cluster.workload_hazard(workload.id).is_some());
         assert_eq!(held.map(|workload| workload.id.0).collect::<Vec<_>>(), [20, 21], "and nothing else");
     }
     let apart = "command = { start = [\"/s\", \"#\"], stop = [\"/s\"], status = [\"/s\"] }";
@@ -244,7 +245,7 @@ fn safe_1_two_workloads_that_start_the_same_thing_are_a_hazard() {
 fn what_would_switch_or_mean_another_thing_than_it_says_is_a_hazard() {
     let machine = |text: &str, host: &str| {
         let cluster = Cluster::parse(text, "").unwrap();
-        let host = cluster.hosts.iter().find(|one| one.name == host).unwrap().machine.to_string();
+        let host = cluster.hosts.iter().find(|one| one.name == host).unwrap().machine_id.to_string();
         host.replace('-', "")
     };
     let guid = "a123456789abcdefa123456789abcde1";
@@ -266,10 +267,10 @@ fn what_would_switch_or_mean_another_thing_than_it_says_is_a_hazard() {
         let text =
             if to == "name = \"A\"" { SOUND.replace("\"b\"", "\"A\"") } else { SOUND.replacen(from, to, 1) };
         let cluster = Cluster::parse(&text, "").unwrap_or_else(|error| panic!("{error}"));
-        let said: Vec<&str> = cluster.hazards.iter().map(|hazard| hazard.error().what()).collect();
+        let said: Vec<&str> = cluster.hazards.iter().map(|hazard| hazard.error().message()).collect();
         assert_eq!(said.len(), usize::from(what.is_some()), "{to}: {said:?}");
         assert!(said.iter().all(|said| what.is_some_and(|what| said.starts_with(what))), "{said:?}");
-        let refused = cluster.refused_device(palisade_ladder::DeviceId(0)).is_some();
+        let refused = cluster.device_hazard(palisade_ladder::DeviceId(0)).is_some();
         assert_eq!(refused, to == b, "the device alone is not used");
     }
 }

@@ -8,51 +8,51 @@ use palisade_proto::time::voter_lease;
 use palisade_proto::{ClockDrift, Duration};
 use serde::Deserialize;
 
-use crate::canonical::Canonical;
+use crate::canonical::CanonicalHasher;
+use crate::config_reader::{ConfigReader, SpannedText, parse_duration};
 use crate::error::ConfigError;
-use crate::setting::{Setting, Table};
-use crate::source::{Source, Text, duration};
+use crate::setting::{Setting, SettingsTable};
 
 /// Where each setting that takes part in the timing check stands, by its name in a contradiction.
-pub(crate) type Settings = BTreeMap<String, Range<usize>>;
+pub(crate) type SettingSpans = BTreeMap<String, Range<usize>>;
 
-pub(crate) const TABLE: Table = Table::new(
+pub(crate) const TABLE: SettingsTable = SettingsTable::new(
         "[timing]",
         "Time-outs. Values that contradict one another are rejected. The profiles `fast` and `wan` have their own defaults.",
         &[
             Setting::new("heartbeat", "time", "200ms (fast: 50ms, wan: 250ms)", "\"200ms\"")
-                .means("how often a host sends a heartbeat"),
+                .with_description("how often a host sends a heartbeat"),
             Setting::new("lease", "time", "1s (fast: 250ms, wan: 2s)", "\"1s\"")
-                .means("how long a vote counts towards a host's quorum. Change this setting only while all agents are stopped"),
+                .with_description("how long a vote counts towards a host's quorum. Change this setting only while all agents are stopped"),
             Setting::new("suspect", "time", "1.02 times `lease`, or more with a large `drift` (fast, if neither is set: 260ms)", "\"1500ms\"")
-                .means("how long a host may be unreachable before it counts as lost"),
-            Setting::new("fence_delay", "time", "0s (`palisade init` writes 10s)", "\"10s\"").means(
+                .with_description("how long a host may be unreachable before it counts as lost"),
+            Setting::new("fence_delay", "time", "0s (`palisade init` writes 10s)", "\"10s\"").with_description(
                 "how long a lost host may take to return before it is powered off or isolated. A host that is off fails over at once. After a time without a quorum, the delay is six times as long. This setting also changes the defaults of `grace` and `on_quorum_loss`",
             ),
-            Setting::new("drift", "percentage", "1%", "\"0.5%\"").means(
+            Setting::new("drift", "percentage", "1%", "\"0.5%\"").with_description(
                 "how much faster one host's clock may run than another's. Change this setting only while all agents are stopped",
             ),
             Setting::new("grace", "time", "3s, plus 6 times `fence_delay`", "\"5s\"")
-                .means("how long a host keeps its workloads without quorum. With [watchdog] and two links on each host, the default is 3s, unless `independent_links` is false"),
-            Setting::new("independent_links", "true or false", "true (`palisade init` writes false, unless you choose true)", "false").means(
+                .with_description("how long a host keeps its workloads without quorum. With [watchdog] and two links on each host, the default is 3s, unless `independent_links` is false"),
+            Setting::new("independent_links", "true or false", "true (`palisade init` writes false, unless you choose true)", "false").with_description(
                 "whether the hosts stay connected when any one switch fails. Write false if their links are VLANs or ports of one switch. It matters only with `fence_delay`, [watchdog] and two links on each host, and without `grace`: true makes a failover by the watchdog faster by 6 times `fence_delay`, but an outage of all links then kills the workloads after 3s",
             ),
             Setting::new("rejoin_hold", "time", "10s", "\"10s\"")
-                .means("how long a host that returns must be reachable without a gap before it may join"),
+                .with_description("how long a host that returns must be reachable without a gap before it may join"),
             Setting::new("join_timeout", "time", "10s", "\"10s\"")
-                .means("how long a host may take to join the cluster before it is fenced"),
-            Setting::new("boot_wait", "time", "2s", "\"2s\"").means(
+                .with_description("how long a host may take to join the cluster before it is fenced"),
+            Setting::new("boot_wait", "time", "2s", "\"2s\"").with_description(
                 "when the whole cluster starts: how long a host may be unreachable before the other hosts ask its BMC for the power state",
             ),
             Setting::new("restart_hold", "time", "5s", "\"5s\"")
-                .means("how long an agent may take to restart before its host is fenced"),
-            Setting::new("cold_off_wait", "time", "10min", "\"10min\"").means(
+                .with_description("how long an agent may take to restart before its host is fenced"),
+            Setting::new("cold_off_wait", "time", "10min", "\"10min\"").with_description(
                 "when the whole cluster starts: how long a host must be unreachable before it may be powered off",
             ),
             Setting::new("order_deadline", "time", "20s", "\"30s\"")
-                .means("how long one fence may take, with all retries"),
+                .with_description("how long one fence may take, with all retries"),
             Setting::new("broker_round_trip", "time", "200ms (fast: 50ms, wan: 500ms)", "\"200ms\"")
-                .means("the expected time until the witness answers through its broker"),
+                .with_description("the expected time until the witness answers through its broker"),
         ],
     );
 
@@ -63,7 +63,7 @@ const DELAYS_IN_AN_OUTAGE: u64 = 6;
 
 /// Which set of defaults [`Timing`] starts from.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Profile {
+pub enum TimingProfile {
     /// Lease 1 s.
     #[default]
     Default,
@@ -78,17 +78,17 @@ pub enum Profile {
 #[non_exhaustive]
 pub struct Timing {
     /// hb: how often a heartbeat goes out.
-    pub heartbeat: Duration,
+    pub heartbeat_interval: Duration,
     /// Ls: how long a holder counts a grant.
     pub lease: Duration,
     /// After how much silence a host is no longer heard.
-    pub suspect: Duration,
+    pub suspect_after: Duration,
     /// How long a lost host that does not read off may take to return.
     pub fence_delay: Duration,
     /// The bound on the ratio of two clock rates.
-    pub drift: ClockDrift,
+    pub clock_drift: ClockDrift,
     /// How long a host may be without quorum before it kills its workloads.
-    pub grace: Duration,
+    pub quorum_loss_grace: Duration,
     /// How long a new incarnation is heard steadily before it may join.
     pub rejoin_hold: Duration,
     /// How long a joining host has until it is admitted.
@@ -108,19 +108,19 @@ pub struct Timing {
 impl Timing {
     /// The defaults of a profile.
     #[must_use]
-    pub fn of(profile: Profile) -> Self {
+    pub fn for_profile(profile: TimingProfile) -> Self {
         let (heartbeat, lease, suspect, broker_round_trip) = match profile {
-            Profile::Default => (200, 1000, 1020, 200),
-            Profile::Fast => (50, 250, 260, 50),
-            Profile::Wan => (250, 2000, 2040, 500),
+            TimingProfile::Default => (200, 1000, 1020, 200),
+            TimingProfile::Fast => (50, 250, 260, 50),
+            TimingProfile::Wan => (250, 2000, 2040, 500),
         };
         Self {
-            heartbeat: Duration::ms(heartbeat),
+            heartbeat_interval: Duration::ms(heartbeat),
             lease: Duration::ms(lease),
-            suspect: Duration::ms(suspect),
-            drift: ClockDrift { ppm: 10_000 },
+            suspect_after: Duration::ms(suspect),
+            clock_drift: ClockDrift { ppm: 10_000 },
             fence_delay: Duration(0),
-            grace: GRACE,
+            quorum_loss_grace: GRACE,
             rejoin_hold: Duration::secs(10),
             join_timeout: Duration::secs(10),
             boot_wait: Duration::secs(2),
@@ -134,32 +134,36 @@ impl Timing {
     /// vls: how long a voter keeps one; also its silent period after a start.
     #[must_use]
     pub fn voter_lease(&self) -> Duration {
-        if mutant::is_active(Mutant::NoDrift) { self.lease } else { voter_lease(self.lease, self.drift) }
+        if mutant::is_active(Mutant::NoDrift) {
+            self.lease
+        } else {
+            voter_lease(self.lease, self.clock_drift)
+        }
     }
 
     /// `fence_delay` after a time without a quorum.
     #[must_use]
-    pub fn outage_delay(&self) -> Duration {
+    pub fn fence_delay_after_outage(&self) -> Duration {
         self.fence_delay.times(DELAYS_IN_AN_OUTAGE)
     }
 
     /// The first part of `grace`, in which a host without a quorum still feeds its watchdog.
     #[must_use]
-    pub fn patience(&self) -> Duration {
-        Duration(if self.fence_delay.0 > 0 { self.grace.0.saturating_sub(GRACE.0) } else { 0 })
+    pub fn watchdog_grace(&self) -> Duration {
+        Duration(if self.fence_delay.0 > 0 { self.quorum_loss_grace.0.saturating_sub(GRACE.0) } else { 0 })
     }
 
     /// The rest of `grace`. A quorum that is only being counted anew is back within this time.
     #[must_use]
-    pub fn short_grace(&self) -> Duration {
-        Duration(self.grace.0 - self.patience().0)
+    pub fn grace_after_last_feed(&self) -> Duration {
+        Duration(self.quorum_loss_grace.0 - self.watchdog_grace().0)
     }
 
     /// How long a group of hosts that ranks lower than the other hosts waits before it asks the witness. Two sites may be differently far
     /// from the broker.
     #[must_use]
-    pub fn hesitation(&self, has_sites: bool) -> Duration {
-        Duration(self.heartbeat.times(2).0.saturating_add(if has_sites {
+    pub fn witness_request_delay(&self, has_sites: bool) -> Duration {
+        Duration(self.heartbeat_interval.times(2).0.saturating_add(if has_sites {
             self.broker_round_trip.0
         } else {
             0
@@ -169,26 +173,26 @@ impl Timing {
     /// How much longer than `suspect` it may take until the witness votes for the hosts that are left. A lost host's vote may answer a
     /// request that is one heartbeat old, and the half that ranks lower asks the witness late.
     #[must_use]
-    pub fn witness_delay(&self, has_sites: bool) -> Duration {
-        let delays = [self.heartbeat, self.hesitation(has_sites), self.broker_round_trip];
+    pub fn witness_vote_delay(&self, has_sites: bool) -> Duration {
+        let delays = [self.heartbeat_interval, self.witness_request_delay(has_sites), self.broker_round_trip];
         Duration(delays.into_iter().fold(0, |sum, delay| sum.saturating_add(delay.0)))
     }
 
     /// After this time, a vote that a lost or restarted host gave has run out, and each host has spoken twice.
     #[must_use]
-    pub fn vote_renewal(&self) -> Duration {
-        Duration(self.voter_lease().0.saturating_add(self.heartbeat.times(2).0))
+    pub fn vote_renewal_time(&self) -> Duration {
+        Duration(self.voter_lease().0.saturating_add(self.heartbeat_interval.times(2).0))
     }
 
-    pub(crate) fn digest(&self, canonical: &mut Canonical) {
+    pub(crate) fn write_digest(&self, canonical: &mut CanonicalHasher) {
         // Destructured in full: a new time-out cannot be forgotten here.
         let Self {
-            heartbeat,
+            heartbeat_interval: heartbeat,
             lease,
-            suspect,
+            suspect_after: suspect,
             fence_delay,
-            drift,
-            grace,
+            clock_drift: drift,
+            quorum_loss_grace: grace,
             rejoin_hold,
             join_timeout,
             boot_wait,
@@ -197,7 +201,7 @@ impl Timing {
             order_deadline,
             broker_round_trip,
         } = self;
-        canonical.number(u64::from(drift.ppm));
+        canonical.write_number(u64::from(drift.ppm));
         for length in [
             heartbeat,
             lease,
@@ -211,11 +215,11 @@ impl Timing {
             order_deadline,
             broker_round_trip,
         ] {
-            canonical.number(length.0);
+            canonical.write_number(length.0);
         }
         if fence_delay.0 > 0 {
-            canonical.text("fence_delay");
-            canonical.number(fence_delay.0);
+            canonical.write_text("fence_delay");
+            canonical.write_number(fence_delay.0);
         }
     }
 }
@@ -223,20 +227,20 @@ impl Timing {
 #[derive(Deserialize, Default)]
 #[serde(deny_unknown_fields, expecting = "a table")]
 pub(crate) struct RawTiming {
-    heartbeat: Option<Text>,
-    lease: Option<Text>,
-    suspect: Option<Text>,
-    fence_delay: Option<Text>,
-    drift: Option<Text>,
-    grace: Option<Text>,
+    heartbeat: Option<SpannedText>,
+    lease: Option<SpannedText>,
+    suspect: Option<SpannedText>,
+    fence_delay: Option<SpannedText>,
+    drift: Option<SpannedText>,
+    grace: Option<SpannedText>,
     independent_links: Option<bool>,
-    rejoin_hold: Option<Text>,
-    join_timeout: Option<Text>,
-    boot_wait: Option<Text>,
-    restart_hold: Option<Text>,
-    cold_off_wait: Option<Text>,
-    order_deadline: Option<Text>,
-    broker_round_trip: Option<Text>,
+    rejoin_hold: Option<SpannedText>,
+    join_timeout: Option<SpannedText>,
+    boot_wait: Option<SpannedText>,
+    restart_hold: Option<SpannedText>,
+    cold_off_wait: Option<SpannedText>,
+    order_deadline: Option<SpannedText>,
+    broker_round_trip: Option<SpannedText>,
 }
 
 impl RawTiming {
@@ -246,30 +250,30 @@ impl RawTiming {
     }
 
     /// Whether the owner has chosen between the short and the long `grace`.
-    pub(crate) fn chooses_grace(&self) -> bool {
+    pub(crate) fn has_explicit_grace_choice(&self) -> bool {
         self.independent_links.is_some() || self.grace.is_some()
     }
 }
 
-impl Source<'_> {
+impl ConfigReader<'_> {
     /// `is_hurried`: a long `grace` would delay the proof by a watchdog, and independent links make it needless.
-    pub(crate) fn timing(
+    pub(crate) fn read_timing(
         &self,
         raw: &RawTiming,
-        profile: Profile,
+        profile: TimingProfile,
         is_hurried: bool,
-        settings: &mut Settings,
+        settings: &mut SettingSpans,
     ) -> Result<Timing, ConfigError> {
-        let mut timing = Timing::of(profile);
+        let mut timing = Timing::for_profile(profile);
         if let Some(text) = &raw.drift {
-            timing.drift = self.drift(text)?;
+            timing.clock_drift = self.read_clock_drift(text)?;
             settings.insert("timing.drift".to_owned(), text.span());
         }
         let lengths = [
-            ("heartbeat", &raw.heartbeat, &mut timing.heartbeat),
+            ("heartbeat", &raw.heartbeat, &mut timing.heartbeat_interval),
             ("lease", &raw.lease, &mut timing.lease),
-            ("suspect", &raw.suspect, &mut timing.suspect),
-            ("grace", &raw.grace, &mut timing.grace),
+            ("suspect", &raw.suspect, &mut timing.suspect_after),
+            ("grace", &raw.grace, &mut timing.quorum_loss_grace),
             ("rejoin_hold", &raw.rejoin_hold, &mut timing.rejoin_hold),
             ("join_timeout", &raw.join_timeout, &mut timing.join_timeout),
             ("boot_wait", &raw.boot_wait, &mut timing.boot_wait),
@@ -280,19 +284,20 @@ impl Source<'_> {
         ];
         for (name, text, field) in lengths {
             if let Some(text) = text {
-                *field = self.duration(text)?;
+                *field = self.read_duration(text)?;
                 settings.insert(format!("timing.{name}"), text.span());
             }
         }
         if raw.suspect.is_none() && (raw.lease.is_some() || raw.drift.is_some()) {
             // PROTOCOL, Views: 1.02*Ls by default, never below vls.
             let usual = Duration(timing.lease.0.saturating_mul(102).div_ceil(100));
-            timing.suspect = usual.max(voter_lease(timing.lease, timing.drift));
+            timing.suspect_after = usual.max(voter_lease(timing.lease, timing.clock_drift));
         }
-        let delay = raw.fence_delay.as_ref().filter(|text| duration(text.get_ref()) != Some(Duration(0)));
-        timing.fence_delay = self.duration_or(delay, Duration(0))?;
+        let delay =
+            raw.fence_delay.as_ref().filter(|text| parse_duration(text.get_ref()) != Some(Duration(0)));
+        timing.fence_delay = self.read_duration_or(delay, Duration(0))?;
         if raw.grace.is_none() && !is_hurried {
-            timing.grace = Duration(GRACE.0.saturating_add(timing.outage_delay().0));
+            timing.quorum_loss_grace = Duration(GRACE.0.saturating_add(timing.fence_delay_after_outage().0));
         }
         Ok(timing)
     }

@@ -9,14 +9,14 @@ use crate::cluster::{Cluster, OnQuorumLoss};
 use crate::device::Device;
 use crate::host::Host;
 use crate::part::PartKind;
-use crate::schedule::interval;
+use crate::schedule::format_interval;
 use crate::workload::Workload;
 
 impl Cluster {
     /// One sentence each, in the operator's words.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
-        let mut warnings = self.futile_settings();
+        let mut warnings = self.ineffective_settings();
         let count = self.hosts.len();
         let waits = match self.on_quorum_loss {
             OnQuorumLoss::Stop => "stops its workloads",
@@ -59,7 +59,7 @@ impl Cluster {
             ));
         }
         if let Some(witness) = &self.witness
-            && let Some(host) = self.hosts.iter().find(|host| is_at(host, &witness.broker.host))
+            && let Some(host) = self.hosts.iter().find(|host| is_host_address(host, &witness.broker.host))
         {
             let name = &host.name;
             warnings.push(format!(
@@ -70,7 +70,7 @@ impl Cluster {
             let told = |why| {
                 format!("workload `{}` does not start by itself if its site is lost: {why}", workload.name)
             };
-            warnings.extend(self.max_loss_ends_early(workload).map(told));
+            warnings.extend(self.max_loss_warning(workload).map(told));
         }
         if !self.sites.is_empty() && self.watchdog.is_none() {
             warnings.push(
@@ -86,7 +86,10 @@ impl Cluster {
                 "the watchdog does not run while its host is frozen (runs_while_frozen = false): it can reset a hung host, but it does not prove that an unreachable host is off".to_owned(),
             );
         }
-        if self.watchdog.as_ref().is_some_and(|watchdog| watchdog.runs_while_frozen && watchdog.never_paused)
+        if self
+            .watchdog
+            .as_ref()
+            .is_some_and(|watchdog| watchdog.runs_while_frozen && watchdog.hosts_never_paused)
         {
             warnings.push(
                 "never_paused = true is set: never pause or migrate the virtual machines that are the cluster's hosts, or their workloads may run twice"
@@ -99,8 +102,8 @@ impl Cluster {
             }
         }
         for probe in &self.probes {
-            let Some(cause) = probe.cause.as_deref() else { continue };
-            if self.probes.iter().filter(|other| other.cause.as_deref() == Some(cause)).count() == 1 {
+            let Some(cause) = probe.common_cause.as_deref() else { continue };
+            if self.probes.iter().filter(|other| other.common_cause.as_deref() == Some(cause)).count() == 1 {
                 warnings.push(format!(
                     "probe `{}` is the only probe with the cause `{cause}`, but a cause has an effect only if several probes share it: check the spelling of `cause` in the other probes",
                     probe.name
@@ -116,14 +119,14 @@ impl Cluster {
             }
             warnings.extend(self.isolation_warning(workload));
             warnings.extend(copied_too_seldom(workload));
-            if workload.guests().any(|guest| guest.migrate) && !workload.migrates() {
+            if workload.guests().any(|guest| guest.migrates_live) && !workload.can_migrate() {
                 warnings.push(format!(
                     "`migrate = true` has no effect in workload `{name}`, because a guest migrates live only if it has no other part, or only a part `drbd` before it. Each move shuts the guest down, and starts it on the other host. Remove `migrate`"
                 ));
             }
-            let is_reached = |host: &&HostId| !self.keeps_clients_out(**host);
+            let is_reached = |host: &&HostId| !self.isolation_blocks_clients(**host);
             if workload.has_address()
-                && workload.proofs.contains(&FenceEffect::Network)
+                && workload.accepted_isolation.contains(&FenceEffect::Network)
                 && let Some(host) = workload.hosts.iter().find(is_reached).and_then(|host| self.host(*host))
             {
                 let host = &host.name;
@@ -137,15 +140,15 @@ impl Cluster {
 
     /// Only who registers may write to a storage that is reserved, and take another's key there.
     fn warn_of_reservations(&self, host: &Host, warnings: &mut Vec<String>) {
-        let reserved = |device: &&Device| device.kind.opened_by_its_host();
+        let reserved = |device: &&Device| device.kind.is_unfenced_by_own_host();
         let own = |name: &String| {
-            self.devices_of(host.id).filter(reserved).any(|device| device.storage.contains(name))
+            self.devices_of(host.id).filter(reserved).any(|device| device.blocked_storages.contains(name))
         };
         let mut missing: Vec<&String> = self
             .devices
             .iter()
             .filter(reserved)
-            .flat_map(|device| &device.storage)
+            .flat_map(|device| &device.blocked_storages)
             .filter(|name| !own(name))
             .collect();
         missing.sort_unstable();
@@ -161,7 +164,8 @@ impl Cluster {
     fn warn_of_host(&self, host: &Host, warnings: &mut Vec<String>) {
         self.warn_of_reservations(host, warnings);
         for storage in &self.storages {
-            let of_storage = self.devices_of(host.id).filter(|device| device.storage.contains(&storage.name));
+            let of_storage =
+                self.devices_of(host.id).filter(|device| device.blocked_storages.contains(&storage.name));
             let mut levels: Vec<u8> = of_storage.map(|device| device.level).collect();
             levels.sort_unstable();
             levels.dedup();
@@ -195,20 +199,22 @@ impl Cluster {
 
 /// A copy is as old as its interval just before it is made anew.
 fn copied_too_seldom(workload: &Workload) -> Option<String> {
-    let Workload { name, max_loss, .. } = workload;
-    let intervals = workload
-        .parts
-        .iter()
-        .filter_map(|part| if let PartKind::OwnCopy(copy) = &part.kind { copy.every } else { None });
+    let Workload { name, max_data_loss: max_loss, .. } = workload;
+    let intervals = workload.parts.iter().filter_map(|part| {
+        if let PartKind::CustomReplica(copy) = &part.kind { copy.follow_interval } else { None }
+    });
     let every = intervals.max().filter(|every| (1..=every.0).contains(&max_loss.0))?;
     Some(format!(
         "the data of workload `{name}` is replicated only every {}, but `max_loss` is {max_loss}. No host takes over with a replica that is older than `max_loss`. Make `max_loss` longer than `every` and the time of one transfer together",
-        interval(every)
+        format_interval(every)
     ))
 }
 
 /// Whether this name or address is one of the host's own.
-pub(crate) fn is_at(host: &Host, place: &str) -> bool {
+pub(crate) fn is_host_address(host: &Host, place: &str) -> bool {
     let by_name = place.split('.').next() == Some(&host.name);
-    by_name || place.parse().is_ok_and(|address: IpAddr| host.links.iter().any(|link| link.ip() == address))
+    by_name
+        || place
+            .parse()
+            .is_ok_and(|address: IpAddr| host.link_addresses.iter().any(|link| link.ip() == address))
 }

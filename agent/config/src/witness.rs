@@ -4,17 +4,17 @@ use serde::Deserialize;
 use toml::Spanned;
 
 use crate::broker::{BROKER, Broker, CA, CERTIFICATE, KEY, Login, PASSWORD, RawTls, USERNAME};
+use crate::config_reader::{ConfigReader, SpannedText};
 use crate::error::ConfigError;
-use crate::secret::{KeyRef, RawKey, RawSecret, keys};
-use crate::setting::Table;
-use crate::source::{Source, Text};
+use crate::secret::{KeyRef, RawKey, RawSecret, keys_setting};
+use crate::setting::SettingsTable;
 
-pub(crate) const TABLE: Table = Table::new(
+pub(crate) const TABLE: SettingsTable = SettingsTable::new(
     "[witness]",
     "The witness, whose vote decides when the cluster splits into two equal halves. The witness needs its own keys, which `palisade keygen witness` creates.",
     &[
         BROKER,
-        keys("[ { id = 1, file = \"/etc/palisade/witness.key\" } ]"),
+        keys_setting("[ { id = 1, file = \"/etc/palisade/witness.key\" } ]"),
         CA,
         CERTIFICATE,
         KEY,
@@ -26,7 +26,7 @@ pub(crate) const TABLE: Table = Table::new(
 /// How to reach the witness.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Witness {
+pub struct WitnessSettings {
     /// The MQTT broker between hosts and witness.
     pub broker: Broker,
     /// The witness keys, never empty: the first seals, all open. Never the cluster keys.
@@ -38,26 +38,30 @@ pub struct Witness {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
 pub(crate) struct RawWitness {
-    broker: Text,
+    broker: SpannedText,
     keys: Spanned<Vec<RawKey>>,
-    ca: Option<Text>,
-    certificate: Option<Text>,
+    ca: Option<SpannedText>,
+    certificate: Option<SpannedText>,
     key: Option<Spanned<RawSecret>>,
-    username: Option<Text>,
+    username: Option<SpannedText>,
     password: Option<Spanned<RawSecret>>,
 }
 
-impl Source<'_> {
-    pub(crate) fn witness(&self, raw: &RawWitness, cluster_keys: &[KeyRef]) -> Result<Witness, ConfigError> {
-        let keys = self.keys(raw.keys.span(), raw.keys.get_ref())?;
+impl ConfigReader<'_> {
+    pub(crate) fn read_witness(
+        &self,
+        raw: &RawWitness,
+        cluster_keys: &[KeyRef],
+    ) -> Result<WitnessSettings, ConfigError> {
+        let keys = self.read_keys(raw.keys.span(), raw.keys.get_ref())?;
         if keys.iter().any(|key| cluster_keys.iter().any(|cluster_key| cluster_key.secret == key.secret)) {
             let what = "the witness must not have a key of [cluster]";
             let help = "make a key with `palisade keygen witness`, and write the path of the new key file into `keys` of [witness]";
             return Err(self.error(raw.keys.span(), what, help));
         }
-        let login = self.login(raw.username.as_ref(), raw.password.as_ref())?;
+        let login = self.read_login(raw.username.as_ref(), raw.password.as_ref())?;
         let tls =
             RawTls { ca: raw.ca.as_ref(), certificate: raw.certificate.as_ref(), key: raw.key.as_ref() };
-        Ok(Witness { broker: self.broker(&raw.broker, &tls)?, keys, login })
+        Ok(WitnessSettings { broker: self.read_broker(&raw.broker, &tls)?, keys, login })
     }
 }

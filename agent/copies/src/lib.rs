@@ -29,7 +29,7 @@ use nix::sys::signal::{Signal, killpg};
 use nix::unistd::{User, getpgrp, initgroups, setgid, setuid};
 use palisade_client::copies::CopyCommand;
 use palisade_core::action::CopyOrder;
-use palisade_core::config::part::OwnCopy;
+use palisade_core::config::part::CustomReplica;
 use palisade_os::destroy::{NoData, Owner as _};
 use palisade_os::wait::{self, pause};
 use palisade_postgres::Error as PostgresError;
@@ -221,7 +221,7 @@ pub fn check_drbd(resource: &str) -> Result<(), String> {
 
 /// What is missing on this host of an administrator's own programs, for people.
 #[must_use]
-pub fn check_own(copy: &OwnCopy) -> Vec<String> {
+pub fn check_own(copy: &CustomReplica) -> Vec<String> {
     own::missing(copy)
 }
 

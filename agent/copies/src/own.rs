@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use palisade_client::copies::{CopyDetails, CopySettings};
 use palisade_core::action::{CopyOrder, CopyReport};
-use palisade_core::config::part::OwnCopy;
+use palisade_core::config::part::CustomReplica;
 use palisade_os::program::Running;
 use palisade_os::time;
 use palisade_proto::HostId;
@@ -43,7 +43,7 @@ const BEHIND: &str = "behind_ms=";
 
 /// The data of one part of kind `copy`.
 pub(crate) struct ScriptedCopy {
-    programs: OwnCopy,
+    programs: CustomReplica,
     settings: Option<CopySettings>,
     found: Option<CopyReport>,
     next_ask: Instant,
@@ -197,7 +197,7 @@ impl ScriptedCopy {
                 let (me, reports_age) = (settings.me, settings.reports_age);
                 let name = settings.hosts.get(&primary).map_or("", |there| &there.name);
                 self.details.does = format!("follows {name}");
-                let every = self.programs.every.map(|every| Duration::from_millis(every.0));
+                let every = self.programs.follow_interval.map(|every| Duration::from_millis(every.0));
                 // Without `every`, the copy goes on by itself. A look once a year does no harm.
                 self.next_follow = begun + every.unwrap_or(Duration::from_secs(365 * 24 * 3600));
                 (self.may_replace, self.keeps_old, self.failure) = (false, false, None);
@@ -258,7 +258,7 @@ impl ScriptedCopy {
 }
 
 /// What is missing on this host, for people.
-pub(crate) fn missing(copy: &OwnCopy) -> Vec<String> {
+pub(crate) fn missing(copy: &CustomReplica) -> Vec<String> {
     let folder = &copy.folder;
     let no_folder =
         (!PathBuf::from(folder).is_dir()).then(|| format!("there is no folder {folder}. Create it"));
@@ -277,7 +277,7 @@ pub(crate) fn missing(copy: &OwnCopy) -> Vec<String> {
     no_folder.into_iter().chain(unusable).collect()
 }
 
-fn read(settings: &str) -> Result<OwnCopy, String> {
+fn read(settings: &str) -> Result<CustomReplica, String> {
     serde_json::from_str(settings).map_err(|error| format!("{settings}: {error}"))
 }
 
@@ -430,13 +430,13 @@ mod tests {
     /// Each program is this shell script, with the name of its setting in `$1`.
     fn own(script: &str) -> ScriptedCopy {
         let words = |name: &str| ["/bin/sh", "-c", script, "sh", name].map(str::to_owned).to_vec();
-        let programs = OwnCopy {
+        let programs = CustomReplica {
             folder: "/".to_owned(),
             promote: words("promote"),
             follow: words("follow"),
             stop: words("stop"),
             state: words("state"),
-            every: None,
+            follow_interval: None,
         };
         ScriptedCopy::find(&serde_json::to_string(&programs).unwrap()).unwrap()
     }

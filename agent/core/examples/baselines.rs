@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use palisade_core::config::{Cluster, ProbeId};
-use palisade_core::health::{Board, Capacity, Sample};
+use palisade_core::health::{Board, CapacitySample, ProbeSample};
 use palisade_proto::{HostId, Time};
 
 const NUMBERS: usize = 500;
@@ -47,14 +47,14 @@ fn main() {
     let mut board = Board::default().arranged(&cluster, HostId::new(0).unwrap());
     let sample = |look: u32| {
         let pressure_permille = (0..NUMBERS).map(|at| (format!("number {at:03}"), look % 300)).collect();
-        Sample::Capacity(Capacity { pressure_permille, ..Capacity::default() })
+        ProbeSample::Capacity(CapacitySample { pressure_permille, ..CapacitySample::default() })
     };
     let before = HELD.load(Relaxed);
     let mut took = Duration::ZERO;
     for look in 0..LOOKS {
         let sample = sample(look);
         let begin = Instant::now();
-        board.take(ProbeId::of("capacity"), &sample, Time(u64::from(look) * 60_000));
+        board.take(ProbeId::from_name("capacity"), &sample, Time(u64::from(look) * 60_000));
         took += begin.elapsed();
     }
     let held = HELD.load(Relaxed).saturating_sub(before);

@@ -14,7 +14,7 @@ use crate::record::{DeviceAnswer, Event, WithheldStep};
 /// How long it can take from an order to power this host off until the host has really lost its power.
 pub(crate) fn power_timeout(cluster: &Cluster, host: HostId) -> Duration {
     let takes = |device: &crate::config::Device| {
-        let switching = device.power_timeout.max(device.deadline.times(SETTLE_DEADLINE_FACTOR));
+        let switching = device.power_timeout.max(device.answer_timeout.times(SETTLE_DEADLINE_FACTOR));
         Duration(switching.0.saturating_add(device.min_off_time.0))
     };
     let power = cluster.devices_of(host).filter(|device| device.effect == FenceEffect::Power);

@@ -20,7 +20,7 @@ use core::ops::Deref;
 use palisade_proto::{Incarnation, WorkloadId};
 use serde::{Deserialize, Serialize};
 
-pub use crate::config::Verb;
+pub use crate::config::OrderKind;
 pub use alarm::{AlarmCode, Subject};
 pub use copies::{Copies, CopyChange, DataLoss};
 pub use fences::{Dead, FenceDecided, FenceFailed, Isolated, OrderAnswered, OrderIntended, Withheld};

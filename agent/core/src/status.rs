@@ -22,8 +22,8 @@ use std::net::IpAddr;
 use palisade_proto::{Duration, QuorumThreshold};
 use serde::{Deserialize, Serialize};
 
-use crate::config::{Level, Policy};
-use crate::health::Verdict;
+use crate::config::{FailurePolicy, ProbeLevel};
+use crate::health::ProbeVerdict;
 
 pub use alarms::{ActiveAlarm, AlarmStatus};
 pub use copies::{CopiesStatus, CopyStatus, KeeperStatus, ServerStatus, Takeover, WalPosition};
@@ -520,16 +520,16 @@ pub struct UnhealthyProbeStatus {
     /// The probe's name.
     pub probe: String,
     /// Its level.
-    pub level: Level,
+    pub level: ProbeLevel,
     /// Its verdict: still `healthy` while too few looks in a row have failed.
-    pub verdict: Verdict,
+    pub verdict: ProbeVerdict,
     /// The reaction to a failure.
-    pub policy: Policy,
+    pub policy: FailurePolicy,
     /// The result of the last look in words; empty if it was healthy.
     pub why: String,
     /// The verdict of the last look alone.
     #[serde(default)]
-    pub last: Option<Verdict>,
+    pub last: Option<ProbeVerdict>,
 }
 
 /// The journal.

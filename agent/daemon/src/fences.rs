@@ -125,12 +125,12 @@ pub fn with_surroundings<T>(
     };
     let me = me.and_then(|me| cluster.host(me));
     let read = |path: &Path| std::fs::read(path);
-    open(device, &Surroundings { load: &load, read: &read, cluster, fences: device.fences, me })
+    open(device, &Surroundings { load: &load, read: &read, cluster, fences: device.target_host, me })
 }
 
 /// The identity of this host's own BMC, if a device of another host could be it.
 fn own_bmc(cluster: &Cluster, me: HostId) -> Option<DeviceIdentity> {
-    let could_be = |device: &Device| device.kind.bmc_guid().is_some() && device.fences != me;
+    let could_be = |device: &Device| device.kind.bmc_guid().is_some() && device.target_host != me;
     cluster.devices.iter().any(could_be).then(bmc::guid).flatten()
 }
 
@@ -140,7 +140,7 @@ pub fn others_with_our_bmc(cluster: &Cluster, me: HostId) -> Vec<String> {
     let devices = (0u16..).map(DeviceId).zip(&cluster.devices);
     devices
         // Contradictions within the configuration are hazards, and reported as such.
-        .filter(|(id, _)| cluster.refused_device(*id).is_none())
+        .filter(|(id, _)| cluster.device_hazard(*id).is_none())
         .filter_map(|(id, device)| {
             let failure = refusal(cluster, (id, device), me, own.as_ref())?;
             Some(format!("device `{}`: {failure}", device.name))
@@ -155,17 +155,17 @@ fn refusal(
     me: HostId,
     own: Option<&DeviceIdentity>,
 ) -> Option<DeviceError> {
-    if let Some(hazard) = cluster.refused_device(id) {
-        return Some(DeviceError::Refused { code: hazard.error().what().to_owned() });
+    if let Some(hazard) = cluster.device_hazard(id) {
+        return Some(DeviceError::Refused { code: hazard.error().message().to_owned() });
     }
     let guid = device.kind.bmc_guid()?;
-    let is_ours = device.fences != me && own.is_some_and(|own| own.is_same_uuid(guid));
+    let is_ours = device.target_host != me && own.is_some_and(|own| own.is_same_uuid(guid));
     let name = |host| cluster.host(host).map_or("", |host| &host.name);
     is_ours.then(|| DeviceError::Refused {
         code: format!(
             "the configured BMC belongs to {}, but should fence {}. Correct `fences`, or `address` and `guid`, of this device",
             name(me),
-            name(device.fences)
+            name(device.target_host)
         ),
     })
 }
@@ -179,7 +179,7 @@ pub(crate) fn known(cluster: &Cluster, me: HostId) -> Result<Vec<Known>, String>
         let access = access(device, cluster, Some(me))
             .map_err(|error| format!("device `{}`: {error}", device.name))?;
         let refused = refusal(cluster, (id, device), me, own_bmc.as_ref());
-        let (own, is_far) = (device.fences == me, !cluster.reaches(me, device));
+        let (own, is_far) = (device.target_host == me, !cluster.can_reach_device(me, device));
         Ok(Known { device: device.clone(), access, own, is_far, refused })
     };
     (0u16..).map(DeviceId).zip(&cluster.devices).map(one).collect()
@@ -295,19 +295,19 @@ impl Fences {
     fn reprove(&self, device: &Device, own: bool) -> Reprove {
         let warm = self.warm && !own;
         // This test is how a host notices that a disk has lost its reservation.
-        let is_own_disk = own && device.kind.opened_by_its_host();
+        let is_own_disk = own && device.kind.is_unfenced_by_own_host();
         let every = if is_own_disk || (warm && device.kind.keeps_session()) { WARM } else { COLD };
-        Reprove { every, deadline: Duration::from_millis(device.deadline.0), stays: warm }
+        Reprove { every, deadline: Duration::from_millis(device.answer_timeout.0), stays: warm }
     }
 
     /// The paths that work only once this host has opened its own.
     fn proven_by_own_key(&self) -> Vec<(DeviceHandle, Reprove)> {
-        let ours = self.devices.iter().filter(|held| held.device.kind.opened_by_its_host());
+        let ours = self.devices.iter().filter(|held| held.device.kind.is_unfenced_by_own_host());
         ours.map(|held| (held.handle.clone(), self.reprove(&held.device, held.own))).collect()
     }
 
     fn handle(&self, device: DeviceId, host: HostId) -> Option<DeviceHandle> {
-        let held = self.devices.get(usize::from(device.0)).filter(|held| held.device.fences == host);
+        let held = self.devices.get(usize::from(device.0)).filter(|held| held.device.target_host == host);
         held.map(|held| held.handle.clone())
     }
 

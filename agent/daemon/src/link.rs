@@ -75,7 +75,7 @@ impl Links {
         let sealer = Sealer::new(&keyring, MessageKind::Heartbeat, MessageSender::Host(me.host), me.id)?;
         let mut links = Self {
             me,
-            machine: cluster.host(me.host).map_or([0; 16], |host| host.machine.bytes()),
+            machine: cluster.host(me.host).map_or([0; 16], |host| host.machine_id.bytes()),
             sockets: Vec::new(),
             peers: Vec::new(),
             sealer,
@@ -101,7 +101,7 @@ impl Links {
     }
 
     fn arrange(&mut self, cluster: &Cluster) {
-        let own = cluster.host(self.me.host).map_or(&[][..], |host| &host.links);
+        let own = cluster.host(self.me.host).map_or(&[][..], |host| &host.link_addresses);
         let mut old = std::mem::take(&mut self.sockets);
         for address in own {
             let kept =
@@ -112,8 +112,9 @@ impl Links {
         for host in cluster.hosts.iter().filter(|host| host.id != self.me.host) {
             // Whatever becomes of its links: what the engine was told of them stands there until it is told otherwise.
             let told = before.iter().find(|peer| peer.host == host.id).map_or(0, |peer| peer.told);
-            let same =
-                |peer: &Peer| peer.host == host.id && peer.name == host.name && peer.addresses == host.links;
+            let same = |peer: &Peer| {
+                peer.host == host.id && peer.name == host.name && peer.addresses == host.link_addresses
+            };
             let kept = before.iter().position(same).map(|at| before.swap_remove(at));
             let mut peer = kept.unwrap_or_else(|| Peer { told, ..Peer::new(host) });
             peer.heard.resize(self.sockets.len(), None);
@@ -298,7 +299,7 @@ impl Peer {
         Self {
             host: host.id,
             name: host.name.clone(),
-            addresses: host.links.clone(),
+            addresses: host.link_addresses.clone(),
             heard: Vec::new(),
             back: None,
             told: 0,

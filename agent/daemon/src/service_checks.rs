@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use palisade_core::action::Answering;
-use palisade_core::config::{Check, Cluster, Probe, Workload};
-use palisade_core::health::{Checks, Look, Verdict};
+use palisade_core::config::{Cluster, Probe, Workload, WorkloadCheck};
+use palisade_core::health::{Checks, Look, ProbeVerdict};
 use palisade_proto::{MAX_WORKLOADS, Time, WorkloadId, WorkloadSet};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -85,9 +85,10 @@ impl ServiceChecks {
         let run = self.runs;
         let checks = Checks::new(workload, started, Health::now());
         let mut tasks = JoinSet::new();
-        for (check, Check { probe, from, .. }) in workload.checks().enumerate() {
+        for (check, WorkloadCheck { probe, first_part_to_restart: from, .. }) in workload.checks().enumerate()
+        {
             let guard = self.guards.entry((id, check)).or_default().clone();
-            let guest = workload.guest_of_check(from).map(|guest| guest.domain.clone());
+            let guest = workload.guest_for_check(from).map(|guest| guest.domain.clone());
             let context = ProbeContext::of_workload(guard, workload.addresses().collect(), guest);
             tasks.spawn_local(repeat((id, run, check), probe.clone(), context, self.results.clone()));
         }
@@ -137,9 +138,9 @@ async fn repeat(
         sleep_until(next).await;
         let (begin, begun) = (Instant::now(), Health::now());
         let sample = context.look(&probe).await;
-        let grade = probe.answers(&sample).grade;
-        answered |= matches!(grade, Verdict::Healthy | Verdict::Degraded);
-        failures = if grade == Verdict::Failed { failures.saturating_add(1) } else { 0 };
+        let grade = probe.grade_as_check(&sample).verdict;
+        answered |= matches!(grade, ProbeVerdict::Healthy | ProbeVerdict::Degraded);
+        failures = if grade == ProbeVerdict::Failed { failures.saturating_add(1) } else { 0 };
         let result = Look { check, begun, ended: Health::now(), sample };
         if results.send(Checked { id, run, result }).await.is_err() {
             return;

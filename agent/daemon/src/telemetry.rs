@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use palisade_broker::{Access, Session, Settings, Talk};
-use palisade_core::config::{Cluster, Level};
+use palisade_core::config::{Cluster, ProbeLevel};
 use palisade_core::health::LevelReport;
 use palisade_core::status::Status;
 use rumqttc::{AsyncClient, LastWill, Publish, QoS};
@@ -162,7 +162,7 @@ impl Telling {
 #[derive(Clone, Copy)]
 enum Topic {
     State,
-    Health(Level),
+    Health(ProbeLevel),
     Event,
     Order,
 }

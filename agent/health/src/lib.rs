@@ -27,7 +27,7 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, SystemTime};
 
 use palisade_client::health::{self, CheckResult, Group, Item, MeasureKind, Round, SpaceLimits, State};
-use palisade_core::config::Level;
+use palisade_core::config::ProbeLevel;
 use palisade_os::file::{self, ReadError};
 use palisade_os::program::{self, TimeLimit};
 use palisade_os::sync;
@@ -42,7 +42,7 @@ const REQUEST_MAX: u64 = 1 << 20;
 
 struct Check {
     name: &'static str,
-    level: Level,
+    level: ProbeLevel,
     /// The groups that are not checked if it fails.
     groups: &'static [Group],
     /// It runs in one of so many intervals of its level.
@@ -52,7 +52,7 @@ struct Check {
 
 const fn check(
     name: &'static str,
-    level: Level,
+    level: ProbeLevel,
     groups: &'static [Group],
     intervals: u64,
     read: fn(&Host) -> Reading,
@@ -61,17 +61,17 @@ const fn check(
 }
 
 const CHECKS: &[Check] = &[
-    check("services", Level::L1, &[Group::Services], 1, services::read),
-    check(health::BMC, Level::L2, &[Group::Power, Group::Cooling, Group::Board], 1, bmc::read),
-    check("ecc", Level::L2, &[Group::Memory], 1, ecc::read),
-    check("smart", Level::L2, &[Group::Drives], 20, smart::read),
-    check("links", Level::L2, &[Group::Network], 1, links::read),
-    check("md", Level::L2, &[Group::Storage], 1, md::read),
-    check("zfs", Level::L2, &[Group::Storage], 1, zfs::read),
-    check("btrfs", Level::L2, &[Group::Storage], 1, btrfs::read),
-    check("device-mapper", Level::L2, &[Group::Storage], 1, mapper::read),
-    check("read-only", Level::L2, &[Group::Storage], 1, read_only::read),
-    check("space", Level::L3, &[Group::Storage], 1, space::read),
+    check("services", ProbeLevel::Liveness, &[Group::Services], 1, services::read),
+    check(health::BMC, ProbeLevel::Readiness, &[Group::Power, Group::Cooling, Group::Board], 1, bmc::read),
+    check("ecc", ProbeLevel::Readiness, &[Group::Memory], 1, ecc::read),
+    check("smart", ProbeLevel::Readiness, &[Group::Drives], 20, smart::read),
+    check("links", ProbeLevel::Readiness, &[Group::Network], 1, links::read),
+    check("md", ProbeLevel::Readiness, &[Group::Storage], 1, md::read),
+    check("zfs", ProbeLevel::Readiness, &[Group::Storage], 1, zfs::read),
+    check("btrfs", ProbeLevel::Readiness, &[Group::Storage], 1, btrfs::read),
+    check("device-mapper", ProbeLevel::Readiness, &[Group::Storage], 1, mapper::read),
+    check("read-only", ProbeLevel::Readiness, &[Group::Storage], 1, read_only::read),
+    check("space", ProbeLevel::Capacity, &[Group::Storage], 1, space::read),
 ];
 
 /// The parts that a check has found. A host that has none of the kind has an empty list.
@@ -163,8 +163,11 @@ impl Host {
             .into()),
             Err(why) => Err(why),
         };
-        let interval =
-            if check.level == Level::L3 { self.round.capacity_every_ms } else { self.round.every_ms };
+        let interval = if check.level == ProbeLevel::Capacity {
+            self.round.capacity_every_ms
+        } else {
+            self.round.every_ms
+        };
         let (every_ms, is_complete) = (interval.saturating_mul(check.intervals), reading.is_ok());
         let (items, pause) = match reading {
             Ok(items) => (items, Duration::ZERO),
@@ -293,7 +296,7 @@ mod tests {
     #[test]
     fn a_check_that_hangs_is_not_begun_again_and_a_missing_tool_does_not_pass() {
         let (_folder, host) = fake_host(&[]);
-        let check = check("x", Level::L2, &[Group::Drives], 1, |_| {
+        let check = check("x", ProbeLevel::Readiness, &[Group::Drives], 1, |_| {
             tool("no-such-tool", "tools", &[]).map(|_| Vec::new())
         });
         let Ok(Turn::Ours(lock)) = host.lock("x") else { panic!() };

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use palisade_client::routes::{self, AgentError, Request};
 use palisade_client::{OrderBody, Outcome, SOCKET, Status};
-use palisade_core::config::Verb;
+use palisade_core::config::OrderKind;
 
 /// The state of the cluster, as this host's agent sees it.
 pub(crate) fn status() -> Result<Status, String> {
@@ -23,7 +23,7 @@ pub(crate) fn lacks_at(host: &str, plan: Option<&str>) -> Vec<String> {
 }
 
 /// Gives an order as an operator does. `at`: the host that has to take it.
-pub(crate) fn order(verb: Verb, body: &OrderBody, at: Option<&str>) -> Result<String, String> {
+pub(crate) fn order(verb: OrderKind, body: &OrderBody, at: Option<&str>) -> Result<String, String> {
     let request = routes::order(verb, body);
     let request = match at {
         Some(host) => request.at(host),

@@ -46,7 +46,9 @@ use ledger::Ledger;
 pub use owner::{Maker, Owner};
 use palisade_client::jobs::JobFiles;
 use palisade_client::{Status, size};
-use palisade_core::config::{Backup, BackupTask, BackupTool, Cluster, PartKind, ScrubBy, SecretRef, files};
+use palisade_core::config::{
+    Backup, BackupTask, BackupTool, Cluster, PartKind, ScrubTool, SecretRef, referenced_files,
+};
 use tool::Tool;
 pub(crate) use tool::restic::{LOCK_NOTE, LeftLock};
 pub use tool::{Fetched, Snapshot};
@@ -73,7 +75,7 @@ pub(crate) fn jobs(cluster: &Cluster, status: &Status) -> Vec<Box<dyn Job>> {
     };
     // The guests have one server, one password and the same programs, so their table stands for all of them.
     let (guests, others): (Vec<&Backup>, Vec<_>) =
-        cluster.backups.iter().filter(may_run_here).partition(|backup| backup.is_of_guests());
+        cluster.backups.iter().filter(may_run_here).partition(|backup| backup.is_guest_backup());
     let table = guests.first().and(cluster.guest_backup.as_ref()).map(|table| &table.settings);
     let own = others.into_iter().chain(table).map(|backup| BackupHere::new(cluster, backup, &status.host));
     let ready = (!cluster.backups.is_empty()).then(|| Box::new(ready::Ready(own.collect())) as Box<dyn Job>);
@@ -114,21 +116,21 @@ impl BackupHere {
     pub fn new(cluster: &Cluster, backup: &Backup, host: &str) -> Self {
         let workload =
             backup.workload.and_then(|id| cluster.workload(id)).map(|workload| workload.name.clone());
-        let (owner, paths) = match workload.is_some() || backup.is_of_guests() {
+        let (owner, paths) = match workload.is_some() || backup.is_guest_backup() {
             true => (backup.name.clone(), backup.tool.paths().to_vec()),
             // No backup of a workload has such a name.
             false => (format!("{}@{host}", backup.name), own_files(cluster)),
         };
-        let machine = cluster.host_named(host).map(|host| host.machine.to_string()).unwrap_or_default();
+        let machine = cluster.host_named(host).map(|host| host.machine_id.to_string()).unwrap_or_default();
         let maker = Maker { cluster: cluster.name.clone(), machine };
-        let machines = cluster.hosts.iter().map(|host| host.machine.to_string()).collect();
+        let machines = cluster.hosts.iter().map(|host| host.machine_id.to_string()).collect();
         let is_neighbour = |other: &&Backup| {
             other.name != backup.name
                 && matches!(other.tool, BackupTool::Restic { .. } | BackupTool::ResticGuest { .. })
                 && other
                     .repositories
                     .iter()
-                    .any(|one| backup.repositories.iter().any(|own| own.place == one.place))
+                    .any(|one| backup.repositories.iter().any(|own| own.location == one.location))
         };
         Self {
             neighbours: cluster.backups.iter().filter(is_neighbour).cloned().collect(),
@@ -149,7 +151,7 @@ impl BackupHere {
     #[must_use]
     pub fn job(&self, task: BackupTask) -> impl Job + use<> {
         job::BackupJob {
-            name: task.job(&self.settings.name),
+            name: task.job_name(&self.settings.name),
             task,
             backup: Self { is_in_job: true, ..self.clone() },
         }
@@ -164,7 +166,7 @@ impl BackupHere {
     #[must_use]
     pub fn command_for_server(&self) -> Option<String> {
         let keep =
-            self.settings.keep.filter(|_| self.settings.repositories.iter().any(|one| one.append_only));
+            self.settings.retention.filter(|_| self.settings.repositories.iter().any(|one| one.append_only));
         keep.map(|keep| tool::restic::command_for_server(self, &keep))
     }
 
@@ -193,12 +195,12 @@ impl BackupHere {
     /// Whether the job runs where the workload runs, so that its runs on all hosts are one history.
     fn follows_workload(&self, task: BackupTask) -> bool {
         let scrubs_copies =
-            self.settings.scrub.as_ref().is_some_and(|scrub| matches!(scrub.by, ScrubBy::Postgres(_)));
+            self.settings.scrub.as_ref().is_some_and(|scrub| matches!(scrub.tool, ScrubTool::Postgres(_)));
         self.workload.is_some() && !(task == BackupTask::Scrub && scrubs_copies)
     }
 
     fn runs(&self, task: BackupTask) -> bool {
-        JobFiles(&task.job(&self.settings.name)).runs()
+        JobFiles(&task.job_name(&self.settings.name)).runs()
     }
 
     /// Does something with each repository, also if it fails with the first one. Returns the results in words.
@@ -211,7 +213,7 @@ impl BackupHere {
             (Vec::new(), Vec::new(), Vec::new(), None);
         for tool in &tools {
             let place =
-                if tools.len() > 1 { format!("{}: ", tool.repository().place) } else { String::new() };
+                if tools.len() > 1 { format!("{}: ", tool.repository().location) } else { String::new() };
             let named = |trouble: Trouble| trouble.reworded(|text| format!("{place}{text}"));
             match work(tool.as_ref()) {
                 Ok(succeeded) => {
@@ -238,16 +240,18 @@ impl BackupHere {
 /// Everything that a host needs to become a member again.
 fn own_files(cluster: &Cluster) -> Vec<PathBuf> {
     let mut paths = vec![PathBuf::from(SETTINGS), PathBuf::from(JOURNAL)];
-    let files = files::files(cluster).into_iter().map(|(path, _)| path);
+    let files = referenced_files::required_files(cluster).into_iter().map(|(path, _)| path);
     // A file that cannot be read has to fail the backup.
     let may_exist = |path: &PathBuf| path.try_exists().unwrap_or(true);
     // Each host has its own certificate for a broker.
-    let own = files::broker_certificates(cluster).filter_map(|(_, tls)| Some(tls.client()?.0.to_owned()));
-    let secrets = files::secrets(cluster).into_iter().filter_map(|(_, secret, _)| match secret {
-        SecretRef::File(path) => Some(path.clone()),
-        // A drop-in may have taken it from elsewhere.
-        SecretRef::Credential(name) => Some(Path::new(CREDENTIALS).join(name)).filter(may_exist),
-    });
+    let own = referenced_files::broker_certificates(cluster)
+        .filter_map(|(_, tls)| Some(tls.client_identity()?.0.to_owned()));
+    let secrets =
+        referenced_files::all_secrets(cluster).into_iter().filter_map(|(_, secret, _)| match secret {
+            SecretRef::File(path) => Some(path.clone()),
+            // A drop-in may have taken it from elsewhere.
+            SecretRef::SystemdCredential(name) => Some(Path::new(CREDENTIALS).join(name)).filter(may_exist),
+        });
     // What a workload needs before its data can be restored, as far as this host has it.
     let parts = cluster.workloads.iter().flat_map(|workload| &workload.parts).filter_map(|part| {
         if let PartKind::Postgres(database) = &part.kind {

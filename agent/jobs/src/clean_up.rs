@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use palisade_client::Status;
 use palisade_client::jobs::interrupted;
-use palisade_core::config::{CLEAN_UP, Cluster};
+use palisade_core::config::{CLEAN_UP_JOB, Cluster};
 
 use crate::backup::LOCK_NOTE;
 use crate::job::{Job, RunsHere, Stopped, Succeeded};
@@ -24,7 +24,7 @@ pub(crate) fn jobs(cluster: &Cluster, _: &Status) -> Vec<Box<dyn Job>> {
 
 impl Job for CleanUp {
     fn name(&self) -> &str {
-        CLEAN_UP
+        CLEAN_UP_JOB
     }
 
     fn every(&self) -> Duration {

@@ -10,7 +10,7 @@ use nix::errno::Errno;
 use nix::libc::{major, minor};
 use nix::sys::statfs::{BTRFS_SUPER_MAGIC, FsType, statfs};
 use nix::sys::statvfs::statvfs;
-use palisade_client::jobs::Cause;
+use palisade_client::jobs::JobFailureCause;
 use palisade_client::size;
 use palisade_os::file;
 
@@ -70,7 +70,7 @@ impl Room {
         if bytes > self.limit {
             let (needs, limit) = (size(bytes.max(self.needed)), size(self.limit));
             return Err(Trouble::new(
-                Cause::Full,
+                JobFailureCause::Full,
                 format!(
                     "no room: the restored copy needs at least {needs}, and may take {limit}. Raise `space` of `prove` in cluster.toml"
                 ),
@@ -104,7 +104,7 @@ fn no_room(needed: u64, folder: &str, free: u64) -> Trouble {
         size(needed),
         size(free)
     );
-    Trouble::new(Cause::Full, text)
+    Trouble::new(JobFailureCause::Full, text)
 }
 
 /// The free bytes of a folder's disk beyond the reserve. A restore renames its folder at the end, so the folders above it count too.

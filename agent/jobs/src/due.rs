@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use palisade_client::jobs::{JobRecord, Moment};
-use palisade_core::config::Times;
+use palisade_core::config::WeeklyTimes;
 use palisade_os::time::from_unix_ms;
 
 use crate::job::Lane;
@@ -25,7 +25,7 @@ pub(crate) enum When<'a> {
     /// It counts the time since its last run: neither a clock that jumps nor daylight saving changes that.
     Every(Duration),
     /// `idle`: for how long the job has waited for its first run. `None`: that is due at once.
-    At { times: &'a Times, zone: &'a TimeZone, idle: Option<Duration> },
+    At { times: &'a WeeklyTimes, zone: &'a TimeZone, idle: Option<Duration> },
 }
 
 /// For how long a job that does not run at present has been due. A host that was off runs the job once.
@@ -58,30 +58,39 @@ pub(crate) fn overdue(record: &JobRecord, when: When<'_>, now: &Moment) -> Optio
 
 /// For how long a job with times of day has been due, whose last run began so long ago.
 pub(crate) fn at_times(
-    times: &Times,
+    times: &WeeklyTimes,
     passed: Duration,
     now: SystemTime,
     zone: &TimeZone,
 ) -> Option<Duration> {
     // Half a day less, because the last run began a little after its time.
-    let rest =
-        times.every.map_or(Duration::ZERO, |every| Duration::from_millis(every.0).saturating_sub(DAY / 2));
+    let rest = times
+        .min_interval
+        .map_or(Duration::ZERO, |every| Duration::from_millis(every.0).saturating_sub(DAY / 2));
     since_time_of_day(times, passed.checked_sub(rest)?, now, zone)
 }
 
 /// How long ago the first of the `times` was that lies within the last stretch of time. A time that the clocks skip counts an hour later,
 /// and one that they repeat counts once.
-fn since_time_of_day(times: &Times, within: Duration, now: SystemTime, zone: &TimeZone) -> Option<Duration> {
+fn since_time_of_day(
+    times: &WeeklyTimes,
+    within: Duration,
+    now: SystemTime,
+    zone: &TimeZone,
+) -> Option<Duration> {
     let now = Timestamp::try_from(now).ok()?;
     let days = std::iter::successors(Some(zone.to_datetime(now).date()), |day| day.yesterday().ok()).take(8);
     let days = days.filter(|day| {
-        times.days.iter().any(|wanted| i16::from(*wanted) == i16::from(day.weekday().to_monday_zero_offset()))
+        times
+            .weekdays
+            .iter()
+            .any(|wanted| i16::from(*wanted) == i16::from(day.weekday().to_monday_zero_offset()))
     });
     let of_day = |day: jiff::civil::Date| {
         let at = move |minute: &u16| {
             Some(day.at((minute / 60).try_into().ok()?, (minute % 60).try_into().ok()?, 0, 0))
         };
-        times.minutes.iter().filter_map(at).filter_map(|time| zone.to_timestamp(time).ok())
+        times.minutes_of_day.iter().filter_map(at).filter_map(|time| zone.to_timestamp(time).ok())
     };
     days.flat_map(of_day)
         .filter_map(|time| Duration::try_from(now.duration_since(time)).ok())

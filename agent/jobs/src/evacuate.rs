@@ -29,7 +29,7 @@ pub(crate) fn jobs(cluster: &Cluster, status: &Status) -> Vec<Box<dyn Job>> {
 }
 
 fn is_needed(cluster: &Cluster, status: &Status) -> bool {
-    cluster.host_checks.drains && status.alarm(AlarmCode::HostFailing).is_some()
+    cluster.host_checks.drains_failing_host && status.alarm(AlarmCode::HostFailing).is_some()
 }
 
 impl Job for Evacuate {
@@ -94,7 +94,7 @@ fn try_move(run: &Run<'_>, status: &Status, workload: &str, to: &str) -> Result<
     let took = begun.elapsed();
     let running_ms = agent::status().ok().and_then(|status| status.workload_named(workload)?.running_for_ms);
     let migrates = configuration()
-        .is_ok_and(|cluster| cluster.workload_named(workload).is_some_and(|one| one.migrates()));
+        .is_ok_and(|cluster| cluster.workload_named(workload).is_some_and(|one| one.can_migrate()));
     Ok(Some(match running_ms.is_some_and(|running| running > ms(took)) {
         true if took < REJECTED_WITHIN => AFTER_REJECTION,
         _ if migrates => AFTER_FAILED_MIGRATION,

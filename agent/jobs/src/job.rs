@@ -4,9 +4,9 @@ use std::fmt;
 use std::time::Duration;
 
 use palisade_client::Status;
-use palisade_client::jobs::{Cause, JobRecord};
+use palisade_client::jobs::{JobFailureCause, JobRecord};
 use palisade_client::status::LocalState;
-use palisade_core::config::Times;
+use palisade_core::config::WeeklyTimes;
 use palisade_os::file::ReadError;
 
 use crate::run::Run;
@@ -24,7 +24,7 @@ pub trait Job {
     fn every(&self) -> Duration;
 
     /// The times of day at which it runs, if it has such.
-    fn times(&self) -> Option<&Times> {
+    fn times(&self) -> Option<&WeeklyTimes> {
         None
     }
 
@@ -119,7 +119,7 @@ pub enum Stopped {
 
 impl Stopped {
     /// The end of a run by a failure with a known cause.
-    pub(crate) fn failed(cause: Cause, why: String) -> Self {
+    pub(crate) fn failed(cause: JobFailureCause, why: String) -> Self {
         Self::Failed(Trouble::new(cause, why))
     }
 

@@ -59,7 +59,7 @@ fn read(note: &str, status: &Status) -> Result<Notices, String> {
 
 /// Sends a message of a drill or a plan to the channels that want it. A second message with the same `key` is dropped.
 pub(crate) fn post(cluster: &Cluster, event: NotifyEvent, key: &str, text: &str) -> Result<(), String> {
-    if !cluster.channels.iter().any(|channel| channel.events.contains(&event)) {
+    if !cluster.notify_channels.iter().any(|channel| channel.events.contains(&event)) {
         return Ok(());
     }
     change(NOTICES, |notices| {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use palisade_client::{Status, all_of};
-use palisade_core::config::{Cluster, files};
+use palisade_core::config::{Cluster, referenced_files};
 
 use crate::job::{Job, RunsHere, Stopped, Succeeded};
 use crate::run::Run;
@@ -16,7 +16,7 @@ const DAY_S: u64 = 24 * 3600;
 struct OldSecrets(&'static str);
 
 pub(crate) fn jobs(cluster: &Cluster, _: &Status) -> Vec<Box<dyn Job>> {
-    cluster.reminders.job().map(|name| Box::new(OldSecrets(name)) as Box<dyn Job>).into_iter().collect()
+    cluster.reminders.job_name().map(|name| Box::new(OldSecrets(name)) as Box<dyn Job>).into_iter().collect()
 }
 
 impl Job for OldSecrets {
@@ -39,10 +39,10 @@ impl Job for OldSecrets {
     fn run(&self, _: &Run<'_>) -> Result<Succeeded, Stopped> {
         let cluster = crate::configuration()?;
         let kinds = [
-            (true, cluster.reminders.keys, "To change the keys, run `palisade plan run rotate-keys`"),
+            (true, cluster.reminders.max_key_age, "To change the keys, run `palisade plan run rotate-keys`"),
             (
                 false,
-                cluster.reminders.passwords,
+                cluster.reminders.max_password_age,
                 "Change each password at its device or server and in its file, then run `palisade push`",
             ),
         ];
@@ -51,7 +51,7 @@ impl Job for OldSecrets {
             let Some(most) = most.map(|most| Duration::from_millis(most.0)) else { continue };
             // `palisade push` leaves a file alone whose content stays. A credential without a file has no age.
             let age = |secret| secrets::original(secret).metadata().ok()?.modified().ok()?.elapsed().ok();
-            let all = files::secrets(&cluster).into_iter().filter(|(.., key)| *key == is_key);
+            let all = referenced_files::all_secrets(&cluster).into_iter().filter(|(.., key)| *key == is_key);
             let old: Vec<String> = all
                 .filter_map(|(whose, secret, _)| {
                     Some(format!(

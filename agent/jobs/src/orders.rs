@@ -10,7 +10,7 @@ use palisade_client::jobs::JobFiles;
 use palisade_client::notes::{JOBS_SOCKET, JobsOrder, JobsRequest};
 use palisade_client::plans::Question;
 use palisade_client::{Losses, MissingRequirements, Outcome, RestorePoint};
-use palisade_core::config::Verb;
+use palisade_core::config::OrderKind;
 use palisade_os::destroy::{NoData, Owner as _};
 
 use crate::plan::answer::Answer;
@@ -98,7 +98,7 @@ fn begin(name: &str, backup: &str) -> Result<String, String> {
 }
 
 fn fault(order: &JobsOrder) -> Option<Fault> {
-    let kind = DrillKind::ALL.into_iter().find(|kind| kind.verb() == order.verb)?;
+    let kind = DrillKind::ALL.into_iter().find(|kind| kind.order_kind() == order.verb)?;
     Some(Fault { kind, about: order.name.clone() })
 }
 
@@ -115,23 +115,23 @@ fn carry_out(
     if let Some(fault) = fault(order) {
         return drill::order::begin(&configuration()?, fault, by, reason);
     }
-    if let Some(task) = verb.task() {
-        return begin(&task.job(name), name);
+    if let Some(task) = verb.backup_task() {
+        return begin(&task.job_name(name), name);
     }
     let answer = |answer| plan::answer::give(name, answer, question, by);
-    if let (Verb::PlanNext | Verb::PlanAgain, Some(point)) = (verb, point) {
+    if let (OrderKind::PlanNext | OrderKind::PlanAgain, Some(point)) = (verb, point) {
         return answer(Answer::Restore(point));
     }
     match verb {
-        Verb::Acknowledge => notify::acknowledge(by),
-        Verb::Mute => notify::mute(*length_ms, by, reason),
-        Verb::Unmute => notify::mute(0, by, reason),
-        Verb::DrillStop => drill::order::stop(by),
-        Verb::PlanRun => plan::begin(&configuration()?, name, point, by, reason),
-        Verb::PlanNext => answer(Answer::Next),
-        Verb::PlanAgain => answer(Answer::Again),
-        Verb::PlanUndo => answer(Answer::Undo),
-        Verb::PlanStop => answer(Answer::Stop),
+        OrderKind::Acknowledge => notify::acknowledge(by),
+        OrderKind::Mute => notify::mute(*length_ms, by, reason),
+        OrderKind::Unmute => notify::mute(0, by, reason),
+        OrderKind::DrillStop => drill::order::stop(by),
+        OrderKind::PlanRun => plan::begin(&configuration()?, name, point, by, reason),
+        OrderKind::PlanNext => answer(Answer::Next),
+        OrderKind::PlanAgain => answer(Answer::Again),
+        OrderKind::PlanUndo => answer(Answer::Undo),
+        OrderKind::PlanStop => answer(Answer::Stop),
         _ => Err(format!("palisade-jobs does not know the command `{}`", verb.name)),
     }
 }

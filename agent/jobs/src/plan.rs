@@ -26,7 +26,7 @@ use palisade_client::plans::{PlanRun, RunState, StepState};
 use palisade_client::status::NoteState;
 use palisade_client::time::point;
 use palisade_client::{RestorePoint, Status};
-use palisade_core::config::{Cluster, Plan, nearest};
+use palisade_core::config::{Cluster, Plan, closest_names};
 use palisade_core::record::AlarmCode;
 
 pub use update::against_update;
@@ -55,7 +55,10 @@ pub(crate) fn jobs(cluster: &Cluster, status: &Status) -> Vec<Box<dyn Job>> {
         jobs.push(Box::new(runner::Runner { cluster: cluster.clone(), note: note.clone() }));
     }
     if !running.is_empty() {
-        jobs.push(Box::new(power_off::PowerOff { notes: running, channels: cluster.channels.clone() }));
+        jobs.push(Box::new(power_off::PowerOff {
+            notes: running,
+            channels: cluster.notify_channels.clone(),
+        }));
     }
     if !cluster.plans.is_empty() {
         jobs.push(Box::new(check::CheckPlans));
@@ -76,7 +79,7 @@ pub fn note(plan: &str) -> String {
 pub fn named(cluster: &Cluster, name: &str) -> Result<Plan, String> {
     let all = cluster.all_plans();
     all.iter().find(|plan| plan.name == name).cloned().ok_or_else(|| {
-        let near = nearest(name, all.iter().map(|plan| plan.name.as_str()));
+        let near = closest_names(name, all.iter().map(|plan| plan.name.as_str()));
         let meant =
             if near.is_empty() { String::new() } else { format!(" Did you mean `{}`?", near.join("` or `")) };
         format!("there is no plan `{name}`.{meant} `palisade plan list` shows all plans")
@@ -88,7 +91,7 @@ pub fn named(cluster: &Cluster, name: &str) -> Result<Plan, String> {
 /// # Errors
 /// The plan would ignore the choice.
 pub fn takes_time(plan: &Plan) -> Result<(), String> {
-    if plan.asks_time() {
+    if plan.asks_restore_time() {
         return Ok(());
     }
     Err(format!(

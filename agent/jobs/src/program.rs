@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use nix::fcntl::{OFlag, open};
 use nix::sys::stat::Mode;
-use palisade_client::jobs::Cause;
+use palisade_client::jobs::JobFailureCause;
 use palisade_client::span;
 use palisade_os::program::{self, Error, ErrorKind, Group, Running, Stream, TimeLimit};
 pub(crate) use palisade_os::program::{find, of_words};
@@ -31,7 +31,7 @@ pub(crate) enum Limit {
     /// So long for its work.
     Work(Duration),
     /// So long for its answer. Silence has this cause.
-    Answer(Duration, Cause),
+    Answer(Duration, JobFailureCause),
 }
 
 /// How a program ended.
@@ -205,11 +205,11 @@ mod tests {
     fn only_the_caller_says_what_silence_means() {
         for (limit, cause, text) in [
             (
-                Limit::Answer(Duration::ZERO, Cause::Unreachable),
-                Cause::Unreachable,
+                Limit::Answer(Duration::ZERO, JobFailureCause::Unreachable),
+                JobFailureCause::Unreachable,
                 "/bin/sh: no answer within 0 s",
             ),
-            (Limit::Work(Duration::ZERO), Cause::Other, "/bin/sh was ended after 0 ms"),
+            (Limit::Work(Duration::ZERO), JobFailureCause::Other, "/bin/sh was ended after 0 ms"),
         ] {
             let Err(Stopped::Failed(trouble)) = shell("exec sleep 1000", limit) else { panic!("{limit:?}") };
             assert_eq!(trouble, Trouble::new(cause, text.to_owned()));

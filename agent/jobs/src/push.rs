@@ -49,7 +49,8 @@ pub(crate) fn answer(PushRequest { id, task }: PushRequest) -> PushAnswer {
 /// A push that ends `push_by = "agents"` still has to finish, or to go back. Until then, the previous file is there.
 fn admit() -> Result<(), String> {
     let own = Path::new(CONFIG);
-    let allows = |path: &Path| load_usable(path).is_ok_and(|usable| usable.written.cluster().agents_push);
+    let allows =
+        |path: &Path| load_usable(path).is_ok_and(|usable| usable.written.cluster().allows_agent_push);
     if !allows(own) && !StagedFile::of(own).previous_version().is_some_and(|previous| allows(&previous)) {
         return Err(format!("its {CONFIG} is not valid, or does not have `push_by = \"agents\"`"));
     }

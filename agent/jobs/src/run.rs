@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use nix::sys::memfd::{MFdFlags, memfd_create};
-use palisade_client::jobs::{Cause, JobFiles, JobMemory, Progress};
+use palisade_client::jobs::{JobFailureCause, JobFiles, JobMemory, JobProgress};
 use palisade_client::{processes, span};
 use palisade_os::program::Stream;
 use palisade_os::time::ms;
@@ -51,7 +51,7 @@ pub struct Run<'a> {
     patience: Duration,
     begun: Instant,
     looked: Cell<Instant>,
-    told: RefCell<Progress>,
+    told: RefCell<JobProgress>,
     _lock: Option<File>,
 }
 
@@ -213,14 +213,14 @@ impl<'a> Run<'a> {
 
     /// The standard output of a program that has to succeed, and that has only to answer a question.
     pub(crate) fn ask(&self, command: &mut Command) -> Result<String, Stopped> {
-        let (ended, answer) = self.answer(Limit::Answer(self.patience, Cause::Other), command)?;
+        let (ended, answer) = self.answer(Limit::Answer(self.patience, JobFailureCause::Other), command)?;
         ended.succeeded()?;
         Ok(answer)
     }
 
     /// Asks a repository, which counts as unreachable if it is silent. Only the module of the tool knows what a failure means.
     pub(crate) fn ask_repository(&self, command: &mut Command) -> Result<(Ended, String), Stopped> {
-        self.answer(Limit::Answer(self.patience, Cause::Unreachable), command)
+        self.answer(Limit::Answer(self.patience, JobFailureCause::Unreachable), command)
     }
 
     /// How a program ended, and its standard output.
@@ -241,15 +241,15 @@ impl<'a> Run<'a> {
 
     /// Tells operators what the run does now.
     pub fn step(&self, step: &str) {
-        self.tell(Progress { step: step.to_owned(), ..Progress::default() }, false);
+        self.tell(JobProgress { step: step.to_owned(), ..JobProgress::default() }, false);
     }
 
     /// Tells operators how far a step is. The step hangs if its bytes stay the same for long.
     pub(crate) fn count(&self, step: &str, done_bytes: u64, total_bytes: u64) {
-        self.tell(Progress { step: step.to_owned(), done_bytes, total_bytes, unchanged_ms: None }, true);
+        self.tell(JobProgress { step: step.to_owned(), done_bytes, total_bytes, unchanged_ms: None }, true);
     }
 
-    fn tell(&self, progress: Progress, counts: bool) {
+    fn tell(&self, progress: JobProgress, counts: bool) {
         if *self.told.borrow() != progress {
             // The run goes on without it.
             drop(self.files.tell(&progress, counts));
@@ -326,7 +326,7 @@ impl<'a> Run<'a> {
         }
         if let Some(room) = &*self.room.borrow() {
             let (done_bytes, step) = (room.check()?, self.told.borrow().step.clone());
-            self.tell(Progress { step, done_bytes, total_bytes: room.needed, unchanged_ms: None }, false);
+            self.tell(JobProgress { step, done_bytes, total_bytes: room.needed, unchanged_ms: None }, false);
         }
         let Some(job) = self.job else { return Ok(()) };
         if self.begun.elapsed() >= job.time_limit() {

@@ -33,7 +33,7 @@ impl SecretFiles {
     pub fn path(self, secret: &SecretRef) -> Option<PathBuf> {
         match secret {
             SecretRef::File(path) => Some(self.0(path)),
-            SecretRef::Credential(name) => {
+            SecretRef::SystemdCredential(name) => {
                 let own = std::env::var_os("CREDENTIALS_DIRECTORY").map(PathBuf::from);
                 let folders =
                     own.into_iter().chain(OF_AGENT.into_iter().chain([CREDENTIALS]).map(PathBuf::from));
@@ -90,7 +90,7 @@ impl SecretFiles {
     /// # Errors
     /// A line cannot be read, or contradicts cluster.toml.
     pub fn variables(self, repository: &Repository) -> Result<Vec<(String, String)>, String> {
-        let Some(secret) = &repository.environment else { return Ok(Vec::new()) };
+        let Some(secret) = &repository.environment_file else { return Ok(Vec::new()) };
         let written = lines::variables(&self.content(secret)?);
         let kept =
             written.and_then(|written| overrides::without(written, repository, &|other| self.text(other)));
@@ -131,6 +131,6 @@ pub(crate) fn file(secret: &SecretRef) -> Result<PathBuf, String> {
 pub(crate) fn original(secret: &SecretRef) -> PathBuf {
     match secret {
         SecretRef::File(path) => path.clone(),
-        SecretRef::Credential(name) => Path::new(CREDENTIALS).join(name),
+        SecretRef::SystemdCredential(name) => Path::new(CREDENTIALS).join(name),
     }
 }

@@ -2,19 +2,19 @@
 
 use std::fmt;
 
-use palisade_client::jobs::Cause;
+use palisade_client::jobs::JobFailureCause;
 
 /// What is wrong.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Trouble {
     /// For monitoring.
-    pub cause: Cause,
+    pub cause: JobFailureCause,
     /// The reason and the way out, for an operator.
     pub text: String,
 }
 
 impl Trouble {
-    pub(crate) fn new(cause: Cause, text: String) -> Self {
+    pub(crate) fn new(cause: JobFailureCause, text: String) -> Self {
         Self { cause, text }
     }
 
@@ -41,22 +41,22 @@ impl Trouble {
 }
 
 /// The lowest rank counts. A shrink needs an operator's decision, and a server that is full or rejects a password has answered.
-fn rank(cause: Cause) -> u8 {
+fn rank(cause: JobFailureCause) -> u8 {
     match cause {
-        Cause::Shrank => 0,
-        Cause::Full => 1,
-        Cause::Password => 2,
-        Cause::Locked => 3,
-        Cause::Corrupt => 4,
-        Cause::Unreachable => 5,
-        Cause::Stalled => 6,
-        Cause::Other => 7,
+        JobFailureCause::BackupShrank => 0,
+        JobFailureCause::Full => 1,
+        JobFailureCause::WrongPassword => 2,
+        JobFailureCause::Locked => 3,
+        JobFailureCause::Corrupt => 4,
+        JobFailureCause::Unreachable => 5,
+        JobFailureCause::Stalled => 6,
+        JobFailureCause::Other => 7,
     }
 }
 
 impl From<String> for Trouble {
     fn from(text: String) -> Self {
-        Self::new(Cause::Other, text)
+        Self::new(JobFailureCause::Other, text)
     }
 }
 
@@ -74,12 +74,14 @@ mod tests {
     fn a_cause_outlasts_other_words_and_lesser_troubles() {
         let all = [
             Trouble::from("timeout, no space left".to_owned()),
-            Trouble::new(Cause::Locked, "locked".to_owned()).beginning_with("second"),
-            Trouble::new(Cause::Unreachable, "silent".to_owned()),
+            Trouble::new(JobFailureCause::Locked, "locked".to_owned()).beginning_with("second"),
+            Trouble::new(JobFailureCause::Unreachable, "silent".to_owned()),
         ];
-        assert_eq!(all[0].cause, Cause::Other);
-        let expected =
-            Trouble::new(Cause::Locked, "timeout, no space left. second: locked. silent".to_owned());
+        assert_eq!(all[0].cause, JobFailureCause::Other);
+        let expected = Trouble::new(
+            JobFailureCause::Locked,
+            "timeout, no space left. second: locked. silent".to_owned(),
+        );
         assert_eq!(Trouble::joined(all), Some(expected));
     }
 }

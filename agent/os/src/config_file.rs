@@ -6,7 +6,7 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
-use palisade_config::{Cluster, Written};
+use palisade_config::{Cluster, ConfigWithText};
 
 use crate::secret;
 
@@ -33,8 +33,8 @@ pub fn load(path: &Path) -> Result<Cluster, String> {
 ///
 /// # Errors
 /// As for [`load`].
-pub fn load_with_text(path: &Path) -> Result<Written, String> {
-    Written::parse(&read(path)?, &path.display().to_string()).map_err(|error| error.to_string())
+pub fn load_with_text(path: &Path) -> Result<ConfigWithText, String> {
+    ConfigWithText::parse(&read(path)?, &path.display().to_string()).map_err(|error| error.to_string())
 }
 
 /// Whether this configuration is still the example that the package installs.

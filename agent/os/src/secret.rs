@@ -197,7 +197,7 @@ pub fn load_key(reference: &SecretRef) -> Result<Key, SecretError> {
 fn path_of(reference: &SecretRef) -> Result<PathBuf, SecretError> {
     match reference {
         SecretRef::File(path) => Ok(path.clone()),
-        SecretRef::Credential(name) => std::env::var_os(CREDENTIALS)
+        SecretRef::SystemdCredential(name) => std::env::var_os(CREDENTIALS)
             .map(|dir| Path::new(&dir).join(name))
             .ok_or_else(|| SecretError::NoCredentials { name: name.clone() }),
     }
@@ -371,7 +371,7 @@ mod tests {
 
     #[test]
     fn a_credential_without_systemd_is_explained() {
-        let said = load(&SecretRef::Credential("bmc-a".into())).unwrap_err().to_string();
+        let said = load(&SecretRef::SystemdCredential("bmc-a".into())).unwrap_err().to_string();
         assert!(said.contains("LoadCredential=bmc-a:PATH"), "{said}");
     }
 }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
 use palisade_client::tokens::{Rejected, Role, Tokens};
-use palisade_core::config::Verb;
+use palisade_core::config::OrderKind;
 use zeroize::Zeroizing;
 
 use crate::refusal::{Reason, Refusal};
@@ -38,17 +38,17 @@ pub(crate) struct Visitor {
 impl Visitor {
     /// Whether the visitor may give any order at all.
     pub(crate) fn may_order(&self) -> Result<(), Refusal> {
-        if self.role == Role::View { self.may_give(Verb::Fence) } else { Ok(()) }
+        if self.role == Role::View { self.may_give(OrderKind::Fence) } else { Ok(()) }
     }
 
-    pub(crate) fn may_give(&self, verb: Verb) -> Result<(), Refusal> {
+    pub(crate) fn may_give(&self, verb: OrderKind) -> Result<(), Refusal> {
         let Self { name, role, .. } = self;
         if role.may_give(verb) {
             return Ok(());
         }
         let needed = if verb.is_drill() {
             "drills need the role drill or operate"
-        } else if verb == Verb::Confirm {
+        } else if verb == OrderKind::Confirm {
             "only the role admin may confirm that a host is off"
         } else {
             "actions need the role operate"

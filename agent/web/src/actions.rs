@@ -4,8 +4,8 @@ use palisade_client::home;
 use palisade_client::order::is_name;
 use palisade_client::status::{HostState, HostStatus, NoteState, Status, WorkloadStatus};
 use palisade_client::verdict::Problem;
-use palisade_core::config::Verb;
-use palisade_core::config::order::Names;
+use palisade_core::config::OrderKind;
+use palisade_core::config::order::SubjectKind;
 
 use crate::view::{Backup, Part, View};
 
@@ -14,32 +14,32 @@ pub(crate) const SILENT_MS: u64 = 1000;
 /// The failbacks that a page offers at once. The next ones follow when these are done.
 pub(crate) const FAILBACKS_MAX: usize = 4;
 /// The commands that have an order of the same effect, with the words of its button.
-const COMMANDS: [(&str, Verb, &str); 19] = [
-    ("fence", Verb::Fence, "Fence {}"),
-    ("unfence", Verb::Unfence, "Unfence {}"),
-    ("host drain", Verb::Drain, "Drain {}"),
-    ("host undrain", Verb::Undrain, "Undrain {}"),
-    ("maintenance on", Verb::MaintenanceOn, "Begin maintenance of {}"),
-    ("maintenance off", Verb::MaintenanceOff, "End maintenance of {}"),
-    ("arm", Verb::Arm, "Arm fencing"),
-    ("workload start", Verb::Start, "Start {}"),
-    ("workload stop", Verb::Stop, "Stop {}"),
-    ("workload move", Verb::Move, "Move {}"),
-    ("workload manage", Verb::Manage, "Manage {} again"),
-    ("site away", Verb::SiteAway, "Move away from site {}"),
-    ("site back", Verb::SiteBack, "Let site {} run workloads"),
-    ("notify ack", Verb::Acknowledge, "Acknowledge"),
-    ("notify unmute", Verb::Unmute, "Unmute notifications"),
-    ("drill stop", Verb::DrillStop, "End the drill"),
-    ("plan stop", Verb::PlanStop, "End plan {}"),
-    ("backup run", Verb::BackUp, "Back up {} now"),
-    ("backup prove", Verb::Prove, "Test the restore of {}"),
+const COMMANDS: [(&str, OrderKind, &str); 19] = [
+    ("fence", OrderKind::Fence, "Fence {}"),
+    ("unfence", OrderKind::Unfence, "Unfence {}"),
+    ("host drain", OrderKind::Drain, "Drain {}"),
+    ("host undrain", OrderKind::Undrain, "Undrain {}"),
+    ("maintenance on", OrderKind::MaintenanceOn, "Begin maintenance of {}"),
+    ("maintenance off", OrderKind::MaintenanceOff, "End maintenance of {}"),
+    ("arm", OrderKind::Arm, "Arm fencing"),
+    ("workload start", OrderKind::Start, "Start {}"),
+    ("workload stop", OrderKind::Stop, "Stop {}"),
+    ("workload move", OrderKind::Move, "Move {}"),
+    ("workload manage", OrderKind::Manage, "Manage {} again"),
+    ("site away", OrderKind::SiteAway, "Move away from site {}"),
+    ("site back", OrderKind::SiteBack, "Let site {} run workloads"),
+    ("notify ack", OrderKind::Acknowledge, "Acknowledge"),
+    ("notify unmute", OrderKind::Unmute, "Unmute notifications"),
+    ("drill stop", OrderKind::DrillStop, "End the drill"),
+    ("plan stop", OrderKind::PlanStop, "End plan {}"),
+    ("backup run", OrderKind::BackUp, "Back up {} now"),
+    ("backup prove", OrderKind::Prove, "Test the restore of {}"),
 ];
 
 /// An order that is offered.
 #[derive(PartialEq, Eq)]
 pub(crate) struct Action {
-    pub(crate) verb: Verb,
+    pub(crate) verb: OrderKind,
     pub(crate) about: String,
     /// The host to which a workload moves, or which makes a backup.
     pub(crate) to: String,
@@ -48,13 +48,13 @@ pub(crate) struct Action {
 }
 
 impl Action {
-    pub(crate) fn new(verb: Verb, about: &str, words: impl Into<String>) -> Self {
+    pub(crate) fn new(verb: OrderKind, about: &str, words: impl Into<String>) -> Self {
         Self { verb, about: about.to_owned(), to: String::new(), words: words.into() }
     }
 }
 
 /// Those of the offers whose condition holds.
-fn offered(about: &str, offers: &[(bool, Verb, &str)]) -> Vec<Action> {
+fn offered(about: &str, offers: &[(bool, OrderKind, &str)]) -> Vec<Action> {
     offers
         .iter()
         .filter(|(holds, ..)| *holds)
@@ -69,15 +69,15 @@ pub(crate) fn of_host(view: &View<'_>, host: &HostStatus) -> Vec<Action> {
     let others = offered(
         &host.name,
         &[
-            (is_in && !host.drained, Verb::Drain, "Drain"),
-            (host.drained, Verb::Undrain, "Undrain"),
-            (is_in, Verb::MaintenanceOn, "Begin maintenance"),
-            (!is_in, Verb::MaintenanceOff, "End maintenance"),
-            (is_in && !is_member, Verb::Unfence, "Unfence"),
+            (is_in && !host.drained, OrderKind::Drain, "Drain"),
+            (host.drained, OrderKind::Undrain, "Undrain"),
+            (is_in, OrderKind::MaintenanceOn, "Begin maintenance"),
+            (!is_in, OrderKind::MaintenanceOff, "End maintenance"),
+            (is_in && !is_member, OrderKind::Unfence, "Unfence"),
             // A host that has left may hang in its shutdown.
-            (is_in && (host.has_left || !host.is_out()), Verb::Fence, "Fence"),
-            (is_member, Verb::DrillHost, "Drill its loss"),
-            (is_member && !has_one_link, Verb::DrillLink, "Drill its links"),
+            (is_in && (host.has_left || !host.is_out()), OrderKind::Fence, "Fence"),
+            (is_member, OrderKind::DrillHost, "Drill its loss"),
+            (is_member && !has_one_link, OrderKind::DrillLink, "Drill its links"),
         ],
     );
     let coming_home = failbacks(view).into_iter().filter(|failback| failback.to == host.name);
@@ -91,7 +91,7 @@ pub(crate) fn confirm(view: &View<'_>, host: &HostStatus) -> Option<Action> {
         && host.state != HostState::Member
         && !host.is_out()
         && !view.cluster.inventory.confirm_needs_key)
-        .then(|| Action::new(Verb::Confirm, &host.name, format!("Confirm that {} is off…", host.name)))
+        .then(|| Action::new(OrderKind::Confirm, &host.name, format!("Confirm that {} is off…", host.name)))
 }
 
 /// The orders for the commands that a problem suggests.
@@ -119,7 +119,7 @@ fn of_command(command: &str) -> Option<Action> {
     let words =
         options.next().filter(|_| options.all(|one| one.starts_with("reason") || one.starts_with("for ")))?;
     COMMANDS.iter().find_map(|(begin, verb, button)| {
-        let name = match (words.strip_prefix(begin)?, verb.names() == Names::Nothing) {
+        let name = match (words.strip_prefix(begin)?, verb.subject_kind() == SubjectKind::Nothing) {
             (rest, true) => Some(rest).filter(|rest| rest.is_empty())?,
             (rest, false) => rest
                 .strip_prefix(' ')
@@ -142,29 +142,34 @@ fn failback(view: &View<'_>, workload: &WorkloadStatus) -> Option<Action> {
     if !is_away || home::obstacle(view.report?.status(), workload, home).is_some() {
         return None;
     }
-    Some(Action { to: home.clone(), ..Action::new(Verb::Move, name, format!("Fail back {name} to {home}")) })
+    Some(Action {
+        to: home.clone(),
+        ..Action::new(OrderKind::Move, name, format!("Fail back {name} to {home}"))
+    })
 }
 
 pub(crate) fn of_workload(view: &View<'_>, workload: &WorkloadStatus) -> Vec<Action> {
     let (name, runs) = (&workload.name, workload.runs_on().is_some());
     if workload.unmanaged_ms.is_some() {
-        return vec![Action::new(Verb::Manage, name, "Manage again")];
+        return vec![Action::new(OrderKind::Manage, name, "Manage again")];
     }
     let retries = view.hosts_to_retry(workload);
     let others = workload.can_run_on.iter().flatten().chain(&retries).filter(|_| runs);
     let moves = others.map(|to| match failback(view, workload) {
         Some(failback) if failback.to == *to => failback,
-        Some(_) | None => Action { to: to.clone(), ..Action::new(Verb::Move, name, format!("Move to {to}")) },
+        Some(_) | None => {
+            Action { to: to.clone(), ..Action::new(OrderKind::Move, name, format!("Move to {to}")) }
+        }
     });
     // The agent never hands over a server that replicates its own data.
     let inventory = view.cluster.inventory.workloads.get(name);
     let is_on_drbd = inventory.is_some_and(|found| found.parts.iter().any(|(kind, _)| kind == "drbd"));
     let may_be_unmanaged = workload.copies.is_none() || is_on_drbd;
     let offers = [
-        (!runs, Verb::Start, "Start"),
-        (workload.is_wanted(), Verb::Stop, "Stop"),
-        (runs && may_be_unmanaged, Verb::Unmanage, "Unmanage"),
-        (runs, Verb::DrillWorkload, "Drill its crash"),
+        (!runs, OrderKind::Start, "Start"),
+        (workload.is_wanted(), OrderKind::Stop, "Stop"),
+        (runs && may_be_unmanaged, OrderKind::Unmanage, "Unmanage"),
+        (runs, OrderKind::DrillWorkload, "Drill its crash"),
     ];
     moves.chain(offered(name, &offers)).collect()
 }
@@ -174,12 +179,12 @@ pub(crate) fn of_backups(view: &View<'_>, part: Part<'_>) -> Vec<Action> {
     let of = |Backup { name, report, prove, is_here, .. }: &Backup<'_>| {
         let (is_made, plan) = (*is_here, format!("restore-{name}"));
         let offers = [
-            (is_made, Verb::BackUp, &*format!("Back up {name} now")),
-            (is_made && prove.is_some(), Verb::Prove, &*format!("Test the restore of {name}")),
+            (is_made, OrderKind::BackUp, &*format!("Back up {name} now")),
+            (is_made && prove.is_some(), OrderKind::Prove, &*format!("Test the restore of {name}")),
         ];
         let jobs = offered(name, &offers).into_iter().map(|job| Action { to: report.host.clone(), ..job });
         let is_restored = matches!(part, Part::Workload(_)) && view.plan(&plan).is_ok();
-        jobs.chain(offered(&plan, &[(is_restored, Verb::PlanRun, &format!("Restore {name} to a time"))]))
+        jobs.chain(offered(&plan, &[(is_restored, OrderKind::PlanRun, &format!("Restore {name} to a time"))]))
             .collect::<Vec<_>>()
     };
     view.backups().iter().filter(|backup| part.has_backup(backup)).flat_map(of).collect()
@@ -190,13 +195,13 @@ pub(crate) fn of_cluster(status: &Status) -> Vec<Action> {
     let mut all = offered(
         "",
         &[
-            (true, Verb::Disarm, "Disarm fencing"),
-            (status.disarmed_ms.is_some(), Verb::Arm, "Arm fencing"),
-            (true, Verb::Mute, "Mute notifications"),
-            (is_muted, Verb::Unmute, "Unmute notifications"),
+            (true, OrderKind::Disarm, "Disarm fencing"),
+            (status.disarmed_ms.is_some(), OrderKind::Arm, "Arm fencing"),
+            (true, OrderKind::Mute, "Mute notifications"),
+            (is_muted, OrderKind::Unmute, "Unmute notifications"),
             (
                 status.newest_drill().is_some_and(|drill| drill.runs_on.is_some() || drill.alarm.is_some()),
-                Verb::DrillStop,
+                OrderKind::DrillStop,
                 "End the drill",
             ),
         ],
@@ -206,10 +211,10 @@ pub(crate) fn of_cluster(status: &Status) -> Vec<Action> {
         all.extend(offered(
             name,
             &[
-                (true, Verb::SiteAway, &format!("Move away from site {name}")),
-                (is_away, Verb::SiteBack, &format!("Let site {name} run workloads")),
-                (true, Verb::DrillSite, &format!("Drill a failover from site {name}")),
-                (true, Verb::DrillSiteCut, &format!("Drill the loss of the link to site {name}")),
+                (true, OrderKind::SiteAway, &format!("Move away from site {name}")),
+                (is_away, OrderKind::SiteBack, &format!("Let site {name} run workloads")),
+                (true, OrderKind::DrillSite, &format!("Drill a failover from site {name}")),
+                (true, OrderKind::DrillSiteCut, &format!("Drill the loss of the link to site {name}")),
             ],
         ));
     }

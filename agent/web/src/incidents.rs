@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
 use palisade_client::{Status, all_of};
-use palisade_core::config::Verb;
+use palisade_core::config::OrderKind;
 use palisade_core::record::{Event, FenceFailed, Operator, Workload, WorkloadReason, WorkloadState};
 use palisade_journal::incident::{self, Account, Moment, Names, Needs, Step};
 use palisade_os::time::checked_unix_ms;
@@ -207,7 +207,7 @@ fn told(account: Account, moments: &[Moment], status: Option<&Status>) -> Incide
     });
     let events = || own.iter().filter_map(|moment| moment.event());
     let order = events().filter_map(Event::of_kind::<Operator>).find(|order| {
-        let is_decisive = matches!(order.order, Some(Verb::Fence | Verb::Confirm));
+        let is_decisive = matches!(order.order, Some(OrderKind::Fence | OrderKind::Confirm));
         order.refused.is_none() && (is_decisive || account.cause.is_planned())
     });
     let failure = events().filter_map(Event::of_kind::<FenceFailed>).rfind(|one| !one.said.is_empty());

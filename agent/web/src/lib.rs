@@ -38,7 +38,7 @@ use std::sync::{Arc, Mutex};
 
 use nix::unistd::{self, User};
 use palisade_client::tokens;
-use palisade_core::config::Web;
+use palisade_core::config::WebSettings;
 use palisade_os::config_file;
 use ring::rand::{SecureRandom, SystemRandom};
 use tokio::net::TcpListener;
@@ -120,7 +120,7 @@ pub fn main() -> ExitCode {
 }
 
 async fn serve() -> Result<ExitCode, String> {
-    let Web { listen, telemetry, .. } = settings()?.ok_or(NOT_SET_UP)?;
+    let WebSettings { listen, telemetry, .. } = settings()?.ok_or(NOT_SET_UP)?;
     let listener = TcpListener::bind(listen).await.map_err(|error| {
         format!(
             "cannot listen on {listen}: {error}. To choose another address, run `palisade web` with --listen"
@@ -144,7 +144,7 @@ async fn serve() -> Result<ExitCode, String> {
 /// Reads all that a start reads, as the same user, and logs in to the broker.
 async fn check() -> Result<ExitCode, String> {
     give_up_root()?;
-    let Web { telemetry, .. } = settings()?.ok_or(NOT_SET_UP)?;
+    let WebSettings { telemetry, .. } = settings()?.ok_or(NOT_SET_UP)?;
     certificate::load()?;
     let (_, Reader::Broker(broker, _)) = Source::new(telemetry.as_ref(), Path::new(palisade_client::SOCKET))?
     else {
@@ -160,12 +160,12 @@ async fn check() -> Result<ExitCode, String> {
 ///
 /// # Errors
 /// The file cannot be read, or is not valid.
-pub fn settings() -> Result<Option<Web>, String> {
+pub fn settings() -> Result<Option<WebSettings>, String> {
     if Path::new(SETTINGS).try_exists().is_ok_and(|exists| !exists) {
         return Ok(None);
     }
     let text = config_file::read(Path::new(SETTINGS))?;
-    Web::parse(&text, SETTINGS).map(Some).map_err(|error| error.to_string())
+    WebSettings::parse(&text, SETTINGS).map(Some).map_err(|error| error.to_string())
 }
 
 /// The user that the program runs as.

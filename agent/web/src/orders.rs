@@ -15,7 +15,7 @@ use std::time::{Duration, SystemTime};
 use palisade_client::order::Wanted;
 use palisade_client::order::signed::{COUNTS_MAX, OrderAnswer};
 use palisade_client::order::waiting::{Held, HeldState};
-use palisade_core::config::Verb;
+use palisade_core::config::OrderKind;
 use serde::{Deserialize, Serialize};
 
 use crate::kept;
@@ -237,12 +237,12 @@ impl Order {
 
 /// An order in words, such as `fence b`.
 pub(crate) fn words(wanted: &Wanted) -> String {
-    if let (Verb::PlanRun, Some(backup), Some(point)) =
+    if let (OrderKind::PlanRun, Some(backup), Some(point)) =
         (wanted.verb, crate::restore::backup_of(&wanted.name), &wanted.at)
     {
         return format!("restore {backup} with {}", point.words());
     }
-    let own = [(Verb::Confirm, "confirm that {} is off"), (Verb::Prove, "test the restore of {}")];
+    let own = [(OrderKind::Confirm, "confirm that {} is off"), (OrderKind::Prove, "test the restore of {}")];
     own.iter()
         .find(|(verb, _)| *verb == wanted.verb)
         .map_or_else(|| wanted.words(), |(_, words)| words.replace("{}", &wanted.name))

@@ -34,7 +34,7 @@ use axum::http::request::Parts;
 use axum::response::{Html, IntoResponse, Response};
 use axum::routing::{get, post};
 use maud::{DOCTYPE, Markup, html};
-use palisade_core::config::Verb;
+use palisade_core::config::OrderKind;
 use palisade_os::sync::lock;
 use palisade_os::time::ms;
 
@@ -184,13 +184,13 @@ impl Visit {
         html! { a href=(self.link(&format!("/workloads/{}", escaped(name)))) { (name) } }
     }
 
-    fn may_give(&self, verb: Verb) -> bool {
+    fn may_give(&self, verb: OrderKind) -> bool {
         self.visitor.role.may_give(verb) && self.app.source.can_give(verb)
     }
 
     /// A link to the page that asks before an order, if the visitor may give it. `about` is a name, and may go on with the query.
-    fn order_link(&self, verb: Verb, about: &str, words: &str) -> Markup {
-        html! { @if self.may_give(verb) { a.danger[[Verb::Confirm, Verb::Fence].contains(&verb)] href=(self.link(&format!("/orders/new?order={}+{about}", verb.name))) { (words) } } }
+    fn order_link(&self, verb: OrderKind, about: &str, words: &str) -> Markup {
+        html! { @if self.may_give(verb) { a.danger[[OrderKind::Confirm, OrderKind::Fence].contains(&verb)] href=(self.link(&format!("/orders/new?order={}+{about}", verb.name))) { (words) } } }
     }
 
     fn actions(&self, all: &[Action]) -> Markup {

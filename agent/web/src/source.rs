@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use palisade_broker::Settings;
 use palisade_client::tokens::Role;
-use palisade_core::config::order::Reach;
-use palisade_core::config::{Telemetry, Verb};
+use palisade_core::config::order::OrderAccess;
+use palisade_core::config::{OrderKind, Telemetry};
 use tokio::sync::mpsc;
 
 use crate::App;
@@ -41,8 +41,8 @@ impl Source {
     }
 
     /// Whether this order can be given from here, by any role.
-    pub(crate) fn can_give(&self, verb: Verb) -> bool {
-        if self.is_fleet() { verb.reach == Reach::Broker } else { Role::needed_for(verb).is_some() }
+    pub(crate) fn can_give(&self, verb: OrderKind) -> bool {
+        if self.is_fleet() { verb.access == OrderAccess::Broker } else { Role::needed_for(verb).is_some() }
     }
 
     pub(crate) fn is_fleet(&self) -> bool {

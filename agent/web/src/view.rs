@@ -290,15 +290,19 @@ impl<'a> View<'a> {
 
     /// The backups by their names. One that no host makes at present is listed with the reason.
     pub(crate) fn backups(&self) -> Vec<Backup<'a>> {
-        let prefix = BackupTask::Save.job("");
+        let prefix = BackupTask::Save.job_name("");
         let mut all = Vec::new();
         for report in self.cluster.reports.values() {
             for save in &report.status().jobs {
                 let Some(name) = save.name.strip_prefix(&prefix) else { continue };
-                let prove = report.status().jobs.iter().find(|job| job.name == BackupTask::Prove.job(name));
+                let prove = report
+                    .status()
+                    .jobs
+                    .iter()
+                    .find(|job| job.name == BackupTask::RestoreTest.job_name(name));
                 let workload = save.workload.as_ref().and_then(|name| report.status().workload_named(name));
-                let is_here =
-                    workload.map_or(save.not_here.is_none(), |one| one.runs_on() == Some(&report.host));
+                let is_here = workload
+                    .map_or(save.not_run_here_reason.is_none(), |one| one.runs_on() == Some(&report.host));
                 all.push(Backup { name, report, save, prove, is_here });
             }
         }

@@ -94,7 +94,7 @@ pub fn survey(
     device: &Configured,
     around: &Surroundings<'_>,
 ) -> Result<Pin<Box<dyn Future<Output = Survey>>>, String> {
-    let within = Duration::from_millis(device.deadline.0);
+    let within = Duration::from_millis(device.answer_timeout.0);
     if let DeviceKind::Ipmi(settings) = &device.kind {
         return Ok(Box::pin(of_bmc(ipmi::Ipmi::new(settings.config(around)?), within)));
     }

@@ -13,7 +13,7 @@ pub(crate) fn target(bytes: &[u8]) {
         Ok(cluster) => cluster,
         Err(error) => {
             assert_printable(&error);
-            assert!(!error.what().is_empty());
+            assert!(!error.message().is_empty());
             if let Some((line, column)) = error.line_column() {
                 let longest = text.split('\n').map(|line| line.chars().count()).max().unwrap_or(0);
                 assert!((1..=text.split('\n').count()).contains(&line), "line {line}");
@@ -27,15 +27,15 @@ pub(crate) fn target(bytes: &[u8]) {
     for host in hosts {
         assert_eq!(cluster.host(host.id), Some(host), "an id stands for one host");
         assert_eq!(cluster.host_named(&host.name), Some(host), "a name stands for one host");
-        assert_eq!(cluster.host_of_machine(host.machine), Some(host), "a machine is one host");
-        assert!(!host.links.is_empty());
+        assert_eq!(cluster.host_of_machine(host.machine_id), Some(host), "a machine is one host");
+        assert!(!host.link_addresses.is_empty());
     }
     for workload in &cluster.workloads {
         assert_eq!(cluster.workload(workload.id), Some(workload));
         assert_eq!(cluster.workload_named(&workload.name), Some(workload));
     }
     let timing = &cluster.timing;
-    assert!(timing.heartbeat < timing.suspect && timing.lease <= timing.voter_lease());
+    assert!(timing.heartbeat_interval < timing.suspect_after && timing.lease <= timing.voter_lease());
     assert_eq!(cluster.digest(), cluster.digest());
     cluster.warnings().iter().for_each(assert_printable);
 }

@@ -3,9 +3,9 @@
 mod bench;
 mod words;
 
-use palisade_core::action::{Request, RunState, StorageHealth, WorkloadReport};
+use palisade_core::action::{OrderRequest, RunState, StorageHealth, WorkloadReport};
 use palisade_core::config::ProbeId;
-use palisade_core::health::{UnhealthyProbe, Verdict as Health};
+use palisade_core::health::{ProbeVerdict as Health, UnhealthyProbe};
 use palisade_ladder::{
     DeviceError, DeviceId, DeviceIdentity, DeviceReading, DeviceResponse, VerifiedFencePath,
 };
@@ -146,11 +146,11 @@ fn request(bench: &mut Bench, bytes: &mut FuzzInput<'_>) {
     let (reason, by) = ("seen".to_owned(), "root".to_owned());
     let host = HostId::new(bytes.read_u8() % 5).unwrap_or(bench.engine.me().host);
     let request = match bytes.read_u8() % 3 {
-        0 => Request::Fence { host, reason, by },
-        1 => Request::Confirm { host, reason, by, statement: Ok(None) },
+        0 => OrderRequest::Fence { host, reason, ordered_by: by },
+        1 => OrderRequest::ConfirmDead { host, reason, ordered_by: by, statement: Ok(None) },
         _ => {
             let (workload, run) = (WorkloadId(bytes.read_u8() % 3), bytes.read_u8().is_multiple_of(2));
-            Request::Desire { workload, run, reason, by }
+            OrderRequest::SetDesiredState { workload, should_run: run, reason, ordered_by: by }
         }
     };
     let told = bench.engine.handle_request(request, bench.now());

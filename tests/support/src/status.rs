@@ -1,6 +1,6 @@
 //! A sample of the status that an agent reports.
 
-use palisade_core::config::job::{Cause, JobStatus, Progress, Proof};
+use palisade_core::config::job::{JobFailureCause, JobProgress, JobStatus, PassedRestoreTest};
 use palisade_core::status::{
     AddressStatus, CheckStatus, CopiesStatus, CopyStatus, HostStatus, JournalStatus, Status, WitnessStatus,
     WorkloadStatus,
@@ -83,28 +83,28 @@ pub fn status() -> Status {
         jobs: vec![
             JobStatus {
                 name: "backup-db".into(),
-                every_ms: 3_600_000,
-                progress: Some(Progress {
+                interval_ms: 3_600_000,
+                progress: Some(JobProgress {
                     step: "saving".into(),
                     done_bytes: 3 << 20,
                     total_bytes: 5 << 20,
                     unchanged_ms: Some(400),
                 }),
-                succeeded_ms: Some(3_610_000),
+                last_success_ago_ms: Some(3_610_000),
                 warning: Some(
                     "old backups were not deleted: the repository is locked by process 812 on c".into(),
                 ),
-                cause: Some(Cause::Locked),
+                cause: Some(JobFailureCause::Locked),
                 ..JobStatus::default()
             },
             JobStatus {
                 name: "prove-db".into(),
-                every_ms: 604_800_000,
-                succeeded_ms: Some(86_400_000),
-                proof: Some(Proof {
-                    time_ms: 1_795_913_600_000,
+                interval_ms: 604_800_000,
+                last_success_ago_ms: Some(86_400_000),
+                last_restore_test: Some(PassedRestoreTest {
+                    started_unix_ms: 1_795_913_600_000,
                     snapshot: "4f2a9c1e".into(),
-                    loss_ms: 1_250_000,
+                    data_age_ms: 1_250_000,
                     recovery_ms: 48_300,
                 }),
                 ..JobStatus::default()

@@ -57,7 +57,8 @@ impl Choice {
             Some(At::Snapshot(id)) => (None, Some(id.as_str())),
             None => (None, self.snapshot.as_deref()),
         };
-        let places: Vec<&str> = backup.settings.repositories.iter().map(|one| one.place.as_str()).collect();
+        let places: Vec<&str> =
+            backup.settings.repositories.iter().map(|one| one.location.as_str()).collect();
         let place = |typed: &str| {
             let is_it = |(word, place): &(&str, &str)| {
                 *word == typed || place.trim_end_matches('/') == typed.trim_end_matches('/')

@@ -1,7 +1,7 @@
 //! `palisade arm`.
 
 use clap::Args;
-use palisade_core::config::Verb;
+use palisade_core::config::OrderKind;
 
 use crate::command::{Ended, NO_REASON};
 use crate::orders;
@@ -15,5 +15,5 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> Ended {
-    orders::give(Verb::Arm, "", &options.reason, true)
+    orders::give(OrderKind::Arm, "", &options.reason, true)
 }

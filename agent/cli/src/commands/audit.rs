@@ -301,7 +301,7 @@ fn operators(config: Option<&Path>, files: &[PathBuf]) -> Result<Vec<Operator>, 
         let read = File::open(path).and_then(|file| file.take(4096).read_to_string(&mut line));
         read.map_err(|error| Failure::usage(format!("{}: {error}", path.display())))?;
         let name = path.file_stem().map_or_else(|| "?".into(), |name| name.to_string_lossy());
-        all.push(Operator::of(&name, &line).ok_or_else(|| {
+        all.push(Operator::from_public_key(&name, &line).ok_or_else(|| {
             let path = path.display();
             Failure::usage(format!(
                 "{path}: not an OpenSSH Ed25519 public key. Use the file that ends in .pub"

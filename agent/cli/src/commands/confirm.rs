@@ -8,7 +8,7 @@ use clap::Args;
 use palisade_client::routes::{self, ConfirmOptions};
 use palisade_client::statement::{NAMESPACE, NO_LIFE, SILENCE_IS_NO_PROOF, Statement};
 use palisade_client::{OrderBody, SOCKET, Status};
-use palisade_core::config::Verb;
+use palisade_core::config::OrderKind;
 
 use crate::command::{Ended, Failure, NO_REASON, print};
 use crate::orders::{known_site, print_how_to_follow, typed, warn};
@@ -89,7 +89,7 @@ fn confirm(socket: &Path, options: &Options) -> Ended {
         Some(site) => ("site", site.clone(), unproven_at(&status, site)?),
         None => ("host", host.clone().unwrap_or_default(), Vec::from_iter(host.clone())),
     };
-    hosts.iter().try_for_each(|host| warn(&status, Verb::Confirm, host, *yes))?;
+    hosts.iter().try_for_each(|host| warn(&status, OrderKind::Confirm, host, *yes))?;
     let status = with_quorum(socket, status);
     let statement = |host: &String| {
         let life = status.host_named(host).and_then(|known| known.incarnation.clone());

@@ -181,7 +181,7 @@ mod tests {
             let whole = format!("[cluster]\nname = \"x\"\nkeys = [ {{ id = 1, file = \"/k\" }} ]\n{text}");
             let cluster = Cluster::parse(&whole, "x").unwrap_or_else(|error| panic!("{error}"));
             assert_eq!((cluster.hosts.len(), cluster.devices.len()), (1, devices));
-            assert_eq!(cluster.hosts[0].links.len(), 2);
+            assert_eq!(cluster.hosts[0].link_addresses.len(), 2);
             if let Some(device) = cluster.devices.first() {
                 assert_eq!(device.kind.address().unwrap().to_string(), "10.0.0.11:623");
                 assert_eq!(text.contains("cipher_suite = 3"), suite == 3);

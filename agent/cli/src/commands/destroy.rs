@@ -11,7 +11,7 @@ use std::process::ExitCode;
 use clap::Args;
 use palisade_agent::identity;
 use palisade_client::{OrderBody, SOCKET, Status, all_of, is_absent};
-use palisade_core::config::{Cluster, MachineId, Verb, Workload};
+use palisade_core::config::{Cluster, MachineId, OrderKind, Workload};
 use palisade_os::config_file::accepted;
 use palisade_os::systemd::systemctl_argv;
 use witness::WitnessHost;
@@ -113,7 +113,7 @@ fn reach(cluster: Option<&Cluster>) -> Result<Hosts, Failure> {
 
 /// Fails with each machine that is not in one cluster with this host. The file of a removed host still lists the hosts of a live cluster.
 fn refuse_strangers(cluster: &Cluster, hosts: &Hosts, facts: &[HostFacts]) -> Result<(), Failure> {
-    let own_machine = identity::host_in(cluster).map(|host| host.machine.to_string());
+    let own_machine = identity::host_in(cluster).map(|host| host.machine_id.to_string());
     let memberships = hosts.ask_all(&tasks::cluster_machines())?;
     let mut faults = Vec::new();
     for ((Host { name, .. }, facts), membership) in hosts.all().iter().zip(facts).zip(memberships) {
@@ -121,7 +121,7 @@ fn refuse_strangers(cluster: &Cluster, hosts: &Hosts, facts: &[HostFacts]) -> Re
             its_cluster != cluster.name
                 || !machines.iter().any(|machine| Some(machine) == own_machine.as_ref())
         });
-        if MachineId::parse(&facts.machine) != cluster.host_named(name).map(|host| host.machine) {
+        if MachineId::parse(&facts.machine) != cluster.host_named(name).map(|host| host.machine_id) {
             faults.push(format!("{name}: ssh reaches another machine than the one in {CONFIG}"));
         } else if is_foreign {
             faults.push(format!("{name} belongs to a cluster that does not have this host"));
@@ -166,7 +166,7 @@ fn consequences(cluster: Option<&Cluster>, hosts: &Hosts, status: Option<&Status
     text += "The agents are stopped and disabled. The keys, the passwords of the BMCs and root's logins between the hosts are deleted.\n\
              The data of the workloads, the backups and their passwords stay. cluster.toml and the audit log are set aside.\n";
     let Some(cluster) = cluster else { return text };
-    for workload in cluster.workloads.iter().filter(|workload| workload.copies_data()) {
+    for workload in cluster.workloads.iter().filter(|workload| workload.is_replicated()) {
         text += &format!(
             "warning: {} keeps its settings for replication. While the cluster runs, `palisade replica remove` or `palisade guest remove` \
              takes them back\n",
@@ -183,10 +183,10 @@ fn consequences(cluster: Option<&Cluster>, hosts: &Hosts, status: Option<&Status
 /// Stops each workload where it runs. An agent that simply stopped would hand its workloads to the next host.
 fn stop_workloads(status: &Status) -> Result<(), Failure> {
     let give = |verb, body: &OrderBody| socket::give(Path::new(SOCKET), verb, body, orders::unknown);
-    give(Verb::Disarm, &OrderBody { length_ms: DISARM_MS, ..OrderBody::new("", REASON) })?;
+    give(OrderKind::Disarm, &OrderBody { length_ms: DISARM_MS, ..OrderBody::new("", REASON) })?;
     let managed = || status.workloads.iter().filter(|workload| workload.unmanaged_ms.is_none());
     for workload in managed().filter(|workload| workload.is_wanted()) {
-        give(Verb::Stop, &OrderBody::new(&workload.name, REASON))?;
+        give(OrderKind::Stop, &OrderBody::new(&workload.name, REASON))?;
     }
     for workload in managed() {
         Waiting::default().until(Effect::Stopped(&workload.name))?;

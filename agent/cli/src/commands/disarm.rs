@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use palisade_client::effect::{NOT_SAFE, Progress, disarmed};
 use palisade_client::{SOCKET, Status};
-use palisade_core::config::Verb;
+use palisade_core::config::OrderKind;
 use palisade_os::wait;
 
 use crate::command::{Ended, Failure, NO_REASON, print, span};
@@ -35,7 +35,7 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> Ended {
-    orders::give_for(Verb::Disarm, "", &options.length, &options.reason, options.yes)?;
+    orders::give_for(OrderKind::Disarm, "", &options.length, &options.reason, options.yes)?;
     let socket = Path::new(SOCKET);
     wait::within(ACKNOWLEDGE_TIMEOUT, POLL_INTERVAL, || {
         socket::status(socket).is_ok_and(|status| disarmed(&status).is_done())

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use palisade_client::SOCKET;
-use palisade_core::config::Verb;
+use palisade_core::config::OrderKind;
 
 use crate::command::{Ended, NO_REASON};
 use crate::effect::Waiting;
@@ -60,5 +60,5 @@ pub(crate) fn run(options: &Options) -> Ended {
         return direct::run(socket, options);
     }
     let (host, reason) = (options.host.clone(), options.reason.clone());
-    orders::give_typed(Verb::Fence, &TypedOrder { host, reason, yes: options.yes }, &options.waiting)
+    orders::give_typed(OrderKind::Fence, &TypedOrder { host, reason, yes: options.yes }, &options.waiting)
 }

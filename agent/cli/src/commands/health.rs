@@ -8,7 +8,7 @@ use palisade_client::health::evacuation::{self, Move};
 use palisade_client::health::{Acceptance, summary};
 use palisade_client::inventory::Usage;
 use palisade_client::{SOCKET, routes};
-use palisade_core::health::Verdict;
+use palisade_core::health::ProbeVerdict;
 
 use crate::command::{Ended, Failure, NO_REASON, print, table};
 use crate::files::{CONFIG, configuration};
@@ -101,7 +101,7 @@ fn parts(usage: &Usage, shown: usize, width: usize) -> String {
     }
     for probe in usage.probes.iter().filter(|probe| summary::shows(probe)) {
         let state =
-            if probe.verdict == Verdict::Healthy { "ok".to_owned() } else { probe.verdict.to_string() };
+            if probe.verdict == ProbeVerdict::Healthy { "ok".to_owned() } else { probe.verdict.to_string() };
         add(
             "probe",
             &state,
@@ -114,7 +114,7 @@ fn parts(usage: &Usage, shown: usize, width: usize) -> String {
 /// What becomes of the workloads of a host that is about to fail.
 fn moves(host: &str) -> Result<String, Failure> {
     let (socket, cluster) = (Path::new(SOCKET), configuration(Path::new(CONFIG))?);
-    if !cluster.host_checks.drains {
+    if !cluster.host_checks.drains_failing_host {
         return Ok(format!(
             "\n{host} is about to fail. To move its workloads away, run `palisade host drain {host}`\n"
         ));

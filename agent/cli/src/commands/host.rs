@@ -8,7 +8,7 @@ mod replace;
 mod update;
 
 use clap::{Args, Subcommand};
-use palisade_core::config::Verb;
+use palisade_core::config::OrderKind;
 
 use crate::command::Ended;
 use crate::orders::{self, EndOptions};
@@ -43,6 +43,6 @@ pub(crate) fn run(options: &Options) -> Ended {
         Command::Replace(options) => replace::run(options),
         Command::Remove(options) => remove::run(options),
         Command::Drain(options) => drain::run(options),
-        Command::Undrain(options) => orders::give(Verb::Undrain, &options.host, &options.reason, true),
+        Command::Undrain(options) => orders::give(OrderKind::Undrain, &options.host, &options.reason, true),
     }
 }

@@ -160,13 +160,13 @@ pub(crate) fn run(options: &Options) -> Ended {
         .map(|at| board::find(&hosts, at, &options.name, user, options.yes))
         .transpose()?;
 
-    let mut made: Vec<Made> = vec![(KEY.into(), parcel::SECRET, key(KEY)?)];
+    let mut made: Vec<Made> = vec![(KEY.into(), parcel::SECRET_MODE, key(KEY)?)];
     if let Some(board) = &board {
         let key = key(WITNESS_KEY)?;
         if let Some(obstacle) = board.obstacle(&key) {
             return Err(Failure::failed(obstacle));
         }
-        made.push((WITNESS_KEY.into(), parcel::SECRET, key));
+        made.push((WITNESS_KEY.into(), parcel::SECRET_MODE, key));
     }
     let mut draft = Draft {
         cluster: options.name.clone(),

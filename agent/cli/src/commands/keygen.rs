@@ -72,7 +72,7 @@ pub(crate) fn run(options: &Options) -> Ended {
 pub(crate) fn keygen(kind: Kind, out: Option<&Path>, config: &Path) -> Ended {
     let known = read(config);
     let listed = known.as_ref().map(|cluster| kind.listed(cluster)).unwrap_or_default();
-    if let (Kind::Witness, None, Some(SecretRef::Credential(name)), Ok(cluster)) =
+    if let (Kind::Witness, None, Some(SecretRef::SystemdCredential(name)), Ok(cluster)) =
         (kind, out, listed.first().map(|key| &key.secret), &known)
     {
         let board = for_board(cluster, config).map_err(|failure| of_credential(name, failure))?;
@@ -124,7 +124,7 @@ fn read(config: &Path) -> Result<Cluster, String> {
 fn spoken(kind: Kind, listed: &[KeyRef]) -> Option<&Path> {
     match (kind, &listed.first()?.secret) {
         (Kind::Witness, SecretRef::File(file)) => Some(file),
-        (Kind::Witness, SecretRef::Credential(_)) | (Kind::Cluster, _) => None,
+        (Kind::Witness, SecretRef::SystemdCredential(_)) | (Kind::Cluster, _) => None,
     }
 }
 
@@ -218,7 +218,7 @@ fn with_new(listed: &[KeyRef], path: &Path) -> String {
         .iter()
         .map(|key| match &key.secret {
             SecretRef::File(file) => line(key.id, "file", &file.display().to_string()),
-            SecretRef::Credential(name) => line(key.id, "credential", name),
+            SecretRef::SystemdCredential(name) => line(key.id, "credential", name),
         })
         .collect();
     let taken = |id: &u8| listed.iter().any(|key| key.id == *id);

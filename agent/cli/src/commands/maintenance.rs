@@ -1,7 +1,7 @@
 //! `palisade maintenance`: takes a host out of the cluster while an operator works on it.
 
 use clap::{Args, Subcommand};
-use palisade_core::config::Verb;
+use palisade_core::config::OrderKind;
 
 use crate::command::{Ended, NO_REASON};
 use crate::effect::{Effect, Waiting};
@@ -41,9 +41,11 @@ enum Command {
 pub(crate) fn run(options: &Options) -> Ended {
     match &options.command {
         Command::On { host, length, reason, yes, waiting } => {
-            orders::give_for(Verb::MaintenanceOn, host, length, reason, *yes)?;
+            orders::give_for(OrderKind::MaintenanceOn, host, length, reason, *yes)?;
             waiting.until(Effect::Out(host))
         }
-        Command::Off(options) => orders::give(Verb::MaintenanceOff, &options.host, &options.reason, true),
+        Command::Off(options) => {
+            orders::give(OrderKind::MaintenanceOff, &options.host, &options.reason, true)
+        }
     }
 }

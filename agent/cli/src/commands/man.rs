@@ -50,13 +50,14 @@ fn settings() -> String {
     page.control("SH", ["NAME"]);
     page.text([roman("palisade.toml - the configuration of Palisade, /etc/palisade/cluster.toml")]);
     page.control("SH", ["DESCRIPTION"]);
-    page.text([roman(reference::ABOUT)]);
+    page.text([roman(reference::INTRODUCTION)]);
     for table in reference::documented_tables() {
-        match table.of_kinds() {
-            None => page.control("SH", [table.header]).text([roman(table.about)]),
+        match table.kinds_title() {
+            None => page.control("SH", [table.header]).text([roman(table.description)]),
             Some(kinds) => page.control("SS", [kinds.as_str()]),
         };
-        for Setting { name, value, default, example, meaning } in table.settings {
+        for Setting { name, allowed_values: value, default, example, description: meaning } in table.settings
+        {
             page.control("TP", []);
             page.text([bold(*name), roman(" = "), italic(*value)]);
             let default = default.map_or("Required.".to_owned(), |default| format!("Default: {default}."));

@@ -4,8 +4,8 @@ use std::fmt::Write as _;
 use std::path::Path;
 
 use clap::CommandFactory;
-use palisade_core::config::order::Reach;
-use palisade_core::config::{Verb, reference};
+use palisade_core::config::order::OrderAccess;
+use palisade_core::config::{OrderKind, reference};
 
 use super::*;
 
@@ -30,8 +30,9 @@ fn page() -> String {
         let names = listed(command.get_name_and_visible_aliases());
         writeln!(page, "| {names} | {own} | {} |", about.split(". ").next().unwrap()).unwrap();
     }
-    let signed = Verb::within(Reach::Broker);
-    let on_page = Verb::within(Reach::Page).into_iter().filter(|order| !signed.contains(order));
+    let signed = OrderKind::available_from(OrderAccess::Broker);
+    let on_page =
+        OrderKind::available_from(OrderAccess::WebPage).into_iter().filter(|order| !signed.contains(order));
     write!(
         page,
         "\n## Remote actions\n\nThese actions are available as [signed commands](operations.md#signed-commands), and in [the web UI and the API](web-ui-and-api.md#actions): {}.\n\n\

@@ -16,8 +16,8 @@ use palisade_broker::{Session, Settings, Talk};
 use palisade_client::order::Wanted;
 use palisade_client::order::signed::{COUNTS_MAX, OrderAnswer, PURPOSE, Written, split};
 use palisade_client::plans::Question;
-use palisade_core::config::Verb;
-use palisade_core::config::order::Reach;
+use palisade_core::config::OrderKind;
+use palisade_core::config::order::OrderAccess;
 use palisade_os::time::truncate_to_seconds;
 use ring::rand::{SecureRandom as _, SystemRandom};
 use rumqttc::{AsyncClient, Publish, QoS};
@@ -302,11 +302,15 @@ fn read(file: &Path) -> Result<(String, Written), Failure> {
 
 /// The names of the orders that can be signed.
 fn known() -> String {
-    Verb::within(Reach::Broker).iter().map(|(name, _)| *name).collect::<Vec<_>>().join(", ")
+    OrderKind::available_from(OrderAccess::Broker)
+        .iter()
+        .map(|(name, _)| *name)
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
-fn verb(name: &str) -> Result<Verb, Failure> {
-    let found = Verb::within(Reach::Broker).into_iter().find(|(known, _)| *known == name);
+fn verb(name: &str) -> Result<OrderKind, Failure> {
+    let found = OrderKind::available_from(OrderAccess::Broker).into_iter().find(|(known, _)| *known == name);
     found.map(|(_, verb)| verb).ok_or_else(|| {
         Failure::usage(format!("`{name}` cannot be sent as a signed command. Valid commands: {}", known()))
     })
@@ -386,7 +390,7 @@ mod tests {
         let (message, written) = read(&file).unwrap();
         assert_eq!(
             (written.verb, written.length_ms, written.about.as_str()),
-            (Verb::MaintenanceOn, 7_200_000, "h1")
+            (OrderKind::MaintenanceOn, 7_200_000, "h1")
         );
         assert_eq!(split(&message).1.len(), 1);
         let again = make(&options(&dir, "arm", None, None)).unwrap_err();

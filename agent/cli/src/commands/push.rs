@@ -49,8 +49,8 @@ pub(crate) fn run(options: &Options) -> Ended {
     outdated::tell(&hosts);
     // Replicated data waits until an operator has named its first replica.
     let needs_replica = |workload: &Workload| {
-        let earlier = workload.start_after.iter().chain(&workload.reads_from);
-        earlier.filter_map(|id| cluster.workload(*id)).chain([workload]).any(Workload::copies_data)
+        let earlier = workload.start_after.iter().chain(&workload.reads_from_database);
+        earlier.filter_map(|id| cluster.workload(*id)).chain([workload]).any(Workload::is_replicated)
     };
     let is_added = |workload: &&Workload| {
         !needs_replica(workload)

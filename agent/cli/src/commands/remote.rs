@@ -135,7 +135,7 @@ fn take_step(step: &Step) -> Ended {
             let cluster = configuration(Path::new(CONFIG))?;
             let host = host.as_deref().and_then(|host| cluster.host_named(host)).map(|host| host.id);
             let devices =
-                cluster.devices.iter().filter(|device| host.is_none_or(|host| device.fences == host));
+                cluster.devices.iter().filter(|device| host.is_none_or(|host| device.target_host == host));
             let gaps = fence_paths::gaps_of(&cluster, &devices.cloned().collect::<Vec<_>>())?;
             if !gaps.is_empty() {
                 return Err(Failure::failed(gaps.join("\npalisade: ")));

@@ -12,7 +12,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use palisade_agent::recording::{Ending, Head, Segment};
-use palisade_core::config::Override;
+use palisade_core::config::TimingOverride;
 use palisade_core::replay::{self, Decision};
 
 use crate::command::{Ended, Failure, print};
@@ -42,7 +42,8 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> Ended {
-    let set: Result<Vec<Override>, String> = options.set.iter().map(|text| Override::parse(text)).collect();
+    let set: Result<Vec<TimingOverride>, String> =
+        options.set.iter().map(|text| TimingOverride::parse(text)).collect();
     let set = set.map_err(Failure::usage)?;
     let found = find::find(&options.from)?;
     let (mut inputs, mut decisions, mut well) = (0, 0, true);
@@ -118,7 +119,7 @@ impl SegmentResult {
     }
 }
 
-fn one(path: &Path, set: &[Override], records: &[Record]) -> Result<SegmentResult, Failure> {
+fn one(path: &Path, set: &[TimingOverride], records: &[Record]) -> Result<SegmentResult, Failure> {
     let failed = |error: &dyn std::fmt::Display| Failure::failed(format!("{}: {error}", path.display()));
     let mut segment = Segment::open(path).map_err(|error| failed(&error))?;
     let head = segment.head().clone();
@@ -130,7 +131,8 @@ fn one(path: &Path, set: &[Override], records: &[Record]) -> Result<SegmentResul
         let replayed = replay::replay(was, steps);
         (replayed.inputs, Timeline::Decided(replayed.decisions), replayed.parting)
     } else {
-        let written = segment.written().with(set).map_err(|error| Failure::usage(error.to_string()))?;
+        let written =
+            segment.written().with_overrides(set).map_err(|error| Failure::usage(error.to_string()))?;
         let would = segment.engine(&written).map_err(|error| failed(&error))?;
         let told = replay::otherwise(was, would, set, &mut segment)
             .map_err(|error| Failure::usage(error.to_string()))?;

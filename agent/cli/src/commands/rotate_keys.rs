@@ -8,7 +8,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use palisade_client::order::one_line;
-use palisade_core::config::{KeyRef, SecretRef, Written, quote_toml};
+use palisade_core::config::{ConfigWithText, KeyRef, SecretRef, quote_toml};
 use ring::digest::{SHA256, digest};
 use zeroize::Zeroizing;
 
@@ -80,7 +80,7 @@ pub(crate) fn run(options: &Options) -> Ended {
 fn files(keys: &[KeyRef]) -> Result<Keys, Failure> {
     let file = |key: &KeyRef| match &key.secret {
         SecretRef::File(path) => Ok((key.id, path.clone())),
-        SecretRef::Credential(name) => Err(Failure::usage(format!(
+        SecretRef::SystemdCredential(name) => Err(Failure::usage(format!(
             "the key {} is the credential `{name}`, which this command cannot replace. Change it by hand, as /usr/share/doc/palisade/manual/how-to/change-keys.md describes",
             key.id
         ))),
@@ -113,7 +113,7 @@ fn rounds(keys: &Keys, table: &str) -> Result<(Vec<Keys>, Option<PathBuf>), Stri
     Ok((rounds, made))
 }
 
-fn with_keys(before: &Written, table: &str, keys: &Keys) -> Result<Written, Failure> {
+fn with_keys(before: &ConfigWithText, table: &str, keys: &Keys) -> Result<ConfigWithText, Failure> {
     let advice = "Change the keys by hand, as /usr/share/doc/palisade/manual/how-to/change-keys.md describes";
     let entries: Vec<String> = keys
         .iter()

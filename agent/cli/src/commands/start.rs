@@ -13,7 +13,7 @@ use palisade_client::Status;
 use palisade_client::effect::Effect;
 use palisade_client::status::HostState;
 use palisade_client::verdict::{Condition, Judged, Problem};
-use palisade_core::config::{FencingMode, Written};
+use palisade_core::config::{ConfigWithText, FencingMode};
 use palisade_core::record::AlarmCode;
 use palisade_os::systemd::systemctl_argv;
 use palisade_os::wait::{Poll, Unreached, until};
@@ -139,7 +139,7 @@ fn objection(is_promised: bool) -> Option<String> {
 }
 
 /// Stops the workloads, and starts the agents. Ends when the agents form a cluster.
-fn take_over(hosts: &Hosts, written: &Written, names: &[&str]) -> Result<(), Failure> {
+fn take_over(hosts: &Hosts, written: &ConfigWithText, names: &[&str]) -> Result<(), Failure> {
     hosts.ask_all(&tasks::release())?;
     crate::hosts::all_succeed(
         hosts.each(hosts.all(), &systemctl_argv(&["enable", "--quiet", "--now", "palisade"])),
@@ -153,7 +153,7 @@ fn take_over(hosts: &Hosts, written: &Written, names: &[&str]) -> Result<(), Fai
     })?;
     print(&format!("the agents are running on {}\n", names.join(", ")));
     wait(QUORUM_LIMIT, is_whole).map_err(|seen| {
-        let links = written.cluster().hosts.iter().flat_map(|host| &host.links);
+        let links = written.cluster().hosts.iter().flat_map(|host| &host.link_addresses);
         Failure::failed(apart(&seen, &links.map(SocketAddr::port).collect()))
     })?;
     print("all hosts are members of the cluster\n");
@@ -173,7 +173,7 @@ fn still_stopped(mut failure: Failure, running: &[(String, String)]) -> Failure 
 }
 
 /// Ends shadow mode, if every host can fence all others.
-fn guard(hosts: &Hosts, written: &Written, stay_in_shadow: bool, yes: bool) -> Result<(), Failure> {
+fn guard(hosts: &Hosts, written: &ConfigWithText, stay_in_shadow: bool, yes: bool) -> Result<(), Failure> {
     let in_shadow = written.cluster().fencing.mode == FencingMode::Shadow;
     if in_shadow && stay_in_shadow {
         print(

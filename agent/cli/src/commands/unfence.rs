@@ -1,7 +1,7 @@
 //! `palisade unfence`.
 
 use clap::Args;
-use palisade_core::config::Verb;
+use palisade_core::config::OrderKind;
 
 use crate::command::Ended;
 use crate::effect::Waiting;
@@ -20,5 +20,5 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> Ended {
-    orders::give_typed(Verb::Unfence, &options.order, &options.waiting)
+    orders::give_typed(OrderKind::Unfence, &options.order, &options.waiting)
 }

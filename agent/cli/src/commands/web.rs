@@ -11,7 +11,7 @@ use std::process::ExitCode;
 use clap::Args;
 use files::Folder;
 use palisade_client::tokens::Role;
-use palisade_core::config::Web;
+use palisade_core::config::WebSettings;
 use palisade_os::destroy::{Content, Owner as _};
 use palisade_web::SETTINGS;
 use palisade_web::certificate::{self, CERTIFICATE, Identity, KEY};
@@ -83,7 +83,7 @@ fn set_up(options: &Options) -> Ended {
     let folder = Folder::open()?;
     let before = Path::new(SETTINGS).exists().then(|| palisade_os::config_file::read(Path::new(SETTINGS)));
     let text = settings::changed(before.transpose().map_err(Failure::usage)?.as_deref(), options);
-    let web = Web::parse(&text, SETTINGS).map_err(|error| Failure::usage(error.to_string()))?;
+    let web = WebSettings::parse(&text, SETTINGS).map_err(|error| Failure::usage(error.to_string()))?;
     is_free(web.listen)?;
     let mut names = vec![this_host::host_name()?];
     names.extend(this_host::addresses()?.iter().map(|(address, _)| address.to_string()));

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use palisade_client::{OrderBody, SOCKET};
-use palisade_core::config::{Cluster, Verb, Workload};
+use palisade_core::config::{Cluster, OrderKind, Workload};
 use palisade_core::status::{CopyRole, Status};
 use palisade_os::wait;
 
@@ -105,24 +105,24 @@ pub(crate) fn run(options: &Options) -> Ended {
         Command::Remove(options) => remove::run(options),
         Command::Home(options) => failback::run(options),
         Command::Stop { on, yes, waiting } => {
-            orders::give(Verb::Stop, &on.workload, &on.reason, *yes)?;
+            orders::give(OrderKind::Stop, &on.workload, &on.reason, *yes)?;
             waiting.until(Effect::Stopped(&on.workload))
         }
         Command::Start { on, accept_loss: true, yes, waiting } => {
-            orders::give_agreed(Verb::AcceptLoss, &OrderBody::new(&on.workload, &on.reason), *yes)?;
+            orders::give_agreed(OrderKind::AcceptLoss, &OrderBody::new(&on.workload, &on.reason), *yes)?;
             waiting.until(Effect::Runs(&on.workload))
         }
         Command::Start { on, waiting, .. } => {
             await_replicas(&on.workload);
-            orders::give(Verb::Start, &on.workload, &on.reason, true)?;
+            orders::give(OrderKind::Start, &on.workload, &on.reason, true)?;
             waiting.until(Effect::Runs(&on.workload))
         }
         Command::Unmanage { on, length, yes, waiting } => {
-            orders::give_for(Verb::Unmanage, &on.workload, length, &on.reason, *yes)?;
+            orders::give_for(OrderKind::Unmanage, &on.workload, length, &on.reason, *yes)?;
             waiting.until(Effect::Unmanaged(&on.workload))
         }
         Command::Manage { on, waiting } => {
-            orders::give(Verb::Manage, &on.workload, &on.reason, true)?;
+            orders::give(OrderKind::Manage, &on.workload, &on.reason, true)?;
             waiting.until(Effect::Managed(&on.workload))?;
             let status = socket::status(Path::new(SOCKET))?;
             match status.workload_named(&on.workload).is_some_and(|workload| workload.is_wanted()) {

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use palisade_agent::run::in_force;
 use palisade_client::SOCKET;
-use palisade_core::config::{Cluster, Edit};
+use palisade_core::config::{Cluster, ConfigEditor};
 
 use super::push::{distribute, files_for, packed};
 use crate::command::{Failure, print};
@@ -42,10 +42,10 @@ pub(crate) fn revised<'a>(
         return Ok(text.into());
     }
     let text = String::from_utf8_lossy(text);
-    let mut edit = Edit::of(text.trim_start_matches('\u{feff}'))
+    let mut edit = ConfigEditor::parse(text.trim_start_matches('\u{feff}'))
         .ok_or_else(|| Failure::usage(format!("{CONFIG} is not valid TOML. Run `palisade check config`")))?;
     edit.set_revision(new);
-    Ok(edit.text().into_bytes().into())
+    Ok(edit.edited_text().into_bytes().into())
 }
 
 /// The revision of a host's file, if that is a configuration of this cluster.
@@ -86,7 +86,7 @@ pub(crate) fn catch_up() -> Result<String, Failure> {
 }
 
 fn send(host: Host, cluster: &Cluster, text: &str) -> Result<&'static str, Failure> {
-    let machine = cluster.host_named(&host.name).map(|host| host.machine);
+    let machine = cluster.host_named(&host.name).map(|host| host.machine_id);
     let hosts = Hosts::reach_but(vec![host], Purpose::push(cluster), |_| false)?;
     let is_outdated = |facts: &HostFacts| {
         // Another machine may have got its name or its address.

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use palisade_agent::run::in_force;
 use palisade_client::all_of;
-use palisade_core::config::{Cluster, SecretRef, Written};
+use palisade_core::config::{Cluster, ConfigWithText, SecretRef};
 use zeroize::Zeroizing;
 
 use super::outdated;
@@ -48,7 +48,11 @@ pub(crate) fn push(
 }
 
 /// Pushes a configuration without asking, for a command whose own question has covered the change.
-pub(crate) fn push_confirmed(hosts: &Hosts, configuration: &Written, reason: &str) -> Result<(), Failure> {
+pub(crate) fn push_confirmed(
+    hosts: &Hosts,
+    configuration: &ConfigWithText,
+    reason: &str,
+) -> Result<(), Failure> {
     push_with(hosts, configuration.cluster(), configuration.text().as_bytes(), &[], Some(reason), &|_| Ok(()))
 }
 
@@ -64,8 +68,8 @@ pub(crate) fn push_with(
     let seen = look_at(hosts, [])?;
     let text = outdated::revised(hosts, &seen, cluster, text)?;
     let files = files_for(hosts, &seen, cluster, made)?;
-    for (whose, secret, _) in parcel::secrets(cluster) {
-        if let SecretRef::Credential(name) = secret {
+    for (whose, secret, _) in parcel::all_secrets(cluster) {
+        if let SecretRef::SystemdCredential(name) = secret {
             print(&format!(
                 "note: {whose}: credential `{name}` was not copied. Check that systemd provides it on every host\n"
             ));
@@ -75,7 +79,7 @@ pub(crate) fn push_with(
         hosts,
         &packed(&files, &text),
         reason,
-        &edited(hosts.all(), &seen, in_force().as_ref().map(Written::text)),
+        &edited(hosts.all(), &seen, in_force().as_ref().map(ConfigWithText::text)),
         agree,
     )?;
     let absent: Vec<String> = hosts.absent().iter().map(|(name, _)| name.clone()).collect();
@@ -97,7 +101,7 @@ pub(crate) fn named_files(cluster: &Cluster, made: &[Made]) -> Result<Vec<Made>,
             ))),
         }
     };
-    parcel::files(cluster).into_iter().map(read).collect()
+    parcel::required_files(cluster).into_iter().map(read).collect()
 }
 
 /// The named files that these hosts get. SAFE-6: no key goes through the agents, where an earlier key would encrypt it.
@@ -131,7 +135,7 @@ pub(crate) fn missing_key(seen: &[HostFacts], cluster: &Cluster) -> Option<Strin
 /// The files, and the configuration as the last one.
 pub(crate) fn packed<'a>(files: &'a [Made], text: &'a [u8]) -> Vec<Packed<'a>> {
     let files = files.iter().map(|(path, mode, content)| Packed { path, mode: *mode, content });
-    files.chain([Packed { path: Path::new(CONFIG), mode: parcel::OPEN, content: text }]).collect()
+    files.chain([Packed { path: Path::new(CONFIG), mode: parcel::PUBLIC_MODE, content: text }]).collect()
 }
 
 /// A host whose agent has taken the configuration, and why that agent is not armed.

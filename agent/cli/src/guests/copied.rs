@@ -29,7 +29,7 @@ pub(crate) fn host<'a>(hosts: &'a Hosts, name: &str) -> Result<&'a Host, Failure
 
 /// The DRBD resource of a workload whose guest has its state there, as `palisade guest add --copy` sets it up.
 pub(crate) fn resource_of(workload: &Workload) -> Option<&str> {
-    workload.guests().find(|guest| guest.state.as_deref().is_some_and(is_volume))?;
+    workload.guests().find(|guest| guest.state_path.as_deref().is_some_and(is_volume))?;
     workload.parts.iter().find_map(|part| {
         if let PartKind::Drbd(drbd) = &part.kind { Some(drbd.resource.as_str()) } else { None }
     })
@@ -38,7 +38,7 @@ pub(crate) fn resource_of(workload: &Workload) -> Option<&str> {
 /// Shows how far a step is, or removes the bar.
 pub(crate) fn show_bar(step: String, Progress { done, total, has_ended }: Progress) {
     if let Some((columns, _)) = terminal::size() {
-        let progress = jobs::Progress { step, done_bytes: done, total_bytes: total, unchanged_ms: None };
+        let progress = jobs::JobProgress { step, done_bytes: done, total_bytes: total, unchanged_ms: None };
         let bar = if has_ended { String::new() } else { backups::bar(&progress) };
         print(&format!("\r\x1b[K{}", terminal::clip(&bar, columns)));
     }

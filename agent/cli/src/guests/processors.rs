@@ -50,7 +50,7 @@ impl Comparison {
 /// The warnings about these moves, each of a workload from one host to another. `me` is this host.
 pub(crate) fn misfits(me: &str, moves: &[(&Workload, &str, &str)]) -> Vec<String> {
     let mut by_hosts: BTreeMap<(&str, &str), Vec<String>> = BTreeMap::new();
-    for (workload, from, to) in moves.iter().filter(|(workload, ..)| workload.migrates()) {
+    for (workload, from, to) in moves.iter().filter(|(workload, ..)| workload.can_migrate()) {
         by_hosts.entry((from, to)).or_default().extend(workload.guests().map(|guest| guest.domain.clone()));
     }
     let uri = |host: &str| if host == me { SYSTEM_URI.to_owned() } else { uri_of(host) };

@@ -32,13 +32,13 @@ pub(crate) fn last_test() -> Result<(String, Option<Trial>), Failure> {
 }
 
 /// Returns only if the watchdog does not reset this host.
-pub(crate) fn test(configured: Option<&palisade_core::config::Watchdog>, yes: bool) -> Ended {
+pub(crate) fn test(configured: Option<&palisade_core::config::WatchdogSettings>, yes: bool) -> Ended {
     let (boot, last) = last_test()?;
     let (device, timeout, long, margin) = match configured {
         Some(configured) => {
             let ms = |length: palisade_proto::Duration| Duration::from_millis(length.0);
             let timeout = configured.short_timeout().unwrap_or(configured.timeout);
-            (configured.device.clone(), ms(timeout), ms(configured.timeout), ms(configured.margin))
+            (configured.device.clone(), ms(timeout), ms(configured.timeout), ms(configured.reset_margin))
         }
         None => (watchdog::found(false).ok_or_else(|| Failure::failed(NONE))?, TIMEOUT, LONG_TIMEOUT, MARGIN),
     };

@@ -7,7 +7,7 @@ use std::time::Duration;
 use palisade_client::forecast::{Going, predict};
 use palisade_client::status::{Concern, Departure, HostStatus, Prediction, WorkloadStatus};
 use palisade_client::{OrderBody, SOCKET, Status};
-use palisade_core::config::{Cluster, Host as ConfiguredHost, Site, Verb, Written};
+use palisade_core::config::{Cluster, ConfigWithText, Host as ConfiguredHost, OrderKind, Site};
 use palisade_os::config_file::accepted;
 use palisade_os::systemd::systemctl_argv;
 use palisade_proto::HostId;
@@ -28,7 +28,12 @@ const MOVE_LIMIT: Duration = Duration::from_secs(600);
 const LEAVE_LIMIT: Duration = Duration::from_secs(30);
 
 /// Removes the hosts `gone`, which are one host or a whole site. With the last host of a site, the cluster has no sites any more.
-pub(crate) fn remove(before: &Written, going: Going<'_>, gone: &[&ConfiguredHost], yes: bool) -> Ended {
+pub(crate) fn remove(
+    before: &ConfigWithText,
+    going: Going<'_>,
+    gone: &[&ConfiguredHost],
+    yes: bool,
+) -> Ended {
     let cluster = before.cluster();
     let names: Vec<&str> = gone.iter().map(|host| host.name.as_str()).collect();
     let (leaving, others): (Vec<Host>, Vec<Host>) =
@@ -206,7 +211,7 @@ fn forecast(going: Going<'_>, departure: Departure) -> Result<Prediction, Failur
     Ok(predict(Path::new(SOCKET), going, departure)?)
 }
 
-fn order(verb: Verb, name: &str) -> Result<String, Failure> {
+fn order(verb: OrderKind, name: &str) -> Result<String, Failure> {
     socket::give(Path::new(SOCKET), verb, &OrderBody::new(name, REASON), orders::unknown)
 }
 
@@ -215,11 +220,11 @@ fn drain(leaving: &[Leaving]) -> Result<(), Failure> {
     let members = leaving.iter().filter(|one| one.state == State::Member);
     let names: Vec<&String> = members.map(|one| &one.host.name).collect();
     let order_all = |verb| names.iter().try_for_each(|name| order(verb, name).map(drop));
-    order_all(Verb::Drain)?;
+    order_all(OrderKind::Drain)?;
     for name in &names {
         let runs = |workload: &WorkloadStatus| workload.on.contains(name);
         if wait(MOVE_LIMIT, |status| !status.workloads.iter().any(runs)).is_err() {
-            order_all(Verb::Undrain)?;
+            order_all(OrderKind::Undrain)?;
             return Err(Failure::failed(format!(
                 "{name}: its workloads have not moved away. `palisade status` shows why they stay"
             )));
@@ -247,18 +252,18 @@ fn stop_agent(hosts: &Hosts, host: &Host) -> Result<(), Failure> {
 fn forget_orders(status: &Status, name: &str, state: State) -> Result<(), Failure> {
     let Some(host) = status.hosts.iter().find(|host| host.name == name) else { return Ok(()) };
     if state == State::Member || host.drained {
-        order(Verb::Undrain, name)?;
+        order(OrderKind::Undrain, name)?;
     }
     if host.maintenance_ms.is_some() {
-        order(Verb::MaintenanceOff, name)?;
+        order(OrderKind::MaintenanceOff, name)?;
     }
     Ok(())
 }
 
 /// The files that only the removed host's devices needed.
 fn unused(before: &Cluster, after: &Cluster) -> Vec<String> {
-    let needed = parcel::files(after);
-    let files = parcel::files(before).into_iter().filter(|file| !needed.contains(file));
+    let needed = parcel::required_files(after);
+    let files = parcel::required_files(before).into_iter().filter(|file| !needed.contains(file));
     files.map(|(path, _)| path.display().to_string()).collect()
 }
 

@@ -2,7 +2,9 @@
 
 use std::os::unix::fs::PermissionsExt as _;
 
-use palisade_core::config::{Backup, BackupTool, Cluster, Host, Repository, ScrubBy, SecretRef, SentBy};
+use palisade_core::config::{
+    Backup, BackupTool, Cluster, Host, NotifyTransport, Repository, ScrubTool, SecretRef,
+};
 use palisade_jobs::secrets::SecretFiles;
 use palisade_os::secret::{self, SecretError};
 use zeroize::Zeroizing;
@@ -24,9 +26,9 @@ impl<'a> OfJob<'a> {
         let mut repositories = cluster.backup_tables().flat_map(|backup| &backup.repositories);
         let of_backup = repositories.find_map(|own| {
             let password = is_it(own.password.as_ref()).then_some(Self::Password(own));
-            password.or(is_it(own.environment.as_ref()).then_some(Self::Environment(own)))
+            password.or(is_it(own.environment_file.as_ref()).then_some(Self::Environment(own)))
         });
-        let mut webhooks = cluster.channels.iter().filter_map(|channel| channel.webhook());
+        let mut webhooks = cluster.notify_channels.iter().filter_map(|channel| channel.webhook());
         of_backup.or(webhooks.any(|webhook| is_it(webhook.url.secret())).then_some(Self::Webhook))
     }
 
@@ -76,8 +78,8 @@ pub(super) fn missing_programs(cluster: &Cluster, me: &Host) -> Vec<String> {
     let of_backups = cluster.backup_tables().filter(runs_here).flat_map(|backup| {
         programs(backup).map(|(setting, words)| (format!("`{setting}` of backup `{}`", backup.name), words))
     });
-    let of_channels = cluster.channels.iter().filter_map(|channel| {
-        let SentBy::Command(words) = &channel.by else { return None };
+    let of_channels = cluster.notify_channels.iter().filter_map(|channel| {
+        let NotifyTransport::Command(words) = &channel.transport else { return None };
         Some((format!("`command` of channel `{}`", channel.name), words))
     });
     let missing = |(whose, words): (String, &Vec<String>)| {
@@ -95,11 +97,11 @@ pub(super) fn missing_programs(cluster: &Cluster, me: &Host) -> Vec<String> {
 
 fn programs(backup: &Backup) -> impl Iterator<Item = (&'static str, &Vec<String>)> {
     let mut all = vec![
-        ("before", backup.before.as_ref()),
-        ("after", backup.after.as_ref()),
-        ("check", backup.prove.as_ref().and_then(|prove| prove.check.as_ref())),
+        ("before", backup.pre_command.as_ref()),
+        ("after", backup.post_command.as_ref()),
+        ("check", backup.restore_test.as_ref().and_then(|prove| prove.check_command.as_ref())),
     ];
-    if let Some(ScrubBy::Program(words)) = backup.scrub.as_ref().map(|scrub| &scrub.by) {
+    if let Some(ScrubTool::Program(words)) = backup.scrub.as_ref().map(|scrub| &scrub.tool) {
         all.push(("scrub", Some(words)));
     }
     if let BackupTool::Command(own) = &backup.tool {

@@ -6,7 +6,7 @@ use std::ops::Range;
 use base64::Engine as _;
 use base64::prelude::{BASE64_STANDARD_NO_PAD, BASE64_URL_SAFE_NO_PAD};
 use memchr::memmem;
-use palisade_core::config::names_secret;
+use palisade_core::config::is_secret_name;
 
 const REMOVED: &[u8] = b"[removed]";
 /// A shorter secret cannot be told from other text.
@@ -37,8 +37,8 @@ impl Redaction {
             let parts =
                 [Some(value), value.rsplit_once([' ', ':']).map(|(_, last)| last)].into_iter().flatten();
             // A path, or the rest of a URL, is not secret by itself.
-            let parts =
-                parts.filter(|part| (part.len() >= PART_MIN || names_secret(name)) && !part.starts_with('/'));
+            let parts = parts
+                .filter(|part| (part.len() >= PART_MIN || is_secret_name(name)) && !part.starts_with('/'));
             parts.for_each(|part| self.add(part.as_bytes()));
             let (server, path) =
                 value.split_once("://").and_then(|(_, rest)| rest.split_once('/')).unwrap_or_default();

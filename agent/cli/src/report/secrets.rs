@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use palisade_agent::run::in_force;
-use palisade_core::config::{Cluster, SecretRef, Web, Withheld};
+use palisade_core::config::{Cluster, RedactedConfig, SecretRef, WebSettings};
 use palisade_os::file;
 use palisade_os::staged::StagedFile;
 use zeroize::Zeroizing;
@@ -38,15 +38,20 @@ pub(super) fn of_this_host() -> Redaction {
         .chain(StagedFile::of(Path::new(CONFIG)).previous_version())
         .filter_map(|path| settings(&path));
     for text in files.chain(in_force().map(String::from)) {
-        Withheld::of(&text).iter().flat_map(Withheld::values).for_each(|value| redaction.add_withheld(value));
+        RedactedConfig::parse(&text)
+            .iter()
+            .flat_map(RedactedConfig::redacted_values)
+            .for_each(|value| redaction.add_withheld(value));
         if let Ok(cluster) = Cluster::parse(&text, CONFIG) {
-            named.extend(parcel::secrets(&cluster).into_iter().map(|(_, secret, _)| secret.clone()));
+            named.extend(parcel::all_secrets(&cluster).into_iter().map(|(_, secret, _)| secret.clone()));
         }
-        named.extend(Web::parse(&text, "").ok().and_then(|web| Some(web.telemetry?.login?.password)));
+        named.extend(WebSettings::parse(&text, "").ok().and_then(|web| Some(web.telemetry?.login?.password)));
     }
     let places = named.into_iter().flat_map(|secret| match secret {
         SecretRef::File(path) => vec![path],
-        SecretRef::Credential(name) => CREDENTIALS.map(|folder| Path::new(folder).join(&name)).to_vec(),
+        SecretRef::SystemdCredential(name) => {
+            CREDENTIALS.map(|folder| Path::new(folder).join(&name)).to_vec()
+        }
     });
     let is_secret = |path: &PathBuf| {
         path.to_string_lossy().split('.').skip(1).any(|end| ["key", "pass", "env"].contains(&end))

@@ -56,7 +56,7 @@ impl<'a> Devices<'a> {
         let guest = workload.guests().next();
         let domain = guest.map_or("", |guest| &guest.domain);
         let (state, disks): (Vec<_>, Vec<_>) = of(restore)
-            .partition(|place| guest.is_some_and(|guest| guest.state.as_ref() == Some(&place.saved)));
+            .partition(|place| guest.is_some_and(|guest| guest.state_path.as_ref() == Some(&place.saved)));
         let made = |place: &'a RestoredPath| {
             Ok((place, Made::at(&place.target).map_err(palisade_os::file::at(&place.target))?))
         };

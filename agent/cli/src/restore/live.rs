@@ -9,7 +9,7 @@ use palisade_client::restore::awaits_start;
 use palisade_client::status::{CheckState, HostHealth, RestoredData, WorkloadStatus};
 use palisade_client::verdict::unmanaged;
 use palisade_client::{OrderBody, SOCKET};
-use palisade_core::config::{BackupTask, Verb, Workload};
+use palisade_core::config::{BackupTask, OrderKind, Workload};
 use palisade_jobs::Run;
 use palisade_jobs::backup::restore::{NotInPlace, Restore};
 use palisade_jobs::backup::{BackupHere, first_start};
@@ -203,7 +203,7 @@ impl<'a> LiveWorkload<'a> {
         // The start may mount the file system of a stage again. The caller cleans up once more, and tells what is left.
         drop(run.clean_up());
         if self.was_running {
-            self.order(Verb::Start)?;
+            self.order(OrderKind::Start)?;
             if !self.is_origin {
                 Waiting::default().until(Effect::Runs(&self.workload.name))?;
             }
@@ -228,7 +228,7 @@ impl<'a> LiveWorkload<'a> {
         })
     }
 
-    fn order(&self, verb: Verb) -> Result<(), Failure> {
+    fn order(&self, verb: OrderKind) -> Result<(), Failure> {
         let body = OrderBody::new(&self.workload.name, &self.reason);
         socket::give(Path::new(SOCKET), verb, &body, |name, known| {
             orders::unknown_name("workload", name, known)
@@ -239,7 +239,7 @@ impl<'a> LiveWorkload<'a> {
     fn stop(&self) -> Result<(), Failure> {
         let state = self.state()?;
         if state.is_wanted() {
-            self.order(Verb::Stop)?;
+            self.order(OrderKind::Stop)?;
         } else if state.on.is_empty() && !socket::status(Path::new(SOCKET))?.quorate {
             // The data of a stopped workload can also be restored on a host that is alone.
             return Ok(());
@@ -266,7 +266,7 @@ impl<'a> LiveWorkload<'a> {
             .host_named(here)
             .is_some_and(|host| host.health == Some(HostHealth::Healthy));
         let is_service = state.guest.is_none() && state.copies.is_none();
-        let is_preferred = is_first && is_healthy && !self.workload.spreads;
+        let is_preferred = is_first && is_healthy && !self.workload.prefers_free_memory;
         if is_service && !is_preferred && able.contains(here) {
             first_start::set(&self.workload.name, true)?;
             return Ok(true);
@@ -316,7 +316,7 @@ impl<'a> LiveWorkload<'a> {
             });
         }
         let moved = crate::effect::moved(name, Some(here));
-        orders::give_to(Verb::Move, name, here, &self.reason)?;
+        orders::give_to(OrderKind::Move, name, here, &self.reason)?;
         Waiting::FOR_START.until(moved).map(drop)
     }
 
@@ -324,7 +324,7 @@ impl<'a> LiveWorkload<'a> {
     fn start_and_ask(&self, restore: &Restore<'_>) -> Result<(), Failure> {
         let (name, here) = (&self.workload.name, &self.backups.host);
         let failed_before = self.state()?.last_failure;
-        self.order(Verb::Start)?;
+        self.order(OrderKind::Start)?;
         Waiting::FOR_START.until(Effect::Runs(name))?;
         self.bring_here(restore)?;
         let started = Instant::now();
@@ -375,10 +375,10 @@ impl<'a> LiveWorkload<'a> {
 
     /// The earlier backups of a database may be of a history that has just been given up.
     fn save_anew(&self, runs: bool, run: &Run<'_>) -> Result<(), Failure> {
-        if runs && self.backup.settings.archives() {
+        if runs && self.backup.settings.archives_wal() {
             // From now on, PostgreSQL archives its log again.
             run.clean_up()?;
-            let job = BackupTask::Save.job(&self.backup.settings.name);
+            let job = BackupTask::Save.job_name(&self.backup.settings.name);
             match JobFiles(&job).ask() {
                 Ok(()) => print("a new backup begins now. `palisade backup list` shows its result\n"),
                 Err(error) => eprintln!(

@@ -22,7 +22,7 @@ pub(super) struct ReplicatedData<'a> {
 impl<'a> ReplicatedData<'a> {
     /// `None` if the workload has no replicas, or the backup has only other files of it.
     pub(super) fn of(backups: &Backups, backup: &BackupHere, workload: &'a Workload) -> Option<Self> {
-        let kind = workload.parts.iter().map(|part| &part.kind).find(|kind| kind.copies_data())?;
+        let kind = workload.parts.iter().map(|part| &part.kind).find(|kind| kind.is_replicated())?;
         let data = Self { kind, me: backups.cluster.host_named(&backups.host)?.id };
         let is_saved = match data.folder() {
             Some(folder) => backup.paths().iter().any(|path| overlaps(path, folder)),
@@ -33,7 +33,7 @@ impl<'a> ReplicatedData<'a> {
 
     /// The folder of a `copy`.
     fn folder(&self) -> Option<&'a Path> {
-        if let PartKind::OwnCopy(copy) = self.kind { Some(Path::new(&copy.folder)) } else { None }
+        if let PartKind::CustomReplica(copy) = self.kind { Some(Path::new(&copy.folder)) } else { None }
     }
 
     /// With `--only`, a restore may leave the folder of a `copy` alone.

@@ -99,7 +99,7 @@ fn destinations(
     group: &[&Workload],
 ) -> Result<Vec<String>, String> {
     let states = || group.iter().filter_map(|workload| status.workload_named(&workload.name));
-    if let Some(guest) = group.iter().find(|workload| workload.has_guest() && !workload.migrates()) {
+    if let Some(guest) = group.iter().find(|workload| workload.has_guest() && !workload.can_migrate()) {
         return Err(format!("{} cannot migrate live, and is not restarted for this", guest.name));
     }
     if let Some(state) = states().find(|state| state.unmanaged_ms.is_some()) {
@@ -131,7 +131,8 @@ fn destinations(
             continue;
         }
         let there = cluster.workloads.iter().filter(|workload| runs_on(status, workload, name));
-        let needed: u64 = there.chain(group.iter().copied()).filter_map(|workload| workload.memory).sum();
+        let needed: u64 =
+            there.chain(group.iter().copied()).filter_map(|workload| workload.memory_bytes).sum();
         let reason = match () {
             () if status.host_named(name).is_none_or(|host| host.state != HostState::Member) => {
                 "is not a member"
@@ -141,7 +142,7 @@ fn destinations(
             () if !states().all(|state| state.can_run_on.iter().flatten().any(|able| able == name)) => {
                 "cannot run it now"
             }
-            () if host.memory.is_some_and(|memory| needed > memory) => "has too little memory",
+            () if host.workload_memory_bytes.is_some_and(|memory| needed > memory) => "has too little memory",
             () => {
                 able.push((
                     status.site_of(name) != status.site_of(&status.host),

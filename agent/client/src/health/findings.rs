@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use palisade_core::config::{HostChecks, Level, Policy};
-use palisade_core::health::{Finding, Hysteresis, MemoryErrors, ProbeReport, Trend, Verdict};
+use palisade_core::config::{FailurePolicy, HostCheckSettings, ProbeLevel};
+use palisade_core::health::{Hysteresis, MemoryErrors, ProbeFinding, ProbeReport, ProbeVerdict, Trend};
 use palisade_core::record::AlarmCode;
 use palisade_proto::{Duration, Time};
 use serde::{Deserialize, Serialize};
@@ -52,7 +52,7 @@ pub struct Alarm {
 
 #[derive(Debug, Serialize, Deserialize)]
 struct Check {
-    level: Level,
+    level: ProbeLevel,
     read: Time,
     every: Duration,
     /// `None`: at once.
@@ -102,7 +102,7 @@ impl Findings {
     }
 
     /// Takes the result of a check that began at `now`. A change is read again after `soon`.
-    pub fn take(&mut self, result: CheckResult, settings: &HostChecks, soon: Duration, now: Time) {
+    pub fn take(&mut self, result: CheckResult, settings: &HostCheckSettings, soon: Duration, now: Time) {
         let CheckResult { check: name, level, every_ms, is_complete, items } = result;
         if self.checks.len() >= CHECKS_MAX && !self.checks.contains_key(&name) {
             return;
@@ -265,16 +265,16 @@ impl Findings {
 
     /// Each check that has found a part, as monitoring lists probes.
     #[must_use]
-    pub fn reports(&self, now: Time) -> Vec<(Level, ProbeReport)> {
+    pub fn reports(&self, now: Time) -> Vec<(ProbeLevel, ProbeReport)> {
         let report = |(name, check): (&String, &Check)| {
             let rows = self.rows_of(name, check, now);
             let found = grade(&rows, |item| item.state != State::Warning);
             let report = ProbeReport {
                 name: name.clone(),
                 kind: name.clone(),
-                verdict: found.grade,
-                why: found.why,
-                policy: Policy::Report,
+                verdict: found.verdict,
+                why: found.reason,
+                policy: FailurePolicy::Report,
                 sampled_ms: Some(now.since(check.read).0),
             };
             (check.level, report)
@@ -284,7 +284,7 @@ impl Findings {
 
     /// The grade for a probe of kind `bmc`. `None`: the BMC has not been read yet.
     #[must_use]
-    pub fn of_bmc(&self, now: Time) -> Option<Finding> {
+    pub fn of_bmc(&self, now: Time) -> Option<ProbeFinding> {
         let rows = self.rows_of(BMC, self.checks.get(BMC)?, now);
         Some(grade(&rows, |item| item.fails_probe))
     }
@@ -306,14 +306,14 @@ fn is_same((state, condition): &(State, String), item: &Item) -> bool {
     *state == item.state && *condition == item.condition
 }
 
-fn grade(rows: &[Row], fails: fn(&Item) -> bool) -> Finding {
+fn grade(rows: &[Row], fails: fn(&Item) -> bool) -> ProbeFinding {
     let standing = || rows.iter().filter(|row| row.stands()).map(|row| &row.item).take(ALARMS_MAX);
     let words =
         |fail: bool| standing().filter(|item| fails(item) == fail).map(|item| item.finding.clone()).collect();
-    let found = Finding::worst(words(true), words(false));
+    let found = ProbeFinding::worst(words(true), words(false));
     match rows.iter().find(|row| row.item.state == State::NotChecked) {
-        Some(row) if found.grade == Verdict::Healthy => {
-            Finding::unknown(format!("not checked: {}", row.item.finding))
+        Some(row) if found.verdict == ProbeVerdict::Healthy => {
+            ProbeFinding::unknown(format!("not checked: {}", row.item.finding))
         }
         Some(_) | None => found,
     }
@@ -347,12 +347,12 @@ fn alarm(row: &Row, host: &str, drains: bool) -> Alarm {
     }
 }
 
-fn grade_of(state: State) -> Verdict {
+fn grade_of(state: State) -> ProbeVerdict {
     match state {
-        State::Ok => Verdict::Healthy,
-        State::Warning | State::Fault => Verdict::Degraded,
-        State::Failing => Verdict::Failed,
-        State::NotChecked => Verdict::Unknown,
+        State::Ok => ProbeVerdict::Healthy,
+        State::Warning | State::Fault => ProbeVerdict::Degraded,
+        State::Failing => ProbeVerdict::Failed,
+        State::NotChecked => ProbeVerdict::Unknown,
     }
 }
 
@@ -362,7 +362,7 @@ impl Part {
     fn new(last: Item) -> Self {
         let mut course = Hysteresis::default();
         // So the first finding needs its row of readings too.
-        course.see(Verdict::Healthy, 1, 1);
+        course.see(ProbeVerdict::Healthy, 1, 1);
         Self {
             last,
             course,
@@ -384,14 +384,14 @@ impl Part {
     }
 
     fn is_changing(&self) -> bool {
-        ![Verdict::Unknown, self.course.verdict()].contains(&grade_of(self.last.state))
+        ![ProbeVerdict::Unknown, self.course.verdict()].contains(&grade_of(self.last.state))
     }
 
-    fn see(&mut self, item: Item, accepted: AcceptedEntry<'_>, settings: &HostChecks, now: Time) {
+    fn see(&mut self, item: Item, accepted: AcceptedEntry<'_>, settings: &HostCheckSettings, now: Time) {
         self.last = self.with_trends(item, now);
         self.recovered.take_if(|at| now >= at.after(REST));
         let grade = grade_of(self.last.state);
-        if grade == Verdict::Unknown {
+        if grade == ProbeVerdict::Unknown {
             return;
         }
         let was_failing = self.confirmed.as_ref().filter(|item| item.state == State::Failing);
@@ -399,17 +399,19 @@ impl Part {
         if let AcceptedEntry::Occupied(accepted) = accepted {
             was_failing.take_if(|failing| failing == accepted.get());
             self.differing = if is_same(accepted.get(), &self.last) { 0 } else { self.differing + 1 };
-            if self.differing >= settings.back {
+            if self.differing >= settings.recovery_threshold {
                 accepted.remove();
                 self.differing = 0;
             }
         }
-        self.course.see(grade, settings.after, settings.back);
+        self.course.see(grade, settings.failure_threshold, settings.recovery_threshold);
         match self.course.verdict() {
-            Verdict::Healthy | Verdict::Unknown => self.confirmed = None,
+            ProbeVerdict::Healthy | ProbeVerdict::Unknown => self.confirmed = None,
             verdict if verdict == grade => self.confirmed = Some(self.last.clone()),
             // The readings of the row were mixed, so only the milder state is sure.
-            Verdict::Degraded if self.confirmed.as_ref().is_none_or(|item| item.state == State::Failing) => {
+            ProbeVerdict::Degraded
+                if self.confirmed.as_ref().is_none_or(|item| item.state == State::Failing) =>
+            {
                 let item = if self.last.state.is_finding() {
                     Some(self.last.clone())
                 } else {
@@ -417,9 +419,9 @@ impl Part {
                 };
                 self.confirmed = item.map(|item| Item { state: State::Fault, ..item });
             }
-            Verdict::Degraded | Verdict::Failed => {}
+            ProbeVerdict::Degraded | ProbeVerdict::Failed => {}
         }
-        if self.course.verdict() == Verdict::Failed {
+        if self.course.verdict() == ProbeVerdict::Failed {
             self.recovered = None;
         } else if was_failing.is_some() {
             self.recovered = Some(now);

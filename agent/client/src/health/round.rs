@@ -51,7 +51,7 @@ impl Round {
     #[must_use]
     pub fn of(cluster: &Cluster, me: HostId, config: &Path) -> Self {
         let settings = cluster.host_checks;
-        let probes = cluster.probes.iter().filter(|probe| probe.is_on(me));
+        let probes = cluster.probes.iter().filter(|probe| probe.runs_on(me));
         let capacities: Vec<&probe::Capacity> = probes
             .filter_map(
                 |probe| if let ProbeKind::Capacity(limits) = &probe.kind { Some(limits) } else { None },
@@ -63,16 +63,19 @@ impl Round {
             capacities.iter().copied().find(|limits| limits.disks.iter().any(|disk| disk == Path::new("/")));
         let limits = of_root.unwrap_or(&usual);
         let mut round = Self {
-            every_ms: settings.every.0.max(EVERY_MIN_MS),
-            capacity_every_ms: settings.capacity_every.0.max(EVERY_MIN_MS),
+            every_ms: settings.interval.0.max(EVERY_MIN_MS),
+            capacity_every_ms: settings.capacity_interval.0.max(EVERY_MIN_MS),
             remote_bmc: cluster
                 .host(me)
-                .filter(|_| settings.remote_bmc)
+                .filter(|_| settings.uses_remote_bmc)
                 .map(|host| (config.to_owned(), host.name.clone())),
-            limits: SpaceLimits { warning: limits.disk, fault: limits.disk_full },
+            limits: SpaceLimits {
+                warning: limits.disk_degraded_permille,
+                fault: limits.disk_failed_permille,
+            },
             probed: capacities.iter().flat_map(|limits| limits.disks.clone()).collect(),
             data: cluster.storages.iter().map(|storage| storage.path.clone()).collect(),
-            needs_jobs: settings.drains,
+            needs_jobs: settings.drains_failing_host,
             ..Self::default()
         };
         round.data.push("/var/lib/palisade".into());

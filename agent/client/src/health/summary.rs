@@ -1,7 +1,7 @@
 //! The parts of a host by their groups, as `palisade health` and the web UI show them.
 
 use palisade_core::config::ClusterProbe;
-use palisade_core::health::{ProbeReport, Verdict};
+use palisade_core::health::{ProbeReport, ProbeVerdict};
 
 use super::{Group, Row, State};
 
@@ -66,7 +66,7 @@ fn of_group(group: Group, mut rows: Vec<&Row>) -> Summary {
 pub fn shows(probe: &ProbeReport) -> bool {
     let is_built_in = ["capacity", "clock", "job"].contains(&probe.kind.as_str())
         || ClusterProbe::ALL.iter().any(|asked| asked.label() == probe.kind);
-    !is_built_in || probe.verdict != Verdict::Healthy
+    !is_built_in || probe.verdict != ProbeVerdict::Healthy
 }
 
 #[cfg(test)]

@@ -8,8 +8,8 @@
 
 use std::time::{Duration, SystemTime};
 
-use palisade_core::config::Verb;
-use palisade_core::config::order::Reach;
+use palisade_core::config::OrderKind;
+use palisade_core::config::order::OrderAccess;
 use serde::{Deserialize, Serialize};
 
 use crate::RestorePoint;
@@ -34,7 +34,7 @@ pub struct Written {
     /// The host whose agent is to take it.
     pub to: String,
     /// The order.
-    pub verb: Verb,
+    pub verb: OrderKind,
     /// The host or workload that it is about; empty where it is about all.
     pub about: String,
     /// For how long, in ms; zero where nothing lasts.
@@ -84,8 +84,10 @@ impl Written {
         let at = at.map(str::parse).transpose().map_err(|_| 11_usize)?;
         let names = ["", "cluster", "to", "order", "about", "length", "reason", "nonce", "made", "expires"];
         let [_, cluster, to, verb, about, length, reason, nonce, made, expires] = fields(text, names)?;
-        let (_, verb) =
-            Verb::within(Reach::Broker).into_iter().find(|(name, _)| *name == verb).ok_or(4_usize)?;
+        let (_, verb) = OrderKind::available_from(OrderAccess::Broker)
+            .into_iter()
+            .find(|(name, _)| *name == verb)
+            .ok_or(4_usize)?;
         let length_ms = match length.as_str() {
             NONE => 0,
             length => humantime::parse_duration(length)

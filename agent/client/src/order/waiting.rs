@@ -178,14 +178,15 @@ impl WaitingOrders {
 
 #[cfg(test)]
 mod tests {
-    use palisade_core::config::Verb;
+    use palisade_core::config::OrderKind;
 
     use super::*;
 
     #[test]
     fn safe_7_only_another_operator_approves_an_order_once_and_in_time() {
         let (name, to, reason) = ("b".to_owned(), String::new(), "hangs".to_owned());
-        let fence = Wanted { verb: Verb::Fence, name, to, length_ms: 0, at: None, question: None, reason };
+        let fence =
+            Wanted { verb: OrderKind::Fence, name, to, length_ms: 0, at: None, question: None, reason };
         let approves = |by: &str, role| Change::Approved(by.to_owned(), role);
         let (bert, withdraws) =
             (|| approves("bert", Role::Operate), || Change::Withdrawn("anna".into(), Role::Operate));

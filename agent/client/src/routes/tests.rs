@@ -27,7 +27,7 @@ fn the_states_and_fields_of_a_later_release_pass_through() {
 
 #[test]
 fn only_a_clear_refusal_means_that_an_order_has_no_effect() {
-    let request = order(Verb::Stop, &OrderBody::new("db", "test"));
+    let request = order(OrderKind::Stop, &OrderBody::new("db", "test"));
     let rejected = Outcome::refused("no quorum");
     assert_eq!(request.read(&answer(409, &json!(rejected))).unwrap(), rejected);
     for (status, body, may_have_effect) in [

@@ -1,7 +1,7 @@
 //! What works, and needs a person all the same.
 
-use palisade_core::config::{ClusterProbe, Policy};
-use palisade_core::health::{NOT_A_MEMBER, Verdict as Grade};
+use palisade_core::config::{ClusterProbe, FailurePolicy};
+use palisade_core::health::{NOT_A_MEMBER, ProbeVerdict as Grade};
 use palisade_core::record::AlarmCode;
 
 use super::outages::{Outage, lost_site, spared_host, time_to_return};
@@ -107,13 +107,13 @@ fn up_to_date(unhealthy: &UnhealthyProbeStatus, status: &Status) -> Option<Unhea
     let now = status.answer(asked);
     // The outage tells of a missing quorum.
     let is_told = !status.admitted
-        || (asked == ClusterProbe::Quorum && !status.quorate)
+        || (asked == ClusterProbe::QuorumMargin && !status.quorate)
         || coverage::replaces(status, asked);
-    let is_over = now.grade == Grade::Healthy || unhealthy.why == NOT_A_MEMBER;
+    let is_over = now.verdict == Grade::Healthy || unhealthy.why == NOT_A_MEMBER;
     (!is_told && !is_over).then(|| UnhealthyProbeStatus {
-        verdict: now.grade,
-        last: Some(now.grade),
-        why: now.why,
+        verdict: now.verdict,
+        last: Some(now.verdict),
+        why: now.reason,
         ..unhealthy.clone()
     })
 }
@@ -250,11 +250,11 @@ fn hosts(status: &Status, outages: &[Outage<'_>]) -> Vec<Problem> {
     missing.chain(ailing.map(|what| Problem::named("hosts", what))).collect()
 }
 
-fn consequence(policy: Policy) -> &'static str {
+fn consequence(policy: FailurePolicy) -> &'static str {
     match policy {
-        Policy::Report => "",
-        Policy::Drain => ". A failure of this probe drains the host",
-        Policy::Fence => ". A failure of this probe reboots the host",
+        FailurePolicy::Report => "",
+        FailurePolicy::Drain => ". A failure of this probe drains the host",
+        FailurePolicy::SelfFence => ". A failure of this probe reboots the host",
     }
 }
 

@@ -80,14 +80,14 @@ pub(super) fn absent_host<'a>(problem: &Problem, status: &'a Status) -> Option<&
             let path = status.fence_paths.iter().find(|path| about.device.as_ref() == Some(&path.device))?;
             absent.find(|host| host.name == path.fences && plan_of(host, status).is_some())
         }
-        Topic::Probe(name) if name == ClusterProbe::Quorum.label() => absent.next(),
+        Topic::Probe(name) if name == ClusterProbe::QuorumMargin.label() => absent.next(),
         // A member that cannot start a workload needs a person, whichever other host is away.
         Topic::Uncovered(GapCause::Workload | GapCause::Unreported, _) => None,
         // A member is unsettled for a moment on its way into maintenance.
         Topic::Uncovered(..) => {
             absent.next().or_else(|| status.hosts.iter().find(|host| host.maintenance_ms.is_some()))
         }
-        Topic::Probe(name) if name == ClusterProbe::Fit.label() => {
+        Topic::Probe(name) if name == ClusterProbe::FailoverCapacity.label() => {
             absent.next().or_else(|| status.hosts.iter().find(|host| host.drained))
         }
         Topic::Alarm(..)

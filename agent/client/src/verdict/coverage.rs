@@ -21,9 +21,9 @@ pub(super) fn problems(status: &Status) -> Vec<Problem> {
 /// Whether the forecast says what this probe says, and more.
 pub(super) fn replaces(status: &Status, probe: ClusterProbe) -> bool {
     let cause = match probe {
-        ClusterProbe::Fit => GapCause::Room,
-        ClusterProbe::Quorum => GapCause::Quorum,
-        ClusterProbe::FencePaths | ClusterProbe::Witness | ClusterProbe::Configuration => return false,
+        ClusterProbe::FailoverCapacity => GapCause::Room,
+        ClusterProbe::QuorumMargin => GapCause::Quorum,
+        ClusterProbe::FencePaths | ClusterProbe::Witness | ClusterProbe::ConfigurationMatch => return false,
     };
     status.coverage.iter().flat_map(|coverage| &coverage.gaps).any(|gap| gap.cause == cause)
 }

@@ -1,5 +1,5 @@
-use palisade_core::config::{Level, Policy};
-use palisade_core::health::Verdict as Grade;
+use palisade_core::config::{FailurePolicy, ProbeLevel};
+use palisade_core::health::ProbeVerdict as Grade;
 use palisade_core::record::{AlarmCode, Subject};
 
 use super::*;
@@ -347,7 +347,7 @@ fn a_host_without_a_quorum_does_not_blame_a_host_that_it_hears() {
 fn a_failing_look_is_never_called_healthy() {
     let words = |verdict, last, why: &str| {
         let (probe, why) = ("gate".to_owned(), why.to_owned());
-        let (level, policy) = (Level::L2, Policy::Drain);
+        let (level, policy) = (ProbeLevel::Readiness, FailurePolicy::Drain);
         unhealthy_probe_in_words(&UnhealthyProbeStatus {
             probe,
             level,

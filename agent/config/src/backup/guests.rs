@@ -3,11 +3,11 @@
 //! Each guest has a repository of its own. restic deletes and tags only under an exclusive lock, which a shared repository would never be
 //! free for while several hosts save their guests.
 
-use super::tool::only_guest;
+use super::tool::sole_guest_domain;
 use super::{Backup, BackupTool, RawBackup};
 use crate::cluster::Cluster;
+use crate::config_reader::{ConfigReader, SeenValues};
 use crate::error::ConfigError;
-use crate::source::{Occurrences, Source};
 use crate::workload::Workload;
 
 /// The folder of an empty repository beside those of the guests.
@@ -16,7 +16,7 @@ const MARKER: &str = ".palisade";
 /// The table that saves all virtual machines.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct GuestBackup {
+pub struct AllGuestsBackup {
     /// Its settings, without a guest. Its repositories stay empty. A host that can open them has the right place and the right password, and
     /// may create the repository of a new guest.
     pub settings: Backup,
@@ -24,7 +24,7 @@ pub struct GuestBackup {
     pub except: Vec<String>,
 }
 
-impl GuestBackup {
+impl AllGuestsBackup {
     pub(super) fn new(settings: Backup, raw: &RawBackup) -> Self {
         let except = raw.except.iter().flat_map(|names| names.get_ref());
         Self {
@@ -44,12 +44,12 @@ impl GuestBackup {
 impl Cluster {
     /// The backups as the file has them: one for each table.
     pub fn backup_tables(&self) -> impl Iterator<Item = &Backup> {
-        let own = self.backups.iter().filter(|backup| !backup.is_of_guests());
+        let own = self.backups.iter().filter(|backup| !backup.is_guest_backup());
         own.chain(self.guest_backup.iter().map(|table| &table.settings))
     }
 
     /// The exceptions that name no guest, and the guests that the table cannot save.
-    pub(crate) fn warnings_of_guest_backup(&self) -> Vec<String> {
+    pub(crate) fn guest_backup_warnings(&self) -> Vec<String> {
         let Some(table) = &self.guest_backup else { return Vec::new() };
         let is_known = |name: &str| self.workloads.iter().any(|one| one.has_guest() && is_called(one, name));
         let unknown = table.except.iter().filter(|name| !is_known(name)).map(|name| {
@@ -65,18 +65,18 @@ impl Cluster {
     }
 }
 
-impl Source<'_> {
+impl ConfigReader<'_> {
     /// `others` are the backups of the other tables, and `names` those of all tables.
-    pub(super) fn backups_of_guests(
+    pub(super) fn expand_guest_backups(
         &self,
-        table: &GuestBackup,
+        table: &AllGuestsBackup,
         workloads: &[Workload],
         others: &[Backup],
-        names: &Occurrences<String>,
+        names: &SeenValues<String>,
     ) -> Result<Vec<Backup>, ConfigError> {
         let mut backups = Vec::new();
         for workload in workloads.iter().filter(|workload| table.covers(workload, others)) {
-            let Some(domain) = only_guest(workload) else { continue };
+            let Some(domain) = sole_guest_domain(workload) else { continue };
             let name = &workload.name;
             if let Some((_, span)) = names.iter().find(|(taken, _)| taken == name) {
                 let what =
@@ -98,7 +98,7 @@ impl Source<'_> {
 }
 
 fn in_folder(backup: &Backup, folder: &str) -> Backup {
-    let repositories = backup.repositories.iter().map(|repository| repository.in_folder(folder)).collect();
+    let repositories = backup.repositories.iter().map(|repository| repository.with_folder(folder)).collect();
     Backup { repositories, ..backup.clone() }
 }
 

@@ -6,9 +6,9 @@ use serde::Deserialize;
 use toml::Spanned;
 
 use super::tool::BackupTool;
+use crate::config_reader::{ConfigReader, SpannedText, printable};
 use crate::error::ConfigError;
 use crate::secret::{RawSecret, SecretRef};
-use crate::source::{Source, Text, shown};
 
 /// The kinds of places that restic knows ("Preparing a new repository" in its manual). A path is one without such a word.
 const OF_RESTIC: [&str; 10] =
@@ -23,15 +23,15 @@ pub struct Repository {
     /// The tool that writes it, as [`BackupTool::name`] calls it.
     pub tool: &'static str,
     /// As the tool takes it; without a password (SAFE-6).
-    pub place: String,
+    pub location: String,
     /// The place as the file has it. With `guests = true`, the repositories are below it.
-    pub written: String,
+    pub configured_location: String,
     /// The folder below that place.
     pub(super) folder: Option<String>,
     /// The password that encrypts the repository. restic always has one.
     pub password: Option<SecretRef>,
     /// A file with variables for the tool, by which it logs in to some kinds of servers.
-    pub environment: Option<SecretRef>,
+    pub environment_file: Option<SecretRef>,
     /// The server lets no host delete a backup.
     pub append_only: bool,
 }
@@ -39,14 +39,14 @@ pub struct Repository {
 impl Repository {
     /// The directory of the repository, if it is one on this host.
     #[must_use]
-    pub fn directory(&self) -> Option<&Path> {
-        let path = self.place.strip_prefix("local:").unwrap_or(&self.place);
+    pub fn local_directory(&self) -> Option<&Path> {
+        let path = self.location.strip_prefix("local:").unwrap_or(&self.location);
         path.starts_with('/').then(|| Path::new(path))
     }
 
     /// Its address, given another spelling of the written place, such as one with a login.
     #[must_use]
-    pub fn address(&self, written: &str) -> String {
+    pub fn address_from_location(&self, written: &str) -> String {
         match &self.folder {
             None => written.to_owned(),
             // After the colon of `sftp:HOST:`, a slash would leave the home directory.
@@ -55,16 +55,16 @@ impl Repository {
         }
     }
 
-    pub(super) fn in_folder(&self, folder: &str) -> Self {
+    pub(super) fn with_folder(&self, folder: &str) -> Self {
         let inner = Self { folder: Some(folder.to_owned()), ..self.clone() };
-        Self { place: inner.address(&self.written), ..inner }
+        Self { location: inner.address_from_location(&self.configured_location), ..inner }
     }
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
 pub(super) struct RawRepository {
-    repository: Text,
+    repository: SpannedText,
     password: Option<Spanned<RawSecret>>,
     environment: Option<Spanned<RawSecret>>,
     #[serde(default)]
@@ -73,7 +73,7 @@ pub(super) struct RawRepository {
 
 impl RawRepository {
     pub(super) fn new(
-        repository: &Text,
+        repository: &SpannedText,
         password: Option<&Spanned<RawSecret>>,
         environment: Option<&Spanned<RawSecret>>,
         append_only: bool,
@@ -87,8 +87,8 @@ impl RawRepository {
     }
 }
 
-impl Source<'_> {
-    pub(super) fn repositories(
+impl ConfigReader<'_> {
+    pub(super) fn read_repositories(
         &self,
         name: &str,
         tool: &BackupTool,
@@ -98,7 +98,7 @@ impl Source<'_> {
         let first = self.repository(name, tool, first)?;
         let Some(raw) = second else { return Ok(vec![first]) };
         let second = self.repository(name, tool, raw)?;
-        if second.place == first.place {
+        if second.location == first.location {
             let what = format!("both repositories of backup `{name}` are the same");
             return Err(self.error(
                 raw.repository.span(),
@@ -117,15 +117,15 @@ impl Source<'_> {
         raw: &RawRepository,
     ) -> Result<Repository, ConfigError> {
         let secret =
-            |raw: &Option<Spanned<RawSecret>>| raw.as_ref().map(|file| self.secret(file)).transpose();
+            |raw: &Option<Spanned<RawSecret>>| raw.as_ref().map(|file| self.read_secret(file)).transpose();
         let place = self.place(tool, &raw.repository)?;
         let repository = Repository {
             tool: tool.name(),
-            written: place.clone(),
-            place,
+            configured_location: place.clone(),
+            location: place,
             folder: None,
             password: secret(&raw.password)?,
-            environment: secret(&raw.environment)?,
+            environment_file: secret(&raw.environment)?,
             append_only: raw.append_only,
         };
         let wrong = |what: String, help: &str| Err(self.error(raw.repository.span(), what, help));
@@ -136,7 +136,7 @@ impl Source<'_> {
             ("password", repository.password.is_some() && !encrypts),
             (
                 "environment",
-                repository.environment.is_some() && matches!(tool, BackupTool::VirtNbdBackup { .. }),
+                repository.environment_file.is_some() && matches!(tool, BackupTool::VirtNbdBackup { .. }),
             ),
         ] {
             if is_unused {
@@ -146,8 +146,9 @@ impl Source<'_> {
                 );
             }
         }
-        let is_inside =
-            |path: &&std::path::PathBuf| repository.directory().is_some_and(|own| own.starts_with(path));
+        let is_inside = |path: &&std::path::PathBuf| {
+            repository.local_directory().is_some_and(|own| own.starts_with(path))
+        };
         if let Some(path) = tool.paths().iter().find(is_inside) {
             let what = format!(
                 "the repository of backup `{name}` is inside of `{}`, which the backup saves",
@@ -158,7 +159,7 @@ impl Source<'_> {
         Ok(repository)
     }
 
-    fn place(&self, tool: &BackupTool, text: &Text) -> Result<String, ConfigError> {
+    fn place(&self, tool: &BackupTool, text: &SpannedText) -> Result<String, ConfigError> {
         let written = text.get_ref();
         // SAFE-6: the configuration is copied to recordings, and the address stands in the arguments of programs.
         let login = written.split_once("://").and_then(|(_, rest)| rest.split('/').next()?.rsplit_once('@'));
@@ -183,7 +184,7 @@ impl Source<'_> {
             || written.contains(char::is_control)
             || !begins.iter().any(|begin| written.starts_with(begin))
         {
-            let what = format!("`{}` is not a valid repository of {}", shown(written), tool.name());
+            let what = format!("`{}` is not a valid repository of {}", printable(written), tool.name());
             return Err(self.error(text.span(), what, help));
         }
         Ok(written.clone())

@@ -8,10 +8,10 @@ use toml::Spanned;
 
 use super::repository::RawRepository;
 use super::{RawBackup, WEEK};
+use crate::config_reader::{ConfigReader, SeenValues, SpannedText, printable};
 use crate::error::ConfigError;
 use crate::part::{PartKind, Postgres};
 use crate::secret::RawSecret;
-use crate::source::{Occurrences, Source, Text, shown};
 use crate::workload::Workload;
 
 /// The most paths of one backup: each is an argument of a program.
@@ -91,17 +91,17 @@ impl BackupTool {
 }
 
 /// The name of the workload's virtual machine, if it has exactly one.
-pub(super) fn only_guest(workload: &Workload) -> Option<String> {
+pub(super) fn sole_guest_domain(workload: &Workload) -> Option<String> {
     let mut guests = workload.guests();
     guests.next().filter(|_| guests.next().is_none()).map(|guest| guest.domain.clone())
 }
 
-type Words = Spanned<Vec<Text>>;
+type Words = Spanned<Vec<SpannedText>>;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
 pub(super) struct RawRestic {
-    repository: Text,
+    repository: SpannedText,
     paths: Option<Words>,
     password: Spanned<RawSecret>,
     environment: Option<Spanned<RawSecret>>,
@@ -112,23 +112,23 @@ pub(super) struct RawRestic {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
 pub(super) struct RawPgBackRest {
-    repository: Text,
+    repository: SpannedText,
     password: Option<Spanned<RawSecret>>,
     environment: Option<Spanned<RawSecret>>,
-    full_every: Option<Text>,
+    full_every: Option<SpannedText>,
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
 pub(super) struct RawVirtNbdBackup {
-    repository: Text,
-    full_every: Option<Text>,
+    repository: SpannedText,
+    full_every: Option<SpannedText>,
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
-pub(super) struct RawCommand {
-    repository: Text,
+pub(super) struct RawBackupCommand {
+    repository: SpannedText,
     paths: Words,
     save: Words,
     list: Words,
@@ -138,9 +138,9 @@ pub(super) struct RawCommand {
     environment: Option<Spanned<RawSecret>>,
 }
 
-impl Source<'_> {
+impl ConfigReader<'_> {
     /// The tool of a backup, and the repository that its table names.
-    pub(super) fn backup_tool(
+    pub(super) fn read_backup_tool(
         &self,
         name: &str,
         raw: &RawBackup,
@@ -175,32 +175,34 @@ impl Source<'_> {
                 });
                 let help = "write a part such as postgres = \"15/main\" in the place of PostgreSQL's unit. `palisade replica setup` does that";
                 let database = database.ok_or_else(|| lacks(table.span(), "postgres", help))?;
-                let tool =
-                    BackupTool::PgBackRest { database, full_every: self.days_or(full_every.as_ref(), WEEK)? };
+                let tool = BackupTool::PgBackRest {
+                    database,
+                    full_every: self.read_long_duration_or(full_every.as_ref(), WEEK)?,
+                };
                 Ok((tool, RawRepository::new(repository, password.as_ref(), environment.as_ref(), false)))
             }
             (None, None, Some(table), None) => {
                 let RawVirtNbdBackup { repository, full_every } = table.get_ref();
-                let Some(domain) = workload.and_then(only_guest) else {
+                let Some(domain) = workload.and_then(sole_guest_domain) else {
                     return Err(lacks(
                         table.span(),
                         "libvirt",
                         "give each virtual machine a workload of its own, and name it in `workload`",
                     ));
                 };
-                let full_every = self.days_or(full_every.as_ref(), WEEK)?;
+                let full_every = self.read_long_duration_or(full_every.as_ref(), WEEK)?;
                 let tool = BackupTool::VirtNbdBackup { domain, full_every };
                 Ok((tool, RawRepository::new(repository, None, None, false)))
             }
             (None, None, None, Some(table)) => {
                 let raw = table.get_ref();
                 let optional =
-                    |words: &Option<Words>| words.as_ref().map(|words| self.words(words)).transpose();
+                    |words: &Option<Words>| words.as_ref().map(|words| self.read_command(words)).transpose();
                 let command = BackupCommand {
                     paths: self.saved_paths(&raw.paths)?,
-                    save: self.words(&raw.save)?,
-                    list: self.words(&raw.list)?,
-                    restore: self.words(&raw.restore)?,
+                    save: self.read_command(&raw.save)?,
+                    list: self.read_command(&raw.list)?,
+                    restore: self.read_command(&raw.restore)?,
                     delete: optional(&raw.delete)?,
                     verify: optional(&raw.verify)?,
                 };
@@ -228,7 +230,7 @@ impl Source<'_> {
         let tool = match (paths, workload) {
             (Some(paths), Some(_)) => BackupTool::Restic { paths: self.saved_paths(paths)? },
             (None, None) => BackupTool::Restic { paths: Vec::new() },
-            (None, Some(workload)) if let Some(domain) = only_guest(workload) => {
+            (None, Some(workload)) if let Some(domain) = sole_guest_domain(workload) => {
                 BackupTool::ResticGuest { domain }
             }
             (None, Some(_)) => {
@@ -250,12 +252,12 @@ impl Source<'_> {
             let what = format!("`paths` has {} entries", raw.get_ref().len());
             return Err(self.error(raw.span(), what, format!("write 1 to {PATHS_MAX} directories or files")));
         }
-        let mut seen = Occurrences::new();
+        let mut seen = SeenValues::new();
         for text in raw.get_ref() {
             // Without a slash at the end, as restic notes it.
-            let path: PathBuf = self.absolute(text)?.components().collect();
+            let path: PathBuf = self.read_absolute_path(text)?.components().collect();
             let what = format!("the path `{}`", path.display());
-            self.once(&mut seen, path, text.span(), &what, "write each path once")?;
+            self.check_unique(&mut seen, path, text.span(), &what, "write each path once")?;
         }
         // A path inside another one is saved with that one.
         let paths = || seen.iter().map(|(path, _)| path);
@@ -265,7 +267,11 @@ impl Source<'_> {
             .collect())
     }
 
-    pub(super) fn exclude(&self, list: &Words, tool: &BackupTool) -> Result<Vec<String>, ConfigError> {
+    pub(super) fn read_exclude_patterns(
+        &self,
+        list: &Words,
+        tool: &BackupTool,
+    ) -> Result<Vec<String>, ConfigError> {
         let BackupTool::Restic { paths } = tool else {
             let what = format!("a backup with `{}` cannot have `exclude`", tool.name());
             return Err(self.error(list.span(), what, "remove `exclude`, which needs `restic` with `paths`"));
@@ -274,10 +280,10 @@ impl Source<'_> {
             let what = format!("`exclude` has more than {EXCLUDE_MAX} patterns");
             return Err(self.error(list.span(), what, "join some of them with a star, such as \"*.tmp\""));
         }
-        let pattern = |text: &Text| {
+        let pattern = |text: &SpannedText| {
             let written = text.get_ref();
             if written.trim().is_empty() || written.contains(char::is_control) {
-                let what = format!("`{}` is not a valid pattern", shown(written));
+                let what = format!("`{}` is not a valid pattern", printable(written));
                 return Err(self.error(
                     text.span(),
                     what,
@@ -288,7 +294,8 @@ impl Source<'_> {
             let hides = |path: &&PathBuf| path.ancestors().any(|folder| folder.ends_with(Path::new(written)));
             match paths.iter().find(hides) {
                 Some(path) => {
-                    let what = format!("`{}` would leave out all of `{}`", shown(written), path.display());
+                    let what =
+                        format!("`{}` would leave out all of `{}`", printable(written), path.display());
                     Err(self.error(text.span(), what, "write the whole path of what is not to be saved"))
                 }
                 None => Ok(written.clone()),

@@ -8,14 +8,16 @@ use palisade_proto::Duration;
 use serde::Deserialize;
 use toml::Spanned;
 
-use super::kind::{Advice, BMC_POWER_TIMEOUT, Clash, Facts, Kind, Pair};
-use super::written::At;
-use crate::canonical::Canonical;
+use super::kind::{
+    BMC_POWER_TIMEOUT, DeviceConflict, DeviceDefinition, DeviceHints, DevicePair, DeviceProperties,
+};
+use super::raw::CheckContext;
+use crate::canonical::CanonicalHasher;
+use crate::config_reader::{ConfigReader, SpannedText, printable};
 use crate::error::ConfigError;
-use crate::exposed::{is_secret_option, names_secret};
 use crate::secret::{RawSecret, SecretRef};
+use crate::secret_detection::{is_secret_name, is_secret_option};
 use crate::setting::Setting;
-use crate::source::{Source, Text, shown};
 
 /// Where Debian puts them.
 const FOLDER: &str = "/usr/sbin";
@@ -41,7 +43,7 @@ pub struct FenceAgent {
     pub effect: FenceEffect,
 }
 
-impl Facts for FenceAgent {
+impl DeviceProperties for FenceAgent {
     fn power_timeout(&self) -> Duration {
         BMC_POWER_TIMEOUT
     }
@@ -54,7 +56,7 @@ impl Facts for FenceAgent {
     }
 
     /// The library of ClusterLabs' fence agents waits for the new state (`fence_action` in fencing.py).
-    fn verifies(&self) -> bool {
+    fn verifies_own_commands(&self) -> bool {
         true
     }
 
@@ -62,16 +64,16 @@ impl Facts for FenceAgent {
         self.effect
     }
 
-    fn place(&self) -> String {
+    fn location(&self) -> String {
         "-".to_owned()
     }
 
-    fn advice(&self) -> Advice {
-        Advice {
-            silent: "Check that the address in the device's `options` is correct",
-            identity: "correct the device's `options`",
-            right: "check the device's `options`, and check that the fence agent supports `off`",
-            proves: "the fence agent answers. Check yourself that its `options` select the right host:",
+    fn hints(&self) -> DeviceHints {
+        DeviceHints {
+            no_answer: "Check that the address in the device's `options` is correct",
+            wrong_identity: "correct the device's `options`",
+            no_permission: "check the device's `options`, and check that the fence agent supports `off`",
+            success_message: "the fence agent answers. Check yourself that its `options` select the right host:",
         }
     }
 
@@ -80,11 +82,11 @@ impl Facts for FenceAgent {
     }
 
     /// `proof` says so, and nothing else can.
-    fn keeps_clients_out(&self) -> bool {
+    fn blocks_clients(&self) -> bool {
         self.effect == FenceEffect::Network
     }
 
-    fn reads_soon(&self) -> bool {
+    fn has_fast_read(&self) -> bool {
         false
     }
 
@@ -106,33 +108,33 @@ enum RawValue {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Raw {
-    agent: Option<Text>,
-    options: Option<Spanned<BTreeMap<Text, RawValue>>>,
-    secrets: Option<Spanned<BTreeMap<Text, Spanned<RawSecret>>>>,
-    proof: Option<Text>,
+    agent: Option<SpannedText>,
+    options: Option<Spanned<BTreeMap<SpannedText, RawValue>>>,
+    secrets: Option<Spanned<BTreeMap<SpannedText, Spanned<RawSecret>>>>,
+    proof: Option<SpannedText>,
 }
 
-impl Kind for FenceAgent {
+impl DeviceDefinition for FenceAgent {
     const NAME: &'static str = "agent";
     const SETTINGS: &'static [Setting] = &[
-        Setting::needed("agent", "name or path", "\"fence_apc\"")
-            .means("the fence agent: its name in /usr/sbin, or its path"),
+        Setting::required("agent", "name or path", "\"fence_apc\"")
+            .with_description("the fence agent: its name in /usr/sbin, or its path"),
         Setting::new("options", "table", "none", "{ ip = \"10.0.0.5\", plug = 3 }")
-            .means("options for the fence agent, named as in `AGENT -o metadata`"),
+            .with_description("options for the fence agent, named as in `AGENT -o metadata`"),
         Setting::new(
             "secrets",
             "table of secrets",
             "none",
             "{ password = { file = \"/etc/palisade/pdu.pass\" } }",
         )
-        .means("options that are secret, such as the password"),
+        .with_description("options that are secret, such as the password"),
         Setting::new(
             "proof",
             "power_off, storage_revoked or network_cut",
             "power_off",
             "\"storage_revoked\"",
         )
-        .means("what the fence agent's action `off` does: power the host off, or block it from its storage or network"),
+        .with_description("what the fence agent's action `off` does: power the host off, or block it from its storage or network"),
     ];
     /// Agents wait by themselves until the power is off, and their interpreters take their time.
     const DEADLINE: Duration = Duration::secs(9);
@@ -140,31 +142,33 @@ impl Kind for FenceAgent {
 
     type Raw = Raw;
 
-    fn check(raw: &Raw, at: &At<'_>) -> Result<Self, ConfigError> {
+    fn from_raw(raw: &Raw, at: &CheckContext<'_>) -> Result<Self, ConfigError> {
         let choices = [FenceEffect::Power, FenceEffect::Storage, FenceEffect::Network]
             .map(|effect| (effect.proof_kind().name(), effect));
-        let effect = raw.proof.as_ref().map(|text| at.choice(text, "`proof`", &choices));
+        let effect = raw.proof.as_ref().map(|text| at.read_choice(text, "`proof`", &choices));
         let effect = effect.transpose()?.unwrap_or(FenceEffect::Power);
         at.fence_agent(raw, effect)
     }
 
-    fn digest(&self, canonical: &mut Canonical) {
-        canonical.text(Self::NAME);
-        canonical.text(&self.program.display().to_string());
-        canonical.list(self.options.iter(), |canonical, (name, value)| {
-            canonical.text(name);
-            canonical.text(value);
+    fn write_digest(&self, canonical: &mut CanonicalHasher) {
+        canonical.write_text(Self::NAME);
+        canonical.write_text(&self.program.display().to_string());
+        canonical.write_list(self.options.iter(), |canonical, (name, value)| {
+            canonical.write_text(name);
+            canonical.write_text(value);
         });
     }
 
-    fn clash(&self, earlier: &Self, pair: &Pair<'_>) -> Option<Clash> {
+    fn conflict_with(&self, earlier: &Self, pair: &DevicePair<'_>) -> Option<DeviceConflict> {
         if (&self.program, &self.options) != (&earlier.program, &earlier.options) {
             return None;
         }
-        if pair.is_of_one_host {
-            return Some(pair.repeats("agent", "correct `options`, or remove one of the two equal devices"));
+        if pair.is_same_host {
+            return Some(
+                pair.duplicate_conflict("agent", "correct `options`, or remove one of the two equal devices"),
+            );
         }
-        pair.shares(
+        pair.shared_target_conflict(
             "agent and options",
             "agent",
             "write the `options` that select the plug, blade or domain of the fenced host",
@@ -172,21 +176,21 @@ impl Kind for FenceAgent {
     }
 }
 
-impl At<'_> {
+impl CheckContext<'_> {
     fn fence_agent(&self, raw: &Raw, effect: FenceEffect) -> Result<FenceAgent, ConfigError> {
-        let program = self.fence_agent_program(self.needed("agent", &raw.agent)?)?;
+        let program = self.fence_agent_program(self.require("agent", &raw.agent)?)?;
         let mut options = BTreeMap::new();
         for (name, value) in raw.options.iter().flat_map(Spanned::get_ref) {
             self.option_name(name, &program)?;
-            if names_secret(name.get_ref()) {
+            if is_secret_name(name.get_ref()) {
                 // SAFE-6
                 let what = format!(
                     "`{}` is a secret, which must not be written in the configuration file",
-                    shown(name.get_ref())
+                    printable(name.get_ref())
                 );
                 let help = format!(
                     "write the secret into a file, and name this file in `secrets`: {} = {{ file = \"/path\" }}",
-                    shown(name.get_ref())
+                    printable(name.get_ref())
                 );
                 return Err(self.error(name.span(), what, help));
             }
@@ -196,12 +200,13 @@ impl At<'_> {
                 RawValue::Flag(flag) => flag.to_string(),
             };
             if is_secret_option(name.get_ref(), &value) {
-                let what = format!("the value of `{}` contains a password", shown(name.get_ref()));
+                let what = format!("the value of `{}` contains a password", printable(name.get_ref()));
                 let help = "write the value into a file, and name this file in `secrets`";
-                self.doubt(self.error(name.span(), what, help).without_excerpt());
+                self.defer_error(self.error(name.span(), what, help).without_excerpt());
             }
             if value.chars().any(char::is_control) {
-                let what = format!("the value of `{}` contains a control character", shown(name.get_ref()));
+                let what =
+                    format!("the value of `{}` contains a control character", printable(name.get_ref()));
                 return Err(self.error(
                     name.span(),
                     what,
@@ -214,28 +219,28 @@ impl At<'_> {
         for (name, reference) in raw.secrets.iter().flat_map(Spanned::get_ref) {
             self.option_name(name, &program)?;
             if options.contains_key(name.get_ref()) {
-                let what = format!("`{}` is set in `options` and in `secrets`", shown(name.get_ref()));
+                let what = format!("`{}` is set in `options` and in `secrets`", printable(name.get_ref()));
                 return Err(self.error(
                     name.span(),
                     what,
                     "remove the option from `options` or from `secrets`",
                 ));
             }
-            secrets.insert(name.get_ref().clone(), self.secret(reference)?);
+            secrets.insert(name.get_ref().clone(), self.read_secret(reference)?);
         }
         Ok(FenceAgent { program, options, secrets, effect })
     }
 }
 
-impl Source<'_> {
-    fn fence_agent_program(&self, text: &Text) -> Result<PathBuf, ConfigError> {
+impl ConfigReader<'_> {
+    fn fence_agent_program(&self, text: &SpannedText) -> Result<PathBuf, ConfigError> {
         if text.get_ref().starts_with('/') {
-            return self.program(text);
+            return self.read_program_path(text);
         }
-        Ok(PathBuf::from(FOLDER).join(self.label(text, "fence agent")?))
+        Ok(PathBuf::from(FOLDER).join(self.read_safe_name(text, "fence agent")?))
     }
 
-    fn option_name(&self, name: &Text, program: &Path) -> Result<(), ConfigError> {
+    fn option_name(&self, name: &SpannedText, program: &Path) -> Result<(), ConfigError> {
         // `fence_azure_arm` has `resourceGroup`.
         let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"_-".contains(&byte);
         let written = name.get_ref();
@@ -250,7 +255,7 @@ impl Source<'_> {
             ));
         }
         if written.is_empty() || !written.bytes().all(plain) {
-            let what = format!("`{}` is not a valid option of a fence agent", shown(written));
+            let what = format!("`{}` is not a valid option of a fence agent", printable(written));
             return Err(self.error(
                 name.span(),
                 what,

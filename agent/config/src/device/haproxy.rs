@@ -8,12 +8,12 @@ use palisade_ladder::FenceEffect;
 use palisade_proto::Duration;
 use serde::Deserialize;
 
-use super::kind::{Advice, Clash, Facts, Kind, Pair};
-use super::written::At;
-use crate::canonical::Canonical;
+use super::kind::{DeviceConflict, DeviceDefinition, DeviceHints, DevicePair, DeviceProperties};
+use super::raw::CheckContext;
+use crate::canonical::CanonicalHasher;
+use crate::config_reader::{ConfigReader, SpannedText, printable};
 use crate::error::ConfigError;
 use crate::setting::Setting;
-use crate::source::{Source, Text, shown};
 
 /// Longer than any name in use.
 const NAME_MAX: usize = 255;
@@ -50,21 +50,21 @@ impl fmt::Display for HaProxySocket {
     }
 }
 
-impl Facts for HaProxy {
+impl DeviceProperties for HaProxy {
     fn effect(&self) -> FenceEffect {
         FenceEffect::Network
     }
 
-    fn place(&self) -> String {
+    fn location(&self) -> String {
         format!("{} {}/{}", self.socket, self.backend, self.server)
     }
 
-    fn advice(&self) -> Advice {
-        Advice {
-            silent: "Check that HAProxy is running and listens on the path or address in `socket`",
-            identity: "correct the server's name, or `server_address`",
-            right: "add `level admin` to the `stats socket` line in haproxy.cfg",
-            proves: "HAProxy accepts admin commands. Server address:",
+    fn hints(&self) -> DeviceHints {
+        DeviceHints {
+            no_answer: "Check that HAProxy is running and listens on the path or address in `socket`",
+            wrong_identity: "correct the server's name, or `server_address`",
+            no_permission: "add `level admin` to the `stats socket` line in haproxy.cfg",
+            success_message: "HAProxy accepts admin commands. Server address:",
         }
     }
 }
@@ -72,57 +72,59 @@ impl Facts for HaProxy {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Raw {
-    socket: Option<Text>,
-    backend: Option<Text>,
-    server: Option<Text>,
-    server_address: Option<Text>,
+    socket: Option<SpannedText>,
+    backend: Option<SpannedText>,
+    server: Option<SpannedText>,
+    server_address: Option<SpannedText>,
 }
 
-impl Kind for HaProxy {
+impl DeviceDefinition for HaProxy {
     const NAME: &'static str = "haproxy";
     const SETTINGS: &'static [Setting] = &[
-        Setting::needed("socket", "path, or address with port", "\"10.0.0.9:9999\"")
-            .means("the path or address of HAProxy's runtime API. The `stats socket` line in haproxy.cfg needs `level admin`"),
-        Setting::needed("backend", "text", "\"web\"").means("the backend in haproxy.cfg"),
-        Setting::needed("server", "text", "\"b\"")
-            .means("the name in the `server` line of the fenced host in haproxy.cfg"),
-        Setting::needed("server_address", "address", "\"10.0.0.2\"")
-            .means("the server's address in haproxy.cfg, which identifies the server"),
+        Setting::required("socket", "path, or address with port", "\"10.0.0.9:9999\"")
+            .with_description("the path or address of HAProxy's runtime API. The `stats socket` line in haproxy.cfg needs `level admin`"),
+        Setting::required("backend", "text", "\"web\"").with_description("the backend in haproxy.cfg"),
+        Setting::required("server", "text", "\"b\"")
+            .with_description("the name in the `server` line of the fenced host in haproxy.cfg"),
+        Setting::required("server_address", "address", "\"10.0.0.2\"")
+            .with_description("the server's address in haproxy.cfg, which identifies the server"),
     ];
     const DEADLINE: Duration = Duration::secs(4);
 
     type Raw = Raw;
 
-    fn check(raw: &Raw, at: &At<'_>) -> Result<Self, ConfigError> {
-        let socket = at.needed("socket", &raw.socket)?;
+    fn from_raw(raw: &Raw, at: &CheckContext<'_>) -> Result<Self, ConfigError> {
+        let socket = at.require("socket", &raw.socket)?;
         let socket = match socket.get_ref().starts_with('/') {
-            true => HaProxySocket::Path(at.absolute(socket)?),
-            false => HaProxySocket::Address(at.address(socket, "address of HAProxy's runtime API")?),
+            true => HaProxySocket::Path(at.read_absolute_path(socket)?),
+            false => HaProxySocket::Address(at.read_address(socket, "address of HAProxy's runtime API")?),
         };
         Ok(Self {
             socket,
-            backend: at.haproxy_name(at.needed("backend", &raw.backend)?)?,
-            server: at.haproxy_name(at.needed("server", &raw.server)?)?,
-            server_address: at.server_address(at.needed("server_address", &raw.server_address)?)?,
+            backend: at.haproxy_name(at.require("backend", &raw.backend)?)?,
+            server: at.haproxy_name(at.require("server", &raw.server)?)?,
+            server_address: at.server_address(at.require("server_address", &raw.server_address)?)?,
         })
     }
 
-    fn digest(&self, canonical: &mut Canonical) {
-        canonical.text(Self::NAME);
-        canonical.text(&self.socket.to_string());
-        canonical.text(&self.backend);
-        canonical.text(&self.server);
-        canonical.text(&self.server_address.to_string());
+    fn write_digest(&self, canonical: &mut CanonicalHasher) {
+        canonical.write_text(Self::NAME);
+        canonical.write_text(&self.socket.to_string());
+        canonical.write_text(&self.backend);
+        canonical.write_text(&self.server);
+        canonical.write_text(&self.server_address.to_string());
     }
 
-    fn clash(&self, earlier: &Self, pair: &Pair<'_>) -> Option<Clash> {
+    fn conflict_with(&self, earlier: &Self, pair: &DevicePair<'_>) -> Option<DeviceConflict> {
         if (&self.socket, &self.backend, &self.server) == (&earlier.socket, &earlier.backend, &earlier.server)
         {
-            return Some(pair.repeats("server", "correct `server`, or remove one of the two equal devices"));
+            return Some(
+                pair.duplicate_conflict("server", "correct `server`, or remove one of the two equal devices"),
+            );
         }
         let same = self.server_address == earlier.server_address;
         let help = "write the address from the fenced host's `server` line in haproxy.cfg";
-        same.then(|| pair.shares("server address", "server_address", help)).flatten()
+        same.then(|| pair.shared_target_conflict("server address", "server_address", help)).flatten()
     }
 
     fn warning(&self) -> Option<String> {
@@ -139,23 +141,23 @@ impl Kind for HaProxy {
     }
 }
 
-impl Source<'_> {
+impl ConfigReader<'_> {
     /// As HAProxy itself has them (configuration manual, section 2.2).
-    fn haproxy_name(&self, text: &Text) -> Result<String, ConfigError> {
+    fn haproxy_name(&self, text: &SpannedText) -> Result<String, ConfigError> {
         let name = text.get_ref();
         let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.:".contains(&byte);
         if (1..=NAME_MAX).contains(&name.len()) && name.bytes().all(plain) {
             return Ok(name.clone());
         }
-        let what = format!("`{}` is not a valid HAProxy name", shown(name));
+        let what = format!("`{}` is not a valid HAProxy name", printable(name));
         Err(self.error(text.span(), what, "write the name as in haproxy.cfg: letters, digits and -_.:"))
     }
 
-    fn server_address(&self, text: &Text) -> Result<IpAddr, ConfigError> {
+    fn server_address(&self, text: &SpannedText) -> Result<IpAddr, ConfigError> {
         match text.get_ref().parse::<IpAddr>() {
             Ok(address) if !address.is_unspecified() && !address.is_multicast() => Ok(address),
             Ok(_) | Err(_) => {
-                let what = format!("`{}` is not a valid server address", shown(text.get_ref()));
+                let what = format!("`{}` is not a valid server address", printable(text.get_ref()));
                 let help = "write the numeric address that the server has in haproxy.cfg, without the port";
                 Err(self.error(text.span(), what, help))
             }

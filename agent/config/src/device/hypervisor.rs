@@ -8,12 +8,12 @@ use palisade_ladder::{DeviceIdentity, FenceEffect};
 use palisade_proto::Duration;
 use serde::Deserialize;
 
-use super::kind::{Advice, Clash, Facts, Kind, Pair};
-use super::written::At;
-use crate::canonical::Canonical;
+use super::kind::{DeviceConflict, DeviceDefinition, DeviceHints, DevicePair, DeviceProperties};
+use super::raw::CheckContext;
+use crate::canonical::CanonicalHasher;
+use crate::config_reader::{ConfigReader, SpannedText, printable};
 use crate::error::ConfigError;
 use crate::setting::Setting;
-use crate::source::{Source, Text, shown};
 
 /// Longer than any URI that libvirt documents.
 const URI_MAX: usize = 512;
@@ -50,21 +50,21 @@ impl fmt::Display for HypervisorTransport {
     }
 }
 
-impl Facts for Hypervisor {
+impl DeviceProperties for Hypervisor {
     fn effect(&self) -> FenceEffect {
         FenceEffect::Power
     }
 
-    fn place(&self) -> String {
+    fn location(&self) -> String {
         self.transport.to_string()
     }
 
-    fn advice(&self) -> Advice {
-        Advice {
-            silent: "Check that QEMU or libvirt is running and that no other client is connected to the QEMU monitor",
-            identity: "correct `qmp` or `libvirt`, or `uuid`",
-            right: "give the account permission to power off virtual machines",
-            proves: "the hypervisor answers. UUID of the virtual machine:",
+    fn hints(&self) -> DeviceHints {
+        DeviceHints {
+            no_answer: "Check that QEMU or libvirt is running and that no other client is connected to the QEMU monitor",
+            wrong_identity: "correct `qmp` or `libvirt`, or `uuid`",
+            no_permission: "give the account permission to power off virtual machines",
+            success_message: "the hypervisor answers. UUID of the virtual machine:",
         }
     }
 
@@ -72,7 +72,7 @@ impl Facts for Hypervisor {
         Some(&self.uuid)
     }
 
-    fn reads_soon(&self) -> bool {
+    fn has_fast_read(&self) -> bool {
         match self.transport {
             HypervisorTransport::QmpSocket(_) | HypervisorTransport::QmpAddress(_) => true,
             HypervisorTransport::Libvirt(_) => false,
@@ -83,27 +83,27 @@ impl Facts for Hypervisor {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Raw {
-    qmp: Option<Text>,
-    libvirt: Option<Text>,
-    uuid: Option<Text>,
+    qmp: Option<SpannedText>,
+    libvirt: Option<SpannedText>,
+    uuid: Option<SpannedText>,
 }
 
-impl Kind for Hypervisor {
+impl DeviceDefinition for Hypervisor {
     const NAME: &'static str = "hypervisor";
     const SETTINGS: &'static [Setting] = &[
         Setting::new("qmp", "path, or address with port", "none", "\"10.0.0.9:4444\"")
-            .means("the QMP monitor of the virtual machine. The device needs one of the settings `qmp` and `libvirt`"),
+            .with_description("the QMP monitor of the virtual machine. The device needs one of the settings `qmp` and `libvirt`"),
         Setting::new("libvirt", "URI", "none", "\"qemu+ssh://palisade@10.0.0.9/system\"")
-            .means("the URI of the libvirt that runs the virtual machine. The device needs one of the settings `qmp` and `libvirt`"),
+            .with_description("the URI of the libvirt that runs the virtual machine. The device needs one of the settings `qmp` and `libvirt`"),
         Setting::new("uuid", "UUID", "the host's `machine`", "\"4c4c4544-0051-3510-8052-b4c04f4d3132\"")
-            .means("the virtual machine's UUID, as the hypervisor reports it"),
+            .with_description("the virtual machine's UUID, as the hypervisor reports it"),
     ];
     /// By ssh a look and an order are three logins.
     const DEADLINE: Duration = Duration::secs(6);
 
     type Raw = Raw;
 
-    fn check(raw: &Raw, at: &At<'_>) -> Result<Self, ConfigError> {
+    fn from_raw(raw: &Raw, at: &CheckContext<'_>) -> Result<Self, ConfigError> {
         let transport = match (&raw.qmp, &raw.libvirt) {
             (Some(qmp), None) => at.monitor(qmp)?,
             (None, Some(uri)) => HypervisorTransport::Libvirt(at.libvirt_uri(uri)?),
@@ -114,30 +114,30 @@ impl Kind for Hypervisor {
             }
             (None, None) => {
                 let help = "add `qmp` (the QMP monitor of the virtual machine) or `libvirt` (the URI of the libvirt that runs the virtual machine)";
-                return Err(at.lacks(&["qmp", "libvirt"], help));
+                return Err(at.missing_settings_error(&["qmp", "libvirt"], help));
             }
         };
-        Ok(Self { transport, uuid: at.machine_uuid(raw.uuid.as_ref())? })
+        Ok(Self { transport, uuid: at.read_machine_uuid(raw.uuid.as_ref())? })
     }
 
-    fn digest(&self, canonical: &mut Canonical) {
-        canonical.text(Self::NAME);
-        canonical.text(match &self.transport {
+    fn write_digest(&self, canonical: &mut CanonicalHasher) {
+        canonical.write_text(Self::NAME);
+        canonical.write_text(match &self.transport {
             HypervisorTransport::QmpSocket(_) | HypervisorTransport::QmpAddress(_) => "qmp",
             HypervisorTransport::Libvirt(_) => "libvirt",
         });
-        canonical.text(&self.transport.to_string());
-        canonical.text(&self.uuid.0);
+        canonical.write_text(&self.transport.to_string());
+        canonical.write_text(&self.uuid.0);
     }
 
-    fn clash(&self, earlier: &Self, pair: &Pair<'_>) -> Option<Clash> {
+    fn conflict_with(&self, earlier: &Self, pair: &DevicePair<'_>) -> Option<DeviceConflict> {
         if self.uuid == earlier.uuid {
-            return pair.shares("machine UUID", "uuid", "write the UUID of the fenced host");
+            return pair.shared_target_conflict("machine UUID", "uuid", "write the UUID of the fenced host");
         }
         let same =
             self.transport == earlier.transport && !matches!(self.transport, HypervisorTransport::Libvirt(_));
         let help = "write the path or address of the fenced host's QMP monitor";
-        same.then(|| pair.shares("monitor", "qmp", help)).flatten()
+        same.then(|| pair.shared_target_conflict("monitor", "qmp", help)).flatten()
     }
 
     fn warning(&self) -> Option<String> {
@@ -148,15 +148,15 @@ impl Kind for Hypervisor {
     }
 }
 
-impl Source<'_> {
-    fn monitor(&self, text: &Text) -> Result<HypervisorTransport, ConfigError> {
+impl ConfigReader<'_> {
+    fn monitor(&self, text: &SpannedText) -> Result<HypervisorTransport, ConfigError> {
         if text.get_ref().starts_with('/') {
-            return Ok(HypervisorTransport::QmpSocket(self.absolute(text)?));
+            return Ok(HypervisorTransport::QmpSocket(self.read_absolute_path(text)?));
         }
-        Ok(HypervisorTransport::QmpAddress(self.address(text, "address of a QEMU monitor")?))
+        Ok(HypervisorTransport::QmpAddress(self.read_address(text, "address of a QEMU monitor")?))
     }
 
-    fn libvirt_uri(&self, text: &Text) -> Result<String, ConfigError> {
+    fn libvirt_uri(&self, text: &SpannedText) -> Result<String, ConfigError> {
         let uri = text.get_ref();
         let authority =
             uri.split_once("://").map_or("", |(_, rest)| rest.split('/').next().unwrap_or_default());
@@ -174,7 +174,7 @@ impl Source<'_> {
         {
             return Ok(uri.clone());
         }
-        let what = format!("`{}` is not a valid libvirt URI", shown(uri));
+        let what = format!("`{}` is not a valid libvirt URI", printable(uri));
         Err(self.error(text.span(), what, "write a URI such as \"qemu+ssh://palisade@10.77.1.9/system\""))
     }
 }

@@ -7,14 +7,16 @@ use palisade_proto::Duration;
 use serde::Deserialize;
 use toml::Spanned;
 
-use super::kind::{Advice, BMC_POWER_TIMEOUT, Clash, Facts, Kind, Pair};
-use super::written::At;
-use crate::canonical::Canonical;
+use super::kind::{
+    BMC_POWER_TIMEOUT, DeviceConflict, DeviceDefinition, DeviceHints, DevicePair, DeviceProperties,
+};
+use super::raw::CheckContext;
+use crate::canonical::CanonicalHasher;
+use crate::config_reader::{ConfigReader, SpannedNumber, SpannedText, printable};
 use crate::error::ConfigError;
-use crate::machine::{hex, is_blank};
+use crate::machine::{is_blank_uuid, parse_hex};
 use crate::secret::{RawSecret, SecretRef};
 use crate::setting::Setting;
-use crate::source::{Number, Source, Text, shown};
 
 /// The longest user name (IPMI 2.0 section 22.28), in bytes.
 const USER_MAX: usize = 16;
@@ -97,7 +99,7 @@ impl Privilege {
     }
 }
 
-impl Facts for Ipmi {
+impl DeviceProperties for Ipmi {
     fn power_timeout(&self) -> Duration {
         BMC_POWER_TIMEOUT
     }
@@ -106,16 +108,16 @@ impl Facts for Ipmi {
         FenceEffect::Power
     }
 
-    fn place(&self) -> String {
+    fn location(&self) -> String {
         self.address.to_string()
     }
 
-    fn advice(&self) -> Advice {
-        Advice {
-            silent: "Check that the address is correct and that IPMI over LAN is enabled in the BMC",
-            identity: "correct the address, or the GUID if the mainboard was replaced",
-            right: "give the account operator privilege in the BMC",
-            proves: "login and privilege are correct. Identity:",
+    fn hints(&self) -> DeviceHints {
+        DeviceHints {
+            no_answer: "Check that the address is correct and that IPMI over LAN is enabled in the BMC",
+            wrong_identity: "correct the address, or the GUID if the mainboard was replaced",
+            no_permission: "give the account operator privilege in the BMC",
+            success_message: "login and privilege are correct. Identity:",
         }
     }
 
@@ -123,7 +125,7 @@ impl Facts for Ipmi {
         [("password", &self.password)].into_iter().chain(self.kg.as_ref().map(|kg| ("Kg", kg))).collect()
     }
 
-    fn password_max(&self) -> Option<usize> {
+    fn max_password_bytes(&self) -> Option<usize> {
         Some(Self::SECRET_MAX)
     }
 
@@ -143,40 +145,45 @@ impl Facts for Ipmi {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Raw {
-    address: Option<Text>,
-    user: Option<Text>,
+    address: Option<SpannedText>,
+    user: Option<SpannedText>,
     password: Option<Spanned<RawSecret>>,
     kg: Option<Spanned<RawSecret>>,
-    cipher_suite: Option<Number>,
-    privilege: Option<Text>,
-    guid: Option<Text>,
+    cipher_suite: Option<SpannedNumber>,
+    privilege: Option<SpannedText>,
+    guid: Option<SpannedText>,
 }
 
-impl Kind for Ipmi {
+impl DeviceDefinition for Ipmi {
     const NAME: &'static str = "ipmi";
     const SETTINGS: &'static [Setting] = &[
-        Setting::needed("address", "address with port", "\"10.0.0.11:623\"").means("where the BMC listens"),
-        Setting::needed("user", "text", "\"palisade\"").means("the user name: 1 to 16 characters"),
-        Setting::needed("password", "secret", "{ file = \"/etc/palisade/bmc-b.pass\" }")
-            .means("the user's password: at most 20 bytes"),
+        Setting::required("address", "address with port", "\"10.0.0.11:623\"")
+            .with_description("where the BMC listens"),
+        Setting::required("user", "text", "\"palisade\"")
+            .with_description("the user name: 1 to 16 characters"),
+        Setting::required("password", "secret", "{ file = \"/etc/palisade/bmc-b.pass\" }")
+            .with_description("the user's password: at most 20 bytes"),
         Setting::new("kg", "secret", "none", "{ file = \"/etc/palisade/bmc-b.kg\" }")
-            .means("the BMC key Kg, if the BMC has one set"),
-        Setting::new("cipher_suite", "17 or 3", "17", "3")
-            .means("the IPMI cipher suite. Write 3 (SHA-1) if the BMC does not support 17 (SHA-256)"),
+            .with_description("the BMC key Kg, if the BMC has one set"),
+        Setting::new("cipher_suite", "17 or 3", "17", "3").with_description(
+            "the IPMI cipher suite. Write 3 (SHA-1) if the BMC does not support 17 (SHA-256)",
+        ),
         Setting::new("privilege", "operator or administrator", "operator", "\"administrator\"")
-            .means("the privilege to log in with. Some BMCs let only an administrator switch power"),
-        Setting::needed("guid", "32 hexadecimal digits", "\"a123456789abcdefa123456789abcde1\"")
-            .means("the BMC's GUID from `ipmitool mc guid`, which identifies the BMC"),
+            .with_description(
+                "the privilege to log in with. Some BMCs let only an administrator switch power",
+            ),
+        Setting::required("guid", "32 hexadecimal digits", "\"a123456789abcdefa123456789abcde1\"")
+            .with_description("the BMC's GUID from `ipmitool mc guid`, which identifies the BMC"),
     ];
     const DEADLINE: Duration = Duration::secs(4);
 
     type Raw = Raw;
 
-    fn check(raw: &Raw, at: &At<'_>) -> Result<Self, ConfigError> {
-        let written_user = at.needed("user", &raw.user)?;
+    fn from_raw(raw: &Raw, at: &CheckContext<'_>) -> Result<Self, ConfigError> {
+        let written_user = at.require("user", &raw.user)?;
         let user = written_user.get_ref();
         if !(1..=USER_MAX).contains(&user.len()) || !user.bytes().all(|byte| byte.is_ascii_graphic()) {
-            let what = format!("`{}` is not a valid IPMI user name", shown(user));
+            let what = format!("`{}` is not a valid IPMI user name", printable(user));
             return Err(at.error(written_user.span(), what, "use 1 to 16 printable ASCII characters"));
         }
         let cipher_suite = match raw.cipher_suite.as_ref().map(|suite| (*suite.get_ref(), suite.span())) {
@@ -188,50 +195,52 @@ impl Kind for Ipmi {
             }
         };
         let choices = [Privilege::Operator, Privilege::Administrator].map(|level| (level.name(), level));
-        let privilege = raw.privilege.as_ref().map(|text| at.choice(text, "privilege", &choices));
+        let privilege = raw.privilege.as_ref().map(|text| at.read_choice(text, "privilege", &choices));
         Ok(Self {
-            address: at.address(at.needed("address", &raw.address)?, "BMC address")?,
+            address: at.read_address(at.require("address", &raw.address)?, "BMC address")?,
             user: user.clone(),
-            password: at.secret(at.needed("password", &raw.password)?)?,
-            kg: raw.kg.as_ref().map(|kg| at.secret(kg)).transpose()?,
+            password: at.read_secret(at.require("password", &raw.password)?)?,
+            kg: raw.kg.as_ref().map(|kg| at.read_secret(kg)).transpose()?,
             cipher_suite,
             privilege: privilege.transpose()?.unwrap_or_default(),
-            guid: at.guid(at.needed("guid", &raw.guid)?)?,
+            guid: at.guid(at.require("guid", &raw.guid)?)?,
         })
     }
 
-    fn digest(&self, canonical: &mut Canonical) {
-        canonical.text(Self::NAME);
-        canonical.text(&self.address.to_string());
-        canonical.text(&self.guid.0);
-        canonical.number(u64::from(self.cipher_suite.number()));
-        canonical.number(u64::from(self.privilege.number()));
+    fn write_digest(&self, canonical: &mut CanonicalHasher) {
+        canonical.write_text(Self::NAME);
+        canonical.write_text(&self.address.to_string());
+        canonical.write_text(&self.guid.0);
+        canonical.write_number(u64::from(self.cipher_suite.number()));
+        canonical.write_number(u64::from(self.privilege.number()));
     }
 
-    fn clash(&self, earlier: &Self, pair: &Pair<'_>) -> Option<Clash> {
+    fn conflict_with(&self, earlier: &Self, pair: &DevicePair<'_>) -> Option<DeviceConflict> {
         if self.guid.is_same_uuid(&earlier.guid) {
             let help = "write the GUID of the fenced host's BMC. If the BMC of another host has the same GUID, change the GUID of one of these BMCs";
-            return pair.shares("GUID", "guid", help);
+            return pair.shared_target_conflict("GUID", "guid", help);
         }
         // Two BMCs behind one forwarding address differ in their ports.
         let same = self.address == earlier.address;
-        same.then(|| pair.shares("address", "address", "write the address of the fenced host's BMC"))
-            .flatten()
+        same.then(|| {
+            pair.shared_target_conflict("address", "address", "write the address of the fenced host's BMC")
+        })
+        .flatten()
     }
 }
 
-impl Source<'_> {
-    fn guid(&self, text: &Text) -> Result<DeviceIdentity, ConfigError> {
+impl ConfigReader<'_> {
+    fn guid(&self, text: &SpannedText) -> Result<DeviceIdentity, ConfigError> {
         let written = text.get_ref();
         // As `ipmitool mc guid` prints it, and as `ipmitool raw 6 0x37` does.
         let digits = written.replace([' ', '-'], "");
-        let Some(bytes) = hex(&digits) else {
-            let what = format!("`{}` is not a valid BMC GUID", shown(written));
+        let Some(bytes) = parse_hex(&digits) else {
+            let what = format!("`{}` is not a valid BMC GUID", printable(written));
             let help = "write the 32 hexadecimal digits that `ipmitool mc guid` prints";
             return Err(self.error(text.span(), what, help));
         };
         // SAFE-4: an identity that says nothing cannot be bound to a host.
-        if is_blank(&bytes) {
+        if is_blank_uuid(&bytes) {
             let what = "many BMCs ship with this GUID, so the GUID does not identify the BMC";
             let help = "write 0000000000000000000000000000000a for now, and run `palisade check fences`, which shows the BMC's GUID. Then write that GUID into `guid`. If the BMC still has the rejected GUID, set a new GUID in the BMC";
             return Err(self.error(text.span(), what, help));

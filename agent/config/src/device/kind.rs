@@ -8,31 +8,31 @@ use serde::Deserialize as _;
 use serde::de::DeserializeOwned;
 use toml::de::ValueDeserializer;
 
-use super::ssh::Ssh;
-use super::written::At;
-use crate::canonical::Canonical;
+use super::raw::CheckContext;
+use super::ssh::SshSettings;
+use crate::canonical::CanonicalHasher;
 use crate::error::ConfigError;
 use crate::secret::SecretRef;
 use crate::setting::Setting;
 
 /// Facts that the agent and its commands need about a device of any kind.
-pub trait Facts {
+pub trait DeviceProperties {
     /// Whether the device takes power, storage or the network from its host.
     fn effect(&self) -> FenceEffect;
 
     /// The device's address or place, for users.
-    fn place(&self) -> String;
+    fn location(&self) -> String;
 
     /// The hints for users if the device does not work.
-    fn advice(&self) -> Advice;
+    fn hints(&self) -> DeviceHints;
 
     /// The secrets for the login to the device, each with the name of its setting.
     fn secrets(&self) -> Vec<(&str, &SecretRef)> {
-        self.ssh().map(|ssh| ("identity", &ssh.identity)).into_iter().collect()
+        self.ssh().map(|ssh| ("identity", &ssh.identity_file)).into_iter().collect()
     }
 
     /// The most bytes that the device's password can have.
-    fn password_max(&self) -> Option<usize> {
+    fn max_password_bytes(&self) -> Option<usize> {
         None
     }
 
@@ -52,22 +52,22 @@ pub trait Facts {
     }
 
     /// The addresses of the host that the device blocks.
-    fn cuts(&self) -> Vec<IpAddr> {
+    fn blocked_addresses(&self) -> Vec<IpAddr> {
         Vec::new()
     }
 
     /// Whether no client reaches the host either, by whatever address, once this device has cut its network.
-    fn keeps_clients_out(&self) -> bool {
+    fn blocks_clients(&self) -> bool {
         false
     }
 
     /// The login on the machine that blocks the host, for devices that work over ssh.
-    fn ssh(&self) -> Option<&Ssh> {
+    fn ssh(&self) -> Option<&SshSettings> {
         None
     }
 
     /// Whether a reading comes soon enough to go before an off. An ssh client or another program would be killed while it reads.
-    fn reads_soon(&self) -> bool {
+    fn has_fast_read(&self) -> bool {
         self.ssh().is_none()
     }
 
@@ -82,7 +82,7 @@ pub trait Facts {
     }
 
     /// Whether it answers an order only after it has read the new state itself.
-    fn verifies(&self) -> bool {
+    fn verifies_own_commands(&self) -> bool {
         false
     }
 
@@ -92,40 +92,40 @@ pub trait Facts {
     }
 
     /// Whether each host blocks the fenced host in its own firewall. The coordinator orders this through the heartbeats.
-    fn is_wall(&self) -> bool {
+    fn is_peer_firewall(&self) -> bool {
         false
     }
 
     /// Whether a host itself gives back its access, once, before it becomes a member (PROTOCOL, "Isolation"). For other kinds, the
     /// coordinator does this.
-    fn opened_by_its_host(&self) -> bool {
+    fn is_unfenced_by_own_host(&self) -> bool {
         false
     }
 
     /// Why only the agents can use it, and `palisade fence --direct` cannot.
-    fn needs_an_agent(&self) -> Option<&'static str> {
+    fn agent_only_reason(&self) -> Option<&'static str> {
         None
     }
 }
 
 /// Hints for users about one kind of device.
 #[derive(Clone, Copy, Debug)]
-pub struct Advice {
+pub struct DeviceHints {
     /// The hint if the device does not answer: "Check that ...". The caller completes the sentence.
-    pub silent: &'static str,
+    pub no_answer: &'static str,
     /// The hint if the device belongs to another host.
-    pub identity: &'static str,
+    pub wrong_identity: &'static str,
     /// The hint if the login lacks the permission to fence.
-    pub right: &'static str,
+    pub no_permission: &'static str,
     /// The result if the device works. The device's identity follows it.
-    pub proves: &'static str,
+    pub success_message: &'static str,
 }
 
 /// The BMCs of servers need up to 20 s to power off.
 pub(super) const BMC_POWER_TIMEOUT: Duration = Duration::secs(30);
 
 /// A kind's settings: how they are read and checked.
-pub(crate) trait Kind: Facts + Sized {
+pub(crate) trait DeviceDefinition: DeviceProperties + Sized {
     /// The value of the setting `kind`.
     const NAME: &'static str;
     /// Its own settings, beyond those that every device has.
@@ -138,13 +138,13 @@ pub(crate) trait Kind: Facts + Sized {
     /// The settings as they are written.
     type Raw: DeserializeOwned;
 
-    fn check(raw: &Self::Raw, at: &At<'_>) -> Result<Self, ConfigError>;
+    fn from_raw(raw: &Self::Raw, at: &CheckContext<'_>) -> Result<Self, ConfigError>;
 
     /// Adds the settings that must be the same on all hosts of the cluster. A secret, and the place of a secret, are not among them.
-    fn digest(&self, canonical: &mut Canonical);
+    fn write_digest(&self, canonical: &mut CanonicalHasher);
 
     /// SAFE-4: finds settings with which two devices of this kind would switch the same thing.
-    fn clash(&self, _earlier: &Self, _pair: &Pair<'_>) -> Option<Clash> {
+    fn conflict_with(&self, _earlier: &Self, _pair: &DevicePair<'_>) -> Option<DeviceConflict> {
         None
     }
 
@@ -153,42 +153,47 @@ pub(crate) trait Kind: Facts + Sized {
         None
     }
 
-    fn read(own: ValueDeserializer<'_>, at: &At<'_>) -> Result<Self, ConfigError> {
+    fn read(own: ValueDeserializer<'_>, at: &CheckContext<'_>) -> Result<Self, ConfigError> {
         let raw = Self::Raw::deserialize(own).map_err(|error| at.toml_error(&error))?;
-        Self::check(&raw, at)
+        Self::from_raw(&raw, at)
     }
 }
 
 /// Two devices, the later of which is being read.
-pub(crate) struct Pair<'a> {
+pub(crate) struct DevicePair<'a> {
     /// The names of both.
-    pub(crate) earlier: &'a str,
-    pub(crate) device: &'a str,
+    pub(crate) earlier_name: &'a str,
+    pub(crate) later_name: &'a str,
     /// The host that the earlier one fences.
-    pub(crate) other: &'a str,
-    pub(crate) is_of_one_host: bool,
+    pub(crate) earlier_host: &'a str,
+    pub(crate) is_same_host: bool,
 }
 
 /// A fault that the configuration of two devices has together.
-pub(crate) struct Clash {
+pub(crate) struct DeviceConflict {
     /// The setting of the later device that the user has to correct.
     pub(crate) setting: &'static str,
-    pub(crate) what: String,
+    pub(crate) message: String,
     pub(crate) help: &'static str,
 }
 
-impl Pair<'_> {
+impl DevicePair<'_> {
     /// The fault that a device of another host has the same `what`.
-    pub(crate) fn shares(&self, what: &str, setting: &'static str, help: &'static str) -> Option<Clash> {
-        let (device, earlier, other) = (self.device, self.earlier, self.other);
+    pub(crate) fn shared_target_conflict(
+        &self,
+        what: &str,
+        setting: &'static str,
+        help: &'static str,
+    ) -> Option<DeviceConflict> {
+        let (device, earlier, other) = (self.later_name, self.earlier_name, self.earlier_host);
         let what =
             format!("device `{device}` has the same {what} as `{earlier}`, which fences host `{other}`");
-        (!self.is_of_one_host).then_some(Clash { setting, what, help })
+        (!self.is_same_host).then_some(DeviceConflict { setting, message: what, help })
     }
 
     /// The fault that the same device is configured twice.
-    pub(crate) fn repeats(&self, setting: &'static str, help: &'static str) -> Clash {
-        let what = format!("device `{}` is the same as `{}`", self.device, self.earlier);
-        Clash { setting, what, help }
+    pub(crate) fn duplicate_conflict(&self, setting: &'static str, help: &'static str) -> DeviceConflict {
+        let what = format!("device `{}` is the same as `{}`", self.later_name, self.earlier_name);
+        DeviceConflict { setting, message: what, help }
     }
 }

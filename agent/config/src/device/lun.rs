@@ -4,13 +4,13 @@ use palisade_ladder::FenceEffect;
 use palisade_proto::Duration;
 use serde::Deserialize;
 
-use super::kind::{Advice, Clash, Facts, Kind, Pair};
-use super::ssh::{self, RawSsh, Ssh};
-use super::written::At;
-use crate::canonical::Canonical;
+use super::kind::{DeviceConflict, DeviceDefinition, DeviceHints, DevicePair, DeviceProperties};
+use super::raw::CheckContext;
+use super::ssh::{self, RawSsh, SshSettings};
+use crate::canonical::CanonicalHasher;
+use crate::config_reader::{ConfigReader, SpannedText, printable};
 use crate::error::ConfigError;
 use crate::setting::Setting;
-use crate::source::{Source, Text, shown};
 
 /// Of a name in iSCSI (RFC 3720, section 3.2.6.1).
 const NAME_MAX: usize = 223;
@@ -20,7 +20,7 @@ const NAME_MAX: usize = 223;
 #[non_exhaustive]
 pub struct Lun {
     /// The machine that serves the LUNs.
-    pub ssh: Ssh,
+    pub ssh: SshSettings,
     /// The software that serves the LUNs.
     pub target: LunTarget,
     /// The target's iSCSI name, in lower case. Like the initiator's name, it has no character that a shell would interpret.
@@ -48,20 +48,20 @@ impl LunTarget {
     }
 }
 
-impl Facts for Lun {
+impl DeviceProperties for Lun {
     fn effect(&self) -> FenceEffect {
         FenceEffect::Storage
     }
 
-    fn place(&self) -> String {
+    fn location(&self) -> String {
         self.ssh.to_string()
     }
 
-    fn advice(&self) -> Advice {
-        ssh::ADVICE
+    fn hints(&self) -> DeviceHints {
+        ssh::HINTS
     }
 
-    fn ssh(&self) -> Option<&Ssh> {
+    fn ssh(&self) -> Option<&SshSettings> {
         Some(&self.ssh)
     }
 }
@@ -69,38 +69,38 @@ impl Facts for Lun {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Raw {
-    ssh: Option<Text>,
-    identity: Option<Text>,
-    known_hosts: Option<Text>,
-    target: Option<Text>,
-    iqn: Option<Text>,
-    initiator: Option<Text>,
+    ssh: Option<SpannedText>,
+    identity: Option<SpannedText>,
+    known_hosts: Option<SpannedText>,
+    target: Option<SpannedText>,
+    iqn: Option<SpannedText>,
+    initiator: Option<SpannedText>,
 }
 
-impl Kind for Lun {
+impl DeviceDefinition for Lun {
     const NAME: &'static str = "lun";
     const SETTINGS: &'static [Setting] = &[
         ssh::SSH,
         ssh::IDENTITY,
         ssh::KNOWN_HOSTS,
-        Setting::needed("target", "tgt or lio", "\"lio\"")
-            .means("the iSCSI target software: tgt (scsi-target-utils) or lio (the kernel)"),
-        Setting::needed("iqn", "iSCSI name", "\"iqn.2026-01.example:store\"")
-            .means("the target's iSCSI name"),
-        Setting::needed("initiator", "iSCSI name", "\"iqn.2026-01.example:b\"")
-            .means("the fenced host's name in /etc/iscsi/initiatorname.iscsi"),
+        Setting::required("target", "tgt or lio", "\"lio\"")
+            .with_description("the iSCSI target software: tgt (scsi-target-utils) or lio (the kernel)"),
+        Setting::required("iqn", "iSCSI name", "\"iqn.2026-01.example:store\"")
+            .with_description("the target's iSCSI name"),
+        Setting::required("initiator", "iSCSI name", "\"iqn.2026-01.example:b\"")
+            .with_description("the fenced host's name in /etc/iscsi/initiatorname.iscsi"),
     ];
     const DEADLINE: Duration = Duration::secs(6);
 
     type Raw = Raw;
 
-    fn check(raw: &Raw, at: &At<'_>) -> Result<Self, ConfigError> {
+    fn from_raw(raw: &Raw, at: &CheckContext<'_>) -> Result<Self, ConfigError> {
         let login = RawSsh { ssh: &raw.ssh, identity: &raw.identity, known_hosts: &raw.known_hosts };
-        let ssh = at.ssh(&login)?;
+        let ssh = at.read_ssh(&login)?;
         let targets = [LunTarget::Tgt, LunTarget::Lio].map(|target| (target.name(), target));
-        let target = at.choice(at.needed("target", &raw.target)?, "kind of iSCSI target", &targets)?;
-        let iqn = at.iscsi_name(at.needed("iqn", &raw.iqn)?)?;
-        let initiator = at.needed("initiator", &raw.initiator)?;
+        let target = at.read_choice(at.require("target", &raw.target)?, "kind of iSCSI target", &targets)?;
+        let iqn = at.iscsi_name(at.require("iqn", &raw.iqn)?)?;
+        let initiator = at.require("initiator", &raw.initiator)?;
         let name = at.iscsi_name(initiator)?;
         if name == iqn {
             let help =
@@ -114,28 +114,30 @@ impl Kind for Lun {
         Ok(Self { ssh, target, iqn, initiator: name })
     }
 
-    fn digest(&self, canonical: &mut Canonical) {
-        canonical.text(Self::NAME);
-        canonical.text(&self.ssh.address.to_string());
+    fn write_digest(&self, canonical: &mut CanonicalHasher) {
+        canonical.write_text(Self::NAME);
+        canonical.write_text(&self.ssh.address.to_string());
         for text in [self.target.name(), &self.iqn, &self.initiator] {
-            canonical.text(text);
+            canonical.write_text(text);
         }
     }
 
     /// An initiator is one host's, at whatever target.
-    fn clash(&self, earlier: &Self, pair: &Pair<'_>) -> Option<Clash> {
-        if !pair.is_of_one_host {
+    fn conflict_with(&self, earlier: &Self, pair: &DevicePair<'_>) -> Option<DeviceConflict> {
+        if !pair.is_same_host {
             let same = self.initiator == earlier.initiator;
             let help = "write the initiator of the fenced host";
-            return same.then(|| pair.shares("initiator", "initiator", help)).flatten();
+            return same.then(|| pair.shared_target_conflict("initiator", "initiator", help)).flatten();
         }
         let again = self.ssh.address == earlier.ssh.address && self.iqn == earlier.iqn;
-        again.then(|| pair.repeats("initiator", "correct `iqn`, or remove one of the two equal devices"))
+        again.then(|| {
+            pair.duplicate_conflict("initiator", "correct `iqn`, or remove one of the two equal devices")
+        })
     }
 }
 
-impl Source<'_> {
-    fn iscsi_name(&self, text: &Text) -> Result<String, ConfigError> {
+impl ConfigReader<'_> {
+    fn iscsi_name(&self, text: &SpannedText) -> Result<String, ConfigError> {
         let name = text.get_ref();
         let plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b".-:".contains(&byte);
         let kind =
@@ -143,7 +145,7 @@ impl Source<'_> {
         if kind && name.len() <= NAME_MAX && name.bytes().all(plain) {
             return Ok(name.clone());
         }
-        let what = format!("`{}` is not a valid iSCSI name", shown(name));
+        let what = format!("`{}` is not a valid iSCSI name", printable(name));
         Err(self.error(text.span(), what, "write a name such as \"iqn.2026-01.example:b\", in lower case"))
     }
 }

@@ -7,13 +7,13 @@ use palisade_proto::Duration;
 use serde::Deserialize;
 use toml::Spanned;
 
-use super::kind::{Advice, Clash, Facts, Kind, Pair};
-use super::ssh::{self, RawSsh, Ssh};
-use super::written::At;
-use crate::canonical::Canonical;
+use super::kind::{DeviceConflict, DeviceDefinition, DeviceHints, DevicePair, DeviceProperties};
+use super::raw::CheckContext;
+use super::ssh::{self, RawSsh, SshSettings};
+use crate::canonical::CanonicalHasher;
+use crate::config_reader::SpannedText;
 use crate::error::ConfigError;
 use crate::setting::Setting;
-use crate::source::Text;
 
 const WITHOUT_ON: &str = "needed without `on`";
 
@@ -22,64 +22,66 @@ const WITHOUT_ON: &str = "needed without `on`";
 #[non_exhaustive]
 pub struct Nft {
     /// The machine whose firewall blocks the host. `None`: every other host of the cluster blocks the host in its own firewall.
-    pub ssh: Option<Ssh>,
+    pub ssh: Option<SshSettings>,
     /// The blocked addresses: sorted, at least one, each of a single host. No two hosts have the same address.
     pub addresses: Vec<IpAddr>,
 }
 
-impl Facts for Nft {
+impl DeviceProperties for Nft {
     fn effect(&self) -> FenceEffect {
         FenceEffect::Network
     }
 
-    fn place(&self) -> String {
-        self.ssh.as_ref().map_or_else(|| "all other hosts".to_owned(), Ssh::to_string)
+    fn location(&self) -> String {
+        self.ssh.as_ref().map_or_else(|| "all other hosts".to_owned(), SshSettings::to_string)
     }
 
-    fn advice(&self) -> Advice {
-        if self.is_wall() {
-            return Advice {
-                silent: "Check that /bin/sh is installed on this host",
-                identity: "correct the device's `addresses`",
-                right: "install nftables on each host, and run this command as root",
-                proves: "this host has permission to change its firewall rules:",
+    fn hints(&self) -> DeviceHints {
+        if self.is_peer_firewall() {
+            return DeviceHints {
+                no_answer: "Check that /bin/sh is installed on this host",
+                wrong_identity: "correct the device's `addresses`",
+                no_permission: "install nftables on each host, and run this command as root",
+                success_message: "this host has permission to change its firewall rules:",
             };
         }
-        ssh::ADVICE
+        ssh::HINTS
     }
 
-    fn cuts(&self) -> Vec<IpAddr> {
+    fn blocked_addresses(&self) -> Vec<IpAddr> {
         self.addresses.clone()
     }
 
-    fn ssh(&self) -> Option<&Ssh> {
+    fn ssh(&self) -> Option<&SshSettings> {
         self.ssh.as_ref()
     }
 
-    fn is_wall(&self) -> bool {
+    fn is_peer_firewall(&self) -> bool {
         self.ssh.is_none()
     }
 
-    fn needs_an_agent(&self) -> Option<&'static str> {
-        self.is_wall().then_some("only the agents of the other hosts can use this device")
+    fn agent_only_reason(&self) -> Option<&'static str> {
+        self.is_peer_firewall().then_some("only the agents of the other hosts can use this device")
     }
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Raw {
-    on: Option<Text>,
-    ssh: Option<Text>,
-    identity: Option<Text>,
-    known_hosts: Option<Text>,
-    addresses: Option<Spanned<Vec<Text>>>,
+    on: Option<SpannedText>,
+    ssh: Option<SpannedText>,
+    identity: Option<SpannedText>,
+    known_hosts: Option<SpannedText>,
+    addresses: Option<Spanned<Vec<SpannedText>>>,
 }
 
-impl Kind for Nft {
+impl DeviceDefinition for Nft {
     const NAME: &'static str = "nft";
     const SETTINGS: &'static [Setting] = &[
         Setting::new("on", "survivors", "the machine in `ssh` blocks the host", "\"survivors\"")
-            .means("with \"survivors\", all other hosts block the fenced host in their own firewalls"),
+            .with_description(
+                "with \"survivors\", all other hosts block the fenced host in their own firewalls",
+            ),
         ssh::SSH.optional(WITHOUT_ON),
         ssh::IDENTITY.optional(WITHOUT_ON),
         ssh::KNOWN_HOSTS.optional(WITHOUT_ON),
@@ -90,12 +92,12 @@ impl Kind for Nft {
 
     type Raw = Raw;
 
-    fn check(raw: &Raw, at: &At<'_>) -> Result<Self, ConfigError> {
+    fn from_raw(raw: &Raw, at: &CheckContext<'_>) -> Result<Self, ConfigError> {
         let login = RawSsh { ssh: &raw.ssh, identity: &raw.identity, known_hosts: &raw.known_hosts };
         let ssh = match &raw.on {
-            None => Some(at.ssh(&login)?),
+            None => Some(at.read_ssh(&login)?),
             Some(on) => {
-                at.choice(on, "`on`", &[("survivors", ())])?;
+                at.read_choice(on, "`on`", &[("survivors", ())])?;
                 if let Some(written) =
                     [&raw.ssh, &raw.identity, &raw.known_hosts].into_iter().flatten().next()
                 {
@@ -106,24 +108,27 @@ impl Kind for Nft {
                 None
             }
         };
-        let addresses = at.cut_addresses(&raw.addresses, ssh.as_ref())?;
+        let addresses = at.read_blocked_addresses(&raw.addresses, ssh.as_ref())?;
         Ok(Self { ssh, addresses })
     }
 
-    fn digest(&self, canonical: &mut Canonical) {
+    fn write_digest(&self, canonical: &mut CanonicalHasher) {
         match &self.ssh {
-            Some(ssh) => ssh.digest(Self::NAME, &self.addresses, canonical),
+            Some(ssh) => ssh.write_digest(Self::NAME, &self.addresses, canonical),
             None => {
-                canonical.text("wall");
-                canonical.addresses(&self.addresses);
+                canonical.write_text("wall");
+                canonical.write_addresses(&self.addresses);
             }
         }
     }
 
-    fn clash(&self, earlier: &Self, pair: &Pair<'_>) -> Option<Clash> {
-        let both = earlier.is_wall() && self.is_wall();
-        (both && pair.is_of_one_host).then(|| {
-            pair.repeats("on", "write all addresses of the host in one device, and remove the other device")
+    fn conflict_with(&self, earlier: &Self, pair: &DevicePair<'_>) -> Option<DeviceConflict> {
+        let both = earlier.is_peer_firewall() && self.is_peer_firewall();
+        (both && pair.is_same_host).then(|| {
+            pair.duplicate_conflict(
+                "on",
+                "write all addresses of the host in one device, and remove the other device",
+            )
         })
     }
 }

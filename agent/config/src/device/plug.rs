@@ -7,13 +7,13 @@ use palisade_proto::Duration;
 use serde::Deserialize;
 use toml::Spanned;
 
-use super::kind::{Advice, Clash, Facts, Kind, Pair};
-use super::written::At;
-use crate::canonical::Canonical;
+use super::kind::{DeviceConflict, DeviceDefinition, DeviceHints, DevicePair, DeviceProperties};
+use super::raw::CheckContext;
+use crate::canonical::CanonicalHasher;
+use crate::config_reader::{SpannedNumber, SpannedText, printable};
 use crate::error::ConfigError;
 use crate::secret::{RawSecret, SecretRef};
 use crate::setting::Setting;
-use crate::source::{Number, Text, shown};
 
 /// The power socket of a host.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,7 +40,7 @@ pub enum PlugModel {
     Tasmota,
 }
 
-impl Facts for Plug {
+impl DeviceProperties for Plug {
     fn effect(&self) -> FenceEffect {
         FenceEffect::Power
     }
@@ -49,16 +49,16 @@ impl Facts for Plug {
         true
     }
 
-    fn place(&self) -> String {
+    fn location(&self) -> String {
         format!("{} outlet {}", self.address, self.outlet)
     }
 
-    fn advice(&self) -> Advice {
-        Advice {
-            silent: "Check that the address is correct and that the plug is connected to the network",
-            identity: "correct the address, or `mac` if the plug was replaced",
-            right: "enable the plug's local HTTP API, and write the plug's `password` into the configuration",
-            proves: "the plug answers. MAC address:",
+    fn hints(&self) -> DeviceHints {
+        DeviceHints {
+            no_answer: "Check that the address is correct and that the plug is connected to the network",
+            wrong_identity: "correct the address, or `mac` if the plug was replaced",
+            no_permission: "enable the plug's local HTTP API, and write the plug's `password` into the configuration",
+            success_message: "the plug answers. MAC address:",
         }
     }
 
@@ -70,63 +70,65 @@ impl Facts for Plug {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Raw {
-    model: Option<Text>,
-    address: Option<Text>,
-    mac: Option<Text>,
-    outlet: Option<Number>,
+    model: Option<SpannedText>,
+    address: Option<SpannedText>,
+    mac: Option<SpannedText>,
+    outlet: Option<SpannedNumber>,
     password: Option<Spanned<RawSecret>>,
 }
 
-impl Kind for Plug {
+impl DeviceDefinition for Plug {
     const NAME: &'static str = "plug";
     const SETTINGS: &'static [Setting] = &[
-        Setting::needed("model", "shelly or tasmota", "\"shelly\"")
-            .means("the type of the plug: Shelly (from the second generation on) or Tasmota"),
-        Setting::needed("address", "address with port", "\"10.0.0.21:80\"").means("where the plug listens"),
-        Setting::needed("mac", "MAC address", "\"a8:03:2a:b6:36:ec\"")
-            .means("the plug's MAC address, which identifies the plug"),
-        Setting::new("outlet", "1 to 8", "1", "2").means("the outlet, if the plug has several"),
+        Setting::required("model", "shelly or tasmota", "\"shelly\"")
+            .with_description("the type of the plug: Shelly (from the second generation on) or Tasmota"),
+        Setting::required("address", "address with port", "\"10.0.0.21:80\"")
+            .with_description("where the plug listens"),
+        Setting::required("mac", "MAC address", "\"a8:03:2a:b6:36:ec\"")
+            .with_description("the plug's MAC address, which identifies the plug"),
+        Setting::new("outlet", "1 to 8", "1", "2").with_description("the outlet, if the plug has several"),
         Setting::new("password", "secret", "none", "{ file = \"/etc/palisade/plug-b.pass\" }")
-            .means("the password of the plug's user `admin`"),
+            .with_description("the password of the plug's user `admin`"),
     ];
     const DEADLINE: Duration = Duration::secs(4);
 
     type Raw = Raw;
 
-    fn check(raw: &Raw, at: &At<'_>) -> Result<Self, ConfigError> {
+    fn from_raw(raw: &Raw, at: &CheckContext<'_>) -> Result<Self, ConfigError> {
         let models = [("shelly", PlugModel::Shelly), ("tasmota", PlugModel::Tasmota)];
-        let mac = at.needed("mac", &raw.mac)?;
+        let mac = at.require("mac", &raw.mac)?;
         let digits = mac.get_ref().replace([':', '-'], "").to_ascii_lowercase();
         if digits.len() != 12 || !digits.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-            let what = format!("`{}` is not a valid MAC address", shown(mac.get_ref()));
+            let what = format!("`{}` is not a valid MAC address", printable(mac.get_ref()));
             return Err(at.error(
                 mac.span(),
                 what,
                 "write the MAC address on the plug's label or in its web page",
             ));
         }
-        let outlet = raw.outlet.as_ref().map(|outlet| at.number(outlet, 1..=8, "outlet")).transpose()?;
+        let outlet = raw.outlet.as_ref().map(|outlet| at.read_number(outlet, 1..=8, "outlet")).transpose()?;
         Ok(Self {
-            model: at.choice(at.needed("model", &raw.model)?, "plug model", &models)?,
-            address: at.address(at.needed("address", &raw.address)?, "plug address")?,
+            model: at.read_choice(at.require("model", &raw.model)?, "plug model", &models)?,
+            address: at.read_address(at.require("address", &raw.address)?, "plug address")?,
             mac: DeviceIdentity(digits),
             outlet: outlet.unwrap_or(1),
-            password: raw.password.as_ref().map(|password| at.secret(password)).transpose()?,
+            password: raw.password.as_ref().map(|password| at.read_secret(password)).transpose()?,
         })
     }
 
-    fn digest(&self, canonical: &mut Canonical) {
-        canonical.text(Self::NAME);
-        canonical.text(&self.address.to_string());
-        canonical.text(&self.mac.0);
-        canonical.number(u64::from(self.outlet));
+    fn write_digest(&self, canonical: &mut CanonicalHasher) {
+        canonical.write_text(Self::NAME);
+        canonical.write_text(&self.address.to_string());
+        canonical.write_text(&self.mac.0);
+        canonical.write_number(u64::from(self.outlet));
     }
 
-    fn clash(&self, earlier: &Self, pair: &Pair<'_>) -> Option<Clash> {
+    fn conflict_with(&self, earlier: &Self, pair: &DevicePair<'_>) -> Option<DeviceConflict> {
         let same = (&self.mac, self.outlet) == (&earlier.mac, earlier.outlet);
-        let again = || pair.repeats("outlet", "correct `outlet`, or remove one of the two equal devices");
+        let again =
+            || pair.duplicate_conflict("outlet", "correct `outlet`, or remove one of the two equal devices");
         let help = "write the outlet of the fenced host";
-        same.then(|| pair.shares("outlet", "outlet", help).unwrap_or_else(again))
+        same.then(|| pair.shared_target_conflict("outlet", "outlet", help).unwrap_or_else(again))
     }
 
     fn warning(&self) -> Option<String> {

@@ -5,15 +5,15 @@ use palisade_proto::Duration;
 use toml::Spanned;
 use toml::de::{DeValue, ValueDeserializer};
 
-use super::clash::clash;
-use super::written::{At, Common, RawDevice, SETTINGS};
-use super::{Device, DeviceKind, Entry, KINDS, OUTLET_MIN_OFF_TIME};
+use super::conflict::find_conflict;
+use super::raw::{CheckContext, CommonDeviceSettings, RawDevice, SETTINGS};
+use super::{Device, DeviceKind, DeviceKindEntry, KINDS, OUTLET_MIN_OFF_TIME};
+use crate::config_reader::{ConfigReader, SeenValues, printable};
 use crate::error::ConfigError;
 use crate::host::Host;
-use crate::setting::{nearest, one_of};
-use crate::source::{Occurrences, Source, shown};
+use crate::setting::{closest_names, format_choices};
 use crate::storage::Storage;
-use crate::timing::Settings;
+use crate::timing::SettingSpans;
 
 /// The most devices of a cluster: four for each of 32 hosts.
 pub(crate) const DEVICES_MAX: usize = 128;
@@ -22,35 +22,43 @@ const POWER_TIMEOUT_MAX: Duration = Duration::secs(300);
 /// Every failover waits for `min_off_time`, and no power supply bridges this long.
 const MIN_OFF_TIME_MAX: Duration = Duration::secs(60);
 
-impl Source<'_> {
-    pub(crate) fn devices(
+impl ConfigReader<'_> {
+    pub(crate) fn read_devices(
         &self,
         raw: &[RawDevice<'_>],
         hosts: &[Host],
         storages: &[Storage],
-        settings: &mut Settings,
+        settings: &mut SettingSpans,
     ) -> Result<Vec<Device>, ConfigError> {
         if let Some(device) = raw.get(DEVICES_MAX) {
             let help = "remove some devices: a host needs no more than four";
             return Err(self.error(
-                device.own.span(),
+                device.kind_settings.span(),
                 format!("the file has more than {DEVICES_MAX} devices"),
                 help,
             ));
         }
-        let mut names = Occurrences::new();
+        let mut names = SeenValues::new();
         let mut devices: Vec<Device> = Vec::with_capacity(raw.len());
         for raw in raw {
             let common = &raw.common;
-            let name = self.label(&common.name, "device")?;
+            let name = self.read_safe_name(&common.name, "device")?;
             let help = "write another name";
-            self.once(&mut names, name.clone(), common.name.span(), &format!("device `{name}`"), help)?;
+            self.check_unique(
+                &mut names,
+                name.clone(),
+                common.name.span(),
+                &format!("device `{name}`"),
+                help,
+            )?;
             let device = self.device(raw, name, hosts, storages)?;
             for earlier in &devices {
-                let other =
-                    hosts.iter().find(|host| host.id == earlier.fences).map_or("", |host| host.name.as_str());
-                if let Some(clash) = clash(earlier, &device, other) {
-                    return Err(self.error(raw.place(clash.setting), clash.what, clash.help));
+                let other = hosts
+                    .iter()
+                    .find(|host| host.id == earlier.target_host)
+                    .map_or("", |host| host.name.as_str());
+                if let Some(clash) = find_conflict(earlier, &device, other) {
+                    return Err(self.error(raw.span_or_name(clash.setting), clash.message, clash.help));
                 }
                 self.of_one_effect(earlier, &device, raw)?;
                 self.of_one_opener(earlier, &device, raw)?;
@@ -77,46 +85,47 @@ impl Source<'_> {
     ) -> Result<Device, ConfigError> {
         let common = &raw.common;
         let kinds: Vec<_> = KINDS.iter().map(|entry| (entry.name, entry)).collect();
-        let entry = self.choice(&common.kind, "kind of device", &kinds)?;
-        let host = self.reference(&common.fences, "host", hosts, |host| host.name.as_str())?;
-        let level = common.level.as_ref().map_or(Ok(1), |level| self.number(level, 1..=9, "device level"))?;
-        let deadline = self.duration_or(common.deadline.as_ref(), entry.deadline)?;
+        let entry = self.read_choice(&common.kind, "kind of device", &kinds)?;
+        let host = self.resolve_name(&common.fences, "host", hosts, |host| host.name.as_str())?;
+        let level =
+            common.level.as_ref().map_or(Ok(1), |level| self.read_number(level, 1..=9, "device level"))?;
+        let deadline = self.read_duration_or(common.deadline.as_ref(), entry.default_answer_timeout)?;
         let retries = common.retries.as_ref();
-        let retries =
-            retries.map_or(Ok(entry.retries), |tries| self.number(tries, 1..=10, "device retries"))?;
+        let retries = retries
+            .map_or(Ok(entry.default_max_tries), |tries| self.read_number(tries, 1..=10, "device retries"))?;
         self.only_settings_of(entry, raw)?;
-        let at = At { source: *self, common, host, hosts, storages };
-        let own = Spanned::new(raw.own.span(), DeValue::Table(raw.own.get_ref().clone()));
+        let at = CheckContext { reader: *self, common, host, hosts, storages };
+        let own = Spanned::new(raw.kind_settings.span(), DeValue::Table(raw.kind_settings.get_ref().clone()));
         let kind = (entry.read)(ValueDeserializer::from(own), &at)?;
         let effect = kind.effect();
         let race = self.race(common, effect)?;
         let storage = self.taken_storage(entry, &at, effect)?;
         let power_timeout =
-            self.power_timeout(common, Device::usual_power_timeout(&kind, deadline), deadline)?;
+            self.power_timeout(common, Device::default_power_timeout(&kind, deadline), deadline)?;
         let min_off_time = self.min_off_time(common, &kind)?;
         Ok(Device {
             name,
-            fences: host.id,
+            target_host: host.id,
             level,
-            deadline,
+            answer_timeout: deadline,
             power_timeout,
             min_off_time,
-            retries,
+            max_tries: retries,
             effect,
-            race,
-            storage,
+            races_with_power: race,
+            blocked_storages: storage,
             kind,
         })
     }
 
     fn power_timeout(
         &self,
-        raw: &Common,
+        raw: &CommonDeviceSettings,
         usual: Duration,
         deadline: Duration,
     ) -> Result<Duration, ConfigError> {
         let Some(written) = &raw.power_timeout else { return Ok(usual) };
-        let timeout = self.duration_or(Some(written), usual)?;
+        let timeout = self.read_duration_or(Some(written), usual)?;
         if usual == Duration(0) {
             let what = "`power_timeout` cannot be used with a device that isolates a host";
             return Err(self.error(
@@ -138,32 +147,34 @@ impl Source<'_> {
         Ok(timeout)
     }
 
-    fn min_off_time(&self, raw: &Common, kind: &DeviceKind) -> Result<Duration, ConfigError> {
+    fn min_off_time(&self, raw: &CommonDeviceSettings, kind: &DeviceKind) -> Result<Duration, ConfigError> {
         let Some(written) = &raw.min_off_time else { return Ok(Device::default_min_off_time(kind)) };
         if kind.effect() != FenceEffect::Power {
             let what = "`min_off_time` cannot be used with a device that isolates a host";
             return Err(self.error(written.span(), what, "remove `min_off_time`"));
         }
-        self.time_within(written, Duration(0)..=MIN_OFF_TIME_MAX, OUTLET_MIN_OFF_TIME)
+        self.read_duration_within(written, Duration(0)..=MIN_OFF_TIME_MAX, OUTLET_MIN_OFF_TIME)
     }
 
     /// A setting of another kind of device would be believed to do something.
-    fn only_settings_of(&self, entry: &Entry, raw: &RawDevice<'_>) -> Result<(), ConfigError> {
+    fn only_settings_of(&self, entry: &DeviceKindEntry, raw: &RawDevice<'_>) -> Result<(), ConfigError> {
         let is_own = |key: &str| entry.settings.iter().any(|setting| setting.name == key);
-        let Some(key) = raw.own.get_ref().keys().find(|key| !is_own(key.get_ref())) else { return Ok(()) };
+        let Some(key) = raw.kind_settings.get_ref().keys().find(|key| !is_own(key.get_ref())) else {
+            return Ok(());
+        };
         let names = || SETTINGS.iter().chain(entry.settings).map(|setting| setting.name);
         let what = format!(
             "`{}` is not a valid setting of a device of kind \"{}\"",
-            shown(key.get_ref()),
+            printable(key.get_ref()),
             entry.name
         );
         let own: Vec<&str> = entry.settings.iter().map(|setting| setting.name).collect();
-        let help = match nearest(key.get_ref(), names()).as_slice() {
-            near @ [_, ..] => format!("did you mean {}?", one_of(near)),
+        let help = match closest_names(key.get_ref(), names()).as_slice() {
+            near @ [_, ..] => format!("did you mean {}?", format_choices(near)),
             [] if own.is_empty() => {
                 format!(
                     "remove `{}`, because this kind of device has no settings of its own",
-                    shown(key.get_ref())
+                    printable(key.get_ref())
                 )
             }
             [] => format!("valid settings of this kind of device are: {}", own.join(", ")),
@@ -172,7 +183,7 @@ impl Source<'_> {
         Err(self.error(key.span(), what, help).with_excerpt_until(self.text, key.span().end))
     }
 
-    fn race(&self, raw: &Common, effect: FenceEffect) -> Result<bool, ConfigError> {
+    fn race(&self, raw: &CommonDeviceSettings, effect: FenceEffect) -> Result<bool, ConfigError> {
         let race = raw.race.as_ref().filter(|race| *race.get_ref());
         match race {
             Some(race) if effect == FenceEffect::Power => {
@@ -187,28 +198,30 @@ impl Source<'_> {
 
     fn taken_storage(
         &self,
-        entry: &Entry,
-        at: &At<'_>,
+        entry: &DeviceKindEntry,
+        at: &CheckContext<'_>,
         effect: FenceEffect,
     ) -> Result<Vec<String>, ConfigError> {
         let raw = at.common;
         let mut taken = Vec::new();
         for text in &raw.storage {
             taken.push(
-                self.reference(text, "storage", at.storages, |storage| storage.name.as_str())?.name.clone(),
+                self.resolve_name(text, "storage", at.storages, |storage| storage.name.as_str())?
+                    .name
+                    .clone(),
             );
         }
         match (effect, raw.storage.first()) {
             (FenceEffect::Storage, None) => {
                 let help = "add `storage`, the list of storages from which this device blocks the host";
-                let name = shown(raw.name.get_ref());
+                let name = printable(raw.name.get_ref());
                 let what = format!("device `{name}` has no `storage`");
                 Err(self.error(raw.name.span(), what, help))
             }
             (FenceEffect::Power | FenceEffect::Network, Some(text)) => {
                 let what = format!(
                     "`storage` cannot be used with device `{}`, because this device does not block the host from storage",
-                    shown(raw.name.get_ref())
+                    printable(raw.name.get_ref())
                 );
                 let help = match entry.settings.iter().any(|setting| setting.name == "proof") {
                     true => "remove `storage`, or write proof = \"storage_revoked\"",
@@ -227,7 +240,7 @@ impl Source<'_> {
         device: &Device,
         raw: &RawDevice<'_>,
     ) -> Result<(), ConfigError> {
-        if earlier.fences != device.fences || earlier.effect == device.effect {
+        if earlier.target_host != device.target_host || earlier.effect == device.effect {
             return Ok(());
         }
         if earlier.level == device.level {
@@ -256,7 +269,7 @@ impl Source<'_> {
                 if earlier.effect == FenceEffect::Storage { &device.name } else { &earlier.name },
             );
             let help = format!("remove device `{}` or `{}`", earlier.name, device.name);
-            return Err(self.error(raw.place("proof"), what, help));
+            return Err(self.error(raw.span_or_name("proof"), what, help));
         }
         Ok(())
     }
@@ -269,9 +282,9 @@ impl Source<'_> {
         raw: &RawDevice<'_>,
     ) -> Result<(), ConfigError> {
         let isolate = earlier.effect != FenceEffect::Power && device.effect != FenceEffect::Power;
-        if earlier.fences != device.fences
+        if earlier.target_host != device.target_host
             || !isolate
-            || earlier.kind.opened_by_its_host() == device.kind.opened_by_its_host()
+            || earlier.kind.is_unfenced_by_own_host() == device.kind.is_unfenced_by_own_host()
         {
             return Ok(());
         }

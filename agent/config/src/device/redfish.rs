@@ -8,14 +8,16 @@ use palisade_proto::Duration;
 use serde::Deserialize;
 use toml::Spanned;
 
-use super::kind::{Advice, BMC_POWER_TIMEOUT, Clash, Facts, Kind, Pair};
-use super::written::At;
-use crate::canonical::Canonical;
+use super::kind::{
+    BMC_POWER_TIMEOUT, DeviceConflict, DeviceDefinition, DeviceHints, DevicePair, DeviceProperties,
+};
+use super::raw::CheckContext;
+use crate::canonical::CanonicalHasher;
+use crate::config_reader::{ConfigReader, SpannedText, printable};
 use crate::error::ConfigError;
-use crate::machine::{hex, hex_digits, is_blank};
+use crate::machine::{hex_digits, is_blank_uuid, parse_hex};
 use crate::secret::{RawSecret, SecretRef};
 use crate::setting::Setting;
-use crate::source::{Source, Text, shown};
 
 /// More than any service knows.
 const USER_MAX: usize = 256;
@@ -33,7 +35,7 @@ pub struct Redfish {
     /// Where the service listens.
     pub address: SocketAddr,
     /// How the service proves that it is the right one. `None`: plain HTTP, for which the configuration must ask explicitly.
-    pub tls: Option<Tls>,
+    pub tls: Option<RedfishTls>,
     /// The user name, which has no colon, because a colon separates the name from the password (RFC 7617, section 2).
     pub user: String,
     /// Where the user's password is stored.
@@ -52,11 +54,11 @@ pub struct Redfish {
 /// Which certificates of a service are accepted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Tls {
+pub struct RedfishTls {
     /// The PEM file with the certificates of the CA, or with the service's own certificate.
     pub ca: PathBuf,
     /// The name in the service's certificate. The default is the address of the service.
-    pub name: String,
+    pub server_name: String,
 }
 
 /// How to log in to a Redfish service (DSP0266 section 13.3).
@@ -70,7 +72,7 @@ pub enum RedfishAuth {
     Basic,
 }
 
-impl Facts for Redfish {
+impl DeviceProperties for Redfish {
     fn power_timeout(&self) -> Duration {
         BMC_POWER_TIMEOUT
     }
@@ -79,16 +81,16 @@ impl Facts for Redfish {
         FenceEffect::Power
     }
 
-    fn place(&self) -> String {
+    fn location(&self) -> String {
         self.address.to_string()
     }
 
-    fn advice(&self) -> Advice {
-        Advice {
-            silent: "Check that the address is correct and that Redfish is enabled in the BMC",
-            identity: "correct the address, or `uuid` or `serial` if the mainboard was replaced",
-            right: "give the account operator privilege in the BMC, and check that the BMC supports ForceOff",
-            proves: "login and privilege are correct. Identity:",
+    fn hints(&self) -> DeviceHints {
+        DeviceHints {
+            no_answer: "Check that the address is correct and that Redfish is enabled in the BMC",
+            wrong_identity: "correct the address, or `uuid` or `serial` if the mainboard was replaced",
+            no_permission: "give the account operator privilege in the BMC, and check that the BMC supports ForceOff",
+            success_message: "login and privilege are correct. Identity:",
         }
     }
 
@@ -108,71 +110,71 @@ impl Facts for Redfish {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Raw {
-    address: Option<Text>,
-    user: Option<Text>,
+    address: Option<SpannedText>,
+    user: Option<SpannedText>,
     password: Option<Spanned<RawSecret>>,
-    auth: Option<Text>,
-    ca: Option<Text>,
-    tls_name: Option<Text>,
+    auth: Option<SpannedText>,
+    ca: Option<SpannedText>,
+    tls_name: Option<SpannedText>,
     insecure_http: Option<Spanned<bool>>,
-    system: Option<Text>,
-    uuid: Option<Text>,
-    serial: Option<Text>,
+    system: Option<SpannedText>,
+    uuid: Option<SpannedText>,
+    serial: Option<SpannedText>,
 }
 
-impl Kind for Redfish {
+impl DeviceDefinition for Redfish {
     const NAME: &'static str = "redfish";
     const SETTINGS: &'static [Setting] = &[
-        Setting::needed("address", "address with port", "\"10.0.0.11:443\"")
-            .means("where the BMC's Redfish service listens"),
-        Setting::needed("user", "text", "\"palisade\"").means("the user name"),
-        Setting::needed("password", "secret", "{ file = \"/etc/palisade/bmc-b.pass\" }")
-            .means("the user's password"),
+        Setting::required("address", "address with port", "\"10.0.0.11:443\"")
+            .with_description("where the BMC's Redfish service listens"),
+        Setting::required("user", "text", "\"palisade\"").with_description("the user name"),
+        Setting::required("password", "secret", "{ file = \"/etc/palisade/bmc-b.pass\" }")
+            .with_description("the user's password"),
         Setting::new("auth", "session or basic", "session", "\"basic\"")
-            .means("log in once (session) or with each request (basic)"),
-        Setting::needed("ca", "path", "\"/etc/palisade/bmc-ca.pem\"")
-            .means("PEM file with the certificate of the CA that signed the BMC's certificate, or with the BMC's own certificate"),
+            .with_description("log in once (session) or with each request (basic)"),
+        Setting::required("ca", "path", "\"/etc/palisade/bmc-ca.pem\"")
+            .with_description("PEM file with the certificate of the CA that signed the BMC's certificate, or with the BMC's own certificate"),
         Setting::new("tls_name", "name or address", "the address", "\"bmc-b.lan\"")
-            .means("the name in the BMC's certificate"),
+            .with_description("the name in the BMC's certificate"),
         Setting::new("insecure_http", "true or false", "false", "true")
-            .means("use plain HTTP instead of HTTPS, without `ca`. The password is sent unencrypted"),
+            .with_description("use plain HTTP instead of HTTPS, without `ca`. The password is sent unencrypted"),
         Setting::new("system", "path", "the system that has the host's UUID", "\"/redfish/v1/Systems/1\"")
-            .means("the path of the host's system in the Redfish service. Needed only if several systems have the same UUID"),
+            .with_description("the path of the host's system in the Redfish service. Needed only if several systems have the same UUID"),
         Setting::new("uuid", "UUID", "the host's `machine`", "\"4c4c4544-0051-3510-8052-b4c04f4d3132\"")
-            .means("the system's UUID, as the Redfish service reports it. If the system has none: the UUID of the service"),
-        Setting::new("serial", "text", "none", "\"HA19070097\"").means("the system's serial number, which then identifies it instead of a UUID"),
+            .with_description("the system's UUID, as the Redfish service reports it. If the system has none: the UUID of the service"),
+        Setting::new("serial", "text", "none", "\"HA19070097\"").with_description("the system's serial number, which then identifies it instead of a UUID"),
     ];
     /// TLS, a login, a reading and the order take some BMCs seconds.
     const DEADLINE: Duration = Duration::secs(6);
 
     type Raw = Raw;
 
-    fn check(raw: &Raw, at: &At<'_>) -> Result<Self, ConfigError> {
-        let address = at.address(at.needed("address", &raw.address)?, "Redfish address")?;
-        let written_user = at.needed("user", &raw.user)?;
+    fn from_raw(raw: &Raw, at: &CheckContext<'_>) -> Result<Self, ConfigError> {
+        let address = at.read_address(at.require("address", &raw.address)?, "Redfish address")?;
+        let written_user = at.require("user", &raw.user)?;
         let user = written_user.get_ref();
         // RFC 7617, section 2: a name with a colon cannot be told from the password.
         if !(1..=USER_MAX).contains(&user.len())
             || user.chars().any(|character| character == ':' || character.is_control())
         {
-            let what = format!("`{}` is not a valid Redfish user name", shown(user));
+            let what = format!("`{}` is not a valid Redfish user name", printable(user));
             let help = "use 1 to 256 characters without a colon";
             return Err(at.error(written_user.span(), what, help));
         }
         let ways = [("session", RedfishAuth::Session), ("basic", RedfishAuth::Basic)];
-        let auth = raw.auth.as_ref().map(|text| at.choice(text, "`auth`", &ways)).transpose()?;
+        let auth = raw.auth.as_ref().map(|text| at.read_choice(text, "`auth`", &ways)).transpose()?;
         let system = match &raw.system {
             Some(text) if !is_service_path(text.get_ref()) => {
-                let what = format!("`{}` is not a valid path of a Redfish system", shown(text.get_ref()));
+                let what = format!("`{}` is not a valid path of a Redfish system", printable(text.get_ref()));
                 let help = "write the system's @odata.id, such as \"/redfish/v1/Systems/1\"";
                 return Err(at.error(text.span(), what, help));
             }
             system => system.as_ref().map(|text| text.get_ref().clone()),
         };
-        let uuid = at.machine_uuid(raw.uuid.as_ref())?;
+        let uuid = at.read_machine_uuid(raw.uuid.as_ref())?;
         let serial = raw.serial.as_ref().map(|text| at.serial(text, raw.uuid.is_some())).transpose()?;
         let tls = at.tls(raw, address)?;
-        let password = at.secret(at.needed("password", &raw.password)?)?;
+        let password = at.read_secret(at.require("password", &raw.password)?)?;
         Ok(Self {
             address,
             tls,
@@ -185,31 +187,33 @@ impl Kind for Redfish {
         })
     }
 
-    fn digest(&self, canonical: &mut Canonical) {
-        canonical.text(Self::NAME);
-        canonical.text(&self.address.to_string());
-        canonical.text(&self.uuid.0);
-        canonical.text(self.system.as_deref().unwrap_or_default());
-        canonical.text(self.tls.as_ref().map_or("", |tls| &tls.name));
-        canonical.number(match self.auth {
+    fn write_digest(&self, canonical: &mut CanonicalHasher) {
+        canonical.write_text(Self::NAME);
+        canonical.write_text(&self.address.to_string());
+        canonical.write_text(&self.uuid.0);
+        canonical.write_text(self.system.as_deref().unwrap_or_default());
+        canonical.write_text(self.tls.as_ref().map_or("", |tls| &tls.server_name));
+        canonical.write_number(match self.auth {
             RedfishAuth::Session => 0,
             RedfishAuth::Basic => 1,
         });
-        self.serial.iter().for_each(|serial| canonical.text(&serial.0));
+        self.serial.iter().for_each(|serial| canonical.write_text(&serial.0));
     }
 
     /// A chassis of several systems has one service; the UUID tells them apart.
-    fn clash(&self, earlier: &Self, pair: &Pair<'_>) -> Option<Clash> {
+    fn conflict_with(&self, earlier: &Self, pair: &DevicePair<'_>) -> Option<DeviceConflict> {
         if self.serial.is_some() && self.serial == earlier.serial {
-            return pair.shares(
+            return pair.shared_target_conflict(
                 "serial number",
                 "serial",
                 "write the serial number of the fenced host's system",
             );
         }
         let same = self.uuid.is_same_uuid(&earlier.uuid);
-        same.then(|| pair.shares("system UUID", "uuid", "write the UUID of the fenced host's system"))
-            .flatten()
+        same.then(|| {
+            pair.shared_target_conflict("system UUID", "uuid", "write the UUID of the fenced host's system")
+        })
+        .flatten()
     }
 
     fn warning(&self) -> Option<String> {
@@ -221,14 +225,14 @@ impl Kind for Redfish {
     }
 }
 
-impl At<'_> {
-    fn tls(&self, raw: &Raw, address: SocketAddr) -> Result<Option<Tls>, ConfigError> {
+impl CheckContext<'_> {
+    fn tls(&self, raw: &Raw, address: SocketAddr) -> Result<Option<RedfishTls>, ConfigError> {
         let plain = raw.insecure_http.as_ref().filter(|plain| *plain.get_ref());
         match (&raw.ca, plain) {
             (Some(ca), None) => {
                 let name = raw.tls_name.as_ref().map(|name| self.tls_name(name)).transpose()?;
                 let name = name.unwrap_or_else(|| address.ip().to_string());
-                Ok(Some(Tls { ca: self.absolute(ca)?, name }))
+                Ok(Some(RedfishTls { ca: self.read_absolute_path(ca)?, server_name: name }))
             }
             (None, Some(_)) => Ok(None),
             (Some(_), Some(plain)) => {
@@ -238,21 +242,24 @@ impl At<'_> {
             (None, None) => {
                 let help = "add `ca`, the PEM file of the CA that signed the BMC's certificate. If the BMC has no TLS, add `insecure_http = true`: the \
                             password is then sent unencrypted";
-                Err(self.lacks(&["ca"], help))
+                Err(self.missing_settings_error(&["ca"], help))
             }
         }
     }
 
     /// As the device calls the host's machine: by the UUID that the machine reads of itself, unless another is written.
-    pub(super) fn machine_uuid(&self, written: Option<&Text>) -> Result<DeviceIdentity, ConfigError> {
+    pub(super) fn read_machine_uuid(
+        &self,
+        written: Option<&SpannedText>,
+    ) -> Result<DeviceIdentity, ConfigError> {
         let written = written.map(|text| self.system_uuid(text)).transpose()?;
-        Ok(written.unwrap_or_else(|| DeviceIdentity(hex_digits(self.host.machine.bytes()))))
+        Ok(written.unwrap_or_else(|| DeviceIdentity(hex_digits(self.host.machine_id.bytes()))))
     }
 }
 
-impl Source<'_> {
+impl ConfigReader<'_> {
     /// A host name (RFC 1123 section 2.1) or an address.
-    fn tls_name(&self, text: &Text) -> Result<String, ConfigError> {
+    fn tls_name(&self, text: &SpannedText) -> Result<String, ConfigError> {
         let name = text.get_ref();
         let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b".-:".contains(&byte);
         let is_address = name.parse::<std::net::IpAddr>().is_ok();
@@ -262,11 +269,11 @@ impl Source<'_> {
         {
             return Ok(name.clone());
         }
-        let what = format!("`{}` is not a valid host name", shown(name));
+        let what = format!("`{}` is not a valid host name", printable(name));
         Err(self.error(text.span(), what, "write a host name, or an address without a port"))
     }
 
-    fn serial(&self, text: &Text, has_uuid: bool) -> Result<DeviceIdentity, ConfigError> {
+    fn serial(&self, text: &SpannedText, has_uuid: bool) -> Result<DeviceIdentity, ConfigError> {
         let serial = text.get_ref().trim();
         if has_uuid {
             return Err(self.error(
@@ -279,7 +286,7 @@ impl Source<'_> {
         let is_placeholder =
             !serial.contains(|letter: char| ('1'..='9').contains(&letter)) || "01234567890".contains(serial);
         if is_placeholder || serial.len() > SERIAL_MAX || serial.contains(char::is_control) {
-            let what = format!("`{}` is not a serial number that only one system has", shown(serial));
+            let what = format!("`{}` is not a serial number that only one system has", printable(serial));
             return Err(self.error(
                 text.span(),
                 what,
@@ -289,10 +296,10 @@ impl Source<'_> {
         Ok(DeviceIdentity(serial.to_owned()))
     }
 
-    fn system_uuid(&self, text: &Text) -> Result<DeviceIdentity, ConfigError> {
-        let bytes = hex(&text.get_ref().replace('-', "")).filter(|bytes| !is_blank(bytes));
+    fn system_uuid(&self, text: &SpannedText) -> Result<DeviceIdentity, ConfigError> {
+        let bytes = parse_hex(&text.get_ref().replace('-', "")).filter(|bytes| !is_blank_uuid(bytes));
         bytes.map(|bytes| DeviceIdentity(hex_digits(bytes))).ok_or_else(|| {
-            let what = format!("`{}` is not a valid system UUID", shown(text.get_ref()));
+            let what = format!("`{}` is not a valid system UUID", printable(text.get_ref()));
             let help = "write the UUID that the device reports for the host. A UUID that many mainboards share (all zeros, all ones, 03000200-...) cannot be used";
             self.error(text.span(), what, help)
         })

@@ -4,9 +4,9 @@ use palisade_ladder::FenceEffect;
 use palisade_proto::Duration;
 use serde::Deserialize;
 
-use super::kind::{Advice, Facts, Kind};
-use super::written::At;
-use crate::canonical::Canonical;
+use super::kind::{DeviceDefinition, DeviceHints, DeviceProperties};
+use super::raw::CheckContext;
+use crate::canonical::CanonicalHasher;
 use crate::error::ConfigError;
 use crate::setting::Setting;
 
@@ -19,29 +19,29 @@ pub struct Scsi {
     pub luns: Vec<String>,
 }
 
-impl Facts for Scsi {
+impl DeviceProperties for Scsi {
     fn effect(&self) -> FenceEffect {
         FenceEffect::Storage
     }
 
-    fn place(&self) -> String {
+    fn location(&self) -> String {
         self.luns.join(" ")
     }
 
-    fn advice(&self) -> Advice {
-        Advice {
-            silent: "Check that each path from this host to the logical units works",
-            identity: "correct `luns` of the [[storage]] that the device blocks",
-            right: "run this command as root. For NVMe, the agent's unit needs CAP_SYS_ADMIN (see /usr/share/doc/palisade/manual/reference/isolation.md#nvme)",
-            proves: "the reservation is correct. Disks:",
+    fn hints(&self) -> DeviceHints {
+        DeviceHints {
+            no_answer: "Check that each path from this host to the logical units works",
+            wrong_identity: "correct `luns` of the [[storage]] that the device blocks",
+            no_permission: "run this command as root. For NVMe, the agent's unit needs CAP_SYS_ADMIN (see /usr/share/doc/palisade/manual/reference/isolation.md#nvme)",
+            success_message: "the reservation is correct. Disks:",
         }
     }
 
-    fn opened_by_its_host(&self) -> bool {
+    fn is_unfenced_by_own_host(&self) -> bool {
         true
     }
 
-    fn needs_an_agent(&self) -> Option<&'static str> {
+    fn agent_only_reason(&self) -> Option<&'static str> {
         Some("only the agent of a host that is registered on the disks can use this device")
     }
 }
@@ -51,7 +51,7 @@ impl Facts for Scsi {
 #[serde(deny_unknown_fields)]
 pub(crate) struct Raw {}
 
-impl Kind for Scsi {
+impl DeviceDefinition for Scsi {
     const NAME: &'static str = "scsi";
     const SETTINGS: &'static [Setting] = &[];
     /// A target that aborts what is under way on a slow disk takes its time.
@@ -59,10 +59,10 @@ impl Kind for Scsi {
 
     type Raw = Raw;
 
-    fn check(_: &Raw, at: &At<'_>) -> Result<Self, ConfigError> {
+    fn from_raw(_: &Raw, at: &CheckContext<'_>) -> Result<Self, ConfigError> {
         let mut luns: Vec<String> = Vec::new();
-        for text in at.storage() {
-            let storage = at.reference(text, "storage", at.storages, |storage| storage.name.as_str())?;
+        for text in at.storage_names() {
+            let storage = at.resolve_name(text, "storage", at.storages, |storage| storage.name.as_str())?;
             if storage.luns.is_empty() {
                 let what = format!("storage `{}` has no `luns`", storage.name);
                 let help = "add the logical units to the [[storage]]: luns = [\"naa...\"], or for NVMe luns = [\"uuid...\"]";
@@ -75,8 +75,8 @@ impl Kind for Scsi {
         Ok(Self { luns })
     }
 
-    fn digest(&self, canonical: &mut Canonical) {
-        canonical.text(Self::NAME);
-        canonical.names(&self.luns);
+    fn write_digest(&self, canonical: &mut CanonicalHasher) {
+        canonical.write_text(Self::NAME);
+        canonical.write_names(&self.luns);
     }
 }

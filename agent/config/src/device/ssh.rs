@@ -6,13 +6,13 @@ use std::path::PathBuf;
 
 use toml::Spanned;
 
-use super::kind::Advice;
-use super::written::At;
-use crate::canonical::Canonical;
+use super::kind::DeviceHints;
+use super::raw::CheckContext;
+use crate::canonical::CanonicalHasher;
+use crate::config_reader::{ConfigReader, SpannedText, printable};
 use crate::error::ConfigError;
 use crate::secret::SecretRef;
 use crate::setting::Setting;
-use crate::source::{Source, Text, shown};
 
 /// The most addresses of one host.
 const ADDRESSES_MAX: usize = 64;
@@ -21,49 +21,49 @@ const USER_MAX: usize = 32;
 /// Where an sshd listens unless it is told otherwise.
 const PORT: u16 = 22;
 
-pub(super) const SSH: Setting = Setting::needed("ssh", "USER@ADDRESS", "\"palisade@10.0.0.9\"")
-    .means("the SSH account and address of the machine that blocks the fenced host, such as a router or a storage server");
-pub(super) const IDENTITY: Setting = Setting::needed("identity", "path", "\"/etc/palisade/id_ed25519\"")
-    .means("the file of the SSH private key, without a passphrase");
+pub(super) const SSH: Setting = Setting::required("ssh", "USER@ADDRESS", "\"palisade@10.0.0.9\"")
+    .with_description("the SSH account and address of the machine that blocks the fenced host, such as a router or a storage server");
+pub(super) const IDENTITY: Setting = Setting::required("identity", "path", "\"/etc/palisade/id_ed25519\"")
+    .with_description("the file of the SSH private key, without a passphrase");
 pub(super) const KNOWN_HOSTS: Setting =
-    Setting::needed("known_hosts", "path", "\"/etc/palisade/known_hosts\"")
-        .means("the file with the host key of the host in `ssh`");
-pub(super) const ADDRESSES: Setting = Setting::needed("addresses", "list of addresses", "[\"10.0.0.2\"]")
-    .means("all addresses of the fenced host and its guests that must be blocked");
+    Setting::required("known_hosts", "path", "\"/etc/palisade/known_hosts\"")
+        .with_description("the file with the host key of the host in `ssh`");
+pub(super) const ADDRESSES: Setting = Setting::required("addresses", "list of addresses", "[\"10.0.0.2\"]")
+    .with_description("all addresses of the fenced host and its guests that must be blocked");
 
-pub(super) const ADVICE: Advice = Advice {
-    silent: "Check that the address in `ssh` is correct and that sshd is running on that machine",
-    identity: "correct the address in `ssh`, or `known_hosts` if the machine with this address was replaced",
-    right: "give the SSH account root permission, directly or with `sudo -n`",
-    proves: "SSH login and permission are correct:",
+pub(super) const HINTS: DeviceHints = DeviceHints {
+    no_answer: "Check that the address in `ssh` is correct and that sshd is running on that machine",
+    wrong_identity: "correct the address in `ssh`, or `known_hosts` if the machine with this address was replaced",
+    no_permission: "give the SSH account root permission, directly or with `sudo -n`",
+    success_message: "SSH login and permission are correct:",
 };
 
 /// A login on a machine that blocks a host. The machine is not a host of this cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Ssh {
+pub struct SshSettings {
     /// The user name, which the ssh client never takes for an option.
     pub user: String,
     /// Where the machine's sshd listens.
     pub address: SocketAddr,
     /// The file of the private key. It is always a file, because the ssh client itself reads the key.
-    pub identity: SecretRef,
+    pub identity_file: SecretRef,
     /// The file with the machine's host key. The ssh client splits its options at spaces, and replaces some characters in them, so the
     /// path has only characters that stay as they are.
     pub known_hosts: PathBuf,
 }
 
-impl Ssh {
+impl SshSettings {
     /// Which host enforces, and for whom; not how one logs in there.
-    pub(crate) fn digest(&self, kind: &str, addresses: &[IpAddr], canonical: &mut Canonical) {
-        canonical.text(kind);
-        canonical.text(&self.address.to_string());
-        canonical.addresses(addresses);
+    pub(crate) fn write_digest(&self, kind: &str, addresses: &[IpAddr], canonical: &mut CanonicalHasher) {
+        canonical.write_text(kind);
+        canonical.write_text(&self.address.to_string());
+        canonical.write_addresses(addresses);
     }
 
     /// The machine's name in the file `known_hosts`.
     #[must_use]
-    pub fn known_as(&self) -> String {
+    pub fn known_hosts_name(&self) -> String {
         match (self.address.port(), self.address.ip()) {
             (PORT, ip) => ip.to_string(),
             (port, ip) => format!("[{ip}]:{port}"),
@@ -71,7 +71,7 @@ impl Ssh {
     }
 }
 
-impl fmt::Display for Ssh {
+impl fmt::Display for SshSettings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}@{}", self.user, self.address)
     }
@@ -79,26 +79,26 @@ impl fmt::Display for Ssh {
 
 /// A login as it is written.
 pub(super) struct RawSsh<'a> {
-    pub(super) ssh: &'a Option<Text>,
-    pub(super) identity: &'a Option<Text>,
-    pub(super) known_hosts: &'a Option<Text>,
+    pub(super) ssh: &'a Option<SpannedText>,
+    pub(super) identity: &'a Option<SpannedText>,
+    pub(super) known_hosts: &'a Option<SpannedText>,
 }
 
-impl At<'_> {
-    pub(super) fn ssh(&self, raw: &RawSsh<'_>) -> Result<Ssh, ConfigError> {
-        let (user, address) = self.ssh_login(self.needed("ssh", raw.ssh)?)?;
-        let identity = SecretRef::File(self.plain_path(self.needed("identity", raw.identity)?)?);
-        let known_hosts = self.plain_path(self.needed("known_hosts", raw.known_hosts)?)?;
-        Ok(Ssh { user, address, identity, known_hosts })
+impl CheckContext<'_> {
+    pub(super) fn read_ssh(&self, raw: &RawSsh<'_>) -> Result<SshSettings, ConfigError> {
+        let (user, address) = self.ssh_login(self.require("ssh", raw.ssh)?)?;
+        let identity = SecretRef::File(self.plain_path(self.require("identity", raw.identity)?)?);
+        let known_hosts = self.plain_path(self.require("known_hosts", raw.known_hosts)?)?;
+        Ok(SshSettings { user, address, identity_file: identity, known_hosts })
     }
 
-    pub(super) fn cut_addresses(
+    pub(super) fn read_blocked_addresses(
         &self,
-        raw: &Option<Spanned<Vec<Text>>>,
-        ssh: Option<&Ssh>,
+        raw: &Option<Spanned<Vec<SpannedText>>>,
+        ssh: Option<&SshSettings>,
     ) -> Result<Vec<IpAddr>, ConfigError> {
         // Not the links unless written: a host may reach its storage by other addresses, and then a cut of these is none.
-        let list = self.needed("addresses", raw)?;
+        let list = self.require("addresses", raw)?;
         if !(1..=ADDRESSES_MAX).contains(&list.get_ref().len()) {
             let what = format!("`addresses` has {} entries", list.get_ref().len());
             let help = format!(
@@ -111,7 +111,9 @@ impl At<'_> {
         for text in list.get_ref() {
             let address = self.cut_address(text)?;
             let mut others = self.hosts.iter().filter(|other| other.id != self.host.id);
-            if let Some(other) = others.find(|other| other.links.iter().any(|link| link.ip() == address)) {
+            if let Some(other) =
+                others.find(|other| other.link_addresses.iter().any(|link| link.ip() == address))
+            {
                 let (other, ours) = (&other.name, &self.host.name);
                 let what =
                     format!("{address} belongs to host `{other}`, but this device fences host `{ours}`");
@@ -131,8 +133,8 @@ impl At<'_> {
     }
 }
 
-impl Source<'_> {
-    fn ssh_login(&self, text: &Text) -> Result<(String, SocketAddr), ConfigError> {
+impl ConfigReader<'_> {
+    fn ssh_login(&self, text: &SpannedText) -> Result<(String, SocketAddr), ConfigError> {
         let written = text.get_ref();
         let plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"_.-".contains(&byte);
         let first = |first: u8| first.is_ascii_lowercase() || first == b'_';
@@ -155,7 +157,7 @@ impl Source<'_> {
                 Ok((user.to_owned(), address))
             }
             Some(_) | None => {
-                let what = format!("`{}` is not a valid SSH login", shown(written));
+                let what = format!("`{}` is not a valid SSH login", printable(written));
                 let help = "write a user and a numeric address, such as \"palisade@10.77.1.9\" or \"palisade@[fd00::9]:2222\"";
                 Err(self.error(text.span(), what, help))
             }
@@ -163,19 +165,19 @@ impl Source<'_> {
     }
 
     /// One that the ssh client takes as it is.
-    fn plain_path(&self, text: &Text) -> Result<PathBuf, ConfigError> {
-        let path = self.absolute(text)?;
+    fn plain_path(&self, text: &SpannedText) -> Result<PathBuf, ConfigError> {
+        let path = self.read_absolute_path(text)?;
         if text.get_ref().bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/._-".contains(&byte)) {
             return Ok(path);
         }
         let what = format!(
             "the path `{}` contains characters that the SSH client would interpret",
-            shown(text.get_ref())
+            printable(text.get_ref())
         );
         Err(self.error(text.span(), what, "use letters, digits, slashes, dots, hyphens and underscores"))
     }
 
-    fn cut_address(&self, text: &Text) -> Result<IpAddr, ConfigError> {
+    fn cut_address(&self, text: &SpannedText) -> Result<IpAddr, ConfigError> {
         let address: Option<IpAddr> = text.get_ref().parse().ok();
         let single = |address: &IpAddr| {
             let broadcast = matches!(address, IpAddr::V4(address) if address.is_broadcast());
@@ -183,7 +185,7 @@ impl Source<'_> {
             !unspecific && !broadcast && address.to_canonical() == *address
         };
         address.filter(single).ok_or_else(|| {
-            let what = format!("`{}` is not a valid host address", shown(text.get_ref()));
+            let what = format!("`{}` is not a valid host address", printable(text.get_ref()));
             self.error(text.span(), what, "write numeric addresses of single hosts, such as \"10.0.0.2\"")
         })
     }

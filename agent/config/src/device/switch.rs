@@ -8,13 +8,13 @@ use palisade_proto::Duration;
 use serde::Deserialize;
 use toml::Spanned;
 
-use super::kind::{Advice, Clash, Facts, Kind, Pair};
-use super::written::At;
-use crate::canonical::Canonical;
+use super::kind::{DeviceConflict, DeviceDefinition, DeviceHints, DevicePair, DeviceProperties};
+use super::raw::CheckContext;
+use crate::canonical::CanonicalHasher;
+use crate::config_reader::{ConfigReader, SpannedText, printable};
 use crate::error::ConfigError;
 use crate::secret::{RawSecret, SecretRef};
 use crate::setting::Setting;
-use crate::source::{Source, Text, shown};
 
 /// RFC 2863: ifName and ifAlias; RFC 3411: a user's name. In bytes.
 const NAME_MAX: usize = 255;
@@ -80,25 +80,25 @@ pub enum SnmpAuth {
     Sha256,
 }
 
-impl Facts for Switch {
+impl DeviceProperties for Switch {
     fn effect(&self) -> FenceEffect {
         FenceEffect::Network
     }
 
-    fn place(&self) -> String {
+    fn location(&self) -> String {
         format!("{} {}", self.address, self.port)
     }
 
-    fn advice(&self) -> Advice {
-        Advice {
-            silent: "Check that SNMP is enabled on the switch, and that the address and the SNMPv2c community are correct (a switch does not answer requests with a wrong community)",
-            identity: "correct `port` or `alias`, or the port's description (ifAlias) on the switch",
-            right: "give the account or community write access to ifAdminStatus of IF-MIB",
-            proves: "the account or community has permission to switch the port. Port alias:",
+    fn hints(&self) -> DeviceHints {
+        DeviceHints {
+            no_answer: "Check that SNMP is enabled on the switch, and that the address and the SNMPv2c community are correct (a switch does not answer requests with a wrong community)",
+            wrong_identity: "correct `port` or `alias`, or the port's description (ifAlias) on the switch",
+            no_permission: "give the account or community write access to ifAdminStatus of IF-MIB",
+            success_message: "the account or community has permission to switch the port. Port alias:",
         }
     }
 
-    fn keeps_clients_out(&self) -> bool {
+    fn blocks_clients(&self) -> bool {
         true
     }
 
@@ -115,14 +115,14 @@ impl Facts for Switch {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Raw {
-    address: Option<Text>,
+    address: Option<SpannedText>,
     port: Option<Spanned<RawPort>>,
-    alias: Option<Text>,
+    alias: Option<SpannedText>,
     community: Option<Spanned<RawSecret>>,
-    user: Option<Text>,
-    auth_protocol: Option<Text>,
+    user: Option<SpannedText>,
+    auth_protocol: Option<SpannedText>,
     auth_password: Option<Spanned<RawSecret>>,
-    priv_protocol: Option<Text>,
+    priv_protocol: Option<SpannedText>,
     priv_password: Option<Spanned<RawSecret>>,
 }
 
@@ -137,49 +137,49 @@ enum RawPort {
     Index(i64),
 }
 
-impl Kind for Switch {
+impl DeviceDefinition for Switch {
     const NAME: &'static str = "switch";
     const SETTINGS: &'static [Setting] = &[
-        Setting::needed("address", "address with port", "\"10.0.0.3:161\"")
-            .means("where the switch's SNMP agent listens"),
-        Setting::needed("port", "ifName or ifIndex", "\"Gi1/0/12\"")
-            .means("the switch port to which the host is connected"),
+        Setting::required("address", "address with port", "\"10.0.0.3:161\"")
+            .with_description("where the switch's SNMP agent listens"),
+        Setting::required("port", "ifName or ifIndex", "\"Gi1/0/12\"")
+            .with_description("the switch port to which the host is connected"),
         Setting::new("alias", "text", "the host's name", "\"b\"")
-            .means("the port's description (ifAlias) on the switch, which identifies the port"),
+            .with_description("the port's description (ifAlias) on the switch, which identifies the port"),
         Setting::new("community", "secret", "none", "{ file = \"/etc/palisade/switch.community\" }")
-            .means("the SNMPv2c community with write access. Write either `community` or `user`"),
+            .with_description("the SNMPv2c community with write access. Write either `community` or `user`"),
         Setting::new("user", "text", "none", "\"palisade\"")
-            .means("the SNMPv3 user. Write either `user` or `community`"),
+            .with_description("the SNMPv3 user. Write either `user` or `community`"),
         Setting::new("auth_protocol", "sha256 or sha1", "sha256", "\"sha1\"")
-            .means("the authentication protocol of the SNMPv3 user"),
+            .with_description("the authentication protocol of the SNMPv3 user"),
         Setting::new(
             "auth_password",
             "secret",
             "needed with `user`",
             "{ file = \"/etc/palisade/switch.auth\" }",
         )
-        .means("the authentication password of the SNMPv3 user"),
+        .with_description("the authentication password of the SNMPv3 user"),
         Setting::new("priv_protocol", "aes128", "aes128", "\"aes128\"")
-            .means("the privacy protocol of the SNMPv3 user"),
+            .with_description("the privacy protocol of the SNMPv3 user"),
         Setting::new(
             "priv_password",
             "secret",
             "needed with `user`",
             "{ file = \"/etc/palisade/switch.priv\" }",
         )
-        .means("the privacy password of the SNMPv3 user"),
+        .with_description("the privacy password of the SNMPv3 user"),
     ];
     /// Some switches tell a port's new status some seconds late; and an order that goes unanswered is sent up to four times.
     const DEADLINE: Duration = Duration::secs(6);
 
     type Raw = Raw;
 
-    fn check(raw: &Raw, at: &At<'_>) -> Result<Self, ConfigError> {
-        let address = at.address(at.needed("address", &raw.address)?, "switch address")?;
-        let port = at.switch_port(at.needed("port", &raw.port)?)?;
+    fn from_raw(raw: &Raw, at: &CheckContext<'_>) -> Result<Self, ConfigError> {
+        let address = at.read_address(at.require("address", &raw.address)?, "switch address")?;
+        let port = at.switch_port(at.require("port", &raw.port)?)?;
         let alias = match &raw.alias {
             Some(text) if !is_plain(text.get_ref(), ALIAS_MAX) => {
-                let what = format!("`{}` is not a valid port alias", shown(text.get_ref()));
+                let what = format!("`{}` is not a valid port alias", printable(text.get_ref()));
                 let help = "write the description (ifAlias) that the port has on the switch: 1 to 64 bytes";
                 return Err(at.error(text.span(), what, help));
             }
@@ -189,24 +189,28 @@ impl Kind for Switch {
         Ok(Self { address, port, alias: DeviceIdentity(alias), login: at.snmp_login(raw)? })
     }
 
-    fn digest(&self, canonical: &mut Canonical) {
-        canonical.text(Self::NAME);
-        canonical.text(&self.address.to_string());
-        canonical.text(&self.port.to_string());
-        canonical.text(&self.alias.0);
-        canonical.text(match &self.login {
+    fn write_digest(&self, canonical: &mut CanonicalHasher) {
+        canonical.write_text(Self::NAME);
+        canonical.write_text(&self.address.to_string());
+        canonical.write_text(&self.port.to_string());
+        canonical.write_text(&self.alias.0);
+        canonical.write_text(match &self.login {
             SnmpLogin::Community(_) => "2c",
             SnmpLogin::User { auth: SnmpAuth::Sha1, .. } => "sha1",
             SnmpLogin::User { auth: SnmpAuth::Sha256, .. } => "sha256",
         });
     }
 
-    fn clash(&self, earlier: &Self, pair: &Pair<'_>) -> Option<Clash> {
+    fn conflict_with(&self, earlier: &Self, pair: &DevicePair<'_>) -> Option<DeviceConflict> {
         if (self.address, &self.port) == (earlier.address, &earlier.port) {
-            return Some(pair.repeats("port", "correct `port`, or remove one of the two equal devices"));
+            return Some(
+                pair.duplicate_conflict("port", "correct `port`, or remove one of the two equal devices"),
+            );
         }
         let help = "on the switch, give the fenced host's port another ifAlias, and write the new ifAlias in `alias`";
-        (self.alias == earlier.alias).then(|| pair.shares("port alias", "alias", help)).flatten()
+        (self.alias == earlier.alias)
+            .then(|| pair.shared_target_conflict("port alias", "alias", help))
+            .flatten()
     }
 
     fn warning(&self) -> Option<String> {
@@ -218,7 +222,7 @@ impl Kind for Switch {
     }
 }
 
-impl At<'_> {
+impl CheckContext<'_> {
     fn snmp_login(&self, raw: &Raw) -> Result<SnmpLogin, ConfigError> {
         let of_a_user = [
             raw.auth_protocol.as_ref().map(Spanned::span),
@@ -228,7 +232,7 @@ impl At<'_> {
         ];
         match (&raw.community, &raw.user) {
             (Some(community), None) => match of_a_user.into_iter().flatten().next() {
-                None => Ok(SnmpLogin::Community(self.secret(community)?)),
+                None => Ok(SnmpLogin::Community(self.read_secret(community)?)),
                 Some(place) => {
                     let what = "a setting for SNMPv3 cannot be used with `community` (SNMPv2c)";
                     Err(self.error(
@@ -249,11 +253,11 @@ impl At<'_> {
             (None, None) => {
                 let help =
                     "add `user`, `auth_password` and `priv_password` (SNMPv3), or `community` (SNMPv2c)";
-                Err(self.lacks(&["user", "community"], help))
+                Err(self.missing_settings_error(&["user", "community"], help))
             }
             (None, Some(user)) => {
                 if !is_plain(user.get_ref(), SNMP_USER_MAX) {
-                    let what = format!("`{}` is not a valid SNMP user name", shown(user.get_ref()));
+                    let what = format!("`{}` is not a valid SNMP user name", printable(user.get_ref()));
                     return Err(self.error(
                         user.span(),
                         what,
@@ -262,26 +266,26 @@ impl At<'_> {
                 }
                 let auths = [("sha256", SnmpAuth::Sha256), ("sha1", SnmpAuth::Sha1)];
                 let auth = raw.auth_protocol.as_ref();
-                let auth =
-                    auth.map_or(Ok(SnmpAuth::Sha256), |text| self.choice(text, "`auth_protocol`", &auths))?;
+                let auth = auth
+                    .map_or(Ok(SnmpAuth::Sha256), |text| self.read_choice(text, "`auth_protocol`", &auths))?;
                 if let Some(text) = &raw.priv_protocol {
-                    self.choice(text, "`priv_protocol`", &[("aes128", ())])?;
+                    self.read_choice(text, "`priv_protocol`", &[("aes128", ())])?;
                 }
                 // A login that cuts hosts off must be neither read nor forged: a user without both is refused.
-                let auth_password = self.needed("auth_password", &raw.auth_password)?;
-                let priv_password = self.needed("priv_password", &raw.priv_password)?;
+                let auth_password = self.require("auth_password", &raw.auth_password)?;
+                let priv_password = self.require("priv_password", &raw.priv_password)?;
                 Ok(SnmpLogin::User {
                     user: user.get_ref().clone(),
                     auth,
-                    auth_password: self.secret(auth_password)?,
-                    priv_password: self.secret(priv_password)?,
+                    auth_password: self.read_secret(auth_password)?,
+                    priv_password: self.read_secret(priv_password)?,
                 })
             }
         }
     }
 }
 
-impl Source<'_> {
+impl ConfigReader<'_> {
     fn switch_port(&self, port: &Spanned<RawPort>) -> Result<SwitchPort, ConfigError> {
         let written = match port.get_ref() {
             RawPort::Name(name) if is_plain(name, NAME_MAX) => return Ok(SwitchPort::Name(name.clone())),
@@ -289,7 +293,7 @@ impl Source<'_> {
                 Ok(index @ 1..=0x7fff_ffff) => return Ok(SwitchPort::Index(index)),
                 Ok(_) | Err(_) => index.to_string(),
             },
-            RawPort::Name(name) => shown(name),
+            RawPort::Name(name) => printable(name),
         };
         let help = "write the port's ifName, such as \"Gi1/0/12\", or its ifIndex, such as 10112";
         Err(self.error(port.span(), format!("`{written}` is not a valid switch port"), help))

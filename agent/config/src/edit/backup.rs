@@ -1,9 +1,9 @@
 //! Adds the backup of all virtual machines.
 
-use super::{Edit, end_of};
+use super::{ConfigEditor, table_end};
 use crate::quote_toml;
 
-impl Edit<'_> {
+impl ConfigEditor<'_> {
     /// Adds a `[[backup]]` with `guests = true`, which runs each night. `password` and `environment` are paths.
     pub fn add_guest_backup(
         &mut self,
@@ -28,7 +28,7 @@ impl Edit<'_> {
             environment.unwrap_or_default()
         );
         table += "at = \"02:00\"\nkeep = { daily = 7, weekly = 4, monthly = 6 }\n";
-        let end = self.tables("backup").iter().map(end_of).max().unwrap_or(self.text.len());
-        self.add_below(end, &table);
+        let end = self.tables("backup").iter().map(table_end).max().unwrap_or(self.text.len());
+        self.insert_below(end, &table);
     }
 }

@@ -1,12 +1,12 @@
 //! Changes the PostgreSQL cluster of a workload.
 
-use super::{Edit, field};
+use super::{ConfigEditor, field};
 use crate::quote_toml;
 
-impl Edit<'_> {
+impl ConfigEditor<'_> {
     /// Lets the part `postgres` of a workload name another cluster, such as `17/main`. Its other settings stay.
     pub fn set_database(&mut self, workload: &str, cluster: &str) {
-        let Some(table) = self.named("workload", workload) else { return };
+        let Some(table) = self.table_named("workload", workload) else { return };
         let parts = field(table, "parts").and_then(|parts| parts.get_ref().as_array());
         let part = parts.into_iter().flatten().chain([table]).find_map(|part| field(part, "postgres"));
         let place = part.map(|part| field(part, "cluster").unwrap_or(part).span());
@@ -28,9 +28,9 @@ mod tests {
         ] {
             let other = "[[workload]]\nname = \"wiki\"\npostgres = \"15/wiki\"\n";
             let text = format!("{other}[[workload]]\nname = \"shop\"\n{part}");
-            let mut edit = Edit::of(&text).unwrap();
+            let mut edit = ConfigEditor::parse(&text).unwrap();
             edit.set_database("shop", "17/main");
-            assert_eq!(edit.text(), text.replace("15/main", "17/main"));
+            assert_eq!(edit.edited_text(), text.replace("15/main", "17/main"));
         }
     }
 }

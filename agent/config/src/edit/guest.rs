@@ -2,13 +2,14 @@
 
 use std::ops::Range;
 
-use super::{Edit, field, text_of};
+use super::{ConfigEditor, field, text_of};
 
-impl Edit<'_> {
+impl ConfigEditor<'_> {
     /// Removes a workload's table.
     pub fn remove_workload(&mut self, workload: &str) {
-        let places =
-            self.without(self.tables("workload"), |table| text_of(field(table, "name")) == Some(workload));
+        let places = self.item_removal_spans(self.tables("workload"), |table| {
+            text_of(field(table, "name")) == Some(workload)
+        });
         self.changes.extend(places.into_iter().map(|place| (place, String::new())));
     }
 
@@ -19,12 +20,12 @@ impl Edit<'_> {
     }
 
     fn place_of_xml(&self, workload: &str, domain: &str) -> Option<Range<usize>> {
-        let table = self.named("workload", workload)?;
+        let table = self.table_named("workload", workload)?;
         let parts = field(table, "parts").and_then(|parts| parts.get_ref().as_array());
         let mut guests = parts.into_iter().flatten().chain([table]).filter_map(|part| field(part, "libvirt"));
         let guest = guests
             .find(|guest| field(guest, "domain").and_then(|name| name.get_ref().as_str()) == Some(domain));
-        self.setting(guest?, "xml")
+        self.setting_removal_span(guest?, "xml")
     }
 }
 
@@ -47,9 +48,9 @@ mod tests {
             ("libvirt.domain = \"vm\"\r\nlibvirt.xml = \"/x\"\r\n", "libvirt.domain = \"vm\"\r\n"),
         ] {
             let text = format!("[[workload]]\nname = \"shop\"\n{before}");
-            let mut edit = Edit::of(&text).unwrap();
+            let mut edit = ConfigEditor::parse(&text).unwrap();
             edit.remove_xml("shop", "vm");
-            assert_eq!(edit.text(), text.replace(before, after));
+            assert_eq!(edit.edited_text(), text.replace(before, after));
         }
     }
 }

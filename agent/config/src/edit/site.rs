@@ -1,30 +1,34 @@
 //! Turns a cluster with two sites into one without sites.
 
-use super::{Edit, Value, field, items, text_of};
+use super::{ConfigEditor, TomlValue, field, list_items, text_of};
 
-impl Edit<'_> {
-    /// Removes the parts that exist only at the site `gone`, and every setting that needs two sites. [`Edit::remove_hosts`] removes its
+impl ConfigEditor<'_> {
+    /// Removes the parts that exist only at the site `gone`, and every setting that needs two sites. [`ConfigEditor::remove_hosts`] removes its
     /// hosts.
     pub fn remove_sites(&mut self, gone: &str) {
-        let is_there = |table: &Value<'_>| text_of(field(table, "site")) == Some(gone);
+        let is_there = |table: &TomlValue<'_>| text_of(field(table, "site")) == Some(gone);
         let mut places = Vec::new();
         for (table, key) in [("cluster", "preferred_site"), ("fencing", "power_from")] {
-            places.extend(self.root.get(table).and_then(|table| self.setting(table, key)));
+            places.extend(self.root.get(table).and_then(|table| self.setting_removal_span(table, key)));
         }
-        let mut staying: Vec<&Value<'_>> = self.tables("host").iter().collect();
+        let mut staying: Vec<&TomlValue<'_>> = self.tables("host").iter().collect();
         for workload in self.tables("workload") {
-            let parts = items(field(workload, "parts"));
-            places.extend(self.without(parts, is_there));
-            places.extend(["replication", "other_site"].iter().filter_map(|key| self.setting(workload, key)));
+            let parts = list_items(field(workload, "parts"));
+            places.extend(self.item_removal_spans(parts, is_there));
+            places.extend(
+                ["replication", "other_site"]
+                    .iter()
+                    .filter_map(|key| self.setting_removal_span(workload, key)),
+            );
             staying.extend(parts);
         }
         staying.retain(|table| !is_there(table));
-        places.extend(staying.into_iter().filter_map(|table| self.setting(table, "site")));
-        let kinds = items(self.root.get("drills").and_then(|drills| field(drills, "kinds")));
-        let is_site = |kind: &Value<'_>| text_of(Some(kind)) == Some("site");
+        places.extend(staying.into_iter().filter_map(|table| self.setting_removal_span(table, "site")));
+        let kinds = list_items(self.root.get("drills").and_then(|drills| field(drills, "kinds")));
+        let is_site = |kind: &TomlValue<'_>| text_of(Some(kind)) == Some("site");
         match self.root.get("drills").filter(|_| !kinds.is_empty() && kinds.iter().all(is_site)) {
-            Some(drills) => places.extend(self.setting(drills, "kinds")),
-            None => places.extend(self.without(kinds, is_site)),
+            Some(drills) => places.extend(self.setting_removal_span(drills, "kinds")),
+            None => places.extend(self.item_removal_spans(kinds, is_site)),
         }
         self.changes.extend(places.into_iter().map(|place| (place, String::new())));
     }
@@ -73,11 +77,14 @@ mod tests {
         ] {
             for newline in ["\n", "\r\n"] {
                 let text = format!("{hosts}{before}").replace('\n', newline);
-                let mut edit = Edit::of(&text).unwrap();
+                let mut edit = ConfigEditor::parse(&text).unwrap();
                 edit.remove_hosts(&["b", "c"]);
                 edit.remove_sites("north");
-                assert_eq!(edit.text(), format!("{left}{after}").replace('\n', newline));
-                assert!(Edit::of(&edit.text()).unwrap().had_host("c") && !edit.had_host("c"));
+                assert_eq!(edit.edited_text(), format!("{left}{after}").replace('\n', newline));
+                assert!(
+                    ConfigEditor::parse(&edit.edited_text()).unwrap().has_removed_host("c")
+                        && !edit.has_removed_host("c")
+                );
             }
         }
     }

@@ -1,10 +1,10 @@
 //! Changes the table `[timing]`.
 
-use super::Edit;
+use super::ConfigEditor;
 
-impl Edit<'_> {
+impl ConfigEditor<'_> {
     /// Adds `independent_links = false` after `fence_delay`, without which it has no effect. The file must not have the setting yet.
-    pub fn add_dependent_links(&mut self) {
+    pub fn mark_links_dependent(&mut self) {
         let Some(timing) = self.root.get("timing") else { return };
         let Some(table) = timing.get_ref().as_table() else { return };
         let Some((key, delay)) = table.get_key_value("fence_delay") else { return };

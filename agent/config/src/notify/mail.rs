@@ -6,8 +6,8 @@ use toml::Spanned;
 
 use super::RawChannel;
 use crate::broker::Login;
+use crate::config_reader::{ConfigReader, SpannedText, printable};
 use crate::error::ConfigError;
-use crate::source::{Source, Text, shown};
 
 /// The most recipients of one mail. A header line has at most 998 characters (RFC 5322).
 const RECIPIENTS_MAX: usize = 32;
@@ -22,12 +22,12 @@ pub struct Mail {
     /// The sender. A relay always has one.
     pub from: Option<String>,
     /// `None`: the host's `sendmail` takes the mail.
-    pub relay: Option<Relay>,
+    pub relay: Option<SmtpRelay>,
 }
 
 /// A server that takes mail by SMTP.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Relay {
+pub struct SmtpRelay {
     /// `smtp://` or `smtps://`, the host, and perhaps the port.
     pub url: String,
     /// It is never sent without TLS.
@@ -36,8 +36,12 @@ pub struct Relay {
     pub ca: Option<PathBuf>,
 }
 
-impl Source<'_> {
-    pub(super) fn mail(&self, to: &Spanned<Vec<Text>>, raw: &RawChannel) -> Result<Mail, ConfigError> {
+impl ConfigReader<'_> {
+    pub(super) fn read_mail(
+        &self,
+        to: &Spanned<Vec<SpannedText>>,
+        raw: &RawChannel,
+    ) -> Result<Mail, ConfigError> {
         if !(1..=RECIPIENTS_MAX).contains(&to.get_ref().len()) {
             let what = format!("`mail` has {} addresses", to.get_ref().len());
             return Err(self.error(to.span(), what, format!("write 1 to {RECIPIENTS_MAX} addresses")));
@@ -49,7 +53,7 @@ impl Source<'_> {
         })
     }
 
-    fn relay(&self, smtp: &Text, raw: &RawChannel) -> Result<Relay, ConfigError> {
+    fn relay(&self, smtp: &SpannedText, raw: &RawChannel) -> Result<SmtpRelay, ConfigError> {
         let url = smtp.get_ref().trim().trim_end_matches('/').to_ascii_lowercase();
         let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b".-_:[]".contains(&byte);
         let server = url.strip_prefix("smtp://").or(url.strip_prefix("smtps://"));
@@ -67,15 +71,15 @@ impl Source<'_> {
                 "add from = \"palisade@example.org\", with your domain",
             ));
         }
-        Ok(Relay {
+        Ok(SmtpRelay {
             url,
-            login: self.login(raw.username.as_ref(), raw.password.as_ref())?,
-            ca: raw.ca.as_ref().map(|ca| self.absolute(ca)).transpose()?,
+            login: self.read_login(raw.username.as_ref(), raw.password.as_ref())?,
+            ca: raw.ca.as_ref().map(|ca| self.read_absolute_path(ca)).transpose()?,
         })
     }
 
     /// A local name such as `root` is an address too. None can be taken for an option, or end a header.
-    fn mail_address(&self, text: &Text) -> Result<String, ConfigError> {
+    fn mail_address(&self, text: &SpannedText) -> Result<String, ConfigError> {
         let address = text.get_ref().trim();
         let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"@.-_+=%'".contains(&byte);
         let is_valid = (1..=ADDRESS_MAX).contains(&address.len())
@@ -84,7 +88,7 @@ impl Source<'_> {
             && !address.ends_with('@')
             && address.matches('@').count() <= 1;
         is_valid.then(|| address.to_owned()).ok_or_else(|| {
-            let what = format!("`{}` is not a valid mail address", shown(text.get_ref()));
+            let what = format!("`{}` is not a valid mail address", printable(text.get_ref()));
             self.error(text.span(), what, "write one address without a name, such as \"ops@example.org\"")
         })
     }

@@ -6,9 +6,9 @@ use serde::Deserialize;
 use toml::Spanned;
 
 use super::RawChannel;
+use crate::config_reader::{ConfigReader, SpannedText, printable};
 use crate::error::ConfigError;
 use crate::secret::SecretRef;
-use crate::source::{Source, Text, shown};
 
 /// The fields of a message that a template can name.
 const PLACEHOLDERS: [&str; 6] = ["id", "cluster", "state", "event", "subject", "text"];
@@ -31,15 +31,15 @@ const FORMATS: [(&str, WebhookFormat); 8] = [
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Webhook {
     /// Where they go.
-    pub url: Worded,
+    pub url: MaybeSecret,
     /// `None`: the URL tells.
     pub format: Option<WebhookFormat>,
     /// The body, instead of a format. Empty: there is no template.
-    pub template: Vec<Piece>,
+    pub template: Vec<TemplatePiece>,
     /// PagerDuty's integration key.
     pub routing_key: Option<SecretRef>,
     /// More headers, each with its name.
-    pub headers: Vec<(String, Worded)>,
+    pub headers: Vec<(String, MaybeSecret)>,
     /// The URL of the proxy.
     pub proxy: Option<String>,
     /// `None`: the certificates of the system count.
@@ -48,7 +48,7 @@ pub struct Webhook {
 
 /// A text that may be secret.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Worded {
+pub enum MaybeSecret {
     /// It stands in the configuration.
     Plain(String),
     /// It lies there.
@@ -57,7 +57,7 @@ pub enum Worded {
 
 /// A piece of a template.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Piece {
+pub enum TemplatePiece {
     /// It is sent as it is.
     Text(String),
     /// A placeholder, such as `subject`.
@@ -88,7 +88,7 @@ pub enum WebhookFormat {
 impl WebhookFormat {
     /// The service that a URL belongs to. Only URLs at which Palisade's own JSON shows nothing are known here: Slack, Telegram and ntfy take it.
     #[must_use]
-    pub fn of_url(url: &str) -> Self {
+    pub fn from_url(url: &str) -> Self {
         let url = url.to_ascii_lowercase();
         let (place, _) = url.split_once('?').unwrap_or((&url, ""));
         let host = place.split('/').nth(2).unwrap_or_default().split(':').next().unwrap_or_default();
@@ -109,7 +109,8 @@ impl Webhook {
     /// Its format, as far as the configuration tells it. The URL may be in a file.
     #[must_use]
     pub fn known_format(&self) -> Option<WebhookFormat> {
-        let by_url = if let Worded::Plain(url) = &self.url { Some(WebhookFormat::of_url(url)) } else { None };
+        let by_url =
+            if let MaybeSecret::Plain(url) = &self.url { Some(WebhookFormat::from_url(url)) } else { None };
         let by_key = self.routing_key.as_ref().map(|_| WebhookFormat::PagerDuty);
         self.format.or(by_key).or(by_url).filter(|_| self.template.is_empty())
     }
@@ -131,18 +132,18 @@ impl Webhook {
     #[must_use]
     pub fn media_type(&self) -> String {
         match self.headers.iter().find(|(name, _)| name.eq_ignore_ascii_case("content-type")) {
-            Some((_, Worded::Plain(value))) => {
+            Some((_, MaybeSecret::Plain(value))) => {
                 value.split(';').next().unwrap_or_default().trim().to_ascii_lowercase()
             }
-            None if matches!(self.template.first(), Some(Piece::Text(text)) if !text.trim_start().starts_with(['{', '[', '"'])) => {
+            None if matches!(self.template.first(), Some(TemplatePiece::Text(text)) if !text.trim_start().starts_with(['{', '[', '"'])) => {
                 "text/plain".to_owned()
             }
-            Some((_, Worded::Secret(_))) | None => "application/json".to_owned(),
+            Some((_, MaybeSecret::Secret(_))) | None => "application/json".to_owned(),
         }
     }
 }
 
-impl Worded {
+impl MaybeSecret {
     /// Where it lies, if it is secret.
     #[must_use]
     pub fn secret(&self) -> Option<&SecretRef> {
@@ -166,13 +167,13 @@ fn has_login(url: &str) -> bool {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
 pub(super) struct RawWebhook {
-    url: Option<Text>,
-    file: Option<Text>,
-    credential: Option<Text>,
+    url: Option<SpannedText>,
+    file: Option<SpannedText>,
+    credential: Option<SpannedText>,
 }
 
-impl Source<'_> {
-    pub(super) fn webhook(
+impl ConfigReader<'_> {
+    pub(super) fn read_webhook(
         &self,
         url: &Spanned<RawWebhook>,
         raw: &RawChannel,
@@ -180,12 +181,16 @@ impl Source<'_> {
         let headers = raw.headers.iter().flat_map(Spanned::get_ref);
         let webhook = Webhook {
             url: self.url(url)?,
-            format: raw.format.as_ref().map(|text| self.choice(text, "`format`", &FORMATS)).transpose()?,
+            format: raw
+                .format
+                .as_ref()
+                .map(|text| self.read_choice(text, "`format`", &FORMATS))
+                .transpose()?,
             template: raw.template.as_ref().map(|text| self.template(text)).transpose()?.unwrap_or_default(),
-            routing_key: raw.routing_key.as_ref().map(|key| self.secret(key)).transpose()?,
+            routing_key: raw.routing_key.as_ref().map(|key| self.read_secret(key)).transpose()?,
             headers: headers.map(|(name, value)| self.header(name, value)).collect::<Result<_, _>>()?,
             proxy: raw.proxy.as_ref().map(|proxy| self.proxy(proxy)).transpose()?,
-            ca: raw.ca.as_ref().map(|ca| self.absolute(ca)).transpose()?,
+            ca: raw.ca.as_ref().map(|ca| self.read_absolute_path(ca)).transpose()?,
         };
         match contradiction(&webhook) {
             Some((what, help)) => {
@@ -195,7 +200,7 @@ impl Source<'_> {
         }
     }
 
-    fn url(&self, raw: &Spanned<RawWebhook>) -> Result<Worded, ConfigError> {
+    fn url(&self, raw: &Spanned<RawWebhook>) -> Result<MaybeSecret, ConfigError> {
         let help = "write { url = \"https://...\" }. If the URL contains a secret, write it into a file with mode 0600, and write { file = \"/path\" }";
         // SAFE-6: a URL may contain a secret, so these errors do not repeat it.
         let wrong = |what| Err(self.error(raw.span(), what, help).without_excerpt());
@@ -203,16 +208,16 @@ impl Source<'_> {
             RawWebhook { url: Some(url), file: None, credential: None } => match url.get_ref().trim() {
                 url if !is_webhook_url(url) => wrong("`url` is not a valid URL for a webhook"),
                 url if has_login(url) => wrong("`url` contains a login"),
-                url => Ok(Worded::Plain(url.to_owned())),
+                url => Ok(MaybeSecret::Plain(url.to_owned())),
             },
             RawWebhook { url: None, file, credential } if file.is_some() != credential.is_some() => {
-                self.secret_of(raw.span(), file.as_ref(), credential.as_ref()).map(Worded::Secret)
+                self.read_secret_ref(raw.span(), file.as_ref(), credential.as_ref()).map(MaybeSecret::Secret)
             }
             RawWebhook { .. } => wrong("`webhook` needs exactly one of `url`, `file` and `credential`"),
         }
     }
 
-    pub(crate) fn web_url(&self, text: &Text) -> Result<String, ConfigError> {
+    pub(crate) fn read_web_url(&self, text: &SpannedText) -> Result<String, ConfigError> {
         let url = text.get_ref().trim();
         if is_webhook_url(url) && !has_login(url) && url.len() <= WEB_URL_MAX {
             return Ok(url.to_owned());
@@ -223,7 +228,7 @@ impl Source<'_> {
         Err(self.error(text.span(), "`web_url` is not a valid URL", help).without_excerpt())
     }
 
-    fn proxy(&self, text: &Text) -> Result<String, ConfigError> {
+    fn proxy(&self, text: &SpannedText) -> Result<String, ConfigError> {
         let url = text.get_ref().trim();
         let scheme = url.split_once("://").map(|(scheme, _)| scheme.to_ascii_lowercase());
         let is_known =
@@ -235,13 +240,13 @@ impl Source<'_> {
         Err(self.error(text.span(), "`proxy` is not the URL of a proxy", help).without_excerpt())
     }
 
-    fn header(&self, name: &str, value: &Spanned<toml::Value>) -> Result<(String, Worded), ConfigError> {
+    fn header(&self, name: &str, value: &Spanned<toml::Value>) -> Result<(String, MaybeSecret), ConfigError> {
         // SAFE-6: the line may contain a secret.
         let wrong = |what: String, help: &str| Err(self.error(value.span(), what, help).without_excerpt());
         if name.is_empty() || !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
         {
             return wrong(
-                format!("`{}` is not the name of a header", shown(name)),
+                format!("`{}` is not the name of a header", printable(name)),
                 "use letters, digits and hyphens",
             );
         }
@@ -255,8 +260,8 @@ impl Source<'_> {
             toml::Value::String(_) if name.to_ascii_lowercase().ends_with("authorization") => {
                 return wrong(format!("the header {name} is a secret"), in_file);
             }
-            toml::Value::String(text) => Worded::Plain(text.clone()),
-            toml::Value::Table(table) if table.len() == 1 => Worded::Secret(self.secret_of(
+            toml::Value::String(text) => MaybeSecret::Plain(text.clone()),
+            toml::Value::Table(table) if table.len() == 1 => MaybeSecret::Secret(self.read_secret_ref(
                 value.span(),
                 field("file").as_ref(),
                 field("credential").as_ref(),
@@ -273,7 +278,7 @@ impl Source<'_> {
         Ok((name.to_owned(), worded))
     }
 
-    fn template(&self, text: &Text) -> Result<Vec<Piece>, ConfigError> {
+    fn template(&self, text: &SpannedText) -> Result<Vec<TemplatePiece>, ConfigError> {
         let (mut pieces, mut rest) = (Vec::new(), text.get_ref().as_str());
         // The last `{{` before a `}}`, because JSON has braces of its own.
         while let Some((before, after)) = rest.split_once("}}") {
@@ -283,16 +288,16 @@ impl Source<'_> {
                         .into_iter()
                         .find(|known| known.eq_ignore_ascii_case(name.trim()))
                         .ok_or_else(|| {
-                            let what = format!("a template has no field `{}`", shown(name.trim()));
+                            let what = format!("a template has no field `{}`", printable(name.trim()));
                             self.error(text.span(), what, format!("write one of {}", PLACEHOLDERS.join(", ")))
                         })?;
-                    pieces.extend([Piece::Text(plain.to_owned()), Piece::Field(field)]);
+                    pieces.extend([TemplatePiece::Text(plain.to_owned()), TemplatePiece::Field(field)]);
                 }
-                None => pieces.push(Piece::Text(format!("{before}}}}}"))),
+                None => pieces.push(TemplatePiece::Text(format!("{before}}}}}"))),
             }
             rest = after;
         }
-        pieces.push(Piece::Text(rest.to_owned()));
+        pieces.push(TemplatePiece::Text(rest.to_owned()));
         Ok(pieces)
     }
 }
@@ -304,7 +309,7 @@ fn contradiction(webhook: &Webhook) -> Option<(&'static str, &'static str)> {
         webhook
             .template
             .iter()
-            .map(|piece| if let Piece::Text(text) = piece { text } else { "x" })
+            .map(|piece| if let TemplatePiece::Text(text) = piece { text } else { "x" })
             .collect::<String>()
     };
     Some(match webhook.format {
@@ -319,7 +324,7 @@ fn contradiction(webhook: &Webhook) -> Option<(&'static str, &'static str)> {
         {
             ("has a `routing_key`, which is only for PagerDuty", "remove it")
         }
-        Some(WebhookFormat::Telegram) if matches!(&webhook.url, Worded::Plain(url) if !url.contains("chat_id=")) => {
+        Some(WebhookFormat::Telegram) if matches!(&webhook.url, MaybeSecret::Plain(url) if !url.contains("chat_id=")) => {
             ("names no chat of Telegram", "end the URL with /sendMessage?chat_id=NUMBER")
         }
         None if has_template

@@ -3,7 +3,7 @@
 use palisade_proto::{Duration, HostId, WorkloadId};
 use serde::{Deserialize, Serialize};
 
-use super::{Given, Verb};
+use super::{OrderArguments, OrderKind};
 
 /// A request to the engine. Recordings keep the variants by their position: a new variant comes last, and no variant gets another field.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -11,168 +11,321 @@ use super::{Given, Verb};
     missing_docs,
     reason = "`reason` has the operator's words, and `by` the local user or the operators who signed"
 )]
-pub enum Request {
+pub enum OrderRequest {
     /// Fence a host now.
-    Fence { host: HostId, reason: String, by: String },
+    Fence {
+        host: HostId,
+        reason: String,
+        #[serde(rename = "by")]
+        ordered_by: String,
+    },
     /// Stop a workload for good, or start it again.
-    Desire { workload: WorkloadId, run: bool, reason: String, by: String },
+    #[serde(rename = "Desire")]
+    SetDesiredState {
+        workload: WorkloadId,
+        #[serde(rename = "run")]
+        should_run: bool,
+        reason: String,
+        #[serde(rename = "by")]
+        ordered_by: String,
+    },
     /// Have this host give a workload to another one. Without `to`, the coordinator places it.
-    Move { workload: WorkloadId, to: Option<HostId>, reason: String, by: String },
+    Move {
+        workload: WorkloadId,
+        #[serde(rename = "to")]
+        target_host: Option<HostId>,
+        reason: String,
+        #[serde(rename = "by")]
+        ordered_by: String,
+    },
     /// State that a host is dead. An error in `statement` says why the statement is not valid, as clock and signature tell.
-    Confirm { host: HostId, reason: String, by: String, statement: Result<Option<Statement>, String> },
+    #[serde(rename = "Confirm")]
+    ConfirmDead {
+        host: HostId,
+        reason: String,
+        #[serde(rename = "by")]
+        ordered_by: String,
+        statement: Result<Option<VerifiedStatement>, String>,
+    },
     /// Have a host give its workloads away and take none, or let it run some again.
-    Drain { host: HostId, drain: bool, reason: String, by: String },
+    #[serde(rename = "Drain")]
+    SetDrain {
+        host: HostId,
+        drain: bool,
+        reason: String,
+        #[serde(rename = "by")]
+        ordered_by: String,
+    },
     /// Stop all automatic fencing for a while. After zero, it goes on.
-    Arm { disarmed: Duration, reason: String, by: String },
+    #[serde(rename = "Arm")]
+    SetDisarm {
+        #[serde(rename = "disarmed")]
+        disarm_for: Duration,
+        reason: String,
+        #[serde(rename = "by")]
+        ordered_by: String,
+    },
     /// Let a host return that is kept out: give it its power and paths back, and end its quarantine.
-    Unfence { host: HostId, reason: String, by: String },
+    Unfence {
+        host: HostId,
+        reason: String,
+        #[serde(rename = "by")]
+        ordered_by: String,
+    },
     /// Have a host leave and stay out for about `length`. `None` ends that.
-    Maintain { host: HostId, length: Option<Duration>, reason: String, by: String },
+    #[serde(rename = "Maintain")]
+    SetMaintenance {
+        host: HostId,
+        #[serde(rename = "length")]
+        duration: Option<Duration>,
+        reason: String,
+        #[serde(rename = "by")]
+        ordered_by: String,
+    },
     /// Start a workload with this host's copy, which may lack acknowledged writes. `loss` is a new random number, which names their loss.
-    AcceptLoss { workload: WorkloadId, loss: u64, reason: String, by: String },
+    AcceptLoss {
+        workload: WorkloadId,
+        #[serde(rename = "loss")]
+        generation_nonce: u64,
+        reason: String,
+        #[serde(rename = "by")]
+        ordered_by: String,
+    },
     /// Remove the copy of a workload's data on a host, and make it anew. Without `on`, it is the host that takes the order.
-    RebuildCopy { workload: WorkloadId, on: Option<HostId>, reason: String, by: String },
+    #[serde(rename = "RebuildCopy")]
+    RebuildReplica {
+        workload: WorkloadId,
+        #[serde(rename = "on")]
+        host: Option<HostId>,
+        reason: String,
+        #[serde(rename = "by")]
+        ordered_by: String,
+    },
     /// For `length`, a fence of the present life of a host counts neither in the budget nor towards a quarantine. Zero ends that.
-    Exempt { host: HostId, length: Duration, reason: String, by: String },
+    #[serde(rename = "Exempt")]
+    ExemptFromFenceBudget {
+        host: HostId,
+        #[serde(rename = "length")]
+        duration: Duration,
+        reason: String,
+        #[serde(rename = "by")]
+        ordered_by: String,
+    },
     /// Kill a workload on this host. The coordinator places it anew.
-    Kill { workload: WorkloadId, reason: String, by: String },
+    Kill {
+        workload: WorkloadId,
+        reason: String,
+        #[serde(rename = "by")]
+        ordered_by: String,
+    },
     /// Drain all hosts of a site, or let them run workloads again.
-    Site { site: String, away: bool, reason: String, by: String },
+    #[serde(rename = "Site")]
+    SetSiteDrain {
+        site: String,
+        #[serde(rename = "away")]
+        drain: bool,
+        reason: String,
+        #[serde(rename = "by")]
+        ordered_by: String,
+    },
     /// Do something with the database server of the copy on a host. Without `on`, it is the host that takes the order.
-    CopyTask { workload: WorkloadId, on: Option<HostId>, task: CopyTask, reason: String, by: String },
+    #[serde(rename = "CopyTask")]
+    RunReplicaTask {
+        workload: WorkloadId,
+        #[serde(rename = "on")]
+        host: Option<HostId>,
+        task: ReplicaTask,
+        reason: String,
+        by: String,
+    },
     /// As [`Self::Move`]. A guest that cannot be migrated live is shut down, and starts on the other host.
-    MoveOrRestart { workload: WorkloadId, to: Option<HostId>, reason: String, by: String },
+    MoveOrRestart {
+        workload: WorkloadId,
+        #[serde(rename = "to")]
+        target_host: Option<HostId>,
+        reason: String,
+        #[serde(rename = "by")]
+        ordered_by: String,
+    },
     /// This host takes no workloads, and stops its own within this time. Zero ends that.
-    PowerDown { within: Duration, reason: String, by: String },
+    PowerDown {
+        #[serde(rename = "within")]
+        timeout: Duration,
+        reason: String,
+        #[serde(rename = "by")]
+        ordered_by: String,
+    },
     /// Leave a workload alone for about `length`. `None` ends that.
-    Unmanage { workload: WorkloadId, length: Option<Duration>, reason: String, by: String },
+    #[serde(rename = "Unmanage")]
+    SetUnmanaged {
+        workload: WorkloadId,
+        #[serde(rename = "length")]
+        duration: Option<Duration>,
+        reason: String,
+        #[serde(rename = "by")]
+        ordered_by: String,
+    },
     /// The data on a host supersedes all other copies. Without `on`, it is the host that takes the order.
-    NewGeneration { workload: WorkloadId, on: Option<HostId>, reason: String, by: String },
+    NewGeneration {
+        workload: WorkloadId,
+        #[serde(rename = "on")]
+        host: Option<HostId>,
+        reason: String,
+        #[serde(rename = "by")]
+        ordered_by: String,
+    },
 }
 
 /// An operator's statement. The shell has read it: it is about that host and its life, made just now, and the signature is good.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Statement {
+pub struct VerifiedStatement {
     /// Word by word, with the signature under it if there is one: for the record.
     pub text: String,
     /// The evidence that the operator looked at.
-    pub checked: String,
+    #[serde(rename = "checked")]
+    pub evidence: String,
     /// Which of the configured operators has signed it.
     pub signer: Option<String>,
 }
 
-impl Request {
+impl OrderRequest {
     /// The site that the order is about.
     #[must_use]
     pub fn site(&self) -> Option<&str> {
-        if let Self::Site { site, .. } = self { Some(site) } else { None }
+        if let Self::SetSiteDrain { site, .. } = self { Some(site) } else { None }
     }
 
     /// The request for its record: which order it is, the host or the workload that it is about, and the rest.
     #[must_use]
-    pub fn told(&self) -> (Verb, Option<HostId>, Option<WorkloadId>, Given) {
+    pub fn to_order(&self) -> (OrderKind, Option<HostId>, Option<WorkloadId>, OrderArguments) {
         let given = |reason: &str, by: &str| {
             let (reason, by) = (reason.to_owned(), by.to_owned());
-            Given { to: None, length: Duration(0), reason, by }
+            OrderArguments { target_host: None, duration: Duration(0), reason, ordered_by: by }
         };
         let host = |verb, host: &HostId, given| (verb, Some(*host), None, given);
         let workload = |verb, workload: &WorkloadId, given| (verb, None, Some(*workload), given);
         match self {
-            Self::Fence { host: id, reason, by } => host(Verb::Fence, id, given(reason, by)),
-            Self::Unfence { host: id, reason, by } => host(Verb::Unfence, id, given(reason, by)),
-            Self::Confirm { host: id, reason, by, statement: Ok(Some(stated)) } => {
-                let reason = format!("{reason}; checked: {}", stated.checked);
+            Self::Fence { host: id, reason, ordered_by: by } => host(OrderKind::Fence, id, given(reason, by)),
+            Self::Unfence { host: id, reason, ordered_by: by } => {
+                host(OrderKind::Unfence, id, given(reason, by))
+            }
+            Self::ConfirmDead { host: id, reason, ordered_by: by, statement: Ok(Some(stated)) } => {
+                let reason = format!("{reason}; checked: {}", stated.evidence);
                 let signed = stated.signer.as_ref().map(|signer| format!("{signer} (signed) and {by}"));
-                host(Verb::Confirm, id, given(&reason, signed.as_ref().unwrap_or(by)))
+                host(OrderKind::Confirm, id, given(&reason, signed.as_ref().unwrap_or(by)))
             }
-            Self::Confirm { host: id, reason, by, .. } => host(Verb::Confirm, id, given(reason, by)),
-            Self::Drain { host: id, drain: true, reason, by } => host(Verb::Drain, id, given(reason, by)),
-            Self::Drain { host: id, drain: false, reason, by } => host(Verb::Undrain, id, given(reason, by)),
-            Self::Maintain { host: id, length: Some(length), reason, by } => {
-                host(Verb::MaintenanceOn, id, Given { length: *length, ..given(reason, by) })
+            Self::ConfirmDead { host: id, reason, ordered_by: by, .. } => {
+                host(OrderKind::Confirm, id, given(reason, by))
             }
-            Self::Maintain { host: id, length: None, reason, by } => {
-                host(Verb::MaintenanceOff, id, given(reason, by))
+            Self::SetDrain { host: id, drain: true, reason, ordered_by: by } => {
+                host(OrderKind::Drain, id, given(reason, by))
             }
-            Self::Arm { disarmed: Duration(0), reason, by } => (Verb::Arm, None, None, given(reason, by)),
-            Self::Arm { disarmed, reason, by } => {
-                (Verb::Disarm, None, None, Given { length: *disarmed, ..given(reason, by) })
+            Self::SetDrain { host: id, drain: false, reason, ordered_by: by } => {
+                host(OrderKind::Undrain, id, given(reason, by))
             }
-            Self::Desire { workload: id, run: true, reason, by } => {
-                workload(Verb::Start, id, given(reason, by))
+            Self::SetMaintenance { host: id, duration: Some(length), reason, ordered_by: by } => {
+                host(OrderKind::MaintenanceOn, id, OrderArguments { duration: *length, ..given(reason, by) })
             }
-            Self::Desire { workload: id, run: false, reason, by } => {
-                workload(Verb::Stop, id, given(reason, by))
+            Self::SetMaintenance { host: id, duration: None, reason, ordered_by: by } => {
+                host(OrderKind::MaintenanceOff, id, given(reason, by))
             }
-            Self::Move { workload: id, to, reason, by } => {
-                workload(Verb::Move, id, Given { to: *to, ..given(reason, by) })
+            Self::SetDisarm { disarm_for: Duration(0), reason, ordered_by: by } => {
+                (OrderKind::Arm, None, None, given(reason, by))
             }
-            Self::MoveOrRestart { workload: id, to, reason, by } => {
-                workload(Verb::MoveOrRestart, id, Given { to: *to, ..given(reason, by) })
+            Self::SetDisarm { disarm_for: disarmed, reason, ordered_by: by } => {
+                (OrderKind::Disarm, None, None, OrderArguments { duration: *disarmed, ..given(reason, by) })
             }
-            Self::AcceptLoss { workload: id, reason, by, .. } => {
-                workload(Verb::AcceptLoss, id, given(reason, by))
+            Self::SetDesiredState { workload: id, should_run: true, reason, ordered_by: by } => {
+                workload(OrderKind::Start, id, given(reason, by))
             }
-            Self::Exempt { host: id, length: Duration(0), reason, by } => {
-                host(Verb::EndExempt, id, given(reason, by))
+            Self::SetDesiredState { workload: id, should_run: false, reason, ordered_by: by } => {
+                workload(OrderKind::Stop, id, given(reason, by))
             }
-            Self::Exempt { host: id, length, reason, by } => {
-                host(Verb::Exempt, id, Given { length: *length, ..given(reason, by) })
+            Self::Move { workload: id, target_host: to, reason, ordered_by: by } => {
+                workload(OrderKind::Move, id, OrderArguments { target_host: *to, ..given(reason, by) })
             }
-            Self::PowerDown { within: Duration(0), reason, by } => {
-                (Verb::EndPowerDown, None, None, given(reason, by))
+            Self::MoveOrRestart { workload: id, target_host: to, reason, ordered_by: by } => workload(
+                OrderKind::MoveOrRestart,
+                id,
+                OrderArguments { target_host: *to, ..given(reason, by) },
+            ),
+            Self::AcceptLoss { workload: id, reason, ordered_by: by, .. } => {
+                workload(OrderKind::AcceptLoss, id, given(reason, by))
             }
-            Self::PowerDown { within, reason, by } => {
-                (Verb::PowerDown, None, None, Given { length: *within, ..given(reason, by) })
+            Self::ExemptFromFenceBudget { host: id, duration: Duration(0), reason, ordered_by: by } => {
+                host(OrderKind::EndExempt, id, given(reason, by))
             }
-            Self::Unmanage { workload: id, length: Some(length), reason, by } => {
-                workload(Verb::Unmanage, id, Given { length: *length, ..given(reason, by) })
+            Self::ExemptFromFenceBudget { host: id, duration: length, reason, ordered_by: by } => {
+                host(OrderKind::Exempt, id, OrderArguments { duration: *length, ..given(reason, by) })
             }
-            Self::Unmanage { workload: id, length: None, reason, by } => {
-                workload(Verb::Manage, id, given(reason, by))
+            Self::PowerDown { timeout: Duration(0), reason, ordered_by: by } => {
+                (OrderKind::EndPowerDown, None, None, given(reason, by))
             }
-            Self::Site { away: true, reason, by, .. } => (Verb::SiteAway, None, None, given(reason, by)),
-            Self::Site { away: false, reason, by, .. } => (Verb::SiteBack, None, None, given(reason, by)),
-            Self::Kill { workload: id, reason, by } => workload(Verb::Kill, id, given(reason, by)),
-            Self::CopyTask { workload: id, on, task, reason, by } => {
-                workload(task.verb(), id, Given { to: *on, ..given(reason, by) })
+            Self::PowerDown { timeout: within, reason, ordered_by: by } => {
+                (OrderKind::PowerDown, None, None, OrderArguments { duration: *within, ..given(reason, by) })
             }
-            Self::NewGeneration { workload: id, on, reason, by } => {
-                workload(Verb::NewGeneration, id, Given { to: *on, ..given(reason, by) })
+            Self::SetUnmanaged { workload: id, duration: Some(length), reason, ordered_by: by } => {
+                workload(OrderKind::Unmanage, id, OrderArguments { duration: *length, ..given(reason, by) })
             }
-            Self::RebuildCopy { workload: id, on, reason, by } => {
-                workload(Verb::RebuildCopy, id, Given { to: *on, ..given(reason, by) })
+            Self::SetUnmanaged { workload: id, duration: None, reason, ordered_by: by } => {
+                workload(OrderKind::Manage, id, given(reason, by))
             }
+            Self::SetSiteDrain { drain: true, reason, ordered_by: by, .. } => {
+                (OrderKind::SiteAway, None, None, given(reason, by))
+            }
+            Self::SetSiteDrain { drain: false, reason, ordered_by: by, .. } => {
+                (OrderKind::SiteBack, None, None, given(reason, by))
+            }
+            Self::Kill { workload: id, reason, ordered_by: by } => {
+                workload(OrderKind::Kill, id, given(reason, by))
+            }
+            Self::RunReplicaTask { workload: id, host: on, task, reason, by } => {
+                workload(task.verb(), id, OrderArguments { target_host: *on, ..given(reason, by) })
+            }
+            Self::NewGeneration { workload: id, host: on, reason, ordered_by: by } => workload(
+                OrderKind::NewGeneration,
+                id,
+                OrderArguments { target_host: *on, ..given(reason, by) },
+            ),
+            Self::RebuildReplica { workload: id, host: on, reason, ordered_by: by } => workload(
+                OrderKind::RebuildReplica,
+                id,
+                OrderArguments { target_host: *on, ..given(reason, by) },
+            ),
         }
     }
 }
 
 /// A step of `palisade copy restart` or `palisade copy reload`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum CopyTask {
-    /// See [`Verb::RestartCopy`].
+pub enum ReplicaTask {
+    /// See [`OrderKind::RestartReplica`].
     Restart,
-    /// See [`Verb::ReloadCopy`].
+    /// See [`OrderKind::ReloadReplica`].
     Reload,
-    /// See [`Verb::CheckpointCopy`].
+    /// See [`OrderKind::CheckpointReplica`].
     Checkpoint,
-    /// See [`Verb::ReleaseCopy`].
+    /// See [`OrderKind::ReleaseReplica`].
     Release,
 }
 
-impl CopyTask {
+impl ReplicaTask {
     /// The order for it.
     #[must_use]
-    pub fn verb(self) -> Verb {
+    pub fn verb(self) -> OrderKind {
         match self {
-            Self::Restart => Verb::RestartCopy,
-            Self::Reload => Verb::ReloadCopy,
-            Self::Checkpoint => Verb::CheckpointCopy,
-            Self::Release => Verb::ReleaseCopy,
+            Self::Restart => OrderKind::RestartReplica,
+            Self::Reload => OrderKind::ReloadReplica,
+            Self::Checkpoint => OrderKind::CheckpointReplica,
+            Self::Release => OrderKind::ReleaseReplica,
         }
     }
 
-    pub(super) fn request(self, workload: WorkloadId, Given { to, reason, by, .. }: Given) -> Request {
-        Request::CopyTask { workload, on: to, task: self, reason, by }
+    pub(super) fn into_request(
+        self,
+        workload: WorkloadId,
+        OrderArguments { target_host: to, reason, ordered_by: by, .. }: OrderArguments,
+    ) -> OrderRequest {
+        OrderRequest::RunReplicaTask { workload, host: to, task: self, reason, by }
     }
 }

@@ -5,11 +5,11 @@ use std::net::IpAddr;
 use palisade_proto::Duration;
 use serde::Deserialize;
 
-use super::{Kind, RawPart, Starts, Thing};
+use super::{ExclusiveResource, ExclusiveResources, PartDefinition, RawPart};
 use crate::Device;
+use crate::config_reader::{ConfigReader, SpannedText, printable};
 use crate::error::ConfigError;
 use crate::host::Host;
-use crate::source::{Source, Text, shown};
 
 /// The most characters of an interface's name (`IFNAMSIZ` without its end).
 const INTERFACE_MAX: usize = 15;
@@ -22,7 +22,7 @@ pub struct Address {
     /// The address itself.
     pub ip: IpAddr,
     /// Of its network.
-    pub prefix: u8,
+    pub prefix_len: u8,
     /// Where it is added; `None`: where the host has another address of its network.
     pub interface: Option<String>,
 }
@@ -30,22 +30,22 @@ pub struct Address {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
 pub(crate) struct Raw {
-    ip: Text,
-    interface: Option<Text>,
+    ip: SpannedText,
+    interface: Option<SpannedText>,
 }
 
-impl Kind for Address {
+impl PartDefinition for Address {
     const NAME: &'static str = "address";
-    const SHORT: Option<&'static str> = Some("ip");
+    const SHORTHAND_SETTING: Option<&'static str> = Some("ip");
     const EXAMPLE: &'static str = "{ ip = \"10.0.0.50/24\", interface = \"br0\" }";
-    const MEANING: &'static str = "an IP address that clients use. The host that runs the workload has this address. Without `interface`, the agent uses the interface that has another address of this network";
-    const TIME_OUTS: [Option<Duration>; 2] = [Some(Duration::secs(5)), Some(Duration::secs(5))];
+    const DESCRIPTION: &'static str = "an IP address that clients use. The host that runs the workload has this address. Without `interface`, the agent uses the interface that has another address of this network";
+    const DEFAULT_TIMEOUTS: [Option<Duration>; 2] = [Some(Duration::secs(5)), Some(Duration::secs(5))];
 
     type Raw = Raw;
 
-    fn check(raw: &Raw, source: &Source<'_>) -> Result<Self, ConfigError> {
+    fn from_raw(raw: &Raw, source: &ConfigReader<'_>) -> Result<Self, ConfigError> {
         let wrong = |why: &str, help| {
-            source.error(raw.ip.span(), format!("`{}` {why}", shown(raw.ip.get_ref())), help)
+            source.error(raw.ip.span(), format!("`{}` {why}", printable(raw.ip.get_ref())), help)
         };
         let (ip, prefix) =
             network(raw.ip.get_ref()).ok_or_else(|| wrong("is not a valid address of a workload", HELP))?;
@@ -54,17 +54,17 @@ impl Kind for Address {
             return Err(wrong(why, "write a free address of the clients' network"));
         }
         let interface = raw.interface.as_ref().map(|text| interface(text, source)).transpose()?;
-        Ok(Self { ip, prefix, interface })
+        Ok(Self { ip, prefix_len: prefix, interface })
     }
 
-    fn starts(raw: &Raw) -> Starts {
+    fn exclusive_resources(raw: &Raw) -> ExclusiveResources {
         let ip = raw.ip.get_ref().trim();
-        let thing = Thing::address(ip.split('/').next().unwrap_or(ip));
-        Starts { span: raw.ip.span(), things: vec![thing] }
+        let thing = ExclusiveResource::address(ip.split('/').next().unwrap_or(ip));
+        ExclusiveResources { span: raw.ip.span(), resources: vec![thing] }
     }
 
     /// Clients reach it wherever the storage is.
-    fn harms_without_storage(&self) -> bool {
+    fn is_harmful_without_storage(&self) -> bool {
         true
     }
 }
@@ -91,18 +91,18 @@ fn is_of_a_host(ip: IpAddr, prefix: u8) -> bool {
     is_single && !ip.is_unspecified() && !ip.is_multicast() && !ip.is_loopback()
 }
 
-fn interface(text: &Text, source: &Source<'_>) -> Result<String, ConfigError> {
+fn interface(text: &SpannedText, source: &ConfigReader<'_>) -> Result<String, ConfigError> {
     let name = text.get_ref();
     let allowed = |byte: u8| byte.is_ascii_graphic() && byte != b'/' && byte != b':';
     if (1..=INTERFACE_MAX).contains(&name.len()) && name.bytes().all(allowed) && !name.starts_with(['-', '.'])
     {
         return Ok(name.clone());
     }
-    let what = format!("`{}` is not a valid name of an interface", shown(name));
+    let what = format!("`{}` is not a valid name of an interface", printable(name));
     Err(source.error(text.span(), what, "write a name that `ip link` shows, such as \"br0\""))
 }
 
-impl Source<'_> {
+impl ConfigReader<'_> {
     /// An address of a workload that a host or a fence device has would be taken from it. A resource agent with such an address is a hazard,
     /// because an earlier release accepted it.
     pub(crate) fn refuse_taken_addresses(
@@ -111,19 +111,19 @@ impl Source<'_> {
         hosts: &[Host],
         devices: &[Device],
     ) -> Result<(), ConfigError> {
-        let own = parts.iter().flatten().filter(|part| part.is(Address::NAME));
-        own.filter_map(|part| self.taken_address(part, hosts, devices)).next().map_or(Ok(()), Err)
+        let own = parts.iter().flatten().filter(|part| part.is_kind(Address::NAME));
+        own.filter_map(|part| self.taken_address_error(part, hosts, devices)).next().map_or(Ok(()), Err)
     }
 
-    pub(crate) fn taken_address(
+    pub(crate) fn taken_address_error(
         &self,
         part: &RawPart<'_>,
         hosts: &[Host],
         devices: &[Device],
     ) -> Option<ConfigError> {
-        let Starts { span, things } = part.read(self).ok()?.1;
-        let (what, ip) = things.iter().find_map(|thing| Some((&thing.what, thing.ip()?)))?;
-        let host = hosts.iter().find(|host| host.links.iter().any(|link| link.ip() == ip));
+        let ExclusiveResources { span, resources: things } = part.read(self).ok()?.1;
+        let (what, ip) = things.iter().find_map(|thing| Some((&thing.description, thing.ip()?)))?;
+        let host = hosts.iter().find(|host| host.link_addresses.iter().any(|link| link.ip() == ip));
         let device = devices.iter().find(|device| device.kind.address().is_some_and(|at| at.ip() == ip));
         let of = match (host, device) {
             (Some(host), _) => format!("host `{}`", host.name),
@@ -200,12 +200,12 @@ mod tests {
         assert!(matches!(&db.kind, PartKind::Systemd(unit) if unit.unit == "db.service"));
         assert!(matches!(&web.kind, PartKind::Podman(web) if web.container == "web"));
         let expected =
-            Address { ip: "10.0.0.50".parse().unwrap(), prefix: 24, interface: Some("br0".to_owned()) };
+            Address { ip: "10.0.0.50".parse().unwrap(), prefix_len: 24, interface: Some("br0".to_owned()) };
         assert_eq!(address.kind, PartKind::Address(expected));
         let starts = [db, web, address].map(|part| part.start_timeout.unwrap().0);
         assert_eq!(starts, [300_000, 20_000, 20_000]);
         // SAFE-1: without its disks, a lost host still answers clients.
-        assert_eq!(shop.proofs, []);
+        assert_eq!(shop.accepted_isolation, []);
         assert!(parsed("address = \"10.0.0.50/24\"").is_ok(), "an address alone");
     }
 

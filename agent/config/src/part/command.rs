@@ -3,9 +3,9 @@
 use serde::Deserialize;
 use toml::Spanned;
 
-use super::{Kind, Starts, Thing};
+use super::{ExclusiveResource, ExclusiveResources, PartDefinition};
+use crate::config_reader::{ConfigReader, SpannedText};
 use crate::error::ConfigError;
-use crate::source::{Source, Text};
 
 /// Three programs, each by its absolute path with its arguments.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,34 +21,34 @@ pub struct Command {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
 pub(crate) struct Raw {
-    start: Spanned<Vec<Text>>,
-    stop: Spanned<Vec<Text>>,
-    status: Spanned<Vec<Text>>,
+    start: Spanned<Vec<SpannedText>>,
+    stop: Spanned<Vec<SpannedText>>,
+    status: Spanned<Vec<SpannedText>>,
 }
 
-impl Kind for Command {
+impl PartDefinition for Command {
     const NAME: &'static str = "command";
     const EXAMPLE: &'static str = "{ start = [\"/srv/x\", \"start\"], stop = [\"/srv/x\", \"stop\"], status = [\"/srv/x\", \"status\"] }";
-    const MEANING: &'static str = "the programs that start, stop and check the workload. The program in `status` exits with 0 if the workload is running, and with 3 if it is stopped";
+    const DESCRIPTION: &'static str = "the programs that start, stop and check the workload. The program in `status` exits with 0 if the workload is running, and with 3 if it is stopped";
 
     type Raw = Raw;
 
-    fn check(raw: &Raw, source: &Source<'_>) -> Result<Self, ConfigError> {
+    fn from_raw(raw: &Raw, source: &ConfigReader<'_>) -> Result<Self, ConfigError> {
         Ok(Self {
-            start: source.words(&raw.start)?,
-            stop: source.words(&raw.stop)?,
-            status: source.words(&raw.status)?,
+            start: source.read_command(&raw.start)?,
+            stop: source.read_command(&raw.stop)?,
+            status: source.read_command(&raw.status)?,
         })
     }
 
-    fn starts(raw: &Raw) -> Starts {
+    fn exclusive_resources(raw: &Raw) -> ExclusiveResources {
         let words = raw.start.get_ref().iter().map(|word| word.get_ref().clone());
-        let thing = Thing {
+        let thing = ExclusiveResource {
             identity: [Self::NAME.to_owned()].into_iter().chain(words).collect(),
-            what: "this start command".to_owned(),
-            own: "command",
-            is_of_host: false,
+            description: "this start command".to_owned(),
+            kind_name: "command",
+            is_host_local: false,
         };
-        Starts { span: raw.start.span(), things: vec![thing] }
+        ExclusiveResources { span: raw.start.span(), resources: vec![thing] }
     }
 }

@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 use palisade_proto::Duration;
 use serde::Deserialize;
 
-use super::container::checked_name;
-use super::{ContainerEngine, HandOver, Kind, Starts, Thing};
+use super::container::read_container_name;
+use super::{ContainerEngine, ExclusiveResource, ExclusiveResources, HandOverInstructions, PartDefinition};
+use crate::config_reader::{ConfigReader, SpannedText};
 use crate::error::ConfigError;
-use crate::source::{Source, Text};
 
 /// A Compose project of root.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,43 +35,48 @@ impl Compose {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table with `file` and `project`")]
 pub(crate) struct Raw {
-    file: Text,
-    project: Text,
-    engine: Option<Text>,
+    file: SpannedText,
+    project: SpannedText,
+    engine: Option<SpannedText>,
 }
 
-impl Kind for Compose {
+impl PartDefinition for Compose {
     const NAME: &'static str = "compose";
     const EXAMPLE: &'static str =
         "{ file = \"/opt/wiki/compose.yaml\", project = \"wiki\", engine = \"docker\" }";
-    const MEANING: &'static str = "a Compose project whose `file` exists on each host in `hosts`. `project` is its name, as `docker compose ls` shows it. `engine` is \"docker\" (the default) or \"podman\". The agent turns the restart policies off";
+    const DESCRIPTION: &'static str = "a Compose project whose `file` exists on each host in `hosts`. `project` is its name, as `docker compose ls` shows it. `engine` is \"docker\" (the default) or \"podman\". The agent turns the restart policies off";
     /// A start may download images and wait for the health checks of containers. Each container has its own time-out for a stop.
-    const TIME_OUTS: [Option<Duration>; 2] = [Some(Duration::secs(300)), None];
+    const DEFAULT_TIMEOUTS: [Option<Duration>; 2] = [Some(Duration::secs(300)), None];
 
     type Raw = Raw;
 
-    fn check(raw: &Raw, source: &Source<'_>) -> Result<Self, ConfigError> {
+    fn from_raw(raw: &Raw, source: &ConfigReader<'_>) -> Result<Self, ConfigError> {
         let engines =
             [ContainerEngine::Docker, ContainerEngine::Podman].map(|engine| (engine.command(), engine));
         let engine = match &raw.engine {
-            Some(text) => source.choice(text, "engine", &engines)?,
+            Some(text) => source.read_choice(text, "engine", &engines)?,
             None => ContainerEngine::Docker,
         };
-        let project = checked_name(&raw.project, "project", source)?;
-        Ok(Self { file: source.absolute(&raw.file)?, project, engine })
+        let project = read_container_name(&raw.project, "project", source)?;
+        Ok(Self { file: source.read_absolute_path(&raw.file)?, project, engine })
     }
 
-    fn starts(raw: &Raw) -> Starts {
+    fn exclusive_resources(raw: &Raw) -> ExclusiveResources {
         let project = raw.project.get_ref();
-        let thing = Thing::new(Self::NAME, project, format!("Compose project `{project}`"), "project name");
-        Starts { span: raw.project.span(), things: vec![thing] }
+        let thing = ExclusiveResource::new(
+            Self::NAME,
+            project,
+            format!("Compose project `{project}`"),
+            "project name",
+        );
+        ExclusiveResources { span: raw.project.span(), resources: vec![thing] }
     }
 
     fn title(&self) -> String {
         self.project.clone()
     }
 
-    fn hand_over(&self) -> Option<HandOver> {
+    fn hand_over_instructions(&self) -> Option<HandOverInstructions> {
         let project = &self.project;
         let label = Self::PROJECT_LABEL;
         let (format, end) = match self.engine {
@@ -83,7 +88,7 @@ impl Kind for Compose {
                 format!("podman stop --filter label={label}={project}"),
             ),
         };
-        Some(self.engine.hand_over(format!("Compose project {project}"), &format, project, end))
+        Some(self.engine.hand_over_instructions(format!("Compose project {project}"), &format, project, end))
     }
 }
 
@@ -114,7 +119,7 @@ mod tests {
         };
         assert_eq!(parse(&[wiki]).unwrap().workloads[0].parts[0].kind, PartKind::Compose(expected));
         let twice = parse(&[wiki, "file = '/srv/wiki/compose.yaml', project = 'wiki'"]).unwrap();
-        assert!(twice.hazards[0].error().what().starts_with("Compose project `wiki` is already used"));
+        assert!(twice.hazards[0].error().message().starts_with("Compose project `wiki` is already used"));
         for (table, named) in [
             ("file = 'compose.yaml', project = 'wiki'", "absolute"),
             ("file = '/compose.yaml'", "project"),

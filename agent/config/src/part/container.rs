@@ -5,9 +5,9 @@ use std::fmt;
 use palisade_proto::Duration;
 use serde::{Deserialize, Serialize};
 
-use super::{Compose, HandOver, Kind, PartKind, Starts, Thing};
+use super::{Compose, ExclusiveResource, ExclusiveResources, HandOverInstructions, PartDefinition, PartKind};
+use crate::config_reader::{ConfigReader, SpannedText};
 use crate::error::ConfigError;
-use crate::source::{Source, Text};
 
 /// A container has its own time-out for a stop (`--stop-timeout`).
 const TIME_OUTS: [Option<Duration>; 2] = [Some(Duration::secs(30)), None];
@@ -32,18 +32,30 @@ impl ContainerEngine {
     }
 
     /// A part runs if `ps` prints the line `runs` in this format. Unlike `inspect`, `ps` fails only if the engine cannot answer.
-    pub(super) fn hand_over(self, what: String, format: &str, runs: &str, end: String) -> HandOver {
+    pub(super) fn hand_over_instructions(
+        self,
+        what: String,
+        format: &str,
+        runs: &str,
+        end: String,
+    ) -> HandOverInstructions {
         let file = match self {
             Self::Docker => Some("/run/docker.pid".to_owned()),
             Self::Podman => None,
         };
         let ask = [self.command(), "ps", "--format", format].map(str::to_owned).to_vec();
-        HandOver { what, ask, runs: runs.to_owned(), file, end }
+        HandOverInstructions {
+            description: what,
+            status_command: ask,
+            running_output: runs.to_owned(),
+            running_file: file,
+            stop_command: end,
+        }
     }
 
-    fn hand_over_container(self, name: &str) -> HandOver {
+    fn hand_over_container(self, name: &str) -> HandOverInstructions {
         let end = format!("{} stop {name}", self.command());
-        self.hand_over(format!("container {name}"), "{{.Names}}", name, end)
+        self.hand_over_instructions(format!("container {name}"), "{{.Names}}", name, end)
     }
 }
 
@@ -100,7 +112,7 @@ impl PartKind {
             | Self::Address(_)
             | Self::Postgres(_)
             | Self::Drbd(_)
-            | Self::OwnCopy(_) => None,
+            | Self::CustomReplica(_) => None,
         }
     }
 }
@@ -122,12 +134,16 @@ pub struct Docker {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
 pub(crate) struct Raw {
-    container: Text,
+    container: SpannedText,
 }
 
 /// Checks the name of a container or a project. The engine would take a name that begins with a hyphen for an option.
-pub(super) fn checked_name(text: &Text, what: &str, source: &Source<'_>) -> Result<String, ConfigError> {
-    let name = source.label(text, what)?;
+pub(super) fn read_container_name(
+    text: &SpannedText,
+    what: &str,
+    source: &ConfigReader<'_>,
+) -> Result<String, ConfigError> {
+    let name = source.read_safe_name(text, what)?;
     if !name.starts_with(|first: char| first.is_ascii_alphanumeric()) {
         let what = format!("`{name}` is not a valid {what} name");
         return Err(source.error(text.span(), what, "begin the name with a letter or a digit"));
@@ -135,58 +151,58 @@ pub(super) fn checked_name(text: &Text, what: &str, source: &Source<'_>) -> Resu
     Ok(name)
 }
 
-impl Kind for Podman {
+impl PartDefinition for Podman {
     const NAME: &'static str = "podman";
-    const SHORT: Option<&'static str> = Some("container");
+    const SHORTHAND_SETTING: Option<&'static str> = Some("container");
     const EXAMPLE: &'static str = "{ container = \"web\" }";
-    const MEANING: &'static str =
+    const DESCRIPTION: &'static str =
         "a Podman container that exists on each host in `hosts`. The agent turns its restart policy off";
-    const TIME_OUTS: [Option<Duration>; 2] = TIME_OUTS;
+    const DEFAULT_TIMEOUTS: [Option<Duration>; 2] = TIME_OUTS;
 
     type Raw = Raw;
 
-    fn check(raw: &Raw, source: &Source<'_>) -> Result<Self, ConfigError> {
-        Ok(Self { container: checked_name(&raw.container, "container", source)? })
+    fn from_raw(raw: &Raw, source: &ConfigReader<'_>) -> Result<Self, ConfigError> {
+        Ok(Self { container: read_container_name(&raw.container, "container", source)? })
     }
 
-    fn starts(raw: &Raw) -> Starts {
-        let thing = Thing::container(Self::NAME, raw.container.get_ref());
-        Starts { span: raw.container.span(), things: vec![thing] }
+    fn exclusive_resources(raw: &Raw) -> ExclusiveResources {
+        let thing = ExclusiveResource::container(Self::NAME, raw.container.get_ref());
+        ExclusiveResources { span: raw.container.span(), resources: vec![thing] }
     }
 
     fn title(&self) -> String {
         self.container.clone()
     }
 
-    fn hand_over(&self) -> Option<HandOver> {
+    fn hand_over_instructions(&self) -> Option<HandOverInstructions> {
         Some(ContainerEngine::Podman.hand_over_container(&self.container))
     }
 }
 
-impl Kind for Docker {
+impl PartDefinition for Docker {
     const NAME: &'static str = "docker";
-    const SHORT: Option<&'static str> = Some("container");
+    const SHORTHAND_SETTING: Option<&'static str> = Some("container");
     const EXAMPLE: &'static str = "{ container = \"web\" }";
-    const MEANING: &'static str =
+    const DESCRIPTION: &'static str =
         "a Docker container that exists on each host in `hosts`. The agent turns its restart policy off";
-    const TIME_OUTS: [Option<Duration>; 2] = TIME_OUTS;
+    const DEFAULT_TIMEOUTS: [Option<Duration>; 2] = TIME_OUTS;
 
     type Raw = Raw;
 
-    fn check(raw: &Raw, source: &Source<'_>) -> Result<Self, ConfigError> {
-        Ok(Self { container: checked_name(&raw.container, "container", source)? })
+    fn from_raw(raw: &Raw, source: &ConfigReader<'_>) -> Result<Self, ConfigError> {
+        Ok(Self { container: read_container_name(&raw.container, "container", source)? })
     }
 
-    fn starts(raw: &Raw) -> Starts {
-        let thing = Thing::container(Self::NAME, raw.container.get_ref());
-        Starts { span: raw.container.span(), things: vec![thing] }
+    fn exclusive_resources(raw: &Raw) -> ExclusiveResources {
+        let thing = ExclusiveResource::container(Self::NAME, raw.container.get_ref());
+        ExclusiveResources { span: raw.container.span(), resources: vec![thing] }
     }
 
     fn title(&self) -> String {
         self.container.clone()
     }
 
-    fn hand_over(&self) -> Option<HandOver> {
+    fn hand_over_instructions(&self) -> Option<HandOverInstructions> {
         Some(ContainerEngine::Docker.hand_over_container(&self.container))
     }
 }
@@ -211,10 +227,10 @@ mod tests {
         };
         assert!(parsed(&["web", "db_1.a-b"]).unwrap().hazards.is_empty());
         let twice = parsed(&["web", "web"]).unwrap();
-        assert!(twice.hazards[0].error().what().starts_with("container `web` is already used in line"));
+        assert!(twice.hazards[0].error().message().starts_with("container `web` is already used in line"));
         for name in ["", "--all", ".web", "a b", "a/b", "a\u{e9}"] {
             let error = parsed(&[name]).unwrap_err();
-            assert!(error.what().contains("is not a valid container name"), "{name}: {error}");
+            assert!(error.message().contains("is not a valid container name"), "{name}: {error}");
         }
     }
 }

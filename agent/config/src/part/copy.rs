@@ -4,13 +4,13 @@ use palisade_proto::Duration;
 use serde::{Deserialize, Serialize};
 use toml::Spanned;
 
-use super::{Kind, Starts, Thing};
+use super::{ExclusiveResource, ExclusiveResources, PartDefinition};
+use crate::config_reader::{ConfigReader, SpannedText};
 use crate::error::ConfigError;
-use crate::source::{Source, Text};
 
 /// Data with programs of its own, each by its absolute path with its arguments. The program that keeps the copy gets this as a JSON text.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct OwnCopy {
+pub struct CustomReplica {
     /// A folder on the disk with the data. A file in it says what the copy is worth, so another disk is noticed.
     pub folder: String,
     /// Lets the data accept writes on this host.
@@ -22,51 +22,53 @@ pub struct OwnCopy {
     /// Exit 0: the data accepts writes on this host; 3: it does not; anything else: unknown.
     pub state: Vec<String>,
     /// How often `follow` runs. `None`: once for each primary.
-    pub every: Option<Duration>,
+    #[serde(rename = "every")]
+    pub follow_interval: Option<Duration>,
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
 pub(crate) struct Raw {
-    folder: Text,
-    promote: Spanned<Vec<Text>>,
-    follow: Spanned<Vec<Text>>,
-    stop: Spanned<Vec<Text>>,
-    state: Spanned<Vec<Text>>,
-    every: Option<Text>,
+    folder: SpannedText,
+    promote: Spanned<Vec<SpannedText>>,
+    follow: Spanned<Vec<SpannedText>>,
+    stop: Spanned<Vec<SpannedText>>,
+    state: Spanned<Vec<SpannedText>>,
+    every: Option<SpannedText>,
 }
 
-impl Kind for OwnCopy {
+impl PartDefinition for CustomReplica {
     const NAME: &'static str = "copy";
     const EXAMPLE: &'static str = "{ folder = \"/srv/x\", promote = [\"/srv/x.sh\", \"promote\"], follow = [\"/srv/x.sh\", \"follow\"], stop = [\"/srv/x.sh\", \"stop\"], state = [\"/srv/x.sh\", \"state\"] }";
-    const MEANING: &'static str = "your own programs, which replicate the workload's data between its hosts: see /usr/share/doc/palisade/manual/reference/replication.md. With `every`, `follow` runs regularly";
+    const DESCRIPTION: &'static str = "your own programs, which replicate the workload's data between its hosts: see /usr/share/doc/palisade/manual/reference/replication.md. With `every`, `follow` runs regularly";
     /// A program that recovers after a crash needs minutes.
-    const TIME_OUTS: [Option<Duration>; 2] = [Some(Duration::secs(300)), Some(Duration::secs(60))];
+    const DEFAULT_TIMEOUTS: [Option<Duration>; 2] = [Some(Duration::secs(300)), Some(Duration::secs(60))];
 
     type Raw = Raw;
 
-    fn check(raw: &Raw, source: &Source<'_>) -> Result<Self, ConfigError> {
+    fn from_raw(raw: &Raw, source: &ConfigReader<'_>) -> Result<Self, ConfigError> {
         Ok(Self {
-            folder: source.absolute(&raw.folder)?.display().to_string(),
-            promote: source.words(&raw.promote)?,
-            follow: source.words(&raw.follow)?,
-            stop: source.words(&raw.stop)?,
-            state: source.words(&raw.state)?,
-            every: raw.every.as_ref().map(|every| source.duration(every)).transpose()?,
+            folder: source.read_absolute_path(&raw.folder)?.display().to_string(),
+            promote: source.read_command(&raw.promote)?,
+            follow: source.read_command(&raw.follow)?,
+            stop: source.read_command(&raw.stop)?,
+            state: source.read_command(&raw.state)?,
+            follow_interval: raw.every.as_ref().map(|every| source.read_duration(every)).transpose()?,
         })
     }
 
-    fn starts(raw: &Raw) -> Starts {
+    fn exclusive_resources(raw: &Raw) -> ExclusiveResources {
         let folder = raw.folder.get_ref();
-        let thing = Thing::new(Self::NAME, folder, format!("replicated folder `{folder}`"), "folder");
-        Starts { span: raw.folder.span(), things: vec![thing] }
+        let thing =
+            ExclusiveResource::new(Self::NAME, folder, format!("replicated folder `{folder}`"), "folder");
+        ExclusiveResources { span: raw.folder.span(), resources: vec![thing] }
     }
 
     fn title(&self) -> String {
         self.folder.clone()
     }
 
-    fn copies_data(&self) -> bool {
+    fn is_replicated(&self) -> bool {
         true
     }
 }
@@ -89,11 +91,11 @@ mod tests {
             )
         };
         let cluster = parsed("folder = \"/srv/x\", stop = [\"/x\"], every = \"1min\"").unwrap();
-        assert!(cluster.workloads[0].copies_data() && !cluster.workloads[0].migrates());
+        assert!(cluster.workloads[0].is_replicated() && !cluster.workloads[0].can_migrate());
         let kind = &cluster.workloads[0].parts[0].kind;
         assert_eq!(kind.title(), "copy /srv/x");
-        let PartKind::OwnCopy(copy) = kind else { panic!("{kind:?}") };
-        assert_eq!((copy.promote.len(), copy.every.map(|every| every.0)), (2, Some(60_000)));
+        let PartKind::CustomReplica(copy) = kind else { panic!("{kind:?}") };
+        assert_eq!((copy.promote.len(), copy.follow_interval.map(|every| every.0)), (2, Some(60_000)));
         for (more, why) in [
             ("folder = \"srv\", stop = [\"/x\"]", "srv"),
             ("folder = \"/srv\", stop = []", "the command is empty"),

@@ -3,9 +3,9 @@
 use palisade_proto::Duration;
 use serde::Deserialize;
 
-use super::{HandOver, Kind, Starts, Thing};
+use super::{ExclusiveResource, ExclusiveResources, HandOverInstructions, PartDefinition};
+use crate::config_reader::{ConfigReader, SpannedText};
 use crate::error::ConfigError;
-use crate::source::{Source, Text};
 
 /// A DRBD resource. It is primary where the workload runs, so only there the later parts can use its device.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -17,21 +17,21 @@ pub struct Drbd {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
 pub(crate) struct Raw {
-    resource: Text,
+    resource: SpannedText,
 }
 
-impl Kind for Drbd {
+impl PartDefinition for Drbd {
     const NAME: &'static str = "drbd";
-    const SHORT: Option<&'static str> = Some("resource");
+    const SHORTHAND_SETTING: Option<&'static str> = Some("resource");
     const EXAMPLE: &'static str = "{ resource = \"shop\" }";
-    const MEANING: &'static str = "a DRBD resource, which keeps the same disk on two hosts. The resource is primary on the host that runs the workload, so write the parts that use its device after this part";
+    const DESCRIPTION: &'static str = "a DRBD resource, which keeps the same disk on two hosts. The resource is primary on the host that runs the workload, so write the parts that use its device after this part";
     /// A start may have to wait until the other copy is proven lost.
-    const TIME_OUTS: [Option<Duration>; 2] = [Some(Duration::secs(60)), Some(Duration::secs(30))];
+    const DEFAULT_TIMEOUTS: [Option<Duration>; 2] = [Some(Duration::secs(60)), Some(Duration::secs(30))];
 
     type Raw = Raw;
 
-    fn check(raw: &Raw, source: &Source<'_>) -> Result<Self, ConfigError> {
-        let resource = source.label(&raw.resource, "DRBD resource")?;
+    fn from_raw(raw: &Raw, source: &ConfigReader<'_>) -> Result<Self, ConfigError> {
+        let resource = source.read_safe_name(&raw.resource, "DRBD resource")?;
         // `drbdadm` takes such a name for an option, or for all resources.
         if resource.starts_with('-') || resource == "all" {
             let what = format!("`{resource}` is not a valid DRBD resource name");
@@ -44,29 +44,34 @@ impl Kind for Drbd {
         Ok(Self { resource })
     }
 
-    fn starts(raw: &Raw) -> Starts {
+    fn exclusive_resources(raw: &Raw) -> ExclusiveResources {
         let resource = raw.resource.get_ref();
-        let thing = Thing::new(Self::NAME, resource, format!("DRBD resource `{resource}`"), "DRBD resource");
-        Starts { span: raw.resource.span(), things: vec![thing] }
+        let thing = ExclusiveResource::new(
+            Self::NAME,
+            resource,
+            format!("DRBD resource `{resource}`"),
+            "DRBD resource",
+        );
+        ExclusiveResources { span: raw.resource.span(), resources: vec![thing] }
     }
 
     fn title(&self) -> String {
         self.resource.clone()
     }
 
-    fn copies_data(&self) -> bool {
+    fn is_replicated(&self) -> bool {
         true
     }
 
-    fn hand_over(&self) -> Option<HandOver> {
+    fn hand_over_instructions(&self) -> Option<HandOverInstructions> {
         let resource = &self.resource;
         let role = format!("drbdadm role {resource} | cut -d / -f 1");
-        Some(HandOver {
-            what: format!("DRBD resource {resource}"),
-            ask: ["sh", "-c", &role].map(str::to_owned).to_vec(),
-            runs: "Primary".to_owned(),
-            file: None,
-            end: format!("drbdadm secondary {resource}"),
+        Some(HandOverInstructions {
+            description: format!("DRBD resource {resource}"),
+            status_command: ["sh", "-c", &role].map(str::to_owned).to_vec(),
+            running_output: "Primary".to_owned(),
+            running_file: None,
+            stop_command: format!("drbdadm secondary {resource}"),
         })
     }
 }
@@ -91,7 +96,8 @@ mod tests {
         ] {
             let text = format!("{HOST}{WORKLOAD}parts = [\n{{ drbd = \"shop\" }},\n{{ {second} }},\n]\n");
             let cluster = Cluster::parse(&text, "x").unwrap();
-            let held = cluster.held_back(cluster.workloads[0].id).map(|hazard| hazard.error().to_string());
+            let held =
+                cluster.workload_hazard(cluster.workloads[0].id).map(|hazard| hazard.error().to_string());
             let is_named =
                 |said: String| said.contains("x:15:") && said.contains("more than one part that replicates");
             assert_eq!(held.map(is_named), is_held_back.then_some(true), "{second}");
@@ -107,11 +113,11 @@ mod tests {
             Cluster::parse(&format!("{HOST}{WORKLOAD}parts = [ {{ drbd = \"{name}\" }} ]\n"), "x")
         };
         let cluster = parsed("shop.1").unwrap();
-        assert!(cluster.workloads[0].copies_data() && !cluster.workloads[0].migrates());
+        assert!(cluster.workloads[0].is_replicated() && !cluster.workloads[0].can_migrate());
         assert_eq!(cluster.workloads[0].parts[0].kind.title(), "drbd shop.1");
         for name in ["", "--force", "all", "a b", "shop/0"] {
             let error = parsed(name).unwrap_err();
-            assert!(error.what().contains("is not a valid DRBD resource name"), "{name}: {error}");
+            assert!(error.message().contains("is not a valid DRBD resource name"), "{name}: {error}");
         }
     }
 }

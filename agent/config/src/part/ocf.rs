@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use palisade_proto::Duration;
 use serde::Deserialize;
 
-use super::{Kind, Starts, Thing};
+use super::{ExclusiveResource, ExclusiveResources, PartDefinition};
+use crate::config_reader::{ConfigReader, SpannedText, printable};
 use crate::error::ConfigError;
-use crate::exposed::is_secret_option;
-use crate::source::{Source, Text, shown};
+use crate::secret_detection::is_secret_option;
 
 /// Where the API looks for agents, in a folder for each provider.
 const AGENTS: &str = "/usr/lib/ocf/resource.d";
@@ -36,9 +36,9 @@ impl Ocf {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
 pub(crate) struct Raw {
-    agent: Text,
+    agent: SpannedText,
     #[serde(default)]
-    options: BTreeMap<Text, Value>,
+    options: BTreeMap<SpannedText, Value>,
 }
 
 /// Agents know texts alone; people write numbers without quotes.
@@ -66,17 +66,17 @@ impl Raw {
     }
 }
 
-impl Kind for Ocf {
+impl PartDefinition for Ocf {
     const NAME: &'static str = "ocf";
-    const SHORT: Option<&'static str> = Some("agent");
+    const SHORTHAND_SETTING: Option<&'static str> = Some("agent");
     const EXAMPLE: &'static str = "{ agent = \"heartbeat:Filesystem\", options = { device = \"/dev/sdb1\", directory = \"/srv/www\", fstype = \"ext4\" } }";
-    const MEANING: &'static str = "a resource agent (OCF), as Pacemaker uses them, with its options. The agent must be installed on each host in `hosts`, for example with the package resource-agents";
+    const DESCRIPTION: &'static str = "a resource agent (OCF), as Pacemaker uses them, with its options. The agent must be installed on each host in `hosts`, for example with the package resource-agents";
     /// Agents say how long they need: a volume group takes longer than a link.
-    const TIME_OUTS: [Option<Duration>; 2] = [None, None];
+    const DEFAULT_TIMEOUTS: [Option<Duration>; 2] = [None, None];
 
     type Raw = Raw;
 
-    fn check(raw: &Raw, source: &Source<'_>) -> Result<Self, ConfigError> {
+    fn from_raw(raw: &Raw, source: &ConfigReader<'_>) -> Result<Self, ConfigError> {
         let written = raw.agent.get_ref();
         let parts: Vec<&str> = written.split(':').collect();
         let (provider, agent) = match parts.as_slice() {
@@ -88,7 +88,7 @@ impl Kind for Ocf {
             name.starts_with(|first: char| first.is_ascii_alphanumeric()) && name.bytes().all(allowed)
         };
         if !is_name(provider) || !is_name(agent) {
-            let what = format!("`{}` is not a valid resource agent", shown(written));
+            let what = format!("`{}` is not a valid resource agent", printable(written));
             return Err(source.error(
                 raw.agent.span(),
                 what,
@@ -99,7 +99,7 @@ impl Kind for Ocf {
             let (written, value) = (name.get_ref(), value.text());
             let is_option = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_';
             if written.is_empty() || !written.bytes().all(is_option) || value.contains('\0') {
-                let what = format!("`{}` is not a valid option of a resource agent", shown(written));
+                let what = format!("`{}` is not a valid option of a resource agent", printable(written));
                 return Err(source.error(name.span(), what, format!("write an option that `crm_resource --show-metadata ocf:{provider}:{agent}` or the agent's manual page names")));
             }
             if is_secret_option(written, &value) {
@@ -107,25 +107,27 @@ impl Kind for Ocf {
                 let what =
                     format!("`{written}` is a secret, which must not be written in the configuration file");
                 let help = "write the secret into a file that only root can read, and give the resource agent an option that names this file. If the agent has no such option, start the program by `command`";
-                source.doubt(source.error(name.span(), what, help).without_excerpt());
+                source.defer_error(source.error(name.span(), what, help).without_excerpt());
             }
         }
         Ok(Self { provider: provider.to_owned(), agent: agent.to_owned(), options: raw.options() })
     }
 
-    fn starts(raw: &Raw) -> Starts {
+    fn exclusive_resources(raw: &Raw) -> ExclusiveResources {
         let agent = raw.agent.get_ref();
         let agent = agent.strip_prefix("ocf:").unwrap_or(agent);
         let options = raw.options();
         let written = options.iter().map(|(name, value)| format!("{name}={value}"));
-        let same = Thing {
+        let same = ExclusiveResource {
             identity: [Self::NAME.to_owned(), agent.to_owned()].into_iter().chain(written).collect(),
-            what: format!("resource agent `{agent}` with the same options"),
-            own: "resource",
-            is_of_host: false,
+            description: format!("resource agent `{agent}` with the same options"),
+            kind_name: "resource",
+            is_host_local: false,
         };
-        let taken = agent.strip_prefix("heartbeat:").and_then(|agent| Thing::of_agent(agent, &options));
-        Starts { span: raw.agent.span(), things: taken.into_iter().chain([same]).collect() }
+        let taken = agent
+            .strip_prefix("heartbeat:")
+            .and_then(|agent| ExclusiveResource::from_ocf_agent(agent, &options));
+        ExclusiveResources { span: raw.agent.span(), resources: taken.into_iter().chain([same]).collect() }
     }
 
     fn title(&self) -> String {
@@ -133,7 +135,7 @@ impl Kind for Ocf {
     }
 
     /// Agents that add addresses: IPaddr2, IPv6addr and their like.
-    fn harms_without_storage(&self) -> bool {
+    fn is_harmful_without_storage(&self) -> bool {
         self.agent.starts_with("IP")
     }
 }
@@ -162,9 +164,9 @@ mod tests {
             "{ ocf = \"\" }",
         ] {
             let error = parsed(part).unwrap_err();
-            assert!(error.what().contains("is not a valid resource agent"), "{part}: {error}");
+            assert!(error.message().contains("is not a valid resource agent"), "{part}: {error}");
         }
         let error = parsed("{ ocf = \"heartbeat:Dummy\", options = { \"a b\" = \"\" } }").unwrap_err();
-        assert!(error.what().contains("is not a valid option"), "{error}");
+        assert!(error.message().contains("is not a valid option"), "{error}");
     }
 }

@@ -3,9 +3,9 @@
 use palisade_proto::Duration;
 use serde::Deserialize;
 
-use super::{HandOver, Kind, Starts, Thing};
+use super::{ExclusiveResource, ExclusiveResources, HandOverInstructions, PartDefinition};
+use crate::config_reader::{ConfigReader, SpannedText};
 use crate::error::ConfigError;
-use crate::source::{Source, Text};
 
 /// A PostgreSQL cluster as `pg_lsclusters` lists it. It accepts writes where the workload runs, and follows them on the other hosts.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,11 +25,11 @@ pub struct Postgres {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
 pub(crate) struct Raw {
-    cluster: Text,
+    cluster: SpannedText,
     #[serde(default)]
     synchronous_strict: bool,
-    hang_timeout: Option<Text>,
-    standby_timeout: Option<Text>,
+    hang_timeout: Option<SpannedText>,
+    standby_timeout: Option<SpannedText>,
 }
 
 /// The oldest version of a supported Debian.
@@ -37,25 +37,25 @@ const OLDEST: u32 = 15;
 
 impl Postgres {
     /// The default of `hang_timeout`.
-    pub const HANG_TIMEOUT: Duration = Duration::secs(10);
+    pub const DEFAULT_HANG_TIMEOUT: Duration = Duration::secs(10);
     /// The test write comes once a second, and its login may take 3 s.
     const HANG_TIMEOUT_MIN: Duration = Duration::secs(5);
     /// When its primary dies, a standby can be without a quorum for some seconds. It must still take over then.
     const STANDBY_TIMEOUT_MIN: Duration = Duration::secs(10);
 }
 
-impl Kind for Postgres {
+impl PartDefinition for Postgres {
     const NAME: &'static str = "postgres";
-    const SHORT: Option<&'static str> = Some("cluster");
+    const SHORTHAND_SETTING: Option<&'static str> = Some("cluster");
     const EXAMPLE: &'static str = "{ cluster = \"15/main\", synchronous_strict = true }";
-    const MEANING: &'static str = "a PostgreSQL cluster, as `pg_lsclusters` lists it. Each host in `hosts` keeps a replica of the data. The database accepts writes on the host that runs the workload. With `synchronous_strict = true`, writes wait whenever no standby is in sync. A primary that can write nothing for `hang_timeout` (by default 10s, at least 5s) is killed, and starts again. With `standby_timeout` (at least 10s), a primary with a quorum goes on after this time without a silent standby that cannot be confirmed off";
+    const DESCRIPTION: &'static str = "a PostgreSQL cluster, as `pg_lsclusters` lists it. Each host in `hosts` keeps a replica of the data. The database accepts writes on the host that runs the workload. With `synchronous_strict = true`, writes wait whenever no standby is in sync. A primary that can write nothing for `hang_timeout` (by default 10s, at least 5s) is killed, and starts again. With `standby_timeout` (at least 10s), a primary with a quorum goes on after this time without a silent standby that cannot be confirmed off";
     /// A database that recovers after a crash needs minutes.
-    const TIME_OUTS: [Option<Duration>; 2] = [Some(Duration::secs(300)), Some(Duration::secs(60))];
+    const DEFAULT_TIMEOUTS: [Option<Duration>; 2] = [Some(Duration::secs(300)), Some(Duration::secs(60))];
 
     type Raw = Raw;
 
-    fn check(raw: &Raw, source: &Source<'_>) -> Result<Self, ConfigError> {
-        let hang_timeout = source.duration_or(raw.hang_timeout.as_ref(), Self::HANG_TIMEOUT)?;
+    fn from_raw(raw: &Raw, source: &ConfigReader<'_>) -> Result<Self, ConfigError> {
+        let hang_timeout = source.read_duration_or(raw.hang_timeout.as_ref(), Self::DEFAULT_HANG_TIMEOUT)?;
         if let Some(text) = raw.hang_timeout.as_ref().filter(|_| hang_timeout < Self::HANG_TIMEOUT_MIN) {
             let what = format!("a `hang_timeout` of {hang_timeout} would kill a database that is only busy");
             return Err(source.error(text.span(), what, "write at least \"5s\""));
@@ -89,37 +89,44 @@ impl Kind for Postgres {
         }
     }
 
-    fn starts(raw: &Raw) -> Starts {
+    fn exclusive_resources(raw: &Raw) -> ExclusiveResources {
         let cluster = raw.cluster.get_ref();
-        let thing =
-            Thing::new(Self::NAME, cluster, format!("PostgreSQL cluster `{cluster}`"), "PostgreSQL cluster");
-        Starts { span: raw.cluster.span(), things: vec![thing] }
+        let thing = ExclusiveResource::new(
+            Self::NAME,
+            cluster,
+            format!("PostgreSQL cluster `{cluster}`"),
+            "PostgreSQL cluster",
+        );
+        ExclusiveResources { span: raw.cluster.span(), resources: vec![thing] }
     }
 
     fn title(&self) -> String {
         format!("{}/{}", self.version, self.name)
     }
 
-    fn copies_data(&self) -> bool {
+    fn is_replicated(&self) -> bool {
         true
     }
 
-    fn hand_over(&self) -> Option<HandOver> {
+    fn hand_over_instructions(&self) -> Option<HandOverInstructions> {
         let cluster = self.title();
         let unit = format!("postgresql@{}-{}.service", self.version, self.name);
-        Some(HandOver {
-            what: format!("PostgreSQL cluster {cluster}"),
-            ask: ["systemctl", "is-active", &unit].map(str::to_owned).to_vec(),
-            runs: "active".to_owned(),
-            file: None,
-            end: format!("systemctl disable --now '{unit}'"),
+        Some(HandOverInstructions {
+            description: format!("PostgreSQL cluster {cluster}"),
+            status_command: ["systemctl", "is-active", &unit].map(str::to_owned).to_vec(),
+            running_output: "active".to_owned(),
+            running_file: None,
+            stop_command: format!("systemctl disable --now '{unit}'"),
         })
     }
 }
 
-fn read_standby_timeout(text: Option<&Text>, source: &Source<'_>) -> Result<Option<Duration>, ConfigError> {
+fn read_standby_timeout(
+    text: Option<&SpannedText>,
+    source: &ConfigReader<'_>,
+) -> Result<Option<Duration>, ConfigError> {
     let Some(text) = text else { return Ok(None) };
-    let timeout = source.duration(text)?;
+    let timeout = source.read_duration(text)?;
     if timeout < Postgres::STANDBY_TIMEOUT_MIN {
         let what =
             format!("a `standby_timeout` of {timeout} could keep the standby from an ordinary failover");

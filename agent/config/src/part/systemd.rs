@@ -3,9 +3,9 @@
 use palisade_proto::Duration;
 use serde::Deserialize;
 
-use super::{HandOver, Kind, Starts, Thing};
+use super::{ExclusiveResource, ExclusiveResources, HandOverInstructions, PartDefinition};
+use crate::config_reader::{ConfigReader, SpannedText};
 use crate::error::ConfigError;
-use crate::source::{Source, Text};
 
 /// A systemd unit, never an enabled one (SAFE-9).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -17,42 +17,42 @@ pub struct Systemd {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
 pub(crate) struct Raw {
-    unit: Text,
+    unit: SpannedText,
 }
 
-impl Kind for Systemd {
+impl PartDefinition for Systemd {
     const NAME: &'static str = "systemd";
-    const SHORT: Option<&'static str> = Some("unit");
+    const SHORTHAND_SETTING: Option<&'static str> = Some("unit");
     const EXAMPLE: &'static str = "{ unit = \"postgresql@15-main.service\" }";
-    const MEANING: &'static str =
+    const DESCRIPTION: &'static str =
         "a systemd unit, which must stay disabled, because the agent starts the unit";
     /// The unit's own fit it: a database that recovers after a fence needs minutes.
-    const TIME_OUTS: [Option<Duration>; 2] = [None, None];
+    const DEFAULT_TIMEOUTS: [Option<Duration>; 2] = [None, None];
 
     type Raw = Raw;
 
-    fn check(raw: &Raw, source: &Source<'_>) -> Result<Self, ConfigError> {
-        Ok(Self { unit: source.unit(&raw.unit)? })
+    fn from_raw(raw: &Raw, source: &ConfigReader<'_>) -> Result<Self, ConfigError> {
+        Ok(Self { unit: source.read_unit_name(&raw.unit)? })
     }
 
-    fn starts(raw: &Raw) -> Starts {
+    fn exclusive_resources(raw: &Raw) -> ExclusiveResources {
         let unit = raw.unit.get_ref();
-        let thing = Thing::new(Self::NAME, unit, format!("unit `{unit}`"), "unit");
-        Starts { span: raw.unit.span(), things: vec![thing] }
+        let thing = ExclusiveResource::new(Self::NAME, unit, format!("unit `{unit}`"), "unit");
+        ExclusiveResources { span: raw.unit.span(), resources: vec![thing] }
     }
 
     fn title(&self) -> String {
         self.unit.clone()
     }
 
-    fn hand_over(&self) -> Option<HandOver> {
+    fn hand_over_instructions(&self) -> Option<HandOverInstructions> {
         let unit = &self.unit;
-        Some(HandOver {
-            what: format!("unit {unit}"),
-            ask: ["systemctl", "is-active", unit].map(str::to_owned).to_vec(),
-            runs: "active".to_owned(),
-            file: None,
-            end: format!("systemctl disable --now '{unit}'"),
+        Some(HandOverInstructions {
+            description: format!("unit {unit}"),
+            status_command: ["systemctl", "is-active", unit].map(str::to_owned).to_vec(),
+            running_output: "active".to_owned(),
+            running_file: None,
+            stop_command: format!("systemctl disable --now '{unit}'"),
         })
     }
 }

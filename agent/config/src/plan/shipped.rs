@@ -1,21 +1,21 @@
 //! The plans that every cluster has. They are made from its configuration.
 
-use super::{POWER_DOWN, Plan, Step, update, upgrade};
+use super::{POWER_DOWN_PLAN, Plan, PlanStep, update, upgrade};
 use crate::cluster::Cluster;
 use crate::workload::Workload;
 
-pub(super) fn plans(cluster: &Cluster) -> Vec<Plan> {
-    let plan = |name: String, about: String, steps| Plan { name, about, steps };
+pub(super) fn shipped_plans(cluster: &Cluster) -> Vec<Plan> {
+    let plan = |name: String, about: String, steps| Plan { name, description: about, steps };
     let order = start_order(cluster);
-    let starts = order.iter().map(|workload| Step::Resume(workload.name.clone()));
+    let starts = order.iter().map(|workload| PlanStep::WaitUnlessStopped(workload.name.clone()));
     let mut plans = vec![
         plan(
-            POWER_DOWN.to_owned(),
+            POWER_DOWN_PLAN.to_owned(),
             "Stops the workloads and shuts down the hosts. When the hosts are back, the workloads start in order".to_owned(),
-            [Step::PowerOff].into_iter().chain(starts).collect(),
+            [PlanStep::PowerOff].into_iter().chain(starts).collect(),
         ),
-        plan("rotate-keys".to_owned(), "Changes all keys while the cluster keeps running".to_owned(), vec![Step::RotateKeys]),
-        plan("protect-guests".to_owned(), "Protects the guests that run, without a restart".to_owned(), vec![Step::ProtectGuests]),
+        plan("rotate-keys".to_owned(), "Changes all keys while the cluster keeps running".to_owned(), vec![PlanStep::RotateKeys]),
+        plan("protect-guests".to_owned(), "Protects the guests that run, without a restart".to_owned(), vec![PlanStep::ProtectGuests]),
     ];
     for backup in &cluster.backups {
         let Some(workload) = backup.workload.and_then(|id| cluster.workload(id)) else { continue };
@@ -23,10 +23,10 @@ pub(super) fn plans(cluster: &Cluster) -> Vec<Plan> {
         // The restore itself stops the workload as late as it can, and brings the previous data back if the workload does not answer.
         // Release 0.3 has other steps, so its hosts halt this run, and never restore the newest data in place of the chosen data.
         let steps = vec![
-            Step::AskTime(name.clone()),
-            Step::RestoreChosen(name.clone()),
-            Step::Start(workload.clone()),
-            Step::Ask(format!("Does {workload} have the data that you expect?")),
+            PlanStep::AskRestoreTime(name.clone()),
+            PlanStep::RestoreChosen(name.clone()),
+            PlanStep::Start(workload.clone()),
+            PlanStep::AskOperator(format!("Does {workload} have the data that you expect?")),
         ];
         plans.push(plan(
             format!("restore-{name}"),
@@ -34,13 +34,13 @@ pub(super) fn plans(cluster: &Cluster) -> Vec<Plan> {
             steps,
         ));
     }
-    plans.extend(cluster.workloads.iter().filter_map(|workload| upgrade::plan(cluster, workload)));
+    plans.extend(cluster.workloads.iter().filter_map(|workload| upgrade::upgrade_plan(cluster, workload)));
     for name in cluster.hosts.iter().map(|host| &host.name) {
         let steps = vec![
-            Step::Ask(format!(
+            PlanStep::AskOperator(format!(
                 "Does the repaired {name} have its previous addresses, the package palisade and the programs of its workloads, and can root log in by ssh?"
             )),
-            Step::ReplaceHost(name.clone()),
+            PlanStep::ReplaceHost(name.clone()),
         ];
         plans.push(plan(
             format!("rebuild-{name}"),
@@ -48,7 +48,7 @@ pub(super) fn plans(cluster: &Cluster) -> Vec<Plan> {
             steps,
         ));
     }
-    plans.extend(update::plans(cluster));
+    plans.extend(update::update_plans(cluster));
     plans
 }
 

@@ -1,6 +1,6 @@
 //! The shipped plan `upgrade-WORKLOAD`, which takes a copied PostgreSQL database to a new major version.
 
-use super::{Plan, Step};
+use super::{Plan, PlanStep};
 use crate::cluster::Cluster;
 use crate::part::PartKind;
 use crate::workload::Workload;
@@ -47,7 +47,7 @@ impl UpgradeStep {
         }
     }
 
-    pub(super) fn words(self, workload: &str) -> String {
+    pub(super) fn describe(self, workload: &str) -> String {
         match self {
             Self::Prepare => {
                 format!("check the upgrade of {workload}, and create empty clusters of the new version")
@@ -63,25 +63,25 @@ impl UpgradeStep {
 }
 
 /// `None`: the workload has no part `postgres`. The steps name no version, because the configuration changes while the plan runs.
-pub(super) fn plan(cluster: &Cluster, workload: &Workload) -> Option<Plan> {
+pub(super) fn upgrade_plan(cluster: &Cluster, workload: &Workload) -> Option<Plan> {
     workload.parts.iter().find(|part| matches!(part.kind, PartKind::Postgres(_)))?;
     let name = &workload.name;
-    let step = |step| Step::Upgrade(name.clone(), step);
+    let step = |step| PlanStep::UpgradePostgres(name.clone(), step);
     let backup =
-        cluster.backups.iter().find(|backup| backup.workload == Some(workload.id) && backup.archives());
+        cluster.backups.iter().find(|backup| backup.workload == Some(workload.id) && backup.archives_wal());
     // SAFE-13: the switch comes before pg_upgrade. From then on, the previous version cannot accept a write that the new one would lack.
     let mut steps = vec![
         step(UpgradeStep::Prepare),
-        Step::Stop(name.clone()),
+        PlanStep::Stop(name.clone()),
         step(UpgradeStep::Switch),
         step(UpgradeStep::Convert),
-        Step::Start(name.clone()),
+        PlanStep::Start(name.clone()),
     ];
     steps.extend(backup.map(|_| step(UpgradeStep::Stanza)));
     steps.push(step(UpgradeStep::Finish));
-    steps.extend(backup.map(|backup| Step::Backup(backup.name.clone())));
+    steps.extend(backup.map(|backup| PlanStep::Backup(backup.name.clone())));
     let about = format!(
         "Upgrades the PostgreSQL of {name} to the newest installed major version, and keeps the previous data"
     );
-    Some(Plan { name: format!("upgrade-{name}"), about, steps })
+    Some(Plan { name: format!("upgrade-{name}"), description: about, steps })
 }

@@ -2,7 +2,10 @@
 
 use palisade_proto::Duration;
 
-use super::{At, ConfigError, Finding, Has, Kind, Level, Sample, Setting, digest};
+use super::{
+    CheckContext, ConfigError, ProbeDefinition, ProbeFinding, ProbeLevel, ProbeSample, ProbeTargets, Setting,
+    digest,
+};
 
 /// The kernel adds 500 µs a second to the error of its clock until the time service has asked again, which systemd-timesyncd does every
 /// 2048 s at most, and chrony and ntpd every 1024 s.
@@ -21,39 +24,45 @@ impl Default for Clock {
     }
 }
 
-impl Kind for Clock {
+impl ProbeDefinition for Clock {
     const NAME: &'static str = "clock";
     const SETTINGS: &'static [Setting] = &[Setting::new("within", "time", "500ms", "\"100ms\"")
-        .means("how large the error of the host's clock may be")];
+        .with_description("how large the error of the host's clock may be")];
 
-    fn check(at: &At<'_>) -> Result<Self, ConfigError> {
-        Ok(Self { within: at.duration_or(at.own("within")?.as_ref(), Self::default().within)? })
+    fn from_raw(at: &CheckContext<'_>) -> Result<Self, ConfigError> {
+        Ok(Self {
+            within: at.read_duration_or(at.optional_setting("within")?.as_ref(), Self::default().within)?,
+        })
     }
 
-    fn usual(_: &Has<'_>) -> Vec<Self> {
+    fn default_probes(_: &ProbeTargets<'_>) -> Vec<Self> {
         vec![Self::default()]
     }
 
-    fn level(&self) -> Level {
-        Level::L4
+    fn level(&self) -> ProbeLevel {
+        ProbeLevel::Cluster
     }
 
-    fn grade(&self, sample: &Sample) -> Finding {
-        let Sample::Clock { synchronised, error_us } = sample else { return sample.grade() };
+    fn grade(&self, sample: &ProbeSample) -> ProbeFinding {
+        let ProbeSample::Clock { synchronised, max_error_us: error_us } = sample else {
+            return sample.grade();
+        };
         if !synchronised {
-            return Finding::degraded(
+            return ProbeFinding::degraded(
                 "no time service synchronises this host's clock: install or repair chrony or systemd-timesyncd",
             );
         }
         let (ms, within) = (error_us / 1000, self.within);
         if ms > within.0.saturating_add(BETWEEN_POLLS.0) {
-            return Finding::degraded(format!("this host's clock may be off by {ms} ms, more than {within}"));
+            return ProbeFinding::degraded(format!(
+                "this host's clock may be off by {ms} ms, more than {within}"
+            ));
         }
-        Finding::healthy()
+        ProbeFinding::healthy()
     }
 
-    fn digest(&self) -> String {
+    fn digest_text(&self) -> String {
         let Self { within } = self;
-        digest::fields("Clock", &[("within", digest::duration(*within))])
+        digest::format_struct("Clock", &[("within", digest::format_duration(*within))])
     }
 }

@@ -1,32 +1,34 @@
 //! `exec`: a program succeeds.
 
-use super::{At, Command, ConfigError, Finding, Kind, Sample, Setting, digest};
+use super::{
+    CheckContext, Command, ConfigError, ProbeDefinition, ProbeFinding, ProbeSample, Setting, digest,
+};
 
 /// A program ends with status 0. Any other status is a failure.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Exec(pub Command);
 
-impl Kind for Exec {
+impl ProbeDefinition for Exec {
     const NAME: &'static str = "exec";
-    const CHECK: Option<&'static str> = Some("command");
+    const CHECK_SETTING: Option<&'static str> = Some("command");
     const SETTINGS: &'static [Setting] =
-        &[Setting::needed("command", "list", "[\"/usr/bin/pg_isready\", \"-q\"]")
-            .means("the program to run: exit status 0 is healthy, and any other failed")];
+        &[Setting::required("command", "list", "[\"/usr/bin/pg_isready\", \"-q\"]")
+            .with_description("the program to run: exit status 0 is healthy, and any other failed")];
 
-    fn check(at: &At<'_>) -> Result<Self, ConfigError> {
-        Command::check(at).map(Self)
+    fn from_raw(at: &CheckContext<'_>) -> Result<Self, ConfigError> {
+        Command::from_raw(at).map(Self)
     }
 
-    fn grade(&self, sample: &Sample) -> Finding {
+    fn grade(&self, sample: &ProbeSample) -> ProbeFinding {
         let found = sample.grade();
-        if matches!(sample, Sample::Exit { code: Some(1..), .. }) {
-            Finding::failed(found.why)
+        if matches!(sample, ProbeSample::Exit { code: Some(1..), .. }) {
+            ProbeFinding::failed(found.reason)
         } else {
             found
         }
     }
 
-    fn digest(&self) -> String {
-        digest::fields("Exec", &[("command", self.0.digest())])
+    fn digest_text(&self) -> String {
+        digest::format_struct("Exec", &[("command", self.0.digest_text())])
     }
 }

@@ -3,8 +3,8 @@
 use core::fmt;
 use std::net::{IpAddr, SocketAddr};
 
-use super::{At, ConfigError, Kind, Setting, digest};
-use crate::source::{Text, shown};
+use super::{CheckContext, ConfigError, ProbeDefinition, Setting, digest};
+use crate::config_reader::{SpannedText, printable};
 
 /// The longest path of a URL.
 const URL_PATH_MAX: usize = 512;
@@ -61,22 +61,24 @@ impl Http {
     }
 }
 
-impl Kind for Http {
+impl ProbeDefinition for Http {
     const NAME: &'static str = "http";
-    const CHECK: Option<&'static str> = Some("url");
+    const CHECK_SETTING: Option<&'static str> = Some("url");
     const SETTINGS: &'static [Setting] =
-        &[Setting::needed("url", "http:// or https:// URL", "\"http://127.0.0.1:8080/healthz\"")
-            .means("the URL that must answer with a status of 2xx. The server's certificate is not checked")];
+        &[Setting::required("url", "http:// or https:// URL", "\"http://127.0.0.1:8080/healthz\"")
+            .with_description(
+                "the URL that must answer with a status of 2xx. The server's certificate is not checked",
+            )];
 
-    fn check(at: &At<'_>) -> Result<Self, ConfigError> {
-        let url: Text = at.needed("url")?;
+    fn from_raw(at: &CheckContext<'_>) -> Result<Self, ConfigError> {
+        let url: SpannedText = at.required_setting("url")?;
         read(url.get_ref()).ok_or_else(|| {
             let written = url.get_ref().trim();
-            let what = format!("`{}` is not a valid URL for a probe", shown(written));
+            let what = format!("`{}` is not a valid URL for a probe", printable(written));
             let (scheme, rest) = written.split_once("://").unwrap_or(("http", written));
             let corrected = format!("{}://{rest}", scheme.to_ascii_lowercase());
             let help = if read(&corrected).is_some() {
-                format!("write \"{}\"", shown(&corrected))
+                format!("write \"{}\"", printable(&corrected))
             } else {
                 "write a URL such as \"http://127.0.0.1:8080/healthz\", without user or password".to_owned()
             };
@@ -84,10 +86,10 @@ impl Kind for Http {
         })
     }
 
-    fn digest(&self) -> String {
+    fn digest_text(&self) -> String {
         let Self { is_tls, server, path } = self;
         let name = if *is_tls { "Https" } else { "Http" };
-        format!("{name}(HttpProbe {{ address: {server}, path: {} }})", digest::text(path))
+        format!("{name}(HttpProbe {{ address: {server}, path: {} }})", digest::format_string(path))
     }
 }
 

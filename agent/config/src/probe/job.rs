@@ -1,8 +1,10 @@
 //! `job`: the last run of a job of `palisade-jobs`.
 
-use super::{At, ConfigError, Finding, Has, Kind, Sample, Setting, digest};
-use crate::sample::{JobSample, Verdict};
-use crate::source::{Text, shown};
+use super::{
+    CheckContext, ConfigError, ProbeDefinition, ProbeFinding, ProbeSample, ProbeTargets, Setting, digest,
+};
+use crate::config_reader::{SpannedText, printable};
+use crate::sample::{JobSample, ProbeVerdict};
 
 /// So many intervals may pass without a successful run: a run may take longer than its interval, or be repeated.
 const INTERVALS_MAX: u64 = 3;
@@ -13,21 +15,21 @@ const NAMED_MAX: usize = 5;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Job {
     /// Its name, such as `backup-shop`.
-    pub job: String,
+    pub name: String,
     /// If it is a job of the backup with `guests = true`: the jobs that run in its place, one for each guest.
-    pub of_guests: Vec<String>,
+    pub guest_jobs: Vec<String>,
 }
 
 impl Job {
     pub(crate) fn named(job: String) -> Self {
-        Self { job, of_guests: Vec::new() }
+        Self { name: job, guest_jobs: Vec::new() }
     }
 
     /// The worst finding among the jobs of the guests, with the names of the jobs that are as bad.
-    fn grade_guests(&self, samples: &[Sample]) -> Finding {
-        let findings: Vec<Finding> = samples.iter().map(|sample| self.grade(sample)).collect();
-        for grade in [Verdict::Failed, Verdict::Degraded, Verdict::Unknown] {
-            let mut found = self.of_guests.iter().zip(&findings).filter(|(_, found)| found.grade == grade);
+    fn grade_guests(&self, samples: &[ProbeSample]) -> ProbeFinding {
+        let findings: Vec<ProbeFinding> = samples.iter().map(|sample| self.grade(sample)).collect();
+        for grade in [ProbeVerdict::Failed, ProbeVerdict::Degraded, ProbeVerdict::Unknown] {
+            let mut found = self.guest_jobs.iter().zip(&findings).filter(|(_, found)| found.verdict == grade);
             let Some((job, first)) = found.next() else { continue };
             let named: Vec<&str> = found.by_ref().take(NAMED_MAX).map(|(job, _)| job.as_str()).collect();
             let others = match (named.join(", "), found.count()) {
@@ -37,85 +39,87 @@ impl Job {
                     format!(". `palisade backup list` also shows trouble with {named} and {more} more")
                 }
             };
-            return Finding { grade, why: format!("{job}: {}{others}", first.why) };
+            return ProbeFinding { verdict: grade, reason: format!("{job}: {}{others}", first.reason) };
         }
-        Finding::healthy()
+        ProbeFinding::healthy()
     }
 }
 
-impl Kind for Job {
+impl ProbeDefinition for Job {
     const NAME: &'static str = "job";
-    const SETTINGS: &'static [Setting] = &[Setting::needed("job", "name", "\"backup-shop\"").means(
+    const SETTINGS: &'static [Setting] = &[Setting::required("job", "name", "\"backup-shop\"").with_description(
         "the name of a job, such as `backup-` with the name of a [[backup]]. Every host has this probe for each job",
     )];
 
-    fn check(at: &At<'_>) -> Result<Self, ConfigError> {
-        let job: Text = at.needed("job")?;
-        at.has.jobs.iter().find(|known| known.job == *job.get_ref()).cloned().ok_or_else(|| {
-            let names: Vec<&str> = at.has.jobs.iter().map(|known| known.job.as_str()).collect();
-            let what = format!("there is no job `{}`", shown(job.get_ref()));
+    fn from_raw(at: &CheckContext<'_>) -> Result<Self, ConfigError> {
+        let job: SpannedText = at.required_setting("job")?;
+        at.targets.jobs.iter().find(|known| known.name == *job.get_ref()).cloned().ok_or_else(|| {
+            let names: Vec<&str> = at.targets.jobs.iter().map(|known| known.name.as_str()).collect();
+            let what = format!("there is no job `{}`", printable(job.get_ref()));
             let help = match names.as_slice() {
                 [] => "add a [[backup]], whose job is called `backup-` and its name".to_owned(),
                 jobs => format!("write one of: {}", jobs.join(", ")),
             };
-            at.wrong(job.span(), &what, help)
+            at.probe_error(job.span(), &what, help)
         })
     }
 
-    fn usual(has: &Has<'_>) -> Vec<Self> {
+    fn default_probes(has: &ProbeTargets<'_>) -> Vec<Self> {
         has.jobs.to_vec()
     }
 
-    fn usual_name(&self) -> String {
-        self.job.clone()
+    fn default_name(&self) -> String {
+        self.name.clone()
     }
 
     /// Workloads do not move away because a backup is missing.
-    fn reports(&self) -> bool {
+    fn is_report_only(&self) -> bool {
         true
     }
 
-    fn grade(&self, sample: &Sample) -> Finding {
-        if let Sample::Jobs(samples) = sample {
+    fn grade(&self, sample: &ProbeSample) -> ProbeFinding {
+        if let ProbeSample::GuestJobs(samples) = sample {
             return self.grade_guests(samples);
         }
-        let Sample::Job(JobSample { is_scheduled, job }) = sample else { return sample.grade() };
+        let ProbeSample::Job(JobSample { has_scheduler: is_scheduled, status: job }) = sample else {
+            return sample.grade();
+        };
         if !is_scheduled {
             let what = "no jobs run on this host, because palisade-jobs is not running. Run `systemctl start palisade-jobs`";
-            return Finding::failed(what);
+            return ProbeFinding::failed(what);
         }
-        if job.not_here.is_some() {
-            return Finding::healthy();
+        if job.not_run_here_reason.is_some() {
+            return ProbeFinding::healthy();
         }
         if let Some(failure) = &job.failure {
-            return Finding::failed(failure);
+            return ProbeFinding::failed(failure);
         }
         if let Some(ms) = job.stalled_ms() {
-            return Finding::failed(format!(
+            return ProbeFinding::failed(format!(
                 "the run has made no progress for {}. Check the repository and the network to it. `systemctl stop palisade-job@{}` ends the run",
                 in_words(ms),
                 job.name
             ));
         }
-        match (job.succeeded_ms, &job.warning) {
+        match (job.last_success_ago_ms, &job.warning) {
             // A host that has taken over a workload still has the result from the last time that it ran the workload.
-            (Some(ms), _) if ms > job.every_ms.saturating_mul(INTERVALS_MAX) && job.progress.is_none() => {
-                Finding::failed(format!(
+            (Some(ms), _) if ms > job.interval_ms.saturating_mul(INTERVALS_MAX) && job.progress.is_none() => {
+                ProbeFinding::failed(format!(
                     "the last successful run began {} ago, but the job should run every {}",
                     in_words(ms),
-                    in_words(job.every_ms)
+                    in_words(job.interval_ms)
                 ))
             }
-            (_, Some(warning)) => Finding::degraded(warning),
+            (_, Some(warning)) => ProbeFinding::degraded(warning),
             // Without any result, the first run is under way or about to begin.
-            (Some(_) | None, None) => Finding::healthy(),
+            (Some(_) | None, None) => ProbeFinding::healthy(),
         }
     }
 
-    fn digest(&self) -> String {
+    fn digest_text(&self) -> String {
         // The guests come and go without a change of the digest.
-        let Self { job, of_guests: _ } = self;
-        digest::fields("Job", &[("job", digest::text(job))])
+        let Self { name: job, guest_jobs: _ } = self;
+        digest::format_struct("Job", &[("job", digest::format_string(job))])
     }
 }
 

@@ -1,7 +1,7 @@
 //! `libvirt`: a hypervisor's API answers.
 
-use super::{At, ConfigError, Finding, Kind, Sample, Setting, digest};
-use crate::source::{Text, shown};
+use super::{CheckContext, ConfigError, ProbeDefinition, ProbeFinding, ProbeSample, Setting, digest};
+use crate::config_reader::{SpannedText, printable};
 
 /// A hypervisor's API answers: `virsh -c URI list`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -10,32 +10,32 @@ pub struct Libvirt {
     pub uri: String,
 }
 
-impl Kind for Libvirt {
+impl ProbeDefinition for Libvirt {
     const NAME: &'static str = "libvirt";
-    const SETTINGS: &'static [Setting] = &[Setting::needed("uri", "URI", "\"qemu:///system\"")
-        .means("the URI of the host's libvirt, which must answer")];
+    const SETTINGS: &'static [Setting] = &[Setting::required("uri", "URI", "\"qemu:///system\"")
+        .with_description("the URI of the host's libvirt, which must answer")];
 
-    fn check(at: &At<'_>) -> Result<Self, ConfigError> {
-        let uri: Text = at.needed("uri")?;
+    fn from_raw(at: &CheckContext<'_>) -> Result<Self, ConfigError> {
+        let uri: SpannedText = at.required_setting("uri")?;
         let plain = |byte: u8| byte.is_ascii_alphanumeric() || b":/+._-?=&@".contains(&byte);
         if !uri.get_ref().bytes().all(plain) || !uri.get_ref().contains(":///") {
-            let what = format!("`{}` is not a valid URI of a local libvirt", shown(uri.get_ref()));
+            let what = format!("`{}` is not a valid URI of a local libvirt", printable(uri.get_ref()));
             return Err(at.error(uri.span(), what, "write a URI such as \"qemu:///system\""));
         }
         Ok(Self { uri: uri.into_inner() })
     }
 
-    fn grade(&self, sample: &Sample) -> Finding {
-        if let Sample::Exit { code, said, .. } = sample
+    fn grade(&self, sample: &ProbeSample) -> ProbeFinding {
+        if let ProbeSample::Exit { code, first_line: said, .. } = sample
             && *code != Some(0)
         {
-            return Finding::failed(format!("the hypervisor does not answer: {said}"));
+            return ProbeFinding::failed(format!("the hypervisor does not answer: {said}"));
         }
         sample.grade()
     }
 
-    fn digest(&self) -> String {
+    fn digest_text(&self) -> String {
         let Self { uri } = self;
-        digest::fields("Libvirt", &[("uri", digest::text(uri))])
+        digest::format_struct("Libvirt", &[("uri", digest::format_string(uri))])
     }
 }

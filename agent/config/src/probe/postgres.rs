@@ -1,7 +1,7 @@
 //! `postgres`: a PostgreSQL database accepts a new connection, and writes.
 
-use super::{At, ConfigError, Kind, Setting, digest};
-use crate::source::{Text, shown};
+use super::{CheckContext, ConfigError, ProbeDefinition, Setting, digest};
+use crate::config_reader::{SpannedText, printable};
 
 /// A new connection can write something.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -10,20 +10,20 @@ pub struct Postgres {
     pub connection: String,
 }
 
-impl Kind for Postgres {
+impl ProbeDefinition for Postgres {
     const NAME: &'static str = "postgres";
-    const CHECK: Option<&'static str> = Some("connection");
+    const CHECK_SETTING: Option<&'static str> = Some("connection");
     const SETTINGS: &'static [Setting] =
-        &[Setting::needed("connection", "text", "\"host=127.0.0.1 dbname=shop user=check\"").means(
+        &[Setting::required("connection", "text", "\"host=127.0.0.1 dbname=shop user=check\"").with_description(
             "how `psql` connects to the database. The role needs no rights, and its password can be in /root/.pgpass",
         )];
 
-    fn check(at: &At<'_>) -> Result<Self, ConfigError> {
-        let connection = at.needed::<Text>("connection")?;
+    fn from_raw(at: &CheckContext<'_>) -> Result<Self, ConfigError> {
+        let connection = at.required_setting::<SpannedText>("connection")?;
         let written = connection.get_ref();
         // `psql` takes a text without `=` and `://` as the name of a database, and a text with a dash as an option.
         if !written.contains('=') && !written.contains("://") || written.starts_with('-') {
-            let what = format!("`{}` does not say how to connect", shown(written));
+            let what = format!("`{}` does not say how to connect", printable(written));
             let help = "write it as `psql` accepts it, such as \"host=127.0.0.1 dbname=shop user=check\"";
             return Err(at.error(connection.span(), what, help));
         }
@@ -31,14 +31,14 @@ impl Kind for Postgres {
             // SAFE-6: every user can read the configuration, and the arguments of `psql`.
             let help = "remove the password here, and write it into /root/.pgpass on each host. Also change the password, because others may have read it";
             let what = "the connection to PostgreSQL contains a password";
-            at.doubt(at.error(connection.span(), what, help).without_excerpt());
+            at.defer_error(at.error(connection.span(), what, help).without_excerpt());
         }
         Ok(Self { connection: written.clone() })
     }
 
-    fn digest(&self) -> String {
+    fn digest_text(&self) -> String {
         let Self { connection } = self;
-        digest::fields("Postgres", &[("connection", digest::text(connection))])
+        digest::format_struct("Postgres", &[("connection", digest::format_string(connection))])
     }
 }
 

@@ -1,7 +1,7 @@
 //! `process`: at least one process has a name.
 
-use super::{At, ConfigError, Kind, Level, Setting, digest};
-use crate::source::{Text, shown};
+use super::{CheckContext, ConfigError, ProbeDefinition, ProbeLevel, Setting, digest};
+use crate::config_reader::{SpannedText, printable};
 
 /// The longest name of a process that the kernel keeps (`TASK_COMM_LEN` less its end).
 const COMM_MAX: usize = 15;
@@ -13,28 +13,28 @@ pub struct Process {
     pub name: String,
 }
 
-impl Kind for Process {
+impl ProbeDefinition for Process {
     const NAME: &'static str = "process";
-    const SETTINGS: &'static [Setting] = &[Setting::needed("process", "1 to 15 bytes", "\"mysqld\"")
-        .means("the name of a process that must be running")];
+    const SETTINGS: &'static [Setting] = &[Setting::required("process", "1 to 15 bytes", "\"mysqld\"")
+        .with_description("the name of a process that must be running")];
 
-    fn check(at: &At<'_>) -> Result<Self, ConfigError> {
-        let process: Text = at.needed("process")?;
+    fn from_raw(at: &CheckContext<'_>) -> Result<Self, ConfigError> {
+        let process: SpannedText = at.required_setting("process")?;
         let name = process.get_ref();
         if name.is_empty() || name.len() > COMM_MAX || name.contains(char::is_control) {
-            let what = format!("`{}` is not a valid process name", shown(name));
+            let what = format!("`{}` is not a valid process name", printable(name));
             let help = "write the output of `cat /proc/PID/comm`: 1 to 15 bytes";
             return Err(at.error(process.span(), what, help));
         }
         Ok(Self { name: name.clone() })
     }
 
-    fn level(&self) -> Level {
-        Level::L1
+    fn level(&self) -> ProbeLevel {
+        ProbeLevel::Liveness
     }
 
-    fn digest(&self) -> String {
+    fn digest_text(&self) -> String {
         let Self { name } = self;
-        digest::fields("Process", &[("name", digest::text(name))])
+        digest::format_struct("Process", &[("name", digest::format_string(name))])
     }
 }

@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-use super::{At, ConfigError, Has, Kind, Setting, digest};
-use crate::source::Text;
+use super::{CheckContext, ConfigError, ProbeDefinition, ProbeTargets, Setting, digest};
+use crate::config_reader::SpannedText;
 
 /// A small file can be written and synced.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -20,24 +20,24 @@ impl Storage {
     }
 }
 
-impl Kind for Storage {
+impl ProbeDefinition for Storage {
     const NAME: &'static str = "storage";
     const SETTINGS: &'static [Setting] = &[
         Setting::new("storage", "storage", "needed without `path`", "\"images\"")
-            .means("the [[storage]] to which the probe writes a test file"),
+            .with_description("the [[storage]] to which the probe writes a test file"),
         Setting::new("path", "path", "needed without `storage`", "\"/srv\"")
-            .means("the directory to which the probe writes a test file"),
+            .with_description("the directory to which the probe writes a test file"),
     ];
 
-    fn check(at: &At<'_>) -> Result<Self, ConfigError> {
-        match (at.own::<Text>("storage")?, at.own::<Text>("path")?) {
+    fn from_raw(at: &CheckContext<'_>) -> Result<Self, ConfigError> {
+        match (at.optional_setting::<SpannedText>("storage")?, at.optional_setting::<SpannedText>("path")?) {
             (Some(storage), None) => {
-                Ok(Self::of(
-                    at.reference(&storage, "storage", at.has.storages, |storage| storage.name.as_str())?,
-                ))
+                Ok(Self::of(at.resolve_name(&storage, "storage", at.targets.storages, |storage| {
+                    storage.name.as_str()
+                })?))
             }
-            (None, Some(path)) => Ok(Self { storage: None, path: at.absolute(&path)? }),
-            (Some(_), Some(_)) | (None, None) => Err(at.wrong(
+            (None, Some(path)) => Ok(Self { storage: None, path: at.read_absolute_path(&path)? }),
+            (Some(_), Some(_)) | (None, None) => Err(at.probe_error(
                 at.common().kind.span(),
                 "a probe of kind `storage` needs exactly one of `storage` and `path`",
                 "write either `storage` with the name of a [[storage]], or `path` with a directory",
@@ -45,11 +45,11 @@ impl Kind for Storage {
         }
     }
 
-    fn usual(has: &Has<'_>) -> Vec<Self> {
+    fn default_probes(has: &ProbeTargets<'_>) -> Vec<Self> {
         has.storages.iter().map(Self::of).collect()
     }
 
-    fn usual_name(&self) -> String {
+    fn default_name(&self) -> String {
         self.storage.as_ref().map_or_else(|| Self::NAME.to_owned(), |storage| format!("storage-{storage}"))
     }
 
@@ -57,13 +57,13 @@ impl Kind for Storage {
         self.storage.as_deref()
     }
 
-    fn digest(&self) -> String {
+    fn digest_text(&self) -> String {
         let Self { storage, path } = self;
-        digest::fields(
+        digest::format_struct(
             "Storage",
             &[
-                ("storage", digest::optional(storage.as_deref().map(digest::text))),
-                ("path", digest::path(path)),
+                ("storage", digest::format_option(storage.as_deref().map(digest::format_string))),
+                ("path", digest::format_path(path)),
             ],
         )
     }

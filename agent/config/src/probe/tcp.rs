@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use super::{At, ConfigError, Kind, Setting, digest};
+use super::{CheckContext, ConfigError, ProbeDefinition, Setting, digest};
 
 /// Something accepts connections.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -11,19 +11,19 @@ pub struct Tcp {
     pub address: SocketAddr,
 }
 
-impl Kind for Tcp {
+impl ProbeDefinition for Tcp {
     const NAME: &'static str = "tcp";
-    const CHECK: Option<&'static str> = Some("address");
+    const CHECK_SETTING: Option<&'static str> = Some("address");
     const SETTINGS: &'static [Setting] =
-        &[Setting::needed("address", "address with port", "\"10.0.0.9:3260\"")
-            .means("the address that must accept connections")];
+        &[Setting::required("address", "address with port", "\"10.0.0.9:3260\"")
+            .with_description("the address that must accept connections")];
 
-    fn check(at: &At<'_>) -> Result<Self, ConfigError> {
-        Ok(Self { address: at.address(&at.needed("address")?, "address")? })
+    fn from_raw(at: &CheckContext<'_>) -> Result<Self, ConfigError> {
+        Ok(Self { address: at.read_address(&at.required_setting("address")?, "address")? })
     }
 
-    fn digest(&self) -> String {
+    fn digest_text(&self) -> String {
         let Self { address } = self;
-        digest::fields("Tcp", &[("address", address.to_string())])
+        digest::format_struct("Tcp", &[("address", address.to_string())])
     }
 }

@@ -1,6 +1,6 @@
 //! `unit`: a systemd unit is active.
 
-use super::{At, ConfigError, Kind, Level, Setting, digest};
+use super::{CheckContext, ConfigError, ProbeDefinition, ProbeLevel, Setting, digest};
 
 /// A systemd unit is active.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -9,21 +9,21 @@ pub struct Unit {
     pub unit: String,
 }
 
-impl Kind for Unit {
+impl ProbeDefinition for Unit {
     const NAME: &'static str = "unit";
-    const SETTINGS: &'static [Setting] =
-        &[Setting::needed("unit", "unit", "\"nginx.service\"").means("a systemd unit that must be active")];
+    const SETTINGS: &'static [Setting] = &[Setting::required("unit", "unit", "\"nginx.service\"")
+        .with_description("a systemd unit that must be active")];
 
-    fn check(at: &At<'_>) -> Result<Self, ConfigError> {
-        Ok(Self { unit: at.unit(&at.needed("unit")?)? })
+    fn from_raw(at: &CheckContext<'_>) -> Result<Self, ConfigError> {
+        Ok(Self { unit: at.read_unit_name(&at.required_setting("unit")?)? })
     }
 
-    fn level(&self) -> Level {
-        Level::L1
+    fn level(&self) -> ProbeLevel {
+        ProbeLevel::Liveness
     }
 
-    fn digest(&self) -> String {
+    fn digest_text(&self) -> String {
         let Self { unit } = self;
-        digest::fields("Unit", &[("unit", digest::text(unit))])
+        digest::format_struct("Unit", &[("unit", digest::format_string(unit))])
     }
 }

@@ -2,13 +2,13 @@
 
 use palisade_proto::Duration;
 
-use super::{At, ConfigError, Finding, Kind, Sample, Setting, digest};
-use crate::source::{Text, shown};
+use super::{CheckContext, ConfigError, ProbeDefinition, ProbeFinding, ProbeSample, Setting, digest};
+use crate::config_reader::{SpannedText, printable};
 
 const ON_BATTERY: &str = "the UPS runs on battery";
 const CUTS_POWER: &str = "the UPS is about to cut the power";
 /// The reasons that tell of a power failure.
-pub(super) const NO_MAINS: [&str; 2] = [ON_BATTERY, CUTS_POWER];
+pub(super) const NO_MAINS_REASONS: [&str; 2] = [ON_BATTERY, CUTS_POWER];
 
 /// The words of `ups.status` that say that the mains reach the outlets, directly or corrected.
 const MAINS: [&str; 5] = ["OL", "BYPASS", "TRIM", "BOOST", "ECO"];
@@ -66,9 +66,9 @@ pub struct Upsc {
     /// As `upsc` takes it: `NAME[@HOST[:PORT]]`.
     pub ups: String,
     /// It fails with less charge, in percent.
-    pub charge: Option<u32>,
+    pub min_charge_percent: Option<u32>,
     /// It fails if the battery lasts for less.
-    pub runtime: Option<Duration>,
+    pub min_runtime: Option<Duration>,
 }
 
 const STATUS: &str = "ups.status";
@@ -80,23 +80,23 @@ impl Upsc {
     pub const VARIABLES: [&str; 3] = [CHARGE, RUNTIME, STATUS];
 }
 
-impl Kind for Upsc {
+impl ProbeDefinition for Upsc {
     const NAME: &'static str = "upsc";
     const SETTINGS: &'static [Setting] = &[
-        Setting::needed("ups", "UPS", "\"myups@localhost\"")
-            .means("the name of the UPS, as in the command `upsc NAME` of Network UPS Tools"),
+        Setting::required("ups", "UPS", "\"myups@localhost\"")
+            .with_description("the name of the UPS, as in the command `upsc NAME` of Network UPS Tools"),
         Setting::new("charge", "1 to 100 percent", "none", "30")
-            .means("the probe fails if the battery's charge is below this percentage"),
+            .with_description("the probe fails if the battery's charge is below this percentage"),
         Setting::new("runtime", "time", "none", "\"5min\"")
-            .means("the probe fails if the battery can supply power for less than this time"),
+            .with_description("the probe fails if the battery can supply power for less than this time"),
     ];
 
-    fn check(at: &At<'_>) -> Result<Self, ConfigError> {
-        let ups: Text = at.needed("ups")?;
+    fn from_raw(at: &CheckContext<'_>) -> Result<Self, ConfigError> {
+        let ups: SpannedText = at.required_setting("ups")?;
         let name = ups.get_ref();
         let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-@:[]".contains(&byte);
         if name.is_empty() || name.starts_with('-') || !name.bytes().all(plain) {
-            let what = format!("`{}` is not a valid UPS name", shown(name));
+            let what = format!("`{}` is not a valid UPS name", printable(name));
             return Err(at.error(
                 ups.span(),
                 what,
@@ -105,19 +105,25 @@ impl Kind for Upsc {
         }
         Ok(Self {
             ups: name.clone(),
-            charge: at.own("charge")?.map(|charge| at.number(&charge, 1..=100, "charge")).transpose()?,
-            runtime: at.own("runtime")?.map(|runtime| at.duration(&runtime)).transpose()?,
+            min_charge_percent: at
+                .optional_setting("charge")?
+                .map(|charge| at.read_number(&charge, 1..=100, "charge"))
+                .transpose()?,
+            min_runtime: at
+                .optional_setting("runtime")?
+                .map(|runtime| at.read_duration(&runtime))
+                .transpose()?,
         })
     }
 
     /// `said` has what counts of the variables of the UPS: `battery.charge: 97, ups.status: OL CHRG`.
-    fn grade(&self, sample: &Sample) -> Finding {
-        let Sample::Exit { code, said, .. } = sample else { return sample.grade() };
+    fn grade(&self, sample: &ProbeSample) -> ProbeFinding {
+        let ProbeSample::Exit { code, first_line: said, .. } = sample else { return sample.grade() };
         let value =
             |variable| said.split(", ").find_map(|said| said.strip_prefix(variable)?.strip_prefix(": "));
         // The UPS may well be sound: it is Network UPS Tools that does not say.
         let Some(status) = value(STATUS).filter(|_| *code == Some(0)) else {
-            return Finding::unknown(format!("upsc did not report the status of the UPS: {said}"));
+            return ProbeFinding::unknown(format!("upsc did not report the status of the UPS: {said}"));
         };
         let ups = UpsStatus(status);
         let mut failed: Vec<String> = ups.failures().map(str::to_owned).collect();
@@ -128,9 +134,9 @@ impl Kind for Upsc {
                 .then(|| "the battery of the UPS discharges, although the UPS reports mains".to_owned()),
         );
         for (variable, least, unit) in [
-            (CHARGE, self.charge.map(f64::from), "%"),
+            (CHARGE, self.min_charge_percent.map(f64::from), "%"),
             // The cast is exact: a setting has at most a day.
-            (RUNTIME, self.runtime.map(|runtime| runtime.0 as f64 / 1000.0), "s"),
+            (RUNTIME, self.min_runtime.map(|runtime| runtime.0 as f64 / 1000.0), "s"),
         ] {
             let Some(least) = least else { continue };
             match value(variable).and_then(|value| value.parse::<f64>().ok()) {
@@ -144,19 +150,19 @@ impl Kind for Upsc {
             }
         }
         if failed.is_empty() && degraded.is_empty() && !ups.has_mains() {
-            return Finding::unknown(format!("the status of the UPS is `{status}`"));
+            return ProbeFinding::unknown(format!("the status of the UPS is `{status}`"));
         }
-        Finding::worst(failed, degraded)
+        ProbeFinding::worst(failed, degraded)
     }
 
-    fn digest(&self) -> String {
-        let Self { ups, charge, runtime } = self;
-        digest::fields(
+    fn digest_text(&self) -> String {
+        let Self { ups, min_charge_percent: charge, min_runtime: runtime } = self;
+        digest::format_struct(
             "Upsc",
             &[
-                ("ups", digest::text(ups)),
-                ("charge", digest::optional(charge.map(|charge| charge.to_string()))),
-                ("runtime", digest::optional(runtime.map(digest::duration))),
+                ("ups", digest::format_string(ups)),
+                ("charge", digest::format_option(charge.map(|charge| charge.to_string()))),
+                ("runtime", digest::format_option(runtime.map(digest::format_duration))),
             ],
         )
     }
@@ -165,14 +171,14 @@ impl Kind for Upsc {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sample::Verdict::{self, Degraded, Failed, Healthy, Unknown};
+    use crate::sample::ProbeVerdict::{self, Degraded, Failed, Healthy, Unknown};
 
     #[test]
     fn mains_and_a_charged_battery_are_healthy() {
         let (charge, runtime) = (Some(30), Some(Duration::secs(300)));
-        let ups = Upsc { ups: "ups".to_owned(), charge, runtime };
+        let ups = Upsc { ups: "ups".to_owned(), min_charge_percent: charge, min_runtime: runtime };
         let full = "battery.charge: 97, battery.runtime: 1500, ups.status: ";
-        let table: [(i32, String, Verdict, &str); 18] = [
+        let table: [(i32, String, ProbeVerdict, &str); 18] = [
             (0, format!("{full}OL CHRG"), Healthy, ""),
             (0, format!("{full}OB DISCHRG"), Degraded, "the UPS runs on battery"),
             (0, format!("{full}OB LB"), Failed, "the battery of the UPS is low, the UPS runs on battery"),
@@ -223,8 +229,8 @@ mod tests {
             ),
         ];
         for (code, said, verdict, why) in table {
-            let sample = Sample::Exit { code: Some(code), took_us: 5, said };
-            assert_eq!(ups.grade(&sample), Finding { grade: verdict, why: why.to_owned() }, "{sample:?}");
+            let sample = ProbeSample::Exit { code: Some(code), took_us: 5, first_line: said };
+            assert_eq!(ups.grade(&sample), ProbeFinding { verdict, reason: why.to_owned() }, "{sample:?}");
         }
     }
 }

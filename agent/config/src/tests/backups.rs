@@ -3,9 +3,9 @@
 mod guests;
 
 use super::*;
-use crate::job::{JobStatus, Progress};
+use crate::job::{JobProgress, JobStatus};
 use crate::sample::JobSample;
-use crate::sample::{Sample, Verdict};
+use crate::sample::{ProbeSample, ProbeVerdict};
 
 /// A backup for the sound file.
 pub(super) const BACKUP: &str = r#"
@@ -41,20 +41,20 @@ fn a_backup_has_a_probe_and_leaves_the_digest_as_it_was() {
     let jobs = |cluster: &Cluster| probes_of_jobs(cluster).join(" ");
     assert_eq!(jobs(&cluster), "backup-shop prove-shop verify-shop ready-for-backups clean-up");
     let probe = cluster.probes.iter().find(|probe| probe.name == "backup-shop").unwrap();
-    assert_eq!(probe.back, 1, "one good run ends the alarm");
+    assert_eq!(probe.recovery_threshold, 1, "one good run ends the alarm");
     let plain = with("every = \"1h\"", "prove = { every = \"Never\" }\nverify = false").unwrap();
     assert_eq!(jobs(&plain), "backup-shop ready-for-backups clean-up");
     let two = with("every = \"1h\"", "second = { repository = \"/mnt/shop\" }").unwrap();
     let [first, second] = two.backups[0].repositories.as_slice() else { panic!("{:?}", two.backups) };
     assert_eq!(second.password, first.password);
     assert_eq!(
-        (backup.schedule.longest(), backup.timeout),
+        (backup.schedule.longest_gap(), backup.timeout),
         (Duration::secs(3600), Duration::secs(24 * 3600))
     );
-    let kept: Vec<_> = backup.keep.unwrap().counts.into_iter().filter(|(_, count)| *count > 0).collect();
+    let kept: Vec<_> = backup.retention.unwrap().counts.into_iter().filter(|(_, count)| *count > 0).collect();
     assert_eq!(kept, [("last", 3), ("daily", 30)]);
     let probe = cluster.probes.iter().find(|probe| probe.name == "backup-shop").unwrap();
-    assert_eq!((probe.on_failure, probe.judges_the_host()), (Policy::Report, false));
+    assert_eq!((probe.on_failure, probe.affects_host_health()), (FailurePolicy::Report, false));
     // Hosts with and without it form one cluster.
     assert_eq!(cluster.digest(), sound().digest());
 }
@@ -72,7 +72,7 @@ fn a_schedule_is_said_back_in_words() {
         ("at = \"02:00\"\nevery = \"28d\"", "every 28 days at 02:00", 672),
     ] {
         let schedule = with("every = \"1h\"", settings).unwrap().backups.remove(0).schedule;
-        assert_eq!((schedule.to_string().as_str(), schedule.longest().0 / 3_600_000), (words, longest_h));
+        assert_eq!((schedule.to_string().as_str(), schedule.longest_gap().0 / 3_600_000), (words, longest_h));
     }
 }
 
@@ -190,40 +190,47 @@ fn a_job_is_as_good_as_its_last_run() {
     const HOUR: u64 = 3_600_000;
     let sound = JobStatus {
         name: "backup-shop".to_owned(),
-        every_ms: HOUR,
-        succeeded_ms: Some(HOUR),
+        interval_ms: HOUR,
+        last_success_ago_ms: Some(HOUR),
         ..JobStatus::default()
     };
     let no = || Some("no".to_owned());
-    let still = |minutes: u64| Some(Progress { unchanged_ms: Some(minutes * 60_000), ..Progress::default() });
-    let old = JobStatus { succeeded_ms: Some(4 * HOUR), ..sound.clone() };
+    let still =
+        |minutes: u64| Some(JobProgress { unchanged_ms: Some(minutes * 60_000), ..JobProgress::default() });
+    let old = JobStatus { last_success_ago_ms: Some(4 * HOUR), ..sound.clone() };
     for (job, is_scheduled, verdict, why) in [
-        (sound.clone(), true, Verdict::Healthy, ""),
-        (JobStatus { succeeded_ms: None, ..sound.clone() }, true, Verdict::Healthy, ""),
-        (JobStatus { failure: no(), ..sound.clone() }, true, Verdict::Failed, "no"),
-        (JobStatus { warning: no(), ..sound.clone() }, true, Verdict::Degraded, "no"),
-        (JobStatus { not_here: no(), failure: no(), ..sound.clone() }, true, Verdict::Healthy, ""),
+        (sound.clone(), true, ProbeVerdict::Healthy, ""),
+        (JobStatus { last_success_ago_ms: None, ..sound.clone() }, true, ProbeVerdict::Healthy, ""),
+        (JobStatus { failure: no(), ..sound.clone() }, true, ProbeVerdict::Failed, "no"),
+        (JobStatus { warning: no(), ..sound.clone() }, true, ProbeVerdict::Degraded, "no"),
+        (
+            JobStatus { not_run_here_reason: no(), failure: no(), ..sound.clone() },
+            true,
+            ProbeVerdict::Healthy,
+            "",
+        ),
         (
             old.clone(),
             true,
-            Verdict::Failed,
+            ProbeVerdict::Failed,
             "the last successful run began 4 h ago, but the job should run every 60 min",
         ),
-        (JobStatus { progress: still(14), ..old }, true, Verdict::Healthy, ""),
+        (JobStatus { progress: still(14), ..old }, true, ProbeVerdict::Healthy, ""),
         (
             JobStatus { progress: still(15), ..sound.clone() },
             true,
-            Verdict::Failed,
+            ProbeVerdict::Failed,
             "the run has made no progress for 15 min",
         ),
         (
-            JobStatus { not_here: no(), ..sound },
+            JobStatus { not_run_here_reason: no(), ..sound },
             false,
-            Verdict::Failed,
+            ProbeVerdict::Failed,
             "no jobs run on this host, because palisade-jobs is not running",
         ),
     ] {
-        let found = probe.judge(&Sample::Job(JobSample { is_scheduled, job: Box::new(job) }));
-        assert_eq!((found.grade, found.why.split(". ").next()), (verdict, Some(why)));
+        let found =
+            probe.grade(&ProbeSample::Job(JobSample { has_scheduler: is_scheduled, status: Box::new(job) }));
+        assert_eq!((found.verdict, found.reason.split(". ").next()), (verdict, Some(why)));
     }
 }

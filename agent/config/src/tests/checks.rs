@@ -1,7 +1,7 @@
 //! `check` of a workload or of one of its parts.
 
 use super::*;
-use crate::sample::{Sample, Verdict};
+use crate::sample::{ProbeSample, ProbeVerdict};
 
 /// The sound text with this line in the workload `db`.
 fn with(line: &str) -> Result<Cluster, String> {
@@ -16,17 +16,17 @@ fn a_check_is_a_probe_of_what_a_workload_serves() {
         whole("check = { http = \"http://10.0.0.50/ready\", every = \"2s\", timeout = \"1s\", after = 2 }");
     let db = cluster.workload(WorkloadId(1)).unwrap();
     let [check] = db.checks().collect::<Vec<_>>()[..] else { panic!("one check") };
-    let Probe { every, timeout, after, kind, .. } = check.probe;
+    let Probe { interval: every, timeout, failure_threshold: after, kind, .. } = check.probe;
     assert_eq!((*every, *timeout, *after, kind.name()), (Duration::secs(2), Duration::secs(1), 2, "http"));
-    assert_eq!((check.from, check.within), (0, Duration::secs(30)));
+    assert_eq!((check.first_part_to_restart, check.startup_grace), (0, Duration::secs(30)));
     // A redirect answers, an error does not.
-    let http = |status| check.probe.answers(&Sample::Http { status, took_us: 1 }).grade;
+    let http = |status| check.probe.grade_as_check(&ProbeSample::Http { status, took_us: 1 }).verdict;
     assert_eq!(
         [204, 301, 404, 503].map(http),
-        [Verdict::Healthy, Verdict::Healthy, Verdict::Failed, Verdict::Failed]
+        [ProbeVerdict::Healthy, ProbeVerdict::Healthy, ProbeVerdict::Failed, ProbeVerdict::Failed]
     );
     // The service is the same, and so is the part of the configuration that hosts must have alike.
-    assert!(db.starts_the_same(sound().workload(WorkloadId(1)).unwrap()));
+    assert!(db.starts_same_resources(sound().workload(WorkloadId(1)).unwrap()));
     assert_eq!(cluster.digest(), sound().digest());
     for line in [
         "check = { tcp = \"10.0.0.50:80\" }",
@@ -34,7 +34,10 @@ fn a_check_is_a_probe_of_what_a_workload_serves() {
     ] {
         let cluster = whole(line);
         let check = cluster.workload(WorkloadId(1)).and_then(|db| db.checks().next()).unwrap().probe;
-        assert_eq!((check.every, check.timeout, check.after), (Duration::secs(10), Duration::secs(10), 3));
+        assert_eq!(
+            (check.interval, check.timeout, check.failure_threshold),
+            (Duration::secs(10), Duration::secs(10), 3)
+        );
     }
 }
 
@@ -49,7 +52,11 @@ fn parts_have_checks_of_their_own() {
         1,
     );
     let cluster = Cluster::parse(&text, "f").unwrap_or_else(|error| panic!("{error}"));
-    let checks = cluster.workload(WorkloadId(7)).unwrap().checks().map(|check| (check.from, check.within));
+    let checks = cluster
+        .workload(WorkloadId(7))
+        .unwrap()
+        .checks()
+        .map(|check| (check.first_part_to_restart, check.startup_grace));
     assert_eq!(checks.collect::<Vec<_>>(), [(0, Duration::secs(300)), (1, Duration::secs(20))]);
 }
 
@@ -71,7 +78,10 @@ fn only_a_service_that_is_known_to_hang_is_killed_early_and_its_storage_stays() 
         let text = SOUND.replacen("[workload.systemd]\nunit = \"dns.service\"\n", &workload, 1);
         let cluster = Cluster::parse(&text, "f").unwrap_or_else(|error| panic!("{error}"));
         let dns = cluster.workload(WorkloadId(7)).unwrap();
-        let found = (dns.checks().next().unwrap().from, dns.stop_limit_of_hung(from).map(|limit| limit.0));
+        let found = (
+            dns.checks().next().unwrap().first_part_to_restart,
+            dns.hung_stop_timeout(from).map(|limit| limit.0),
+        );
         assert_eq!(found, (from, limit), "{workload}");
     }
 }
@@ -91,7 +101,7 @@ fn a_guest_has_five_minutes_to_shut_down_and_one_if_it_hangs() {
         let cluster = parsed(workload);
         let win = cluster.workload(WorkloadId(7)).unwrap();
         let expected = (Some(Duration::secs(stop_s)), hung_s.map(Duration::secs));
-        assert_eq!((win.parts[0].stop_timeout, win.stop_limit_of_hung(0)), expected, "{workload}");
+        assert_eq!((win.parts[0].stop_timeout, win.hung_stop_timeout(0)), expected, "{workload}");
         assert_eq!(cluster.digest(), sound().digest(), "hosts with another default form one cluster");
     }
 }

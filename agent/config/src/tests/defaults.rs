@@ -104,7 +104,7 @@ fn defaults_in_descriptions_are_applied() {
     for (header, name, phrase, context, defaults) in entries::IN_DESCRIPTIONS {
         let table = reference::tables().find(|table| table.header == *header).unwrap();
         let setting = table.settings.iter().find(|setting| setting.name == *name).unwrap();
-        assert!(setting.meaning.contains(phrase), "the description of `{name}` no longer says: {phrase}");
+        assert!(setting.description.contains(phrase), "the description of `{name}` no longer says: {phrase}");
         let omitted = parse(&table, &context.replace(", DEFAULTS", ""), "").unwrap();
         let written = parse(&table, &context.replace("DEFAULTS", defaults), "").unwrap();
         assert_eq!(omitted, written, "{name}: {phrase}");
@@ -112,15 +112,19 @@ fn defaults_in_descriptions_are_applied() {
 }
 
 /// Returns a name such as `timing` or `device.ipmi`.
-fn section_name(table: &reference::Table) -> String {
+fn section_name(table: &reference::SettingsTable) -> String {
     let name = table.header.trim_matches(['[', ']']);
-    match table.kinds.first() {
+    match table.applies_to_kinds.first() {
         Some(kind) => format!("{name}.{kind}"),
         None => name.to_owned(),
     }
 }
 
-fn check_literal(table: &reference::Table, setting: &Setting, documented: &str) -> Result<(), String> {
+fn check_literal(
+    table: &reference::SettingsTable,
+    setting: &Setting,
+    documented: &str,
+) -> Result<(), String> {
     if documented == "none" || documented.contains(' ') {
         return Err("this default is not a literal. Add an entry to tests/defaults/entries.rs".to_owned());
     }
@@ -138,7 +142,7 @@ fn check_literal(table: &reference::Table, setting: &Setting, documented: &str) 
     Ok(())
 }
 
-fn check_entry(table: &reference::Table, setting: &Setting, entry: &Entry) -> Vec<String> {
+fn check_entry(table: &reference::SettingsTable, setting: &Setting, entry: &Entry) -> Vec<String> {
     assert!(!entry.checks.is_empty(), "the entry for `{}` checks nothing", entry.setting);
     if setting.default != Some(entry.documented) {
         return vec![format!("the entry was written for the default \"{}\"", entry.documented)];
@@ -153,7 +157,7 @@ fn check_entry(table: &reference::Table, setting: &Setting, entry: &Entry) -> Ve
 }
 
 fn check(
-    table: &reference::Table,
+    table: &reference::SettingsTable,
     setting: &Setting,
     context: &str,
     expectation: &Expectation,
@@ -182,11 +186,11 @@ fn check(
 }
 
 /// Parses [`BASE`] with `context`, and with `line` added to the table under test.
-fn parse(table: &reference::Table, context: &str, line: &str) -> Result<Cluster, String> {
+fn parse(table: &reference::SettingsTable, context: &str, line: &str) -> Result<Cluster, String> {
     let text = format!("{line}\n{}", context.replace("; ", "\n"));
     let (own_lines, other_tables) = text.split_at(text.find("\n[").unwrap_or(text.len()));
     let mut tested = with(&Table::new(), own_lines);
-    if let Some(kind) = table.kinds.first() {
+    if let Some(kind) = table.applies_to_kinds.first() {
         tested.insert("kind".to_owned(), Value::from(*kind));
     }
     add_required_settings(&mut tested, table.header);
@@ -208,7 +212,7 @@ fn add_required_settings(tested: &mut Table, header: &str) {
     // The settings common to all kinds come first, so `kind` is known by the time it is needed.
     for table in reference::tables().filter(|table| table.header == header) {
         let kind = tested.get("kind").and_then(Value::as_str).unwrap_or_default();
-        if !table.kinds.is_empty() && !table.kinds.contains(&kind) {
+        if !table.applies_to_kinds.is_empty() && !table.applies_to_kinds.contains(&kind) {
             continue;
         }
         for setting in table.settings {
@@ -221,16 +225,16 @@ fn add_required_settings(tested: &mut Table, header: &str) {
 
 /// Clears the fields that only record whether a value was written or is a default.
 fn without_provenance(mut cluster: Cluster) -> Cluster {
-    cluster.stops_only_for_watchdog = false;
+    cluster.stop_implied_by_watchdog = false;
     cluster.assumes_independent_links = false;
     for workload in &mut cluster.workloads {
-        workload.has_written_proofs = false;
+        workload.has_explicit_isolation = false;
         for part in &mut workload.parts {
-            part.is_stop_timeout_written = false;
+            part.has_explicit_stop_timeout = false;
         }
     }
     for probe in &mut cluster.probes {
-        probe.digest_as = None;
+        probe.digest_policy = None;
     }
     cluster
 }

@@ -1,15 +1,15 @@
 //! `cluster.toml` after a host was added, changed or removed: all other letters stay.
 
-use crate::{Cluster, Edit};
+use crate::{Cluster, ConfigEditor};
 
 const HOST: &str = "# Host d\n[[host]]\nid = 3\nname = \"d\"\nmachine = \"00000004-0000-0000-0000-000000000001\"\nlinks = [\"10.0.0.4:7411\"]\n";
 const DEVICE: &str = "[[device]]\nname = \"bmc-d\"\nkind = \"ipmi\"\nfences = \"d\"\naddress = \"10.0.1.4:623\"\nuser = \"u\"\n\
     password = { file = \"/d.pass\" }\nguid = \"a123456789abcdefa123456789abcde4\"\n";
 
-fn edited(text: &str, change: impl Fn(&mut Edit<'_>)) -> (String, String) {
-    let mut edit = Edit::of(text).unwrap();
+fn edited(text: &str, change: impl Fn(&mut ConfigEditor<'_>)) -> (String, String) {
+    let mut edit = ConfigEditor::parse(text).unwrap();
     change(&mut edit);
-    (edit.text(), edit.lines())
+    (edit.edited_text(), edit.diff())
 }
 
 /// A host is named by its letter, which is part of its UUID, its link and its BMC.
@@ -48,7 +48,7 @@ fn a_host_is_added_and_removed_as_the_file_is_written() {
         let (new, lines) = edited(&text, |edit| {
             assert_eq!(edit.free_host_id(), Some(2));
             edit.add_host(HOST, DEVICE);
-            edit.allow("db", "d");
+            edit.allow_on_host("db", "d");
         });
         assert_eq!(new, format!("{HEAD}{a}\n{b}\n{d}{after}"));
         let cluster = Cluster::parse(&new, "x").unwrap_or_else(|error| panic!("{error}"));
@@ -70,7 +70,7 @@ fn a_host_is_added_and_removed_as_the_file_is_written() {
         assert!(lines.contains("- fences = \"d\"\n") && lines.contains(&format!("+ {note}")), "{lines}");
         let cluster = Cluster::parse(&old, "x").unwrap_or_else(|error| panic!("{error}"));
         assert_eq!((cluster.hosts.len(), cluster.devices.len(), cluster.workloads[0].hosts.len()), (2, 2, 2));
-        assert_eq!(Edit::of(&old).unwrap().free_host_id(), Some(2));
+        assert_eq!(ConfigEditor::parse(&old).unwrap().free_host_id(), Some(2));
     }
 }
 
@@ -92,17 +92,17 @@ fn hosts_and_devices_that_stand_apart_stay_apart() {
     let (new, _) = edited(&text, |edit| edit.remove_hosts(&["a"]));
     let note = "# The id 0 belonged to host a. Do not give this id to another host.\n";
     assert_eq!(new, format!("{HEAD}# All hosts.\n{note}\n{b}\n\n# All BMCs.\n{bmc_b}"));
-    assert_eq!(Edit::of(&new).unwrap().free_host_id(), Some(2));
+    assert_eq!(ConfigEditor::parse(&new).unwrap().free_host_id(), Some(2));
 }
 
 #[test]
 fn a_setting_gets_another_value_in_its_place() {
     let text = format!("{HEAD}{}", host('a')).replace("\nmachine = \"", "\nmachine    =  \"");
     let (new, lines) = edited(&text, |edit| {
-        edit.set("host", "a", "machine", "\"00000009-0000-0000-0000-000000000001\"");
-        edit.set("host", "a", "id", "0");
-        edit.set("device", "bmc-a", "cipher_suite", "3");
-        edit.set("device", "bmc-q", "cipher_suite", "3");
+        edit.set_value("host", "a", "machine", "\"00000009-0000-0000-0000-000000000001\"");
+        edit.set_value("host", "a", "id", "0");
+        edit.set_value("device", "bmc-a", "cipher_suite", "3");
+        edit.set_value("device", "bmc-q", "cipher_suite", "3");
     });
     assert_eq!(
         new,
@@ -196,8 +196,8 @@ fn the_revision_is_set_however_the_table_is_written() {
         ("cluster = { name = \"x\" }\n".to_owned(), "cluster = { name = \"x\", revision = 7 }\n".to_owned()),
         ("[cluster]\nrevision = 6 # old\n".to_owned(), "[cluster]\nrevision = 7 # old\n".to_owned()),
     ] {
-        let mut edit = Edit::of(&before).unwrap();
+        let mut edit = ConfigEditor::parse(&before).unwrap();
         edit.set_revision(7);
-        assert_eq!(edit.text(), after);
+        assert_eq!(edit.edited_text(), after);
     }
 }

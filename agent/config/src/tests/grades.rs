@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::*;
-use crate::sample::{Capacity, Finding, Sample, Verdict};
+use crate::sample::{CapacitySample, ProbeFinding, ProbeSample, ProbeVerdict};
 
 /// A probe of each kind, by its name.
 fn probes() -> BTreeMap<String, Probe> {
@@ -24,44 +24,49 @@ fn probes() -> BTreeMap<String, Probe> {
     cluster.probes.into_iter().map(|probe| (probe.kind.name().to_owned(), probe)).collect()
 }
 
-fn grade(kind: &str, sample: &Sample) -> (Verdict, String) {
-    let Finding { grade, why } = probes()[kind].judge(sample);
+fn grade(kind: &str, sample: &ProbeSample) -> (ProbeVerdict, String) {
+    let ProbeFinding { verdict: grade, reason: why } = probes()[kind].grade(sample);
     (grade, why)
 }
 
 #[test]
 fn only_a_command_says_by_3_that_it_does_not_know() {
-    let exit = |code| Sample::Exit { code: Some(code), took_us: 5, said: String::new() };
+    let exit = |code| ProbeSample::Exit { code: Some(code), took_us: 5, first_line: String::new() };
     for (kind, sample, lacking) in [
         ("command", exit(3), true),
         ("command", exit(2), false),
         ("libvirt", exit(3), false),
-        ("libvirt", Sample::Untaken("no virsh".to_owned()), true),
-        ("tcp", Sample::Refused("refused".to_owned()), false),
+        ("libvirt", ProbeSample::NotMeasurable("no virsh".to_owned()), true),
+        ("tcp", ProbeSample::Refused("refused".to_owned()), false),
     ] {
-        assert_eq!(probes()[kind].has_no_means(&sample), lacking, "{kind}: {sample:?}");
+        assert_eq!(probes()[kind].is_unavailable(&sample), lacking, "{kind}: {sample:?}");
     }
 }
 
 #[test]
 fn each_kind_has_a_sample_that_is_healthy_and_one_that_is_not() {
-    use Verdict::{Degraded, Failed, Healthy, Unknown};
-    let exit = |code, said: &str| Sample::Exit { code, took_us: 5, said: said.to_owned() };
-    let unit = |state: &str| Sample::Unit { state: state.to_owned() };
-    let http = |status| Sample::Http { status, took_us: 7 };
-    let clock = |synchronised, error_us| Sample::Clock { synchronised, error_us };
-    let table: [(&str, Sample, Verdict, &str); 31] = [
-        ("process", Sample::Processes(2), Healthy, ""),
-        ("process", Sample::Processes(0), Failed, "the process is not running"),
+    use ProbeVerdict::{Degraded, Failed, Healthy, Unknown};
+    let exit = |code, said: &str| ProbeSample::Exit { code, took_us: 5, first_line: said.to_owned() };
+    let unit = |state: &str| ProbeSample::UnitState { state: state.to_owned() };
+    let http = |status| ProbeSample::Http { status, took_us: 7 };
+    let clock = |synchronised, error_us| ProbeSample::Clock { synchronised, max_error_us: error_us };
+    let table: [(&str, ProbeSample, ProbeVerdict, &str); 31] = [
+        ("process", ProbeSample::ProcessCount(2), Healthy, ""),
+        ("process", ProbeSample::ProcessCount(0), Failed, "the process is not running"),
         ("unit", unit("active"), Healthy, ""),
         ("unit", unit("activating"), Degraded, "the systemd unit is activating"),
         ("unit", unit("failed"), Failed, "the systemd unit is failed"),
         ("unit", unit("elsewhere"), Unknown, "the systemd unit has the unknown state `elsewhere`"),
-        ("tcp", Sample::Answered { took_us: 100_000 }, Healthy, ""),
-        ("tcp", Sample::Answered { took_us: 100_001 }, Degraded, "the check took 100 ms, more than 100 ms"),
-        ("tcp", Sample::Refused("refused".to_owned()), Failed, "refused"),
+        ("tcp", ProbeSample::Answered { took_us: 100_000 }, Healthy, ""),
+        (
+            "tcp",
+            ProbeSample::Answered { took_us: 100_001 },
+            Degraded,
+            "the check took 100 ms, more than 100 ms",
+        ),
+        ("tcp", ProbeSample::Refused("refused".to_owned()), Failed, "refused"),
         ("postgres", exit(Some(0), ""), Healthy, ""),
-        ("postgres", Sample::Refused("the disk is full".to_owned()), Failed, "the disk is full"),
+        ("postgres", ProbeSample::Refused("the disk is full".to_owned()), Failed, "the disk is full"),
         ("http", http(204), Healthy, ""),
         ("http", http(503), Failed, "the server answers with HTTP status 503"),
         ("command", exit(Some(0), "fine"), Healthy, ""),
@@ -69,16 +74,21 @@ fn each_kind_has_a_sample_that_is_healthy_and_one_that_is_not() {
         ("command", exit(Some(2), "lost"), Failed, "lost"),
         ("command", exit(Some(3), ""), Unknown, "the program ended with exit status 3"),
         ("command", exit(None, ""), Failed, "a signal killed the program"),
-        ("storage", Sample::Written { took_us: 9 }, Healthy, ""),
+        ("storage", ProbeSample::FileWritten { took_us: 9 }, Healthy, ""),
         (
             "storage",
-            Sample::Written { took_us: 900_000 },
+            ProbeSample::FileWritten { took_us: 900_000 },
             Degraded,
             "the check took 900 ms, more than 100 ms",
         ),
-        ("storage", Sample::Hung { for_ms: 30_000 }, Failed, "the check has not finished after 30000 ms"),
-        ("gateway", Sample::Answered { took_us: 9 }, Healthy, ""),
-        ("gateway", Sample::Untaken("no ping".to_owned()), Unknown, "no ping"),
+        (
+            "storage",
+            ProbeSample::Hung { duration_ms: 30_000 },
+            Failed,
+            "the check has not finished after 30000 ms",
+        ),
+        ("gateway", ProbeSample::Answered { took_us: 9 }, Healthy, ""),
+        ("gateway", ProbeSample::NotMeasurable("no ping".to_owned()), Unknown, "no ping"),
         ("libvirt", exit(Some(0), ""), Healthy, ""),
         ("libvirt", exit(Some(1), "gone"), Failed, "the hypervisor does not answer: gone"),
         ("clock", clock(true, 20), Healthy, ""),
@@ -112,23 +122,23 @@ fn each_kind_has_a_sample_that_is_healthy_and_one_that_is_not() {
 #[test]
 fn what_is_short_is_told_together() {
     let full = |disk, memory| {
-        Sample::Capacity(Capacity {
+        ProbeSample::Capacity(CapacitySample {
             memory_permille: Some(memory),
             disk_permille: [("/".to_owned(), disk)].into(),
             pressure_permille: [("io".to_owned(), 700)].into(),
             temperature_millicelsius: [("cpu".to_owned(), (45_000, Some(90_000)))].into(),
-            ..Capacity::default()
+            ..CapacitySample::default()
         })
     };
     let waited = "tasks waited for io 70.0 % of the time";
-    assert_eq!(grade("capacity", &full(100, 100)), (Verdict::Degraded, waited.to_owned()));
+    assert_eq!(grade("capacity", &full(100, 100)), (ProbeVerdict::Degraded, waited.to_owned()));
     let both = format!("99.9 % of / is in use, 95.1 % of memory is in use, {waited}");
-    assert_eq!(grade("capacity", &full(999, 951)), (Verdict::Failed, both));
-    let hot = Capacity {
+    assert_eq!(grade("capacity", &full(999, 951)), (ProbeVerdict::Failed, both));
+    let hot = CapacitySample {
         temperature_millicelsius: [("cpu".to_owned(), (95_000, Some(90_000)))].into(),
-        ..Capacity::default()
+        ..CapacitySample::default()
     };
     let why = "cpu is at 95 °C, which is critical according to the manufacturer".to_owned();
-    assert_eq!(grade("capacity", &Sample::Capacity(hot)), (Verdict::Failed, why));
-    assert_eq!(grade("capacity", &Sample::Capacity(Capacity::default())).0, Verdict::Healthy);
+    assert_eq!(grade("capacity", &ProbeSample::Capacity(hot)), (ProbeVerdict::Failed, why));
+    assert_eq!(grade("capacity", &ProbeSample::Capacity(CapacitySample::default())).0, ProbeVerdict::Healthy);
 }

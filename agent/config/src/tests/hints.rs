@@ -130,7 +130,7 @@ fn minutes_for_months_and_a_password_in_a_check_are_rejected_before_they_are_use
         let hazards = with(table, &line).unwrap().hazards;
         let [hazard] = hazards.as_slice() else { panic!("{line}: {hazards:?}") };
         let said = hazard.error().to_string();
-        assert!(hazard.holds_nothing() && said.contains(what) && !said.contains("geheim"), "{said}");
+        assert!(hazard.blocks_nothing() && said.contains(what) && !said.contains("geheim"), "{said}");
     }
     for connection in
         ["postgresql://check@db:5432/shop", "host=db passfile=/root/password", "dbname=password"]

@@ -1,7 +1,7 @@
 //! `independent_links`: whether two links on each host shorten `grace`.
 
 use super::*;
-use crate::Edit;
+use crate::ConfigEditor;
 
 const DELAY: &str = "[timing]\nfence_delay = \"10s\"\n";
 const WATCHDOG: &str = "[watchdog]\ndevice = \"/dev/watchdog0\"\nruns_while_frozen = true\n";
@@ -41,9 +41,13 @@ fn only_independent_links_shorten_grace() {
     ] {
         let cluster = cluster(links, watchdog, timing);
         let case = format!("{links} links\n{watchdog}{timing}");
-        assert_eq!(cluster.timing.grace.0, grace_ms, "{case}");
+        assert_eq!(cluster.timing.quorum_loss_grace.0, grace_ms, "{case}");
         assert_eq!(cluster.tolerance_advice().is_some(), has_note, "{case}");
-        assert_eq!(cluster.tolerance().to_string().contains("independent_links = false"), has_note, "{case}");
+        assert_eq!(
+            cluster.outage_tolerance().to_string().contains("independent_links = false"),
+            has_note,
+            "{case}"
+        );
     }
 }
 
@@ -59,11 +63,11 @@ fn the_digest_changes_only_with_the_timing() {
 fn a_change_that_shortens_grace_without_a_choice_is_a_loss() {
     let assumed = cluster(2, WATCHDOG, "");
     for before in [cluster(2, "", ""), cluster(1, WATCHDOG, "")] {
-        let losses = before.losses(&assumed);
+        let losses = before.protection_losses(&assumed);
         assert!(losses.len() == 1 && losses[0].contains("independent_links = false"), "{losses:?}");
-        assert_eq!(before.losses(&cluster(2, WATCHDOG, "independent_links = true")), [""; 0]);
+        assert_eq!(before.protection_losses(&cluster(2, WATCHDOG, "independent_links = true")), [""; 0]);
     }
-    assert_eq!(assumed.losses(&assumed), [""; 0]);
+    assert_eq!(assumed.protection_losses(&assumed), [""; 0]);
     assert!(cluster(2, "", "").differs_only_in_watchdog(&assumed));
 }
 
@@ -77,8 +81,8 @@ fn the_setting_is_added_to_each_spelling_of_the_table() {
         format!("timing.fence_delay = \"10s\" # why\n{rest}"),
         format!("timing = {{ fence_delay = \"10s\" }}\n{rest}"),
     ] {
-        let mut edit = Edit::of(&text).unwrap();
-        edit.add_dependent_links();
-        assert_eq!(parse(&edit.text()).timing.grace.0, 63_000, "{text}");
+        let mut edit = ConfigEditor::parse(&text).unwrap();
+        edit.mark_links_dependent();
+        assert_eq!(parse(&edit.edited_text()).timing.quorum_loss_grace.0, 63_000, "{text}");
     }
 }

@@ -38,9 +38,9 @@ fn a_change_that_takes_protection_away_is_told() {
         (&[(host_c, ""), ("hosts = [\"a\", \"b\", \"c\"]", "hosts = [\"a\", \"b\"]")], ""),
     ] {
         let new = changed(changes);
-        let losses = sound().losses(&new);
+        let losses = sound().protection_losses(&new);
         assert!(losses.len() == usize::from(!told.is_empty()), "{losses:?}");
         assert!(losses.iter().all(|loss| loss.starts_with(told)), "{losses:?}");
-        assert_eq!(new.losses(&sound()), Vec::<String>::new());
+        assert_eq!(new.protection_losses(&sound()), Vec::<String>::new());
     }
 }

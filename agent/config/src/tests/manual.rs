@@ -135,7 +135,7 @@ fn readings(example: &str, earlier: &[Table]) -> Vec<Table> {
     if example.lines().find(|line| !line.starts_with('#')).unwrap().starts_with('[') {
         return earlier.iter().map(|file| with(file, &example)).chain([table]).collect();
     }
-    let headers = reference::tables_with(table.keys().next().unwrap());
+    let headers = reference::tables_with_setting(table.keys().next().unwrap());
     earlier.iter().flat_map(|file| headers.iter().flat_map(|header| placed(file, header, &table))).collect()
 }
 
@@ -177,7 +177,8 @@ fn every_setting_in_a_sentence_of_the_manual_loads() {
             let named: Vec<&str> = spans.iter().copied().filter(is_header).collect();
             for span in &spans {
                 // The others are settings of other programs, or stand inside a setting.
-                let Some(mut headers) = span.split_once(" = ").map(|(key, _)| reference::tables_with(key))
+                let Some(mut headers) =
+                    span.split_once(" = ").map(|(key, _)| reference::tables_with_setting(key))
                 else {
                     continue;
                 };
@@ -209,8 +210,8 @@ fn the_quickest_watchdogs_of_the_manual_have_their_bounds() {
     let bound_ms = |example: &str| {
         let cluster = load(&with(&with(&Table::new(), BASE), example)).unwrap();
         let watchdog = cluster.watchdog.as_ref().unwrap();
-        watchdog.short_bound(watchdog.short_timeout().unwrap(), &cluster.timing).0
-            + cluster.watchdog_patience().0
+        watchdog.short_reset_bound(watchdog.short_timeout().unwrap(), &cluster.timing).0
+            + cluster.watchdog_grace().0
     };
     let with_1_s = |example: &str| example.replace("device_timeout = \"3s\"", "device_timeout = \"1s\"");
     let bounds: Vec<_> =

@@ -74,7 +74,7 @@ fn safe_1_one_thing_that_two_workloads_write_in_two_ways_is_a_hazard() {
             said.contains(&format!("{what} is already used in line 88")) && said.contains("x:93:"),
             "{said}"
         );
-        assert!([W, OTHER].iter().all(|id| cluster.held_back(*id).is_some()));
+        assert!([W, OTHER].iter().all(|id| cluster.workload_hazard(*id).is_some()));
     }
     // Each host has a disk of this name, and one workload may mount a disk twice.
     let local = |directory: &str| filesystem(&disk.replace("/srv", directory));
@@ -86,7 +86,9 @@ fn safe_1_one_thing_that_two_workloads_write_in_two_ways_is_a_hazard() {
     assert_eq!(two(&twice, "systemd = \"x.service\"").hazards, []);
     // SAFE-1: the address of a host.
     let taken = two(&agent("heartbeat:IPaddr2", "ip = \"10.77.1.2\""), "systemd = \"x.service\"");
-    assert!(taken.held_back(W).unwrap().error().what().contains("is already the address of host `b`"));
+    assert!(
+        taken.workload_hazard(W).unwrap().error().message().contains("is already the address of host `b`")
+    );
 }
 
 /// Nothing is held back: the cluster does what it did before the upgrade.
@@ -137,7 +139,7 @@ fn what_does_another_thing_than_it_says_is_rejected_before_it_is_used() {
             said.iter().all(|said| what.is_some_and(|what| said.contains(what)) && !said.contains("geheim")),
             "{said:?}"
         );
-        assert!(cluster.hazards.iter().all(Hazard::holds_nothing));
+        assert!(cluster.hazards.iter().all(ConfigHazard::blocks_nothing));
     }
 }
 
@@ -145,8 +147,8 @@ fn what_does_another_thing_than_it_says_is_rejected_before_it_is_used() {
 fn a_link_that_the_other_hosts_cannot_reach_is_rejected() {
     let with = |from: &str, to: &str| Cluster::parse(&SOUND.replace(from, to), "x").unwrap().hazards;
     let [hazard] = &*with("10.77.1.2", "127.0.0.1") else { panic!("one hazard") };
-    assert_eq!(hazard.error().what(), "the other hosts cannot reach host `b` at 127.0.0.1:7411");
-    assert!(hazard.holds_nothing() && hazard.error().line_column() == Some((33, 10)));
+    assert_eq!(hazard.error().message(), "the other hosts cannot reach host `b` at 127.0.0.1:7411");
+    assert!(hazard.blocks_nothing() && hazard.error().line_column() == Some((33, 10)));
     // All hosts on one machine, for a trial.
     assert_eq!(with("\"10.77.1.", "\"127.0.0."), []);
 }

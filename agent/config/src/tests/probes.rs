@@ -16,22 +16,22 @@ fn what_every_host_looks_at() {
     let told: Vec<_> = cluster
         .probes
         .iter()
-        .map(|probe| (probe.name.as_str(), probe.level, probe.on_failure, probe.every, probe.timeout))
+        .map(|probe| (probe.name.as_str(), probe.level, probe.on_failure, probe.interval, probe.timeout))
         .collect();
-    let (drain, report) = (Policy::Drain, Policy::Report);
+    let (drain, report) = (FailurePolicy::Drain, FailurePolicy::Report);
     let (ten, thirty) = (Duration::secs(10), Duration::secs(30));
     let storages =
         cluster.storages.iter().map(|storage| format!("storage-{}", storage.name)).collect::<Vec<_>>();
     let mut expected: Vec<_> =
-        storages.iter().map(|name| (name.as_str(), Level::L2, drain, thirty, ten)).collect();
-    expected.push(("capacity", Level::L3, report, Duration::secs(60), ten));
-    expected.push(("clock", Level::L4, report, Duration::secs(300), ten));
-    expected.push(("fit", Level::L3, report, Duration::secs(60), ten));
+        storages.iter().map(|name| (name.as_str(), ProbeLevel::Readiness, drain, thirty, ten)).collect();
+    expected.push(("capacity", ProbeLevel::Capacity, report, Duration::secs(60), ten));
+    expected.push(("clock", ProbeLevel::Cluster, report, Duration::secs(300), ten));
+    expected.push(("fit", ProbeLevel::Capacity, report, Duration::secs(60), ten));
     let of_cluster = ["quorum", "fence-paths", "witness", "configuration"];
-    expected.extend(of_cluster.map(|name| (name, Level::L4, report, Duration::secs(300), ten)));
+    expected.extend(of_cluster.map(|name| (name, ProbeLevel::Cluster, report, Duration::secs(300), ten)));
     assert_eq!(told, expected);
-    assert!(cluster.probes.iter().all(|probe| cluster.hosts.iter().all(|host| probe.is_on(host.id))));
-    assert_eq!(cluster.probes[0].verdict_within(), Duration::secs(100));
+    assert!(cluster.probes.iter().all(|probe| cluster.hosts.iter().all(|host| probe.runs_on(host.id))));
+    assert_eq!(cluster.probes[0].max_time_to_verdict(), Duration::secs(100));
 }
 
 #[test]
@@ -39,15 +39,27 @@ fn a_probe_says_what_differs_from_its_level() {
     let health = "[health]\nafter = 5\nback = 2\nl2 = \"1s\"\non_l2 = \"report\"\n";
     let cluster = parse(&format!("{health}{}", probe("kind = \"tcp\"\naddress = \"10.0.0.1:80\""))).unwrap();
     let x = &cluster.probes[0];
-    assert_eq!((x.after, x.back, x.every, x.timeout), (5, 2, Duration::secs(1), Duration::secs(1)));
-    assert_eq!((x.on_failure, x.level, x.slow), (Policy::Report, Level::L2, None));
+    assert_eq!(
+        (x.failure_threshold, x.recovery_threshold, x.interval, x.timeout),
+        (5, 2, Duration::secs(1), Duration::secs(1))
+    );
+    assert_eq!(
+        (x.on_failure, x.level, x.slow_threshold),
+        (FailurePolicy::Report, ProbeLevel::Readiness, None)
+    );
     let own = "kind = \"tcp\"\naddress = \"10.0.0.1:80\"\nlevel = \"l1\"\non = [\"b\"]\nevery = \"2s\"\ntimeout = \"500ms\"\n\
                slow = \"100ms\"\nafter = 1\nback = 7\non_failure = \"fence\"";
     let cluster = parse(&format!("{health}{}", probe(own))).unwrap();
     let x = &cluster.probes[0];
-    assert_eq!((x.after, x.back, x.every, x.timeout), (1, 7, Duration::secs(2), Duration::ms(500)));
-    assert_eq!((x.on_failure, x.level, x.slow), (Policy::Fence, Level::L1, Some(Duration::ms(100))));
-    let on: Vec<bool> = cluster.hosts.iter().map(|host| x.is_on(host.id)).collect();
+    assert_eq!(
+        (x.failure_threshold, x.recovery_threshold, x.interval, x.timeout),
+        (1, 7, Duration::secs(2), Duration::ms(500))
+    );
+    assert_eq!(
+        (x.on_failure, x.level, x.slow_threshold),
+        (FailurePolicy::SelfFence, ProbeLevel::Liveness, Some(Duration::ms(100)))
+    );
+    let on: Vec<bool> = cluster.hosts.iter().map(|host| x.runs_on(host.id)).collect();
     assert_eq!(on, [false, true, false]);
 }
 
@@ -106,9 +118,10 @@ fn probes_of_one_cause_are_told_as_one() {
     };
     let (cause, reports) = ("cause = \"array\"", "cause = \"array\"\non_failure = \"report\"");
     let cluster = parse(&format!("{}{}{}", of("a", cause), of("b", reports), of("c", ""))).unwrap();
-    let told: Vec<_> = cluster.probes.iter().take(3).map(|probe| (probe.told_as, probe.is_told())).collect();
-    let array = (ProbeId::of("array"), true);
-    assert_eq!(told, [array, array, (ProbeId::of("array-c"), true)]);
+    let told: Vec<_> =
+        cluster.probes.iter().take(3).map(|probe| (probe.announced_id, probe.is_announced())).collect();
+    let array = (ProbeId::from_name("array"), true);
+    assert_eq!(told, [array, array, (ProbeId::from_name("array-c"), true)]);
     assert!(!cluster.warnings().iter().any(|warning| warning.contains("cause")));
     let digests = [
         format!("{}{}", of("a", cause), of("b", cause)),
@@ -159,7 +172,7 @@ fn each_kind_is_read() {
         ),
     ] {
         let cluster = parse(&probe(&format!("kind = \"{written}"))).unwrap_or_else(|error| panic!("{error}"));
-        assert_eq!(cluster.probes[0].kind.digest(), kind);
+        assert_eq!(cluster.probes[0].kind.digest_text(), kind);
     }
     let own = parse(&probe("kind = \"capacity\"")).unwrap();
     // In place of the one that every host has.
@@ -193,7 +206,7 @@ fn a_probe_of_the_bmc_reports_and_keeps_its_digest() {
     let (silent, drains) = (of(""), of("\non_failure = \"drain\""));
     assert_eq!(
         [&silent, &drains].map(|cluster| cluster.probes[0].on_failure),
-        [Policy::Report, Policy::Drain]
+        [FailurePolicy::Report, FailurePolicy::Drain]
     );
     assert_eq!(silent.digest(), drains.digest());
     assert_ne!(silent.digest(), of("\non_failure = \"report\"").digest());
@@ -277,9 +290,9 @@ fn questions_about_the_cluster_lead_to_reports() {
     let asked: Vec<_> =
         cluster.probes.iter().filter(|probe| matches!(&probe.kind, ProbeKind::ClusterProbe(_))).collect();
     assert_eq!(asked.len(), ClusterProbe::ALL.len());
-    assert!(asked.iter().all(|probe| probe.on_failure == Policy::Report));
+    assert!(asked.iter().all(|probe| probe.on_failure == FailurePolicy::Report));
     let own = parse(&probe("kind = \"quorum\"\nevery = \"1s\"")).unwrap();
-    let is_quorum = |probe: &&Probe| probe.kind == ProbeKind::ClusterProbe(ClusterProbe::Quorum);
+    let is_quorum = |probe: &&Probe| probe.kind == ProbeKind::ClusterProbe(ClusterProbe::QuorumMargin);
     let quorum: Vec<&str> = own.probes.iter().filter(is_quorum).map(|probe| probe.name.as_str()).collect();
     assert_eq!(quorum, ["x"], "in place of the one that every host has");
     let bare = "[cluster]\nname = \"t\"\nkeys = [ { id = 1, file = \"/k\" } ]\n\
@@ -300,9 +313,12 @@ fn memory_is_read() {
         Cluster::parse(&text, "cluster.toml").map_err(|error| error.to_string())
     };
     let cluster = with("memory = \"64GiB\"", "memory = \"512MiB\"").unwrap();
-    assert_eq!((cluster.hosts[0].memory, cluster.hosts[1].memory), (Some(64 << 30), None));
     assert_eq!(
-        cluster.workloads.iter().filter_map(|workload| workload.memory).collect::<Vec<_>>(),
+        (cluster.hosts[0].workload_memory_bytes, cluster.hosts[1].workload_memory_bytes),
+        (Some(64 << 30), None)
+    );
+    assert_eq!(
+        cluster.workloads.iter().filter_map(|workload| workload.memory_bytes).collect::<Vec<_>>(),
         [512 << 20]
     );
     assert!(with("memory = \"64\"", "").unwrap_err().contains("`64` is not a valid size"));
@@ -312,5 +328,5 @@ fn memory_is_read() {
 /// Packets name them by it: it is never to change.
 #[test]
 fn a_short_name_is_what_it_always_was() {
-    assert_eq!(ProbeId::of("gateway"), ProbeId(0x4ea5_ee68));
+    assert_eq!(ProbeId::from_name("gateway"), ProbeId(0x4ea5_ee68));
 }

@@ -227,7 +227,7 @@ cluster.toml:18:12: `username` needs a `password`
         )
         .unwrap();
     }
-    assert_eq!(Cluster::parse(&many, "f").unwrap_err().what(), "the file has more than 256 workloads");
+    assert_eq!(Cluster::parse(&many, "f").unwrap_err().message(), "the file has more than 256 workloads");
     assert_eq!(
         Cluster::parse(&" ".repeat(1 << 21), "f").unwrap_err().to_string(),
         "f: the file has 2097152 bytes, more than 1048576\n  fix: check that the path of the configuration file is correct"

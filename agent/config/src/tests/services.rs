@@ -17,10 +17,10 @@ fn tls_with_a_broker_is_whole_or_refused() {
     let plain = broker("mqtts://broker.lan", ca);
     assert_eq!((plain.to_string().as_str(), plain.port), ("mqtts://broker.lan:8883", 8883));
     let tls = plain.tls.as_ref().unwrap();
-    assert_eq!((tls.ca.as_path(), tls.client()), (std::path::Path::new("/c"), None));
+    assert_eq!((tls.ca.as_path(), tls.client_identity()), (std::path::Path::new("/c"), None));
     let both = broker("mqtts://10.0.0.9:9000", &format!("{ca}{certificate}{key}"));
-    let (path, secret) = both.tls.as_ref().and_then(BrokerTls::client).unwrap();
-    assert_eq!((path.to_str(), secret), (Some("/p"), &SecretRef::Credential("mqtt".to_owned())));
+    let (path, secret) = both.tls.as_ref().and_then(BrokerTls::client_identity).unwrap();
+    assert_eq!((path.to_str(), secret), (Some("/p"), &SecretRef::SystemdCredential("mqtt".to_owned())));
     for (address, more, what) in [
         ("mqtts://10.0.0.9", "", "a broker with TLS needs `ca`"),
         ("mqtts://10.0.0.9", certificate, "a broker with TLS needs `ca`"),
@@ -46,9 +46,9 @@ fn tls_with_a_broker_is_whole_or_refused() {
 #[test]
 fn monitoring_is_answered_where_it_is_said_and_nowhere_else() {
     let with = |metrics: &str| Cluster::parse(&SOUND.replacen("[fencing]", metrics, 1), "f");
-    assert_eq!(with("[fencing]").map(|cluster| cluster.monitoring), Ok(None));
+    assert_eq!(with("[fencing]").map(|cluster| cluster.metrics_address), Ok(None));
     let listening = with("[metrics]\nlisten = \"0.0.0.0:9753\"\n[fencing]");
-    assert_eq!(listening.map(|cluster| cluster.monitoring), Ok("0.0.0.0:9753".parse().ok()));
+    assert_eq!(listening.map(|cluster| cluster.metrics_address), Ok("0.0.0.0:9753".parse().ok()));
     let error = with("[metrics]\nlisten = \"9753\"\n[fencing]").unwrap_err().to_string();
     assert!(error.contains("9753"), "{error}");
 }
@@ -62,11 +62,12 @@ fn remote_orders_are_taken_where_the_file_says_so() {
     let bert = format!("[[operator]]\nname = \"bert\"\nkey = \"{other}\"\n");
     let broker = "[telemetry]\nbroker = \"mqtt://10.0.0.8\"\n";
     let with = |more: &str| Cluster::parse(&SOUND.replacen("[fencing]", &format!("{more}[fencing]"), 1), "f");
-    assert!(with(broker).is_ok_and(|cluster| cluster.orders.is_none()));
+    assert!(with(broker).is_ok_and(|cluster| cluster.signed_orders.is_none()));
     let taken = with(&format!("{broker}{anna}{bert}[orders]\ntwo_operators = [\"fence\", \"disarm\"]\n"));
     let taken = taken.unwrap_or_else(|error| panic!("{error}"));
-    let orders = taken.orders.as_ref().unwrap();
-    let needed = [Verb::Fence, Verb::Disarm, Verb::Unfence, Verb::Stop].map(|verb| orders.signatures(verb));
+    let orders = taken.signed_orders.as_ref().unwrap();
+    let needed = [OrderKind::Fence, OrderKind::Disarm, OrderKind::Unfence, OrderKind::Stop]
+        .map(|verb| orders.required_signatures(verb));
     assert_eq!(needed, [2, 2, 1, 1]);
     for (more, what) in [
         (format!("{anna}[orders]\n"), "needs [telemetry]"),

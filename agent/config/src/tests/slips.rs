@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::Cluster;
-use crate::reference::{Setting, Table, tables};
+use crate::reference::{Setting, SettingsTable, tables};
 
 const CLUSTER: &str = "[cluster]\nname = \"x\"\nkeys = [ { id = 1, file = \"/k\" } ]\n";
 const HOST: &str = "[[host]]\nid = 0\nname = \"b\"\nmachine = \"4c4c4544-0051-3510-8052-b4c04f4d3130\"\nlinks = [\"10.0.0.2:1\"]\n";
@@ -40,7 +40,7 @@ fn slips(word: &str) -> BTreeSet<String> {
 }
 
 /// A file with one line in a table, and the number of that line.
-fn with_line(table: &Table, line: &str) -> (String, usize) {
+fn with_line(table: &SettingsTable, line: &str) -> (String, usize) {
     let mut text = String::new();
     if table.header != "[cluster]" {
         text += CLUSTER;
@@ -49,7 +49,7 @@ fn with_line(table: &Table, line: &str) -> (String, usize) {
         text += HOST;
     }
     text += &format!("{}\n", table.header);
-    if let Some(kind) = table.kinds.first() {
+    if let Some(kind) = table.applies_to_kinds.first() {
         text += &format!("kind = \"{kind}\"\n");
     }
     text += &format!("{line}\n");
@@ -72,7 +72,7 @@ fn fault(text: &str, line: usize, right: &[&str]) -> Option<String> {
     let first = help.split("valid settings").next().unwrap_or_default();
     let is_right = error.line_column().is_some_and(|(at, _)| at == line)
         && right.iter().any(|right| first.contains(right))
-        && !READERS.iter().any(|word| error.what().contains(word))
+        && !READERS.iter().any(|word| error.message().contains(word))
         && !said.contains("geheim");
     (!is_right).then(|| format!("line {line}, {right:?}, not:\n{said}"))
 }
@@ -108,7 +108,7 @@ fn a_setting_with_a_slip_is_named_with_the_right_word() {
 /// The words that can be written for a setting.
 fn choices(setting: &Setting) -> Vec<&str> {
     let words: Vec<&str> = setting
-        .value
+        .allowed_values
         .split([' ', ','])
         .filter(|word| !["", "or", "list", "with", "both"].contains(word))
         .collect();
@@ -122,7 +122,10 @@ fn a_word_with_a_slip_is_named_with_the_right_one() {
     for table in tables() {
         // Those of every kind, and then those of this kind.
         let of_table: Vec<Setting> = tables()
-            .filter(|other| other.header == table.header && [&[][..], table.kinds].contains(&other.kinds))
+            .filter(|other| {
+                other.header == table.header
+                    && [&[][..], table.applies_to_kinds].contains(&other.applies_to_kinds)
+            })
             .flat_map(|other| other.settings.to_vec())
             .collect();
         for setting in table.settings {
@@ -141,8 +144,9 @@ fn a_word_with_a_slip_is_named_with_the_right_one() {
                 }
                 _ => "",
             };
-            let kinds =
-                || tables().filter(|other| other.header == table.header).flat_map(|other| other.kinds);
+            let kinds = || {
+                tables().filter(|other| other.header == table.header).flat_map(|other| other.applies_to_kinds)
+            };
             let words_of = if setting.name == "kind" { kinds().copied().collect() } else { choices(setting) };
             for word in words_of {
                 for slip in slips(word) {
@@ -217,7 +221,7 @@ fn a_value_in_a_wrong_form_is_shown_in_the_right_one() {
 #[test]
 fn the_name_and_the_brackets_of_a_table_are_corrected() {
     let mut faults = Vec::new();
-    for table in tables().filter(|table| table.kinds.is_empty()) {
+    for table in tables().filter(|table| table.applies_to_kinds.is_empty()) {
         let name = table.header.trim_matches(['[', ']']);
         let (open, close) = if table.header.starts_with("[[") { ("[[", "]]") } else { ("[", "]") };
         let names = slips(name).into_iter().map(|slip| format!("{open}{slip}{close}"));

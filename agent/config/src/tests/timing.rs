@@ -17,9 +17,9 @@ fn the_defaults_of_both_profiles_agree_with_themselves() {
 #[test]
 fn another_lease_moves_the_suspicion_with_it() {
     let text = SOUND.replacen("suspect = \"1020ms\"", "", 1).replacen("lease = \"1s\"", "lease = \"2s\"", 1);
-    assert_eq!(Cluster::parse(&text, "").unwrap().timing.suspect, Duration::ms(2040));
+    assert_eq!(Cluster::parse(&text, "").unwrap().timing.suspect_after, Duration::ms(2040));
     let text = text.replacen("[watchdog]", "drift = \"5%\"\n[watchdog]", 1);
-    assert_eq!(Cluster::parse(&text, "").unwrap().timing.suspect, Duration::ms(2101));
+    assert_eq!(Cluster::parse(&text, "").unwrap().timing.suspect_after, Duration::ms(2101));
 }
 
 #[test]
@@ -56,13 +56,13 @@ fn times_that_harm_healthy_hosts_are_hazards() {
     ] {
         let cluster =
             Cluster::parse(&SOUND.replacen(from, to, 1), "").unwrap_or_else(|error| panic!("{error}"));
-        let said: Vec<&str> = cluster.hazards.iter().map(|hazard| hazard.error().what()).collect();
+        let said: Vec<&str> = cluster.hazards.iter().map(|hazard| hazard.error().message()).collect();
         assert_eq!(said, what.into_iter().collect::<Vec<_>>(), "{to}");
         assert!(
             cluster
                 .hazards
                 .iter()
-                .all(|hazard| hazard.holds_nothing() && hazard.error().line_column().is_some())
+                .all(|hazard| hazard.blocks_nothing() && hazard.error().line_column().is_some())
         );
     }
     // A host that keeps its workloads without a quorum does not kill them.
@@ -83,7 +83,7 @@ fn times_that_harm_healthy_hosts_are_hazards() {
     );
     let long = Cluster::parse(&long, "").unwrap_or_else(|error| panic!("{error}"));
     assert_eq!(long.hazards.len(), 1);
-    assert!(long.hazards[0].error().what().contains("3/4*watchdog.timeout"), "{:?}", long.hazards);
+    assert!(long.hazards[0].error().message().contains("3/4*watchdog.timeout"), "{:?}", long.hazards);
 }
 
 #[test]
@@ -110,8 +110,12 @@ fn fence_delay_changes_the_defaults_and_what_is_borne() {
             );
         }
         let cluster = Cluster::parse(&text, "").unwrap_or_else(|error| panic!("{error}"));
-        let bears = cluster.tolerance();
-        let found = (bears.cable.0, bears.network.map(|time| time.0), cluster.watchdog_patience().0);
+        let bears = cluster.outage_tolerance();
+        let found = (
+            bears.one_host_cut_off.0,
+            bears.all_hosts_cut_off.map(|time| time.0),
+            cluster.watchdog_grace().0,
+        );
         assert_eq!(found, (cable, network, patience), "{text}");
         assert_eq!(bears.to_string().contains("A second link"), patience > 0 && links == 1, "{bears}");
         let assumes_independent_links = timing == delay && links == 2;

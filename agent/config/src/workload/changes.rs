@@ -6,7 +6,7 @@ use crate::part::{Part, PartKind};
 impl PartKind {
     /// Whether both start the same thing. The other settings of a database or a guest take effect while it runs.
     #[must_use]
-    pub fn starts_the_same(&self, other: &Self) -> bool {
+    pub fn starts_same_resource(&self, other: &Self) -> bool {
         if let (Self::Postgres(one), Self::Postgres(other)) = (self, other) {
             return (one.version, &one.name) == (other.version, &other.name);
         }
@@ -20,7 +20,7 @@ impl PartKind {
 impl Workload {
     /// Whether both start the same things, whatever else is written of them.
     #[must_use]
-    pub fn starts_the_same(&self, other: &Self) -> bool {
+    pub fn starts_same_resources(&self, other: &Self) -> bool {
         self.parts.len() == other.parts.len() && self.kept_parts(other) == self.parts.len()
     }
 
@@ -33,7 +33,7 @@ impl Workload {
     /// Whether the `running` workload can become this one. The [kept parts](Self::kept_parts) go on, the others stop, and the new ones start.
     /// Only an address may be replaced, because a changed setting of another part must not restart a service unasked.
     #[must_use]
-    pub fn may_follow(&self, running: &Self) -> bool {
+    pub fn can_replace_running(&self, running: &Self) -> bool {
         let kept = self.kept_parts(running);
         let [old, new] = [running, self].map(|workload| -> Vec<&Part> {
             let later = workload.parts.iter().skip(kept);
@@ -44,13 +44,13 @@ impl Workload {
         let only_adds_or_removes = fewer.iter().all(|part| rest.any(|other| is_same(part, other)));
         let restarts_guest = fewer.iter().any(|part| matches!(part.kind, PartKind::Libvirt(_)));
         // SAFE-13: copied data starts only with a takeover, which asks the other copies.
-        let touches_data = more.iter().any(|part| part.kind.copies_data());
+        let touches_data = more.iter().any(|part| part.kind.is_replicated());
         kept > 0 && only_adds_or_removes && !restarts_guest && !touches_data
     }
 }
 
 fn is_same(one: &Part, other: &Part) -> bool {
-    one.kind.starts_the_same(&other.kind)
+    one.kind.starts_same_resource(&other.kind)
 }
 
 #[cfg(test)]
@@ -99,9 +99,13 @@ mod tests {
             ("a1", "b1", false),
         ] {
             let (first, second) = (workload(one), workload(other));
-            assert_eq!([first.may_follow(&second), second.may_follow(&first)], [may; 2], "{one} {other}");
+            assert_eq!(
+                [first.can_replace_running(&second), second.can_replace_running(&first)],
+                [may; 2],
+                "{one} {other}"
+            );
         }
-        assert!(workload("p1").starts_the_same(&workload("P1")));
-        assert!(!workload("p1").starts_the_same(&workload("p")));
+        assert!(workload("p1").starts_same_resources(&workload("P1")));
+        assert!(!workload("p1").starts_same_resources(&workload("p")));
     }
 }

@@ -19,24 +19,32 @@ const PASSIVE_AGENTS: [&str; 3] = ["Filesystem", "LVM-activate", "IPaddr2"];
 
 /// The check whether a workload, or one of its parts, answers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Check<'a> {
+pub struct WorkloadCheck<'a> {
     /// The probe, which says what is tested and how often.
     pub probe: &'a Probe,
     /// The place of the first part that starts again if the check fails.
-    pub from: usize,
+    pub first_part_to_restart: usize,
     /// After a start there may be no answer for so long.
-    pub within: Duration,
+    pub startup_grace: Duration,
 }
 
 impl Workload {
     /// The checks whether it answers.
-    pub fn checks(&self) -> impl Iterator<Item = Check<'_>> {
+    pub fn checks(&self) -> impl Iterator<Item = WorkloadCheck<'_>> {
         let within = |part: &Part| part.start_timeout.unwrap_or(BY_ITS_UNIT);
         let longest = self.parts.iter().map(within).max().unwrap_or(BY_ITS_UNIT);
         let from = self.parts.iter().position(may_hang).unwrap_or(0);
-        let of_all = self.check.iter().map(move |probe| Check { probe, from, within: longest });
+        let of_all = self.check.iter().map(move |probe| WorkloadCheck {
+            probe,
+            first_part_to_restart: from,
+            startup_grace: longest,
+        });
         let of_parts = self.parts.iter().enumerate().filter_map(move |(from, part)| {
-            Some(Check { probe: part.check.as_ref()?, from, within: within(part) })
+            Some(WorkloadCheck {
+                probe: part.check.as_ref()?,
+                first_part_to_restart: from,
+                startup_grace: within(part),
+            })
         });
         of_all.chain(of_parts)
     }
@@ -58,9 +66,9 @@ impl Workload {
     /// How long the part at this position may take to stop when a check has failed. `None`: as long as usual, because another part may be
     /// the one that hangs. The driver of the part may know a further reason to wait.
     #[must_use]
-    pub fn stop_limit_of_hung(&self, from: usize) -> Option<Duration> {
+    pub fn hung_stop_timeout(&self, from: usize) -> Option<Duration> {
         let part = self.parts.get(from).filter(|part| may_hang(part))?;
-        if matches!(part.kind, PartKind::Libvirt(_)) && !part.is_stop_timeout_written {
+        if matches!(part.kind, PartKind::Libvirt(_)) && !part.has_explicit_stop_timeout {
             return Some(HUNG_SHUTDOWN);
         }
         if part.stop_timeout.is_some() {
@@ -101,7 +109,7 @@ fn may_hang(part: &Part) -> bool {
         | PartKind::Compose(_)
         | PartKind::Libvirt(_)
         | PartKind::Postgres(_)
-        | PartKind::OwnCopy(_) => true,
+        | PartKind::CustomReplica(_) => true,
     }
 }
 

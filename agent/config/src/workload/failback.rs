@@ -7,19 +7,19 @@ use toml::Spanned;
 
 use super::{RawWorkload, Workload};
 use crate::cluster::Cluster;
+use crate::config_reader::ConfigReader;
 use crate::error::ConfigError;
 use crate::host::Host;
-use crate::hours::Hours;
-use crate::source::Source;
+use crate::time_window::TimeWindow;
 
 /// When a workload moves home by itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Failback {
     /// For so long, its home must have been able to run it.
-    pub after: Duration,
+    pub delay: Duration,
     /// When the move may begin.
-    pub hours: Hours,
+    pub time_window: TimeWindow,
 }
 
 impl Cluster {
@@ -34,22 +34,22 @@ impl Cluster {
         let first = group.min_by_key(|other| (Reverse(other.priority), other.id)).unwrap_or(workload);
         let home =
             first.hosts.iter().find(|host| workload.hosts.contains(host)).or(workload.hosts.first())?;
-        self.host(*home).filter(|_| workload.reads_from.is_none())
+        self.host(*home).filter(|_| workload.reads_from_database.is_none())
     }
 }
 
-impl Source<'_> {
-    pub(super) fn failback(&self, raw: &RawWorkload) -> Result<Option<Failback>, ConfigError> {
+impl ConfigReader<'_> {
+    pub(super) fn read_failback(&self, raw: &RawWorkload) -> Result<Option<Failback>, ConfigError> {
         let (hours, days) = (raw.failback_hours.as_ref(), raw.failback_days.as_ref());
         let hours_at = hours.map(Spanned::span).or_else(|| days.map(Spanned::span));
-        let hours = self.hours(hours, days)?;
+        let hours = self.read_time_window(hours, days)?;
         match (&raw.failback, hours_at) {
             (Some(after), _) if raw.reads_from.is_some() => Err(self.error(
                 after.span(),
                 "a workload with `reads_from` follows its database, and has no home",
                 "remove `failback`",
             )),
-            (Some(after), _) => Ok(Some(Failback { after: self.duration(after)?, hours })),
+            (Some(after), _) => Ok(Some(Failback { delay: self.read_duration(after)?, time_window: hours })),
             (None, Some(span)) => Err(self.error(
                 span,
                 "this setting needs `failback`",

@@ -3,10 +3,10 @@
 use toml::Spanned;
 
 use super::{RawWorkload, Workload};
+use crate::config_reader::ConfigReader;
 use crate::error::ConfigError;
 use crate::part::{Libvirt, PartKind};
 use crate::probe::ProbeKind;
-use crate::source::Source;
 
 impl Workload {
     /// Its virtual machines.
@@ -24,7 +24,7 @@ impl Workload {
 
     /// The virtual machine that a check is about, whose first part is `from`.
     #[must_use]
-    pub fn guest_of_check(&self, from: usize) -> Option<&Libvirt> {
+    pub fn guest_for_check(&self, from: usize) -> Option<&Libvirt> {
         let is_guest =
             |at: &usize| self.parts.get(*at).is_some_and(|part| matches!(part.kind, PartKind::Libvirt(_)));
         self.guests().nth((0..from).filter(is_guest).count())
@@ -32,18 +32,18 @@ impl Workload {
 
     /// Whether it is only a guest that is defined in libvirt. Such a guest goes on without Palisade.
     #[must_use]
-    pub fn can_be_handed_back(&self) -> bool {
+    pub fn is_plain_libvirt_guest(&self) -> bool {
         self.parts.len() == 1 && self.guests().any(|guest| guest.xml.is_none())
     }
 
     /// Whether both are to run on the same host.
     #[must_use]
-    pub fn is_kept_with(&self, other: &Self) -> bool {
+    pub fn has_affinity_with(&self, other: &Self) -> bool {
         self.id != other.id && self.affinity.is_some() && self.affinity == other.affinity
     }
 }
 
-impl Source<'_> {
+impl ConfigReader<'_> {
     pub(super) fn check_guests(
         &self,
         raw: &[Spanned<RawWorkload>],
@@ -53,7 +53,7 @@ impl Source<'_> {
             let name = &workload.name;
             let mut of_agent =
                 workload.checks().filter(|check| matches!(check.probe.kind, ProbeKind::GuestAgent(_)));
-            if of_agent.any(|check| workload.guest_of_check(check.from).is_none()) {
+            if of_agent.any(|check| workload.guest_for_check(check.first_part_to_restart).is_none()) {
                 let what = format!("workload `{name}` has the check `guest_agent` without a virtual machine");
                 return Err(self.error(
                     raw.name.span(),
@@ -62,7 +62,7 @@ impl Source<'_> {
                 ));
             }
             let Some(group) = &raw.affinity else { continue };
-            for other in workloads.iter().filter(|other| workload.is_kept_with(other)) {
+            for other in workloads.iter().filter(|other| workload.has_affinity_with(other)) {
                 let both = format!("workloads `{name}` and `{}` have the same `affinity`", other.name);
                 if workload.anti_affinity.is_some() && workload.anti_affinity == other.anti_affinity {
                     let what = format!("{both} and the same `anti_affinity`");

@@ -3,22 +3,22 @@
 use toml::Spanned;
 
 use super::{RawWorkload, Workload};
+use crate::config_reader::ConfigReader;
 use crate::error::ConfigError;
 use crate::part::PartKind;
-use crate::source::Source;
 
-impl Source<'_> {
+impl ConfigReader<'_> {
     /// Each host of such a workload needs a copy of the database that it names.
-    pub(super) fn check_readers(
+    pub(super) fn check_reads_from(
         &self,
         raw: &[Spanned<RawWorkload>],
         workloads: &[Workload],
     ) -> Result<(), ConfigError> {
         for (raw, workload) in raw.iter().map(Spanned::get_ref).zip(workloads) {
-            let source = workloads.iter().find(|source| Some(source.id) == workload.reads_from);
+            let source = workloads.iter().find(|source| Some(source.id) == workload.reads_from_database);
             let Some((text, source)) = raw.reads_from.as_ref().zip(source) else { continue };
             let (name, database) = (&workload.name, &source.name);
-            if workload.copies_data() {
+            if workload.is_replicated() {
                 let what = format!(
                     "workload `{name}` has data of its own that is replicated, so it cannot have `reads_from`"
                 );

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use palisade_client::copies::CopyDetails;
-use palisade_core::action::CopyTask;
+use palisade_core::action::ReplicaTask;
 use palisade_core::status::ServerStatus;
 use palisade_os::sync::lock;
 use palisade_os::time::ms;
@@ -42,7 +42,7 @@ const ENTRIES_MAX: usize = 12;
 
 /// The thread. It ends when this is dropped.
 pub(super) struct Monitor {
-    tasks: Sender<CopyTask>,
+    tasks: Sender<ReplicaTask>,
     newest: Arc<Mutex<Reading>>,
 }
 
@@ -64,10 +64,10 @@ impl Monitor {
 
 impl Keeper {
     /// Begins what an operator has ordered. A later reading shows the result.
-    pub(super) fn carry_out(&mut self, task: CopyTask) -> Result<(), String> {
+    pub(super) fn carry_out(&mut self, task: ReplicaTask) -> Result<(), String> {
         match task {
             // Only the agent stops a primary. The next look starts the standby.
-            CopyTask::Restart
+            ReplicaTask::Restart
                 if matches!(self.replica.role, Role::Standby(_)) && !self.server.accepts_writes()? =>
             {
                 self.replica.start_afresh(Instant::now());
@@ -75,12 +75,12 @@ impl Keeper {
                 self.details.cannot_take_over = Some("PostgreSQL restarts".to_owned());
                 self.server.stop()
             }
-            CopyTask::Reload | CopyTask::Checkpoint => self
+            ReplicaTask::Reload | ReplicaTask::Checkpoint => self
                 .monitor
                 .tasks
                 .send(task)
                 .map_err(|_| "the thread that reads PostgreSQL has crashed".to_owned()),
-            CopyTask::Restart | CopyTask::Release => Ok(()),
+            ReplicaTask::Restart | ReplicaTask::Release => Ok(()),
         }
     }
 
@@ -116,7 +116,7 @@ struct Reader {
 }
 
 impl Reader {
-    fn run(mut self, ordered: &Receiver<CopyTask>, newest: &Mutex<Reading>) {
+    fn run(mut self, ordered: &Receiver<ReplicaTask>, newest: &Mutex<Reading>) {
         let (mut tasks_ended, mut task_error) = (0, None);
         let mut checkpoint: Option<JoinHandle<Result<(), String>>> = None;
         let mut ended = None;
@@ -140,15 +140,15 @@ impl Reader {
                 None => POLL_INTERVAL,
             };
             match ordered.recv_timeout(pause) {
-                Ok(CopyTask::Reload) => ended = Some(self.reload()),
-                Ok(CopyTask::Checkpoint) => {
+                Ok(ReplicaTask::Reload) => ended = Some(self.reload()),
+                Ok(ReplicaTask::Checkpoint) => {
                     let server = self.server.clone();
                     let make = move || {
                         Ok(Session::open(&server, APPLICATION)?.execute_within(LONG_TIMEOUT, "checkpoint")?)
                     };
                     checkpoint.get_or_insert_with(|| std::thread::spawn(make));
                 }
-                Ok(CopyTask::Restart | CopyTask::Release) | Err(RecvTimeoutError::Timeout) => {}
+                Ok(ReplicaTask::Restart | ReplicaTask::Release) | Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return,
             }
         }

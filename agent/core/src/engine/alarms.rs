@@ -149,7 +149,7 @@ impl Alarms {
         let host = match about {
             About::Host(host) => Some(host),
             About::Device(DeviceId(at)) => {
-                self.cluster.devices.get(usize::from(at)).map(|device| device.fences)
+                self.cluster.devices.get(usize::from(at)).map(|device| device.target_host)
             }
             About::Cluster | About::Workload(_) | About::Probe(_) | About::Storage(_) | About::Site(_) => {
                 None
@@ -162,7 +162,7 @@ impl Alarms {
 
     /// Whether the alarm about the site of this host stands.
     pub(crate) fn is_site_lost(&self, host: HostId) -> bool {
-        let at = self.cluster.sites.iter().position(|site| site.has(host));
+        let at = self.cluster.sites.iter().position(|site| site.contains(host));
         at.is_some_and(|at| self.stands((About::Site(at), AlarmCode::SiteLost)))
     }
 
@@ -216,7 +216,7 @@ impl Alarms {
             }
             About::Device(DeviceId(at)) => {
                 let device = self.cluster.devices.get(usize::from(at));
-                let host = device.and_then(|device| name(device.fences));
+                let host = device.and_then(|device| name(device.target_host));
                 Subject { host, device: device.map(|device| device.name.clone()), ..nothing }
             }
             About::Storage(at) => {

@@ -4,10 +4,10 @@ use palisade_ladder::{FenceProof, ProofEvidence};
 use palisade_proto::message::{HealthClass, MemberPresence};
 use palisade_proto::{HostId, Incarnation, WorkloadId};
 
-use crate::action::Request;
-use crate::config::order::Given;
+use crate::action::OrderRequest;
+use crate::config::order::OrderArguments;
 use crate::engine::Engine;
-use crate::record::{self, Basis, FenceReason, Hindrance, Subject, Verb, WithheldStep};
+use crate::record::{self, Basis, FenceReason, Hindrance, OrderKind, Subject, WithheldStep};
 
 impl Engine {
     /// The evidence of a proof, with the configured names.
@@ -43,8 +43,8 @@ impl Engine {
         let failed_probes = said
             .failed_probes
             .iter()
-            .filter_map(|failed_probe| probes.iter().find(|probe| probe.told_as.0 == *failed_probe));
-        failed_probes.map(|probe| probe.cause.as_deref().unwrap_or(&probe.name).to_owned()).collect()
+            .filter_map(|failed_probe| probes.iter().find(|probe| probe.announced_id.0 == *failed_probe));
+        failed_probes.map(|probe| probe.common_cause.as_deref().unwrap_or(&probe.name).to_owned()).collect()
     }
 
     /// Why the coordinator fences a host, in words and by its code.
@@ -89,8 +89,8 @@ impl Engine {
     }
 
     /// Which order it is, what it is about, and the same in words; and its reason, and who gives it.
-    pub(super) fn asked(&self, request: &Request) -> (Verb, Subject, String, Given) {
-        let (verb, host, workload, given) = request.told();
+    pub(super) fn asked(&self, request: &OrderRequest) -> (OrderKind, Subject, String, OrderArguments) {
+        let (verb, host, workload, given) = request.to_order();
         let host = host.map(|host| self.about_host(host));
         let about = host.or(workload.map(|id| self.about_workload(id))).unwrap_or_default();
         let about = Subject { site: request.site().map(str::to_owned), ..about };
@@ -99,12 +99,12 @@ impl Engine {
             .flatten()
             .next()
             .map_or("", String::as_str);
-        let mut words = verb.words.replace("{}", name);
-        if let Some(to) = given.to {
-            words += &format!(" {} {}", if verb.is_copy_task() { "on" } else { "to" }, self.name(to));
+        let mut words = verb.journal_template.replace("{}", name);
+        if let Some(to) = given.target_host {
+            words += &format!(" {} {}", if verb.is_replica_task() { "on" } else { "to" }, self.name(to));
         }
-        if verb.lasts {
-            words += &format!(" for {}", given.length);
+        if verb.has_duration {
+            words += &format!(" for {}", given.duration);
         }
         words += &format!(" ({})", given.reason);
         (verb, about, words, given)

@@ -17,7 +17,7 @@ impl Engine {
     /// Why it cannot be taken while this life runs; the old one stays.
     pub fn handle_cluster(&mut self, cluster: Arc<Cluster>, now: Time) -> Result<(), String> {
         self.begin(now);
-        let taken = self.take_cluster(cluster.on_host(self.me.host));
+        let taken = self.take_cluster(cluster.with_parts_at_site_of(self.me.host));
         let outcome = match &taken {
             Ok(()) => "the new configuration file is now in use".to_owned(),
             Err(why) => {
@@ -43,9 +43,9 @@ impl Engine {
 
     fn take_cluster(&mut self, new: Arc<Cluster>) -> Result<(), String> {
         let old = Arc::clone(&self.cluster);
-        new.follows(&old)?;
+        new.check_reload_from(&old)?;
         match new.host(self.me.host) {
-            Some(me) if me.machine.bytes() == self.machine => {}
+            Some(me) if me.machine_id.bytes() == self.machine => {}
             Some(_) | None => {
                 return Err(
                     "the new configuration does not contain this host, or gives it another `machine`: correct cluster.toml"
@@ -64,7 +64,7 @@ impl Engine {
         for changed in old
             .hosts
             .iter()
-            .filter(|host| new.host(host.id).is_some_and(|other| other.machine != host.machine))
+            .filter(|host| new.host(host.id).is_some_and(|other| other.machine_id != host.machine_id))
         {
             if self.electorate.of_host(changed.id).any(|who| self.electorate.is_living(who)) {
                 return Err(format!(
@@ -117,7 +117,7 @@ impl Engine {
     /// Whether this host can give other parts to a workload with which it is busy.
     fn may_change(&self, old: &Workload, new: &Workload) -> Result<(), String> {
         let name = &old.name;
-        match new.may_follow(old) {
+        match new.can_replace_running(old) {
             true if self.running_here().contains(old.id) => Ok(()),
             true => Err(format!(
                 "parts of workload {name} were added or removed while it starts or stops on this host: run the command again afterwards"
@@ -138,7 +138,8 @@ impl Engine {
             let others = new.workloads.iter().filter(|other| other.id != workload.id);
             let mut parts = others.flat_map(|workload| &workload.parts);
             has_changed(workload.id, old, new)
-                && parts.any(|part| workload.parts.iter().any(|was| was.kind.starts_the_same(&part.kind)))
+                && parts
+                    .any(|part| workload.parts.iter().any(|was| was.kind.starts_same_resource(&part.kind)))
         };
         old.workloads.iter().filter(is_taken).find_map(|workload| {
             let mut others = self.electorate.living().filter(|who| *who != self.me);
@@ -154,7 +155,7 @@ impl Engine {
     fn keeps_links(&self, new: &Cluster) -> Result<(), String> {
         for host in &self.cluster.hosts {
             let Some(changed) = new.host(host.id) else { continue };
-            let kept = host.links.iter().any(|link| changed.links.contains(link));
+            let kept = host.link_addresses.iter().any(|link| changed.link_addresses.contains(link));
             if !kept && self.electorate.of_host(host.id).any(|who| self.electorate.is_living(who)) {
                 let name = &host.name;
                 return Err(format!(

@@ -44,7 +44,9 @@ impl Engine {
         for host in cluster.hosts.iter().filter(|host| host.id != me) {
             let (id, name) = (host.id, &host.name);
             let what = match self.accepted(id).and_then(|last| self.hears(last.heartbeat.from)) {
-                Some(said) if said.lease != self.timing().lease || said.drift != self.timing().drift => {
+                Some(said)
+                    if said.lease != self.timing().lease || said.drift != self.timing().clock_drift =>
+                {
                     Some(format!(
                         "{name} does not use the same `lease` or `drift` as this host, so they do not vote for each other. Write the same values into [timing] on both hosts"
                     ))
@@ -212,14 +214,15 @@ impl Engine {
         let quorate = self.is_quorate(now);
         let (dead, former_lives) = self.dead_and_former();
         let (alarms, alarm_codes) = self.alarms.all();
-        let bears = self.cluster.tolerance();
+        let bears = self.cluster.outage_tolerance();
         let devices = (0u16..).zip(&self.cluster.devices);
-        let unreached =
-            devices.filter(|(_, device)| self.cluster.reaches(self.me.host, device)).map(|(id, device)| {
+        let unreached = devices
+            .filter(|(_, device)| self.cluster.can_reach_device(self.me.host, device))
+            .map(|(id, device)| {
                 let path = self.fences.path(palisade_ladder::DeviceId(id));
                 FencePathStatus {
                     device: device.name.clone(),
-                    fences: self.name(device.fences).to_owned(),
+                    fences: self.name(device.target_host).to_owned(),
                     proven_ms: path.and_then(|path| path.proven).map(|at| now.since(at).0),
                     tested_ms: path.and_then(|path| path.tested).map(|at| now.since(at).0),
                     error: path.and_then(|path| path.error.clone()),
@@ -271,8 +274,8 @@ impl Engine {
             disarmed_ms: self.disarmed_for(now).map(|left| left.0),
             disarm_awaits: names(&mut self.disarm_awaits()),
             bears: (self.cluster.hosts.len() > 1).then(|| Bears {
-                cable_ms: bears.cable.0,
-                network_ms: bears.network.map(|time| time.0),
+                cable_ms: bears.one_host_cut_off.0,
+                network_ms: bears.all_hosts_cut_off.map(|time| time.0),
                 words: bears.to_string(),
             }),
             unhealthy_probes: self
@@ -485,7 +488,7 @@ impl Engine {
         WorkloadStatus {
             name: workload.name.clone(),
             id: id.0,
-            home: self.cluster.home_of(workload).map(|site| site.name.clone()),
+            home: self.cluster.home_site(workload).map(|site| site.name.clone()),
             desired: if is_stopped { DesiredState::Stopped } else { DesiredState::Running },
             unmanaged_ms: self.admin.admin_state().unmanaged_left(id, now).map(|left| left.0),
             on: those(&|_| true),
@@ -500,9 +503,9 @@ impl Engine {
             // Only the agent's readings have these two.
             doubt: None,
             doubt_before_start: None,
-            pinned_to: match self.cluster.home_of(workload) {
+            pinned_to: match self.cluster.home_site(workload) {
                 _ if workload.hosts.len() == 1 => Some(Pinned::Host),
-                Some(home) if workload.hosts.iter().all(|host| home.has(*host)) => Some(Pinned::Site),
+                Some(home) if workload.hosts.iter().all(|host| home.contains(*host)) => Some(Pinned::Site),
                 Some(_) | None => None,
             },
             refusals: Some(refusals),

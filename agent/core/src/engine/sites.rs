@@ -20,19 +20,20 @@ impl Engine {
 
     /// Whether all hosts of a site would be drained after these hosts are drained too.
     pub(super) fn is_away_with(&self, site: &Site, hosts: &[HostId]) -> bool {
-        hosts.iter().fold(self.admin.admin_state().drained, |drained, host| drained | bit(*host)) & site.hosts
-            == site.hosts
+        hosts.iter().fold(self.admin.admin_state().drained, |drained, host| drained | bit(*host))
+            & site.host_mask
+            == site.host_mask
     }
 
     /// Whether a host is at the site at which the workload should run: at its home, unless that site is away.
     pub(super) fn belongs_at(&self, workload: &Workload, host: HostId) -> bool {
-        self.cluster.home_of(workload).is_none_or(|home| home.has(host) != self.is_away(home))
+        self.cluster.home_site(workload).is_none_or(|home| home.contains(host) != self.is_away(home))
     }
 
     /// PROTOCOL, "Sites", rule 13: the home of a workload that may not start on this host without an operator's order.
     pub(super) fn kept_home(&self, workload: &Workload, host: HostId) -> Option<&Site> {
-        let stays = workload.stays_at_home && !mutant::is_active(Mutant::SiteLeftUnordered);
-        self.cluster.home_of(workload).filter(|home| stays && !home.has(host) && !self.is_away(home))
+        let stays = workload.stays_at_home_site && !mutant::is_active(Mutant::SiteLeftUnordered);
+        self.cluster.home_site(workload).filter(|home| stays && !home.contains(host) && !self.is_away(home))
     }
 
     /// Why such a workload does not start at the other site, and the way out.
@@ -43,15 +44,15 @@ impl Engine {
 
     /// Whether a host stands at the other site, of which no host is in the view.
     pub(super) fn is_at_lost_site(&self, host: HostId) -> bool {
-        let site = self.cluster.other_site(self.me.host).filter(|site| site.has(host));
-        site.is_some_and(|site| !self.quorum.view().iter().any(|who| site.has(who.host)))
+        let site = self.cluster.other_site(self.me.host).filter(|site| site.contains(host));
+        site.is_some_and(|site| !self.quorum.view().iter().any(|who| site.contains(who.host)))
     }
 
     /// Whether no host of a site is heard, although one should be.
     fn is_silent_site(&self, site: &Site) -> bool {
         let hosts = || self.cluster.hosts_at(site).map(|host| host.id);
-        !site.has(self.me.host)
-            && !self.heard().any(|last| site.has(last.heartbeat.from.host))
+        !site.contains(self.me.host)
+            && !self.heard().any(|last| site.contains(last.heartbeat.from.host))
             && !hosts().any(|host| self.is_briefly_away(host))
             && !hosts().all(|host| self.is_in_maintenance(host) || self.has_left(host))
     }
@@ -59,15 +60,16 @@ impl Engine {
     /// PROTOCOL, "Sites", rule 8: one alarm for a site.
     pub(super) fn watch_other_site(&mut self) {
         let mut sites = self.cluster.sites.iter().enumerate();
-        let Some((at, site)) = sites.find(|(_, site)| !site.has(self.me.host)) else { return };
+        let Some((at, site)) = sites.find(|(_, site)| !site.contains(self.me.host)) else { return };
         let key = (About::Site(at), AlarmCode::SiteLost);
         // Right after the loss, this host does not know yet whether it keeps its quorum.
         let undecided = self.is_admitted()
             && self
                 .quorum
                 .lost_since()
-                .is_some_and(|since| self.now < since.after(self.timing().short_grace()));
-        let has_listened = self.now >= self.started.after(self.timing().boot_wait.max(self.timing().suspect));
+                .is_some_and(|since| self.now < since.after(self.timing().grace_after_last_feed()));
+        let has_listened =
+            self.now >= self.started.after(self.timing().boot_wait.max(self.timing().suspect_after));
         let stands = self.is_silent_site(site) && has_listened;
         if !(stands && undecided) {
             let what = stands.then(|| self.site_in_words(site));
@@ -89,7 +91,8 @@ impl Engine {
                 confirm()
             );
         }
-        let unproven: Vec<Incarnation> = self.electorate.living().filter(|who| site.has(who.host)).collect();
+        let unproven: Vec<Incarnation> =
+            self.electorate.living().filter(|who| site.contains(who.host)).collect();
         if unproven.is_empty() {
             let stays_off =
                 |host: &&crate::config::Host| self.alarms.stands((host.id, AlarmCode::HostStaysOff));
@@ -120,14 +123,15 @@ impl Engine {
     }
 
     pub(super) fn site_status(&self, site: &Site) -> SiteStatus {
-        let has_member = self.quorum.view().iter().any(|who| site.has(who.host));
+        let has_member = self.quorum.view().iter().any(|who| site.contains(who.host));
         let state = match () {
             () if self.is_silent_site(site) => SiteState::Unreachable,
             () if !has_member => SiteState::Out,
             () if self.is_away(site) => SiteState::Away,
             () => SiteState::Up,
         };
-        let (there, others): (Vec<_>, Vec<_>) = self.quorum.view().iter().partition(|who| site.has(who.host));
+        let (there, others): (Vec<_>, Vec<_>) =
+            self.quorum.view().iter().partition(|who| site.contains(who.host));
         let goes_on = (has_member && !others.is_empty()).then(|| self.ranks_above(&there, &others));
         SiteStatus { name: site.name.clone(), preferred: site.is_preferred, goes_on, state }
     }

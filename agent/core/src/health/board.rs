@@ -6,10 +6,11 @@ use palisade_proto::{Duration, HostId, Time};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Anomaly, Baseline, Finding, Hysteresis, MemoryErrors, Metric, Sample, Trend, UnhealthyProbe, Verdict,
+    Anomaly, Baseline, Hysteresis, MemoryErrors, MetricName, ProbeFinding, ProbeSample, ProbeVerdict, Trend,
+    UnhealthyProbe,
 };
-use crate::config::sample::MEMORY_ERRORS;
-use crate::config::{Cluster, Level, Policy, Probe, ProbeId};
+use crate::config::sample::MEMORY_ERRORS_METRIC;
+use crate::config::{Cluster, FailurePolicy, Probe, ProbeId, ProbeLevel};
 
 /// The most numbers that have a baseline (SAFE-12); further ones are measured and not compared.
 const METRICS_MAX: usize = 512;
@@ -22,7 +23,7 @@ const FORGOTTEN: Duration = Duration::secs(3600);
 #[derive(Debug, Default)]
 pub struct Board {
     watched: BTreeMap<ProbeId, Watched>,
-    metrics: BTreeMap<Metric, Usual>,
+    metrics: BTreeMap<MetricName, Usual>,
     memory: MemoryErrors,
     /// Corrected memory errors within a day, if those are too many.
     memory_wears: Option<u64>,
@@ -32,7 +33,7 @@ pub struct Board {
 struct Watched {
     probe: Probe,
     course: Hysteresis,
-    last: Finding,
+    last: ProbeFinding,
     seen: Option<Time>,
 }
 
@@ -52,9 +53,9 @@ struct Usual {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct LevelReport {
     /// Which.
-    pub level: Level,
+    pub level: ProbeLevel,
     /// The worst verdict of its probes; `unknown` only if nothing is worse than healthy and something is not known.
-    pub verdict: Verdict,
+    pub verdict: ProbeVerdict,
     /// Each probe, by name.
     pub probes: Vec<ProbeReport>,
 }
@@ -67,11 +68,11 @@ pub struct ProbeReport {
     /// Its kind.
     pub kind: String,
     /// Its verdict.
-    pub verdict: Verdict,
+    pub verdict: ProbeVerdict,
     /// The reason, if the last sample was not healthy.
     pub why: String,
     /// The reaction to a failure.
-    pub policy: Policy,
+    pub policy: FailurePolicy,
     /// How long ago the last sample was taken, in ms.
     pub sampled_ms: Option<u64>,
 }
@@ -80,7 +81,7 @@ impl Board {
     /// Looks at what `cluster` wants `me` to look at; what was looked at in the same way before goes on.
     #[must_use]
     pub fn arranged(mut self, cluster: &Cluster, me: HostId) -> Self {
-        let watched = cluster.probes.iter().filter(|probe| probe.is_on(me)).map(|probe| {
+        let watched = cluster.probes.iter().filter(|probe| probe.runs_on(me)).map(|probe| {
             let id = probe.id;
             let before = self.watched.remove(&id).filter(|before| before.probe == *probe);
             (id, before.unwrap_or_else(|| Watched::new(probe.clone())))
@@ -96,20 +97,24 @@ impl Board {
     }
 
     /// Takes a sample. True if what [`Self::unhealthy_probes`] says has changed by it.
-    pub fn take(&mut self, id: ProbeId, sample: &Sample, now: Time) -> bool {
+    pub fn take(&mut self, id: ProbeId, sample: &ProbeSample, now: Time) -> bool {
         let Some(watched) = self.watched.get_mut(&id) else { return false };
         let verdict = watched.course.verdict();
-        let found = watched.probe.judge(sample);
+        let found = watched.probe.grade(sample);
         let before = std::mem::replace(&mut watched.last, found);
         watched.seen = Some(now);
-        watched.course.see(watched.last.grade, watched.probe.after, watched.probe.back);
+        watched.course.see(
+            watched.last.verdict,
+            watched.probe.failure_threshold,
+            watched.probe.recovery_threshold,
+        );
         let changed = verdict != watched.course.verdict() || before != watched.last;
         let took = sample.took_us().map(|took| (format!("{} took ms", watched.probe.name), took));
         if let Some((metric, took)) = took {
             // The cast is exact below 2^53 us.
             self.measure(Some(id), metric, took as f64 / 1000.0, None, now);
         }
-        if let Sample::Capacity(capacity) = sample {
+        if let ProbeSample::Capacity(capacity) = sample {
             let errors = capacity.corrected_memory_errors;
             self.memory_wears = errors.and_then(|errors| self.memory.see(now, errors));
             for (metric, value) in capacity.metrics() {
@@ -129,12 +134,19 @@ impl Board {
     }
 
     /// Takes a number that a check of the host's parts has measured. `critical` is the maker's limit for a temperature.
-    pub fn take_value(&mut self, metric: Metric, value: f64, critical: Option<f64>, now: Time) {
+    pub fn take_value(&mut self, metric: MetricName, value: f64, critical: Option<f64>, now: Time) {
         let limit = limit_of(&metric, critical);
         self.measure(None, metric, value, limit, now);
     }
 
-    fn measure(&mut self, by: Option<ProbeId>, metric: Metric, value: f64, limit: Option<f64>, now: Time) {
+    fn measure(
+        &mut self,
+        by: Option<ProbeId>,
+        metric: MetricName,
+        value: f64,
+        limit: Option<f64>,
+        now: Time,
+    ) {
         if self.metrics.len() >= METRICS_MAX && !self.metrics.contains_key(&metric) {
             return;
         }
@@ -147,7 +159,7 @@ impl Board {
 
     /// The verdict of one probe of this host.
     #[must_use]
-    pub fn verdict(&self, id: ProbeId) -> Option<Verdict> {
+    pub fn verdict(&self, id: ProbeId) -> Option<ProbeVerdict> {
         self.watched.get(&id).map(|watched| watched.course.verdict())
     }
 
@@ -155,9 +167,9 @@ impl Board {
     #[must_use]
     pub fn unhealthy_probes(&self) -> Vec<UnhealthyProbe> {
         let unhealthy = |(id, watched): (&ProbeId, &Watched)| {
-            let (verdict, last) = (watched.course.verdict(), watched.last.grade);
-            let why = watched.last.why.clone();
-            let well = verdict == Verdict::Healthy && last == Verdict::Healthy;
+            let (verdict, last) = (watched.course.verdict(), watched.last.verdict);
+            let why = watched.last.reason.clone();
+            let well = verdict == ProbeVerdict::Healthy && last == ProbeVerdict::Healthy;
             let looked = watched.seen.is_some();
             (!well).then_some(UnhealthyProbe { probe: *id, verdict, last, looked, why })
         };
@@ -167,10 +179,10 @@ impl Board {
     /// The four levels.
     #[must_use]
     pub fn levels(&self, now: Time) -> Vec<LevelReport> {
-        Level::ALL.into_iter().map(|level| self.level(level, now)).collect()
+        ProbeLevel::ALL.into_iter().map(|level| self.level(level, now)).collect()
     }
 
-    fn level(&self, level: Level, now: Time) -> LevelReport {
+    fn level(&self, level: ProbeLevel, now: Time) -> LevelReport {
         let mut probes: Vec<ProbeReport> = self
             .watched
             .values()
@@ -179,16 +191,17 @@ impl Board {
                 name: watched.probe.name.clone(),
                 kind: watched.probe.kind.name().to_owned(),
                 verdict: watched.course.verdict(),
-                why: watched.last.why.clone(),
+                why: watched.last.reason.clone(),
                 policy: watched.probe.on_failure,
                 sampled_ms: watched.seen.map(|seen| now.since(seen).0),
             })
             .collect();
         probes.sort_by(|one, other| one.name.cmp(&other.name));
         let has = |verdict| probes.iter().any(|probe| probe.verdict == verdict);
-        let worst =
-            [Verdict::Failed, Verdict::Degraded, Verdict::Unknown].into_iter().find(|verdict| has(*verdict));
-        LevelReport { level, verdict: worst.unwrap_or(Verdict::Healthy), probes }
+        let worst = [ProbeVerdict::Failed, ProbeVerdict::Degraded, ProbeVerdict::Unknown]
+            .into_iter()
+            .find(|verdict| has(*verdict));
+        LevelReport { level, verdict: worst.unwrap_or(ProbeVerdict::Healthy), probes }
     }
 
     /// Every number that was measured last.
@@ -203,12 +216,13 @@ impl Board {
 
     /// Warnings about trends: space that runs out, heat, and wear. One sentence each.
     pub fn warnings(&self) -> impl Iterator<Item = (&str, String)> {
-        let wears = self.memory_wears.filter(|_| self.metrics.contains_key(MEMORY_ERRORS)).map(|errors| {
-            (
-                MEMORY_ERRORS,
-                format!("the memory had {errors} corrected errors within a day: replace the module"),
-            )
-        });
+        let wears =
+            self.memory_wears.filter(|_| self.metrics.contains_key(MEMORY_ERRORS_METRIC)).map(|errors| {
+                (
+                    MEMORY_ERRORS_METRIC,
+                    format!("the memory had {errors} corrected errors within a day: replace the module"),
+                )
+            });
         let reached = self.metrics.iter().filter_map(|(metric, usual)| {
             let hours = usual.reached_in?.0 / 3_600_000;
             let what = match metric.split_once(' ')? {
@@ -241,7 +255,8 @@ impl Usual {
 
 impl Watched {
     fn new(probe: Probe) -> Self {
-        let last = Finding { grade: Verdict::Unknown, why: "this probe has not run yet".to_owned() };
+        let last =
+            ProbeFinding { verdict: ProbeVerdict::Unknown, reason: "this probe has not run yet".to_owned() };
         Self { probe, course: Hysteresis::default(), last, seen: None }
     }
 }
@@ -249,7 +264,7 @@ impl Watched {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::health::Capacity;
+    use crate::health::CapacitySample;
 
     fn cluster(more: &str) -> Cluster {
         let text = format!(
@@ -266,64 +281,69 @@ mod tests {
         Board::default().arranged(&cluster(more), HostId::new(0).unwrap())
     }
 
-    fn no() -> Sample {
-        Sample::Refused("no echo".to_owned())
+    fn no() -> ProbeSample {
+        ProbeSample::Refused("no echo".to_owned())
     }
 
     #[test]
     fn the_first_failure_is_told_and_then_the_verdict_and_then_its_end() {
-        let (mut board, gateway) = (board(""), ProbeId::of("gateway"));
+        let (mut board, gateway) = (board(""), ProbeId::from_name("gateway"));
         let of =
             |board: &Board| board.unhealthy_probes().into_iter().find(|unhealthy| unhealthy.probe == gateway);
         let unhealthy = of(&board).unwrap();
         assert_eq!(
             (unhealthy.verdict, unhealthy.is_failing()),
-            (Verdict::Unknown, true),
+            (ProbeVerdict::Unknown, true),
             "nobody may rely on it yet"
         );
-        let yes = Sample::Answered { took_us: 5 };
+        let yes = ProbeSample::Answered { took_us: 5 };
         assert!(board.take(gateway, &yes, Time(0)));
         assert_eq!(of(&board), None);
         assert!(board.take(gateway, &no(), Time(1)), "peers are told of the first failure");
         let unhealthy = of(&board).unwrap();
         assert_eq!(
             (unhealthy.verdict, unhealthy.is_failing(), unhealthy.why.as_str()),
-            (Verdict::Healthy, true, "no echo")
+            (ProbeVerdict::Healthy, true, "no echo")
         );
         assert!(!board.take(gateway, &no(), Time(2)));
         assert!(board.take(gateway, &no(), Time(3)));
-        assert_eq!(of(&board).unwrap().verdict, Verdict::Failed);
-        assert!(board.take(gateway, &Sample::Refused("no route".to_owned()), Time(3)));
+        assert_eq!(of(&board).unwrap().verdict, ProbeVerdict::Failed);
+        assert!(board.take(gateway, &ProbeSample::Refused("no route".to_owned()), Time(3)));
         assert_eq!(of(&board).unwrap().why, "no route", "another reason is told");
         assert!(board.take(gateway, &yes, Time(4)) && !board.take(gateway, &yes, Time(5)));
         let unhealthy = of(&board).unwrap();
         assert_eq!(
             (unhealthy.last, unhealthy.is_failing()),
-            (Verdict::Healthy, true),
+            (ProbeVerdict::Healthy, true),
             "until the verdict is taken back"
         );
         assert!(board.take(gateway, &yes, Time(6)));
         assert_eq!(of(&board), None);
-        assert!(!board.take(ProbeId::of("of-b"), &no(), Time(7)), "another host's");
+        assert!(!board.take(ProbeId::from_name("of-b"), &no(), Time(7)), "another host's");
     }
 
     #[test]
     fn a_level_is_as_bad_as_its_worst_probe() {
         let mut board = board("");
         for at in 0..3 {
-            board.take(ProbeId::of("gateway"), &no(), Time(at));
+            board.take(ProbeId::from_name("gateway"), &no(), Time(at));
         }
-        let verdicts: Vec<(Level, Verdict)> =
+        let verdicts: Vec<(ProbeLevel, ProbeVerdict)> =
             board.levels(Time(9)).iter().map(|level| (level.level, level.verdict)).collect();
-        let (unknown, healthy) = (Verdict::Unknown, Verdict::Healthy);
+        let (unknown, healthy) = (ProbeVerdict::Unknown, ProbeVerdict::Healthy);
         assert_eq!(
             verdicts,
-            [(Level::L1, healthy), (Level::L2, Verdict::Failed), (Level::L3, unknown), (Level::L4, unknown)]
+            [
+                (ProbeLevel::Liveness, healthy),
+                (ProbeLevel::Readiness, ProbeVerdict::Failed),
+                (ProbeLevel::Capacity, unknown),
+                (ProbeLevel::Cluster, unknown)
+            ]
         );
         let gateway = &board.levels(Time(9))[1].probes[0];
         assert_eq!(
             (gateway.name.as_str(), gateway.sampled_ms, gateway.policy),
-            ("gateway", Some(7), Policy::Drain)
+            ("gateway", Some(7), FailurePolicy::Drain)
         );
     }
 
@@ -331,26 +351,30 @@ mod tests {
     fn another_configuration_goes_on_with_what_is_the_same() {
         let mut board = board("");
         for at in 0..3 {
-            board.take(ProbeId::of("gateway"), &no(), Time(at));
+            board.take(ProbeId::from_name("gateway"), &no(), Time(at));
         }
         let more = "[[probe]]\nname = \"disk\"\nkind = \"storage\"\npath = \"/x\"\n";
         let board = board.arranged(&cluster(more), HostId::new(0).unwrap());
-        let verdicts: Vec<Verdict> =
+        let verdicts: Vec<ProbeVerdict> =
             board.levels(Time(9))[1].probes.iter().map(|probe| probe.verdict).collect();
         // `disk` and `gateway`.
-        assert_eq!(verdicts, [Verdict::Unknown, Verdict::Failed]);
+        assert_eq!(verdicts, [ProbeVerdict::Unknown, ProbeVerdict::Failed]);
         let slower = cluster("[health]\nafter = 5\n");
         let board = board.arranged(&slower, HostId::new(0).unwrap());
-        assert_eq!(board.levels(Time(9))[1].verdict, Verdict::Unknown, "it asks for more now");
+        assert_eq!(board.levels(Time(9))[1].verdict, ProbeVerdict::Unknown, "it asks for more now");
     }
 
     #[test]
     fn what_fills_up_and_what_is_unusual_is_told() {
         let mut board = board("");
-        let id = ProbeId::of("capacity");
+        let id = ProbeId::from_name("capacity");
         let disk = |taken| {
             let disk_permille = [("/".to_owned(), taken)].into();
-            Sample::Capacity(Capacity { disk_permille, load_permille: Some(100), ..Capacity::default() })
+            ProbeSample::Capacity(CapacitySample {
+                disk_permille,
+                load_permille: Some(100),
+                ..CapacitySample::default()
+            })
         };
         for at in 0..60 {
             board.take(id, &disk(800 + u32::try_from(at).unwrap()), Time(at * 60_000));
@@ -358,8 +382,8 @@ mod tests {
         let warnings: Vec<_> = board.warnings().collect();
         assert_eq!(warnings, [("disk /", "the disk at / will be full in about 2 h: make room".to_owned())]);
         assert_eq!(board.anomalies().count(), 0);
-        let busy = Capacity { load_permille: Some(900), ..Capacity::default() };
-        board.take(id, &Sample::Capacity(busy), Time(61 * 60_000));
+        let busy = CapacitySample { load_permille: Some(900), ..CapacitySample::default() };
+        board.take(id, &ProbeSample::Capacity(busy), Time(61 * 60_000));
         let anomalies: Vec<_> = board.anomalies().map(|(metric, anomaly)| (metric, anomaly.value)).collect();
         assert_eq!(anomalies, [("load", 90.0)]);
     }
@@ -369,8 +393,8 @@ mod tests {
         let mut board = board("");
         for at in 0..2 * METRICS_MAX as u64 {
             let disk_permille = [(format!("/{at}"), 5)].into();
-            let sample = Sample::Capacity(Capacity { disk_permille, ..Capacity::default() });
-            board.take(ProbeId::of("capacity"), &sample, Time(at));
+            let sample = ProbeSample::Capacity(CapacitySample { disk_permille, ..CapacitySample::default() });
+            board.take(ProbeId::from_name("capacity"), &sample, Time(at));
         }
         assert_eq!(board.values().count(), METRICS_MAX);
     }
@@ -378,10 +402,10 @@ mod tests {
     #[test]
     fn a_disk_that_is_gone_is_forgotten() {
         let mut board = board("");
-        let id = ProbeId::of("capacity");
+        let id = ProbeId::from_name("capacity");
         let full = |disks: &[&str], at: u64| {
             let disk_permille = disks.iter().map(|disk| ((*disk).to_owned(), 800 + at as u32)).collect();
-            Sample::Capacity(Capacity { disk_permille, ..Capacity::default() })
+            ProbeSample::Capacity(CapacitySample { disk_permille, ..CapacitySample::default() })
         };
         for at in 0..60 {
             board.take(id, &full(&["/", "/usb"], at), Time(at * 60_000));
@@ -398,8 +422,13 @@ mod tests {
     fn memory_that_wears_out_is_told() {
         let mut board = board("");
         let mut errors = |errors, hour: u64| {
-            let sample = Capacity { corrected_memory_errors: Some(errors), ..Capacity::default() };
-            board.take(ProbeId::of("capacity"), &Sample::Capacity(sample), Time(hour * 3_600_000));
+            let sample =
+                CapacitySample { corrected_memory_errors: Some(errors), ..CapacitySample::default() };
+            board.take(
+                ProbeId::from_name("capacity"),
+                &ProbeSample::Capacity(sample),
+                Time(hour * 3_600_000),
+            );
             board.warnings().map(|(_, what)| what).collect::<Vec<_>>()
         };
         assert!(errors(3, 0).is_empty());
@@ -407,7 +436,11 @@ mod tests {
         assert!(errors(20, 30).is_empty());
         assert_eq!(errors(40, 31).len(), 1);
         // Whoever counts them hangs.
-        board.take(ProbeId::of("capacity"), &Sample::Hung { for_ms: 9 }, Time(33 * 3_600_000));
+        board.take(
+            ProbeId::from_name("capacity"),
+            &ProbeSample::Hung { duration_ms: 9 },
+            Time(33 * 3_600_000),
+        );
         assert_eq!(board.warnings().count(), 0);
     }
 }

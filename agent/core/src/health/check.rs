@@ -5,7 +5,7 @@
 
 use palisade_proto::{Duration, Time};
 
-use super::{Sample, Verdict};
+use super::{ProbeSample, ProbeVerdict};
 use crate::action::Answering;
 use crate::config::{Probe, ProbeKind, Workload};
 
@@ -24,7 +24,7 @@ pub struct Look {
     /// When it ended.
     pub ended: Time,
     /// Its result.
-    pub sample: Sample,
+    pub sample: ProbeSample,
 }
 
 /// The checks of one workload, since it was started here or found to run.
@@ -56,11 +56,11 @@ impl Checks {
     /// Those of a workload that runs since `now`: because the agent has started it, or as far as the agent knows.
     #[must_use]
     pub fn new(workload: &Workload, started: bool, now: Time) -> Self {
-        let course = |check: crate::config::Check<'_>| Course {
+        let course = |check: crate::config::WorkloadCheck<'_>| Course {
             probe: check.probe.clone(),
-            from: u8::try_from(check.from).unwrap_or(u8::MAX),
+            from: u8::try_from(check.first_part_to_restart).unwrap_or(u8::MAX),
             started,
-            first_answer_until: now.after(check.within),
+            first_answer_until: now.after(check.startup_grace),
             last_ended: now,
             answered: false,
             well: None,
@@ -76,9 +76,11 @@ impl Checks {
     #[must_use]
     pub fn interval(probe: &Probe, answered: bool, failures: u32) -> Duration {
         match answered {
-            false => probe.every.min(SOON),
-            true if (1..probe.after).contains(&failures) => probe.every.min(probe.timeout.max(SOON)),
-            true => probe.every,
+            false => probe.interval.min(SOON),
+            true if (1..probe.failure_threshold).contains(&failures) => {
+                probe.interval.min(probe.timeout.max(SOON))
+            }
+            true => probe.interval,
         }
     }
 
@@ -127,7 +129,7 @@ impl Checks {
 
 impl Course {
     fn take(&mut self, look: &Look) {
-        let (every, timeout) = (self.probe.every, self.probe.timeout);
+        let (every, timeout) = (self.probe.interval, self.probe.timeout);
         let paused = look.begun.since(self.last_ended);
         let took = look.ended.since(look.begun);
         self.last_ended = look.ended;
@@ -138,43 +140,43 @@ impl Course {
             self.first_answer_until = self.first_answer_until.after(Duration(stood_still));
             return;
         }
-        let found = self.probe.answers(&look.sample);
-        let why = || format!("the {} check failed: {}", self.probe.kind.name(), found.why);
-        match found.grade {
+        let found = self.probe.grade_as_check(&look.sample);
+        let why = || format!("the {} check failed: {}", self.probe.kind.name(), found.reason);
+        match found.verdict {
             // A plug-in warns by this status, and most other programs fail by it. Earlier releases took it for an answer, so nothing restarts.
-            Verdict::Degraded if matches!(look.sample, Sample::Exit { code: Some(1), .. }) => {
+            ProbeVerdict::Degraded if matches!(look.sample, ProbeSample::Exit { code: Some(1), .. }) => {
                 (self.answered, self.failures, self.untold) = (true, 0, self.untold.saturating_add(1));
                 if self.says == Answering::NotYet && look.ended < self.first_answer_until {
                     return;
                 }
-                self.says = match self.untold < self.probe.after {
+                self.says = match self.untold < self.probe.failure_threshold {
                     true => Answering::Fails(why()),
                     false => Answering::Unknown(format!(
                         "{} (with `command`, exit status 1 restarts nothing, and with `exec` it does)",
-                        found.why
+                        found.reason
                     )),
                 };
             }
-            Verdict::Healthy | Verdict::Degraded => {
+            ProbeVerdict::Healthy | ProbeVerdict::Degraded => {
                 (self.answered, self.failures, self.untold) = (true, 0, 0);
                 (self.says, self.well) = (Answering::Yes, Some(look.ended));
             }
-            Verdict::Unknown => {
+            ProbeVerdict::Unknown => {
                 (self.failures, self.untold) = (0, self.untold.saturating_add(1));
                 // Until a guest has booted, libvirt reports the same as for a guest without an agent.
                 let may_boot = matches!(self.probe.kind, ProbeKind::GuestAgent(_))
                     && !self.answered
                     && look.ended
                         < self.first_answer_until.after(if self.started { BOOT } else { Duration(0) });
-                if self.untold >= self.probe.after && !may_boot {
-                    self.says = Answering::Unknown(found.why);
+                if self.untold >= self.probe.failure_threshold && !may_boot {
+                    self.says = Answering::Unknown(found.reason);
                 }
             }
-            Verdict::Failed if !self.answered && look.ended < self.first_answer_until => {}
-            Verdict::Failed => {
+            ProbeVerdict::Failed if !self.answered && look.ended < self.first_answer_until => {}
+            ProbeVerdict::Failed => {
                 (self.failures, self.untold) = (self.failures.saturating_add(1), 0);
                 let never = self.started && !self.answered;
-                self.says = if never || self.failures >= self.probe.after {
+                self.says = if never || self.failures >= self.probe.failure_threshold {
                     Answering::Hangs { from: self.from, why: why(), answered: !never }
                 } else {
                     Answering::Fails(why())
@@ -219,12 +221,12 @@ mod tests {
         let mut see = |look| {
             let begun = now;
             let (took, sample) = match look {
-                'y' => (1, Sample::Answered { took_us: 1000 }),
-                'n' => (1000, Sample::Refused("no answer".to_owned())),
-                'r' => (1, Sample::Refused("refused".to_owned())),
-                '1' => (1, Sample::Exit { code: Some(1), took_us: 1000, said: String::new() }),
-                'z' => (20_000, Sample::Refused("no answer".to_owned())),
-                _ => (1, Sample::Untaken("no such program".to_owned())),
+                'y' => (1, ProbeSample::Answered { took_us: 1000 }),
+                'n' => (1000, ProbeSample::Refused("no answer".to_owned())),
+                'r' => (1, ProbeSample::Refused("refused".to_owned())),
+                '1' => (1, ProbeSample::Exit { code: Some(1), took_us: 1000, first_line: String::new() }),
+                'z' => (20_000, ProbeSample::Refused("no answer".to_owned())),
+                _ => (1, ProbeSample::NotMeasurable("no such program".to_owned())),
             };
             now = begun + took.max(2000);
             let look = Look { check: 0, begun: Time(begun), ended: Time(begun + took), sample };

@@ -1,6 +1,6 @@
 //! L4, and the part of L3 that no host can see on itself alone: what this host's own status says of the cluster.
 
-use super::Finding;
+use super::ProbeFinding;
 use crate::config::ClusterProbe;
 use crate::status::{FencePathStatus, Status};
 
@@ -10,40 +10,40 @@ pub const NOT_A_MEMBER: &str = "this host is not a cluster member yet";
 impl Status {
     /// The answer to a probe's question about the cluster.
     #[must_use]
-    pub fn answer(&self, asked: ClusterProbe) -> Finding {
+    pub fn answer(&self, asked: ClusterProbe) -> ProbeFinding {
         // A host that is not a member knows too little of the others. That is not a failure of this host.
         if !self.admitted {
-            return Finding::unknown(NOT_A_MEMBER);
+            return ProbeFinding::unknown(NOT_A_MEMBER);
         }
         match asked {
-            ClusterProbe::Fit => fit(self),
-            ClusterProbe::Quorum => quorum(self),
+            ClusterProbe::FailoverCapacity => fit(self),
+            ClusterProbe::QuorumMargin => quorum(self),
             ClusterProbe::FencePaths => fence_paths(self),
             ClusterProbe::Witness => witness(self),
-            ClusterProbe::Configuration => configuration(self),
+            ClusterProbe::ConfigurationMatch => configuration(self),
         }
     }
 }
 
-fn fit(status: &Status) -> Finding {
+fn fit(status: &Status) -> ProbeFinding {
     if status.stranded.is_empty() {
-        return Finding::healthy();
+        return ProbeFinding::healthy();
     }
     let (lost, stranded) = (&status.host, status.stranded.join(", "));
-    Finding::failed(format!("if {lost} failed now, no other host could run {stranded}"))
+    ProbeFinding::failed(format!("if {lost} failed now, no other host could run {stranded}"))
 }
 
-fn quorum(status: &Status) -> Finding {
+fn quorum(status: &Status) -> ProbeFinding {
     let margin = status.quorum_margin();
     if margin < 0 {
-        Finding::failed(format!("this host has no quorum: {}", of_electorate(status)))
+        ProbeFinding::failed(format!("this host has no quorum: {}", of_electorate(status)))
     } else if margin == 0 {
-        Finding::degraded(format!(
+        ProbeFinding::degraded(format!(
             "the loss of one more host would end the quorum: {}",
             of_electorate(status)
         ))
     } else {
-        Finding::healthy()
+        ProbeFinding::healthy()
     }
 }
 
@@ -57,7 +57,7 @@ fn of_electorate(status: &Status) -> String {
 }
 
 /// A host that no sound path leads to cannot be fenced; one of several is a reserve that is gone.
-fn fence_paths(status: &Status) -> Finding {
+fn fence_paths(status: &Status) -> ProbeFinding {
     // A host in maintenance is never fenced, and may have no power at all.
     let is_away = |path: &FencePathStatus| {
         status.host_named(&path.fences).is_some_and(|host| host.maintenance_ms.is_some())
@@ -65,7 +65,7 @@ fn fence_paths(status: &Status) -> Finding {
     let unsound: Vec<&FencePathStatus> =
         status.paths_to_others().filter(|path| !path.is_sound() && !is_away(path)).collect();
     if unsound.is_empty() {
-        return Finding::healthy();
+        return ProbeFinding::healthy();
     }
     let bare = |path: &&&FencePathStatus| {
         !status.paths_to_others().any(|other| other.fences == path.fences && other.is_sound())
@@ -75,21 +75,21 @@ fn fence_paths(status: &Status) -> Finding {
     let names: Vec<&str> = unsound.iter().map(|path| path.device.as_str()).collect();
     let what = format!("fence devices without a successful test within 15 min: {}", names.join(", "));
     if beyond.is_empty() {
-        return Finding::degraded(what);
+        return ProbeFinding::degraded(what);
     }
-    Finding::failed(format!("{what}; no way to fence {} is left", beyond.join(", ")))
+    ProbeFinding::failed(format!("{what}; no way to fence {} is left", beyond.join(", ")))
 }
 
-fn witness(status: &Status) -> Finding {
+fn witness(status: &Status) -> ProbeFinding {
     match status.witness.proven_ms {
-        Some(_) if status.witness_answers() => Finding::healthy(),
-        Some(age) => Finding::failed(format!("the witness has not answered for {} s", age / 1000)),
-        None if status.witness.is_silent() => Finding::failed("the witness has never answered"),
-        None => Finding::unknown("the witness has not answered yet"),
+        Some(_) if status.witness_answers() => ProbeFinding::healthy(),
+        Some(age) => ProbeFinding::failed(format!("the witness has not answered for {} s", age / 1000)),
+        None if status.witness.is_silent() => ProbeFinding::failed("the witness has never answered"),
+        None => ProbeFinding::unknown("the witness has not answered yet"),
     }
 }
 
-fn configuration(status: &Status) -> Finding {
+fn configuration(status: &Status) -> ProbeFinding {
     let others: Vec<&str> = status
         .hosts
         .iter()
@@ -97,15 +97,15 @@ fn configuration(status: &Status) -> Finding {
         .map(|host| host.name.as_str())
         .collect();
     if others.is_empty() {
-        return Finding::healthy();
+        return ProbeFinding::healthy();
     }
-    Finding::failed(format!("a different configuration is loaded on {}", others.join(", ")))
+    ProbeFinding::failed(format!("a different configuration is loaded on {}", others.join(", ")))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::health::Verdict;
+    use crate::health::ProbeVerdict;
     use crate::status::{HostStatus, JournalStatus, WitnessStatus};
 
     fn path(device: &str, fences: &str) -> FencePathStatus {
@@ -152,82 +152,92 @@ mod tests {
     #[test]
     fn each_question_has_an_answer_of_its_own() {
         type Spoil = fn(&mut Status);
-        let cases: [(ClusterProbe, Verdict, &str, Spoil); 13] = [
+        let cases: [(ClusterProbe, ProbeVerdict, &str, Spoil); 13] = [
             (
-                ClusterProbe::Fit,
-                Verdict::Failed,
+                ClusterProbe::FailoverCapacity,
+                ProbeVerdict::Failed,
                 "if a failed now, no other host could run db, web",
                 |status| {
                     status.stranded = vec!["db".to_owned(), "web".to_owned()];
                 },
             ),
             (
-                ClusterProbe::Quorum,
-                Verdict::Degraded,
+                ClusterProbe::QuorumMargin,
+                ProbeVerdict::Degraded,
                 "the loss of one more host would end the quorum: 2 of 3 members are reachable, and the witness answers",
                 |status| status.view.truncate(2),
             ),
             (
-                ClusterProbe::Quorum,
-                Verdict::Failed,
+                ClusterProbe::QuorumMargin,
+                ProbeVerdict::Failed,
                 "this host has no quorum: 1 of 3 members are reachable, and the witness does not answer",
                 |status| {
                     status.view.truncate(1);
                     (status.quorate, status.witness.proven_ms) = (false, None);
                 },
             ),
-            (ClusterProbe::FencePaths, Verdict::Healthy, "", |status| {
+            (ClusterProbe::FencePaths, ProbeVerdict::Healthy, "", |status| {
                 status.fence_paths[0].error = Some("its own".to_owned());
             }),
             (
                 ClusterProbe::FencePaths,
-                Verdict::Degraded,
+                ProbeVerdict::Degraded,
                 "fence devices without a successful test within 15 min: bmc-b",
                 |status| status.fence_paths[1].error = Some("no answer".to_owned()),
             ),
             (
                 ClusterProbe::FencePaths,
-                Verdict::Failed,
+                ProbeVerdict::Failed,
                 "fence devices without a successful test within 15 min: bmc-c; no way to fence c is left",
                 |status| status.fence_paths[3].proven_ms = Some(crate::status::PATH_FRESH_MS + 1),
             ),
             (
                 ClusterProbe::FencePaths,
-                Verdict::Failed,
+                ProbeVerdict::Failed,
                 "fence devices without a successful test within 15 min: bmc-b, pdu-b; no way to fence b is left",
                 |status| {
                     status.fence_paths[1].proven_ms = None;
                     status.fence_paths[2].error = Some("no answer".to_owned());
                 },
             ),
-            (ClusterProbe::Witness, Verdict::Failed, "the witness has not answered for 31 s", |status| {
-                status.witness.proven_ms = Some(31_000);
-            }),
-            (ClusterProbe::Witness, Verdict::Failed, "the witness has never answered", |status| {
+            (
+                ClusterProbe::Witness,
+                ProbeVerdict::Failed,
+                "the witness has not answered for 31 s",
+                |status| {
+                    status.witness.proven_ms = Some(31_000);
+                },
+            ),
+            (ClusterProbe::Witness, ProbeVerdict::Failed, "the witness has never answered", |status| {
                 (status.witness.proven_ms, status.witness.awaited_ms) = (None, Some(31_000));
             }),
-            (ClusterProbe::Witness, Verdict::Unknown, "the witness has not answered yet", |status| {
+            (ClusterProbe::Witness, ProbeVerdict::Unknown, "the witness has not answered yet", |status| {
                 (status.witness.proven_ms, status.witness.awaited_ms) = (None, Some(200))
             }),
             (
-                ClusterProbe::Configuration,
-                Verdict::Failed,
+                ClusterProbe::ConfigurationMatch,
+                ProbeVerdict::Failed,
                 "a different configuration is loaded on b",
                 |status| status.hosts[1].same_configuration = Some(false),
             ),
-            (ClusterProbe::Configuration, Verdict::Healthy, "", |status| {
+            (ClusterProbe::ConfigurationMatch, ProbeVerdict::Healthy, "", |status| {
                 status.hosts[1].same_configuration = None;
             }),
-            (ClusterProbe::Quorum, Verdict::Unknown, "this host is not a cluster member yet", |status| {
-                (status.admitted, status.quorate) = (false, false);
-            }),
+            (
+                ClusterProbe::QuorumMargin,
+                ProbeVerdict::Unknown,
+                "this host is not a cluster member yet",
+                |status| {
+                    (status.admitted, status.quorate) = (false, false);
+                },
+            ),
         ];
         for (asked, grade, why, spoil) in cases {
-            assert_eq!(status().answer(asked).grade, Verdict::Healthy, "{asked:?}");
+            assert_eq!(status().answer(asked).verdict, ProbeVerdict::Healthy, "{asked:?}");
             let mut spoilt = status();
             spoil(&mut spoilt);
             let finding = spoilt.answer(asked);
-            assert_eq!((finding.grade, finding.why.as_str()), (grade, why), "{asked:?}");
+            assert_eq!((finding.verdict, finding.reason.as_str()), (grade, why), "{asked:?}");
         }
     }
 

@@ -2,13 +2,13 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::Verdict;
+use super::ProbeVerdict;
 
 /// The course of one probe. A verdict turns for the worse after so many samples in a row that are worse, and back after so many
 /// that are better; a sample that tells nothing breaks either row, and as many of those in a row make the verdict unknown.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hysteresis {
-    verdict: Verdict,
+    verdict: ProbeVerdict,
     row: Row,
 }
 
@@ -16,46 +16,51 @@ pub struct Hysteresis {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum Row {
     None,
-    Worse { count: u32, mildest: Verdict },
-    Better { count: u32, worst: Verdict },
+    Worse { count: u32, mildest: ProbeVerdict },
+    Better { count: u32, worst: ProbeVerdict },
     Untold { count: u32 },
 }
 
 impl Default for Hysteresis {
     fn default() -> Self {
-        Self { verdict: Verdict::Unknown, row: Row::None }
+        Self { verdict: ProbeVerdict::Unknown, row: Row::None }
     }
 }
 
 impl Hysteresis {
     /// The verdict after the samples so far.
     #[must_use]
-    pub fn verdict(&self) -> Verdict {
+    pub fn verdict(&self) -> ProbeVerdict {
         self.verdict
     }
 
     /// Takes one sample's grade; `after` in a row turn the verdict for the worse, `back` for the better. True if it turned.
-    pub fn see(&mut self, grade: Verdict, after: u32, back: u32) -> bool {
+    pub fn see(&mut self, grade: ProbeVerdict, after: u32, back: u32) -> bool {
         self.row = match (self.verdict, grade) {
-            (Verdict::Healthy, Verdict::Healthy)
-            | (Verdict::Degraded, Verdict::Degraded)
-            | (Verdict::Failed, Verdict::Failed)
-            | (Verdict::Unknown, Verdict::Unknown) => Row::None,
+            (ProbeVerdict::Healthy, ProbeVerdict::Healthy)
+            | (ProbeVerdict::Degraded, ProbeVerdict::Degraded)
+            | (ProbeVerdict::Failed, ProbeVerdict::Failed)
+            | (ProbeVerdict::Unknown, ProbeVerdict::Unknown) => Row::None,
             // Nothing is known yet: that something serves is seen at once, that it does not is seen as often as ever.
-            (Verdict::Unknown, Verdict::Healthy | Verdict::Degraded) => {
+            (ProbeVerdict::Unknown, ProbeVerdict::Healthy | ProbeVerdict::Degraded) => {
                 Row::Better { count: back, worst: grade }
             }
-            (Verdict::Unknown, Verdict::Failed)
-            | (Verdict::Healthy, Verdict::Degraded | Verdict::Failed)
-            | (Verdict::Degraded, Verdict::Failed) => self.row.worse(grade),
-            (Verdict::Degraded, Verdict::Healthy)
-            | (Verdict::Failed, Verdict::Healthy | Verdict::Degraded) => self.row.better(grade),
-            (Verdict::Healthy | Verdict::Degraded | Verdict::Failed, Verdict::Unknown) => self.row.untold(),
+            (ProbeVerdict::Unknown, ProbeVerdict::Failed)
+            | (ProbeVerdict::Healthy, ProbeVerdict::Degraded | ProbeVerdict::Failed)
+            | (ProbeVerdict::Degraded, ProbeVerdict::Failed) => self.row.worse(grade),
+            (ProbeVerdict::Degraded, ProbeVerdict::Healthy)
+            | (ProbeVerdict::Failed, ProbeVerdict::Healthy | ProbeVerdict::Degraded) => {
+                self.row.better(grade)
+            }
+            (
+                ProbeVerdict::Healthy | ProbeVerdict::Degraded | ProbeVerdict::Failed,
+                ProbeVerdict::Unknown,
+            ) => self.row.untold(),
         };
         let turned = match self.row {
             Row::Worse { count, mildest } if count >= after => mildest,
             Row::Better { count, worst } if count >= back => worst,
-            Row::Untold { count } if count >= after => Verdict::Unknown,
+            Row::Untold { count } if count >= after => ProbeVerdict::Unknown,
             Row::None | Row::Worse { .. } | Row::Better { .. } | Row::Untold { .. } => return false,
         };
         self.verdict = turned;
@@ -65,10 +70,10 @@ impl Hysteresis {
 }
 
 impl Row {
-    fn worse(self, grade: Verdict) -> Self {
+    fn worse(self, grade: ProbeVerdict) -> Self {
         match self {
             Self::Worse { count, mildest } => {
-                let mildest = if mildest == Verdict::Degraded { mildest } else { grade };
+                let mildest = if mildest == ProbeVerdict::Degraded { mildest } else { grade };
                 Self::Worse { count: count.saturating_add(1), mildest }
             }
             Self::None | Self::Better { .. } | Self::Untold { .. } => {
@@ -77,10 +82,10 @@ impl Row {
         }
     }
 
-    fn better(self, grade: Verdict) -> Self {
+    fn better(self, grade: ProbeVerdict) -> Self {
         match self {
             Self::Better { count, worst } => {
-                let worst = if worst == Verdict::Degraded { worst } else { grade };
+                let worst = if worst == ProbeVerdict::Degraded { worst } else { grade };
                 Self::Better { count: count.saturating_add(1), worst }
             }
             Self::None | Self::Worse { .. } | Self::Untold { .. } => Self::Better { count: 1, worst: grade },
@@ -105,16 +110,16 @@ mod tests {
     fn course(samples: &str) -> String {
         let mut course = Hysteresis::default();
         let letter = |verdict| match verdict {
-            Verdict::Healthy => 'h',
-            Verdict::Degraded => 'd',
-            Verdict::Failed => 'f',
-            Verdict::Unknown => '?',
+            ProbeVerdict::Healthy => 'h',
+            ProbeVerdict::Degraded => 'd',
+            ProbeVerdict::Failed => 'f',
+            ProbeVerdict::Unknown => '?',
         };
         let grade = |sample| match sample {
-            'h' => Verdict::Healthy,
-            'd' => Verdict::Degraded,
-            'f' => Verdict::Failed,
-            _ => Verdict::Unknown,
+            'h' => ProbeVerdict::Healthy,
+            'd' => ProbeVerdict::Degraded,
+            'f' => ProbeVerdict::Failed,
+            _ => ProbeVerdict::Unknown,
         };
         let mut after = |sample| {
             course.see(grade(sample), 3, 2);

@@ -22,7 +22,7 @@ pub use trend::Trend;
 use serde::{Deserialize, Serialize};
 
 use crate::config::ProbeId;
-pub use crate::config::sample::{Capacity, Finding, Metric, Sample, Verdict};
+pub use crate::config::sample::{CapacitySample, MetricName, ProbeFinding, ProbeSample, ProbeVerdict};
 
 /// A probe of this host that is not plainly healthy, as the engine is told.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,9 +30,9 @@ pub struct UnhealthyProbe {
     /// Which probe.
     pub probe: ProbeId,
     /// Its verdict.
-    pub verdict: Verdict,
+    pub verdict: ProbeVerdict,
     /// The verdict of the last sample alone.
-    pub last: Verdict,
+    pub last: ProbeVerdict,
     /// Whether there was one.
     pub looked: bool,
     /// In words.
@@ -45,10 +45,10 @@ impl UnhealthyProbe {
     #[must_use]
     pub fn is_failing(&self) -> bool {
         match (self.verdict, self.last) {
-            (Verdict::Failed, _) | (_, Verdict::Failed | Verdict::Unknown) => true,
+            (ProbeVerdict::Failed, _) | (_, ProbeVerdict::Failed | ProbeVerdict::Unknown) => true,
             (
-                Verdict::Healthy | Verdict::Degraded | Verdict::Unknown,
-                Verdict::Healthy | Verdict::Degraded,
+                ProbeVerdict::Healthy | ProbeVerdict::Degraded | ProbeVerdict::Unknown,
+                ProbeVerdict::Healthy | ProbeVerdict::Degraded,
             ) => false,
         }
     }

@@ -3,8 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use super::{AlarmCode, Record, Subject};
-use crate::config::Level;
-use crate::health::Verdict;
+use crate::config::ProbeLevel;
+use crate::health::ProbeVerdict;
 
 /// The verdict of a probe on this host changed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -12,9 +12,9 @@ pub struct Probe {
     /// The probe's name.
     pub probe: String,
     /// The probe's level.
-    pub level: Level,
+    pub level: ProbeLevel,
     /// The new verdict.
-    pub verdict: Verdict,
+    pub verdict: ProbeVerdict,
     /// The reason, unless the verdict is healthy.
     pub why: String,
 }
@@ -24,8 +24,8 @@ impl Record for Probe {
         let Self { probe, level, verdict, why } = self;
         let level = level.name();
         match verdict {
-            Verdict::Healthy => format!("{level} {probe} is healthy again"),
-            Verdict::Unknown | Verdict::Degraded | Verdict::Failed => {
+            ProbeVerdict::Healthy => format!("{level} {probe} is healthy again"),
+            ProbeVerdict::Unknown | ProbeVerdict::Degraded | ProbeVerdict::Failed => {
                 format!("{level} {probe} is {verdict}: {why}")
             }
         }

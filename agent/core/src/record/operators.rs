@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{NamedWorkload, Record, Refusal, Subject, Verb, list, list_or, reason};
+use super::{NamedWorkload, OrderKind, Record, Refusal, Subject, list, list_or, reason};
 
 /// Operators stopped workloads or started them again. After a boot, the last record of this kind in the journal is in force.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -114,7 +114,7 @@ pub struct Operator {
     pub statement: Option<String>,
     /// The order as a code. `None`: the order is not valid, or belongs to a later version.
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "reason::known")]
-    pub order: Option<Verb>,
+    pub order: Option<OrderKind>,
     /// Why the order was rejected. `None`: it was accepted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub refused: Option<Refusal>,

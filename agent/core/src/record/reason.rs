@@ -5,7 +5,7 @@ use palisade_ladder::{DeviceError, DeviceReading, DeviceResponse};
 use serde::de::{IntoDeserializer, value};
 use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::config::Verb;
+use crate::config::OrderKind;
 
 /// Why a host is to be fenced.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -195,10 +195,11 @@ pub enum Hindrance {
 }
 
 /// An operator's order, unless it is one of a later version.
-pub(super) fn known<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Verb>, D::Error> {
+pub(super) fn known<'de, D: Deserializer<'de>>(from: D) -> Result<Option<OrderKind>, D::Error> {
     let name = Option::<String>::deserialize(from)?;
-    Ok(name
-        .and_then(|name| Verb::deserialize(IntoDeserializer::<value::Error>::into_deserializer(name)).ok()))
+    Ok(name.and_then(|name| {
+        OrderKind::deserialize(IntoDeserializer::<value::Error>::into_deserializer(name)).ok()
+    }))
 }
 
 /// Why an operator's order was refused.

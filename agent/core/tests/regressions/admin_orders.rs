@@ -1,7 +1,7 @@
 //! What operators want of hosts: drained ones, disarmed fencing.
 
 use palisade_core::action::{
-    Action, ExitKind, RemoteOrder, Request, RequestRefused, RunState, WorkloadAction, WorkloadReport,
+    Action, ExitKind, OrderRequest, RemoteOrder, RequestRefused, RunState, WorkloadAction, WorkloadReport,
 };
 use palisade_core::admin::AdminState;
 use palisade_core::persisted::{Saved, SavedState};
@@ -54,7 +54,7 @@ impl Bench {
         }
     }
 
-    fn asks(&mut self, request: Request) -> Result<String, RequestRefused> {
+    fn asks(&mut self, request: OrderRequest) -> Result<String, RequestRefused> {
         let outcome = self.engine.handle_request(request, Time(self.now));
         self.drain();
         outcome
@@ -62,11 +62,20 @@ impl Bench {
 
     pub(crate) fn drain_host(&mut self, host: u8, drain: bool) -> Result<String, RequestRefused> {
         let host = HostId::new(host).unwrap();
-        self.asks(Request::Drain { host, drain, reason: "a new disk".to_owned(), by: "root".to_owned() })
+        self.asks(OrderRequest::SetDrain {
+            host,
+            drain,
+            reason: "a new disk".to_owned(),
+            ordered_by: "root".to_owned(),
+        })
     }
 
     fn disarm(&mut self, disarmed: Duration) -> Result<String, RequestRefused> {
-        self.asks(Request::Arm { disarmed, reason: "a new switch".to_owned(), by: "root".to_owned() })
+        self.asks(OrderRequest::SetDisarm {
+            disarm_for: disarmed,
+            reason: "a new switch".to_owned(),
+            ordered_by: "root".to_owned(),
+        })
     }
 }
 
@@ -153,7 +162,9 @@ fn an_operator_may_fence_while_nobody_else_does() {
     let mut bench = runs(|_| ());
     bench.disarm(HOUR).unwrap();
     let host = HostId::new(2).unwrap();
-    bench.asks(Request::Fence { host, reason: "smoke".to_owned(), by: "root".to_owned() }).unwrap();
+    bench
+        .asks(OrderRequest::Fence { host, reason: "smoke".to_owned(), ordered_by: "root".to_owned() })
+        .unwrap();
     bench.live_new(200, &b_and_c(), |_| ());
     assert_eq!(bench.looks(2), 1);
 }
@@ -241,7 +252,7 @@ impl Bench {
     fn maintain(&mut self, host: u8, length: Option<Duration>) -> Result<String, RequestRefused> {
         let host = HostId::new(host).unwrap();
         let (reason, by) = ("a new board".to_owned(), "root".to_owned());
-        self.asks(Request::Maintain { host, length, reason, by })
+        self.asks(OrderRequest::SetMaintenance { host, duration: length, reason, ordered_by: by })
     }
 
     /// b hears what a told last, and c lives as ever, until there is nothing new to tell.
@@ -337,10 +348,10 @@ fn nothing_fences_a_host_in_maintenance_or_takes_it_in() {
     let of_c = |bench: &Bench| bench.orders.iter().filter(|order| order.host.number() == 2).count();
     assert_eq!(of_c(&bench), 0);
     assert_eq!(
-        bench.asks(Request::Unfence {
+        bench.asks(OrderRequest::Unfence {
             host: HostId::new(2).unwrap(),
             reason: "too soon".to_owned(),
-            by: "root".to_owned(),
+            ordered_by: "root".to_owned(),
         }),
         Err(RequestRefused::InMaintenance)
     );
@@ -417,7 +428,9 @@ fn an_older_agent_that_returns_does_not_keep_a_workload_unmanaged() {
     assert_eq!(bench.maintain(2, None), Err(RequestRefused::OlderAgents));
 
     let (reason, by) = ("test".to_owned(), "root".to_owned());
-    bench.asks(Request::Unmanage { workload: WorkloadId(0), length: None, reason, by }).unwrap();
+    bench
+        .asks(OrderRequest::SetUnmanaged { workload: WorkloadId(0), duration: None, reason, ordered_by: by })
+        .unwrap();
     bench.maintain(2, None).unwrap();
     bench.live_new(500, &b_and_c(), |word| word.max_wire_version = UNMANAGED_VERSION - 1);
     assert_eq!(bench.told().admin_orders, AdminOrders { version: 3, ..AdminOrders::default() });
@@ -464,13 +477,27 @@ fn somebody_is_left_and_can_read_it() {
 fn an_order_tells_beforehand_what_it_takes_away() {
     let (reason, by) = ("a new board".to_owned(), "root".to_owned());
     let host = |host: u8| HostId::new(host).unwrap();
-    let drain = |id| Request::Drain { host: host(id), drain: true, reason: reason.clone(), by: by.clone() };
-    let maintain =
-        |id| Request::Maintain { host: host(id), length: Some(HOUR), reason: reason.clone(), by: by.clone() };
-    let disarm = |disarmed| Request::Arm { disarmed, reason: reason.clone(), by: by.clone() };
+    let drain = |id| OrderRequest::SetDrain {
+        host: host(id),
+        drain: true,
+        reason: reason.clone(),
+        ordered_by: by.clone(),
+    };
+    let maintain = |id| OrderRequest::SetMaintenance {
+        host: host(id),
+        duration: Some(HOUR),
+        reason: reason.clone(),
+        ordered_by: by.clone(),
+    };
+    let disarm = |disarmed| OrderRequest::SetDisarm {
+        disarm_for: disarmed,
+        reason: reason.clone(),
+        ordered_by: by.clone(),
+    };
     let mut bench = runs(|_| ());
-    let losses =
-        |bench: &Bench, request: &Request| bench.engine.losses(request, None, Time(bench.now)).join("\n");
+    let losses = |bench: &Bench, request: &OrderRequest| {
+        bench.engine.losses(request, None, Time(bench.now)).join("\n")
+    };
     assert_eq!(losses(&bench, &drain(0)), "");
     // Of three hosts without a witness, one may fail.
     let last = losses(&bench, &maintain(1));
@@ -480,7 +507,7 @@ fn an_order_tells_beforehand_what_it_takes_away() {
         ),
         "{last}"
     );
-    let fence = Request::Fence { host: host(2), reason: reason.clone(), by: by.clone() };
+    let fence = OrderRequest::Fence { host: host(2), reason: reason.clone(), ordered_by: by.clone() };
     assert!(losses(&bench, &fence).starts_with("until c is back, no other host may fail"));
     assert!(bench.engine.losses_of_stop()[0].starts_with("until a is back, no other host may fail"));
     assert!(losses(&bench, &disarm(HOUR)).starts_with("for 1 h, lost hosts are not fenced"));

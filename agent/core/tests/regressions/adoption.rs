@@ -1,6 +1,6 @@
 //! An unmanaged workload that an operator starts by hand after a reboot is left alone, and runs once when it is handed back.
 
-use palisade_core::action::{CopyReport, Request, RunState};
+use palisade_core::action::{CopyReport, OrderRequest, RunState};
 use palisade_core::record::AlarmCode;
 use palisade_proto::replication::{ReplicaState, SyncSet};
 use palisade_proto::{Duration, WorkloadId};
@@ -15,7 +15,12 @@ const C: u8 = 2;
 fn set_unmanaged(world: &mut World, length: Option<Duration>) {
     world.order(
         B,
-        Request::Unmanage { workload: W0, length, reason: "test".to_owned(), by: "root".to_owned() },
+        OrderRequest::SetUnmanaged {
+            workload: W0,
+            duration: length,
+            reason: "test".to_owned(),
+            ordered_by: "root".to_owned(),
+        },
     );
 }
 

@@ -1,6 +1,6 @@
 //! Alarms say what is so: each begins when a person should look, with the reason and the way out, and ends when nobody needs to.
 
-use palisade_core::action::{Request, RunState, WorkloadReport};
+use palisade_core::action::{OrderRequest, RunState, WorkloadReport};
 use palisade_core::persisted::{Saved, SavedState};
 use palisade_core::record::{self, AlarmCode, Event};
 use palisade_core::status::{Since, Status};
@@ -104,7 +104,8 @@ fn a_workload_that_waits_for_a_proof_is_one_alarm_with_its_reason() {
         }
         if case == "disarmed" {
             let (reason, by) = ("a new switch".to_owned(), "root".to_owned());
-            let request = Request::Arm { disarmed: Duration::secs(3600), reason, by };
+            let request =
+                OrderRequest::SetDisarm { disarm_for: Duration::secs(3600), reason, ordered_by: by };
             bench.engine.handle_request(request, Time(bench.now)).unwrap();
         }
         let bound = Duration::secs(if case == "watchdog" { 60 } else { 0 });
@@ -307,7 +308,7 @@ fn a_workload_that_could_not_be_killed_and_has_ended_is_no_alarm() {
     bench.live(2_500, &[b, c]);
     bench.report(WorkloadReport::Started);
     let (reason, by) = ("test".to_owned(), "root".to_owned());
-    let stop = Request::Desire { workload: W, run: false, reason, by };
+    let stop = OrderRequest::SetDesiredState { workload: W, should_run: false, reason, ordered_by: by };
     bench.engine.handle_request(stop, Time(bench.now)).unwrap();
     bench.drain();
     bench.report(WorkloadReport::StopFailed("no end".to_owned()));
@@ -390,7 +391,7 @@ fn alarms_drains_and_outages_tell_when_they_began() {
     bench.live_while_b_runs_it(3_000, &[b, c], None);
     look(&bench, &mut since);
     let (reason, by) = ("a new disk".to_owned(), "root".to_owned());
-    let drain = Request::Drain { host: c.host, drain: true, reason, by };
+    let drain = OrderRequest::SetDrain { host: c.host, drain: true, reason, ordered_by: by };
     bench.engine.handle_request(drain, Time(bench.now)).unwrap();
     look(&bench, &mut since);
     bench.live_while_b_runs_it(5_000, &[b, c], None);

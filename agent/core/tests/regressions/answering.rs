@@ -135,7 +135,8 @@ fn a_service_that_has_never_answered_goes_back_to_a_drained_host() {
     lives_beside(&mut bench, 500, HEARTBEAT_VERSION);
     for host in [1, 2] {
         let (host, reason, by) = (life(host, 1).host, "a new disk".to_owned(), "root".to_owned());
-        let drain = palisade_core::action::Request::Drain { host, drain: true, reason, by };
+        let drain =
+            palisade_core::action::OrderRequest::SetDrain { host, drain: true, reason, ordered_by: by };
         bench.engine.handle_request(drain, Time(bench.now)).unwrap();
     }
     lives_beside(&mut bench, 500, HEARTBEAT_VERSION);

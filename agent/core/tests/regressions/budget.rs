@@ -1,6 +1,6 @@
 //! The fence budget and the quarantine of flapping hosts (SAFE-8).
 
-use palisade_core::action::{Action, Request, RequestRefused, WorkloadReport};
+use palisade_core::action::{Action, OrderRequest, RequestRefused, WorkloadReport};
 use palisade_core::persisted::SavedState;
 use palisade_core::record::{AlarmCode, Event};
 use palisade_ladder::{DeviceCommand, DeviceReading, DeviceResponse};
@@ -151,7 +151,11 @@ fn an_operator_fences_whom_the_budget_spares() {
         "{name} is lost, and workload w0 waits until it is off. To power it off, run `palisade fence {name}`"
     );
     assert!(bench.has_alarm(&remedy), "{:?}", bench.engine.status(Time(bench.now)).alarms);
-    let request = || Request::Fence { host: spared.host, reason: "hangs".to_owned(), by: "root".to_owned() };
+    let request = || OrderRequest::Fence {
+        host: spared.host,
+        reason: "hangs".to_owned(),
+        ordered_by: "root".to_owned(),
+    };
     bench.engine.handle_request(request(), Time(bench.now)).unwrap();
     bench.drain();
     let look = *bench.orders.last().unwrap();
@@ -319,7 +323,8 @@ fn a_host_that_is_fenced_again_and_again_is_kept_out_until_an_operator_says_so()
         }
         bench.live(2_000, &[b]);
         let host = palisade_proto::HostId::new(2).unwrap();
-        let request = Request::Unfence { host, reason: "new memory".to_owned(), by: "root".to_owned() };
+        let request =
+            OrderRequest::Unfence { host, reason: "new memory".to_owned(), ordered_by: "root".to_owned() };
         assert!(bench.engine.handle_request(request, Time(bench.now)).is_ok());
         bench.drain();
         assert_eq!(ons(&bench), 2);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use palisade_core::action::{
-    Action, CopyOrder, CopyReport, Request, RunState, WorkloadAction, WorkloadReport,
+    Action, CopyOrder, CopyReport, OrderRequest, RunState, WorkloadAction, WorkloadReport,
 };
 use palisade_core::persisted::{Saved, SavedState};
 use palisade_core::record::Event;
@@ -95,11 +95,11 @@ fn notice(sync_set: &SyncSet, in_force: bool) -> ReplicaNotice {
 }
 
 fn accept_loss(bench: &mut Bench) {
-    let request = Request::AcceptLoss {
+    let request = OrderRequest::AcceptLoss {
         workload: SHOP,
-        loss: 5,
+        generation_nonce: 5,
         reason: "b is gone".to_owned(),
-        by: "root".to_owned(),
+        ordered_by: "root".to_owned(),
     };
     bench.engine.handle_request(request, Time(bench.now)).unwrap();
     bench.drain();

@@ -1,6 +1,6 @@
 //! What people are told about the copies of a workload's data, and the orders that they can give.
 
-use palisade_core::action::{CopyReport, Request};
+use palisade_core::action::{CopyReport, OrderRequest};
 use palisade_core::record::{AlarmCode, CopyChange};
 use palisade_core::status::CopiesStatus;
 use palisade_proto::replication::{ReplicaState, SyncSet};
@@ -116,11 +116,16 @@ fn an_operator_has_a_standby_made_anew_on_its_own_host() {
     };
     shop.live(2_500, Some(&runs(0, &[a, b()])));
     let (reason, by) = ("no room".to_owned(), "root".to_owned());
-    let on_b = Request::RebuildCopy { workload: SHOP, on: Some(b().host), reason, by };
+    let on_b = OrderRequest::RebuildReplica { workload: SHOP, host: Some(b().host), reason, ordered_by: by };
     assert_eq!(shop.0.engine.executing_host(&on_b, Time(shop.0.now)), Some(b().host));
     assert_eq!(
         shop.0.engine.losses(
-            &Request::RebuildCopy { workload: SHOP, on: None, reason: String::new(), by: String::new() },
+            &OrderRequest::RebuildReplica {
+                workload: SHOP,
+                host: None,
+                reason: String::new(),
+                ordered_by: String::new()
+            },
             None,
             Time(shop.0.now)
         ),

@@ -1,6 +1,6 @@
 //! PROTOCOL, "Brief disturbances": what is done about silence, and what is not.
 
-use palisade_core::action::{Action, Answering, Request, RunState, WorkloadAction, WorkloadReport};
+use palisade_core::action::{Action, Answering, OrderRequest, RunState, WorkloadAction, WorkloadReport};
 use palisade_core::persisted::SavedState;
 use palisade_core::record::{AlarmCode, Event};
 use palisade_ladder::{DeviceReading, DeviceResponse};
@@ -44,7 +44,7 @@ fn last(bench: &Bench, is_meant: fn(&Action) -> bool) -> Option<u64> {
     bench.done.iter().rev().find(|(_, action)| is_meant(action)).map(|(at, _)| *at)
 }
 
-fn order(bench: &mut Bench, request: impl FnOnce(String, String) -> Request) -> bool {
+fn order(bench: &mut Bench, request: impl FnOnce(String, String) -> OrderRequest) -> bool {
     let outcome = bench.engine.handle_request(request("test".to_owned(), "root".to_owned()), Time(bench.now));
     bench.drain();
     outcome.is_ok()
@@ -156,7 +156,11 @@ fn ce66_a_watchdog_is_stopped_only_when_all_members_have_heard_that_it_proves_no
     let mut bench = running(WATCHDOG);
     let is_stopped = |bench: &Bench| last(bench, |action| matches!(action, Action::DisarmWatchdog)).is_some();
     let awaited = |bench: &Bench| bench.engine.status(Time(bench.now)).disarm_awaits;
-    assert!(order(&mut bench, |reason, by| Request::Arm { disarmed: Duration::secs(100), reason, by }));
+    assert!(order(&mut bench, |reason, by| OrderRequest::SetDisarm {
+        disarm_for: Duration::secs(100),
+        reason,
+        ordered_by: by
+    }));
     pass(&mut bench, 500, &peers()[..1]);
     assert!(bench.told().watchdog_bound.0 == 0 && !is_stopped(&bench) && awaited(&bench) == ["a", "b", "c"]);
     pass(&mut bench, 500, &peers());
@@ -223,7 +227,14 @@ pub(crate) fn ce68_a_confirmation_that_the_witness_has_refuted_never_counts() {
 #[test]
 pub(crate) fn an_unmanaged_workload_is_left_alone_until_it_is_managed_again() {
     let mut bench = running("");
-    let unmanage = |length| move |reason, by| Request::Unmanage { workload: W0, length, reason, by };
+    let unmanage = |length| {
+        move |reason, by| OrderRequest::SetUnmanaged {
+            workload: W0,
+            duration: length,
+            reason,
+            ordered_by: by,
+        }
+    };
     assert!(order(&mut bench, unmanage(Some(Duration::secs(10)))));
     bench.report(WorkloadReport::Answering(Answering::Hangs {
         from: 0,
@@ -231,10 +242,25 @@ pub(crate) fn an_unmanaged_workload_is_left_alone_until_it_is_managed_again() {
         answered: true,
     }));
     bench.report(WorkloadReport::Seen(RunState::Stopped));
-    assert!(!order(&mut bench, |reason, by| Request::Move { workload: W0, to: None, reason, by }));
-    assert!(!order(&mut bench, |reason, by| Request::Desire { workload: W0, run: false, reason, by }));
+    assert!(!order(&mut bench, |reason, by| OrderRequest::Move {
+        workload: W0,
+        target_host: None,
+        reason,
+        ordered_by: by
+    }));
+    assert!(!order(&mut bench, |reason, by| OrderRequest::SetDesiredState {
+        workload: W0,
+        should_run: false,
+        reason,
+        ordered_by: by
+    }));
     let (host, length) = (bench.me().host, Some(Duration::secs(10)));
-    assert!(!order(&mut bench, |reason, by| Request::Maintain { host, length, reason, by }));
+    assert!(!order(&mut bench, |reason, by| OrderRequest::SetMaintenance {
+        host,
+        duration: length,
+        reason,
+        ordered_by: by
+    }));
     assert!(stands(&bench, AlarmCode::WorkloadUnmanaged));
     pass(&mut bench, 11_000, &peers());
     assert!(stands(&bench, AlarmCode::UnmanagedOverdue) && !stands(&bench, AlarmCode::WorkloadUnmanaged));
@@ -258,7 +284,12 @@ fn a_stopped_workload_waits_for_the_lost_host_that_ran_it() {
             |word: &mut Heartbeat| word.busy_workloads = (word.from == b).then_some(W0).into_iter().collect();
         live(&mut bench, 3_000, &[b, c], DeviceReading::On, runs_on_b);
         pass(&mut bench, 3_000, &[if lost == b { c } else { b }]);
-        assert!(order(&mut bench, |reason, by| Request::Desire { workload: W0, run: false, reason, by }));
+        assert!(order(&mut bench, |reason, by| OrderRequest::SetDesiredState {
+            workload: W0,
+            should_run: false,
+            reason,
+            ordered_by: by
+        }));
         assert_eq!(bench.engine.status(Time(bench.now)).workloads[0].waits_for, waits_for);
     }
 }

@@ -1,6 +1,6 @@
 //! The engine's part in a drill.
 
-use palisade_core::action::{Request, RequestRefused, WorkloadAction, WorkloadReport};
+use palisade_core::action::{OrderRequest, RequestRefused, WorkloadAction, WorkloadReport};
 use palisade_core::persisted::SavedState;
 use palisade_core::status::Departure;
 use palisade_ladder::{DeviceReading, DeviceResponse};
@@ -9,15 +9,20 @@ use palisade_proto::{Duration, HostId, Time, WorkloadId};
 use crate::budget::join;
 use crate::common::{Bench, life};
 
-fn order(bench: &mut Bench, request: Request) -> Result<String, RequestRefused> {
+fn order(bench: &mut Bench, request: OrderRequest) -> Result<String, RequestRefused> {
     let outcome = bench.engine.handle_request(request, Time(bench.now));
     bench.drain();
     outcome
 }
 
-fn exempt(host: u8, seconds: u64) -> Request {
+fn exempt(host: u8, seconds: u64) -> OrderRequest {
     let (host, length) = (HostId::new(host).unwrap(), Duration::secs(seconds));
-    Request::Exempt { host, length, reason: "drill 1".to_owned(), by: "root".to_owned() }
+    OrderRequest::ExemptFromFenceBudget {
+        host,
+        duration: length,
+        reason: "drill 1".to_owned(),
+        ordered_by: "root".to_owned(),
+    }
 }
 
 /// Host c falls silent in this life, and returns in the next one. Returns whether it was powered off.
@@ -78,8 +83,11 @@ fn safe_8_an_exemption_ends_by_itself_and_outlives_a_restart_until_then() {
 fn only_a_workload_that_runs_here_is_killed_and_a_prediction_changes_nothing() {
     let (b, c) = (life(1, 1), life(2, 1));
     let mut bench = Bench::new(3, "", &[b, c]);
-    let kill =
-        || Request::Kill { workload: WorkloadId(0), reason: "drill 1".to_owned(), by: "root".to_owned() };
+    let kill = || OrderRequest::Kill {
+        workload: WorkloadId(0),
+        reason: "drill 1".to_owned(),
+        ordered_by: "root".to_owned(),
+    };
     bench.live(2_500, &[b, c]);
     assert!(order(&mut bench, kill()).is_err(), "it is still starting");
     bench.report(WorkloadReport::Started);

@@ -1,6 +1,6 @@
 //! Orders that another host has to carry out.
 
-use palisade_core::action::Request;
+use palisade_core::action::OrderRequest;
 use palisade_core::persisted::{Saved, SavedState};
 use palisade_proto::{ColdStartId, Duration, HostId, Time, WorkloadId};
 
@@ -13,19 +13,19 @@ fn an_order_goes_to_the_host_that_can_carry_it_out() {
     let given = || (reason.clone(), by.clone());
     let stop = || {
         let (reason, by) = given();
-        Request::Desire { workload: WorkloadId(0), run: false, reason, by }
+        OrderRequest::SetDesiredState { workload: WorkloadId(0), should_run: false, reason, ordered_by: by }
     };
     let unfence = |host| {
         let (reason, by) = given();
-        Request::Unfence { host: id(host), reason, by }
+        OrderRequest::Unfence { host: id(host), reason, ordered_by: by }
     };
     let fence = |host| {
         let (reason, by) = given();
-        Request::Fence { host: id(host), reason, by }
+        OrderRequest::Fence { host: id(host), reason, ordered_by: by }
     };
     let maintain = |length| {
         let (reason, by) = given();
-        Request::Maintain { host: id(2), length, reason, by }
+        OrderRequest::SetMaintenance { host: id(2), duration: length, reason, ordered_by: by }
     };
 
     // c is a member, and a coordinates.

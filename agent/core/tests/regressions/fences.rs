@@ -1,6 +1,6 @@
 //! Who is fenced and who is not yet, and orders that the disk holds up.
 
-use palisade_core::action::{Request, RequestRefused, Statement};
+use palisade_core::action::{OrderRequest, RequestRefused, VerifiedStatement};
 use palisade_core::record::{self, Event, Hindrance};
 use palisade_ladder::{DeviceCommand, DeviceReading, DeviceResponse};
 use palisade_proto::Time;
@@ -92,9 +92,9 @@ pub(crate) fn a_member_that_may_be_restarting_is_not_fenced() {
 fn an_unsigned_word_counts_only_where_no_operator_is_named() {
     const ANNA: &str = "[[operator]]\nname = \"anna\"\nkey = \"ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIEbhDzOQfy0ZC42T0lRFxLcYUPqhEwjSQxMf9JperkpT\"\n";
     let (b, c) = (life(1, 1), life(2, 1));
-    let word = |signer: Option<&str>| Statement {
+    let word = |signer: Option<&str>| VerifiedStatement {
         text: "word by word".to_owned(),
-        checked: "the cords are out".to_owned(),
+        evidence: "the cords are out".to_owned(),
         signer: signer.map(str::to_owned),
     };
     for (operators, statement, counts) in [
@@ -133,7 +133,8 @@ fn in_shadow_mode_a_fence_is_told_and_not_sent() {
     };
     assert_eq!(bench.recorded(told), 1);
     assert!(bench.has_alarm("shadow mode"));
-    let request = Request::Fence { host: c.host, reason: "test".to_owned(), by: "root".to_owned() };
+    let request =
+        OrderRequest::Fence { host: c.host, reason: "test".to_owned(), ordered_by: "root".to_owned() };
     assert_eq!(bench.engine.handle_request(request, Time(bench.now)), Err(RequestRefused::Shadow));
 }
 
@@ -191,7 +192,7 @@ fn whoever_may_be_about_to_be_heard_again_is_not_fenced_at_once() {
                 }
             }
         }
-        let suspect = bench.cluster.timing.suspect.0;
+        let suspect = bench.cluster.timing.suspect_after.0;
         if cut_off {
             assert!((20_000 + suspect..21_000 + suspect).contains(&lost_for), "{lost_for}");
         } else {

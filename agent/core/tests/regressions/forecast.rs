@@ -1,6 +1,6 @@
 //! The forecast: every member gives the same answer, from what each host reports of itself. The simulation compares it with the outcome.
 
-use palisade_core::action::Request;
+use palisade_core::action::OrderRequest;
 use palisade_core::status::{Coverage, Departure, GapCause, Prediction, StartRefusal, Status};
 use palisade_proto::{Duration, HostId};
 
@@ -60,7 +60,7 @@ fn pair() -> String {
 fn a_drained_host_takes_what_no_other_host_can_run() {
     let mut world = settled(&pair(), 4);
     let (reason, by) = (|| "a new fan".to_owned(), || "root".to_owned());
-    world.order(1, Request::Drain { host: host(1), drain: true, reason: reason(), by: by() });
+    world.order(1, OrderRequest::SetDrain { host: host(1), drain: true, reason: reason(), ordered_by: by() });
     world.run(500);
     let prediction = predict(&world, &[0], Departure::Leave, |_| {});
     assert_says(&prediction, "");
@@ -70,8 +70,12 @@ fn a_drained_host_takes_what_no_other_host_can_run() {
         "w0 stays on a, because no other host can run it: b is drained",
     );
 
-    let maintain =
-        Request::Maintain { host: host(0), length: Some(Duration::secs(60)), reason: reason(), by: by() };
+    let maintain = OrderRequest::SetMaintenance {
+        host: host(0),
+        duration: Some(Duration::secs(60)),
+        reason: reason(),
+        ordered_by: by(),
+    };
     let reports: Vec<Status> = (0..4).map(|host| world.status(host)).collect();
     assert_eq!(world.ask(2, |engine, now| engine.losses(&maintain, Some(&reports), now)), [""; 0]);
     // An agent of version 0.3 does not report whether its drain is its only reason to refuse the workload.
@@ -112,10 +116,10 @@ fn the_witness_must_answer_each_host_that_stays() {
 #[test]
 fn a_fence_warns_if_the_quorum_is_lost_until_its_proof() {
     let world = settled(&(config(2, 1) + crate::common::WITNESS), 2);
-    let fence = palisade_core::action::Request::Fence {
+    let fence = palisade_core::action::OrderRequest::Fence {
         host: host(1),
         reason: "x".to_owned(),
-        by: "root".to_owned(),
+        ordered_by: "root".to_owned(),
     };
     for (answered_ms, warns) in [(100, false), (60_000, true)] {
         let mut reports = [world.status(0), world.status(1)];
@@ -230,7 +234,15 @@ fn a_reboot_needs_a_margin_only_while_a_host_is_missing() {
         "{whole:?}"
     );
     let (reason, by) = ("a new fan".to_owned(), "root".to_owned());
-    world.order(0, Request::Maintain { host: host(2), length: Some(Duration::secs(60)), reason, by });
+    world.order(
+        0,
+        OrderRequest::SetMaintenance {
+            host: host(2),
+            duration: Some(Duration::secs(60)),
+            reason,
+            ordered_by: by,
+        },
+    );
     world.run(2_000);
     let last =
         "a is the only host left. If it fails too, every workload stops. First end the maintenance of c";

@@ -1,6 +1,6 @@
 //! Older data never undoes a setup, a restore or an accepted loss (PROTOCOL, "Generations").
 
-use palisade_core::action::{CopyReport, Request, RequestRefused};
+use palisade_core::action::{CopyReport, OrderRequest, RequestRefused};
 use palisade_core::record::{AlarmCode, CopyChange};
 use palisade_proto::replication::{ReplicaNotice, ReplicaState, SyncSet};
 
@@ -15,7 +15,12 @@ impl Shop {
     }
 
     fn begin_generation(&mut self) -> Result<String, RequestRefused> {
-        self.order(|reason, by| Request::NewGeneration { workload: SHOP, on: None, reason, by })
+        self.order(|reason, by| OrderRequest::NewGeneration {
+            workload: SHOP,
+            host: None,
+            reason,
+            ordered_by: by,
+        })
     }
 
     fn reported(&self) -> SyncSet {
@@ -28,7 +33,13 @@ fn safe_13_a_restore_is_stored_when_the_standby_knows_that_it_is_superseded() {
     let mut shop = Shop::with_standby(crate::shop::WORKLOAD, None);
     let refused = shop.begin_generation().unwrap_err().to_string();
     assert!(refused.starts_with("shop is not stopped"), "{refused}");
-    shop.order(|reason, by| Request::Desire { workload: SHOP, run: false, reason, by }).unwrap();
+    shop.order(|reason, by| OrderRequest::SetDesiredState {
+        workload: SHOP,
+        should_run: false,
+        reason,
+        ordered_by: by,
+    })
+    .unwrap();
     shop.follow(1_000);
     let before = shop.reported();
     shop.begin_generation().unwrap();
@@ -54,7 +65,13 @@ fn safe_13_a_restore_is_stored_when_the_standby_knows_that_it_is_superseded() {
 #[test]
 fn safe_13_no_generation_begins_while_a_member_is_silent() {
     let mut shop = Shop::with_standby(crate::shop::WORKLOAD, None);
-    shop.order(|reason, by| Request::Desire { workload: SHOP, run: false, reason, by }).unwrap();
+    shop.order(|reason, by| OrderRequest::SetDesiredState {
+        workload: SHOP,
+        should_run: false,
+        reason,
+        ordered_by: by,
+    })
+    .unwrap();
     shop.follow(1_000);
     shop.live(2_000, None);
     let refused = shop.begin_generation().unwrap_err().to_string();
@@ -118,10 +135,22 @@ fn safe_13_an_origin_supersedes_what_agents_remember_but_no_usable_copy() {
 #[test]
 fn safe_13_a_recovery_by_an_administrator_starts_in_a_new_generation() {
     let mut shop = Shop::with_standby(crate::shop::WORKLOAD, None);
-    shop.order(|reason, by| Request::Desire { workload: SHOP, run: false, reason, by }).unwrap();
+    shop.order(|reason, by| OrderRequest::SetDesiredState {
+        workload: SHOP,
+        should_run: false,
+        reason,
+        ordered_by: by,
+    })
+    .unwrap();
     shop.follow(1_000);
     shop.1.awaits_recovery = true;
-    shop.order(|reason, by| Request::Desire { workload: SHOP, run: true, reason, by }).unwrap();
+    shop.order(|reason, by| OrderRequest::SetDesiredState {
+        workload: SHOP,
+        should_run: true,
+        reason,
+        ordered_by: by,
+    })
+    .unwrap();
     shop.follow(3_000);
     assert!(shop.is_primary());
     let sync_set = shop.reported();

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use palisade_core::action::{Action, Request, RunState, WorkloadAction, WorkloadReport};
+use palisade_core::action::{Action, OrderRequest, RunState, WorkloadAction, WorkloadReport};
 use palisade_core::config::{Cluster, ProbeId};
-use palisade_core::health::{UnhealthyProbe, Verdict};
+use palisade_core::health::{ProbeVerdict, UnhealthyProbe};
 use palisade_core::persisted::{Saved, SavedState};
 use palisade_core::record::{self, Event};
 use palisade_proto::message::HealthClass;
@@ -53,9 +53,9 @@ fn runs_from(cluster: Arc<Cluster>, change: impl Fn(&mut Saved)) -> Bench {
 }
 
 impl Bench {
-    fn unhealthy(&mut self, unhealthy_probes: &[(&str, Verdict, Verdict)]) {
-        let unhealthy = |(name, verdict, last): &(&str, Verdict, Verdict)| UnhealthyProbe {
-            probe: ProbeId::of(name),
+    fn unhealthy(&mut self, unhealthy_probes: &[(&str, ProbeVerdict, ProbeVerdict)]) {
+        let unhealthy = |(name, verdict, last): &(&str, ProbeVerdict, ProbeVerdict)| UnhealthyProbe {
+            probe: ProbeId::from_name(name),
             verdict: *verdict,
             last: *last,
             looked: true,
@@ -66,7 +66,7 @@ impl Bench {
     }
 
     fn fails(&mut self, name: &str) {
-        self.unhealthy(&[(name, Verdict::Failed, Verdict::Failed)]);
+        self.unhealthy(&[(name, ProbeVerdict::Failed, ProbeVerdict::Failed)]);
     }
 
     /// b and c live; each of b's words is changed so.
@@ -91,7 +91,7 @@ impl Bench {
 
     /// These probes have failed on b.
     fn live_with(&mut self, ms: u64, failed_probes: &[&str]) {
-        let failed_probes: Vec<u32> = failed_probes.iter().map(|name| ProbeId::of(name).0).collect();
+        let failed_probes: Vec<u32> = failed_probes.iter().map(|name| ProbeId::from_name(name).0).collect();
         self.live_changed(ms, |word| word.failed_probes = failed_probes.iter().copied().collect());
     }
 
@@ -103,9 +103,13 @@ impl Bench {
 #[test]
 fn a_host_that_cannot_serve_gives_its_workloads_away() {
     let mut bench = runs("");
-    bench.unhealthy(&[("gate", Verdict::Healthy, Verdict::Failed)]);
+    bench.unhealthy(&[("gate", ProbeVerdict::Healthy, ProbeVerdict::Failed)]);
     bench.live_with(500, &[]);
-    assert_eq!(bench.told().failed_probes.as_slice(), [ProbeId::of("gate").0], "a first failure is told");
+    assert_eq!(
+        bench.told().failed_probes.as_slice(),
+        [ProbeId::from_name("gate").0],
+        "a first failure is told"
+    );
     assert_eq!((bench.told().health, bench.acts.len()), (HealthClass::Healthy, 0), "and is no verdict");
     bench.fails("gate");
     bench.live_with(HOLD_MS - 50, &[]);
@@ -189,7 +193,7 @@ fn safe_8_probes_of_one_cause_fail_as_one() {
         bench.fails("array-a");
         if !cause.is_empty() {
             bench.live_with(300, &[]);
-            assert_eq!(bench.told().failed_probes.as_slice(), [ProbeId::of("array").0]);
+            assert_eq!(bench.told().failed_probes.as_slice(), [ProbeId::from_name("array").0]);
             let waits = if every_of_c == "2s" { 3 * 2_000 - 3 * 500 } else { 0 };
             bench.live_with(HOLD_MS + waits - 350, &["array"]);
             assert!(bench.acts.is_empty() && !bench.reboots());
@@ -210,12 +214,12 @@ fn a_failure_that_is_seen_no_more_moves_nothing() {
     let mut bench = runs("");
     bench.fails("core");
     bench.live_with(900, &[]);
-    bench.unhealthy(&[("core", Verdict::Failed, Verdict::Healthy)]);
+    bench.unhealthy(&[("core", ProbeVerdict::Failed, ProbeVerdict::Healthy)]);
     bench.live_with(5_000, &[]);
     assert!(bench.acts.is_empty() && !bench.reboots());
     assert_eq!(
         bench.told().failed_probes.as_slice(),
-        [ProbeId::of("core").0],
+        [ProbeId::from_name("core").0],
         "the peers do not rely on it yet"
     );
 }
@@ -258,7 +262,7 @@ fn safe_8_who_cannot_say_is_not_taken_for_well() {
 #[test]
 fn safe_8_a_verdict_that_came_quickly_waits_for_the_others() {
     let mut bench = runs("");
-    bench.unhealthy(&[("core", Verdict::Unknown, Verdict::Failed)]);
+    bench.unhealthy(&[("core", ProbeVerdict::Unknown, ProbeVerdict::Failed)]);
     bench.live_with(100, &[]);
     bench.fails("core");
     bench.live_with(3 * 500 + HOLD_MS - 50, &[]);
@@ -342,7 +346,7 @@ fn who_leaves_ill_is_recorded_with_what_ailed_it() {
         let mut word = bench.word(c, bench.now * 1000 + 1, &[life(1, 1), c]);
         word.presence = palisade_proto::message::MemberPresence::Left;
         word.health = health;
-        word.failed_probes.push(ProbeId::of("core").0).unwrap();
+        word.failed_probes.push(ProbeId::from_name("core").0).unwrap();
         bench.hear(word);
         let told = |event: &Event| matches!(event, Event::Dead(record::Dead { evidence: told, .. }) if told == evidence);
         assert_eq!(bench.recorded(told), 1, "{evidence}");
@@ -379,11 +383,11 @@ fn a_host_whom_the_others_need_for_their_quorum_does_not_fence_itself() {
 #[test]
 fn what_may_have_to_be_given_away_is_not_taken() {
     let mut bench = runs("");
-    bench.unhealthy(&[("core", Verdict::Unknown, Verdict::Failed)]);
+    bench.unhealthy(&[("core", ProbeVerdict::Unknown, ProbeVerdict::Failed)]);
     bench.live_with(300, &[]);
     assert!(bench.told().refused_workloads.contains(WorkloadId(0)) && bench.acts.is_empty());
     // A missing tool is no reason.
-    bench.unhealthy(&[("core", Verdict::Unknown, Verdict::Unknown)]);
+    bench.unhealthy(&[("core", ProbeVerdict::Unknown, ProbeVerdict::Unknown)]);
     bench.live_with(300, &[]);
     assert!(bench.told().refused_workloads.is_empty(), "{:?}", bench.told().refused_workloads);
     assert!(
@@ -425,7 +429,10 @@ fn what_stays_and_ends_by_itself_is_started_again() {
             let (reason, by) = ("fans".to_owned(), "root".to_owned());
             bench
                 .engine
-                .handle_request(Request::Drain { host, drain: true, reason, by }, Time(bench.now))
+                .handle_request(
+                    OrderRequest::SetDrain { host, drain: true, reason, ordered_by: by },
+                    Time(bench.now),
+                )
                 .unwrap();
             bench.drain();
         } else {
@@ -545,8 +552,9 @@ fn a_report_is_a_report() {
     assert!(bench.acts.is_empty() && !bench.reboots() && bench.has_alarm("probe rack has failed on a"));
     assert_eq!(bench.recorded(|event| matches!(event, Event::Probe { .. })), 1);
     // The reason may become another one while the verdict stands.
-    let (verdict, why) = (Verdict::Failed, "no route".to_owned());
-    let unhealthy = UnhealthyProbe { probe: ProbeId::of("rack"), verdict, last: verdict, looked: true, why };
+    let (verdict, why) = (ProbeVerdict::Failed, "no route".to_owned());
+    let unhealthy =
+        UnhealthyProbe { probe: ProbeId::from_name("rack"), verdict, last: verdict, looked: true, why };
     bench.engine.handle_unhealthy_probes(vec![unhealthy], Time(bench.now));
     assert!(bench.has_alarm("probe rack has failed on a: no route") && !bench.has_alarm("no answer"));
 }
@@ -595,8 +603,8 @@ fn a_host_that_was_not_served_ranks_itself_lower_for_a_while() {
 fn a_reload_forgets_probes_that_are_gone() {
     let mut bench = runs("");
     bench.unhealthy(&[
-        ("rack", Verdict::Failed, Verdict::Failed),
-        ("gate", Verdict::Degraded, Verdict::Degraded),
+        ("rack", ProbeVerdict::Failed, ProbeVerdict::Failed),
+        ("gate", ProbeVerdict::Degraded, ProbeVerdict::Degraded),
     ]);
     let without = parsed(&text(3, "[[storage]]\nname = \"other\"\npath = \"/x\"\n", &[0]));
     bench.engine.handle_cluster(without, Time(bench.now)).unwrap();

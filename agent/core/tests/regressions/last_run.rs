@@ -1,6 +1,6 @@
 //! A workload starts again where it last ran, although a lost host cannot be fenced.
 
-use palisade_core::action::{Request, RunState, WorkloadAction, WorkloadReport};
+use palisade_core::action::{OrderRequest, RunState, WorkloadAction, WorkloadReport};
 use palisade_core::guest::{Condition, GuestReport};
 use palisade_core::record::AlarmCode;
 use palisade_ladder::DeviceReading;
@@ -33,7 +33,12 @@ fn report(bench: &mut Bench, id: WorkloadId, report: WorkloadReport) {
 }
 
 fn desire(bench: &mut Bench, workload: WorkloadId, run: bool) {
-    let request = Request::Desire { workload, run, reason: "test".to_owned(), by: "root".to_owned() };
+    let request = OrderRequest::SetDesiredState {
+        workload,
+        should_run: run,
+        reason: "test".to_owned(),
+        ordered_by: "root".to_owned(),
+    };
     bench.engine.handle_request(request, Time(bench.now)).unwrap();
     bench.drain();
 }
@@ -159,10 +164,10 @@ pub(crate) fn the_coordinator_places_a_workload_where_it_last_ran_while_a_host_i
 fn a_move_is_refused_while_a_lost_host_would_keep_the_workload_down() {
     let mut bench = running_on_a();
     pass(&mut bench, LOSS_MS, &[host_b()]);
-    let request = Request::Move {
+    let request = OrderRequest::Move {
         workload: W0,
-        to: Some(host_b().host),
-        by: "root".to_owned(),
+        target_host: Some(host_b().host),
+        ordered_by: "root".to_owned(),
         reason: "test".to_owned(),
     };
     let refusal = bench.engine.handle_request(request, Time(bench.now)).unwrap_err();

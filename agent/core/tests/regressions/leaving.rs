@@ -223,7 +223,7 @@ fn whoever_is_away_is_not_said_to_be_heard() {
         (MemberPresence::AgentRestarting, IncarnationSet::new(), IncarnationSet::new());
     bench.hear(word);
     bench.live(150, &[b]);
-    assert!(bench.cluster.timing.suspect.0 > 150 && !says_heard(&bench));
+    assert!(bench.cluster.timing.suspect_after.0 > 150 && !says_heard(&bench));
     bench.live(150, &[b, c]);
     assert!(says_heard(&bench));
 }

@@ -1,6 +1,6 @@
 //! What the status says about an operator's `fence` and `unfence`, which the commands follow.
 
-use palisade_core::action::Request;
+use palisade_core::action::OrderRequest;
 use palisade_core::status::ManualFenceState;
 use palisade_ladder::DeviceReading;
 use palisade_proto::message::MemberPresence;
@@ -8,13 +8,13 @@ use palisade_proto::{Incarnation, Time};
 
 use crate::common::{BEGIN, Bench, answer_readings, life};
 
-fn order(bench: &mut Bench, request: fn(String, String) -> Request) {
+fn order(bench: &mut Bench, request: fn(String, String) -> OrderRequest) {
     bench.engine.handle_request(request("it hangs".to_owned(), "root".to_owned()), Time(bench.now)).unwrap();
     bench.drain();
 }
 
 pub(crate) fn fence_c(bench: &mut Bench) {
-    order(bench, |reason, by| Request::Fence { host: life(2, 1).host, reason, by });
+    order(bench, |reason, by| OrderRequest::Fence { host: life(2, 1).host, reason, ordered_by: by });
 }
 
 /// Of host c.
@@ -91,7 +91,11 @@ fn an_unfence_says_on_only_after_a_reading() {
         bench.live(1_300, &[b]);
         bmc_reads(&mut bench, DeviceReading::Off, &[b]);
         assert!(bench.is_dead(c) && state(&bench).is_none(), "no operator has ordered that fence");
-        order(&mut bench, |reason, by| Request::Unfence { host: life(2, 1).host, reason, by });
+        order(&mut bench, |reason, by| OrderRequest::Unfence {
+            host: life(2, 1).host,
+            reason,
+            ordered_by: by,
+        });
         assert_eq!(state(&bench), Some(ManualFenceState::PoweringOn));
         (0..40).for_each(|_| bmc_reads(&mut bench, power, &[b]));
         assert_eq!(state(&bench), Some(result));

@@ -1,6 +1,6 @@
 //! Live migration: a guest runs on where it arrived, and nobody starts it a second time meanwhile.
 
-use palisade_core::action::{Request, RunState, WorkloadAction, WorkloadReport};
+use palisade_core::action::{OrderRequest, RunState, WorkloadAction, WorkloadReport};
 use palisade_core::guest::{Condition, GuestReport};
 use palisade_proto::message::{Placement, VoteGrant};
 use palisade_proto::{Heartbeat, HostId, Time, WorkloadId};
@@ -85,8 +85,12 @@ fn a_stopped_guest_goes_on_after_a_start_by_hand_that_began_like_an_arrival() {
     };
     live(&mut bench, 2_500, false);
     report(&mut bench, WorkloadReport::Started);
-    let stop =
-        Request::Desire { workload: VM, run: false, reason: "an edit".to_owned(), by: "root".to_owned() };
+    let stop = OrderRequest::SetDesiredState {
+        workload: VM,
+        should_run: false,
+        reason: "an edit".to_owned(),
+        ordered_by: "root".to_owned(),
+    };
     bench.engine.handle_request(stop, Time(bench.now)).unwrap();
     report(&mut bench, WorkloadReport::Stopped);
     assert_eq!(asked(&mut bench), [WorkloadAction::Start, WorkloadAction::Stop]);
@@ -175,8 +179,12 @@ pub(crate) fn safe_1_a_guest_that_was_not_migrated_is_killed_if_the_other_host_m
         live(&mut bench, 300, false);
         asked(&mut bench);
         let host = HostId::new(0).unwrap();
-        let drain =
-            Request::Drain { host, drain: true, reason: "a new board".to_owned(), by: "root".to_owned() };
+        let drain = OrderRequest::SetDrain {
+            host,
+            drain: true,
+            reason: "a new board".to_owned(),
+            ordered_by: "root".to_owned(),
+        };
         bench.engine.handle_request(drain, Time(bench.now)).unwrap();
         bench.drain();
         live(&mut bench, 300, false);
@@ -199,7 +207,12 @@ fn safe_1_a_host_that_has_moved_a_guest_away_does_not_start_it_before_the_other_
     live(&mut bench, 300, false);
     asked(&mut bench);
     let (to, by) = (HostId::new(1).unwrap(), "root".to_owned());
-    let order = Request::Move { workload: VM, to: Some(to), reason: "a new board".to_owned(), by };
+    let order = OrderRequest::Move {
+        workload: VM,
+        target_host: Some(to),
+        reason: "a new board".to_owned(),
+        ordered_by: by,
+    };
     bench.engine.handle_request(order, Time(bench.now)).unwrap();
     bench.drain();
     live_beside(&mut bench, 300, |word| {

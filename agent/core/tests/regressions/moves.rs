@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use palisade_core::action::{Request, RequestRefused, RunState, WorkloadAction, WorkloadReport};
+use palisade_core::action::{OrderRequest, RequestRefused, RunState, WorkloadAction, WorkloadReport};
 use palisade_core::config::Cluster;
 use palisade_core::persisted::{Saved, SavedState};
 use palisade_proto::message::{HealthClass, Placement, VoteGrant};
@@ -63,8 +63,10 @@ impl Bench {
     fn moves(&mut self, to: Option<u8>) -> Result<String, RequestRefused> {
         let to = to.map(|host| HostId::new(host).unwrap());
         let (reason, by) = ("a new board".to_owned(), "root".to_owned());
-        let outcome =
-            self.engine.handle_request(Request::Move { workload: W, to, reason, by }, Time(self.now));
+        let outcome = self.engine.handle_request(
+            OrderRequest::Move { workload: W, target_host: to, reason, ordered_by: by },
+            Time(self.now),
+        );
         self.drain();
         outcome
     }
@@ -85,7 +87,10 @@ impl Bench {
     /// The other host that has to carry out a move.
     fn executing_host(&self) -> Option<HostId> {
         let (reason, by) = ("a new board".to_owned(), "root".to_owned());
-        self.engine.executing_host(&Request::Move { workload: W, to: None, reason, by }, Time(self.now))
+        self.engine.executing_host(
+            &OrderRequest::Move { workload: W, target_host: None, reason, ordered_by: by },
+            Time(self.now),
+        )
     }
 
     fn placed(&self) -> Vec<Incarnation> {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use palisade_core::action::{Action, Request, RequestRefused};
+use palisade_core::action::{Action, OrderRequest, RequestRefused};
 use palisade_core::owed_power;
 use palisade_core::persisted::SavedState;
 use palisade_core::record::Event;
@@ -16,7 +16,7 @@ use crate::orders_under_way::{live, ordered_off};
 use crate::without_quorum::live_with_witness;
 
 pub(crate) fn fence(bench: &mut Bench, host: HostId) -> Result<String, RequestRefused> {
-    let request = Request::Fence { host, reason: "hangs".to_owned(), by: "root".to_owned() };
+    let request = OrderRequest::Fence { host, reason: "hangs".to_owned(), ordered_by: "root".to_owned() };
     let answer = bench.engine.handle_request(request, Time(bench.now));
     bench.drain();
     answer

@@ -1,6 +1,6 @@
 //! A workload of which a part ends while the others run.
 
-use palisade_core::action::{Request, RunState, WorkloadAction, WorkloadReport};
+use palisade_core::action::{OrderRequest, RunState, WorkloadAction, WorkloadReport};
 use palisade_core::record::{self, Event, WorkloadState};
 use palisade_proto::message::Placement;
 use palisade_proto::{Time, WorkloadId};
@@ -86,7 +86,7 @@ fn safe_5_a_part_waits_for_the_disk_and_starts_only_where_a_start_is_allowed() {
     };
     let is_stopped = |bench: &mut Bench| {
         let (reason, by) = ("an upgrade".to_owned(), "root".to_owned());
-        let stop = Request::Desire { workload: W, run: false, reason, by };
+        let stop = OrderRequest::SetDesiredState { workload: W, should_run: false, reason, ordered_by: by };
         bench.engine.handle_request(stop, Time(bench.now)).unwrap();
         bench.drain();
     };

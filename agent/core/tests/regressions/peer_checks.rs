@@ -1,6 +1,6 @@
 //! A workload that answers on its own host, and to which other hosts cannot connect.
 
-use palisade_core::action::{Answering, PeerCheck, Request, WorkloadAction, WorkloadReport};
+use palisade_core::action::{Answering, OrderRequest, PeerCheck, WorkloadAction, WorkloadReport};
 use palisade_proto::message::VoteGrant;
 use palisade_proto::wire::HEARTBEAT_VERSION;
 use palisade_proto::{HostId, Time, WorkloadId};
@@ -79,8 +79,12 @@ fn only_a_workload_that_the_same_peer_reached_on_the_previous_host_goes_back() {
 #[test]
 fn a_workload_goes_back_to_the_drained_host_that_it_came_from() {
     let mut bench = running();
-    let drain =
-        Request::Drain { host: host(1), drain: true, reason: "a new disk".to_owned(), by: "root".to_owned() };
+    let drain = OrderRequest::SetDrain {
+        host: host(1),
+        drain: true,
+        reason: "a new disk".to_owned(),
+        ordered_by: "root".to_owned(),
+    };
     bench.engine.handle_request(drain, Time(bench.now)).unwrap();
     repeat(&mut bench, 11, &[lost(Some(1)), never()], true);
     assert_eq!(bench.acts, [(W, WorkloadAction::Stop)]);

@@ -1,8 +1,8 @@
 //! Power that a fence has cut: to whom it comes back, and who stays off.
 
-use palisade_core::action::{Request, RequestRefused, WorkloadReport};
+use palisade_core::action::{OrderRequest, RequestRefused, WorkloadReport};
 use palisade_core::config::ProbeId;
-use palisade_core::health::{UnhealthyProbe, Verdict};
+use palisade_core::health::{ProbeVerdict, UnhealthyProbe};
 use palisade_core::persisted::SavedState;
 use palisade_core::record::{self, Event, Hindrance};
 use palisade_ladder::{
@@ -171,7 +171,8 @@ fn whoever_was_off_before_any_order_stays_off_until_an_operator_says_so() {
         if !told {
             continue;
         }
-        let request = Request::Unfence { host: c.host, reason: "fans".to_owned(), by: "root".to_owned() };
+        let request =
+            OrderRequest::Unfence { host: c.host, reason: "fans".to_owned(), ordered_by: "root".to_owned() };
         assert!(bench.engine.handle_request(request, Time(bench.now)).is_ok());
         bench.drain();
         assert_eq!(bench.ons(), [2]);
@@ -222,7 +223,8 @@ fn an_operator_powers_on_a_host_that_has_left() {
     bench.live(2_500, &[b, c]);
     leaves(&mut bench, c);
     let unfence = |bench: &mut Bench| {
-        let request = Request::Unfence { host: c.host, reason: "power".to_owned(), by: "root".to_owned() };
+        let request =
+            OrderRequest::Unfence { host: c.host, reason: "power".to_owned(), ordered_by: "root".to_owned() };
         let outcome = bench.engine.handle_request(request, Time(bench.now));
         bench.drain();
         outcome
@@ -282,7 +284,7 @@ pub(crate) fn hosts_that_a_power_failure_has_taken_come_back_if_the_configuratio
         );
         let mut bench = Bench::new(3, &extra, &[b, c]);
         let ups = |bench: &mut Bench, why: &str| {
-            let (probe, verdict) = (ProbeId::of("ups"), Verdict::Degraded);
+            let (probe, verdict) = (ProbeId::from_name("ups"), ProbeVerdict::Degraded);
             let unhealthy =
                 UnhealthyProbe { probe, verdict, last: verdict, looked: true, why: why.to_owned() };
             let unhealthy_probes = if why.is_empty() { vec![] } else { vec![unhealthy] };
@@ -297,7 +299,12 @@ pub(crate) fn hosts_that_a_power_failure_has_taken_come_back_if_the_configuratio
         assert!(bench.is_dead(c) && bench.ons().is_empty(), "{setting} {on_battery}");
         if setting == "maintenance" {
             let (reason, by) = ("fans".to_owned(), "root".to_owned());
-            let request = Request::Maintain { host: c.host, length: Some(Duration::secs(60)), reason, by };
+            let request = OrderRequest::SetMaintenance {
+                host: c.host,
+                duration: Some(Duration::secs(60)),
+                reason,
+                ordered_by: by,
+            };
             bench.engine.handle_request(request, Time(bench.now)).unwrap();
         }
         ups(&mut bench, "");
@@ -324,8 +331,11 @@ fn the_first_host_after_a_power_failure_powers_on_the_others_if_the_configuratio
         given.dedup();
         assert_eq!(given, ons, "{setting}");
         // An operator can do the same.
-        let request =
-            Request::Unfence { host: life(1, 1).host, reason: "power".to_owned(), by: "root".to_owned() };
+        let request = OrderRequest::Unfence {
+            host: life(1, 1).host,
+            reason: "power".to_owned(),
+            ordered_by: "root".to_owned(),
+        };
         assert!(bench.engine.handle_request(request, Time(bench.now)).is_ok());
         bench.drain();
         assert!(bench.ons().contains(&1));

@@ -1,6 +1,6 @@
 //! Hosts that are about to shut down, because their UPS runs out.
 
-use palisade_core::action::Request;
+use palisade_core::action::OrderRequest;
 use palisade_core::record::AlarmCode;
 use palisade_proto::{Duration, WorkloadId};
 
@@ -10,7 +10,10 @@ use crate::sites::with_database;
 fn power_down(world: &mut World, hosts: &[u8], seconds: u64) {
     for host in hosts {
         let (reason, by) = ("the UPS is empty".to_owned(), "root".to_owned());
-        world.order(*host, Request::PowerDown { within: Duration::secs(seconds), reason, by });
+        world.order(
+            *host,
+            OrderRequest::PowerDown { timeout: Duration::secs(seconds), reason, ordered_by: by },
+        );
     }
 }
 

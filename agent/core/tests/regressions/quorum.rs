@@ -110,7 +110,7 @@ fn an_order_leaves_only_under_the_quorum_of_the_view_that_stands() {
     bench.answer(&look, DeviceResponse::Reading(DeviceReading::On));
     assert_eq!(bench.waiting.len(), 1, "the off waits for the disk");
     // c speaks a last time; the disk answers at the very moment when it is no longer heard.
-    let silent_at = bench.now + bench.cluster.timing.suspect.0;
+    let silent_at = bench.now + bench.cluster.timing.suspect_after.0;
     bench.live_in_view(1_000, &[b, d], &[b, c, d]);
     assert!(bench.engine.is_quorate(Time(silent_at)) && bench.engine.view().contains(&c));
     bench.now = silent_at;

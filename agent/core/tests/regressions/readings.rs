@@ -1,6 +1,6 @@
 //! The engine uses what a power device reports, and no more than that (PROTOCOL, counterexamples 75 and 78).
 
-use palisade_core::action::Request;
+use palisade_core::action::OrderRequest;
 use palisade_core::persisted::SavedState;
 use palisade_core::record::AlarmCode;
 use palisade_ladder::{DeviceCommand, DeviceError, DeviceReading, DeviceResponse};
@@ -140,7 +140,8 @@ fn a_confirmed_host_is_shown_as_off_until_it_is_powered_on() {
         status.active_alarms().all(|alarm| alarm.code != AlarmCode::HostNotBack) && bench.ons().is_empty()
     );
 
-    let unfence = Request::Unfence { host: c.host, reason: "repaired".to_owned(), by: "root".to_owned() };
+    let unfence =
+        OrderRequest::Unfence { host: c.host, reason: "repaired".to_owned(), ordered_by: "root".to_owned() };
     bench.engine.handle_request(unfence, Time(bench.now)).unwrap();
     bench.drain();
     let order = bench.orders.pop().unwrap();

@@ -14,8 +14,8 @@ use crate::common;
 use std::sync::Arc;
 
 use common::{Bench, life, text};
-use palisade_core::action::{OrderId, Request, RunState, StorageHealth, Ticket, WorkloadReport};
-use palisade_core::config::{Override, ProbeId, Written};
+use palisade_core::action::{OrderId, OrderRequest, RunState, StorageHealth, Ticket, WorkloadReport};
+use palisade_core::config::{ConfigWithText, ProbeId, TimingOverride};
 use palisade_core::health::{self, UnhealthyProbe};
 use palisade_core::record::{self, Event};
 use palisade_core::replay::{ComparedDecision, Outcome, Step, otherwise, replay};
@@ -29,7 +29,7 @@ use palisade_proto::{HostId, Incarnation, Time, WitnessAnswer, WorkloadId};
 /// An engine whose every input is kept with what came of it.
 struct Flight {
     bench: Bench,
-    written: Written,
+    written: ConfigWithText,
     snapshot: Vec<u8>,
     steps: Vec<Step>,
 }
@@ -42,7 +42,7 @@ impl Flight {
         bench.live(15_000, &members);
         bench.disk_hangs = true;
         let snapshot = postcard::to_allocvec(&bench.engine).unwrap();
-        let written = Written::parse(&text(3, extra, &[0]), "test").unwrap();
+        let written = ConfigWithText::parse(&text(3, extra, &[0]), "test").unwrap();
         Self { bench, written, snapshot, steps: Vec::new() }
     }
 
@@ -86,14 +86,14 @@ impl Flight {
         }
     }
 
-    fn engine(&self, written: &Written) -> Engine {
+    fn engine(&self, written: &ConfigWithText) -> Engine {
         let engine: Engine = postcard::from_bytes(&self.snapshot).unwrap();
         engine.configured(Arc::clone(written.cluster()))
     }
 
     fn with(&self, set: &str) -> Vec<ComparedDecision> {
-        let set = [Override::parse(set).unwrap()];
-        let would = self.engine(&self.written.with(&set).unwrap());
+        let set = [TimingOverride::parse(set).unwrap()];
+        let would = self.engine(&self.written.with_overrides(&set).unwrap());
         let told = otherwise(self.engine(&self.written), would, &set, self.steps.clone()).unwrap();
         assert!(told.parting.is_none(), "{:?}", told.parting);
         assert_eq!(told.inputs, self.steps.len() as u64);
@@ -207,7 +207,7 @@ fn with_the_same_settings_nothing_differs() {
 
 #[test]
 fn a_setting_that_is_none_is_refused_with_the_way_out() {
-    let refused = |text| Override::parse(text).unwrap_err();
+    let refused = |text| TimingOverride::parse(text).unwrap_err();
     assert!(
         refused("suspekt=2s").contains("can be changed: heartbeat, suspect, grace"),
         "{}",
@@ -216,9 +216,9 @@ fn a_setting_that_is_none_is_refused_with_the_way_out() {
     assert!(refused("lease=2s").contains("the recorded heartbeats depend on it"), "{}", refused("lease=2s"));
     assert!(refused("suspect").contains("KEY=VALUE"), "{}", refused("suspect"));
     assert!(refused("suspect=2").contains("`2` is not a valid time"), "{}", refused("suspect=2"));
-    assert_eq!(Override::parse("timing.suspect = \"2s\"").unwrap().to_string(), "suspect = 2 s");
-    let written = Written::parse(&text(3, "", &[0]), "test").unwrap();
-    let error = written.with(&[Override::parse("suspect=500ms").unwrap()]).unwrap_err();
+    assert_eq!(TimingOverride::parse("timing.suspect = \"2s\"").unwrap().to_string(), "suspect = 2 s");
+    let written = ConfigWithText::parse(&text(3, "", &[0]), "test").unwrap();
+    let error = written.with_overrides(&[TimingOverride::parse("suspect=500ms").unwrap()]).unwrap_err();
     assert!(!error.contradictions().is_empty(), "{error}");
 }
 
@@ -262,20 +262,25 @@ fn every_input() -> Vec<Input> {
         Input::Unfit(vec!["autostart".into()]),
         Input::UnhealthyProbes(vec![UnhealthyProbe {
             probe: ProbeId(7),
-            verdict: health::Verdict::Failed,
-            last: health::Verdict::Unknown,
+            verdict: health::ProbeVerdict::Failed,
+            last: health::ProbeVerdict::Unknown,
             looked: true,
             why: "gone".into(),
         }]),
         Input::Watchdog(Err("busy".into())),
-        Input::Request(Request::Fence { host, reason: reason.clone(), by: by.clone() }),
-        Input::Request(Request::Confirm {
+        Input::Request(OrderRequest::Fence { host, reason: reason.clone(), ordered_by: by.clone() }),
+        Input::Request(OrderRequest::ConfirmDead {
             host,
             reason: reason.clone(),
-            by: by.clone(),
+            ordered_by: by.clone(),
             statement: Ok(None),
         }),
-        Input::Request(Request::Desire { workload: WorkloadId(0), run: false, reason, by }),
+        Input::Request(OrderRequest::SetDesiredState {
+            workload: WorkloadId(0),
+            should_run: false,
+            reason,
+            ordered_by: by,
+        }),
         Input::Leave("the agent is stopped".into()),
         Input::Restart,
         Input::Cluster(flight.written),

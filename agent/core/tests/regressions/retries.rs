@@ -1,6 +1,6 @@
 //! Workloads that no host seems able to run: each has a way back without a person.
 
-use palisade_core::action::{Action, Request, WorkloadAction, WorkloadReport};
+use palisade_core::action::{Action, OrderRequest, WorkloadAction, WorkloadReport};
 use palisade_proto::{Heartbeat, Incarnation, Time, WorkloadId};
 
 use crate::common::{Bench, life};
@@ -120,7 +120,8 @@ fn what_the_target_of_a_move_cannot_start_returns() {
     bench.live_new(2_500, &b_and_c(), |_| ());
     bench.report(WorkloadReport::Started);
     let (reason, by) = ("a new board".to_owned(), "root".to_owned());
-    let request = Request::Move { workload: W, to: Some(life(1, 1).host), reason, by };
+    let request =
+        OrderRequest::Move { workload: W, target_host: Some(life(1, 1).host), reason, ordered_by: by };
     bench.engine.handle_request(request, Time(bench.now)).unwrap();
     bench.drain();
     bench.report(WorkloadReport::Stopped);

@@ -1,7 +1,7 @@
 //! The engine of a host with a copy of the database `shop`, beside a fake keeper and two scripted members.
 
 use palisade_core::action::{
-    Action, CopyOrder, CopyReport, Request, RequestRefused, RunState, WorkloadAction, WorkloadReport,
+    Action, CopyOrder, CopyReport, OrderRequest, RequestRefused, RunState, WorkloadAction, WorkloadReport,
 };
 use palisade_core::persisted::{Saved, SavedState};
 use palisade_core::record::{AlarmCode, CopyChange, Event};
@@ -170,7 +170,7 @@ impl Shop {
 
     pub(crate) fn order(
         &mut self,
-        order: impl FnOnce(String, String) -> Request,
+        order: impl FnOnce(String, String) -> OrderRequest,
     ) -> Result<String, RequestRefused> {
         let request = order("the disk of b burnt".to_owned(), "root".to_owned());
         let told = self.0.engine.handle_request(request, Time(self.0.now));
@@ -179,12 +179,22 @@ impl Shop {
     }
 
     pub(crate) fn accept_loss(&mut self) -> Result<String, RequestRefused> {
-        self.order(|reason, by| Request::AcceptLoss { workload: SHOP, loss: 7, reason, by })
+        self.order(|reason, by| OrderRequest::AcceptLoss {
+            workload: SHOP,
+            generation_nonce: 7,
+            reason,
+            ordered_by: by,
+        })
     }
 
     pub(crate) fn rebuild(&mut self, on: Option<u8>) -> Result<String, RequestRefused> {
         let on = on.and_then(HostId::new);
-        self.order(|reason, by| Request::RebuildCopy { workload: SHOP, on, reason, by })
+        self.order(|reason, by| OrderRequest::RebuildReplica {
+            workload: SHOP,
+            host: on,
+            reason,
+            ordered_by: by,
+        })
     }
 }
 

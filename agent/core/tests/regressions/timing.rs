@@ -19,7 +19,7 @@ fn survivor_kills(timing: &str, round_trip: u64) -> bool {
         bench.wait(1);
     }
     let asked = bench.last_seq();
-    bench.wait(bench.cluster.timing.heartbeat.0 - 1);
+    bench.wait(bench.cluster.timing.heartbeat_interval.0 - 1);
     let mut word = bench.word(b, bench.now * 1000, &[b]);
     word.grants = [VoteGrant { grantee: bench.me(), seq: asked }].into_iter().collect();
     word.busy_workloads = [WorkloadId(1), WorkloadId(2)].into_iter().collect();

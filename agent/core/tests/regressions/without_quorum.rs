@@ -1,6 +1,6 @@
 //! What a host does after it has lost its quorum, and what the last member does to keep it (PROTOCOL, counterexamples 66, 76 and 77).
 
-use palisade_core::action::{Request, WorkloadAction, WorkloadReport};
+use palisade_core::action::{OrderRequest, WorkloadAction, WorkloadReport};
 use palisade_core::persisted::SavedState;
 use palisade_ladder::{DeviceCommand, DeviceReading, DeviceResponse};
 use palisade_proto::{
@@ -127,10 +127,10 @@ pub(crate) fn ce66_grace_does_not_run_while_fencing_is_disarmed() {
     ];
     for (tables, grace_secs) in table {
         let mut bench = running(&tables, &members);
-        let disarm = Request::Arm {
-            disarmed: Duration::secs(100),
+        let disarm = OrderRequest::SetDisarm {
+            disarm_for: Duration::secs(100),
             reason: "new switch".to_owned(),
-            by: "root".to_owned(),
+            ordered_by: "root".to_owned(),
         };
         bench.engine.handle_request(disarm, Time(bench.now)).unwrap();
         live(&mut bench, 1_000, &members, DeviceReading::On, |_| ());

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use palisade_core::action::{Action, Request, RunState, StorageHealth, WorkloadAction, WorkloadReport};
+use palisade_core::action::{Action, OrderRequest, RunState, StorageHealth, WorkloadAction, WorkloadReport};
 use palisade_core::persisted::{Saved, SavedState};
 use palisade_proto::message::{HealthClass, HeartbeatEcho, Placement, VoteGrant};
 use palisade_proto::{ColdStartId, Time, WorkloadId};
@@ -121,7 +121,7 @@ fn failures_are_counted_within_a_window_and_forgotten_after_it_or_when_an_operat
     // Mended: it was never stopped, and is to be tried again wherever it has failed.
     let version = bench.told().desired_workloads.version;
     let (reason, by) = ("mended".to_owned(), "root".to_owned());
-    let start = Request::Desire { workload: W, run: true, reason, by };
+    let start = OrderRequest::SetDesiredState { workload: W, should_run: true, reason, ordered_by: by };
     assert!(bench.engine.handle_request(start, Time(bench.now)).is_ok());
     bench.live(500, &[b, c]);
     assert!(!bench.told().refused_workloads.contains(W) && !bench.has_alarm("failed 3 times"));
@@ -250,7 +250,7 @@ fn a_claim_is_in_run_before_its_start() {
 #[test]
 fn a_workload_can_be_stopped_while_it_starts() {
     let (reason, by) = ("test".to_owned(), "root".to_owned());
-    let stop = Request::Desire { workload: W, run: false, reason, by };
+    let stop = OrderRequest::SetDesiredState { workload: W, should_run: false, reason, ordered_by: by };
     for order in [Some(stop), None] {
         let (b, c) = (life(1, 1), life(2, 1));
         let mut bench = Bench::new(3, "", &[b, c]);
@@ -277,8 +277,12 @@ fn what_an_operator_stopped_stays_stopped_until_it_is_started() {
     bench.live(2_500, &[b, c]);
     bench.report(WorkloadReport::Started);
     let desire = |bench: &mut Bench, run: bool| {
-        let request =
-            Request::Desire { workload: WorkloadId(0), run, reason: "test".into(), by: "root".into() };
+        let request = OrderRequest::SetDesiredState {
+            workload: WorkloadId(0),
+            should_run: run,
+            reason: "test".into(),
+            ordered_by: "root".into(),
+        };
         bench.engine.handle_request(request, Time(bench.now)).unwrap();
         bench.drain();
     };

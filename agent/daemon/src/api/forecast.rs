@@ -5,8 +5,8 @@ use std::time::Duration;
 use hyper::StatusCode;
 use palisade_client::routes::STATUS;
 use palisade_client::verdict::{Judged, Verdict};
-use palisade_core::config::Verb;
-use palisade_core::config::order::Names;
+use palisade_core::config::OrderKind;
+use palisade_core::config::order::SubjectKind;
 use palisade_core::status::{Concern, Departure, Prediction, Status, UnprotectedOn, Votes};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
@@ -70,10 +70,13 @@ async fn with_unprotected(
 }
 
 /// The warnings about the unprotected guests of the hosts that an order takes away.
-pub(super) fn unprotected_losses(verb: Verb, name: &str, reports: &[Status]) -> Vec<String> {
-    let departure =
-        if [Verb::Drain, Verb::SiteAway].contains(&verb) { Departure::Drain } else { Departure::Leave };
-    let goes = |report: &&Status| match verb.names() == Names::Site {
+pub(super) fn unprotected_losses(verb: OrderKind, name: &str, reports: &[Status]) -> Vec<String> {
+    let departure = if [OrderKind::Drain, OrderKind::SiteAway].contains(&verb) {
+        Departure::Drain
+    } else {
+        Departure::Leave
+    };
+    let goes = |report: &&Status| match verb.subject_kind() == SubjectKind::Site {
         true => report.site_of(&report.host) == Some(name),
         false => report.host == name,
     };
@@ -164,9 +167,11 @@ mod tests {
             Status { host: name.to_owned(), hosts: vec![itself], ..Status::default() }
         };
         let reports = [("a", "x", false), ("b", "x", false), ("c", "x", true), ("x", "y", false)].map(report);
-        for (verb, name, expected) in
-            [(Verb::SiteAway, "x", "ab"), (Verb::Drain, "x", "x"), (Verb::MaintenanceOn, "c", "")]
-        {
+        for (verb, name, expected) in [
+            (OrderKind::SiteAway, "x", "ab"),
+            (OrderKind::Drain, "x", "x"),
+            (OrderKind::MaintenanceOn, "c", ""),
+        ] {
             let losses = unprotected_losses(verb, name, &reports);
             let hosts: String = losses.iter().filter_map(|loss| loss.split(' ').next()).collect();
             assert_eq!(hosts, expected, "{verb:?}");

@@ -10,7 +10,7 @@
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, OnceLock};
 
-use palisade_core::config::Verb;
+use palisade_core::config::OrderKind;
 use palisade_core::status::Status;
 use palisade_journal::fuzz::sample;
 use palisade_proto::fuzz::{FuzzInput, assert_printable};
@@ -84,7 +84,7 @@ pub(super) fn check(order: &Order) {
     let name = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     assert_eq!(order.by.uid, 0, "the API accepted an order from a user other than root (SAFE-7)");
     let Wanted { verb, name: about, reason, .. } = &order.wanted;
-    let all = matches!(verb, Verb::Disarm | Verb::Arm);
+    let all = matches!(verb, OrderKind::Disarm | OrderKind::Arm);
     assert!(about.len() <= 64 && about.bytes().all(name) && all == about.is_empty());
     assert!((1..=500).contains(&reason.chars().count()) && !reason.contains(char::is_control));
     assert_printable(&order.by);

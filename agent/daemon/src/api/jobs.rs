@@ -7,7 +7,7 @@ use palisade_client::notes::{JOBS_SOCKET, JobsOrder, JobsRequest};
 use palisade_client::order::Wanted;
 use palisade_client::push::{PushAnswer, PushRequest, PushTask};
 use palisade_client::{Losses, MissingRequirements, RunningBackups};
-use palisade_core::config::order::Names;
+use palisade_core::config::order::SubjectKind;
 use palisade_core::record::{self, Refusal, Subject};
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -31,8 +31,12 @@ pub(crate) async fn order(
 ) -> Outcome {
     let Wanted { verb, name, reason, .. } = &wanted;
     let asked = format!("{} ({reason})", wanted.words());
-    let named = |names| (verb.names() == names).then(|| name.clone());
-    let about = Subject { host: named(Names::Host), workload: named(Names::Workload), ..Subject::default() };
+    let named = |names| (verb.subject_kind() == names).then(|| name.clone());
+    let about = Subject {
+        host: named(SubjectKind::Host),
+        workload: named(SubjectKind::Workload),
+        ..Subject::default()
+    };
     let order = Some(*verb);
     let request = match (wanted.at.clone(), wanted.question) {
         (point, Some(question)) => JobsRequest::Answer(for_jobs(wanted, by.clone()), point, question),

@@ -385,18 +385,18 @@ fn copies(text: &mut Text, status: &Status) {
 /// The jobs that this host has to run. Prometheus itself uses the label `job`, so theirs is `name`.
 fn jobs(text: &mut Text, status: &Status) {
     let here = || {
-        let here = status.jobs.iter().filter(|job| job.not_here.is_none());
+        let here = status.jobs.iter().filter(|job| job.not_run_here_reason.is_none());
         here.map(|job| (labels(&[("name", &job.name)]), job))
     };
     text.gauge(
         "job_interval_seconds",
         "How often a job should run. Only the hosts that have to run the job report its metrics.",
-        here().map(|(labels, job)| (labels, decimal_seconds(job.every_ms))),
+        here().map(|(labels, job)| (labels, decimal_seconds(job.interval_ms))),
     );
     text.gauge(
         "job_succeeded_seconds",
         "Time since the begin of the last successful run of a job on this host.",
-        here().filter_map(|(labels, job)| Some((labels, decimal_seconds(job.succeeded_ms?)))),
+        here().filter_map(|(labels, job)| Some((labels, decimal_seconds(job.last_success_ago_ms?)))),
     );
     text.gauge(
         "job_trouble",
@@ -417,11 +417,11 @@ fn jobs(text: &mut Text, status: &Status) {
         "The bytes that the present step of a running job has to do. 0: not known.",
         running().map(|(labels, progress)| (labels, progress.total_bytes)),
     );
-    let proofs = || here().filter_map(|(labels, job)| Some((labels, job.proof.as_ref()?)));
+    let proofs = || here().filter_map(|(labels, job)| Some((labels, job.last_restore_test.as_ref()?)));
     text.gauge(
         "proven_loss_seconds",
         "How old the data of a backup was at its last restore test.",
-        proofs().map(|(labels, proof)| (labels, decimal_seconds(proof.loss_ms))),
+        proofs().map(|(labels, proof)| (labels, decimal_seconds(proof.data_age_ms))),
     );
     text.gauge(
         "proven_recovery_seconds",

@@ -6,7 +6,7 @@ use hyper::StatusCode;
 use palisade_client::order::operators_needed;
 use palisade_client::tokens::{Role, Tokens};
 use palisade_client::{NEEDS_OPERATOR, RestorePoint, all_of};
-use palisade_core::config::Verb;
+use palisade_core::config::OrderKind;
 
 use super::Caller;
 use super::routes::{Disk, READ_TIMEOUT, Refusal, Shared};
@@ -14,7 +14,7 @@ use super::routes::{Disk, READ_TIMEOUT, Refusal, Shared};
 /// The caller as which the order is carried out. `is_given`: the caller does not only ask what the order would take away.
 pub(super) async fn by_tokens(
     secrets: Vec<String>,
-    verb: Verb,
+    verb: OrderKind,
     at: Option<&RestorePoint>,
     is_given: bool,
     caller: Caller,
@@ -25,7 +25,7 @@ pub(super) async fn by_tokens(
         shared.peers.membership().ok_or_else(|| unavailable("the agent is starting".to_owned()))?;
     let needed = membership
         .cluster
-        .orders
+        .signed_orders
         .as_ref()
         .filter(|_| is_given)
         .map_or(1, |orders| operators_needed(orders, verb, at));
@@ -49,7 +49,7 @@ pub(super) async fn read_tokens(shared: &Shared) -> Result<Tokens, Refusal> {
 pub(super) fn operators(
     tokens: &Tokens,
     secrets: &[String],
-    verb: Verb,
+    verb: OrderKind,
     needed: usize,
     now: SystemTime,
 ) -> Result<String, Refusal> {
@@ -101,25 +101,25 @@ mod tests {
         ];
         let (tokens, now) = (Tokens { tokens }, palisade_os::time::from_unix_seconds(100));
         for (secrets, verb, needed, expected) in [
-            (&["anna"][..], Verb::Fence, 1, Ok("anna")),
-            (&[" AN-NA\r\n"], Verb::Fence, 1, Ok("anna")),
-            (&["anna", "bert"], Verb::Fence, 2, Ok("anna and bert")),
-            (&["anna"], Verb::Fence, 2, Err(428)),
-            (&["anna", "Anna"], Verb::Fence, 2, Err(428)),
-            (&["anna", "viewer"], Verb::Fence, 1, Err(403)),
-            (&["anna", "stranger"], Verb::Fence, 1, Err(403)),
-            (&["driller"], Verb::DrillHost, 1, Ok("driller")),
-            (&["driller"], Verb::Fence, 1, Err(403)),
-            (&["driller"], Verb::PlanRun, 1, Err(403)),
-            (&["anna"], Verb::Exempt, 1, Err(403)),
-            (&["anna"], Verb::Move, 1, Ok("anna")),
-            (&["old"], Verb::Fence, 1, Err(403)),
-            (&[&*hash("anna")], Verb::Fence, 1, Err(403)),
-            (&["anna", "bert"], Verb::Confirm, 1, Err(403)),
-            (&["admin"], Verb::Confirm, 1, Ok("admin")),
-            (&["admin"], Verb::Fence, 2, Err(428)),
-            (&["admin"], Verb::AcceptLoss, 1, Err(403)),
-            (&["anna", "bert"], Verb::AcceptLoss, 1, Err(403)),
+            (&["anna"][..], OrderKind::Fence, 1, Ok("anna")),
+            (&[" AN-NA\r\n"], OrderKind::Fence, 1, Ok("anna")),
+            (&["anna", "bert"], OrderKind::Fence, 2, Ok("anna and bert")),
+            (&["anna"], OrderKind::Fence, 2, Err(428)),
+            (&["anna", "Anna"], OrderKind::Fence, 2, Err(428)),
+            (&["anna", "viewer"], OrderKind::Fence, 1, Err(403)),
+            (&["anna", "stranger"], OrderKind::Fence, 1, Err(403)),
+            (&["driller"], OrderKind::DrillHost, 1, Ok("driller")),
+            (&["driller"], OrderKind::Fence, 1, Err(403)),
+            (&["driller"], OrderKind::PlanRun, 1, Err(403)),
+            (&["anna"], OrderKind::Exempt, 1, Err(403)),
+            (&["anna"], OrderKind::Move, 1, Ok("anna")),
+            (&["old"], OrderKind::Fence, 1, Err(403)),
+            (&[&*hash("anna")], OrderKind::Fence, 1, Err(403)),
+            (&["anna", "bert"], OrderKind::Confirm, 1, Err(403)),
+            (&["admin"], OrderKind::Confirm, 1, Ok("admin")),
+            (&["admin"], OrderKind::Fence, 2, Err(428)),
+            (&["admin"], OrderKind::AcceptLoss, 1, Err(403)),
+            (&["anna", "bert"], OrderKind::AcceptLoss, 1, Err(403)),
         ] {
             let secrets: Vec<String> = secrets.iter().map(|secret| (*secret).to_owned()).collect();
             let found = operators(&tokens, &secrets, verb, needed, now);

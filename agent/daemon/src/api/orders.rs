@@ -6,7 +6,7 @@ use hyper::{Request, StatusCode};
 use palisade_client::order::{Wanted, one_line};
 use palisade_client::routes::ConfirmOptions;
 use palisade_client::{LOSSES, Losses, OrderBody};
-use palisade_core::config::Verb;
+use palisade_core::config::OrderKind;
 use palisade_core::record::{Operator, Subject};
 use palisade_proto::Time;
 use serde::Deserialize;
@@ -38,7 +38,7 @@ fn code(outcome: &Outcome) -> StatusCode {
 /// `at`: the other host that the caller wants to carry out the order.
 pub(super) async fn order(
     request: Request<AnyBody>,
-    verb: Verb,
+    verb: OrderKind,
     asks_losses: bool,
     by: Caller,
     at: Option<String>,
@@ -63,7 +63,7 @@ pub(super) async fn order(
 
 /// Carries out the order of a caller that may give it.
 pub(super) async fn carry_out(
-    verb: Verb,
+    verb: OrderKind,
     body: OrderBody,
     asks_losses: bool,
     by: Caller,
@@ -76,7 +76,7 @@ pub(super) async fn carry_out(
     let bytes = serde_json::to_vec(&body).map_err(|error| bad(error.to_string()))?;
     let OrderBody { host: name, reason, to, length_ms, at: point, question, statement, signature, tokens: _ } =
         body;
-    if verb != Verb::Confirm && (statement.is_some() || signature.is_some()) {
+    if verb != OrderKind::Confirm && (statement.is_some() || signature.is_some()) {
         return Err(bad("`statement` and `signature` are only allowed with /v1/confirm".to_owned()));
     }
     let wanted = Wanted { verb, name, to, length_ms, at: point, question, reason }.checked().map_err(bad)?;
@@ -102,7 +102,7 @@ pub(super) async fn carry_out(
     // Both the host that passes a confirmation on and the host that carries it out read the power. Either may run version 0.5.0, which
     // does not read it, or may be unable to reach a device.
     let mut power = PowerCheck::default();
-    if verb == Verb::Confirm && !asks_losses {
+    if verb == OrderKind::Confirm && !asks_losses {
         let limit =
             if executor.is_some() { power::READ_TIMEOUT_BEFORE_FORWARDING } else { power::READ_TIMEOUT };
         power = check_power(&wanted.name, &confirm, limit, &by, shared).await?;
@@ -119,7 +119,8 @@ pub(super) async fn carry_out(
         return forward::order(&host, path, by, &bytes, shared).await;
     }
     if asks_losses {
-        let takes_hosts = [Verb::Drain, Verb::SiteAway, Verb::MaintenanceOn, Verb::Fence].contains(&verb);
+        let takes_hosts = [OrderKind::Drain, OrderKind::SiteAway, OrderKind::MaintenanceOn, OrderKind::Fence]
+            .contains(&verb);
         let reports = if takes_hosts { forecast::reports(shared).await? } else { Vec::new() };
         let unprotected = forecast::unprotected_losses(verb, &wanted.name, &reports);
         let (reply, answer) = oneshot::channel();
@@ -130,7 +131,7 @@ pub(super) async fn carry_out(
     let (reply, answer) = oneshot::channel();
     let stated = statement.map(|text| Stated { text, signature });
     let given = by.from.as_ref().map_or_else(|| Time(boottime_ms()), |from| from.since);
-    if matches!(verb, Verb::Move | Verb::MoveOrRestart)
+    if matches!(verb, OrderKind::Move | OrderKind::MoveOrRestart)
         && let Some(outcome) = retry::before_move(&wanted, &by, given, shared).await?
     {
         return Ok(json(code(&outcome), &outcome));

@@ -220,7 +220,7 @@ async fn try_connect(port: SocketAddr) -> Result<(), String> {
 fn is_on_link(port: SocketAddr, cluster: &Cluster) -> bool {
     let Ok(source) = source_address(port) else { return false };
     cluster.workloads.iter().flat_map(|workload| &workload.parts).any(|part| {
-        matches!(&part.kind, PartKind::Address(address) if address.ip == port.ip() && share_prefix(address.ip, source, address.prefix))
+        matches!(&part.kind, PartKind::Address(address) if address.ip == port.ip() && share_prefix(address.ip, source, address.prefix_len))
     })
 }
 

@@ -102,7 +102,7 @@ pub(super) async fn read(
     let status = routes::status(shared).await?;
     let mut pending = Vec::new();
     for (id, device) in (0u16..).map(DeviceId).zip(&here.cluster.devices) {
-        let Some(host) = here.cluster.host(device.fences) else { continue };
+        let Some(host) = here.cluster.host(device.target_host) else { continue };
         if device.effect != FenceEffect::Power || host.id == here.me || !names.contains(&host.name) {
             continue;
         }
@@ -112,7 +112,7 @@ pub(super) async fn read(
             read_by: None,
             power: DeviceReading::Unknown,
         };
-        if !here.cluster.reaches(here.me, device) {
+        if !here.cluster.can_reach_device(here.me, device) {
             let Some(reader) = reader_at_site(&here.cluster, &status, host.id) else { continue };
             reading.read_by = Some(reader.name.clone());
         }
@@ -152,7 +152,7 @@ pub(super) async fn read(
 fn reader_at_site<'a>(cluster: &'a Cluster, status: &Status, silent: HostId) -> Option<&'a Host> {
     cluster.hosts.iter().find(|host| {
         host.id != silent
-            && cluster.reaches_power(host.id, silent)
+            && cluster.can_reach_power_devices(host.id, silent)
             && status.host_named(&host.name).is_some_and(|known| known.is_heard())
     })
 }

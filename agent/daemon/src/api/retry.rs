@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use palisade_client::order::Wanted;
 use palisade_client::retry::refuses_only_for_failures;
-use palisade_core::config::Verb;
+use palisade_core::config::OrderKind;
 use palisade_core::status::{LocalState, WorkloadStatus};
 use palisade_proto::Time;
 use tokio::sync::oneshot;
@@ -49,7 +49,7 @@ pub(super) async fn before_move(
     }
 
     let reason = format!("try again on {target}, for a move");
-    let start = Wanted { verb: Verb::Start, to: String::new(), reason, ..wanted.clone() };
+    let start = Wanted { verb: OrderKind::Start, to: String::new(), reason, ..wanted.clone() };
     let (reply, answer) = oneshot::channel();
     let order =
         Order { wanted: start, stated: None, power: PowerCheck::default(), by: by.clone(), given, reply };

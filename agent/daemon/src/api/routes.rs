@@ -21,7 +21,7 @@ use palisade_client::routes::{
     ConfirmOptions, HISTORY, LAST_RUN, MARKS, RECORDS, RELOAD, SAVING, STATUS, VERDICT, WHY,
 };
 use palisade_client::{LACKS, LOSSES, OUTLOOK, PREDICTION, unprotected};
-use palisade_core::config::Verb;
+use palisade_core::config::OrderKind;
 use palisade_core::status::{CheckState, Departure, LocalState, Status};
 use palisade_journal::NAMES_MAX;
 use palisade_journal::incident::story::Story;
@@ -192,7 +192,7 @@ async fn answer(request: Request<AnyBody>, caller: Caller, shared: &Shared) -> R
     let path = request.uri().path().to_owned();
     let (ordered, asks_losses) =
         path.strip_suffix(LOSSES).map_or((path.as_str(), false), |ordered| (ordered, true));
-    let verb = Verb::ALL.iter().copied().find(|verb| verb.path == ordered);
+    let verb = OrderKind::ALL.iter().copied().find(|verb| verb.path == ordered);
     let note = path.strip_prefix(NOTES).and_then(|rest| rest.strip_prefix('/'));
     let is_between_hosts = BETWEEN_HOSTS.contains(&path.as_str()) || note.is_some();
     let allowed = match path.as_str() {
@@ -221,7 +221,7 @@ async fn answer(request: Request<AnyBody>, caller: Caller, shared: &Shared) -> R
     let at = query.as_ref().ok().and_then(|query| query.at.clone());
     let at = at.filter(|host| caller.from.is_none() && !shared.peers.is_me(host));
     if let Some(verb) = verb {
-        let at = at.filter(|_| [Verb::Exempt, Verb::EndExempt].contains(&verb));
+        let at = at.filter(|_| [OrderKind::Exempt, OrderKind::EndExempt].contains(&verb));
         let confirm = query
             .map(|query| ConfirmOptions { even_if_on: query.even_if_on, along_with: query.names })
             .unwrap_or_default();

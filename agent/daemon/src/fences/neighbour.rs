@@ -34,7 +34,7 @@ pub(crate) async fn ask(
 /// SAFE-4: it names the host too, because the other agent may have read another configuration since.
 pub(crate) fn path(cluster: &Cluster, device: DeviceId) -> Option<String> {
     let device = cluster.devices.get(usize::from(device.0))?;
-    Some(format!("{POWER}?host={}&names={}", cluster.host(device.fences)?.name, device.name))
+    Some(format!("{POWER}?host={}&names={}", cluster.host(device.target_host)?.name, device.name))
 }
 
 /// The answer to such a request. `None`: this host has no such device, or is busy.
@@ -47,7 +47,7 @@ pub(crate) async fn answer(
     let host = cluster.host_named(host)?.id;
     let mut devices = (0u16..).map(DeviceId).zip(&cluster.devices);
     let (device, settings) = devices.find(|(_, one)| one.name == name && one.effect == FenceEffect::Power)?;
-    let warrant = Warrant::from(Instant::now() + Duration::from_millis(settings.deadline.0));
+    let warrant = Warrant::from(Instant::now() + Duration::from_millis(settings.answer_timeout.0));
     let (reply, answer) = oneshot::channel();
     work.upgrade()?.try_send(Work::ReadForPeer { device, host, warrant, reply }).ok()?;
     answer.await.ok()

@@ -10,7 +10,7 @@ use ipmi_rs_core::connection::{Message, NetFn};
 use palisade_ladder::DeviceIdentity;
 
 use super::Health;
-use super::sampler::{Duration, Instant, Look, ProbeContext, Sample, probe};
+use super::sampler::{Duration, Instant, Look, ProbeContext, ProbeSample, probe};
 
 pub use account::{USER, make as make_account};
 pub use device::{Device, Error};
@@ -24,11 +24,14 @@ const GET_SYSTEM_GUID: u8 = 0x37;
 const GUID_LIMIT: Duration = Duration::from_secs(1);
 
 impl Look for probe::Bmc {
-    async fn look(&self, context: &mut ProbeContext, timeout: Duration) -> Sample {
+    async fn look(&self, context: &mut ProbeContext, timeout: Duration) -> ProbeSample {
         let found = || context.parts.findings().of_bmc(Health::now());
         // After the agent's start, the first reading is under way.
         drop(tokio::time::timeout(timeout, context.parts.alarms().wait_for(|_| found().is_some())).await);
-        found().map_or_else(|| Sample::Untaken("the BMC has not been read yet".to_owned()), Sample::Bmc)
+        found().map_or_else(
+            || ProbeSample::NotMeasurable("the BMC has not been read yet".to_owned()),
+            ProbeSample::Bmc,
+        )
     }
 }
 

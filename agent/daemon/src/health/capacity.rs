@@ -5,25 +5,25 @@ use std::path::{Path, PathBuf};
 
 use nix::sys::statvfs::statvfs;
 use palisade_client::inventory::Used;
-use palisade_core::health::Capacity;
+use palisade_core::health::CapacitySample;
 use palisade_os::file;
 use sysinfo::{Components, MemoryRefreshKind, System};
 
-use super::sampler::{Duration, Look, ProbeContext, Sample, probe};
+use super::sampler::{Duration, Look, ProbeContext, ProbeSample, probe};
 
 const PRESSURES: [&str; 3] = ["cpu", "memory", "io"];
 /// The most sensors that are told of (SAFE-12): a large board has some fifty.
 const SENSORS_MAX: usize = 64;
 
 impl Look for probe::Capacity {
-    async fn look(&self, context: &mut ProbeContext, timeout: Duration) -> Sample {
+    async fn look(&self, context: &mut ProbeContext, timeout: Duration) -> ProbeSample {
         let disks = self.disks.clone();
-        context.guard.look(timeout, move || Sample::Capacity(look(&disks))).await
+        context.guard.look(timeout, move || ProbeSample::Capacity(look(&disks))).await
     }
 }
 
 /// Reads it all. May never return: a dead NFS server holds whoever asks for the room on it.
-fn look(disks: &[PathBuf]) -> Capacity {
+fn look(disks: &[PathBuf]) -> CapacitySample {
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     // The cast saturates.
     let load = System::load_average().ok().map(|load| (load.one * 1000.0 / cores as f64) as u32);
@@ -32,7 +32,7 @@ fn look(disks: &[PathBuf]) -> Capacity {
         Some(((*what).to_owned(), pressure(&text)?))
     });
     let disks = disks.iter().filter_map(|disk| Some((disk.display().to_string(), taken(disk)?)));
-    Capacity {
+    CapacitySample {
         load_permille: load,
         memory_permille: memory().and_then(|Used { used, total }| permille(used, total)),
         pressure_permille: pressure.collect(),

@@ -2,19 +2,19 @@
 
 use nix::libc;
 
-use super::sampler::{Duration, Look, ProbeContext, Sample, probe};
+use super::sampler::{Duration, Look, ProbeContext, ProbeSample, probe};
 
 impl Look for probe::Clock {
-    async fn look(&self, _: &mut ProbeContext, _: Duration) -> Sample {
+    async fn look(&self, _: &mut ProbeContext, _: Duration) -> ProbeSample {
         // SAFETY: a `timex` of zeros asks and sets nothing; it lives over the call.
         let (state, timex) = unsafe {
             let mut timex: libc::timex = std::mem::zeroed();
             (libc::adjtimex(&raw mut timex), timex)
         };
         if state < 0 {
-            return Sample::Untaken(format!("adjtimex: {}", std::io::Error::last_os_error()));
+            return ProbeSample::NotMeasurable(format!("adjtimex: {}", std::io::Error::last_os_error()));
         }
         let synchronised = state != libc::TIME_ERROR && timex.status & libc::STA_UNSYNC == 0;
-        Sample::Clock { synchronised, error_us: u64::try_from(timex.maxerror).unwrap_or(u64::MAX) }
+        ProbeSample::Clock { synchronised, max_error_us: u64::try_from(timex.maxerror).unwrap_or(u64::MAX) }
     }
 }

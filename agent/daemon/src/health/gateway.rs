@@ -3,11 +3,11 @@
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use super::sampler::{Duration, Look, ProbeContext, Sample, first_line, probe};
+use super::sampler::{Duration, Look, ProbeContext, ProbeSample, first_line, probe};
 
 impl Look for probe::Gateway {
     /// The echo of `ping` (iputils): 0, one came; 1, none; 2, it could not ask.
-    async fn look(&self, context: &mut ProbeContext, timeout: Duration) -> Sample {
+    async fn look(&self, context: &mut ProbeContext, timeout: Duration) -> ProbeSample {
         let address = self.address;
         // No way there is as good a no as no echo; `ping` calls both that and its own troubles 2.
         if let Err(error) = has_way(address)
@@ -20,7 +20,7 @@ impl Look for probe::Gateway {
                     | ErrorKind::AddrNotAvailable
             )
         {
-            return Sample::Refused(format!("{address}: {error}"));
+            return ProbeSample::Refused(format!("{address}: {error}"));
         }
         // In whole seconds, and gone by itself before it would be killed wherever the time-out allows.
         let wait = timeout.as_secs().saturating_sub(1).max(1).to_string();
@@ -31,10 +31,10 @@ impl Look for probe::Gateway {
             Err(sample) => return sample,
         };
         match ended.status.code() {
-            Some(0) => Sample::Answered { took_us },
-            Some(1) => Sample::Refused(format!("{address}: no answer to ping")),
+            Some(0) => ProbeSample::Answered { took_us },
+            Some(1) => ProbeSample::Refused(format!("{address}: no answer to ping")),
             Some(_) | None => {
-                Sample::Untaken(format!("ping: {}: {}", ended.how(), first_line(&ended.output)))
+                ProbeSample::NotMeasurable(format!("ping: {}: {}", ended.how(), first_line(&ended.output)))
             }
         }
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use palisade_core::health::Sample;
+use palisade_core::health::ProbeSample;
 use palisade_os::time::ms;
 use tokio::sync::{Mutex, OwnedMutexGuard, oneshot};
 
@@ -36,7 +36,7 @@ impl Drop for Turn {
 impl Guard {
     /// The turn to look; or for how long an earlier look hangs. One that is still within its `timeout` is waited for: a reload
     /// finds it under way.
-    pub(crate) async fn turn(&self, timeout: Duration) -> Result<Turn, Sample> {
+    pub(crate) async fn turn(&self, timeout: Duration) -> Result<Turn, ProbeSample> {
         let for_ms = || match self.since.load(Ordering::Acquire) {
             0 => 0,
             since => boottime_ms().saturating_sub(since),
@@ -47,7 +47,7 @@ impl Guard {
                 self.since.store(boottime_ms().max(1), Ordering::Release);
                 Ok(Turn { since: self.since.clone(), _turn: turn })
             }
-            Err(_) => Err(Sample::Hung { for_ms: for_ms() }),
+            Err(_) => Err(ProbeSample::Hung { duration_ms: for_ms() }),
         }
     }
 
@@ -55,8 +55,8 @@ impl Guard {
     pub(crate) async fn look(
         &self,
         timeout: Duration,
-        work: impl FnOnce() -> Sample + Send + 'static,
-    ) -> Sample {
+        work: impl FnOnce() -> ProbeSample + Send + 'static,
+    ) -> ProbeSample {
         self.run(timeout, work).await.unwrap_or_else(|failure| failure)
     }
 
@@ -65,7 +65,7 @@ impl Guard {
         &self,
         timeout: Duration,
         work: impl FnOnce() -> T + Send + 'static,
-    ) -> Result<T, Sample> {
+    ) -> Result<T, ProbeSample> {
         let turn = self.turn(timeout).await?;
         let (answer, answered) = oneshot::channel();
         let work = move || {
@@ -76,12 +76,12 @@ impl Guard {
         };
         let builder = std::thread::Builder::new().name("palisade-look".into()).stack_size(THREAD_STACK_BYTES);
         if let Err(error) = builder.spawn(work) {
-            return Err(Sample::Untaken(format!("cannot start a thread for the check: {error}")));
+            return Err(ProbeSample::NotMeasurable(format!("cannot start a thread for the check: {error}")));
         }
         match tokio::time::timeout(timeout, answered).await {
             Ok(Ok(result)) => Ok(result),
-            Ok(Err(_)) => Err(Sample::Untaken("the check ended without a result".to_owned())),
-            Err(_) => Err(Sample::Hung { for_ms: ms(timeout) }),
+            Ok(Err(_)) => Err(ProbeSample::NotMeasurable("the check ended without a result".to_owned())),
+            Err(_) => Err(ProbeSample::Hung { duration_ms: ms(timeout) }),
         }
     }
 }
@@ -101,19 +101,19 @@ mod tests {
             let short = Duration::from_millis(20);
             let first = guard.look(short, move || {
                 let _ = hangs.recv();
-                Sample::Processes(1)
+                ProbeSample::ProcessCount(1)
             });
-            assert_eq!(first.await, Sample::Hung { for_ms: 20 });
+            assert_eq!(first.await, ProbeSample::Hung { duration_ms: 20 });
             for _ in 0..3 {
                 let next = guard.look(short, || panic!("a second thread was made")).await;
-                assert!(matches!(next, Sample::Hung { .. }), "{next:?}");
+                assert!(matches!(next, ProbeSample::Hung { .. }), "{next:?}");
             }
             let_go.send(()).unwrap();
             while guard.since.load(Ordering::Acquire) != 0 {
                 tokio::task::yield_now().await;
             }
-            let after = guard.look(Duration::from_secs(20), || Sample::Processes(2)).await;
-            assert_eq!(after, Sample::Processes(2));
+            let after = guard.look(Duration::from_secs(20), || ProbeSample::ProcessCount(2)).await;
+            assert_eq!(after, ProbeSample::ProcessCount(2));
         });
     }
 }

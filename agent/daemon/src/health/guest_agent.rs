@@ -6,7 +6,7 @@
 use palisade_libvirt::{DomainRef, LIST_ALL_ARGS, SYSTEM_URI};
 
 use super::libvirt::virsh;
-use super::sampler::{Duration, Look, ProbeContext, Sample, probe};
+use super::sampler::{Duration, Look, ProbeContext, ProbeSample, probe};
 
 /// libvirt first waits up to 5 s for the guest agent to synchronise, whatever the time-out of the command is.
 const LIBVIRT_NEEDS: Duration = Duration::from_secs(6);
@@ -14,9 +14,11 @@ const LIBVIRT_NEEDS: Duration = Duration::from_secs(6);
 const SILENT: [&str; 2] = ["Guest agent not available for now", "Guest agent didn't respond"];
 
 impl Look for probe::GuestAgent {
-    async fn look(&self, context: &mut ProbeContext, timeout: Duration) -> Sample {
+    async fn look(&self, context: &mut ProbeContext, timeout: Duration) -> ProbeSample {
         let Some(name) = context.guest.clone() else {
-            return Sample::Untaken("`guest_agent` can only be the `check` of a workload".to_owned());
+            return ProbeSample::NotMeasurable(
+                "`guest_agent` can only be the `check` of a workload".to_owned(),
+            );
         };
         let mut domain = DomainRef::by_plain_name(&name);
         if domain.is_none() {
@@ -24,21 +26,21 @@ impl Look for probe::GuestAgent {
             domain = all.and_then(|(all, _)| DomainRef::find_in_list(&all.output, &name));
         }
         let Some(domain) = domain else {
-            return Sample::Untaken("libvirt does not list the guest".to_owned());
+            return ProbeSample::NotMeasurable("libvirt does not list the guest".to_owned());
         };
         let seconds = timeout.as_secs().max(1).to_string();
         let ping = ["qemu-agent-command", "--timeout", &seconds, "--cmd", r#"{"execute":"guest-ping"}"#];
         let ping = virsh(SYSTEM_URI, &domain.command_args(&ping));
         match context.ended(&ping, timeout + LIBVIRT_NEEDS).await {
-            Ok((ended, took_us)) if ended.status.success() => Sample::Answered { took_us },
+            Ok((ended, took_us)) if ended.status.success() => ProbeSample::Answered { took_us },
             Ok((ended, _)) if SILENT.iter().any(|words| ended.output.contains(words)) => {
-                Sample::Refused("the guest agent does not answer".to_owned())
+                ProbeSample::Refused("the guest agent does not answer".to_owned())
             }
-            Ok((ended, _)) => Sample::Untaken(format!(
+            Ok((ended, _)) => ProbeSample::NotMeasurable(format!(
                 "{}. The guest needs the package qemu-guest-agent, and the channel org.qemu.guest_agent.0",
                 palisade_libvirt::extract_errors(&ended.output)
             )),
-            Err(_) => Sample::Untaken("libvirt does not answer".to_owned()),
+            Err(_) => ProbeSample::NotMeasurable("libvirt does not answer".to_owned()),
         }
     }
 }

@@ -11,7 +11,7 @@ use palisade_devices::unverified;
 use palisade_os::sync::lock;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-use super::sampler::{Duration, Instant, Look, ProbeContext, Sample, micros, probe};
+use super::sampler::{Duration, Instant, Look, ProbeContext, ProbeSample, micros, probe};
 
 /// Room for `HTTP/1.1 200`, with which every response begins (RFC 9112, 4).
 const STATUS_LINE: usize = 12;
@@ -24,19 +24,21 @@ const ADDRESSES_MAX: usize = 4;
 pub(super) type Addresses = Arc<Mutex<Vec<SocketAddr>>>;
 
 impl Look for probe::Http {
-    async fn look(&self, context: &mut ProbeContext, timeout: Duration) -> Sample {
+    async fn look(&self, context: &mut ProbeContext, timeout: Duration) -> ProbeSample {
         let (name, addresses) = match &self.server {
             HttpServer::Address(address) => (address.ip().to_string(), vec![*address]),
             HttpServer::Name(name, port) => match resolve(name, *port, context, timeout).await {
                 Ok(addresses) => (name.clone(), addresses),
-                Err(why) => return Sample::Untaken(format!("the name {name} cannot be resolved: {why}")),
+                Err(why) => {
+                    return ProbeSample::NotMeasurable(format!("the name {name} cannot be resolved: {why}"));
+                }
             },
         };
         let (server, begin) = (&self.server, Instant::now());
         match tokio::time::timeout(timeout, ask(self, &name, &addresses, context, timeout)).await {
-            Ok(Ok(status)) => Sample::Http { status, took_us: micros(begin.elapsed()) },
-            Ok(Err(why)) => Sample::Refused(format!("{server}: {why}")),
-            Err(_) => Sample::Refused(format!("{server}: no answer within {} ms", timeout.as_millis())),
+            Ok(Ok(status)) => ProbeSample::Http { status, took_us: micros(begin.elapsed()) },
+            Ok(Err(why)) => ProbeSample::Refused(format!("{server}: {why}")),
+            Err(_) => ProbeSample::Refused(format!("{server}: no answer within {} ms", timeout.as_millis())),
         }
     }
 }
@@ -52,12 +54,13 @@ async fn resolve(
     let lookup = move || match (name, port).to_socket_addrs() {
         Ok(found) => {
             *lock(&addresses) = found.take(ADDRESSES_MAX).collect();
-            Sample::Answered { took_us: 0 }
+            ProbeSample::Answered { took_us: 0 }
         }
-        Err(error) => Sample::Untaken(error.to_string()),
+        Err(error) => ProbeSample::NotMeasurable(error.to_string()),
     };
     let looked = context.guard.look(if known().is_empty() { timeout } else { QUICK_LOOKUP }, lookup).await;
-    let why = if let Sample::Untaken(why) = looked { why } else { "no name server answers".to_owned() };
+    let why =
+        if let ProbeSample::NotMeasurable(why) = looked { why } else { "no name server answers".to_owned() };
     Some(known()).filter(|addresses| !addresses.is_empty()).ok_or(why)
 }
 

@@ -1,9 +1,9 @@
 //! A hypervisor, by its own tool: a look takes no connection that another program needs.
 
-use super::sampler::{Duration, Look, ProbeContext, Sample, probe};
+use super::sampler::{Duration, Look, ProbeContext, ProbeSample, probe};
 
 impl Look for probe::Libvirt {
-    async fn look(&self, context: &mut ProbeContext, timeout: Duration) -> Sample {
+    async fn look(&self, context: &mut ProbeContext, timeout: Duration) -> ProbeSample {
         context.program(&virsh(&self.uri, &["list", "--name"]), timeout).await
     }
 }

@@ -33,7 +33,7 @@ use palisade_core::Input;
 use palisade_core::action::StorageHealth;
 use palisade_core::config::job::JobStatus;
 use palisade_core::config::{Cluster, Probe, ProbeId, ProbeKind};
-use palisade_core::health::{Board, LevelReport, Sample, Verdict};
+use palisade_core::health::{Board, LevelReport, ProbeSample, ProbeVerdict};
 use palisade_os::sync::lock;
 use palisade_proto::message::HealthClass;
 use palisade_proto::{HostId, Time};
@@ -96,8 +96,8 @@ impl Health {
             }
             for level in levels.iter_mut().filter(|level| level.level == of_check) {
                 // Most hosts lack the means for some check, which does not make the whole level unknown.
-                if report.verdict == Verdict::Failed
-                    || (report.verdict == Verdict::Degraded && level.verdict != Verdict::Failed)
+                if report.verdict == ProbeVerdict::Failed
+                    || (report.verdict == ProbeVerdict::Degraded && level.verdict != ProbeVerdict::Failed)
                 {
                     level.verdict = report.verdict;
                 }
@@ -138,13 +138,13 @@ pub(crate) async fn run(
         guards.retain(|id, _| cluster.probe(*id).is_some());
         jobs.send_replace(Jobs::new());
         let host = cluster.host(me).map_or("", |host| &host.name).to_owned();
-        health.parts.configure(host.clone(), cluster.host_checks.drains);
+        health.parts.configure(host.clone(), cluster.host_checks.drains_failing_host);
         let arranged = std::mem::take(&mut *health.board()).arranged(&cluster, me);
         *health.board() = arranged;
         let (samples, mut sampled) = mpsc::channel(SAMPLES_MAX);
         // The tasks end when this is dropped. A measurement that is under way goes on to its end or its time-out.
         let mut tasks = JoinSet::new();
-        for probe in cluster.probes.iter().filter(|probe| probe.is_on(me)) {
+        for probe in cluster.probes.iter().filter(|probe| probe.runs_on(me)) {
             // A measurement that hangs keeps its guard, also over a reload. So the same probe does not hang twice.
             let guard = guards.entry(probe.id).or_default().clone();
             let mut context = ProbeContext::new(guard, host.clone(), health.parts.clone(), requests.clone());
@@ -217,9 +217,9 @@ async fn watch(
     wait: Duration,
     mut context: ProbeContext,
     health: Health,
-    samples: mpsc::Sender<(ProbeId, Sample)>,
+    samples: mpsc::Sender<(ProbeId, ProbeSample)>,
 ) {
-    let every = Duration::from_millis(probe.every.0);
+    let every = Duration::from_millis(probe.interval.0);
     sleep(wait.min(every)).await;
     let mut soon = interval(every.min(SOON));
     soon.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -227,7 +227,7 @@ async fn watch(
     later.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut no_means = false;
     loop {
-        let unknown = health.board().verdict(probe.id).is_none_or(|verdict| verdict == Verdict::Unknown);
+        let unknown = health.board().verdict(probe.id).is_none_or(|verdict| verdict == ProbeVerdict::Unknown);
         if unknown && !no_means {
             soon.tick().await;
             later.reset();
@@ -235,7 +235,7 @@ async fn watch(
             later.tick().await;
         }
         let sample = context.look(&probe).await;
-        no_means = probe.has_no_means(&sample);
+        no_means = probe.is_unavailable(&sample);
         if samples.send((probe.id, sample)).await.is_err() {
             return;
         }
@@ -251,7 +251,7 @@ fn storage_of(cluster: &Cluster, id: ProbeId) -> Option<usize> {
 /// A host whose gateway does not answer and whose disk fills up.
 #[cfg(test)]
 pub(crate) fn example() -> Health {
-    use palisade_core::health::Capacity;
+    use palisade_core::health::CapacitySample;
 
     let text = "[cluster]\nname = \"edge-a\"\nkeys = [ { id = 1, file = \"/k\" } ]\n\
         [[host]]\nid = 0\nname = \"a\"\nmachine = \"00000001-0000-0000-0000-000000000001\"\nlinks = [\"127.0.0.1:1\"]\n\
@@ -264,18 +264,19 @@ pub(crate) fn example() -> Health {
     *health.board() = arranged;
     for minute in 0..60u32 {
         let at = Time(u64::from(minute) * 60_000);
-        let take = |name: &str, sample: &Sample| health.board().take(ProbeId::of(name), sample, at);
+        let take =
+            |name: &str, sample: &ProbeSample| health.board().take(ProbeId::from_name(name), sample, at);
         let busy = if minute == 59 { 900 } else { 200 };
         take(
             "capacity",
-            &Sample::Capacity(Capacity {
+            &ProbeSample::Capacity(CapacitySample {
                 load_permille: Some(busy),
                 disk_permille: [("/var".to_owned(), 800 + minute)].into(),
-                ..Capacity::default()
+                ..CapacitySample::default()
             }),
         );
-        take("page", &Sample::Http { status: 200, took_us: 3_000 });
-        take("gateway", &Sample::Refused("10.0.0.1: no answer to ping".to_owned()));
+        take("page", &ProbeSample::Http { status: 200, took_us: 3_000 });
+        take("gateway", &ProbeSample::Refused("10.0.0.1: no answer to ping".to_owned()));
     }
     health
 }

@@ -59,7 +59,7 @@ impl StorageMount {
         let users: Vec<&Workload> = cluster
             .workloads
             .iter()
-            .filter(|workload| workload.storage.iter().any(|used| used == name))
+            .filter(|workload| workload.required_storages.iter().any(|used| used == name))
             .collect();
         let earlier = users.iter().flat_map(|user| &user.start_after).filter_map(|id| cluster.workload(*id));
         let possible_mounters = users
@@ -173,7 +173,10 @@ impl StorageMount {
 
 /// Whether the part runs programs of the operator on the host, which could mount anything.
 fn may_mount(part: &Part) -> bool {
-    matches!(part.kind, PartKind::Systemd(_) | PartKind::Ocf(_) | PartKind::Command(_) | PartKind::OwnCopy(_))
+    matches!(
+        part.kind,
+        PartKind::Systemd(_) | PartKind::Ocf(_) | PartKind::Command(_) | PartKind::CustomReplica(_)
+    )
 }
 
 fn mounts_on(part: &Part, directory: &Path) -> bool {

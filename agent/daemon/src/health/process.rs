@@ -3,15 +3,16 @@
 use palisade_os::file::ReadError;
 use palisade_os::host::{self, process_file};
 
-use super::sampler::{Duration, Look, ProbeContext, Sample, probe};
+use super::sampler::{Duration, Look, ProbeContext, ProbeSample, probe};
 
 impl Look for probe::Process {
-    async fn look(&self, context: &mut ProbeContext, timeout: Duration) -> Sample {
+    async fn look(&self, context: &mut ProbeContext, timeout: Duration) -> ProbeSample {
         let name = self.name.clone();
         context
             .guard
             .look(timeout, move || {
-                count(&name).map_or_else(|error| Sample::Untaken(error.into()), Sample::Processes)
+                count(&name)
+                    .map_or_else(|error| ProbeSample::NotMeasurable(error.into()), ProbeSample::ProcessCount)
             })
             .await
     }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use palisade_client::health::{CheckResult, FOLDER, Group, Item, MeasureKind, Round, State};
-use palisade_core::config::{Cluster, HostChecks, Level};
+use palisade_core::config::{Cluster, HostCheckSettings, ProbeLevel};
 use palisade_os::time::ms;
 use palisade_proto::{HostId, Time};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
@@ -73,7 +73,7 @@ pub(super) async fn run(
 /// One round.
 struct Taker {
     health: Health,
-    settings: HostChecks,
+    settings: HostCheckSettings,
     round: Round,
     begun: Time,
 }
@@ -92,7 +92,7 @@ impl Taker {
         let items = started.as_ref().err().map(item).into_iter().collect();
         self.take(CheckResult {
             check: ROUNDS.to_owned(),
-            level: Level::L1,
+            level: ProbeLevel::Liveness,
             every_ms: self.round.every_ms,
             is_complete: true,
             items,

@@ -20,7 +20,7 @@ use crate::workload::process::{self, Ended, Output, Program, RunError};
 
 // The types that every measurement uses.
 pub(super) use palisade_core::config::probe;
-pub(super) use palisade_core::health::Sample;
+pub(super) use palisade_core::health::ProbeSample;
 pub(super) use std::time::{Duration, Instant};
 
 /// Of what a program says, so much stands in a verdict.
@@ -29,7 +29,7 @@ const SAID_MAX: usize = 200;
 /// How a kind of probe is looked at.
 pub(super) trait Look {
     /// Looks once; back within `timeout` and a moment.
-    async fn look(&self, context: &mut ProbeContext, timeout: Duration) -> Sample;
+    async fn look(&self, context: &mut ProbeContext, timeout: Duration) -> ProbeSample;
 }
 
 /// The data that the measurements of one probe share.
@@ -80,7 +80,7 @@ impl ProbeContext {
         socket.connect(to).await
     }
 
-    pub(crate) async fn look(&mut self, probe: &Probe) -> Sample {
+    pub(crate) async fn look(&mut self, probe: &Probe) -> ProbeSample {
         let timeout = Duration::from_millis(probe.timeout.0);
         with_probe!(&probe.kind, kind => kind.look(self, timeout).await)
     }
@@ -93,12 +93,12 @@ impl ProbeContext {
     }
 
     /// Runs a program, and says how it ended.
-    pub(super) async fn program(&self, argv: &[String], timeout: Duration) -> Sample {
+    pub(super) async fn program(&self, argv: &[String], timeout: Duration) -> ProbeSample {
         match self.ended(argv, timeout).await {
-            Ok((ended, took_us)) => Sample::Exit {
+            Ok((ended, took_us)) => ProbeSample::Exit {
                 code: ExitStatus::code(&ended.status),
                 took_us,
-                said: first_line(&ended.output),
+                first_line: first_line(&ended.output),
             },
             Err(sample) => sample,
         }
@@ -106,7 +106,11 @@ impl ProbeContext {
 
     /// Runs a program to its end; what else it came to. A reload does not cut it short, and one that not even SIGKILL ends keeps its
     /// turn: nothing runs beside it.
-    pub(super) async fn ended(&self, argv: &[String], timeout: Duration) -> Result<(Ended, u64), Sample> {
+    pub(super) async fn ended(
+        &self,
+        argv: &[String],
+        timeout: Duration,
+    ) -> Result<(Ended, u64), ProbeSample> {
         let turn = self.guard.turn(timeout).await?;
         let argv = argv.to_vec();
         let (answer, answered) = oneshot::channel();
@@ -117,15 +121,17 @@ impl ProbeContext {
             let (told, hanging) = match process::run(program).await {
                 Ok(ended) => (Ok((ended, micros(begin.elapsed()))), None),
                 Err(error @ RunError::Spawn { .. }) => (
-                    Err(Sample::Untaken(format!("{error}. Check that the program's package is installed"))),
+                    Err(ProbeSample::NotMeasurable(format!(
+                        "{error}. Check that the program's package is installed"
+                    ))),
                     None,
                 ),
                 Err(RunError::TimedOut { hanging: Some(child), .. }) => {
                     let for_ms = ms(begin.elapsed());
-                    (Err(Sample::Hung { for_ms }), Some(child))
+                    (Err(ProbeSample::Hung { duration_ms: for_ms }), Some(child))
                 }
                 Err(error @ RunError::TimedOut { hanging: None, .. }) => {
-                    (Err(Sample::Refused(error.to_string())), None)
+                    (Err(ProbeSample::Refused(error.to_string())), None)
                 }
             };
             // Nobody waits any more after a reload.
@@ -136,7 +142,9 @@ impl ProbeContext {
             }
             drop(turn);
         });
-        answered.await.unwrap_or_else(|_| Err(Sample::Untaken("the check ended without a result".to_owned())))
+        answered.await.unwrap_or_else(|_| {
+            Err(ProbeSample::NotMeasurable("the check ended without a result".to_owned()))
+        })
     }
 }
 
@@ -156,7 +164,7 @@ pub(super) fn first_line(output: &str) -> String {
 mod tests {
     use nix::libc;
     use palisade_core::config::Cluster;
-    use palisade_core::health::Verdict;
+    use palisade_core::health::ProbeVerdict;
 
     use super::*;
     use crate::testing::{TempDir, run};
@@ -180,7 +188,7 @@ mod tests {
     }
 
     /// The measurement of a probe of this kind on this machine.
-    fn seen(kind: &str) -> Sample {
+    fn seen(kind: &str) -> ProbeSample {
         let cluster = cluster(kind);
         run(async { ProbeContext::default().look(&cluster.probes[0]).await })
     }
@@ -190,9 +198,9 @@ mod tests {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let kind = format!("kind = \"tcp\"\naddress = \"{address}\"");
-        assert!(matches!(seen(&kind), Sample::Answered { .. }));
+        assert!(matches!(seen(&kind), ProbeSample::Answered { .. }));
         drop(listener);
-        assert!(matches!(seen(&kind), Sample::Refused(why) if why.contains("refused")));
+        assert!(matches!(seen(&kind), ProbeSample::Refused(why) if why.contains("refused")));
     }
 
     #[test]
@@ -215,10 +223,12 @@ mod tests {
             }
         });
         let kind = format!("kind = \"http\"\nurl = \"http://{address}/ready?x=1\"");
-        assert!(matches!(seen(&kind), Sample::Http { status: 204, .. }));
-        assert!(matches!(seen(&kind), Sample::Http { status: 503, .. }));
-        assert!(matches!(seen(&kind), Sample::Refused(why) if why.contains("is not a valid HTTP response")));
-        assert!(matches!(seen(&kind), Sample::Refused(_)));
+        assert!(matches!(seen(&kind), ProbeSample::Http { status: 204, .. }));
+        assert!(matches!(seen(&kind), ProbeSample::Http { status: 503, .. }));
+        assert!(
+            matches!(seen(&kind), ProbeSample::Refused(why) if why.contains("is not a valid HTTP response"))
+        );
+        assert!(matches!(seen(&kind), ProbeSample::Refused(_)));
         server.join().unwrap();
     }
 
@@ -253,7 +263,11 @@ mod tests {
         assert!(
             matches!(
                 samples,
-                [Sample::Http { status: 200, .. }, Sample::Http { status: 200, .. }, Sample::Refused(_)]
+                [
+                    ProbeSample::Http { status: 200, .. },
+                    ProbeSample::Http { status: 200, .. },
+                    ProbeSample::Refused(_)
+                ]
             ),
             "{samples:?}"
         );
@@ -273,7 +287,7 @@ mod tests {
             [unknown, run(context.look(&cluster.probes[0]))]
         });
         let samples = alone.join().unwrap();
-        assert!(matches!(samples, [Sample::Untaken(_), Sample::Refused(_)]), "{samples:?}");
+        assert!(matches!(samples, [ProbeSample::NotMeasurable(_), ProbeSample::Refused(_)]), "{samples:?}");
     }
 
     #[test]
@@ -282,13 +296,16 @@ mod tests {
             seen(&format!("kind = \"command\"\ncommand = [{words}]\ntimeout = \"{timeout}\""))
         };
         let said = command("\"/bin/sh\", \"-c\", \"echo warm; echo more; exit 1\"", "20s");
-        assert!(matches!(&said, Sample::Exit { code: Some(1), said, .. } if said == "warm"), "{said:?}");
+        assert!(
+            matches!(&said, ProbeSample::Exit { code: Some(1), first_line: said, .. } if said == "warm"),
+            "{said:?}"
+        );
         let long = command("\"/bin/sh\", \"-c\", \"exec sleep 60\"", "300ms");
         assert!(
-            matches!(&long, Sample::Refused(why) if why.contains("ran longer than 300 ms and was killed")),
+            matches!(&long, ProbeSample::Refused(why) if why.contains("ran longer than 300 ms and was killed")),
             "{long:?}"
         );
-        assert!(matches!(command("\"/bin/no-such-program\"", "20s"), Sample::Untaken(_)));
+        assert!(matches!(command("\"/bin/no-such-program\"", "20s"), ProbeSample::NotMeasurable(_)));
     }
 
     /// A reload finds a look under way, which may hang: nothing runs beside it.
@@ -317,7 +334,7 @@ mod tests {
             };
             drop(before);
             let after = context().look(&hasty.probes[0]).await;
-            assert!(matches!(after, Sample::Hung { .. }), "{after:?}");
+            assert!(matches!(after, ProbeSample::Hung { .. }), "{after:?}");
             assert_eq!(std::fs::read_to_string(&runs).unwrap(), "run\n");
             drop(gate);
             assert!(guard.turn(Duration::from_secs(20)).await.is_ok());
@@ -328,14 +345,14 @@ mod tests {
     fn processes_are_counted_by_name() {
         let own = std::fs::read_to_string("/proc/self/comm").unwrap();
         let kind = |name: &str| format!("kind = \"process\"\nprocess = \"{name}\"");
-        assert!(matches!(seen(&kind(own.trim())), Sample::Processes(1..)));
-        assert_eq!(seen(&kind("no-such-process")), Sample::Processes(0));
+        assert!(matches!(seen(&kind(own.trim())), ProbeSample::ProcessCount(1..)));
+        assert_eq!(seen(&kind("no-such-process")), ProbeSample::ProcessCount(0));
     }
 
     #[test]
     #[ignore = "needs iputils-ping"]
     fn loopback_answers_an_echo() {
-        assert!(matches!(seen("kind = \"gateway\"\naddress = \"127.0.0.1\""), Sample::Answered { .. }));
+        assert!(matches!(seen("kind = \"gateway\"\naddress = \"127.0.0.1\""), ProbeSample::Answered { .. }));
     }
 
     /// A host that has lost its address or its route: the most usual way to lose a gateway.
@@ -351,7 +368,7 @@ mod tests {
             ]
         });
         for sample in alone.join().unwrap() {
-            assert!(matches!(&sample, Sample::Refused(_)), "{sample:?}");
+            assert!(matches!(&sample, ProbeSample::Refused(_)), "{sample:?}");
         }
     }
 
@@ -359,12 +376,15 @@ mod tests {
     #[ignore = "needs libvirt-clients"]
     fn libvirts_test_hypervisor_answers() {
         let seen = seen("kind = \"libvirt\"\nuri = \"test:///default\"");
-        assert!(matches!(&seen, Sample::Exit { code: Some(0), said, .. } if said == "test"), "{seen:?}");
+        assert!(
+            matches!(&seen, ProbeSample::Exit { code: Some(0), first_line: said, .. } if said == "test"),
+            "{seen:?}"
+        );
     }
 
     #[test]
     fn the_kernel_tells_of_its_clock() {
-        assert!(matches!(seen("kind = \"clock\""), Sample::Clock { .. }));
+        assert!(matches!(seen("kind = \"clock\""), ProbeSample::Clock { .. }));
     }
 
     /// Tells the kernel that something disciplines its clock, or nothing, which changes this machine.
@@ -385,13 +405,13 @@ mod tests {
             let written = format!("kind = \"clock\"\nwithin = \"{within}\"");
             let cluster = cluster(&written);
             let probe = &cluster.probes[0];
-            probe.judge(&seen(&written)).grade
+            probe.grade(&seen(&written)).verdict
         };
         tell(libc::STA_UNSYNC, 1_000);
-        assert_eq!(told("1h"), Verdict::Degraded, "as after a boot");
+        assert_eq!(told("1h"), ProbeVerdict::Degraded, "as after a boot");
         tell(0, 1_200_000);
-        assert_eq!([told("500ms"), told("50ms")], [Verdict::Healthy, Verdict::Degraded]);
+        assert_eq!([told("500ms"), told("50ms")], [ProbeVerdict::Healthy, ProbeVerdict::Degraded]);
         tell(libc::STA_UNSYNC, 1_000);
-        assert_eq!(told("500ms"), Verdict::Degraded);
+        assert_eq!(told("500ms"), ProbeVerdict::Degraded);
     }
 }

@@ -10,7 +10,7 @@ use nix::sys::statvfs::fstatvfs;
 use palisade_os::destroy::{Owner as _, Private};
 
 use super::mount::{MountState, MounterState, StorageMount};
-use super::sampler::{Duration, Instant, Look, ProbeContext, Sample, micros, probe};
+use super::sampler::{Duration, Instant, Look, ProbeContext, ProbeSample, micros, probe};
 use crate::identity::boottime_ms;
 
 /// The size of a test write. Fewer bytes may fit into space that the file system has already allocated.
@@ -19,7 +19,7 @@ const BLOCK: usize = 4096;
 const STATUS_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Look for probe::Storage {
-    async fn look(&self, context: &mut ProbeContext, timeout: Duration) -> Sample {
+    async fn look(&self, context: &mut ProbeContext, timeout: Duration) -> ProbeSample {
         if let Some(mount) = context.mount.clone()
             && let Err(failure) = check_mount(mount, context, timeout).await
         {
@@ -31,11 +31,15 @@ impl Look for probe::Storage {
 }
 
 /// Fails if a required mount is missing, so that nothing is written to the empty mount point. Remembers a new mount.
-async fn check_mount(mount: StorageMount, context: &ProbeContext, timeout: Duration) -> Result<(), Sample> {
+async fn check_mount(
+    mount: StorageMount,
+    context: &ProbeContext,
+    timeout: Duration,
+) -> Result<(), ProbeSample> {
     let reader = mount.clone();
-    match context.guard.run(timeout, move || reader.read()).await?.map_err(Sample::Untaken)? {
+    match context.guard.run(timeout, move || reader.read()).await?.map_err(ProbeSample::NotMeasurable)? {
         MountState::Present => Ok(()),
-        MountState::Missing(why) => Err(Sample::Refused(why)),
+        MountState::Missing(why) => Err(ProbeSample::Refused(why)),
         MountState::New(point) => {
             let mounter = tokio::time::timeout(timeout, mounter_state(&mount, context)).await;
             let mounter = mounter.unwrap_or(MounterState::Unread);
@@ -67,11 +71,11 @@ fn file(path: &Path, host: &str) -> PathBuf {
 }
 
 /// Writes and syncs. May never return.
-fn look(file: &Path) -> Sample {
+fn look(file: &Path) -> ProbeSample {
     let begin = Instant::now();
     match write_and_sync(file) {
-        Ok(()) => Sample::Written { took_us: micros(begin.elapsed()) },
-        Err(error) => Sample::Refused(format!("{}: {error}", file.display())),
+        Ok(()) => ProbeSample::FileWritten { took_us: micros(begin.elapsed()) },
+        Err(error) => ProbeSample::Refused(format!("{}: {error}", file.display())),
     }
 }
 
@@ -113,8 +117,8 @@ mod tests {
     fn a_storage_that_takes_a_write_says_how_long_it_took() {
         let dir = TempDir::new();
         let file = file(dir.path(), "a");
-        assert!(matches!(look(&file), Sample::Written { .. }));
-        assert!(matches!(look(&file), Sample::Written { .. }), "a second time");
+        assert!(matches!(look(&file), ProbeSample::FileWritten { .. }));
+        assert!(matches!(look(&file), ProbeSample::FileWritten { .. }), "a second time");
         assert_eq!(std::fs::read(dir.path().join(".palisade-probe-a")).unwrap().len(), BLOCK);
         let left = palisade_testing::read_dir(dir.path()).unwrap().count();
         assert_eq!(left, 1, "one file, however often it looks");
@@ -125,7 +129,7 @@ mod tests {
         let dir = TempDir::new();
         let sample = look(&file(&dir.path().join("gone"), "a"));
         assert!(
-            matches!(&sample, Sample::Refused(why) if why.contains("gone/.palisade-probe-a: No such")),
+            matches!(&sample, ProbeSample::Refused(why) if why.contains("gone/.palisade-probe-a: No such")),
             "{sample:?}"
         );
         std::fs::write(dir.path().join("precious"), "content").unwrap();

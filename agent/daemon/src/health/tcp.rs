@@ -1,14 +1,14 @@
 //! Whether something accepts a connection.
 
-use super::sampler::{Duration, Instant, Look, ProbeContext, Sample, micros, probe};
+use super::sampler::{Duration, Instant, Look, ProbeContext, ProbeSample, micros, probe};
 
 impl Look for probe::Tcp {
-    async fn look(&self, context: &mut ProbeContext, timeout: Duration) -> Sample {
+    async fn look(&self, context: &mut ProbeContext, timeout: Duration) -> ProbeSample {
         let (address, begin) = (self.address, Instant::now());
         match tokio::time::timeout(timeout, context.connect(address)).await {
-            Ok(Ok(_)) => Sample::Answered { took_us: micros(begin.elapsed()) },
-            Ok(Err(error)) => Sample::Refused(format!("{address}: {error}")),
-            Err(_) => Sample::Refused(format!("{address}: no answer within {} ms", timeout.as_millis())),
+            Ok(Ok(_)) => ProbeSample::Answered { took_us: micros(begin.elapsed()) },
+            Ok(Err(error)) => ProbeSample::Refused(format!("{address}: {error}")),
+            Err(_) => ProbeSample::Refused(format!("{address}: no answer within {} ms", timeout.as_millis())),
         }
     }
 }

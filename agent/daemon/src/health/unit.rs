@@ -1,10 +1,10 @@
 //! The state of a systemd unit, by D-Bus.
 
-use super::sampler::{Duration, Look, ProbeContext, Sample, probe};
+use super::sampler::{Duration, Look, ProbeContext, ProbeSample, probe};
 use crate::bus::{BusError, Systemd};
 
 impl Look for probe::Unit {
-    async fn look(&self, context: &mut ProbeContext, timeout: Duration) -> Sample {
+    async fn look(&self, context: &mut ProbeContext, timeout: Duration) -> ProbeSample {
         // One that has failed is not used again.
         let bus = context.bus.take();
         let looked = tokio::time::timeout(timeout, async {
@@ -18,11 +18,14 @@ impl Look for probe::Unit {
         match looked.await {
             Ok(Ok((bus, state))) => {
                 context.bus = Some(bus);
-                Sample::Unit { state: state.to_string() }
+                ProbeSample::UnitState { state: state.to_string() }
             }
             // The unit may well run: it is systemd, or the bus, that does not say.
-            Ok(Err(error)) => Sample::Untaken(error.to_string()),
-            Err(_) => Sample::Untaken(format!("systemd has not answered within {} ms", timeout.as_millis())),
+            Ok(Err(error)) => ProbeSample::NotMeasurable(error.to_string()),
+            Err(_) => ProbeSample::NotMeasurable(format!(
+                "systemd has not answered within {} ms",
+                timeout.as_millis()
+            )),
         }
     }
 }

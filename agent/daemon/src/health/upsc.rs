@@ -1,9 +1,9 @@
 //! A UPS, by the `upsc` of Network UPS Tools.
 
-use super::sampler::{Duration, Look, ProbeContext, Sample, first_line, probe};
+use super::sampler::{Duration, Look, ProbeContext, ProbeSample, first_line, probe};
 
 impl Look for probe::Upsc {
-    async fn look(&self, context: &mut ProbeContext, timeout: Duration) -> Sample {
+    async fn look(&self, context: &mut ProbeContext, timeout: Duration) -> ProbeSample {
         match context.ended(&["/usr/bin/upsc", &self.ups].map(str::to_owned), timeout).await {
             Ok((ended, took_us)) => {
                 // An error stands among other words on how `upsc` connects.
@@ -12,10 +12,14 @@ impl Look for probe::Upsc {
                     name == "Error" || probe::Upsc::VARIABLES.contains(&name)
                 };
                 let said: Vec<&str> = ended.output.lines().filter(counts).collect();
-                Sample::Exit { code: ended.status.code(), took_us, said: first_line(&said.join(", ")) }
+                ProbeSample::Exit {
+                    code: ended.status.code(),
+                    took_us,
+                    first_line: first_line(&said.join(", ")),
+                }
             }
             // As after an error of its own: no answer says nothing about the UPS.
-            Err(Sample::Refused(why)) => Sample::Untaken(why),
+            Err(ProbeSample::Refused(why)) => ProbeSample::NotMeasurable(why),
             Err(sample) => sample,
         }
     }

@@ -32,7 +32,7 @@ fn links() -> Links {
     let peers = cluster.hosts.iter().filter(|host| host.id != me.host);
     Links {
         me,
-        machine: cluster.host(me.host).unwrap().machine.bytes(),
+        machine: cluster.host(me.host).unwrap().machine_id.bytes(),
         sockets: Vec::new(),
         peers: peers.map(|host| Peer { heard: vec![None], ..Peer::new(host) }).collect(),
         sealer: Sealer::new(&ring(1), MessageKind::Heartbeat, MessageSender::Host(me.host), me.id).unwrap(),

@@ -1,7 +1,7 @@
 //! SAFE-6: a segment for `palisade report`, whose configurations have only what is known to be harmless.
 
 use palisade_core::Input;
-use palisade_core::config::{Cluster, Withheld};
+use palisade_core::config::{Cluster, RedactedConfig};
 
 use super::Segment;
 use super::format::MAGIC;
@@ -19,7 +19,7 @@ pub fn without_withheld(bytes: Vec<u8>) -> Option<Vec<u8>> {
     );
     let mut texts = Vec::new();
     for (at, one) in written.iter().enumerate() {
-        let blanked = Withheld::of(one.text())?.blanked();
+        let blanked = RedactedConfig::parse(one.text())?.blanked_text();
         // The snapshot has the first digest.
         Cluster::parse(&blanked, "")
             .ok()

@@ -7,7 +7,7 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
-use palisade_core::config::{ConfigError, Written};
+use palisade_core::config::{ConfigError, ConfigWithText};
 use palisade_core::record::Event;
 use palisade_core::replay::{Outcome, Step};
 use palisade_core::{Engine, Input};
@@ -134,7 +134,7 @@ impl fmt::Display for Ending {
 /// A segment, from whose steps one after the other is taken.
 pub struct Segment {
     head: Head,
-    written: Written,
+    written: ConfigWithText,
     bytes: Vec<u8>,
     at: usize,
     at_ms: u64,
@@ -168,7 +168,7 @@ impl Segment {
             return Err(ReadError::OtherLayout { layout });
         }
         let head: Head = postcard::from_bytes(body).map_err(|_| ReadError::Head)?;
-        let written = Written::parse(&head.configuration, "the recorded configuration")?;
+        let written = ConfigWithText::parse(&head.configuration, "the recorded configuration")?;
         let (at, at_ms) = (MAGIC.len() + length, head.at_ms);
         Ok(Self { head, written, bytes, at, at_ms, heard: BTreeMap::new(), ending: None })
     }
@@ -184,7 +184,7 @@ impl Segment {
     }
 
     /// The configuration that it begins under.
-    pub fn written(&self) -> &Written {
+    pub fn written(&self) -> &ConfigWithText {
         &self.written
     }
 
@@ -192,7 +192,7 @@ impl Segment {
     ///
     /// # Errors
     /// It does not read.
-    pub fn engine(&self, written: &Written) -> Result<Engine, ReadError> {
+    pub fn engine(&self, written: &ConfigWithText) -> Result<Engine, ReadError> {
         let mut engine: Engine =
             grown::from_bytes(&self.head.engine, self.head.layout).map_err(|_| ReadError::Engine)?;
         if self.head.layout < grown::WITH_POWER_STATES {
@@ -202,9 +202,9 @@ impl Segment {
     }
 
     /// The configuration as the version that has made the recording understood it.
-    fn as_recorded(&self, written: Written) -> Written {
+    fn as_recorded(&self, written: ConfigWithText) -> ConfigWithText {
         const WITHOUT_BMC_PROBE: u32 = 29;
-        if self.head.layout < WITHOUT_BMC_PROBE { written.with_former_probes() } else { written }
+        if self.head.layout < WITHOUT_BMC_PROBE { written.with_legacy_probes() } else { written }
     }
 
     /// How it ends, once every step was taken.

@@ -3,7 +3,7 @@
 use std::ops::Deref;
 
 use palisade_core::action::Action;
-use palisade_core::config::Written;
+use palisade_core::config::ConfigWithText;
 use palisade_core::replay::Outcome;
 use palisade_core::{Engine, Input};
 use palisade_os::time::now_ms;
@@ -14,7 +14,7 @@ use super::{Head, LAYOUT, Recorder};
 /// An engine whose inputs are recorded. Read, it is the engine; there is no way to change it but [`Self::take`].
 pub(crate) struct Recorded {
     engine: Engine,
-    written: Written,
+    written: ConfigWithText,
     recorder: Recorder,
 }
 
@@ -28,7 +28,7 @@ impl Deref for Recorded {
 
 impl Recorded {
     /// `engine`, under this configuration, from its start on. The recording begins with its first input.
-    pub(crate) fn new(engine: Engine, written: Written, recorder: Recorder) -> Self {
+    pub(crate) fn new(engine: Engine, written: ConfigWithText, recorder: Recorder) -> Self {
         Self { engine, written, recorder }
     }
 

@@ -300,7 +300,7 @@ fn each_start_and_each_configuration_begins_a_segment_of_its_own() {
         let mut flight = Flight::begin("", recorder);
         flight.live(500, &[1, 2]);
         written(&shared);
-        let other = palisade_core::config::Written::parse(&text("# another\n"), "test").unwrap();
+        let other = palisade_core::config::ConfigWithText::parse(&text("# another\n"), "test").unwrap();
         flight.take(palisade_core::Input::Cluster(other));
         flight.live(500, &[1, 2]);
         flight.land();

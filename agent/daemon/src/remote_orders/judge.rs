@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 use palisade_client::order::signed::{COUNTS_MAX, MESSAGE_MAX, PURPOSE, Written, split};
 use palisade_client::order::{Wanted, operators_needed};
 use palisade_client::statement::{self, signer};
-use palisade_core::config::{Cluster, Operator, Verb};
+use palisade_core::config::{Cluster, Operator, OrderKind};
 
 use crate::counters::OrderRefused;
 
@@ -71,7 +71,7 @@ pub(crate) enum Refusal {
         /// Who has signed.
         by: String,
         /// Which order takes two.
-        verb: Verb,
+        verb: OrderKind,
     },
     /// It counts for longer than any may.
     CountsTooLong,
@@ -241,8 +241,10 @@ fn allowed(
         () if *made > now + AHEAD_MAX => return Err(Refusal::Early { made: *made, now }),
         () => still_counts(written, now)?,
     }
-    let needed =
-        cluster.orders.as_ref().map_or(usize::MAX, |orders| operators_needed(orders, *verb, at.as_ref()));
+    let needed = cluster
+        .signed_orders
+        .as_ref()
+        .map_or(usize::MAX, |orders| operators_needed(orders, *verb, at.as_ref()));
     if by.len() < needed {
         return Err(Refusal::TooFew { by: named(by), verb: *verb });
     }

@@ -3,7 +3,7 @@ use std::path::Path;
 use palisade_client::order::Wanted;
 use palisade_client::order::signed::{PURPOSE, Written, split};
 use palisade_client::statement;
-use palisade_core::config::Verb;
+use palisade_core::config::OrderKind;
 
 use super::*;
 use crate::remote_orders::judge::Sound;
@@ -23,7 +23,7 @@ fn written() -> Written {
     Written {
         cluster,
         to,
-        verb: Verb::Fence,
+        verb: OrderKind::Fence,
         about,
         length_ms: 0,
         at: None,
@@ -76,7 +76,7 @@ fn the_text_is_written_and_read_letter_by_letter() {
     assert_eq!(written().text(), TEXT);
     assert_eq!(Written::parse(TEXT), Ok(written()));
     assert_eq!(written().words(), "fence h1 (its BMC burnt)");
-    let long = Written { verb: Verb::Disarm, about: String::new(), length_ms: 5_400_000, ..written() };
+    let long = Written { verb: OrderKind::Disarm, about: String::new(), length_ms: 5_400_000, ..written() };
     assert_eq!(Written::parse(&long.text()), Ok(long.clone()));
     assert_eq!(long.words(), "disarm for 1h 30m (its BMC burnt)");
     for (from, to, line) in [
@@ -141,7 +141,7 @@ fn what_an_operator_signed_just_now_for_this_host_is_taken() {
         assert_eq!(
             wanted,
             Wanted {
-                verb: Verb::Fence,
+                verb: OrderKind::Fence,
                 name,
                 to: String::new(),
                 length_ms: 0,
@@ -218,7 +218,7 @@ fn everything_else_is_refused_by_name() {
 fn two_operators_are_two() {
     let people = People::new("\"fence\", \"disarm\"");
     let now = "07:01:00";
-    let too_few = Refusal::TooFew { by: "anna".to_owned(), verb: Verb::Fence };
+    let too_few = Refusal::TooFew { by: "anna".to_owned(), verb: OrderKind::Fence };
     assert_eq!(people.refusal(&people.signed(TEXT, &["anna"]), now), too_few);
     assert_eq!(people.refusal(&people.signed(TEXT, &["anna", "anna"]), now), too_few, "and not one twice");
     let Judged::Sound(both) = people.judge(&people.signed(TEXT, &["anna", "bert"]), now) else { panic!() };

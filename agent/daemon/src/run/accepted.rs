@@ -5,7 +5,7 @@
 
 use std::path::Path;
 
-use palisade_core::config::{Cluster, Written};
+use palisade_core::config::{Cluster, ConfigWithText};
 use palisade_os::config_file::{self, accepted};
 
 use super::Setup;
@@ -18,7 +18,7 @@ const FILE: &str = "configuration";
 pub(super) struct Accepted(StateFile);
 
 /// The configuration that this host's agent uses. The file may have been edited since.
-pub fn in_force() -> Option<Written> {
+pub fn in_force() -> Option<ConfigWithText> {
     Accepted::new().ok()?.load()
 }
 
@@ -45,12 +45,12 @@ impl Accepted {
         Ok((setup, Some(fault)))
     }
 
-    pub(super) fn load(&self) -> Option<Written> {
+    pub(super) fn load(&self) -> Option<ConfigWithText> {
         let text = String::from_utf8(self.0.load().ok()??).ok()?;
-        Written::parse(&text, "the previous configuration").ok()
+        ConfigWithText::parse(&text, "the previous configuration").ok()
     }
 
-    pub(super) fn keep(&self, written: Written) {
+    pub(super) fn keep(&self, written: ConfigWithText) {
         if let Err(error) = accepted::clear_rejected() {
             tracing::warn!(%error, "cannot remove the mark of a rejected configuration file from {RUN_DIR}");
         }
@@ -76,12 +76,12 @@ pub(super) fn mark_rejected(text: &str) {
 
 /// Fails if a process of the same life cannot change from `before` to `new`.
 fn may_follow(new: &Cluster, before: &Cluster) -> Result<(), String> {
-    new.follows(before)?;
+    new.check_reload_from(before)?;
     left_behind().map_or(Ok(()), |saved| saved.allows(before, new))
 }
 
 /// The copy on the disk, if it may take the place of `config`. A valid file without this machine means that the host was removed.
-fn last_accepted(config: &Path) -> Option<Written> {
+fn last_accepted(config: &Path) -> Option<ConfigWithText> {
     if config_file::load(config).is_ok_and(|cluster| identity::host_in(&cluster).is_none()) {
         return None;
     }

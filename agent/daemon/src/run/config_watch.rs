@@ -5,7 +5,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use palisade_core::config::Written;
+use palisade_core::config::ConfigWithText;
 use palisade_os::config_file::{self, accepted};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -21,7 +21,7 @@ const SAVE_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 /// The facts with which the file is compared.
 #[derive(Clone)]
 struct Baseline {
-    in_use: Written,
+    in_use: ConfigWithText,
     /// The agent could not start with the file, and no reload has succeeded since.
     is_fallback: bool,
     /// The text of a valid file that the engine has rejected, and the reason.
@@ -39,7 +39,7 @@ impl ConfigWatch {
     pub(super) fn start(
         runtime: &tokio::runtime::Handle,
         path: &Path,
-        in_use: Written,
+        in_use: ConfigWithText,
         fault: Option<&str>,
     ) -> Self {
         let baseline = watch::Sender::new(Baseline { in_use, is_fallback: fault.is_some(), rejected: None });
@@ -50,13 +50,13 @@ impl ConfigWatch {
     }
 
     /// A reload has succeeded.
-    pub(super) fn accept(&self, in_use: Written) {
+    pub(super) fn accept(&self, in_use: ConfigWithText) {
         self.baseline.send_replace(Baseline { in_use, is_fallback: false, rejected: None });
         self.alarm.send_replace(None);
     }
 
     /// The engine has rejected a file for a reason that the file alone does not show.
-    pub(super) fn reject(&self, written: &Written, why: &str) {
+    pub(super) fn reject(&self, written: &ConfigWithText, why: &str) {
         self.baseline
             .send_modify(|baseline| baseline.rejected = Some((written.text().to_owned(), why.to_owned())));
     }
@@ -148,10 +148,10 @@ fn judge(path: &Path, text: &str, baseline: &Baseline) -> Option<String> {
 /// Fails with the reason why a reload would reject this text.
 fn check(path: &Path, text: &str, baseline: &Baseline) -> Result<(), String> {
     let name = path.display().to_string();
-    let written = Written::parse(text, &name).map_err(|error| error.to_string())?;
+    let written = ConfigWithText::parse(text, &name).map_err(|error| error.to_string())?;
     let setup = Setup::of(written, path)?;
     setup.check_for_reload()?;
-    setup.cluster.follows(baseline.in_use.cluster()).map_err(|why| format!("{name}: {why}"))?;
+    setup.cluster.check_reload_from(baseline.in_use.cluster()).map_err(|why| format!("{name}: {why}"))?;
     match &baseline.rejected {
         Some((rejected, why)) if rejected == text => Err(format!("{name}: {why}")),
         Some(_) | None => Ok(()),

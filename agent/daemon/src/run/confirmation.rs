@@ -3,7 +3,7 @@
 //! A host that is cut off keeps its workloads, so confirming it would run them twice. A confirmation is therefore refused while a power
 //! device reports `on`, unless the operator overrides that. The engine records the refusal or the override with the order.
 
-use palisade_core::action::{Request, Statement};
+use palisade_core::action::{OrderRequest, VerifiedStatement};
 use palisade_core::config::FencingMode;
 use palisade_core::status::HostState;
 use palisade_proto::{HostId, Time};
@@ -29,7 +29,7 @@ impl Agent {
         host: HostId,
         order: &Order,
         now: Time,
-    ) -> Result<Option<Statement>, String> {
+    ) -> Result<Option<VerifiedStatement>, String> {
         // A host that hears nobody would take every other host for dead.
         if let Some(lost) = self.without_network() {
             return Err(format!(
@@ -58,7 +58,8 @@ impl Agent {
             return PowerOffMethod::ByHand { because: "it is in maintenance" };
         }
         let is_passed_on = self.cluster.host_named(&on.host).is_some_and(|host| {
-            let fence = Request::Fence { host: host.id, reason: String::new(), by: String::new() };
+            let fence =
+                OrderRequest::Fence { host: host.id, reason: String::new(), ordered_by: String::new() };
             self.engine.executing_host(&fence, now).is_some()
         });
         if status.quorate || is_passed_on {

@@ -22,7 +22,7 @@ const AGE_PRECISION_MS: u64 = 2000;
 
 impl Agent {
     pub(super) fn take_copy_details(&mut self, id: WorkloadId, details: CopyDetails, now: Time) {
-        if self.cluster.workloads.iter().any(|reader| reader.reads_from == Some(id)) {
+        if self.cluster.workloads.iter().any(|reader| reader.reads_from_database == Some(id)) {
             let server = details.server.as_ref().filter(|_| details.cannot_take_over.is_none());
             let delay_ms = server.and_then(|server| server.replay_delay_ms);
             self.tell(Input::Copy(id, CopyReport::Readable(delay_ms)), now);
@@ -54,7 +54,8 @@ impl Agent {
     pub(super) fn add_loss_alarms(&mut self, status: &mut Status, now: Time) {
         let mut alarms = Vec::new();
         for workload in &status.workloads {
-            let target = self.cluster.workload(WorkloadId(workload.id)).and_then(|one| one.target.loss);
+            let target =
+                self.cluster.workload(WorkloadId(workload.id)).and_then(|one| one.recovery_target.max_loss);
             let Some((copies, target)) = workload.copies.as_ref().zip(target) else { continue };
             if !copies.of(&status.host).is_some_and(CopyStatus::is_primary) {
                 continue;

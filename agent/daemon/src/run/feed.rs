@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 use palisade_client::order::Wanted;
 use palisade_client::statement::{NAMESPACE, NO_LIFE, Refusal, Statement, signer};
 use palisade_core::action::{Answering, WorkloadReport};
-use palisade_core::action::{Request, Statement as Word};
+use palisade_core::action::{OrderRequest, VerifiedStatement as Word};
 use palisade_core::config::Host;
 use palisade_core::guest::GuestReport;
 use palisade_core::record::{self, AlarmCode, Subject};
@@ -123,7 +123,7 @@ impl Agent {
                 // The order itself is told that there is nothing of that name.
                 let request = wanted.request(&self.cluster, String::new()).ok();
                 let losses = request.map(|request| {
-                    if let Request::AcceptLoss { workload, .. } = request {
+                    if let OrderRequest::AcceptLoss { workload, .. } = request {
                         return copies::lost_writes(&self.status(now), workload, SystemTime::now());
                     }
                     self.engine.losses(&request, Some(&reports), now)
@@ -178,13 +178,13 @@ impl Agent {
             Ok(request) => request,
             Err(unknown) => return unknown,
         };
-        if let Request::AcceptLoss { loss, .. } = &mut request {
+        if let OrderRequest::AcceptLoss { generation_nonce: loss, .. } = &mut request {
             match copies::new_loss() {
                 Ok(new) => *loss = new,
                 Err(why) => return Outcome::refused(why),
             }
         }
-        if let Request::Confirm { host, reason, statement, .. } = &mut request {
+        if let OrderRequest::ConfirmDead { host, reason, statement, .. } = &mut request {
             *statement = self.check_confirmation(*host, order, now);
             if let Some(overridden) = order.power.describe_override() {
                 *reason = format!("{reason}; {overridden}");
@@ -195,7 +195,7 @@ impl Agent {
 
     /// Whether the other hosts cannot be heard because of this one.
     pub(super) fn without_network(&self) -> Option<String> {
-        let elsewhere = self.cluster.direct_cable || self.way.is_connected();
+        let elsewhere = self.cluster.has_direct_cable || self.way.is_connected();
         if elsewhere { None } else { self.links.without_network() }
     }
 
@@ -215,10 +215,10 @@ impl Agent {
             .then(|| signer(NAMESPACE, operators, text, signature))
             .transpose()?
             .map(|operator| operator.name.clone());
-        Ok(Some(Word { text: format!("{text}{signature}"), checked: statement.checked, signer }))
+        Ok(Some(Word { text: format!("{text}{signature}"), evidence: statement.checked, signer }))
     }
 
-    fn request(&mut self, request: Request, now: Time) -> Outcome {
+    fn request(&mut self, request: OrderRequest, now: Time) -> Outcome {
         self.outcome(palisade_core::Input::Request(request), now)
     }
 

@@ -52,7 +52,9 @@ impl Incidents {
     /// Raises an alarm if the recovery took longer than the workload's target.
     pub(super) fn hold_against_target(&mut self, workload: &Workload, took_us: u64, now_us: u64) {
         let (name, took_ms) = (&workload.name, took_us / 1000);
-        let Some(target) = workload.target.recovery.filter(|target| took_ms > target.0) else { return };
+        let Some(target) = workload.recovery_target.max_downtime.filter(|target| took_ms > target.0) else {
+            return;
+        };
         let what = format!(
             "workload {name} has missed its target: it was back {} after the loss of its host, and the target is {target}. `palisade why {name}` shows what took the time",
             seconds(took_ms)

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use palisade_core::record::{AlarmCode, Event, Subject, Verb};
+use palisade_core::record::{AlarmCode, Event, OrderKind, Subject};
 use palisade_core::status::Status;
 use palisade_proto::Time;
 
@@ -44,7 +44,7 @@ impl PastHarm {
     pub(super) fn see(&mut self, event: &Event, now: Time) {
         let harm = harm(event);
         let is_acknowledged =
-            matches!(event, Event::Operator(order) if order.order == Some(Verb::Acknowledge));
+            matches!(event, Event::Operator(order) if order.order == Some(OrderKind::Acknowledge));
         for kind in &mut self.0 {
             match &harm {
                 Some((code, workload, what)) if *code == kind.code => {

@@ -154,7 +154,7 @@ impl Agent {
         }
         self.witness_at = broker(&self.cluster);
         self.witness_fingerprint = fingerprint;
-        self.control(Control::Monitoring(self.cluster.monitoring));
+        self.control(Control::Monitoring(self.cluster.metrics_address));
         self.commands.telemetry = None;
         if let Some(configured) = &self.cluster.telemetry {
             self.commands.spool.set_size(configured.spool_bytes);

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use palisade_broker::Access;
-use palisade_core::config::{Cluster, KeyRef, MachineId, Written};
+use palisade_core::config::{Cluster, ConfigWithText, KeyRef, MachineId};
 use palisade_os::{config_file, secret};
 use palisade_proto::HostId;
 use palisade_proto::seal::{Keyring, RootKey};
@@ -19,7 +19,7 @@ pub(crate) struct Setup {
     /// The checked configuration, as this host uses it.
     pub(crate) cluster: Arc<Cluster>,
     /// The configuration with the file's text, for the recording.
-    pub(crate) written: Written,
+    pub(crate) written: ConfigWithText,
     /// Which of its hosts this is.
     pub(crate) me: HostId,
     /// This machine's identity.
@@ -43,13 +43,13 @@ impl Setup {
     }
 
     /// Reads everything that a configuration names. `path` is for its errors.
-    pub(crate) fn of(written: Written, path: &Path) -> Result<Self, String> {
+    pub(crate) fn of(written: ConfigWithText, path: &Path) -> Result<Self, String> {
         let cluster = written.cluster().clone();
         let machine = identity::machine_uuid().map_err(|error| error.to_string())?;
         let machine =
             MachineId::parse(&machine).ok_or_else(|| format!("{machine} is not a valid machine UUID"))?;
         let me = cluster.host_of_machine(machine).map(|host| host.id).ok_or_else(|| nobody(path, machine))?;
-        let cluster = cluster.on_host(me);
+        let cluster = cluster.with_parts_at_site_of(me);
         let (keyring, of_keys) = keyring(&cluster, &cluster.keys)?;
         let mut witness = None;
         let mut witness_fingerprint = None;

@@ -416,7 +416,7 @@ impl Controller {
         let bytes = cluster.telemetry.as_ref().map_or(0, |telemetry| telemetry.spool_bytes);
         let Some(keeper) = self.spool.keeper(bytes) else { return };
         let host = cluster.host(me.host).map_or("", |host| &host.name).to_owned();
-        let orders = cluster.orders.is_some().then(|| {
+        let orders = cluster.signed_orders.is_some().then(|| {
             let (orders, heard) = mpsc::channel(remote_orders::WAITING_MAX);
             let taking = remote_orders::Orders {
                 cluster: cluster.clone(),

@@ -35,7 +35,7 @@ const HOW_TO_TEST: &str =
 /// The configured watchdog, open or not.
 pub(super) struct WatchdogHandle {
     /// The settings with which the device runs. They follow the configuration only while it is stopped.
-    configured: Option<config::Watchdog>,
+    configured: Option<config::WatchdogSettings>,
     /// It cannot change while an agent runs.
     trial: Option<Trial>,
     /// What that trial said when the device was armed.
@@ -113,11 +113,11 @@ impl WatchdogHandle {
     }
 
     /// SAFE-4: others take its host for dead once it must have bitten. Its driver may have been loaded only now.
-    fn may_prove(&mut self, watchdog: &config::Watchdog) -> Result<(), String> {
+    fn may_prove(&mut self, watchdog: &config::WatchdogSettings) -> Result<(), String> {
         if !watchdog.runs_while_frozen {
             return Ok(());
         }
-        watchdog::runs_while_frozen(&watchdog.device, watchdog.never_paused)
+        watchdog::runs_while_frozen(&watchdog.device, watchdog.hosts_never_paused)
             .map_err(|error| error.to_string())?;
         self.tested = self.trial.as_ref().map_or(Tested::Not, |trial| trial.says(watchdog));
         let device = watchdog.device.display();
@@ -259,7 +259,7 @@ impl WatchdogHandle {
     /// SAFE-4: the deadline counts from the engine's check of the quorum, however long ago that is.
     fn renewed(&self, engine: &Engine) -> Deadline {
         let hold = match (&self.configured, self.short.or(self.proven())) {
-            (Some(watchdog), Some(short)) => watchdog.hold(short, &engine.cluster().timing),
+            (Some(watchdog), Some(short)) => watchdog.feed_window(short, &engine.cluster().timing),
             // Whatever its settings were, their hold is longer.
             (None, Some(short)) => Duration(short.0 / 2),
             (Some(_) | None, None) => Duration(0),

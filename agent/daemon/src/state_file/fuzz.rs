@@ -66,7 +66,7 @@ fn live(saved: &Saved) {
     let birth = Birth {
         host,
         boot_id: [7; 16],
-        machine: cluster.host(host).unwrap().machine.bytes(),
+        machine: cluster.host(host).unwrap().machine_id.bytes(),
         first_seq: BEGIN_MS * 1000,
         saved: SavedState::Found(Box::new(saved.clone())),
         journal_says_admitted: false,

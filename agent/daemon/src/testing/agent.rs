@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use palisade_client::Outcome;
 use palisade_client::order::Wanted;
-use palisade_core::config::Verb;
+use palisade_core::config::OrderKind;
 use palisade_core::status::{Concern, PredictedQuorum, Prediction, Votes};
 pub use palisade_testing::status;
 use tokio::sync::mpsc;
@@ -42,7 +42,7 @@ pub(crate) fn run_loop(mut requests: mpsc::Receiver<ApiRequest>) -> mpsc::Unboun
                 ApiRequest::RemoteOrder(order) => drop(order.reply),
                 ApiRequest::ExecutingHost { reply, .. } => drop(reply.send(None)),
                 ApiRequest::Losses { wanted, reply, .. } => {
-                    let last = wanted.verb == Verb::Drain && wanted.name == "c";
+                    let last = wanted.verb == OrderKind::Drain && wanted.name == "c";
                     drop(reply.send(last.then(|| "db stays on c".to_owned()).into_iter().collect()));
                 }
                 ApiRequest::Reload { reply, .. } => {
@@ -64,13 +64,13 @@ pub(crate) fn run_loop(mut requests: mpsc::Receiver<ApiRequest>) -> mpsc::Unboun
                     };
                     let outcome = match (verb, name.as_str()) {
                         // A stopping agent drops it unanswered.
-                        (Verb::Confirm | Verb::Unfence, _) => continue,
+                        (OrderKind::Confirm | OrderKind::Unfence, _) => continue,
                         (_, "c") => Outcome::refused("c is healthy"),
-                        (Verb::Fence, "b") => accepted("fencing b"),
-                        (Verb::Stop | Verb::Start, "db") | (Verb::Disarm | Verb::Arm, "") | (_, "b") => {
-                            accepted("done")
-                        }
-                        (Verb::Stop | Verb::Start, _) => known("db"),
+                        (OrderKind::Fence, "b") => accepted("fencing b"),
+                        (OrderKind::Stop | OrderKind::Start, "db")
+                        | (OrderKind::Disarm | OrderKind::Arm, "")
+                        | (_, "b") => accepted("done"),
+                        (OrderKind::Stop | OrderKind::Start, _) => known("db"),
                         _ => Outcome::UnknownHost {
                             name: name.clone(),
                             known: vec!["a".to_owned(), "b".to_owned()],

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use palisade_core::action::{Action, RunState, Ticket, WorkloadReport};
-use palisade_core::config::Written;
+use palisade_core::config::ConfigWithText;
 use palisade_core::persisted::{Awakening, Birth, Saved, SavedState, awaken, life_name};
 use palisade_core::record::Event;
 use palisade_core::{Engine, Input};
@@ -61,7 +61,7 @@ impl Flight {
     }
 
     pub(crate) fn begin(extra: &str, recorder: Recorder) -> Self {
-        let written = Written::parse(&text(extra), "test").unwrap();
+        let written = ConfigWithText::parse(&text(extra), "test").unwrap();
         let cluster = written.cluster().clone();
         let mut saved = Saved::new(0);
         saved.admitted = true;
@@ -70,7 +70,7 @@ impl Flight {
         let birth = Birth {
             host: HostId::new(0).unwrap(),
             boot_id: BOOT,
-            machine: cluster.host(HostId::new(0).unwrap()).unwrap().machine.bytes(),
+            machine: cluster.host(HostId::new(0).unwrap()).unwrap().machine_id.bytes(),
             first_seq: BEGIN_MS * 1000,
             saved: SavedState::Found(Box::new(saved)),
             journal_says_admitted: false,
@@ -136,7 +136,7 @@ impl Flight {
 
     fn word(&self, from: Incarnation) -> Heartbeat {
         let (me, all) = (life(0), || (0..3).map(life).collect());
-        let machine = self.engine.cluster().host(from.host).unwrap().machine.bytes();
+        let machine = self.engine.cluster().host(from.host).unwrap().machine_id.bytes();
         Heartbeat {
             from,
             seq: self.now * 1000,

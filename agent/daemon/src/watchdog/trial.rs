@@ -5,7 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use palisade_client::format::WATCHDOG_TEST;
-use palisade_core::config::Watchdog;
+use palisade_core::config::WatchdogSettings;
 use palisade_os::file::{self, Access, Survives};
 use palisade_proto::Duration;
 use serde::{Deserialize, Serialize};
@@ -151,14 +151,14 @@ impl Trial {
 
     /// What it says about the configured watchdog, in this boot of this machine.
     #[must_use]
-    pub fn says(&self, watchdog: &Watchdog) -> Tested {
+    pub fn says(&self, watchdog: &WatchdogSettings) -> Tested {
         // Without the id of this boot, no reset is proven.
         let boot = identity::boot_id().map_or_else(|_| self.boot.clone(), |boot| boot.to_string());
         self.says_on(watchdog, &boot, &Self::hardware_of(&watchdog.device))
     }
 
-    fn says_on(&self, watchdog: &Watchdog, boot: &str, hardware: &str) -> Tested {
-        let margin_ms = watchdog.margin.0;
+    fn says_on(&self, watchdog: &WatchdogSettings, boot: &str, hardware: &str) -> Tested {
+        let margin_ms = watchdog.reset_margin.0;
         let reset = Some(self.reset(margin_ms)).filter(|_| self.boot != boot);
         if self.has_failed_on(hardware, margin_ms, boot) {
             let own = reset.filter(|_| !self.others_failed.iter().any(|other| other == hardware));

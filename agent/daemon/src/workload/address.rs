@@ -94,7 +94,7 @@ impl Drive for Address {
     }
 
     async fn start(&self) -> Result<(), StartError> {
-        let (ip, prefix) = (self.configured.ip, self.configured.prefix);
+        let (ip, prefix) = (self.configured.ip, self.configured.prefix_len);
         let found = self.free_place().await.map_err(StartError::NotBegun)?;
         if let Some(why) = self.foreign()? {
             return Err(StartError::NotBegun(why));
@@ -283,7 +283,7 @@ pub fn misplaced(address: &part::Address) -> Option<String> {
     Some(format!(
         "has the address {}/{}, which is outside the network of its interface {} ({networks}). If this is wrong, correct the address or \
          `interface` in cluster.toml",
-        address.ip, address.prefix, found.name
+        address.ip, address.prefix_len, found.name
     ))
 }
 

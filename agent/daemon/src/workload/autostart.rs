@@ -179,7 +179,7 @@ pub struct Reading {
 
 /// Takes the readings that the agent of this host would take with this configuration.
 pub async fn read(cluster: &Cluster, me: HostId, options: Options) -> Vec<Reading> {
-    let (cluster, host) = (Arc::new(cluster.clone()).on_host(me), Arc::new(Host::new(options)));
+    let (cluster, host) = (Arc::new(cluster.clone()).with_parts_at_site_of(me), Arc::new(Host::new(options)));
     let mut readings = Vec::new();
     for workload in &cluster.workloads {
         let (autostart, can_start) =

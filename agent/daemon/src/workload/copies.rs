@@ -48,7 +48,7 @@ impl Connect for part::Postgres {
     }
 }
 
-impl Connect for part::OwnCopy {
+impl Connect for part::CustomReplica {
     fn driver(&self, of: Of<'_>) -> Driver {
         Copied::new(&of, None).with_own_keeper()
     }
@@ -57,7 +57,7 @@ impl Connect for part::OwnCopy {
 impl Copied {
     fn new(of: &Of<'_>, start_conf: Option<PathBuf>) -> Self {
         let (kind, data) = (of.part.kind.name(), data(&of.part.kind));
-        let socket = keeper_socket(&of.host.options.run_dir, kind, &of.part.kind.which());
+        let socket = keeper_socket(&of.host.options.run_dir, kind, &of.part.kind.instance_name());
         let argv = ["start", "stop", "status"].map(|verb| {
             let words = [&program(), "keep-copy", verb, kind, &data, &socket.display().to_string()];
             words.map(str::to_owned).to_vec()
@@ -131,8 +131,8 @@ pub(crate) fn program() -> String {
 
 /// The socket for the part of this workload whose data is copied, if it has one.
 fn socket_of(workload: &Workload, run_dir: &Path) -> Option<PathBuf> {
-    let part = workload.parts.iter().find(|part| part.kind.copies_data())?;
-    Some(keeper_socket(run_dir, part.kind.name(), &part.kind.which()))
+    let part = workload.parts.iter().find(|part| part.kind.is_replicated())?;
+    Some(keeper_socket(run_dir, part.kind.name(), &part.kind.instance_name()))
 }
 
 /// The sockets of all programs that keep a copy on this host.
@@ -197,18 +197,18 @@ impl Copies {
 fn settings(cluster: &Cluster, workload: &Workload, me: HostId) -> Result<CopySettings, String> {
     let host = |host: &HostId| {
         let there = cluster.host(*host)?;
-        Some((*host, CopyHost { name: there.name.clone(), address: there.links.first()?.ip() }))
+        Some((*host, CopyHost { name: there.name.clone(), address: there.link_addresses.first()?.ip() }))
     };
     let key = cluster.keys.first().ok_or("the configuration has no key")?;
     let key = secret::load_key(&key.secret).map_err(|error| error.to_string())?;
     let hosts = workload.hosts.iter().filter_map(host).collect();
-    let part = workload.parts.iter().find(|part| part.kind.copies_data());
+    let part = workload.parts.iter().find(|part| part.kind.is_replicated());
     let data = part.map(|part| data(&part.kind)).unwrap_or_default();
-    let reports_age = workload.max_loss != palisade_proto::Duration::default()
-        || workload.target.loss.is_some()
-        || cluster.workloads.iter().any(|reader| reader.reads_from == Some(workload.id));
+    let reports_age = workload.max_data_loss != palisade_proto::Duration::default()
+        || workload.recovery_target.max_loss.is_some()
+        || cluster.workloads.iter().any(|reader| reader.reads_from_database == Some(workload.id));
     let backup =
-        cluster.backups.iter().find(|backup| backup.workload == Some(workload.id) && backup.archives());
+        cluster.backups.iter().find(|backup| backup.workload == Some(workload.id) && backup.archives_wal());
     let archive = backup.map(|backup| backup.name.clone());
     let postgres =
         part.and_then(|part| if let PartKind::Postgres(own) = &part.kind { Some(own) } else { None });
@@ -220,7 +220,7 @@ fn settings(cluster: &Cluster, workload: &Workload, me: HostId) -> Result<CopySe
         reports_age,
         archive,
         asks_others: true,
-        machine: cluster.host(me).map(|host| host.machine.to_string()),
+        machine: cluster.host(me).map(|host| host.machine_id.to_string()),
         is_strict: postgres.is_some_and(|own| own.synchronous_strict),
         hang_timeout_ms: postgres.map(|own| own.hang_timeout.0),
     })

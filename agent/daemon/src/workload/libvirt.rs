@@ -286,12 +286,17 @@ impl Domain {
         let answers =
             async { self.virsh.uri == SYSTEM_URI && self.host.domains.answers(STATUS_TIMEOUT).await };
         let has_left = || journey::logged_end(&self.virsh) == Some(DomainState::MigratedAway);
-        let ask = |age| self.host.domains.of(&self.virsh, self.settings.stays_off, age, STATUS_TIMEOUT);
+        let ask = |age| {
+            self.host.domains.of(&self.virsh, self.settings.stays_off_after_shutdown, age, STATUS_TIMEOUT)
+        };
         self.last_state.or(Path::new(STATUS_FOLDER), self.name(), answers, has_left, ask).await
     }
 
     async fn state(&self) -> Result<DomainState, String> {
-        self.host.domains.of(&self.virsh, self.settings.stays_off, Duration::ZERO, STATUS_TIMEOUT).await
+        self.host
+            .domains
+            .of(&self.virsh, self.settings.stays_off_after_shutdown, Duration::ZERO, STATUS_TIMEOUT)
+            .await
     }
 
     /// SAFE-1: whether writes of a guest that has ended may still reach its storage. The keeper needs a moment to rule that out.

@@ -297,7 +297,7 @@ impl Part {
 /// Whether a part may mount a file system or make a network interface for the parts after it.
 pub(super) fn may_provide(kind: &PartKind) -> bool {
     match kind {
-        PartKind::Systemd(_) | PartKind::Ocf(_) | PartKind::Command(_) | PartKind::OwnCopy(_) => true,
+        PartKind::Systemd(_) | PartKind::Ocf(_) | PartKind::Command(_) | PartKind::CustomReplica(_) => true,
         PartKind::Libvirt(_)
         | PartKind::Podman(_)
         | PartKind::Docker(_)
@@ -439,7 +439,7 @@ mod tests {
     #[test]
     fn a_program_before_the_address_of_its_workload_may_need_it() {
         let ip = "10.0.0.50".parse().unwrap();
-        let address = PartKind::Address(part::Address { ip, prefix: 24, interface: None });
+        let address = PartKind::Address(part::Address { ip, prefix_len: 24, interface: None });
         let program = PartKind::Command(part::Command { start: vec![], stop: vec![], status: vec![] });
         let part = |kind| PartSpec { kind, start_timeout: None, stop_timeout: None };
         let parts = [program.clone(), address, program].map(part).to_vec();

@@ -121,7 +121,7 @@ pub(super) async fn carry_out(
         }
         Task::StopRemoved => Outcome::StoppedRemoved(parts.stop_removed().await),
         Task::Order(WorkloadAction::Restart { from }) => {
-            let limit = cluster.workload(id).and_then(|workload| workload.stop_limit_of_hung(from.into()));
+            let limit = cluster.workload(id).and_then(|workload| workload.hung_stop_timeout(from.into()));
             let limit = limit.map(|limit| std::time::Duration::from_millis(limit.0));
             Outcome::Started(parts.restart(from.into(), limit, begins, stops).await)
         }
@@ -129,7 +129,7 @@ pub(super) async fn carry_out(
         Task::Order(WorkloadAction::Stop)
             if let Some(from) = hangs.map(usize::from)
                 && let Some(guest) = cluster.workload(id).filter(|workload| workload.has_guest())
-                && let Some(limit) = guest.stop_limit_of_hung(from) =>
+                && let Some(limit) = guest.hung_stop_timeout(from) =>
         {
             Outcome::Stopped(parts.stop_hung(Some((from, std::time::Duration::from_millis(limit.0)))).await)
         }

@@ -51,7 +51,7 @@ fn keys() -> Result<SealKeys, String> {
     let load = |secret: &SecretRef| {
         let file = match secret {
             SecretRef::File(_) => None,
-            SecretRef::Credential(name) => {
+            SecretRef::SystemdCredential(name) => {
                 CREDENTIALS.map(|folder| Path::new(folder).join(name)).into_iter().find(|path| path.exists())
             }
         };

@@ -50,7 +50,7 @@ impl<'a> Adoption<'a> {
             let series = ledger.series(backup);
             let outdated = backup
                 .settings
-                .keep
+                .retention
                 .map_or(0, |keep| keep::outdated(&all, &keep, &series, SystemTime::now()).len());
             let is_new_repository = !repository::is_known(&identity, backup, tool.repository(), &ledger);
             Ok(Self { backup, tool, identity, is_new_repository, snapshots, outdated })
@@ -60,7 +60,7 @@ impl<'a> Adoption<'a> {
     /// The place of the repository.
     #[must_use]
     pub fn place(&self) -> &str {
-        &self.tool.repository().place
+        &self.tool.repository().location
     }
 
     /// Adopts them, and reads the repository again. `by` names the operator and the reason for the journal.

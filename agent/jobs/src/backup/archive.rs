@@ -29,7 +29,7 @@ pub(super) fn run(backup: &BackupHere, run: &Run<'_>) -> Result<Succeeded, Stopp
             Err(Stopped::Failed(why)) => {
                 failures.push(why.beginning_with(&format!(
                     "the WAL of PostgreSQL does not reach {}",
-                    tool.repository().place
+                    tool.repository().location
                 )));
             }
             Err(elsewhere @ Stopped::NotHere(_)) => return Err(elsewhere),
@@ -59,7 +59,7 @@ pub(super) fn run(backup: &BackupHere, run: &Run<'_>) -> Result<Succeeded, Stopp
 pub(super) fn catch_up(backup: &BackupHere, place: &str, run: &Run<'_>) {
     let runs_here =
         |name: &str| crate::agent::status().is_ok_and(|status| where_it_runs(name, &status) == RunsHere::Yes);
-    let Some(tool) = PgBackRest::all(backup).find(|tool| tool.repository().place == place) else { return };
+    let Some(tool) = PgBackRest::all(backup).find(|tool| tool.repository().location == place) else { return };
     if backup.workload.as_deref().is_some_and(runs_here) && tool.claim(run).is_ok() {
         run.step("archiving the last writes");
         drop(tool.switch_log(run));

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::SystemTime;
 
-use palisade_client::jobs::Cause;
+use palisade_client::jobs::JobFailureCause;
 
 use super::ledger::Ledger;
 use super::tool::{self, Tool};
@@ -49,7 +49,7 @@ pub(super) fn for_restore(
         Ok::<_, Stopped>(choose(all, at, which, backup.settings.tool.paths(), SystemTime::now())?)
     };
     let mut chosen = of(tool, run)?;
-    let (place, stored) = (&tool.repository().place, ledger.series(backup).repositories);
+    let (place, stored) = (&tool.repository().location, ledger.series(backup).repositories);
     let run_of = |one: &Snapshot| {
         stored
             .get(&one.repository)?
@@ -59,10 +59,10 @@ pub(super) fn for_restore(
     };
     for other in tool::all(backup)
         .iter()
-        .filter(|other| other.repository().place != *place && which.snapshot.is_none())
+        .filter(|other| other.repository().location != *place && which.snapshot.is_none())
     {
-        let there = &other.repository().place;
-        let is_first = backup.settings.repositories.first().is_some_and(|first| first.place == *place);
+        let there = &other.repository().location;
+        let is_first = backup.settings.repositories.first().is_some_and(|first| first.location == *place);
         // The other one is asked first, because the log of a running database grows meanwhile.
         let has_more_log = || {
             at.is_none()
@@ -102,8 +102,12 @@ pub(super) fn for_proof(
     all.retain(|one| matches!(one.owner, Owner::Own | Owner::Unclaimed));
     let newest = all.iter().rfind(|one| one.owner == Owner::Own && one.complete && one.age().is_some());
     if newest.is_some_and(|newest| newest.shrunk) {
-        let shrunk =
-            || Trouble::new(Cause::Shrank, "the newest backup has shrunk. Make a new one".to_owned());
+        let shrunk = || {
+            Trouble::new(
+                JobFailureCause::BackupShrank,
+                "the newest backup has shrunk. Make a new one".to_owned(),
+            )
+        };
         return Err(super::expire::hold(backup, ledger).unwrap_or_else(shrunk).into());
     }
     let Chosen { snapshot, .. } =

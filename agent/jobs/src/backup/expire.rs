@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::SystemTime;
 
-use palisade_client::jobs::{Cause, JobFiles};
+use palisade_client::jobs::{JobFailureCause, JobFiles};
 use palisade_core::config::BackupTask;
 
 use super::ledger::Ledger;
@@ -29,7 +29,7 @@ pub(super) fn run(
     run: &Run<'_>,
 ) -> Result<(), Stopped> {
     let series = ledger.series(backup);
-    let Some(keep) = backup.settings.keep else { return Ok(()) };
+    let Some(keep) = backup.settings.retention else { return Ok(()) };
     if series.sizes.hold().is_some() || is_being_read(backup) {
         return Ok(());
     }
@@ -43,10 +43,12 @@ pub(super) fn run(
     }
     let today = time::seconds(SystemTime::now()) / (24 * 3600);
     let may_wait =
-        run.memory.borrow().pruned_day.get(&tool.repository().place).is_some_and(|day| day + 2 >= today);
+        run.memory.borrow().pruned_day.get(&tool.repository().location).is_some_and(|day| day + 2 >= today);
     let deleted = match tool.delete(&outdated, run) {
         // Another backup in this repository is being made or read. That is worth an alarm only if it lasts for days.
-        Err(Stopped::Failed(why)) if why.cause == Cause::Locked && may_wait && !run.is_asked => return Ok(()),
+        Err(Stopped::Failed(why)) if why.cause == JobFailureCause::Locked && may_wait && !run.is_asked => {
+            return Ok(());
+        }
         deleted => deleted.map_err(undeleted),
     };
     if outdated.is_empty() || tool.repository().append_only {
@@ -61,7 +63,7 @@ pub(super) fn run(
     let after: BTreeSet<&String> = after.iter().map(|one| &one.id).collect();
     all.retain(|one| after.contains(&one.id));
     let gone: Vec<&Snapshot> = outdated.iter().filter(|one| !after.contains(&one.id)).collect();
-    let recorded = tell_deleted(backup, &tool.repository().place, &gone, result);
+    let recorded = tell_deleted(backup, &tool.repository().location, &gone, result);
     deleted?;
     Ok(compared.and(recorded)?)
 }
@@ -130,13 +132,13 @@ pub(super) fn hold(backup: &BackupHere, ledger: &Ledger) -> Option<Trouble> {
         "{}, so no old backups are deleted. {way_out} `palisade backup accept {name}`",
         sizes.hold()?
     );
-    Some(Trouble::new(Cause::Shrank, text))
+    Some(Trouble::new(JobFailureCause::BackupShrank, text))
 }
 
 /// Tells of the backups that would expire if they were adopted.
 pub(super) fn unclaimed(backup: &BackupHere, all: &[Snapshot]) -> String {
     match all.iter().filter(|one| one.owner == Owner::Unclaimed).count() {
-        count if count == 0 || backup.settings.keep.is_none() => String::new(),
+        count if count == 0 || backup.settings.retention.is_none() => String::new(),
         count => format!(
             ". Earlier backups that do not expire until `palisade backup adopt {}` has run: {count}",
             backup.settings.name
@@ -146,5 +148,7 @@ pub(super) fn unclaimed(backup: &BackupHere, all: &[Snapshot]) -> String {
 
 /// While one of these reads, the next backup deletes what is too old.
 fn is_being_read(backup: &BackupHere) -> bool {
-    backup.runs(BackupTask::Prove) || backup.runs(BackupTask::Verify) || JobFiles(RESTORE).runs()
+    backup.runs(BackupTask::RestoreTest)
+        || backup.runs(BackupTask::VerifyRepository)
+        || JobFiles(RESTORE).runs()
 }

@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use palisade_client::jobs::Cause;
+use palisade_client::jobs::JobFailureCause;
 use palisade_libvirt::{
     DomainRef, DomainState, PauseReason, STATUS_FOLDER, SYSTEM_URI, backup_xml, connect_args,
 };
@@ -57,7 +57,7 @@ fn ask(name: &str, words: &[&str]) -> Result<String, String> {
 }
 
 fn answer(virsh: &mut Command) -> Result<String, String> {
-    let answered = program::answer(virsh, Limit::Answer(ANSWER, Cause::Other), &mut || Ok(()));
+    let answered = program::answer(virsh, Limit::Answer(ANSWER, JobFailureCause::Other), &mut || Ok(()));
     let (ended, answer) = answered.map_err(|why| why.to_string())?;
     ended.succeeded().map(|()| answer)
 }
@@ -128,7 +128,7 @@ pub(super) fn check_programs(backup: &BackupHere, own: (&str, &str)) -> Result<(
     if let Some((name, package)) = all.iter().find(|(name, _)| program::find(name).is_none()) {
         return Err(format!("{name} is missing. Install the package {package}"));
     }
-    backup.settings.prove.as_ref().map_or(Ok(()), |_| scratch::daemon().map(drop))
+    backup.settings.restore_test.as_ref().map_or(Ok(()), |_| scratch::daemon().map(drop))
 }
 
 /// Whether a backup job can begin. The job of a process that has ended is ended first.

@@ -76,7 +76,7 @@ impl Snapshot {
 impl BackupHere {
     /// The name of the request to treat the next run like a scheduled one. No job has this name.
     fn routine_request(&self) -> String {
-        format!("{}+routine", BackupTask::Save.job(&self.settings.name))
+        format!("{}+routine", BackupTask::Save.job_name(&self.settings.name))
     }
 
     /// Says whether `keep` treats the next backup that an operator asks for like a scheduled one.

@@ -44,14 +44,14 @@ pub(super) fn around(
     save: impl FnOnce() -> Result<bool, Stopped>,
 ) -> Result<Option<String>, Stopped> {
     let name = &backup.settings.name;
-    let after = backup.settings.after.clone().map(|words| After { backup: name.clone(), words });
+    let after = backup.settings.post_command.clone().map(|words| After { backup: name.clone(), words });
     after.iter().try_for_each(|after| run.will_remove(Leftover::After(after.clone())))?;
     let before = |words: &Vec<String>| {
         run.step("running `before`");
         run.does(&mut command(words, name))
             .map_err(|why| why.beginning_with("nothing was saved, because `before` has failed"))
     };
-    let saved = backup.settings.before.iter().try_for_each(before).and_then(|()| save());
+    let saved = backup.settings.pre_command.iter().try_for_each(before).and_then(|()| save());
     let Some(after) = after else { return saved.map(|_| None) };
     run.step("running `after`");
     let failure = after.run(if matches!(saved, Ok(true)) { "saved" } else { "failed" });

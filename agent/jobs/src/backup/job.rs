@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use palisade_client::Status;
 use palisade_client::jobs::{JobFiles, JobRecord};
-use palisade_core::config::{BackupTask, Schedule, Times};
+use palisade_core::config::{BackupTask, Schedule, WeeklyTimes};
 
 use super::ledger::Ledger;
 use super::{BackupHere, archive, marks, prove, save, scrub, verify};
@@ -23,9 +23,9 @@ impl BackupJob {
         let settings = &self.backup.settings;
         match self.task {
             BackupTask::Save => Some(&settings.schedule),
-            BackupTask::Prove => settings.prove.as_ref().map(|prove| &prove.schedule),
+            BackupTask::RestoreTest => settings.restore_test.as_ref().map(|prove| &prove.schedule),
             BackupTask::Scrub => settings.scrub.as_ref().map(|scrub| &scrub.schedule),
-            BackupTask::Verify | BackupTask::Archive => None,
+            BackupTask::VerifyRepository | BackupTask::WatchWalArchive => None,
         }
     }
 }
@@ -36,11 +36,11 @@ impl Job for BackupJob {
     }
 
     fn every(&self) -> Duration {
-        let own = if self.task == BackupTask::Archive { archive::EVERY } else { verify::EVERY };
-        self.schedule().map_or(own, |schedule| Duration::from_millis(schedule.longest().0))
+        let own = if self.task == BackupTask::WatchWalArchive { archive::EVERY } else { verify::EVERY };
+        self.schedule().map_or(own, |schedule| Duration::from_millis(schedule.longest_gap().0))
     }
 
-    fn times(&self) -> Option<&Times> {
+    fn times(&self) -> Option<&WeeklyTimes> {
         match self.schedule()? {
             Schedule::At(times) => Some(times),
             Schedule::Every(_) => None,
@@ -53,11 +53,11 @@ impl Job for BackupJob {
 
     fn lane(&self) -> Lane {
         match self.task {
-            BackupTask::Save => {
-                Lane::Saves(self.backup.settings.repositories.iter().map(|one| one.written.clone()).collect())
-            }
-            BackupTask::Prove | BackupTask::Verify | BackupTask::Scrub => Lane::Reads,
-            BackupTask::Archive => Lane::Brief,
+            BackupTask::Save => Lane::Saves(
+                self.backup.settings.repositories.iter().map(|one| one.configured_location.clone()).collect(),
+            ),
+            BackupTask::RestoreTest | BackupTask::VerifyRepository | BackupTask::Scrub => Lane::Reads,
+            BackupTask::WatchWalArchive => Lane::Brief,
         }
     }
 
@@ -101,14 +101,14 @@ impl Job for BackupJob {
     fn begins(&self, is_due: bool) -> bool {
         // Before the first backup, each of these would only repeat the alarm of the backup.
         let has_backup = || {
-            let record = JobFiles(&BackupTask::Save.job(&self.backup.settings.name)).record();
+            let record = JobFiles(&BackupTask::Save.job_name(&self.backup.settings.name)).record();
             record.is_ok_and(|record| record.succeeded.is_some() || record.memory.saved.is_some())
         };
         match self.task {
             BackupTask::Save | BackupTask::Scrub => is_due,
-            BackupTask::Archive => is_due && has_backup(),
+            BackupTask::WatchWalArchive => is_due && has_backup(),
             // Their lock would keep the backup from deleting old ones.
-            BackupTask::Prove | BackupTask::Verify => {
+            BackupTask::RestoreTest | BackupTask::VerifyRepository => {
                 is_due && has_backup() && !self.backup.runs(BackupTask::Save)
             }
         }
@@ -117,9 +117,9 @@ impl Job for BackupJob {
     fn run(&self, run: &Run<'_>) -> Result<Succeeded, Stopped> {
         let work = match self.task {
             BackupTask::Save => save::run,
-            BackupTask::Prove => prove::run,
-            BackupTask::Verify => verify::run,
-            BackupTask::Archive => return archive::run(&self.backup, run),
+            BackupTask::RestoreTest => prove::run,
+            BackupTask::VerifyRepository => verify::run,
+            BackupTask::WatchWalArchive => return archive::run(&self.backup, run),
             BackupTask::Scrub => return scrub::run(&self.backup, run),
         };
         let held = marks::hold(&self.backup);

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::SystemTime;
 
-use palisade_core::config::Keep;
+use palisade_core::config::Retention;
 
 use super::ledger::Series;
 use super::{Owner, Snapshot};
@@ -35,7 +35,12 @@ impl std::ops::Deref for Outdated {
 }
 
 /// The backups of one repository to delete, the oldest first. A chain goes only when none of its backups is wanted.
-pub(super) fn outdated(snapshots: &[Snapshot], keep: &Keep, series: &Series, now: SystemTime) -> Outdated {
+pub(super) fn outdated(
+    snapshots: &[Snapshot],
+    keep: &Retention,
+    series: &Series,
+    now: SystemTime,
+) -> Outdated {
     let (mut own, others): (Vec<_>, Vec<_>) = snapshots.iter().partition(|one| one.owner == Owner::Own);
     own.sort_by_key(|one| one.time);
     // With a wrong clock, the order of the backups is not known.

@@ -197,7 +197,7 @@ impl Ledger {
 
     pub(super) fn stored_mut(&mut self, backup: &BackupHere, place: &str) -> &mut Stored {
         let repositories = &mut self.series_mut(backup).repositories;
-        repositories.retain(|known, _| backup.settings.repositories.iter().any(|one| one.place == *known));
+        repositories.retain(|known, _| backup.settings.repositories.iter().any(|one| one.location == *known));
         repositories.entry(place.to_owned()).or_default()
     }
 
@@ -244,11 +244,11 @@ impl Ledger {
             shrunk: one.shrunk,
         };
         self.scope = Some(Scope {
-            repositories: backup.settings.repositories.iter().map(|one| one.place.clone()).collect(),
+            repositories: backup.settings.repositories.iter().map(|one| one.location.clone()).collect(),
             paths: usable.clone().next().map(|newest| newest.paths.clone()).unwrap_or_default(),
-            has_log: backup.settings.archives(),
+            has_log: backup.settings.archives_wal(),
         });
-        self.listed.retain(|known, _| backup.settings.repositories.iter().any(|one| one.place == *known));
+        self.listed.retain(|known, _| backup.settings.repositories.iter().any(|one| one.location == *known));
         self.listed.insert(place.to_owned(), usable.take(Listing::MAX).map(listed).collect());
     }
 
@@ -273,7 +273,7 @@ impl Ledger {
         tool: &dyn Tool,
         verdict: Verdict<'_>,
     ) -> Result<(), String> {
-        let (place, id) = (&tool.repository().place, id_of(tool));
+        let (place, id) = (&tool.repository().location, id_of(tool));
         let ids = Self::read(backup).stored_mut(backup, place).ids.clone();
         for settings in [&backup.settings].into_iter().chain(&backup.neighbours) {
             Self::change(&BackupHere { settings: settings.clone(), ..backup.clone() }, None, |ledger| {
@@ -299,7 +299,7 @@ impl Ledger {
 
     /// The damage of the repository that is at its place now.
     pub(super) fn damage(&self, backup: &BackupHere, tool: &dyn Tool) -> Option<Damage> {
-        let all = self.series(backup).repositories.remove(&tool.repository().place)?.damage;
+        let all = self.series(backup).repositories.remove(&tool.repository().location)?.damage;
         let id = (!all.is_empty()).then(|| id_of(tool))?;
         all.into_iter().find(|(of, _)| *of == id || of.is_empty() || id.is_empty()).map(|(_, damage)| damage)
     }
@@ -331,7 +331,7 @@ impl Ledger {
     /// Lets the programs of this host see the runs of the other hosts.
     pub(super) fn show_runs(&self, backup: &BackupHere) {
         let shared = backup.settings.tasks().filter(|task| backup.follows_workload(*task));
-        for job in shared.map(|task| task.job(&backup.settings.name)) {
+        for job in shared.map(|task| task.job_name(&backup.settings.name)) {
             if let Some(Err(error)) = self.jobs.get(&job).map(|record| JobFiles(&job).keep_shared(record)) {
                 eprintln!("warning: the last run of {job} on another host is not shown: {error}");
             }

@@ -88,21 +88,21 @@ fn wanted(one: &Snapshot) -> Marks {
 pub(super) fn store(backup: &BackupHere, run: &Run<'_>) {
     let stored = Ledger::read(backup).series(backup).repositories;
     let mut tools = tool::all(backup);
-    tools.retain(|tool| stored.get(&tool.repository().place).is_some_and(|stored| stored.has_new_marks));
+    tools.retain(|tool| stored.get(&tool.repository().location).is_some_and(|stored| stored.has_new_marks));
     let is_free = |file: &File| wait::within(OTHER_RUNS_TIMEOUT, POLL_INTERVAL, || file.try_lock().is_ok());
     let Some(_alone) = lock_file(backup).filter(|file| !tools.is_empty() && is_free(file)) else { return };
     for tool in tools {
         if let Err(why) = store_in(backup, tool.as_ref(), run) {
             eprintln!(
                 "warning: {} does not say yet which backups are tested, pinned, shrunk or incomplete: {why}",
-                tool.repository().place
+                tool.repository().location
             );
         }
     }
 }
 
 fn store_in(backup: &BackupHere, tool: &dyn Tool, run: &Run<'_>) -> Result<(), Stopped> {
-    let (ledger, place) = (Ledger::read(backup), &tool.repository().place);
+    let (ledger, place) = (Ledger::read(backup), &tool.repository().location);
     let mut all = repository::list(backup, tool, &ledger, run)?;
     let mut changes: BTreeMap<Marks, Vec<Snapshot>> = BTreeMap::new();
     for one in all.iter().filter(|one| is_behind(one) && !tool.repository().append_only) {

@@ -21,7 +21,9 @@ pub(super) fn create_repository(
     let cluster = crate::configuration()?;
     let Some(table) = &cluster.guest_backup else { return Ok(()) };
     let table = BackupHere::new(&cluster, &table.settings, &backup.host);
-    let Some(beside) = tool::all(&table).into_iter().find(|its| its.repository().written == own.written)
+    let Some(beside) = tool::all(&table)
+        .into_iter()
+        .find(|its| its.repository().configured_location == own.configured_location)
     else {
         return Ok(());
     };

@@ -285,7 +285,7 @@ fn for_device(backup: &BackupHere, saved: &Path, wanted: &Wanted<'_>) -> Result<
         .workloads
         .iter()
         .flat_map(Workload::guests)
-        .any(|guest| guest.domain == *domain && guest.state.as_deref() == Some(saved))
+        .any(|guest| guest.domain == *domain && guest.state_path.as_deref() == Some(saved))
     {
         return Ok(Some(resolved_way(&devices::folder_for_state(domain))));
     }
@@ -336,7 +336,7 @@ fn is_usable(backup: &BackupHere, target: &Path, layout: &Layout) -> Result<(), 
             target.display()
         ));
     }
-    let repositories = backup.settings.repositories.iter().map(|repository| Path::new(&repository.place));
+    let repositories = backup.settings.repositories.iter().map(|repository| Path::new(&repository.location));
     if let Some(repository) =
         repositories.filter(|place| place.is_absolute()).find(|place| resolved(place).starts_with(target))
     {

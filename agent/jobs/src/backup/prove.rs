@@ -7,9 +7,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
-use palisade_client::jobs::{Cause, Proof};
+use palisade_client::jobs::{JobFailureCause, PassedRestoreTest};
 use palisade_client::{CONFIG, span};
-use palisade_core::config::{Cluster, Prove};
+use palisade_core::config::{Cluster, RestoreTest};
 use palisade_os::destroy::{Owner as _, Private, WORK_MARK};
 use palisade_os::time::ms;
 
@@ -30,8 +30,8 @@ const CACHES: &str = "/var/cache/palisade";
 
 pub(super) fn run(backup: &BackupHere, run: &Run<'_>) -> Result<Succeeded, Stopped> {
     let settings =
-        backup.settings.prove.as_ref().ok_or_else(|| "this backup has no restore test".to_owned())?;
-    let (ledger, mut worst) = (Ledger::read(backup), None::<Proof>);
+        backup.settings.restore_test.as_ref().ok_or_else(|| "this backup has no restore test".to_owned())?;
+    let (ledger, mut worst) = (Ledger::read(backup), None::<PassedRestoreTest>);
     let cache = Path::new(CACHES).join(format!("{}-{}", run.files.0, std::process::id()));
     let backup = &BackupHere { new_cache: Some(cache.clone()), ..backup.clone() };
     let proven = backup.with_each(|tool| {
@@ -47,7 +47,7 @@ pub(super) fn run(backup: &BackupHere, run: &Run<'_>) -> Result<Succeeded, Stopp
             "restored snapshot {} in {}. Its data was {} old",
             proof.snapshot,
             span(proof.recovery_ms),
-            span(proof.loss_ms)
+            span(proof.data_age_ms)
         );
         // A restore may need the slower repository.
         worst = worst.take().into_iter().chain([proof]).max_by_key(|proof| proof.recovery_ms);
@@ -61,11 +61,11 @@ pub(super) fn run(backup: &BackupHere, run: &Run<'_>) -> Result<Succeeded, Stopp
 
 fn prove_newest(
     backup: &BackupHere,
-    settings: &Prove,
+    settings: &RestoreTest,
     tool: &dyn Tool,
     ledger: &Ledger,
     run: &Run<'_>,
-) -> Result<Proof, Stopped> {
+) -> Result<PassedRestoreTest, Stopped> {
     repository::open(backup, tool, ledger, run)?;
     let snapshot = choice::for_proof(backup, tool, ledger, run)?;
     let stored = ledger.series(backup).repositories.remove(&snapshot.repository);
@@ -75,7 +75,7 @@ fn prove_newest(
     };
     let is_about_backup = match &proof {
         Ok(_) => true,
-        Err(Stopped::Failed(why)) => why.cause == Cause::Other,
+        Err(Stopped::Failed(why)) => why.cause == JobFailureCause::Other,
         Err(Stopped::NotHere(_)) => false,
     };
     if is_about_backup {
@@ -86,11 +86,11 @@ fn prove_newest(
 
 fn prove(
     backup: &BackupHere,
-    settings: &Prove,
+    settings: &RestoreTest,
     tool: &dyn Tool,
     snapshot: &Snapshot,
     run: &Run<'_>,
-) -> Result<Proof, Stopped> {
+) -> Result<PassedRestoreTest, Stopped> {
     let now = SystemTime::now();
     let bytes = tool.room(snapshot, run).unwrap_or(0);
     // Others may have files in a folder that an administrator has chosen.
@@ -101,7 +101,7 @@ fn prove(
         let_pass(&settings.folder)?;
     }
     restore::make_stage(&scratch, run)?;
-    run.room.replace(Some(Room::new(&scratch, bytes, settings.space)?));
+    run.room.replace(Some(Room::new(&scratch, bytes, settings.max_bytes)?));
 
     let begun = Instant::now();
     run.step(restore::RESTORING);
@@ -142,17 +142,17 @@ fn prove(
     let check = Check { settings, scratch: &scratch, reached };
     tool.try_out(snapshot, &scratch, &check, run)?;
     let recovery_ms = ms(begun.elapsed());
-    Ok(Proof {
-        time_ms: time::seconds(now) * 1000,
+    Ok(PassedRestoreTest {
+        started_unix_ms: time::seconds(now) * 1000,
         snapshot: snapshot.short_id().to_owned(),
-        loss_ms: ms(now.duration_since(reached).unwrap_or_default()),
+        data_age_ms: ms(now.duration_since(reached).unwrap_or_default()),
         recovery_ms,
     })
 }
 
 /// The administrator's program that asks a restored copy.
 pub(super) struct Check<'a> {
-    settings: &'a Prove,
+    settings: &'a RestoreTest,
     scratch: &'a Path,
     /// The moment whose data the copy has.
     reached: SystemTime,
@@ -161,7 +161,7 @@ pub(super) struct Check<'a> {
 impl Check<'_> {
     /// How long a restored guest has to show a sign of life. `None`: the program decides.
     pub(super) fn boot_timeout(&self) -> Option<Duration> {
-        self.settings.check.is_none().then(|| Duration::from_millis(self.settings.boot_timeout.0))
+        self.settings.check_command.is_none().then(|| Duration::from_millis(self.settings.boot_timeout.0))
     }
 
     /// Runs the program, if there is one. The `variables` tell it where it finds the copy.
@@ -171,7 +171,7 @@ impl Check<'_> {
         variables: &[(&str, &OsStr)],
         run: &Run<'_>,
     ) -> Result<(), Stopped> {
-        let Some(words) = &self.settings.check else { return Ok(()) };
+        let Some(words) = &self.settings.check_command else { return Ok(()) };
         let mut check = program::of_words(words);
         check
             .env("PALISADE_FOLDER", self.scratch)

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use nix::unistd::User;
 use palisade_client::Status;
-use palisade_core::config::{BackupTool, READY_FOR_BACKUPS};
+use palisade_core::config::{BACKUP_READINESS_JOB, BackupTool};
 
 use super::ledger::Ledger;
 use super::tool::{self, Identity, Tool};
@@ -24,7 +24,7 @@ pub(super) struct Ready(pub(super) Vec<BackupHere>);
 
 impl Job for Ready {
     fn name(&self) -> &str {
-        READY_FOR_BACKUPS
+        BACKUP_READINESS_JOB
     }
 
     fn every(&self) -> Duration {
@@ -61,7 +61,7 @@ impl Job for Ready {
             let effect = format!("this host could not make or restore backup {}", backup.settings.name);
             lacks.extend(own.into_iter().map(|why| why.beginning_with(&effect)));
         }
-        if self.0.iter().any(|backup| backup.settings.prove.is_some()) {
+        if self.0.iter().any(|backup| backup.settings.restore_test.is_some()) {
             let nothing = Sandbox::new("/run/palisade/jobs".as_ref()).command(&Command::new("true"))?;
             lacks.extend(
                 run.ask(&mut { nothing })
@@ -92,9 +92,9 @@ fn reaches(backup: &BackupHere, tool: &dyn Tool, ledger: &Ledger, run: &Run<'_>)
 fn programs(backup: &BackupHere) -> Vec<String> {
     let settings = &backup.settings;
     let mut all = vec![
-        settings.before.as_ref(),
-        settings.after.as_ref(),
-        settings.prove.as_ref().and_then(|prove| prove.check.as_ref()),
+        settings.pre_command.as_ref(),
+        settings.post_command.as_ref(),
+        settings.restore_test.as_ref().and_then(|prove| prove.check_command.as_ref()),
     ];
     if let BackupTool::Command(own) = &settings.tool {
         all.extend([Some(&own.save), Some(&own.restore), own.delete.as_ref(), own.verify.as_ref()]);

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use palisade_client::jobs::{Cause, JobFiles};
+use palisade_client::jobs::{JobFailureCause, JobFiles};
 use palisade_core::config::{BackupTask, Repository};
 use palisade_os::host;
 
@@ -36,7 +36,7 @@ pub(super) fn find(
     ledger.check_format()?;
     let (found, repository) = (tool.identity(run)?, tool.repository());
     let earlier =
-        ledger.series(backup).repositories.remove(&repository.place).and_then(|stored| stored.mount);
+        ledger.series(backup).repositories.remove(&repository.location).and_then(|stored| stored.mount);
     let has_moved = || earlier.is_some() && earlier != mount(repository);
     match found == Identity::Missing || (!is_known(&found, backup, repository, ledger) && has_moved()) {
         true => Err(missing(backup, repository, ledger).into()),
@@ -46,7 +46,7 @@ pub(super) fn find(
 
 /// The mount point of a repository's directory.
 pub(super) fn mount(repository: &Repository) -> Option<PathBuf> {
-    Some(Layout::read().ok()?.point_of(&resolved(repository.directory()?)))
+    Some(Layout::read().ok()?.point_of(&resolved(repository.local_directory()?)))
 }
 
 /// Why a repository that was found does not count.
@@ -59,7 +59,7 @@ pub(super) fn unknown(
     (!is_known(found, backup, repository, ledger)).then(|| {
         format!(
             "the repository at {} is not the one that has the earlier backups. Check that the right share or disk is mounted there. To use this repository too, run `palisade backup adopt {}`",
-            repository.place, backup.settings.name
+            repository.location, backup.settings.name
         )
     })
 }
@@ -71,7 +71,7 @@ pub(super) fn is_known(
     repository: &Repository,
     ledger: &Ledger,
 ) -> bool {
-    let ids = ledger.series(backup).repositories.remove(&repository.place).unwrap_or_default().ids;
+    let ids = ledger.series(backup).repositories.remove(&repository.location).unwrap_or_default().ids;
     ids.is_empty() || matches!(found, Identity::Id(id) if ids.contains(id))
 }
 
@@ -87,8 +87,8 @@ fn unmounted_above(path: &Path) -> Result<Option<PathBuf>, String> {
 
 /// Why a repository that is not at its place probably exists all the same.
 pub(super) fn is_away(backup: &BackupHere, repository: &Repository, ledger: &Ledger) -> Option<String> {
-    let (place, name) = (&repository.place, &backup.settings.name);
-    let unmounted = match repository.directory().map_or(Ok(None), unmounted_above) {
+    let (place, name) = (&repository.location, &backup.settings.name);
+    let unmounted = match repository.local_directory().map_or(Ok(None), unmounted_above) {
         Ok(point) => point,
         Err(why) => {
             return Some(format!(
@@ -113,8 +113,9 @@ pub(super) fn is_away(backup: &BackupHere, repository: &Repository, ledger: &Led
 /// Why a repository must not be created.
 fn objection(backup: &BackupHere, repository: &Repository, ledger: &Ledger) -> Option<String> {
     // The paths may be mounted only by `before`.
-    let on_same_disk =
-        || sources::are_apart(&backup.paths, repository).err().filter(|_| backup.settings.before.is_none());
+    let on_same_disk = || {
+        sources::are_apart(&backup.paths, repository).err().filter(|_| backup.settings.pre_command.is_none())
+    };
     is_away(backup, repository, ledger).or_else(on_same_disk)
 }
 
@@ -123,7 +124,7 @@ pub(super) fn missing(backup: &BackupHere, repository: &Repository, ledger: &Led
     objection(backup, repository, ledger).unwrap_or_else(|| {
         format!(
             "the repository {} does not exist. If it is on a share or a disk, mount it. If it is new, run `palisade backup run {} --init`",
-            repository.place, backup.settings.name
+            repository.location, backup.settings.name
         )
     })
 }
@@ -138,8 +139,11 @@ pub(super) fn list(
     ledger.check_format()?;
     let mut snapshots = tool.snapshots(run)?;
     // Version 0.3 has noted its proofs only in the record of their job.
-    let proofs =
-        JobFiles(&BackupTask::Prove.job(&backup.settings.name)).record().unwrap_or_default().memory.proofs;
+    let proofs = JobFiles(&BackupTask::RestoreTest.job_name(&backup.settings.name))
+        .record()
+        .unwrap_or_default()
+        .memory
+        .proofs;
     for one in snapshots.iter_mut().filter(|one| one.maker.is_none() && one.owner == Owner::Unclaimed) {
         one.proven |= proofs.iter().any(|proof| proof.snapshot == one.short_id());
     }
@@ -155,20 +159,20 @@ pub(super) fn read<T>(
     mut work: impl FnMut() -> Result<T, Stopped>,
 ) -> Result<T, Stopped> {
     match work() {
-        Err(Stopped::Failed(why)) if why.cause == Cause::Corrupt => {
-            eprintln!("warning: {} has returned bad data, which is read again", tool.repository().place);
+        Err(Stopped::Failed(why)) if why.cause == JobFailureCause::Corrupt => {
+            eprintln!("warning: {} has returned bad data, which is read again", tool.repository().location);
         }
         ended @ (Ok(_) | Err(Stopped::Failed(_) | Stopped::NotHere(_))) => return ended,
     }
     let why = match work() {
-        Err(Stopped::Failed(why)) if why.cause == Cause::Corrupt => why,
+        Err(Stopped::Failed(why)) if why.cause == JobFailureCause::Corrupt => why,
         ended @ (Ok(_) | Err(Stopped::Failed(_) | Stopped::NotHere(_))) => return ended,
     };
     let is_certain = !lock.is_some_and(ReadLock::was_refused);
     let verdict = if is_certain { Verdict::Damaged(&why.text) } else { Verdict::Doubtful };
     let unnoted = Ledger::note_verdict(backup, tool, verdict).err().map(Trouble::from);
     let doubt = "Another program had locked the repository meanwhile, and may have deleted that data. Try again first";
-    let doubt = (!is_certain).then(|| Trouble::new(Cause::Locked, doubt.to_owned()));
+    let doubt = (!is_certain).then(|| Trouble::new(JobFailureCause::Locked, doubt.to_owned()));
     Err(doubt.into_iter().chain(unnoted).fold(why, Trouble::and).into())
 }
 
@@ -188,7 +192,7 @@ impl BackupHere {
     pub fn periods_with_log(&self) -> Vec<String> {
         let mut sentences = Vec::new();
         for tool in tool::all(self) {
-            let place = &tool.repository().place;
+            let place = &tool.repository().location;
             match tool.periods_with_log(&Run::for_questions()) {
                 Ok(periods) => sentences.extend(periods.iter().map(|period| {
                     let [from, until] = [period.start(), period.end()]
@@ -218,7 +222,7 @@ impl BackupHere {
             }
         }
         for tool in &missing {
-            let place = &tool.repository().place;
+            let place = &tool.repository().location;
             tool.create(&run)?;
             match tool.identity(&run)? {
                 Identity::Missing => {
@@ -234,6 +238,6 @@ impl BackupHere {
                 })?),
             }
         }
-        Ok(missing.iter().map(|tool| tool.repository().place.clone()).collect())
+        Ok(missing.iter().map(|tool| tool.repository().location.clone()).collect())
     }
 }

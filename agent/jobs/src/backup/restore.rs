@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::SystemTime;
 
-use palisade_client::jobs::Cause;
+use palisade_client::jobs::JobFailureCause;
 pub use palisade_client::restore::RESTORE;
 use palisade_core::config::BackupTool;
 
@@ -101,7 +101,7 @@ impl<'a> Restore<'a> {
         let is_wanted = move |place: &str| wanted.which.repository.is_none_or(|wanted| wanted == place);
         tool::all(backup)
             .into_iter()
-            .filter(move |tool| is_wanted(&tool.repository().place))
+            .filter(move |tool| is_wanted(&tool.repository().location))
             .map(move |tool| Self::prepare(backup, tool, wanted, run))
     }
 
@@ -116,7 +116,7 @@ impl<'a> Restore<'a> {
             choice::for_restore(backup, tool.as_ref(), wanted.at, wanted.which, wanted.below.is_none(), run)?;
         // An operator who names a backup wants its data, and not the later writes that the log has.
         let wanted = Wanted { at: wanted.at.or(wanted.which.snapshot.map(|_| snapshot.time)), ..wanted };
-        let time = wanted.at.filter(|_| backup.settings.archives()).unwrap_or(snapshot.time);
+        let time = wanted.at.filter(|_| backup.settings.archives_wal()).unwrap_or(snapshot.time);
         let (paths, left_out) = places::of(backup, &snapshot, &wanted, time)?;
         remarks.extend(left_out.iter().map(|path| {
             format!(
@@ -433,7 +433,9 @@ fn make_empty(stage: &Path) -> Result<(), String> {
 pub(super) fn fetch(tool: &dyn Tool, wanted: &Fetch<'_>, run: &Run<'_>) -> Result<Fetched, Stopped> {
     let has_room = || run.room.borrow().iter().try_for_each(|room| room.check().map(drop));
     let fetched = tool.fetch(wanted, run).map_err(|stopped| match (stopped, has_room()) {
-        (Stopped::Failed(why), Err(no_room)) if why.cause == Cause::Other => why.and(no_room).into(),
+        (Stopped::Failed(why), Err(no_room)) if why.cause == JobFailureCause::Other => {
+            why.and(no_room).into()
+        }
         (stopped, _) => stopped,
     })?;
     if wanted.target().symlink_metadata().is_err() {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
-use palisade_client::jobs::Cause;
+use palisade_client::jobs::JobFailureCause;
 use palisade_client::span;
 use palisade_core::config::Schedule;
 use palisade_os::time::ms;
@@ -67,7 +67,7 @@ pub(super) fn run(backup: &BackupHere, run: &Run<'_>) -> Result<Succeeded, Stopp
         tools.iter().map(|tool| or_ended(saving.look(tool.as_ref()))).collect::<Result<Vec<_>, _>>()?;
     let mut warnings: Vec<Trouble> = Vec::new();
     // `before` may mount a repository, or wake its server.
-    let may_appear = |turn: &Turn| backup.settings.before.is_some() && turn.has_failed();
+    let may_appear = |turn: &Turn| backup.settings.pre_command.is_some() && turn.has_failed();
     if turns.iter().any(|turn| matches!(turn, Turn::Due(..)) || may_appear(turn)) {
         warnings.extend(
             hooks::around(backup, run, || {
@@ -94,7 +94,7 @@ pub(super) fn run(backup: &BackupHere, run: &Run<'_>) -> Result<Succeeded, Stopp
     let mut turns = turns.into_iter();
     let ended = backup.with_each(|tool| match turns.next() {
         Some(Turn::Ended(Ok(Succeeded { result, warning, .. })))
-            if let Some(why) = saving.unknown.get(&tool.repository().place) =>
+            if let Some(why) = saving.unknown.get(&tool.repository().location) =>
         {
             Err(warning.into_iter().fold(Trouble::from(format!("{why}. {result}")), Trouble::and).into())
         }
@@ -124,10 +124,10 @@ fn or_ended(turn: Result<Turn, Stopped>) -> Result<Turn, Stopped> {
 impl Saving<'_> {
     fn look(&mut self, tool: &dyn Tool) -> Result<Turn, Stopped> {
         let Self { backup, run, ledger, unknown, .. } = self;
-        if backup.settings.is_of_guests() {
+        if backup.settings.is_guest_backup() {
             new_guest::create_repository(backup, tool, ledger, run)?;
         }
-        let (find, place) = (|| repository::find(backup, tool, ledger, run), &tool.repository().place);
+        let (find, place) = (|| repository::find(backup, tool, ledger, run), &tool.repository().location);
         let (identity, earlier) = match tool.for_threads() {
             Some(tool) => run.both(find, |run| repository::list(backup, tool, ledger, run))?,
             None => (find()?, repository::list(backup, tool, ledger, run)?),
@@ -153,7 +153,7 @@ impl Saving<'_> {
     }
 
     fn save(&mut self, tool: &dyn Tool, identity: &Identity, earlier: &[Snapshot]) -> Result<Turn, Stopped> {
-        let (backup, run, place) = (self.backup, self.run, &tool.repository().place);
+        let (backup, run, place) = (self.backup, self.run, &tool.repository().location);
         let checked = tool.sources(run).and_then(|paths| {
             Ok(sources::are_there(&paths).and_then(|()| sources::are_apart(&paths, tool.repository()))?)
         });
@@ -217,7 +217,7 @@ impl Saving<'_> {
         let mut result = format!("saved {} in snapshot {}{added}", size(saved.bytes), new.short_id());
         result.extend(saved.read_bytes.map(|bytes| format!(", after reading {}", size(bytes))));
         self.warnings.extend(saved.warning.map(Trouble::from));
-        if backup.is_by_hand && backup.settings.keep.is_some() {
+        if backup.is_by_hand && backup.settings.retention.is_some() {
             result += &format!(". It stays for at least {BY_HAND_DAYS} days");
         }
         Ok(Turn::Saved(self.ledger.marked(backup, all), result))
@@ -231,7 +231,7 @@ impl Saving<'_> {
                 .ledger
                 .series(self.backup)
                 .repositories
-                .remove(&tool.repository().place)
+                .remove(&tool.repository().location)
                 .unwrap_or_default();
             // A new chain shares no data with a damaged one.
             let damage = self.ledger.damage(self.backup, tool.as_ref());
@@ -240,15 +240,15 @@ impl Saving<'_> {
                     "this backup may not be restorable, and no old ones are deleted, until `palisade backup verify {}` has passed: {}",
                     self.backup.settings.name, damage.text
                 );
-                Trouble::new(Cause::Corrupt, text)
+                Trouble::new(JobFailureCause::Corrupt, text)
             });
-            let deletes = damage.is_none() && !self.unknown.contains_key(&tool.repository().place);
+            let deletes = damage.is_none() && !self.unknown.contains_key(&tool.repository().location);
             let deleted =
                 deletes.then(|| expire::run(self.backup, tool.as_ref(), all, &self.ledger, result, self.run));
             if self.backup.workload.is_some() {
                 // Only the page reads this list, and the next backup writes it anew.
                 drop(Ledger::change(self.backup, None, |ledger| {
-                    ledger.note_listed(self.backup, &tool.repository().place, all)
+                    ledger.note_listed(self.backup, &tool.repository().location, all)
                 }));
             }
             let warning = deleted
@@ -264,8 +264,8 @@ impl Saving<'_> {
 
     /// In a full repository, no backup would succeed to let a lowered `keep` take effect.
     fn make_room(&self, tool: &dyn Tool, earlier: &[Snapshot], mut stopped: Stopped) -> Stopped {
-        let (Self { backup, run, ledger, .. }, place) = (self, &tool.repository().place);
-        if let Stopped::Failed(Trouble { cause: Cause::Full, text }) = &mut stopped
+        let (Self { backup, run, ledger, .. }, place) = (self, &tool.repository().location);
+        if let Stopped::Failed(Trouble { cause: JobFailureCause::Full, text }) = &mut stopped
             && !self.unknown.contains_key(place)
             && ledger.damage(backup, tool).is_none()
         {
@@ -296,7 +296,7 @@ impl Saving<'_> {
             let after_earlier = earlier.iter().map(|one| one.time_ms() + 1).filter(|ms| *ms <= ended_ms);
             let begun_ms = after_earlier.fold(self.begun_ms / 1000 * 1000, u64::max);
             return note(&|ledger| {
-                let stored = ledger.stored_mut(self.backup, &tool.repository().place);
+                let stored = ledger.stored_mut(self.backup, &tool.repository().location);
                 stored.note_failed_run(begun_ms..=ended_ms);
                 stored.has_new_marks |= earlier.iter().any(|one| one.stored_marks.is_some());
             });

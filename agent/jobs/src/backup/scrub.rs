@@ -4,9 +4,9 @@
 use std::process::Command;
 use std::time::Duration;
 
-use palisade_client::jobs::Cause;
+use palisade_client::jobs::JobFailureCause;
 use palisade_client::{OrderBody, Status};
-use palisade_core::config::{ScrubBy, Verb};
+use palisade_core::config::{OrderKind, ScrubTool};
 use palisade_drbd::VolumeStates;
 use palisade_postgres::files::CORRUPT_FILE;
 
@@ -25,10 +25,10 @@ pub(super) fn run(backup: &BackupHere, run: &Run<'_>) -> Result<Succeeded, Stopp
     let scrub = backup.settings.scrub.as_ref().ok_or_else(|| "this backup has no `scrub`".to_owned())?;
     let workload = backup.workload.as_deref().unwrap_or_default();
     run.step("checking the live data");
-    match &scrub.by {
-        ScrubBy::Postgres(part) => postgres(&Database::of(part), workload, &backup.host, run)?,
-        ScrubBy::Drbd(resource) => drbd(resource, workload, run)?,
-        ScrubBy::Program(words) => run.does(&mut program::of_words(words))?,
+    match &scrub.tool {
+        ScrubTool::Postgres(part) => postgres(&Database::of(part), workload, &backup.host, run)?,
+        ScrubTool::Drbd(resource) => drbd(resource, workload, run)?,
+        ScrubTool::Program(words) => run.does(&mut program::of_words(words))?,
     }
     Ok("found no corruption in the live data".to_owned().into())
 }
@@ -63,7 +63,7 @@ fn postgres(database: &Database, workload: &str, host: &str, run: &Run<'_>) -> R
         return Ok(ended.succeeded()?);
     }
     let corrupt = format!("the replica of {workload} on {host} is corrupt: {found}");
-    let failed = |why| Stopped::failed(Cause::Corrupt, why);
+    let failed = |why| Stopped::failed(JobFailureCause::Corrupt, why);
     if !is_standby {
         return Err(failed(format!(
             "{corrupt}. If `palisade backup list` shows that the other replica has passed its scrub, run `palisade workload move {workload} --reason corrupt`: this replica is then rebuilt. Otherwise restore a backup"
@@ -100,7 +100,10 @@ fn proven_primary(workload: &str, job: &str) -> Result<String, String> {
         .and_then(|one| one.on.into_iter().next());
     let primary = primary.ok_or("no host runs the workload")?;
     let there = crate::agent::status_at(&primary)?;
-    match there.jobs.iter().any(|one| one.name == job && one.succeeded_ms.is_some() && one.failure.is_none())
+    match there
+        .jobs
+        .iter()
+        .any(|one| one.name == job && one.last_success_ago_ms.is_some() && one.failure.is_none())
     {
         true => Ok(primary),
         false => Err(format!("the primary on {primary} has not passed its own scrub")),
@@ -111,7 +114,7 @@ fn proven_primary(workload: &str, job: &str) -> Result<String, String> {
 fn rebuild(workload: &str, host: &str, reason: &str) -> Result<(), String> {
     let reason: String = reason.chars().take(200).collect();
     let body = OrderBody { to: host.to_owned(), ..OrderBody::new(workload, &reason) };
-    crate::agent::order(Verb::RebuildCopy, &body, None)
+    crate::agent::order(OrderKind::RebuildReplica, &body, None)
         .map(drop)
         .map_err(|why| format!("{reason}. It cannot be rebuilt: {why}"))
 }
@@ -135,7 +138,7 @@ fn drbd(resource: &str, workload: &str, run: &Run<'_>) -> Result<(), Stopped> {
         return match state.out_of_sync_kib {
             0 => Ok(()),
             kib => Err(Stopped::failed(
-                Cause::Corrupt,
+                JobFailureCause::Corrupt,
                 format!(
                     "one of the disks of {workload} is corrupt: they differ in {}, and DRBD cannot tell which one is right. If the workload's data is sound, run `palisade replica rebuild {workload} HOST --reason corrupt` for the standby's host",
                     size(kib * 1024)

@@ -18,7 +18,7 @@ const PASSING: [&str; 5] = ["overlay", "nsfs", "proc", "sysfs", "squashfs"];
 
 /// A repository must not be lost together with the paths that it saves.
 pub(super) fn are_apart(paths: &[PathBuf], repository: &Repository) -> Result<(), String> {
-    let Some(directory) = repository.directory() else { return Ok(()) };
+    let Some(directory) = repository.local_directory() else { return Ok(()) };
     let there = directory.ancestors().find(|folder| folder.exists()).unwrap_or(directory);
     match paths.iter().find(|path| disks::share_one(there, path).unwrap_or(false)) {
         Some(path) => Err(format!(

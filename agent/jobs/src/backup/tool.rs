@@ -86,7 +86,7 @@ impl Snapshot {
             complete: true,
             bytes: None,
             chain: None,
-            repository: repository.place.clone(),
+            repository: repository.location.clone(),
             maker: None,
             owner: Owner::Unclaimed,
             proven: false,

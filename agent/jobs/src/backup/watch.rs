@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use palisade_client::Status;
 use palisade_client::jobs::JobFiles;
 use palisade_client::notes::NoteHead;
-use palisade_core::config::{Backup, Cluster, READY_FOR_BACKUPS};
+use palisade_core::config::{BACKUP_READINESS_JOB, Backup, Cluster};
 
 use super::BackupHere;
 use super::ledger::{self, Ledger};
@@ -47,7 +47,7 @@ impl Watch {
         if has_changed && !cluster.backups.is_empty() {
             self.settings = Some(cluster.backups.clone());
             // Otherwise, the job runs within a day.
-            drop(JobFiles(READY_FOR_BACKUPS).ask());
+            drop(JobFiles(BACKUP_READINESS_JOB).ask());
         }
     }
 }

@@ -39,7 +39,7 @@ pub(super) struct Fault {
 
 /// For so long, a site is cut off. It has left well before that.
 pub(super) fn cut_length(cluster: &Cluster) -> Duration {
-    Duration::from_millis(cluster.gives_way_after().0 + cluster.timing.lease.0) + Duration::from_secs(15)
+    Duration::from_millis(cluster.losing_site_grace().0 + cluster.timing.lease.0) + Duration::from_secs(15)
 }
 
 /// For so long, the other hosts wait for a silent host before they fence it.
@@ -198,8 +198,8 @@ impl Fault {
     }
 
     fn cut_links(&self, host: &str, members: &[String], run: &Run<'_>) -> Result<Option<String>, Stopped> {
-        let suspect = Duration::from_millis(self.cluster.timing.suspect.0);
-        let links = self.cluster.host_named(host).map_or(&[][..], |host| &host.links);
+        let suspect = Duration::from_millis(self.cluster.timing.suspect_after.0);
+        let links = self.cluster.host_named(host).map_or(&[][..], |host| &host.link_addresses);
         for link in links {
             nft(&link_rules(*link, suspect * SUSPECTS), run)?;
             let begun = Instant::now();
@@ -253,7 +253,10 @@ impl Fault {
         let far = self.cluster.hosts.iter().filter(|host| host.site.as_ref() != Some(&drill.fault.about));
         let (begun, length) = (Instant::now(), cut_length(&self.cluster));
         nft(
-            &site_rules(&far.flat_map(|host| &host.links).map(SocketAddr::ip).collect::<Vec<_>>(), length),
+            &site_rules(
+                &far.flat_map(|host| &host.link_addresses).map(SocketAddr::ip).collect::<Vec<_>>(),
+                length,
+            ),
             run,
         )?;
         wait::pause(length.saturating_sub(begun.elapsed()));

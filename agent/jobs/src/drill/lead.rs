@@ -10,7 +10,7 @@ use palisade_client::drills::{Drill, DrillKind, DrillVerdict, Stage};
 use palisade_client::notices::NotifyEvent;
 use palisade_client::status::{HostState, SiteState};
 use palisade_client::{OrderBody, Status};
-use palisade_core::config::{Cluster, Verb};
+use palisade_core::config::{Cluster, OrderKind};
 use palisade_os::time::ms;
 
 use super::round::{LATE, MOVES, POLL_INTERVAL, Round};
@@ -157,12 +157,12 @@ impl Lead {
         let length_ms = ms(EXEMPT_MAX.min(EXEMPT + fault::fence_delay(&self.cluster)));
         for host in status.view.iter().filter(|_| drill.fault.host().is_some()) {
             let body = OrderBody { length_ms, ..OrderBody::new(&body.host, &body.reason) };
-            agent::order(Verb::Exempt, &body, Some(host))
+            agent::order(OrderKind::Exempt, &body, Some(host))
                 .map_err(|why| format!("{host} cannot be told of the drill: {why}"))?;
         }
         let order = match drill.fault.kind {
-            DrillKind::Workload => Some((Verb::Kill, format!("{} is killed", body.host))),
-            DrillKind::Site => Some((Verb::SiteAway, format!("the workloads leave site {}", body.host))),
+            DrillKind::Workload => Some((OrderKind::Kill, format!("{} is killed", body.host))),
+            DrillKind::Site => Some((OrderKind::SiteAway, format!("the workloads leave site {}", body.host))),
             // The job `drill-fault` causes these.
             DrillKind::Host | DrillKind::Link | DrillKind::SiteCut => None,
         };
@@ -202,7 +202,7 @@ impl Lead {
             for member in &status.view {
                 // It also ends by itself.
                 drop(agent::order(
-                    Verb::EndExempt,
+                    OrderKind::EndExempt,
                     &OrderBody::new(host, &format!("drill {} is over", self.number)),
                     Some(member),
                 ));
@@ -212,7 +212,7 @@ impl Lead {
             |site: &&str| status.sites.iter().any(|one| one.name == *site && one.state == SiteState::Away);
         if let Some(site) = drill.fault.site().filter(|site| drill.has_fault_begun && is_away(site)) {
             agent::order(
-                Verb::SiteBack,
+                OrderKind::SiteBack,
                 &OrderBody::new(site, &format!("drill {} is over", self.number)),
                 None,
             )?;
@@ -265,7 +265,7 @@ impl Lead {
                     powered = Instant::now() + RETURN;
                     // The result shows in the state of the host.
                     drop(agent::order(
-                        Verb::Unfence,
+                        OrderKind::Unfence,
                         &OrderBody::new(host, &format!("drill {} has powered it off", self.number)),
                         None,
                     ));

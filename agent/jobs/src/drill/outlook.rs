@@ -9,7 +9,7 @@ use palisade_client::routes::{self, AgentError};
 use palisade_client::status::{Departure, Prediction, SiteState, WorkloadStatus};
 use palisade_client::verdict::{Condition, Problem, Topic, Verdict, unmanaged};
 use palisade_client::{RunningBackups, SOCKET, Status, seconds};
-use palisade_core::config::{AfterOff, CHECK_PLANS, Cluster, ClusterProbe, Host, ProbeKind};
+use palisade_core::config::{CHECK_PLANS_JOB, Cluster, ClusterProbe, Host, PowerAfterFence, ProbeKind};
 use palisade_core::record::AlarmCode;
 use palisade_os::time::ms;
 
@@ -131,7 +131,7 @@ pub(super) fn names(cluster: &Cluster, kind: DrillKind) -> Vec<&str> {
 }
 
 pub(super) fn is_within_hours(cluster: &Cluster) -> bool {
-    local(now_ms()).is_some_and(|(day, minute)| cluster.drills.hours.contain(day, minute))
+    local(now_ms()).is_some_and(|(day, minute)| cluster.drills.hours.contains(day, minute))
 }
 
 impl Facts<'_> {
@@ -177,7 +177,7 @@ impl Facts<'_> {
         ];
         // The probe of the quorum may be minutes old, and a drill counts the margin by itself.
         let is_ignored = |kind: &ProbeKind| {
-            matches!(kind, ProbeKind::Clock(_) | ProbeKind::ClusterProbe(ClusterProbe::Quorum))
+            matches!(kind, ProbeKind::Clock(_) | ProbeKind::ClusterProbe(ClusterProbe::QuorumMargin))
         };
         let is_ignored = |name: &str| {
             self.cluster.probes.iter().any(|probe| probe.name == name && is_ignored(&probe.kind))
@@ -186,7 +186,9 @@ impl Facts<'_> {
             _ if problem.condition == Condition::Well => true,
             Topic::Alarm(code, _) => codes.contains(code) || problem.planned,
             Topic::Probe(name) => {
-                is_ignored(name) || name == CHECK_PLANS || Some(name.as_str()) == self.cluster.reminders.job()
+                is_ignored(name)
+                    || name == CHECK_PLANS_JOB
+                    || Some(name.as_str()) == self.cluster.reminders.job_name()
             }
             // The drill has its own forecast, and needs no fence budget.
             Topic::Uncovered(..) => true,
@@ -218,7 +220,7 @@ impl Facts<'_> {
     fn of_host(&self, host: &Host, prediction: Option<&Prediction>, outlook: &mut Outlook) {
         let name = &host.name;
         outlook.objections.extend(self.not_a_member(host));
-        if self.cluster.fencing.after_off != AfterOff::On {
+        if self.cluster.fencing.after_off != PowerAfterFence::On {
             outlook
                 .objections
                 .push(format!("{name} would stay off, because [fencing] has `after_off = \"off\"`"));
@@ -231,7 +233,10 @@ impl Facts<'_> {
         let Some(prediction) = prediction else { return };
         outlook.objections.extend(prediction.objections());
         outlook.effects.extend(prediction.unprotected_notes());
-        if prediction.quorum.holds() && prediction.quorum.margin < 1 && !self.cluster.drills.without_margin {
+        if prediction.quorum.holds()
+            && prediction.quorum.margin < 1
+            && !self.cluster.drills.allows_zero_margin
+        {
             outlook.objections.push("the quorum would have no margin: if another host failed during the drill, the cluster would lose its quorum. To accept this, write `without_margin = true` into [drills]".to_owned());
         }
         for workload in &prediction.workloads {
@@ -248,7 +253,7 @@ impl Facts<'_> {
         outlook.objections.extend(self.not_a_member(host));
         // If a link turns out not to work, the host may be fenced.
         outlook.objections.extend(prediction.and_then(Prediction::quorum_objection));
-        if host.links.len() < 2 {
+        if host.link_addresses.len() < 2 {
             outlook.objections.push(format!(
                 "{name} has only one link, so it would be fenced. Run `palisade drill host {name}` instead"
             ));

@@ -19,7 +19,7 @@ pub(super) enum Question {
 impl Question {
     /// The workload is back when all of them have an answer. Empty: no client can reach it.
     pub(super) fn all_for(workload: &Workload) -> Vec<Self> {
-        if let Some(program) = &workload.target.program {
+        if let Some(program) = &workload.recovery_target.client_program {
             return vec![Self::Program(program.clone())];
         }
         let Some(service) = Service::of(workload) else { return Vec::new() };
@@ -79,7 +79,7 @@ impl Service {
         };
         let path_at =
             |port| checks().filter(|(address, _)| address.port() == port).find_map(|(_, path)| path);
-        let own = workload.target.client.map(|address| (address, path_at(address.port())));
+        let own = workload.recovery_target.client_address.map(|address| (address, path_at(address.port())));
         let mut services = own.into_iter().chain(checks()).map(|(address, path)| {
             let ips = followed(workload, address.ip());
             Self { addresses: ips.into_iter().map(|ip| SocketAddr::new(ip, address.port())).collect(), path }

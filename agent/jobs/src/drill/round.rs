@@ -49,7 +49,7 @@ impl Round<'_> {
     ) -> Result<(), Stopped> {
         let (before, number) = (agent::status()?, self.drill.number);
         let (mut watched, questions) = self.watched(&before);
-        let machine = self.cluster.drills.clients_on.as_deref();
+        let machine = self.cluster.drills.client_machine.as_deref();
         let clients = Clients::start(&questions, machine);
         self.begin_writes(&watched, &before)?;
         self.try_clients(&mut watched, &clients, machine.unwrap_or(&before.host))?;
@@ -294,10 +294,11 @@ impl Round<'_> {
                     are_heard && one.clients.iter().flatten().all(|(at, _)| steady.get(*at) == Some(&true));
                 let patience = one
                     .workload
-                    .target
-                    .recovery
+                    .recovery_target
+                    .max_downtime
                     .map_or(RECOVERY, |target| Duration::from_millis(target.0) + OVERTIME);
-                let is_in_vain = self.cluster.drills.clients_on.is_none() && one.out_of_reach(&now).is_some();
+                let is_in_vain =
+                    self.cluster.drills.client_machine.is_none() && one.out_of_reach(&now).is_some();
                 (runs && (answers || is_in_vain)) || since.elapsed() > patience
             };
             if watched.iter().all(is_decided) {

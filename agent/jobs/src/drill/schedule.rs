@@ -7,7 +7,7 @@ use palisade_client::drills::Fault;
 use palisade_client::notes::NoteHead;
 use palisade_client::notices::NotifyEvent;
 use palisade_client::status::NoteState;
-use palisade_core::config::{Cluster, DrillSchedule, Hours};
+use palisade_core::config::{Cluster, DrillSchedule, TimeWindow};
 use serde::{Deserialize, Serialize};
 
 use super::{order, outlook};
@@ -64,14 +64,14 @@ pub(crate) fn look(cluster: &Cluster, status: &Status) -> Result<(), String> {
         return replace(old.as_ref(), Schedule { next_ms: None, settings: String::new(), ..new });
     };
     let plan = |new: &mut Schedule, earliest_ms: u64| {
-        let earliest_ms = earliest_ms.max(now_ms + settings.announce.map_or(0, |announce| announce.0));
-        let random = settings.announce.is_none().then(|| RandomState::new().hash_one(now_ms));
-        new.next_ms = next(&cluster.drills.hours, earliest_ms, settings.every.0, random, local);
-        (new.is_open, new.is_announced) = (settings.announce.is_some(), false);
+        let earliest_ms = earliest_ms.max(now_ms + settings.announce_before.map_or(0, |announce| announce.0));
+        let random = settings.announce_before.is_none().then(|| RandomState::new().hash_one(now_ms));
+        new.next_ms = next(&cluster.drills.hours, earliest_ms, settings.interval.0, random, local);
+        (new.is_open, new.is_announced) = (settings.announce_before.is_some(), false);
     };
-    let written = settings.key(&cluster.drills.hours);
+    let written = settings.storage_key(&cluster.drills.hours);
     let Some(next_ms) = new.next_ms.filter(|_| new.settings == written) else {
-        let earliest_ms = new.last_ms.map_or(0, |last_ms| last_ms + settings.every.0);
+        let earliest_ms = new.last_ms.map_or(0, |last_ms| last_ms + settings.interval.0);
         plan(&mut new, earliest_ms);
         return replace(old.as_ref(), Schedule { settings: written, ..new });
     };
@@ -84,15 +84,17 @@ pub(crate) fn look(cluster: &Cluster, status: &Status) -> Result<(), String> {
         // If a backup has outlasted the hours, the refusal tells people about it.
         let is_in_time = is_saving || outlook::is_within_hours(cluster);
         // First the note, so that no failure can make the drill begin twice.
-        plan(&mut new, if is_in_time { now_ms + AGAIN_MS.min(settings.every.0) } else { now_ms });
+        plan(&mut new, if is_in_time { now_ms + AGAIN_MS.min(settings.interval.0) } else { now_ms });
         new.turn += usize::from(is_in_time);
         replace(old.as_ref(), new.clone())?;
         if is_in_time && order::begin_scheduled(cluster, fault, status)? {
             let old = new.clone();
-            plan(&mut new, now_ms + settings.every.0);
+            plan(&mut new, now_ms + settings.interval.0);
             return replace(Some(&old), Schedule { last_ms: Some(now_ms), ..new });
         }
-    } else if settings.announce.is_some_and(|announce| now_ms + announce.0 >= next_ms) && !new.is_announced {
+    } else if settings.announce_before.is_some_and(|announce| now_ms + announce.0 >= next_ms)
+        && !new.is_announced
+    {
         let text = format!(
             "a drill of {fault} begins at {}. To prevent it, remove `every` from [drills]",
             shown_ms(next_ms)
@@ -125,13 +127,13 @@ fn fault(cluster: &Cluster, settings: &DrillSchedule, turn: usize) -> Option<Fau
 /// The first minute within the hours from `earliest_ms` on. With `random`, a later one of the same hours, within `every_ms`. It counts real
 /// minutes and asks the clock for each, so it never names a time that daylight saving skips.
 fn next(
-    hours: &Hours,
+    hours: &TimeWindow,
     earliest_ms: u64,
     every_ms: u64,
     random: Option<u64>,
     local: impl Fn(u64) -> Option<(u8, u16)>,
 ) -> Option<u64> {
-    let is_within = |time_ms: &u64| local(*time_ms).is_some_and(|(day, minute)| hours.contain(day, minute));
+    let is_within = |time_ms: &u64| local(*time_ms).is_some_and(|(day, minute)| hours.contains(day, minute));
     let minutes = |from_ms: u64| (0..MINUTES_MAX).map(move |minute| from_ms + minute * MINUTE_MS);
     let first_ms = minutes(earliest_ms.next_multiple_of(MINUTE_MS)).find(is_within)?;
     let length = minutes(first_ms)
@@ -152,7 +154,7 @@ mod tests {
         let tables = "[drills]\nhours = \"01:00-02:00\"\nevery = \"7d\"\nkinds = [\"workload\", \"host\"]\nannounce = \"1h\"\n\
                       [[notify]]\nname = \"own\"\ncommand = [\"/bin/true\"]\n";
         let drills = crate::backup::testing::cluster(tables).drills;
-        assert_eq!(drills.schedule.unwrap().key(&drills.hours), note.content.settings);
+        assert_eq!(drills.schedule.unwrap().storage_key(&drills.hours), note.content.settings);
     }
 
     const HOUR_MS: u64 = 60 * MINUTE_MS;
@@ -164,7 +166,7 @@ mod tests {
         Some((u8::try_from(minutes / 1440 % 7).ok()?, u16::try_from(minutes % 1440).ok()?))
     }
 
-    fn hours(settings: &str) -> Hours {
+    fn hours(settings: &str) -> TimeWindow {
         let text = format!(
             "[cluster]\nname = \"x\"\nkeys = [ {{ id = 1, file = \"/k\" }} ]\n[drills]\n{settings}\n\
              [[host]]\nid = 0\nname = \"a\"\nmachine = \"4c4c4544-0051-3510-8052-b4c04f4d3130\"\nlinks = [\"10.0.0.1:1\"]\n"

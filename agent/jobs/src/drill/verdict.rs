@@ -49,7 +49,7 @@ pub(super) struct RoundObservation<'a> {
 impl Watched<'_> {
     /// `None`: the fault has spared the workload, and its clients have noticed nothing.
     pub(super) fn measured(&self, seen: &RoundObservation<'_>) -> Option<Measured> {
-        let (name, target) = (&self.workload.name, &self.workload.target);
+        let (name, target) = (&self.workload.name, &self.workload.recovery_target);
         let counted = seen.writes.and_then(Writes::counted);
         let outages = self.attempts(seen).map(|(_, attempts)| attempts.outage_ms());
         let recovery_ms = outages.chain(counted.map(|counted| counted.outage_ms)).max();
@@ -71,9 +71,9 @@ impl Watched<'_> {
             name: name.clone(),
             verdict,
             recovery_ms: recovery_ms.filter(|_| verdict != DrillVerdict::NoData && is_back),
-            recovery_target_ms: target.recovery.map(|target| target.0),
+            recovery_target_ms: target.max_downtime.map(|target| target.0),
             loss_ms: counted.map(|counted| counted.lost_ms).or_else(by_copy),
-            loss_target_ms: target.loss.map(|target| target.0),
+            loss_target_ms: target.max_loss.map(|target| target.0),
             why,
             asked: self.asked(seen),
             lost_writes: counted.map(|counted| counted.lost),
@@ -114,9 +114,9 @@ impl Watched<'_> {
     }
 
     fn failure(&self, seen: &RoundObservation<'_>, recovery_ms: Option<u64>) -> Option<String> {
-        let (target, counted) = (&self.workload.target, seen.writes.and_then(Writes::counted));
-        let may_lose_ms = target.loss.unwrap_or(self.workload.max_loss).0;
-        let late = target.recovery.zip(recovery_ms).filter(|(target, took_ms)| *took_ms > target.0);
+        let (target, counted) = (&self.workload.recovery_target, seen.writes.and_then(Writes::counted));
+        let may_lose_ms = target.max_loss.unwrap_or(self.workload.max_data_loss).0;
+        let late = target.max_downtime.zip(recovery_ms).filter(|(target, took_ms)| *took_ms > target.0);
         Some(match (counted, late) {
             _ if self.runs_on(seen).is_none() => "has not started again".to_owned(),
             // After a real loss, that host would not be there.
@@ -145,7 +145,7 @@ impl Watched<'_> {
     /// What no client has seen.
     fn gap(&self, seen: &RoundObservation<'_>) -> Option<String> {
         let here = &seen.after.host;
-        let has_program = self.workload.target.program.is_some();
+        let has_program = self.workload.recovery_target.client_program.is_some();
         let reached_itself = self.attempts(seen).any(|(question, attempts)| {
             !matches!(question, Question::Check(_)) && attempts.entered_by.is_none()
         });

@@ -202,7 +202,7 @@ impl Writer {
         if is_here {
             psql.arg("--host").arg(sockets);
         } else {
-            let link = self.cluster.host_named(host).and_then(|host| host.links.first());
+            let link = self.cluster.host_named(host).and_then(|host| host.link_addresses.first());
             psql.args([
                 "--username",
                 COPY_ROLE,

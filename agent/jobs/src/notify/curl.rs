@@ -8,8 +8,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use nix::sys::memfd::{MFdFlags, memfd_create};
-use palisade_client::jobs::Cause;
-use palisade_core::config::{Mail, Relay, SecretRef, Webhook, Worded};
+use palisade_client::jobs::JobFailureCause;
+use palisade_core::config::{Mail, MaybeSecret, SecretRef, SmtpRelay, Webhook};
 
 use super::due::Fault;
 use super::formats::Post;
@@ -38,8 +38,8 @@ impl Curl {
     pub(super) fn of(webhook: &Webhook) -> Result<(Self, String), String> {
         let mut curl = Self::default();
         let url = match &webhook.url {
-            Worded::Plain(url) => url.clone(),
-            Worded::Secret(secret) => SecretFiles::PRESENT.webhook(secret)?,
+            MaybeSecret::Plain(url) => url.clone(),
+            MaybeSecret::Secret(secret) => SecretFiles::PRESENT.webhook(secret)?,
         };
         // Also a URL of the configuration: the topic is the password of ntfy, which repeats it.
         let mut parts = url.splitn(4, '/').skip(2);
@@ -48,8 +48,8 @@ impl Curl {
         curl.set("url", &url);
         for (name, value) in &webhook.headers {
             let value = match value {
-                Worded::Plain(text) => text.clone(),
-                Worded::Secret(secret) => curl.secret(secret)?,
+                MaybeSecret::Plain(text) => text.clone(),
+                MaybeSecret::Secret(secret) => curl.secret(secret)?,
             };
             let option =
                 if name.eq_ignore_ascii_case("proxy-authorization") { "proxy-header" } else { "header" };
@@ -116,7 +116,12 @@ impl Curl {
     }
 
     /// Hands the text of a mail to a relay.
-    pub(super) fn mail(mail: &Mail, relay: &Relay, text: &str, run: &Run<'_>) -> Result<Accepted, Stopped> {
+    pub(super) fn mail(
+        mail: &Mail,
+        relay: &SmtpRelay,
+        text: &str,
+        run: &Run<'_>,
+    ) -> Result<Accepted, Stopped> {
         let mut curl = Self::default();
         // The path is the name with which this host greets. Relays reject one without a domain.
         let domain = mail
@@ -169,7 +174,7 @@ impl Curl {
         ]);
         let (ended, lines) = run.within(LIMIT, &mut command, self.settings.as_bytes())?;
         let is_unreachable = ended.status.code().is_some_and(|status| UNREACHABLE.contains(&status));
-        let cause = if is_unreachable { Cause::Unreachable } else { Cause::Other };
+        let cause = if is_unreachable { JobFailureCause::Unreachable } else { JobFailureCause::Other };
         ended
             .succeeded()
             .map_err(|why| Stopped::failed(cause, self.hide(&why.replace("curl: curl:", "curl:"))))?;

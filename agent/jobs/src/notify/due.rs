@@ -3,7 +3,7 @@
 //! The messages about an incident become rarer, unless something goes down that the last message has not called down.
 
 use palisade_client::notices::{Delivery, Item, Notice, Notices};
-use palisade_core::config::{Channel, SentBy, WebhookFormat};
+use palisade_core::config::{NotifyChannel, NotifyTransport, WebhookFormat};
 
 use super::incidents::{UNRESOLVED_MS, is_urgent};
 
@@ -32,14 +32,16 @@ pub(super) enum Fault {
 /// The notices about which the channel is to get a message now.
 pub(super) fn all<'a>(
     notices: &'a Notices,
-    channel: &'a Channel,
+    channel: &'a NotifyChannel,
     now_ms: u64,
 ) -> impl Iterator<Item = &'a Notice> {
     // A clock that was set back does not prolong the pause.
     let is_busy = notices.services.get(&channel.name).is_some_and(|service| {
         (service.busy_until_ms.saturating_sub(2 * BUSY_MAX_MS)..service.busy_until_ms).contains(&now_ms)
     });
-    let is_quiet = is_busy || notices.mute_at(now_ms).is_some() || matches!(channel.by, SentBy::Ping(_));
+    let is_quiet = is_busy
+        || notices.mute_at(now_ms).is_some()
+        || matches!(channel.transport, NotifyTransport::HealthPing(_));
     // What has begun and ended during a mute is not sent afterwards.
     let was_muted = |notice: &Notice| {
         !notice.is_open()
@@ -52,7 +54,7 @@ pub(super) fn all<'a>(
         .filter(move |notice| !is_quiet && !was_muted(notice) && is_due(notice, channel, now_ms))
 }
 
-fn is_due(notice: &Notice, channel: &Channel, now_ms: u64) -> bool {
+fn is_due(notice: &Notice, channel: &NotifyChannel, now_ms: u64) -> bool {
     let items = || notice.items.iter().filter(|item| channel.events.contains(&item.event));
     let (is_open, sent) = (items().any(|item| !item.is_over), notice.deliveries.get(&channel.name));
     // Also if the channel no longer wants the event of its alert.
@@ -80,7 +82,7 @@ fn is_due(notice: &Notice, channel: &Channel, now_ms: u64) -> bool {
         channel.webhook().and_then(|webhook| webhook.known_format()) == Some(WebhookFormat::Alertmanager);
     let repeats = is_open
         && (acknowledged.is_none() || forgets)
-        && channel.repeat.is_some_and(|repeat| since_ms >= repeat.0);
+        && channel.repeat_interval.is_some_and(|repeat| since_ms >= repeat.0);
     repeats || (has_news && since_ms >= pause_ms)
 }
 
@@ -108,7 +110,7 @@ fn bit(id: u8) -> u32 {
 /// Notes that the host `by` has tried to send `told`, which is a notice as it was before the attempt.
 pub(super) fn note_delivery(
     notices: &mut Notices,
-    (told, channel, by): (&Notice, &Channel, u8),
+    (told, channel, by): (&Notice, &NotifyChannel, u8),
     (answer, fault): (&str, Option<Fault>),
     now_ms: u64,
 ) {

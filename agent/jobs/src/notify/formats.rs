@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use palisade_client::format::NOTIFICATION;
 use palisade_client::notices::{NoticeState, NotifyEvent};
-use palisade_core::config::{Piece, Webhook, WebhookFormat};
+use palisade_core::config::{TemplatePiece, Webhook, WebhookFormat};
 use palisade_os::time::from_unix_ms;
 use serde_json::{Value, json};
 
@@ -43,7 +43,7 @@ pub(super) fn posts(
         return Ok(vec![filled(webhook, message)]);
     }
     let plain = |max| message.text_within(max, str::to_owned);
-    Ok(vec![match webhook.format.or(key.map(|_| WebhookFormat::PagerDuty)).unwrap_or_else(|| WebhookFormat::of_url(url)) {
+    Ok(vec![match webhook.format.or(key.map(|_| WebhookFormat::PagerDuty)).unwrap_or_else(|| WebhookFormat::from_url(url)) {
         WebhookFormat::Json => Post { body: own_json(message)?, ..Value::Null.into() },
         WebhookFormat::Slack => {
             let escape = |text: &str| text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
@@ -82,7 +82,7 @@ pub(super) fn own_json(message: &Message) -> Result<String, String> {
 }
 
 fn is_outage(event: NotifyEvent) -> bool {
-    matches!(event, NotifyEvent::Down | NotifyEvent::Lost)
+    matches!(event, NotifyEvent::WorkloadOrQuorumDown | NotifyEvent::HostLost)
 }
 
 fn calls_for_help(message: &Message) -> bool {
@@ -204,9 +204,9 @@ fn filled(webhook: &Webhook, message: &Message) -> Post {
         () => text.to_owned(),
     };
     let fields = json!(message);
-    let piece = |piece: &Piece| match piece {
-        Piece::Text(text) => text.clone(),
-        Piece::Field(name) => escaped(fields.get(name).and_then(Value::as_str).unwrap_or_default()),
+    let piece = |piece: &TemplatePiece| match piece {
+        TemplatePiece::Text(text) => text.clone(),
+        TemplatePiece::Field(name) => escaped(fields.get(name).and_then(Value::as_str).unwrap_or_default()),
     };
     let charset = if media_type.starts_with("text/") { "; charset=utf-8" } else { "" };
     Post {
@@ -235,7 +235,11 @@ mod tests {
         let mut notices = Notices::default();
         for number in 0..7 {
             let text = format!("{number} {}", words.repeat(600));
-            incidents::add(&mut notices, &Observation::new(&text, NotifyEvent::Down, &text, &text), 0);
+            incidents::add(
+                &mut notices,
+                &Observation::new(&text, NotifyEvent::WorkloadOrQuorumDown, &text, &text),
+                0,
+            );
         }
         Message::of(&notices.all[0], &channel("mail = ['root']"), &sender("edge"), 0)
     }
@@ -305,7 +309,7 @@ mod tests {
             ("https://events.eu.pagerduty.com/v2/enqueue", WebhookFormat::PagerDuty),
             ("http://10.0.0.1:9093/api/v2/alerts", WebhookFormat::Alertmanager),
         ] {
-            assert_eq!(WebhookFormat::of_url(url), format, "{url}");
+            assert_eq!(WebhookFormat::from_url(url), format, "{url}");
         }
     }
 }

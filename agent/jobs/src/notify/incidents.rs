@@ -99,7 +99,8 @@ pub(super) fn add_outages(notices: &mut Notices, causes: &[Observation], now_ms:
         fresh.extend((!names.is_empty()).then_some((cause, names)));
     }
     let rest = fresh.split_off(if fresh.len() > CAUSES_MAX + 1 { CAUSES_MAX } else { fresh.len() });
-    let several = Observation::new("", NotifyEvent::Down, "", "`palisade status` shows the causes");
+    let several =
+        Observation::new("", NotifyEvent::WorkloadOrQuorumDown, "", "`palisade status` shows the causes");
     fresh.extend(
         (!rest.is_empty()).then(|| (&several, rest.into_iter().flat_map(|(_, names)| names).collect())),
     );
@@ -258,7 +259,7 @@ pub(super) fn acknowledge(notices: &mut Notices, by: &str) -> Vec<String> {
 
 /// Such a problem is sent at once, and needs a new acknowledgement. So does the question of a plan.
 pub(super) fn is_urgent(event: NotifyEvent) -> bool {
-    [NotifyEvent::Down, NotifyEvent::Lost, NotifyEvent::Plan].contains(&event)
+    [NotifyEvent::WorkloadOrQuorumDown, NotifyEvent::HostLost, NotifyEvent::Plan].contains(&event)
 }
 
 pub(super) fn item_of(seen: &Observation, revision: u32) -> Item {
@@ -285,7 +286,7 @@ pub(super) fn adopt(notices: &mut Notices, own: &Notices, now_ms: u64) -> Vec<u3
     for notice in &own.all {
         // The host may have been interrupted before it has forgotten them.
         notices.all.retain(|known| !known.is(notice));
-        if may_begin(notices, NotifyEvent::Down, now_ms) {
+        if may_begin(notices, NotifyEvent::WorkloadOrQuorumDown, now_ms) {
             let dropped = notice.dropped.saturating_add(drop_least(notices, now_ms));
             notices.all.insert(0, Notice { dropped, ..notice.clone() });
             numbers.push(notice.number);

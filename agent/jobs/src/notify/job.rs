@@ -5,7 +5,7 @@ use std::time::Duration;
 use palisade_client::Status;
 use palisade_client::jobs::JobFiles;
 use palisade_client::notices::{NOTICES, Notice, Notices};
-use palisade_core::config::{Channel, Cluster, SentBy, Webhook};
+use palisade_core::config::{Cluster, NotifyChannel, NotifyTransport, Webhook};
 
 use super::due::{self, Fault};
 use super::message::{Message, Sender};
@@ -23,7 +23,7 @@ const TEST: &str = "+test";
 
 struct Notify {
     name: String,
-    channel: Channel,
+    channel: NotifyChannel,
     sender: Sender,
     host_id: u8,
     /// The note in which this host keeps incidents now.
@@ -32,8 +32,8 @@ struct Notify {
 }
 
 pub(crate) fn jobs(cluster: &Cluster, status: &Status) -> Vec<Box<dyn Job>> {
-    let job = |channel: &Channel| Notify {
-        name: channel.job(),
+    let job = |channel: &NotifyChannel| Notify {
+        name: channel.job_name(),
         channel: channel.clone(),
         sender: Sender {
             cluster: cluster.name.clone(),
@@ -44,20 +44,20 @@ pub(crate) fn jobs(cluster: &Cluster, status: &Status) -> Vec<Box<dyn Job>> {
         note: if status.quorate { NOTICES.to_owned() } else { super::own_note(status) },
         is_coordinator: status.quorate && status.coordinator.as_ref() == Some(&status.host),
     };
-    cluster.channels.iter().map(|channel| Box::new(job(channel)) as Box<dyn Job>).collect()
+    cluster.notify_channels.iter().map(|channel| Box::new(job(channel)) as Box<dyn Job>).collect()
 }
 
 /// Has the next run of the channel's job send a test.
 ///
 /// # Errors
 /// /run is full.
-pub fn ask_for_test(channel: &Channel) -> std::io::Result<()> {
-    JobFiles(&(channel.job() + TEST)).ask()
+pub fn ask_for_test(channel: &NotifyChannel) -> std::io::Result<()> {
+    JobFiles(&(channel.job_name() + TEST)).ask()
 }
 
 impl Notify {
     fn is_ping(&self) -> bool {
-        matches!(self.channel.by, SentBy::Ping(_))
+        matches!(self.channel.transport, NotifyTransport::HealthPing(_))
     }
 
     fn read(&self) -> Result<Notices, String> {
@@ -72,7 +72,7 @@ impl Notify {
         notice: Option<&Notice>,
         run: &Run<'_>,
     ) -> Result<Succeeded, Refusal> {
-        let result = send::send(&self.channel.by, message, run);
+        let result = send::send(&self.channel.transport, message, run);
         let (what, host, channel) = (message.name(), &self.sender.host, &self.channel.name);
         let (did, answer, fault) = match &result {
             Ok(Accepted::Wholly(answer) | Accepted::InPart(answer)) => ("has sent", answer, None),
@@ -141,7 +141,7 @@ impl Job for Notify {
     }
 
     fn every(&self) -> Duration {
-        let ping = self.channel.repeat.filter(|_| self.is_ping());
+        let ping = self.channel.repeat_interval.filter(|_| self.is_ping());
         ping.map_or(ON_DEMAND, |every| Duration::from_millis(every.0))
     }
 
@@ -151,7 +151,10 @@ impl Job for Notify {
 
     /// The watch asks for a run on the host that has to send.
     fn runs_here(&self, _: &Status) -> RunsHere {
-        match self.is_ping() && !self.is_coordinator && !JobFiles(&(self.channel.job() + TEST)).is_asked() {
+        match self.is_ping()
+            && !self.is_coordinator
+            && !JobFiles(&(self.channel.job_name() + TEST)).is_asked()
+        {
             true => RunsHere::No("the coordinator pings".to_owned()),
             false => RunsHere::Yes,
         }
@@ -167,13 +170,15 @@ impl Job for Notify {
     }
 
     fn run(&self, run: &Run<'_>) -> Result<Succeeded, Stopped> {
-        if JobFiles(&(self.channel.job() + TEST)).take_asked() {
+        if JobFiles(&(self.channel.job_name() + TEST)).take_asked() {
             let test = Message::test(&self.sender, now_ms());
             return self.deliver(&test, None, run).map_err(|refusal| refusal.why.into());
         }
-        match &self.channel.by {
-            SentBy::Ping(webhook) => self.ping(webhook, run).map(Succeeded::from),
-            SentBy::Mail(_) | SentBy::Webhook(_) | SentBy::Command(_) => self.send_due(run),
+        match &self.channel.transport {
+            NotifyTransport::HealthPing(webhook) => self.ping(webhook, run).map(Succeeded::from),
+            NotifyTransport::Mail(_) | NotifyTransport::Webhook(_) | NotifyTransport::Command(_) => {
+                self.send_due(run)
+            }
         }
     }
 }

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use palisade_client::notices::{Item, Notices};
-use palisade_core::config::Channel;
+use palisade_core::config::NotifyChannel;
 
 use super::due;
 use super::incidents::{self, Observation, down_key};
@@ -107,12 +107,12 @@ impl Lookout {
     pub(super) fn turns<'c>(
         &mut self,
         notices: &Notices,
-        channels: &'c [Channel],
+        channels: &'c [NotifyChannel],
         (members, me): (&[u8], u8),
         (now_ms, unix_ms): (u64, u64),
-    ) -> Vec<&'c Channel> {
+    ) -> Vec<&'c NotifyChannel> {
         let before = std::mem::take(&mut self.due);
-        let mut is_my_turn = |channel: &Channel| {
+        let mut is_my_turn = |channel: &NotifyChannel| {
             let turns = due::all(notices, channel, unix_ms).map(|notice| {
                 let sent = notice.deliveries.get(&channel.name);
                 let (count, attempt) = sent.map_or((0, 0), |sent| (sent.count, sent.time_ms));

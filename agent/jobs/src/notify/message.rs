@@ -3,7 +3,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use palisade_client::notices::{Delivery, Item, Notice, NoticeState, NotifyEvent};
-use palisade_core::config::Channel;
+use palisade_core::config::NotifyChannel;
 use palisade_proto::Duration;
 use serde::Serialize;
 
@@ -71,7 +71,7 @@ pub(super) struct ReportedProblem {
 
 impl Message {
     /// The notice, as far as the channel wants its events.
-    pub(super) fn of(notice: &Notice, channel: &Channel, sender: &Sender, now_ms: u64) -> Self {
+    pub(super) fn of(notice: &Notice, channel: &NotifyChannel, sender: &Sender, now_ms: u64) -> Self {
         let mut notice = notice.clone();
         let is_wanted = |item: &Item| channel.events.contains(&item.event);
         // A channel that no longer wants its problems has to resolve their alerts.
@@ -82,7 +82,7 @@ impl Message {
             notice.items.retain(is_wanted);
         }
         let sent = notice.deliveries.remove(&channel.name).unwrap_or_default();
-        Self::new(notice, &sent, channel.repeat, sender, now_ms)
+        Self::new(notice, &sent, channel.repeat_interval, sender, now_ms)
     }
 
     /// It reads like a real one, because a filter for spam may let only harmless messages pass. It is as large as a real one can be.
@@ -93,7 +93,7 @@ impl Message {
                 "example{} is down (this is a TEST, and nothing is wrong)",
                 "-more".repeat(number as usize)
             );
-            item_of(&Observation::new("", NotifyEvent::Down, &what, &more), number)
+            item_of(&Observation::new("", NotifyEvent::WorkloadOrQuorumDown, &what, &more), number)
         };
         let notice = Notice { began_ms: now_ms, items: (0..7).map(item).collect(), ..Notice::default() };
         let real = Self::new(notice, &Delivery { revision: 7, ..Delivery::default() }, None, sender, now_ms);
@@ -189,7 +189,7 @@ impl Message {
                 text += &format!("\n{label}: {}\n", told.what);
                 if at < explained
                     && !told.more.is_empty()
-                    && (!told.is_over || told.event == NotifyEvent::Lost)
+                    && (!told.is_over || told.event == NotifyEvent::HostLost)
                 {
                     text += &format!("  {}\n", told.more);
                 }

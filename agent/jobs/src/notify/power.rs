@@ -3,7 +3,7 @@
 use palisade_client::Status;
 use palisade_client::notices::{Item, NOTICES, NotifyEvent};
 use palisade_client::plans::PlanRun;
-use palisade_core::config::{Channel, POWER_DOWN, SentBy};
+use palisade_core::config::{NotifyChannel, NotifyTransport, POWER_DOWN_PLAN};
 
 use super::incidents::{self, Observation};
 use crate::notes;
@@ -14,7 +14,8 @@ const KEY: &str = "power-down ";
 
 /// The problem, while hosts shut down for a UPS.
 pub(super) fn observed(status: &Status) -> Option<Observation> {
-    let head = status.notes.iter().find(|head| head.plan() == Some(POWER_DOWN) && head.runs_on.is_some())?;
+    let head =
+        status.notes.iter().find(|head| head.plan() == Some(POWER_DOWN_PLAN) && head.runs_on.is_some())?;
     let run = notes::read::<PlanRun>(&head.name).ok()??;
     let hosts: Vec<&str> = run.lives.keys().map(String::as_str).collect();
     let more = format!(
@@ -23,8 +24,9 @@ pub(super) fn observed(status: &Status) -> Option<Observation> {
     );
     // Hosts that stay on leave the run. By its words, the problem keeps its first key.
     let what = "the UPS is empty, and its hosts shut down";
-    (run.within_ms.is_some() && !hosts.is_empty())
-        .then(|| Observation::new(&format!("{KEY}{}", hosts.join(" ")), NotifyEvent::Down, what, &more))
+    (run.within_ms.is_some() && !hosts.is_empty()).then(|| {
+        Observation::new(&format!("{KEY}{}", hosts.join(" ")), NotifyEvent::WorkloadOrQuorumDown, what, &more)
+    })
 }
 
 /// The hosts that were told to shut down, if it is this problem.
@@ -33,16 +35,17 @@ pub(super) fn hosts_of(item: &Item) -> impl Iterator<Item = &str> {
 }
 
 /// Whether a channel still has to get the message.
-pub(crate) fn is_unsent(channels: &[Channel]) -> bool {
-    let wants = |channel: &&Channel| {
-        channel.events.contains(&NotifyEvent::Down) && !matches!(channel.by, SentBy::Ping(_))
+pub(crate) fn is_unsent(channels: &[NotifyChannel]) -> bool {
+    let wants = |channel: &&NotifyChannel| {
+        channel.events.contains(&NotifyEvent::WorkloadOrQuorumDown)
+            && !matches!(channel.transport, NotifyTransport::HealthPing(_))
     };
     let Some(status) = channels.iter().find(wants).and_then(|_| crate::agent::status().ok()) else {
         return false;
     };
     let notes =
         [NOTICES, &super::own_note(&status)].map(|note| super::read(note, &status).unwrap_or_default());
-    let has_got = |channel: &Channel| {
+    let has_got = |channel: &NotifyChannel| {
         notes.iter().filter_map(|notices| incidents::open_item(notices, |key| key.starts_with(KEY))).any(
             |(notice, item)| {
                 notice

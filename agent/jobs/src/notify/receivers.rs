@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_client::notices::{Mute, NOTICES, Notices, NotifyEvent, notices_of};
-use palisade_core::config::Channel;
+use palisade_core::config::NotifyChannel;
 use proptest::prelude::*;
 use serde_json::Value;
 
@@ -97,7 +97,7 @@ impl Receiver for Alertmanager {
 }
 
 struct World {
-    channel: Channel,
+    channel: NotifyChannel,
     receiver: Box<dyn Receiver>,
     /// Of each host: its notes by their names, each with its version.
     notes: [BTreeMap<String, (u64, Notices)>; 3],
@@ -163,14 +163,14 @@ impl World {
         if !self.members().contains(&host) {
             return vec![Observation::new(
                 &format!("quorum {host}"),
-                NotifyEvent::Down,
+                NotifyEvent::WorkloadOrQuorumDown,
                 &format!("h{host} has no quorum"),
                 "",
             )];
         }
         let outage = |name: String| Observation {
             workloads: vec![name.clone()],
-            ..Observation::new(&name, NotifyEvent::Down, &format!("{name} is down"), "")
+            ..Observation::new(&name, NotifyEvent::WorkloadOrQuorumDown, &format!("{name} is down"), "")
         };
         (0..8).filter(|at| self.phase.down & (1 << at) != 0).map(|at| outage(format!("w{at}"))).collect()
     }

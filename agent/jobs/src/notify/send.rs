@@ -3,7 +3,7 @@
 use std::process::Command;
 use std::time::Duration;
 
-use palisade_core::config::{Mail, SentBy, Webhook};
+use palisade_core::config::{Mail, NotifyTransport, Webhook};
 
 use super::curl::Curl;
 use super::due::Fault;
@@ -36,23 +36,23 @@ impl<T: Into<Stopped>> From<T> for Refusal {
     }
 }
 
-pub(super) fn send(by: &SentBy, message: &Message, run: &Run<'_>) -> Result<Accepted, Refusal> {
+pub(super) fn send(by: &NotifyTransport, message: &Message, run: &Run<'_>) -> Result<Accepted, Refusal> {
     Ok(Accepted::Wholly(match by {
-        SentBy::Mail(mail) => {
+        NotifyTransport::Mail(mail) => {
             let text = message.mail(&mail.to, mail.from.as_deref());
             match &mail.relay {
                 Some(relay) => return Ok(Curl::mail(mail, relay, &text, run)?),
                 None => sendmail(mail, &text, run)?,
             }
         }
-        SentBy::Webhook(webhook) => {
+        NotifyTransport::Webhook(webhook) => {
             let (mut curl, url) = Curl::of(webhook)?;
             let key = webhook.routing_key.as_ref().map(|key| curl.secret(key)).transpose()?;
             let posts = formats::posts(webhook, &url, key.as_deref(), message)?;
             posts.iter().try_fold(String::new(), |_, post| curl.clone().request(webhook, Some(post), run))?
         }
-        SentBy::Ping(webhook) => ping(webhook, run)?,
-        SentBy::Command(words) => {
+        NotifyTransport::HealthPing(webhook) => ping(webhook, run)?,
+        NotifyTransport::Command(words) => {
             let mut command = program::of_words(words);
             command.env("PALISADE_ID", &message.id).env("PALISADE_STATE", message.state.name());
             command.env("PALISADE_SUBJECT", &message.subject).env("PALISADE_TEXT", &message.text);

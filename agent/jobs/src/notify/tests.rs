@@ -2,7 +2,7 @@
 
 use palisade_client::notes::NOTE_MAX;
 use palisade_client::notices::{Mute, NoticeState, Notices, NotifyEvent};
-use palisade_core::config::{Channel, Cluster};
+use palisade_core::config::{Cluster, NotifyChannel};
 use proptest::prelude::*;
 
 use super::incidents::{self, Observation};
@@ -10,13 +10,13 @@ use super::lookout::Lookout;
 use super::message::{self, Message};
 use super::{due, watch};
 
-pub(super) fn channel(settings: &str) -> Channel {
+pub(super) fn channel(settings: &str) -> NotifyChannel {
     let text = format!(
         "[cluster]\nname = 'x'\nkeys = [ {{ id = 1, file = '/k' }} ]\n\
          [[host]]\nid = 0\nname = 'a'\nmachine = '4c4c4544-0051-3510-8052-b4c04f4d3130'\nlinks = ['10.0.0.1:1']\n\
          [[notify]]\nname = 'n'\n{settings}"
     );
-    Cluster::parse(&text, "test").unwrap_or_else(|error| panic!("{error}")).channels.remove(0)
+    Cluster::parse(&text, "test").unwrap_or_else(|error| panic!("{error}")).notify_channels.remove(0)
 }
 
 pub(super) fn sender(cluster: &str) -> message::Sender {
@@ -50,7 +50,7 @@ enum Sender {
 
 struct Bench {
     notices: Notices,
-    channel: Channel,
+    channel: NotifyChannel,
     hosts: [(Lookout, Sender); 3],
     /// The attempts that are under way: the second of their end, the host, and the notice.
     attempts: Vec<(u64, u8, palisade_client::notices::Notice)>,
@@ -85,7 +85,7 @@ impl Bench {
                     workloads,
                     ..Observation::new(
                         cause,
-                        NotifyEvent::Down,
+                        NotifyEvent::WorkloadOrQuorumDown,
                         &format!("{cause} is down"),
                         &"why ".repeat(200),
                     )
@@ -281,7 +281,10 @@ fn safe_12_the_note_fits_into_a_request_and_keeps_the_worst() {
         let workloads = (0..32).map(|at| format!("{:064}", round % 8 * 32 + at)).collect();
         incidents::add_outages(
             &mut notices,
-            &[Observation { workloads, ..Observation::new("", NotifyEvent::Down, &long, &long) }],
+            &[Observation {
+                workloads,
+                ..Observation::new("", NotifyEvent::WorkloadOrQuorumDown, &long, &long)
+            }],
             now_ms,
         );
         for number in 0..8 {

@@ -11,7 +11,7 @@ use palisade_client::notices::{Item, NOTICES, Notices, NotifyEvent, notices_of};
 use palisade_client::status::{GapCause, HostHealth, HostState, NoteHead};
 use palisade_client::verdict::{Problem, STARTS, Topic, Verdict};
 use palisade_client::{Status, routes};
-use palisade_core::config::{Channel, Cluster};
+use palisade_core::config::{Cluster, NotifyChannel};
 use palisade_core::record::{AlarmCode, Basis, Event};
 use palisade_os::time::ms;
 use serde::Deserialize;
@@ -81,9 +81,9 @@ struct Line {
 impl Watch {
     /// Returns whether a job was asked for.
     pub(crate) fn look(&mut self, cluster: &Cluster, status: &Status) -> Result<bool, String> {
-        self.is_at_rest = cluster.channels.is_empty();
+        self.is_at_rest = cluster.notify_channels.is_empty();
         super::end_mute(status)?;
-        if cluster.channels.is_empty() {
+        if cluster.notify_channels.is_empty() {
             return Ok(false);
         }
         self.read_journal(status);
@@ -125,12 +125,12 @@ impl Watch {
         }
         self.losses.clear();
         after.mute = shared.mute;
-        let channels = if seat.senders.is_empty() { &[] } else { cluster.channels.as_slice() };
+        let channels = if seat.senders.is_empty() { &[] } else { cluster.notify_channels.as_slice() };
         let mut turns = self.lookout.turns(&after, channels, (&seat.senders, seat.id), (now, now_ms()));
         turns.extend(channels.iter().filter(|channel| has_void_failure(channel, &after)));
         // A run that is under way has not noted its messages yet.
         let jobs: Vec<String> =
-            turns.into_iter().map(Channel::job).filter(|job| !JobFiles(job).runs()).collect();
+            turns.into_iter().map(NotifyChannel::job_name).filter(|job| !JobFiles(job).runs()).collect();
         jobs.iter().try_for_each(|job| JobFiles(job).ask()).map_err(|error| error.to_string())?;
         let has_read_all = self.journal_read.is_some()
             && self.hosts.as_ref().is_some_and(|(_, changed)| changed.elapsed() > JOURNAL_INTERVAL);
@@ -193,7 +193,7 @@ impl Watch {
                 format!("It is confirmed off: {}. `palisade why {host}` shows what happened", dead.evidence);
             self.losses.push(Observation::new(
                 &format!("{LOST}{host} {life}"),
-                NotifyEvent::Lost,
+                NotifyEvent::HostLost,
                 &format!("host {host} was lost"),
                 &more,
             ));
@@ -226,11 +226,11 @@ fn hand_over(note: &str, status: &Status) -> Result<bool, String> {
 }
 
 /// Whether this host's last attempt has failed because of the service, which works again. A run with nothing to send ends that alarm.
-fn has_void_failure(channel: &Channel, notices: &Notices) -> bool {
+fn has_void_failure(channel: &NotifyChannel, notices: &Notices) -> bool {
     let Some(service) = notices.services.get(&channel.name).filter(|service| !service.is_down) else {
         return false;
     };
-    let record = JobFiles(&channel.job()).record().unwrap_or_default();
+    let record = JobFiles(&channel.job_name()).record().unwrap_or_default();
     record.ended.is_some_and(|end| end.failure.is_some())
         && record.begun.is_some_and(|begun| begun.unix_ms < service.back_ms)
         && due::all(notices, channel, now_ms()).next().is_none()
@@ -323,7 +323,7 @@ fn without_quorum(status: &Status) -> Duration {
 fn may_be_mended(job: &JobStatus) -> bool {
     match job.failure {
         Some(_) => job.progress.is_some(),
-        None => job.warning.is_none() && job.succeeded_ms.is_some_and(|age| age < ms(UNDER_WAY)),
+        None => job.warning.is_none() && job.last_success_ago_ms.is_some_and(|age| age < ms(UNDER_WAY)),
     }
 }
 
@@ -359,7 +359,7 @@ fn seen(problem: &Problem, status: &Status) -> (Observation, Duration) {
     match &problem.topic {
         Topic::Down(_) if !status.quorate => one(
             format!("quorum {host}"),
-            NotifyEvent::Down,
+            NotifyEvent::WorkloadOrQuorumDown,
             what,
             if status.admitted { without_quorum(status) } else { UNDER_WAY },
         ),
@@ -375,7 +375,8 @@ fn seen(problem: &Problem, status: &Status) -> (Observation, Duration) {
                 () if is_drill => ALARM_DELAY,
                 () => DOWN,
             };
-            let (seen, hold) = one(incidents::down_key(&names.join(" ")), NotifyEvent::Down, what, hold);
+            let (seen, hold) =
+                one(incidents::down_key(&names.join(" ")), NotifyEvent::WorkloadOrQuorumDown, what, hold);
             (Observation { workloads: names.clone(), ..seen }, hold)
         }
         Topic::Alarm(code @ AlarmCode::PlanWaits, about) => {
@@ -392,7 +393,7 @@ fn seen(problem: &Problem, status: &Status) -> (Observation, Duration) {
         // Both hosts have this alarm.
         Topic::Alarm(code @ AlarmCode::SplitBrain, about) => one(
             format!("{} {}", code.key(), about.workload.as_deref().unwrap_or_default()),
-            NotifyEvent::Down,
+            NotifyEvent::WorkloadOrQuorumDown,
             what,
             Duration::ZERO,
         ),
@@ -483,7 +484,7 @@ mod tests {
             let job = JobStatus {
                 name: name.to_owned(),
                 failure: has_failed.then(|| "the repository does not exist".to_owned()),
-                succeeded_ms: Some(succeeded_ms),
+                last_success_ago_ms: Some(succeeded_ms),
                 ..JobStatus::default()
             };
             let status = Status { jobs: vec![job], ..Status::default() };
@@ -504,6 +505,6 @@ mod tests {
             let (seen, hold) = seen(Verdict::of(&status).problems.first().unwrap(), &status);
             (seen.key, seen.event, hold)
         });
-        assert_eq!((&of_a.0, of_a.1, of_a.2), (&of_b.0, NotifyEvent::Down, Duration::ZERO));
+        assert_eq!((&of_a.0, of_a.1, of_a.2), (&of_b.0, NotifyEvent::WorkloadOrQuorumDown, Duration::ZERO));
     }
 }

@@ -4,7 +4,7 @@ use std::time::SystemTime;
 
 use palisade_client::plans::{PlanRun, Question, RunState, StepState};
 use palisade_client::{RestorePoint, Status};
-use palisade_core::config::Step;
+use palisade_core::config::PlanStep;
 
 use super::{go_on, mark, note, point};
 use crate::notes::{self, Change, Needs};
@@ -56,7 +56,12 @@ pub(super) fn change(
 
 /// An answer counts only for the wait that it names. Scripts for earlier releases name none.
 fn check_question(run: &PlanRun, answer: Answer<'_>, named: Option<Question>) -> Result<(), String> {
-    let has_asked = || run.steps.iter().take(run.at).any(|step| step.key == Step::Ask(String::new()).key());
+    let has_asked = || {
+        run.steps
+            .iter()
+            .take(run.at)
+            .any(|step| step.key == PlanStep::AskOperator(String::new()).storage_key())
+    };
     let fault = match named {
         Some(named) if run.question() != Some(named) => format!("the plan does not wait at question {named}"),
         // Yes and skip are one order, so this may be a second yes.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use palisade_client::Status;
-use palisade_core::config::{CHECK_PLANS, Cluster, Plan, Program, Step, UpdateStep, UpgradeStep};
+use palisade_core::config::{CHECK_PLANS_JOB, Cluster, Plan, PlanStep, ProgramStep, UpdateStep, UpgradeStep};
 use palisade_os::systemd::SYSTEMCTL;
 
 use super::named;
@@ -22,7 +22,7 @@ pub fn lacks_of_members(status: &Status, plan: &str) -> Vec<String> {
 /// The programs of a plan that this host may have to run, and lacks.
 pub(crate) fn lacks_here(cluster: &Cluster, name: &str) -> Result<Vec<String>, String> {
     let (plan, host) = (named(cluster, name)?, agent::status()?.host);
-    let may_run_here = |Program { on, beside, .. }: &Program| {
+    let may_run_here = |ProgramStep { host: on, on_host_of_workload: beside, .. }: &ProgramStep| {
         let beside =
             beside.as_ref().and_then(|name| cluster.workload_named(name)).zip(cluster.host_named(&host));
         on.iter().all(|on| *on == host)
@@ -30,21 +30,21 @@ pub(crate) fn lacks_here(cluster: &Cluster, name: &str) -> Result<Vec<String>, S
     };
     let mut lacks = Vec::new();
     for (number, step) in (1..).zip(&plan.steps) {
-        let programs: Vec<&str> = if let Step::Run(own) = step {
-            let all = [Some(&own.run), own.done.as_ref(), own.undo.as_ref()].into_iter().flatten();
+        let programs: Vec<&str> = if let PlanStep::RunProgram(own) = step {
+            let all = [Some(&own.run), own.done_check.as_ref(), own.undo.as_ref()].into_iter().flatten();
             all.filter_map(|words| words.first().map(String::as_str)).filter(|_| may_run_here(own)).collect()
-        } else if *step == Step::Update(host.clone(), UpdateStep::Install) {
+        } else if *step == PlanStep::UpdateHost(host.clone(), UpdateStep::Install) {
             super::update::programs(cluster)
         } else if matches!(
             step,
-            Step::RotateKeys
-                | Step::ProtectGuests
-                | Step::ReplaceHost(_)
-                | Step::Upgrade(_, UpgradeStep::Prepare)
+            PlanStep::RotateKeys
+                | PlanStep::ProtectGuests
+                | PlanStep::ReplaceHost(_)
+                | PlanStep::UpgradePostgres(_, UpgradeStep::Prepare)
         ) {
             vec!["ssh"]
         } else {
-            (*step == Step::PowerOff).then_some(SYSTEMCTL).into_iter().collect()
+            (*step == PlanStep::PowerOff).then_some(SYSTEMCTL).into_iter().collect()
         };
         let missing = programs.into_iter().filter(|name| program::find(name).is_none());
         lacks.extend(missing.map(|program| {
@@ -68,7 +68,7 @@ pub fn restores_here(cluster: &Cluster, plan: &Plan, status: &Status, run: &Run<
     };
     let me = cluster.host_named(&status.host).map(|host| host.id);
     let restored = cluster.backups.iter().filter(|backup| {
-        [Step::Restore, Step::RestoreChosen]
+        [PlanStep::Restore, PlanStep::RestoreChosen]
             .iter()
             .any(|step| plan.steps.contains(&step(backup.name.clone())))
     });
@@ -91,7 +91,7 @@ pub(super) struct CheckPlans;
 
 impl Job for CheckPlans {
     fn name(&self) -> &str {
-        CHECK_PLANS
+        CHECK_PLANS_JOB
     }
 
     fn every(&self) -> Duration {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use palisade_client::plans::{PlanRun, StepRun};
 use palisade_client::{CONFIG, Status};
-use palisade_core::config::{Cluster, POWER_DOWN, Step};
+use palisade_core::config::{Cluster, POWER_DOWN_PLAN, PlanStep};
 use palisade_os::config_file;
 use palisade_os::file::{Access, Survives, replace};
 use sha2::{Digest as _, Sha256};
@@ -21,11 +21,11 @@ use crate::{at, notes};
 
 const FOLDER: &str = "/var/lib/palisade/plans";
 
-/// Tells apart steps that have the same [`Step::key`]. It never changes, and is empty if the key says all.
-pub(super) fn digest(step: &Step) -> String {
-    let details = if let Step::Run(program) = step {
-        serde_json::json!([program.run, program.done, program.undo, program.timeout.0])
-    } else if let Step::Ask(text) | Step::Notify(text) = step {
+/// Tells apart steps that have the same [`PlanStep::storage_key`]. It never changes, and is empty if the key says all.
+pub(super) fn digest(step: &PlanStep) -> String {
+    let details = if let PlanStep::RunProgram(program) = step {
+        serde_json::json!([program.run, program.done_check, program.undo, program.timeout.0])
+    } else if let PlanStep::AskOperator(text) | PlanStep::Notify(text) = step {
         serde_json::json!(text)
     } else {
         return String::new();
@@ -36,7 +36,7 @@ pub(super) fn digest(step: &Step) -> String {
 }
 
 /// The steps of the run, if this configuration has them.
-fn steps_in(cluster: &Cluster, run: &PlanRun) -> Option<Vec<Step>> {
+fn steps_in(cluster: &Cluster, run: &PlanRun) -> Option<Vec<PlanStep>> {
     let steps = named(cluster, &run.plan).ok()?.steps;
     let mut pairs = run.steps.iter().zip(&steps);
     let is_same = steps.len() == run.steps.len()
@@ -50,24 +50,24 @@ fn file(run: &PlanRun) -> Option<PathBuf> {
     palisade_client::order::is_name(&run.plan).then(|| Path::new(FOLDER).join(format!("{}.toml", run.plan)))
 }
 
-fn kept(run: &PlanRun) -> Option<Vec<Step>> {
+fn kept(run: &PlanRun) -> Option<Vec<PlanStep>> {
     steps_in(&config_file::load(&file(run)?).ok()?, run)
 }
 
 /// `None`: this host has never had them.
-pub(super) fn steps(cluster: &Cluster, run: &PlanRun) -> Option<Vec<Step>> {
+pub(super) fn steps(cluster: &Cluster, run: &PlanRun) -> Option<Vec<PlanStep>> {
     steps_in(cluster, run).or_else(|| kept(run)).or_else(|| earlier_power_down(cluster, run))
 }
 
 /// A host of an earlier release may have begun the run. Its steps name no program, so the note alone tells them.
-fn earlier_power_down(cluster: &Cluster, run: &PlanRun) -> Option<Vec<Step>> {
+fn earlier_power_down(cluster: &Cluster, run: &PlanRun) -> Option<Vec<PlanStep>> {
     let names = || cluster.workloads.iter().map(|workload| workload.name.clone());
     let step = |noted: &StepRun| {
-        let is_off = noted.is(&Step::PowerOff) || noted.words.starts_with("shut down every host");
-        let mut others = names().map(Step::Stop).chain(names().map(Step::Resume));
-        is_off.then_some(Step::PowerOff).or_else(|| others.find(|step| noted.is(step)))
+        let is_off = noted.is(&PlanStep::PowerOff) || noted.words.starts_with("shut down every host");
+        let mut others = names().map(PlanStep::Stop).chain(names().map(PlanStep::WaitUnlessStopped));
+        is_off.then_some(PlanStep::PowerOff).or_else(|| others.find(|step| noted.is(step)))
     };
-    run.steps.iter().map(step).collect::<Option<_>>().filter(|_| run.plan == POWER_DOWN)
+    run.steps.iter().map(step).collect::<Option<_>>().filter(|_| run.plan == POWER_DOWN_PLAN)
 }
 
 pub(super) struct KeepPlans {

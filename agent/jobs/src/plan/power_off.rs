@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use palisade_client::plans::{PlanRun, RunState};
 use palisade_client::{OrderBody, Status};
-use palisade_core::config::{Channel, Cluster, POWER_DOWN, Verb};
+use palisade_core::config::{Cluster, NotifyChannel, OrderKind, POWER_DOWN_PLAN};
 use palisade_os::systemd::systemctl;
 use palisade_os::time::ms;
 use palisade_os::wait;
@@ -45,7 +45,7 @@ fn is_recent(file: &str) -> bool {
 pub(super) struct PowerOff {
     /// The notes of the plans that are running.
     pub(super) notes: Vec<String>,
-    pub(super) channels: Vec<Channel>,
+    pub(super) channels: Vec<NotifyChannel>,
 }
 
 impl PowerOff {
@@ -125,8 +125,8 @@ impl Job for PowerOff {
 /// # Errors
 /// The host was not told to shut down.
 pub fn for_empty_ups(cluster: &Cluster, reason: &str) -> Result<String, String> {
-    let within = Duration::from_millis(cluster.power_down_within.0);
-    let mut shutdown = Shutdown::new(Some(within), reason, &cluster.channels);
+    let within = Duration::from_millis(cluster.power_down_timeout.0);
+    let mut shutdown = Shutdown::new(Some(within), reason, &cluster.notify_channels);
     // Without the file, the job goes on, and powers the host off.
     drop(std::fs::write(ORDERED_BY_UPSMON, ""));
     shutdown.awaits_upsmon = false;
@@ -152,17 +152,17 @@ pub fn for_empty_ups(cluster: &Cluster, reason: &str) -> Result<String, String> 
 
 /// Begins a run for the members at this site, unless one is under way for this host.
 fn tell_other_hosts(cluster: &Cluster, reason: &str) -> Result<(), String> {
-    let (plan, by) = (super::named(cluster, POWER_DOWN)?, format!("root on {}", agent::status()?.host));
+    let (plan, by) = (super::named(cluster, POWER_DOWN_PLAN)?, format!("root on {}", agent::status()?.host));
     let order = rules::Order { plan: &plan, point: None, by: &by, reason, time_ms: now_ms() };
-    notes::change(&note(POWER_DOWN), Needs::Nothing, |last, status| {
-        order.run_for_ups(last, cluster.power_down_within.0, status)
+    notes::change(&note(POWER_DOWN_PLAN), Needs::Nothing, |last, status| {
+        order.run_for_ups(last, cluster.power_down_timeout.0, status)
     })?;
     Ok(())
 }
 
 /// Changes a run that waits for hosts to shut down. Its steps may be repeated, so this needs no quorum.
 fn change(text: &str, apply: impl Fn(&mut PlanRun)) -> Result<(), String> {
-    notes::change(&note(POWER_DOWN), Needs::Nothing, |plan: Option<PlanRun>, _| {
+    notes::change(&note(POWER_DOWN_PLAN), Needs::Nothing, |plan: Option<PlanRun>, _| {
         let mut plan = plan.filter(|plan| !plan.lives.is_empty()).ok_or("the plan has gone on")?;
         apply(&mut plan);
         Ok(Change::told(plan, text.to_owned()))
@@ -188,11 +188,11 @@ struct Shutdown<'a> {
     supply: Option<ups::Supply>,
     /// The order has come from another host, and this host's `upsmon` may still have to give its own.
     awaits_upsmon: bool,
-    channels: &'a [Channel],
+    channels: &'a [NotifyChannel],
 }
 
 impl<'a> Shutdown<'a> {
-    fn new(within: Option<Duration>, reason: &str, channels: &'a [Channel]) -> Self {
+    fn new(within: Option<Duration>, reason: &str, channels: &'a [NotifyChannel]) -> Self {
         let reason = one_line(reason, palisade_client::order::REASON_MAX);
         Self {
             within,
@@ -211,7 +211,7 @@ impl<'a> Shutdown<'a> {
 
     fn tell_agent(&mut self) {
         let body = OrderBody { length_ms: ms(self.time_left()).max(1), ..OrderBody::new("", &self.reason) };
-        self.is_told = agent::order(Verb::PowerDown, &body, None).is_ok();
+        self.is_told = agent::order(OrderKind::PowerDown, &body, None).is_ok();
     }
 
     /// Waits until the workloads have stopped. `stays` may give a reason that keeps the host on.
@@ -231,7 +231,7 @@ impl<'a> Shutdown<'a> {
             }
             if let Some(why) = stays(self.supply.as_ref()) {
                 if self.is_told {
-                    agent::order(Verb::EndPowerDown, &OrderBody::new("", why), None)?;
+                    agent::order(OrderKind::EndPowerDown, &OrderBody::new("", why), None)?;
                 }
                 return Ok(Next::StayOn(why));
             }
@@ -266,8 +266,10 @@ impl<'a> Shutdown<'a> {
         let (has_mains, is_primary) = (supply.has_mains, supply.is_primary);
         let had_mains = self.supply.replace(supply).is_some_and(|before| before.has_mains);
         if self.is_told && is_primary && has_mains != had_mains {
-            let text =
-                format!("plan {POWER_DOWN}: the mains are {}", if had_mains { "gone again" } else { "back" });
+            let text = format!(
+                "plan {POWER_DOWN_PLAN}: the mains are {}",
+                if had_mains { "gone again" } else { "back" }
+            );
             // They shut down if they do not hear of it.
             std::thread::spawn(move || drop(change(&text, |plan| plan.has_mains = has_mains)));
         }

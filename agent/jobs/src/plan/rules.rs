@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use palisade_client::plans::{PlanRun, RunState, StepRun, StepState};
 use palisade_client::{RestorePoint, Status};
-use palisade_core::config::{Plan, Step};
+use palisade_core::config::{Plan, PlanStep};
 
 use super::step::Steps;
 use super::{RESULT_MAX, kept, mark};
@@ -33,8 +33,8 @@ impl Order<'_> {
         if let Some(last) = last.as_ref().filter(|last| !last.is_over() && !gives_way(last, status)) {
             return Err(format!("{} has already begun this plan: {}", last.by, last.summary()));
         }
-        let open = |step: &Step| StepRun {
-            key: step.key(),
+        let open = |step: &PlanStep| StepRun {
+            key: step.storage_key(),
             digest: kept::digest(step),
             words: step.to_string(),
             state: StepState::Open,
@@ -97,7 +97,7 @@ impl Order<'_> {
 
 /// A power-down of an earlier release first stops the workloads for good, and has to start them again.
 pub(super) fn shuts_down_first(run: &PlanRun) -> bool {
-    run.steps.first().is_some_and(|step| step.is(&Step::PowerOff))
+    run.steps.first().is_some_and(|step| step.is(&PlanStep::PowerOff))
 }
 
 /// The hosts that the run wants off, and that have not shut down yet.
@@ -115,7 +115,7 @@ fn gives_way(run: &PlanRun, status: &Status) -> bool {
 /// one that no other host has got. `steps` are those of the run.
 pub(super) fn take_over(
     run: Option<PlanRun>,
-    steps: &[Step],
+    steps: &[PlanStep],
     status: &Status,
 ) -> Result<Change<PlanRun>, String> {
     let mut run = run.filter(|run| run.state == RunState::Running).ok_or("the plan is not running")?;
@@ -165,7 +165,7 @@ fn past_unseen_answers(answers: u32, status: &Status) -> u32 {
 }
 
 /// Lets each remaining step that must not run twice count as interrupted.
-fn doubt(run: &mut PlanRun, steps: &[Step], absent: &str) {
+fn doubt(run: &mut PlanRun, steps: &[PlanStep], absent: &str) {
     let (begun, _) = states(run);
     for (at, (noted, step)) in run.steps.iter_mut().zip(steps).enumerate() {
         let is_in_doubt = match run.undoes {
@@ -194,7 +194,7 @@ pub(super) enum Turn {
 }
 
 /// `step` is the present step, or its inverse while the run is undone. `is_done` is a reading. `None`: the step has none.
-pub(super) fn turn(run: &PlanRun, step: &Step, is_done: Option<bool>) -> Turn {
+pub(super) fn turn(run: &PlanRun, step: &PlanStep, is_done: Option<bool>) -> Turn {
     let (begun, done) = states(run);
     match (is_done, run.steps.get(run.at).is_some_and(|noted| noted.state == begun)) {
         (Some(true), true) => Turn::End(done, "it was found done after an interruption"),
@@ -209,9 +209,9 @@ pub(super) fn turn(run: &PlanRun, step: &Step, is_done: Option<bool>) -> Turn {
 }
 
 /// Whether only the note keeps the step from running twice, because no reading tells whether it is done.
-pub(super) fn runs_once(step: &Step) -> bool {
-    matches!(step, Step::Restore(_) | Step::RestoreChosen(_) | Step::RotateKeys)
-        || matches!(step, Step::Run(program) if program.done.is_none())
+pub(super) fn runs_once(step: &PlanStep) -> bool {
+    matches!(step, PlanStep::Restore(_) | PlanStep::RestoreChosen(_) | PlanStep::RotateKeys)
+        || matches!(step, PlanStep::RunProgram(program) if program.done_check.is_none())
 }
 
 /// Whether a step in this state has to be undone.

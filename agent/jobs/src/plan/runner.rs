@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use palisade_client::Status;
 use palisade_client::plans::{PlanRun, RunState, StepState};
-use palisade_core::config::{Cluster, Step};
+use palisade_core::config::{Cluster, PlanStep};
 
 use super::rules::{self, Progress, Turn};
 use super::step::Steps;
@@ -90,7 +90,7 @@ impl Runner {
                 );
             }
         };
-        if matches!(step, Step::RestoreChosen(_)) && plan.restores.is_none() {
+        if matches!(step, PlanStep::RestoreChosen(_)) && plan.restores.is_none() {
             // A host of release 0.3 has answered the question with yes, or has dropped the answer.
             let back = |plan: &mut PlanRun, _: &Status| {
                 plan.at = plan.at.saturating_sub(1);
@@ -120,7 +120,7 @@ impl Runner {
             };
             self.write(plan, run, finish, Some(&format!("is {state}: {result}")))
         };
-        if let Step::Ask(question) = step {
+        if let PlanStep::AskOperator(question) = step {
             return self.write(
                 plan,
                 run,
@@ -128,7 +128,7 @@ impl Runner {
                 Some("waits for an answer"),
             );
         }
-        if let Step::AskTime(name) = step {
+        if let PlanStep::AskRestoreTime(name) = step {
             let ask = |plan: &mut PlanRun, _: &Status| {
                 plan.state = RunState::Asks(format!("To which time should the backup {name} be restored?"));
                 plan.takes_time = true;
@@ -138,7 +138,7 @@ impl Runner {
                 None => self.write(plan, run, ask, Some("waits for an answer")),
             };
         }
-        if let (Step::PowerOff, StepState::Begun) = (step, state) {
+        if let (PlanStep::PowerOff, StepState::Begun) = (step, state) {
             // The hosts must not be told a second time.
             return work.wait_until_done(step).and_then(|()| end(plan, done, "the hosts have shut down"));
         }
@@ -160,15 +160,18 @@ impl Runner {
                 &format!("on {}{}", plan.host, said.map(|said| format!(": {said}")).unwrap_or_default()),
             ),
             // After a power failure, no operator may be there, and the other workloads must start. The cluster keeps trying this one.
-            (Err(Stopped::Failed(why)), Step::Resume(_)) => end(&plan, StepState::Failed, &why.text),
+            (Err(Stopped::Failed(why)), PlanStep::WaitUnlessStopped(_)) => {
+                end(&plan, StepState::Failed, &why.text)
+            }
             (Err(why), _) => Err(why),
         }
     }
 
     fn halt(&self, plan: &PlanRun, why: &str, run: &Run<'_>) -> Result<PlanRun, Stopped> {
         let why = one_line(why, super::RESULT_MAX);
-        let is_restore = |step: &Step| {
-            matches!(step, Step::RestoreChosen(_)) && plan.steps.get(plan.at).is_some_and(|its| its.is(step))
+        let is_restore = |step: &PlanStep| {
+            matches!(step, PlanStep::RestoreChosen(_))
+                && plan.steps.get(plan.at).is_some_and(|its| its.is(step))
         };
         let takes_time = !plan.undoes
             && kept::steps(&self.cluster, plan).is_some_and(|steps| steps.iter().any(is_restore));

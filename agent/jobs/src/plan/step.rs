@@ -8,7 +8,7 @@ use palisade_client::notices::NotifyEvent;
 use palisade_client::plans::PlanRun;
 use palisade_client::status::DesiredState;
 use palisade_client::{SOCKET, Status};
-use palisade_core::config::{Cluster, Program, Step, UpdateStep};
+use palisade_core::config::{Cluster, PlanStep, ProgramStep, UpdateStep};
 
 use super::power_off::WITH_MAINS;
 use super::{note, rules, update};
@@ -33,55 +33,59 @@ pub(super) struct Steps<'a> {
 
 impl Steps<'_> {
     /// The step that takes this one back.
-    pub(super) fn inverse(step: &Step) -> Option<Step> {
+    pub(super) fn inverse(step: &PlanStep) -> Option<PlanStep> {
         match step {
-            Step::Stop(name) => Some(Step::Start(name.clone())),
-            Step::Start(name) | Step::Resume(name) => Some(Step::Stop(name.clone())),
-            Step::Drain(name) | Step::Update(name, UpdateStep::Drain) => Some(Step::Undrain(name.clone())),
-            Step::Undrain(name) => Some(Step::Drain(name.clone())),
-            Step::Upgrade(name, step) => Some(Step::Upgrade(name.clone(), step.inverse()?)),
-            Step::Run(program) => {
-                let mut back = program.clone();
-                (back.run, back.done) = (back.undo.take()?, None);
-                Some(Step::Run(back))
+            PlanStep::Stop(name) => Some(PlanStep::Start(name.clone())),
+            PlanStep::Start(name) | PlanStep::WaitUnlessStopped(name) => Some(PlanStep::Stop(name.clone())),
+            PlanStep::Drain(name) | PlanStep::UpdateHost(name, UpdateStep::Drain) => {
+                Some(PlanStep::Undrain(name.clone()))
             }
-            Step::Move(..)
-            | Step::Backup(_)
-            | Step::Prove(_)
-            | Step::Restore(_)
-            | Step::AskTime(_)
-            | Step::RestoreChosen(_)
-            | Step::Ask(_)
-            | Step::Notify(_)
-            | Step::PowerOff
-            | Step::RotateKeys
-            | Step::ProtectGuests
-            | Step::Update(..)
-            | Step::ReplaceHost(_) => None,
+            PlanStep::Undrain(name) => Some(PlanStep::Drain(name.clone())),
+            PlanStep::UpgradePostgres(name, step) => {
+                Some(PlanStep::UpgradePostgres(name.clone(), step.inverse()?))
+            }
+            PlanStep::RunProgram(program) => {
+                let mut back = program.clone();
+                (back.run, back.done_check) = (back.undo.take()?, None);
+                Some(PlanStep::RunProgram(back))
+            }
+            PlanStep::Move(..)
+            | PlanStep::Backup(_)
+            | PlanStep::RestoreTest(_)
+            | PlanStep::Restore(_)
+            | PlanStep::AskRestoreTime(_)
+            | PlanStep::RestoreChosen(_)
+            | PlanStep::AskOperator(_)
+            | PlanStep::Notify(_)
+            | PlanStep::PowerOff
+            | PlanStep::RotateKeys
+            | PlanStep::ProtectGuests
+            | PlanStep::UpdateHost(..)
+            | PlanStep::ReplaceHost(_) => None,
         }
     }
 
     /// Whether it does no harm to run it twice, although nothing tells whether it is done. A message is sent only once anyway.
-    pub(super) fn may_be_repeated(step: &Step) -> bool {
+    pub(super) fn may_be_repeated(step: &PlanStep) -> bool {
         matches!(
             step,
-            Step::Backup(_)
-                | Step::Prove(_)
-                | Step::Notify(_)
-                | Step::Upgrade(..)
-                | Step::Update(..)
-                | Step::ProtectGuests
+            PlanStep::Backup(_)
+                | PlanStep::RestoreTest(_)
+                | PlanStep::Notify(_)
+                | PlanStep::UpgradePostgres(..)
+                | PlanStep::UpdateHost(..)
+                | PlanStep::ProtectGuests
         )
     }
 
     /// Notes in the run what a later step, or the host that goes on, has to know.
-    pub(super) fn note_before(step: &Step, plan: &mut PlanRun, status: &Status) {
+    pub(super) fn note_before(step: &PlanStep, plan: &mut PlanRun, status: &Status) {
         let running = status
             .workloads
             .iter()
             .filter_map(|workload| Some((workload.name.clone(), workload.runs_on()?.to_owned())));
         plan.ran_on.extend(running);
-        if *step == Step::PowerOff {
+        if *step == PlanStep::PowerOff {
             plan.lives = status
                 .view
                 .iter()
@@ -91,7 +95,7 @@ impl Steps<'_> {
     }
 
     /// The host that has to run it. `None`: any.
-    pub(super) fn host(&self, step: &Step, status: &Status) -> Option<String> {
+    pub(super) fn host(&self, step: &PlanStep, status: &Status) -> Option<String> {
         let of_workload = |name: &str| {
             let state = status.workload_named(name)?;
             let last_primary = state.copies.as_ref().and_then(|copies| copies.last_primary.as_deref());
@@ -105,24 +109,27 @@ impl Steps<'_> {
             let first = || state.can_run_on.as_ref()?.first().map(String::as_str);
             state.runs_on().or(last_primary).or(last).or_else(first).map(str::to_owned)
         };
-        if let Step::Run(Program { on, beside, .. }) = step {
+        if let PlanStep::RunProgram(ProgramStep { host: on, on_host_of_workload: beside, .. }) = step {
             return on.clone().or_else(|| of_workload(beside.as_ref()?));
         }
-        if let Step::ReplaceHost(name) = step {
+        if let PlanStep::ReplaceHost(name) = step {
             return status.view.iter().find(|other| *other != name).filter(|_| *name == status.host).cloned();
         }
-        if let Step::Update(name, step) = step {
+        if let PlanStep::UpdateHost(name, step) = step {
             return update::runs_on(name, *step, self.plan, status).then(|| name.clone());
         }
-        if let Step::Upgrade(name, _) = step {
+        if let PlanStep::UpgradePostgres(name, _) = step {
             return of_workload(name);
         }
         of_workload(self.saved_workload(step)?)
     }
 
     /// The workload of the backup that the step is about.
-    fn saved_workload(&self, step: &Step) -> Option<&str> {
-        let (Step::Backup(name) | Step::Prove(name) | Step::Restore(name) | Step::RestoreChosen(name)) = step
+    fn saved_workload(&self, step: &PlanStep) -> Option<&str> {
+        let (PlanStep::Backup(name)
+        | PlanStep::RestoreTest(name)
+        | PlanStep::Restore(name)
+        | PlanStep::RestoreChosen(name)) = step
         else {
             return None;
         };
@@ -131,10 +138,10 @@ impl Steps<'_> {
     }
 
     /// `None`: nothing tells.
-    pub(super) fn is_done(&self, step: &Step) -> Result<Option<bool>, Stopped> {
-        if let Step::Run(program) = step {
+    pub(super) fn is_done(&self, step: &PlanStep) -> Result<Option<bool>, Stopped> {
+        if let PlanStep::RunProgram(program) = step {
             let ask = |done| Ok(self.program(done, Duration::from_millis(program.timeout.0))?.is_ok());
-            return program.done.as_deref().map(ask).transpose();
+            return program.done_check.as_deref().map(ask).transpose();
         }
         // An agent that restarts tells nothing, and an order does no harm then.
         let has_effect = |mut effect: Effect<'_>| {
@@ -143,23 +150,33 @@ impl Steps<'_> {
                 .is_ok_and(|status| effect.outcome(&status, |host| agent::status_at(host).ok()).is_done())
         };
         Ok(Some(match step {
-            Step::Stop(name) => has_effect(Effect::Stopped(name)),
-            Step::Resume(name) if !self.plan.ran_on.contains_key(name) && !self.plan.undoes => true,
-            Step::Resume(name) if rules::shuts_down_first(self.plan) && is_stopped(name) => true,
-            Step::Start(name) | Step::Resume(name) => has_effect(Effect::Runs(name)),
+            PlanStep::Stop(name) => has_effect(Effect::Stopped(name)),
+            PlanStep::WaitUnlessStopped(name)
+                if !self.plan.ran_on.contains_key(name) && !self.plan.undoes =>
+            {
+                true
+            }
+            PlanStep::WaitUnlessStopped(name) if rules::shuts_down_first(self.plan) && is_stopped(name) => {
+                true
+            }
+            PlanStep::Start(name) | PlanStep::WaitUnlessStopped(name) => has_effect(Effect::Runs(name)),
             // The command waits for the answer, and rejects a move to the workload's present host.
-            Step::Move(workload, host) => agent::status()
+            PlanStep::Move(workload, host) => agent::status()
                 .is_ok_and(|status| Effect::RunsOn { workload, host }.progress(&status).is_done()),
-            Step::Drain(name) | Step::Update(name, UpdateStep::Drain) => has_effect(Effect::Drained(name)),
-            Step::Undrain(name) | Step::Update(name, UpdateStep::Undrain) => {
+            PlanStep::Drain(name) | PlanStep::UpdateHost(name, UpdateStep::Drain) => {
+                has_effect(Effect::Drained(name))
+            }
+            PlanStep::Undrain(name) | PlanStep::UpdateHost(name, UpdateStep::Undrain) => {
                 has_effect(Effect::Undrained(name))
             }
             // Another host goes on with this step only when the host has left.
-            Step::Update(name, UpdateStep::Reboot) => *name != self.plan.host || !update::wants_reboot(),
-            Step::ReplaceHost(name) | Step::Update(name, UpdateStep::Return) => {
+            PlanStep::UpdateHost(name, UpdateStep::Reboot) => {
+                *name != self.plan.host || !update::wants_reboot()
+            }
+            PlanStep::ReplaceHost(name) | PlanStep::UpdateHost(name, UpdateStep::AwaitRejoin) => {
                 has_effect(Effect::Member(name))
             }
-            Step::PowerOff => {
+            PlanStep::PowerOff => {
                 let status = agent::status().unwrap_or_default();
                 let has_ended = |(name, life): (&String, &String)| {
                     notes::is_gone(name, &status)
@@ -167,25 +184,25 @@ impl Steps<'_> {
                 };
                 status.quorate && !self.plan.lives.is_empty() && self.plan.lives.iter().all(has_ended)
             }
-            Step::Backup(_)
-            | Step::Prove(_)
-            | Step::Restore(_)
-            | Step::AskTime(_)
-            | Step::RestoreChosen(_)
-            | Step::Run(_)
-            | Step::Ask(_)
-            | Step::Notify(_)
-            | Step::Upgrade(..)
-            | Step::Update(..)
-            | Step::RotateKeys
-            | Step::ProtectGuests => return Ok(None),
+            PlanStep::Backup(_)
+            | PlanStep::RestoreTest(_)
+            | PlanStep::Restore(_)
+            | PlanStep::AskRestoreTime(_)
+            | PlanStep::RestoreChosen(_)
+            | PlanStep::RunProgram(_)
+            | PlanStep::AskOperator(_)
+            | PlanStep::Notify(_)
+            | PlanStep::UpgradePostgres(..)
+            | PlanStep::UpdateHost(..)
+            | PlanStep::RotateKeys
+            | PlanStep::ProtectGuests => return Ok(None),
         }))
     }
 
     /// Returns the last line of the program.
-    pub(super) fn carry_out(&self, step: &Step) -> Result<Option<String>, Stopped> {
+    pub(super) fn carry_out(&self, step: &PlanStep) -> Result<Option<String>, Stopped> {
         let PlanRun { plan, number, at, by, reason, restores, .. } = self.plan;
-        if let Step::Notify(text) = step {
+        if let PlanStep::Notify(text) = step {
             notify::post(
                 self.cluster,
                 NotifyEvent::Plan,
@@ -195,25 +212,25 @@ impl Steps<'_> {
         }
         let reason =
             one_line(&format!("step {} of plan {plan}, begun by {by}: {reason}", at + 1), REASON_MAX);
-        if let Step::Update(host, step) = step
+        if let PlanStep::UpdateHost(host, step) = step
             && let Some(done) = (update::Updating { steps: *self, host, reason: &reason }).carry_out(*step)
         {
             return done;
         }
-        let words = if let Step::RestoreChosen(name) = step {
+        let words = if let PlanStep::RestoreChosen(name) = step {
             let point = restores.as_ref().ok_or_else(|| "no operator has chosen a time".to_owned())?;
-            let newest = Step::Restore(name.clone()).command(&reason);
+            let newest = PlanStep::Restore(name.clone()).command(&reason);
             newest.map(|words| words.into_iter().chain(point.option()).collect())
         } else {
             step.command(&reason)
         };
         // The job `power-off` of each host shuts it down, and the cluster starts the workloads afterwards.
         let Some(mut words) =
-            words.filter(|_| *step != Step::PowerOff && !rules::shuts_down_first(self.plan))
+            words.filter(|_| *step != PlanStep::PowerOff && !rules::shuts_down_first(self.plan))
         else {
             return self.wait_until_done(step).map(|()| None);
         };
-        if let Step::Run(program) = step {
+        if let PlanStep::RunProgram(program) = step {
             let said = self.program(&words, Duration::from_millis(program.timeout.0))??;
             return match self.is_done(step)? {
                 Some(false) => Err("its program has succeeded, but its `done` says that it is not done"
@@ -223,7 +240,7 @@ impl Steps<'_> {
             };
         }
         // A later step starts a workload that an earlier one has stopped.
-        if matches!(step, Step::Restore(_) | Step::RestoreChosen(_))
+        if matches!(step, PlanStep::Restore(_) | PlanStep::RestoreChosen(_))
             && self.saved_workload(step).is_some_and(is_stopped)
         {
             words.push("--no-start".to_owned());
@@ -233,13 +250,16 @@ impl Steps<'_> {
         let said = self.program(&words, COMMAND)??;
         self.wait_until_done(step)?;
         // The journal has the words of an order, and the note of a plan with hundreds of them must stay small.
-        Ok(said.filter(|_| self.saved_workload(step).is_some() || matches!(step, Step::Upgrade(..))))
+        Ok(said
+            .filter(|_| self.saved_workload(step).is_some() || matches!(step, PlanStep::UpgradePostgres(..))))
     }
 
-    pub(super) fn wait_until_done(&self, step: &Step) -> Result<(), Stopped> {
+    pub(super) fn wait_until_done(&self, step: &PlanStep) -> Result<(), Stopped> {
         let stops = self.plan.within_ms.map_or(WITH_MAINS, Duration::from_millis);
-        let (begun, limit) =
-            (Instant::now(), if *step == Step::PowerOff { stops + SETTLE_TIMEOUT } else { SETTLE_TIMEOUT });
+        let (begun, limit) = (
+            Instant::now(),
+            if *step == PlanStep::PowerOff { stops + SETTLE_TIMEOUT } else { SETTLE_TIMEOUT },
+        );
         while self.is_done(step)? == Some(false) {
             if begun.elapsed() > limit {
                 return Err(format!(

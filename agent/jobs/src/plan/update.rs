@@ -12,7 +12,7 @@ use palisade_client::plans::{PlanRun, StepState};
 use palisade_client::status::Departure;
 use palisade_client::verdict::Reboot;
 use palisade_client::{SOCKET, Status, routes};
-use palisade_core::config::{Cluster, PartKind, Reboots, UpdateStep};
+use palisade_core::config::{Cluster, PartKind, RebootPolicy, UpdateStep};
 use palisade_os::systemd::systemctl;
 
 use super::step::Steps;
@@ -32,7 +32,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The programs that this host needs for its own update.
 pub(super) fn programs(cluster: &Cluster) -> Vec<&str> {
-    let own = [&cluster.update.program, &cluster.update.check]
+    let own = [&cluster.update.update_command, &cluster.update.check_command]
         .into_iter()
         .flatten()
         .filter_map(|words| words.first());
@@ -52,9 +52,9 @@ pub(super) fn runs_on(host: &str, step: UpdateStep, plan: &PlanRun, status: &Sta
         UpdateStep::Check
         | UpdateStep::Drain
         | UpdateStep::Recheck
-        | UpdateStep::Return
+        | UpdateStep::AwaitRejoin
         | UpdateStep::Undrain
-        | UpdateStep::Home => false,
+        | UpdateStep::MoveWorkloadsHome => false,
     }
 }
 
@@ -77,12 +77,12 @@ impl Updating<'_> {
             }
             UpdateStep::Install => return Some(self.install()),
             UpdateStep::Reboot => self.reboot(),
-            UpdateStep::Return => self
+            UpdateStep::AwaitRejoin => self
                 .until(Duration::from_millis(self.steps.cluster.update.boot_timeout.0), || {
                     Ok(pending(Effect::Member(self.host))?.map(Obstacle::Fault).into_iter().collect())
                 }),
             UpdateStep::Verify => self.verify(),
-            UpdateStep::Drain | UpdateStep::Undrain | UpdateStep::Home => return None,
+            UpdateStep::Drain | UpdateStep::Undrain | UpdateStep::MoveWorkloadsHome => return None,
         };
         Some(done.map(|()| None))
     }
@@ -118,7 +118,7 @@ impl Updating<'_> {
     fn install(&self) -> Result<Option<String>, Stopped> {
         let Steps { cluster, plan, run } = self.steps;
         let system = [SCRIPT, "install"].map(str::to_owned);
-        let words = cluster.update.program.as_deref().unwrap_or(&system);
+        let words = cluster.update.update_command.as_deref().unwrap_or(&system);
         let said = installing::run(
             run,
             &format!("run {} of plan {}", plan.number, plan.plan),
@@ -127,14 +127,14 @@ impl Updating<'_> {
         )?;
         let is_needed =
             self.steps.program(&[SCRIPT, "needs-reboot"].map(str::to_owned), SETTLE_TIMEOUT)??.is_some();
-        match (cluster.update.reboots, is_needed) {
-            (Reboots::Never, true) => {
+        match (cluster.update.reboot_policy, is_needed) {
+            (RebootPolicy::Never, true) => {
                 return Ok(Some("it needs a reboot, which `reboot = \"never\"` leaves to you".to_owned()));
             }
-            (Reboots::Always, _) | (Reboots::IfNeeded, true) => {
+            (RebootPolicy::Always, _) | (RebootPolicy::IfNeeded, true) => {
                 std::fs::write(WANTS_REBOOT, "").map_err(at(Path::new(WANTS_REBOOT)))?
             }
-            (Reboots::Never | Reboots::IfNeeded, false) => {}
+            (RebootPolicy::Never | RebootPolicy::IfNeeded, false) => {}
         }
         Ok(said)
     }
@@ -179,7 +179,7 @@ impl Updating<'_> {
             ]);
             run.within(self.timeout(), &mut restart, b"")?.0.succeeded()?;
         }
-        if let Some(check) = &cluster.update.check {
+        if let Some(check) = &cluster.update.check_command {
             self.steps.program(check, self.timeout())??;
         }
         is_ready()
@@ -193,7 +193,7 @@ fn against_leaving(cluster: &Cluster, host: &str, is_first: bool) -> Result<Vec<
     let mut found = obstacles::of_cluster(host, &members, is_first);
     let mut forecast = predict(Path::new(SOCKET), Going::Host(host), Departure::Leave);
     // Only a reboot stops an unprotected guest.
-    if let (Ok(forecast), Reboots::Never) = (&mut forecast, cluster.update.reboots) {
+    if let (Ok(forecast), RebootPolicy::Never) = (&mut forecast, cluster.update.reboot_policy) {
         forecast.unprotected.clear();
     }
     found.extend(Reboot::of(host, forecast).against.into_iter().map(Obstacle::Fault));

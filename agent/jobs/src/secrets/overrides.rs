@@ -49,7 +49,7 @@ pub(super) fn cleared(repository: &Repository) -> &'static [&'static str] {
 }
 
 fn of_restic(name: &str, value: &str, repository: &Repository, read: Read<'_>) -> Result<Use, String> {
-    let place = &repository.written;
+    let place = &repository.configured_location;
     let is_password =
         |text: &str| repository.password.as_ref().map(read).is_some_and(|own| own.as_deref() == Ok(text));
     let has_password = |path: &str| {
@@ -59,7 +59,7 @@ fn of_restic(name: &str, value: &str, repository: &Repository, read: Read<'_>) -
     let other_password = format!("`{name}` does not give the `password` of cluster.toml");
     match name {
         "RESTIC_REPOSITORY" if without_login(value) == without_login(place) => {
-            Ok(Use::Address(repository.address(value)))
+            Ok(Use::Address(repository.address_from_location(value)))
         }
         "RESTIC_REPOSITORY" => {
             let other = shown(value);
@@ -69,7 +69,7 @@ fn of_restic(name: &str, value: &str, repository: &Repository, read: Read<'_>) -
         }
         "RESTIC_REPOSITORY_FILE" => {
             let address = read(&SecretRef::File(value.into()))?;
-            (without_login(&address) == without_login(place)).then(|| Use::Address(repository.address(&address))).ok_or_else(|| {
+            (without_login(&address) == without_login(place)).then(|| Use::Address(repository.address_from_location(&address))).ok_or_else(|| {
                 format!(
                     "the file in `{name}` names another place than the `repository` of cluster.toml, {place}. {NEVER_RAN}. Remove the line, or correct `repository`"
                 )
@@ -129,9 +129,9 @@ fn of_pgbackrest(
 ) -> Result<Use, String> {
     let own =
         option(name).ok_or("the file may only have options of the repository, such as `repo1-s3-key=...`")?;
-    let place = &repository.place;
+    let place = &repository.location;
     let (kind, path) =
-        place.split_once(':').filter(|_| repository.directory().is_none()).unwrap_or(("posix", place));
+        place.split_once(':').filter(|_| repository.local_directory().is_none()).unwrap_or(("posix", place));
     let is_same = match (own.as_str(), &repository.password) {
         ("type", _) => Some((value == kind, "repository")),
         ("path", _) => Some((value.trim_end_matches('/') == path.trim_end_matches('/'), "repository")),

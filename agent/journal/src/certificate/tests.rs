@@ -4,7 +4,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use palisade_client::order::signed::{PURPOSE, Written};
 use palisade_client::statement::{NAMESPACE, Statement};
-use palisade_core::config::Verb;
+use palisade_core::config::OrderKind;
 use palisade_core::record::{self, Event, HostLife, Lost, Subject};
 use palisade_testing::{TempDir, keys};
 use proptest::prelude::*;
@@ -188,7 +188,8 @@ fn an_operators_signature_is_held_against_the_words_and_the_keys() {
             .arg(&file)
             .status();
         assert!(made.expect("ssh-keygen (package openssh-client)").success());
-        Operator::of(name, &std::fs::read_to_string(file.with_extension("pub")).unwrap()).unwrap()
+        Operator::from_public_key(name, &std::fs::read_to_string(file.with_extension("pub")).unwrap())
+            .unwrap()
     };
     let (anna, bert) = (key("anna"), key("bert"));
     let statement = Statement {
@@ -231,14 +232,14 @@ fn an_operators_signature_is_held_against_the_words_and_the_keys() {
 #[ignore = "needs openssh-client"]
 fn a_remote_order_is_held_against_its_signatures() {
     let dir = TempDir::new();
-    let operators =
-        ["anna", "bert"].map(|name| Operator::of(name, &keys::key(&dir, name, "ed25519")).unwrap());
+    let operators = ["anna", "bert"]
+        .map(|name| Operator::from_public_key(name, &keys::key(&dir, name, "ed25519")).unwrap());
     let made = UNIX_EPOCH + Duration::from_secs(1_800_000_000);
     let [cluster, to, about, reason] = ["edge", "a", "b", "hangs"].map(str::to_owned);
     let written = Written {
         cluster,
         to,
-        verb: Verb::Fence,
+        verb: OrderKind::Fence,
         about,
         length_ms: 0,
         at: None,

@@ -2,7 +2,7 @@
 
 use palisade_core::record::{
     AdminChange, Alarm, AlarmCode, Basis, Dead, DeviceAnswer, Event, FenceDecided, Hindrance, Isolated,
-    Operator, OrderAnswered, Started, Verb, View, Withheld, WithheldStep,
+    Operator, OrderAnswered, OrderKind, Started, View, Withheld, WithheldStep,
 };
 use serde::Serialize;
 
@@ -217,14 +217,14 @@ fn counted_from(facts: &Facts<'_>) -> Option<i64> {
 /// It left by itself, `at` the latest.
 fn left(facts: &Facts<'_>, at: &Moment, failed_probes: &[String]) -> (Cause, String) {
     let maintenance = facts.alarm(AlarmCode::HostInMaintenance).is_some()
-        || facts.each::<Operator>().any(|one| one.is_granted(Verb::MaintenanceOn));
+        || facts.each::<Operator>().any(|one| one.is_granted(OrderKind::MaintenanceOn));
     let failed_probes = (!failed_probes.is_empty()).then(|| not_healthy(failed_probes));
     let leave = facts.leave();
     let why = leave.map(|leave| leave.record.why.as_str());
     let why = why.or(maintenance.then_some(words::FOR_MAINTENANCE)).or(failed_probes.as_deref());
     // A workload that stopped early may run elsewhere before the host has left.
     let ordered =
-        facts.each::<Operator>().rfind(|one| one.is_granted(Verb::MaintenanceOn)).map(|one| one.at.ms);
+        facts.each::<Operator>().rfind(|one| one.is_granted(OrderKind::MaintenanceOn)).map(|one| one.at.ms);
     let began = leave.map(|leave| leave.at.ms).or(ordered).unwrap_or(at.ms);
     let order = facts.ordered(KeptOut::InMaintenance, at).filter(|_| maintenance);
     let order = order.as_ref().map(host_order);

@@ -3,7 +3,7 @@
 use std::ops::Deref;
 
 use palisade_core::record::{
-    AdminChange, Alarm, AlarmCleared, Event, FenceDecided, FenceReason, Operator, Quorum, Record, Verb,
+    AdminChange, Alarm, AlarmCleared, Event, FenceDecided, FenceReason, Operator, OrderKind, Quorum, Record,
 };
 
 use super::Moment;
@@ -45,7 +45,7 @@ impl Fact<'_, FenceDecided> {
 }
 
 impl Fact<'_, Operator> {
-    pub(super) fn is_granted(&self, order: Verb) -> bool {
+    pub(super) fn is_granted(&self, order: OrderKind) -> bool {
         self.order == Some(order) && self.refused.is_none()
     }
 }
@@ -79,10 +79,12 @@ pub(super) enum KeptOut {
 
 impl KeptOut {
     /// The orders that begin and end it.
-    fn verbs(self) -> (&'static [Verb], &'static [Verb]) {
+    fn verbs(self) -> (&'static [OrderKind], &'static [OrderKind]) {
         match self {
-            Self::Drained => (&[Verb::Drain, Verb::SiteAway], &[Verb::Undrain, Verb::SiteBack]),
-            Self::InMaintenance => (&[Verb::MaintenanceOn], &[Verb::MaintenanceOff]),
+            Self::Drained => {
+                (&[OrderKind::Drain, OrderKind::SiteAway], &[OrderKind::Undrain, OrderKind::SiteBack])
+            }
+            Self::InMaintenance => (&[OrderKind::MaintenanceOn], &[OrderKind::MaintenanceOff]),
         }
     }
 
@@ -116,8 +118,9 @@ impl<'a> HostOrder<'a> {
         at: &Moment,
     ) -> Option<Self> {
         let (begins, ends) = kept_out.verbs();
-        let is_any =
-            |order: &Fact<'_, Operator>, verbs: &[Verb]| verbs.iter().any(|verb| order.is_granted(*verb));
+        let is_any = |order: &Fact<'_, Operator>, verbs: &[OrderKind]| {
+            verbs.iter().any(|verb| order.is_granted(*verb))
+        };
         let before = || all.iter().rev().filter(|moment| moment.ms <= at.ms);
         let order_of = |moment| {
             Fact::<Operator>::of(moment).filter(|order| {

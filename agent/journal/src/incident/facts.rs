@@ -7,11 +7,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use palisade_core::health::Verdict;
+use palisade_core::health::ProbeVerdict;
 use palisade_core::record::{
     AdminChange, Admitted, Alarm, AlarmCode, Basis, Dead, Electorate, Event, FenceDecided, FenceFailed,
-    FenceReason, Isolated, Left, Operator, OrderAnswered, OrderIntended, Probe, Quorum, Reboots, Record,
-    SelfFenced, Started, Verb, View, Workload, WorkloadReason,
+    FenceReason, Isolated, Left, Operator, OrderAnswered, OrderIntended, OrderKind, Probe, Quorum, Reboots,
+    Record, SelfFenced, Started, View, Workload, WorkloadReason,
 };
 use palisade_ladder::DeviceCommand;
 
@@ -252,7 +252,7 @@ impl<'a> Facts<'a> {
 
     /// The last probe of it that failed.
     pub(super) fn failed_probe(&self) -> Option<FailedProbe<'a>> {
-        let is_failed = |probe: &Fact<'_, Probe>| self.own(probe.at) && probe.verdict == Verdict::Failed;
+        let is_failed = |probe: &Fact<'_, Probe>| self.own(probe.at) && probe.verdict == ProbeVerdict::Failed;
         let Fact { at, record: Probe { probe, why, .. } } = self.each().rfind(is_failed)?;
         let later = self.all.iter().skip_while(|moment| !std::ptr::eq(*moment, at)).skip(1);
         let until = later.filter(|moment| self.own(moment)).find(|moment| match &moment.event {
@@ -292,7 +292,7 @@ impl<'a> Facts<'a> {
     pub(crate) fn let_return(&self, from: &Moment) -> Option<Fact<'a, Operator>> {
         let after = self.all.iter().filter(|moment| moment.ms >= from.ms).filter_map(Fact::<Operator>::of);
         let mut orders = after.filter(|order| order.about.host.as_deref() == Some(self.host));
-        orders.find(|order| order.is_granted(Verb::Unfence))
+        orders.find(|order| order.is_granted(OrderKind::Unfence))
     }
 
     /// The operator's order that kept workloads away from the host at that time.
@@ -429,11 +429,11 @@ impl<'a> Before<'a> {
                 }
                 Event::AlarmCleared(_) | Event::Started(_) => alarms.retain(|alarm| !alarm.ends_with(at)),
                 Event::Probe(probe) if own => match probe.verdict {
-                    Verdict::Failed | Verdict::Degraded => {
+                    ProbeVerdict::Failed | ProbeVerdict::Degraded => {
                         unhealthy_probes.insert(&probe.probe, at);
                     }
                     // That one is healthy after nothing was known of it is not on record.
-                    Verdict::Healthy | Verdict::Unknown => {
+                    ProbeVerdict::Healthy | ProbeVerdict::Unknown => {
                         unhealthy_probes.remove(probe.probe.as_str());
                     }
                 },

@@ -1,8 +1,8 @@
 //! Records of the first release have sentences and no codes. Here, and nowhere else, a sentence is read: what follows compares codes.
 
 use palisade_core::record::{
-    self, AlarmCode as Code, Basis, DeviceAnswer, Event, FenceFailure, FenceReason, Hindrance, Refusal,
-    Subject, Verb, WithheldStep, WorkloadReason,
+    self, AlarmCode as Code, Basis, DeviceAnswer, Event, FenceFailure, FenceReason, Hindrance, OrderKind,
+    Refusal, Subject, WithheldStep, WorkloadReason,
 };
 use palisade_ladder::ProofKind;
 
@@ -109,23 +109,23 @@ const BECAUSE: &[(&str, Hindrance)] = &[
 ];
 
 /// The sentences about operators' orders, with the subject of each.
-const ORDERS: &[(&str, Names, Verb)] = &[
-    ("fence ", Names::Host, Verb::Fence),
-    ("unfence ", Names::Host, Verb::Unfence),
-    ("confirm that ", Names::Host, Verb::Confirm),
-    ("drain ", Names::Host, Verb::Drain),
-    ("undrain ", Names::Host, Verb::Undrain),
-    ("maintenance of ", Names::Host, Verb::MaintenanceOn),
-    ("maintenance-on ", Names::Host, Verb::MaintenanceOn),
-    ("end of the maintenance of ", Names::Host, Verb::MaintenanceOff),
-    ("maintenance-off ", Names::Host, Verb::MaintenanceOff),
-    ("disarm ", Names::Nothing, Verb::Disarm),
-    ("arm ", Names::Nothing, Verb::Arm),
-    ("stop ", Names::AnyWorkload, Verb::Stop),
-    ("workload-stop ", Names::AnyWorkload, Verb::Stop),
-    ("start ", Names::AnyWorkload, Verb::Start),
-    ("workload-start ", Names::AnyWorkload, Verb::Start),
-    ("move ", Names::AnyWorkload, Verb::Move),
+const ORDERS: &[(&str, Names, OrderKind)] = &[
+    ("fence ", Names::Host, OrderKind::Fence),
+    ("unfence ", Names::Host, OrderKind::Unfence),
+    ("confirm that ", Names::Host, OrderKind::Confirm),
+    ("drain ", Names::Host, OrderKind::Drain),
+    ("undrain ", Names::Host, OrderKind::Undrain),
+    ("maintenance of ", Names::Host, OrderKind::MaintenanceOn),
+    ("maintenance-on ", Names::Host, OrderKind::MaintenanceOn),
+    ("end of the maintenance of ", Names::Host, OrderKind::MaintenanceOff),
+    ("maintenance-off ", Names::Host, OrderKind::MaintenanceOff),
+    ("disarm ", Names::Nothing, OrderKind::Disarm),
+    ("arm ", Names::Nothing, OrderKind::Arm),
+    ("stop ", Names::AnyWorkload, OrderKind::Stop),
+    ("workload-stop ", Names::AnyWorkload, OrderKind::Stop),
+    ("start ", Names::AnyWorkload, OrderKind::Start),
+    ("workload-start ", Names::AnyWorkload, OrderKind::Start),
+    ("move ", Names::AnyWorkload, OrderKind::Move),
 ];
 
 /// Why a drained host gives a workload away.

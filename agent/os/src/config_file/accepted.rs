@@ -6,7 +6,7 @@
 use std::io;
 use std::path::Path;
 
-use palisade_config::Written;
+use palisade_config::ConfigWithText;
 
 use super::{CONFIG, is_example, load_with_text, read};
 use crate::destroy::{Owner as _, Private};
@@ -22,7 +22,7 @@ const REJECTED: &str = "/run/palisade/rejected.toml";
 #[derive(Debug)]
 pub struct UsableConfig {
     /// The content of the file, or else of the copy.
-    pub written: Written,
+    pub written: ConfigWithText,
     /// The fault of the file, if the copy has taken its place.
     pub fault: Option<String>,
 }
@@ -58,11 +58,11 @@ fn choose(path: &Path, copy: &Path, rejected: &Path) -> Result<UsableConfig, Str
 
 /// The copy, if it may take the place of the invalid file at `path`.
 #[must_use]
-pub fn substitute_for(path: &Path) -> Option<Written> {
+pub fn substitute_for(path: &Path) -> Option<ConfigWithText> {
     substitute_from(Path::new(PATH), path)
 }
 
-fn substitute_from(copy: &Path, path: &Path) -> Option<Written> {
+fn substitute_from(copy: &Path, path: &Path) -> Option<ConfigWithText> {
     if is_missing(path) {
         return None;
     }

@@ -79,8 +79,10 @@ pub(crate) async fn follow(app: &App) {
 async fn read(app: &App, order: &mut Order) -> Option<Reading> {
     let (is_given, age) = ([Stage::Accepted, Stage::Unknown].contains(&order.stage), order.age());
     let unread = |why: String| Reading::of(Progress::Pending(why));
-    if let (Some(task), Source::Agent(socket), true) = (order.wanted.verb.task(), &app.source, is_given) {
-        let (request, host) = (routes::last_run(&task.job(&order.wanted.name)), &order.wanted.to);
+    if let (Some(task), Source::Agent(socket), true) =
+        (order.wanted.verb.backup_task(), &app.source, is_given)
+    {
+        let (request, host) = (routes::last_run(&task.job_name(&order.wanted.name)), &order.wanted.to);
         let run = agent::send(socket, if host.is_empty() { request } else { request.at(host) }).await;
         return Some(
             run.map_or_else(|error| unread(error.to_string()), |run| Reading::of_run(run, order.age())),

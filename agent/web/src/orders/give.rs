@@ -12,7 +12,7 @@ use palisade_client::routes::{self, AgentError, ConfirmOptions, Request};
 use palisade_client::statement::{NO_LIFE, Statement};
 use palisade_client::time::point;
 use palisade_client::{OrderBody, Outcome};
-use palisade_core::config::Verb;
+use palisade_core::config::OrderKind;
 use palisade_os::sync::lock;
 use serde::Deserialize;
 use zeroize::Zeroize as _;
@@ -48,8 +48,8 @@ fn not_valid(why: impl Into<String>) -> Refusal {
 }
 
 /// The order of this name, if this server can give it.
-pub(crate) fn verb(app: &App, name: &str) -> Result<Verb, Refusal> {
-    let known = || Verb::ALL.iter().copied().filter(|verb| app.source.can_give(*verb));
+pub(crate) fn verb(app: &App, name: &str) -> Result<OrderKind, Refusal> {
+    let known = || OrderKind::ALL.iter().copied().filter(|verb| app.source.can_give(*verb));
     known().find(|verb| verb.name == name).ok_or_else(|| {
         let known: Vec<&str> = known().map(|verb| verb.name).collect();
         not_valid(format!("`order` must be one of {}", known.join(", ")))
@@ -63,7 +63,7 @@ pub(crate) fn wanted(app: &App, visitor: &Visitor, new: NewOrder) -> Result<Want
     visitor.may_give(verb)?;
     // Now, so that a second operator approves the same moment.
     let at = at.map(|at| point::typed(&at, SystemTime::now())).transpose().map_err(not_valid)?;
-    if verb.task().is_some() && to.is_empty() {
+    if verb.backup_task().is_some() && to.is_empty() {
         let clusters = lock(&app.clusters);
         let all = clusters.view(None, Instant::now())?.backups();
         match all.iter().filter(|backup| backup.name == name).collect::<Vec<_>>().as_slice() {
@@ -96,7 +96,7 @@ pub(crate) async fn give(
             let options = ConfirmOptions { even_if_on: new.even_if_on, ..ConfirmOptions::default() };
             let (checked, wanted) = (new.checked.clone(), wanted(app, visitor, new)?);
             let statement =
-                (wanted.verb == Verb::Confirm).then(|| statement(app, &wanted, &checked)).transpose()?;
+                (wanted.verb == OrderKind::Confirm).then(|| statement(app, &wanted, &checked)).transpose()?;
             let order = begin(app, visitor, None, wanted, key)?;
             let id = order.id.clone();
             // A task of its own notes the answer also if the visitor has gone.
@@ -223,7 +223,7 @@ fn begin(
 }
 
 pub(super) fn request<T>(
-    route: impl FnOnce(Verb, &OrderBody) -> Request<T>,
+    route: impl FnOnce(OrderKind, &OrderBody) -> Request<T>,
     wanted: &Wanted,
     statement: Option<String>,
     visitor: &Visitor,
@@ -244,7 +244,7 @@ async fn send(
     visitor: Visitor,
 ) {
     let route = |verb, body: &OrderBody| {
-        if verb == Verb::Confirm { routes::confirm(body, &options) } else { routes::order(verb, body) }
+        if verb == OrderKind::Confirm { routes::confirm(body, &options) } else { routes::order(verb, body) }
     };
     let (stage, message) = match agent::send(&socket, request(route, &wanted, statement, &visitor)).await {
         Ok(Outcome::Accepted { message }) => (Stage::Accepted, message),

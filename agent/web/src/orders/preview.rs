@@ -11,7 +11,7 @@ use palisade_client::routes;
 use palisade_client::statement::SILENCE_IS_NO_PROOF;
 use palisade_client::status::{Departure, HostStatus, Prediction, Status, WorkloadStatus, all_of, one_of};
 use palisade_client::verdict::could_start_on;
-use palisade_core::config::Verb;
+use palisade_core::config::OrderKind;
 use palisade_os::sync::lock;
 use palisade_os::time::from_unix_ms;
 use serde::Serialize;
@@ -106,10 +106,10 @@ pub(crate) async fn preview(
 /// The hosts that an order takes away. A fence brings its proof at once, as if the host had left.
 fn departure(Wanted { verb, name, .. }: &Wanted) -> Option<(Going<'_>, Departure)> {
     let all = [
-        (Verb::Drain, Going::Host(name), Departure::Drain),
-        (Verb::MaintenanceOn, Going::Host(name), Departure::Leave),
-        (Verb::Fence, Going::Host(name), Departure::Leave),
-        (Verb::SiteAway, Going::Site(name), Departure::Drain),
+        (OrderKind::Drain, Going::Host(name), Departure::Drain),
+        (OrderKind::MaintenanceOn, Going::Host(name), Departure::Leave),
+        (OrderKind::Fence, Going::Host(name), Departure::Leave),
+        (OrderKind::SiteAway, Going::Site(name), Departure::Drain),
     ];
     all.into_iter().find_map(|(known, going, how)| (known == *verb).then_some((going, how)))
 }
@@ -139,34 +139,34 @@ impl Preview {
 
     fn add_own(&mut self, wanted: &Wanted, view: &View<'_>, status: &Status) {
         let Wanted { verb, name, .. } = wanted;
-        if [Verb::Fence, Verb::Confirm].contains(verb) {
+        if [OrderKind::Fence, OrderKind::Confirm].contains(verb) {
             self.life = status.host_named(name).and_then(|host| host.incarnation.clone());
         }
         match (verb, status.workload_named(name)) {
-            (Verb::Confirm, _) => self.add_confirm(name, view, status),
-            (Verb::Move | Verb::MoveOrRestart, Some(workload)) => self.add_move(wanted, workload, view),
-            (Verb::Stop, Some(workload)) => {
+            (OrderKind::Confirm, _) => self.add_confirm(name, view, status),
+            (OrderKind::Move | OrderKind::MoveOrRestart, Some(workload)) => self.add_move(wanted, workload, view),
+            (OrderKind::Stop, Some(workload)) => {
                 let on = workload.runs_on().map(|host| format!(" on {host}")).unwrap_or_default();
                 self.warnings.push(format!("This stops {name}{on}. It stays stopped, also after reboots, until an operator starts it."));
             }
-            (Verb::Start, Some(workload)) => self.say(format!("workload {name}: {}", could_start(workload))),
-            (Verb::Drain, _) => self.say(format!("{name} stays a member, and takes no workload until an operator undrains it")),
-            (Verb::MaintenanceOn, _) => self.say(format!("{name} leaves the cluster, and is neither fenced nor powered on")),
-            (Verb::Undrain | Verb::SiteBack, _) => self.say(format!("{name} may run workloads again. Running workloads stay where they are")),
-            (Verb::MaintenanceOff, _) => self.say(format!("{name} joins the cluster when its agent runs, and can be fenced again")),
-            (Verb::Unmanage, _) => self.say(format!("{name} stays on its host, and is neither checked, restarted, moved nor failed over, until an operator lets the cluster manage it again")),
-            (Verb::Manage, _) => self.say(format!("{name} is checked again, and is restarted or moved if it fails")),
-            (Verb::Disarm, _) => {
+            (OrderKind::Start, Some(workload)) => self.say(format!("workload {name}: {}", could_start(workload))),
+            (OrderKind::Drain, _) => self.say(format!("{name} stays a member, and takes no workload until an operator undrains it")),
+            (OrderKind::MaintenanceOn, _) => self.say(format!("{name} leaves the cluster, and is neither fenced nor powered on")),
+            (OrderKind::Undrain | OrderKind::SiteBack, _) => self.say(format!("{name} may run workloads again. Running workloads stay where they are")),
+            (OrderKind::MaintenanceOff, _) => self.say(format!("{name} joins the cluster when its agent runs, and can be fenced again")),
+            (OrderKind::Unmanage, _) => self.say(format!("{name} stays on its host, and is neither checked, restarted, moved nor failed over, until an operator lets the cluster manage it again")),
+            (OrderKind::Manage, _) => self.say(format!("{name} is checked again, and is restarted or moved if it fails")),
+            (OrderKind::Disarm, _) => {
                 self.say("once all hosts have acknowledged it, they keep their workloads running without a quorum, and their watchdogs are stopped");
                 self.say("no workload is restarted or moved for a failed check or probe");
             }
-            (Verb::Arm, _) => self.say("unreachable hosts are fenced again, also those that are unreachable now"),
-            (Verb::Acknowledge, _) => self.say("the open incidents are no longer repeated. A new outage is still sent"),
-            (Verb::Unmute, _) => self.say("the incidents that are still open are sent now"),
-            (Verb::DrillStop, _) => self.say("a running drill takes its fault back. The alarm about a failed one ends"),
-            (Verb::BackUp, _) => self.say("a backup is made now, and backups that are too old are deleted. The workload goes on running"),
-            (Verb::Prove, _) => self.say("the newest backup is restored into a scratch folder, tried, and removed. The live data is not touched"),
-            (Verb::PlanRun | Verb::PlanNext | Verb::PlanAgain | Verb::PlanUndo | Verb::PlanStop, _) => self.add_plan(wanted, view),
+            (OrderKind::Arm, _) => self.say("unreachable hosts are fenced again, also those that are unreachable now"),
+            (OrderKind::Acknowledge, _) => self.say("the open incidents are no longer repeated. A new outage is still sent"),
+            (OrderKind::Unmute, _) => self.say("the incidents that are still open are sent now"),
+            (OrderKind::DrillStop, _) => self.say("a running drill takes its fault back. The alarm about a failed one ends"),
+            (OrderKind::BackUp, _) => self.say("a backup is made now, and backups that are too old are deleted. The workload goes on running"),
+            (OrderKind::Prove, _) => self.say("the newest backup is restored into a scratch folder, tried, and removed. The live data is not touched"),
+            (OrderKind::PlanRun | OrderKind::PlanNext | OrderKind::PlanAgain | OrderKind::PlanUndo | OrderKind::PlanStop, _) => self.add_plan(wanted, view),
             _ => {}
         }
     }
@@ -230,7 +230,7 @@ impl Preview {
         }
         let to = if to.is_empty() { one_of(&others) } else { to.clone() };
         if workload.guest.is_some() {
-            let otherwise = if *verb == Verb::Move {
+            let otherwise = if *verb == OrderKind::Move {
                 format!("it goes on running on {from}")
             } else {
                 "it is restarted there".to_owned()
@@ -270,7 +270,7 @@ impl Preview {
     }
 
     fn add_plan(&mut self, wanted: &Wanted, view: &View<'_>) {
-        let run = view.cluster.notes.runs.get(&wanted.name).filter(|_| wanted.verb != Verb::PlanRun);
+        let run = view.cluster.notes.runs.get(&wanted.name).filter(|_| wanted.verb != OrderKind::PlanRun);
         self.consequences.extend(run.and_then(|run| answered(run, wanted)));
         if let Some(point) = &wanted.at {
             self.add_restore(view, &wanted.name, point);
@@ -285,14 +285,14 @@ impl Preview {
         let Ok(plan) = view.plan(&wanted.name) else {
             return self.warnings.push(format!("The steps of the plan are not known here. To read them, run `palisade plan show {}` on a host.", wanted.name));
         };
-        if wanted.verb == Verb::PlanStop {
+        if wanted.verb == OrderKind::PlanStop {
             return self.say("the plan ends. The steps that are done are not taken back");
-        } else if wanted.verb == Verb::PlanUndo {
+        } else if wanted.verb == OrderKind::PlanUndo {
             return self
                 .say("the steps that are done are taken back, the last one first, as far as they can be");
         }
-        let first =
-            run.map_or(0, |run| run.at + usize::from(wanted.verb == Verb::PlanNext && wanted.at.is_none()));
+        let first = run
+            .map_or(0, |run| run.at + usize::from(wanted.verb == OrderKind::PlanNext && wanted.at.is_none()));
         for (at, step) in plan.steps.iter().enumerate().skip(first) {
             self.warnings.extend(step.warning.clone());
             self.say(format!("step {}: {}", at + 1, step.words));
@@ -313,7 +313,7 @@ fn answered(run: &PlanRun, wanted: &Wanted) -> Option<String> {
     let step = run.step();
     Some(match (&run.state, run.question() == Some(wanted.question?)) {
         (RunState::Asks(text), true) => format!("The plan asks: {text}"),
-        (RunState::Halted(why), true) if wanted.verb == Verb::PlanNext && wanted.at.is_none() => {
+        (RunState::Halted(why), true) if wanted.verb == OrderKind::PlanNext && wanted.at.is_none() => {
             format!("This skips {step}, which has failed: {why}")
         }
         (RunState::Halted(why), true) => format!("The plan waits at {step}: {why}"),

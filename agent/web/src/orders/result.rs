@@ -9,8 +9,8 @@ use palisade_client::notices::NOTICES;
 use palisade_client::order::Wanted;
 use palisade_client::plans::RunState;
 use palisade_client::status::{NoteState, Status};
-use palisade_core::config::Verb;
-use palisade_core::config::order::Names;
+use palisade_core::config::OrderKind;
+use palisade_core::config::order::SubjectKind;
 use palisade_os::time::ms;
 use serde::{Deserialize, Serialize};
 
@@ -97,7 +97,7 @@ fn note<'a>(wanted: &Wanted, status: &'a Status) -> Option<(&'a NoteHead, u64)> 
     if wanted.verb.is_drill() {
         return status.newest_drill().and_then(|head| Some((head, head.drill()?.into())));
     }
-    let is_meant = |head: &&NoteHead| match wanted.verb.names() == Names::Plan {
+    let is_meant = |head: &&NoteHead| match wanted.verb.subject_kind() == SubjectKind::Plan {
         true => head.plan() == Some(&wanted.name),
         false => head.name == NOTICES,
     };
@@ -107,7 +107,7 @@ fn note<'a>(wanted: &Wanted, status: &'a Status) -> Option<(&'a NoteHead, u64)> 
 impl Before {
     pub(super) fn of(wanted: &Wanted, view: &View<'_>) -> Self {
         let Some(status) = view.report.map(|report| report.status()) else { return Self::default() };
-        let place = match wanted.verb.names() == Names::Host {
+        let place = match wanted.verb.subject_kind() == SubjectKind::Host {
             true => FenceOrder::life_of(status, &wanted.name),
             false => status.workload_named(&wanted.name).and_then(|one| one.runs_on()).map(str::to_owned),
         };
@@ -164,23 +164,23 @@ impl Before {
     fn of_note(&self, wanted: &Wanted, status: &Status, view: &View<'_>) -> Reading {
         let verb = wanted.verb;
         let Some((head, _)) =
-            note(wanted, status).filter(|(_, number)| *number > self.number || verb == Verb::DrillStop)
+            note(wanted, status).filter(|(_, number)| *number > self.number || verb == OrderKind::DrillStop)
         else {
             return Reading::of(Progress::Pending("the cluster has not recorded the action yet".to_owned()));
         };
         let words = head.summary.clone();
-        if verb.is_drill() || verb.names() == Names::Plan {
+        if verb.is_drill() || verb.subject_kind() == SubjectKind::Plan {
             let run = view.cluster.notes.runs.get(&wanted.name).filter(|run| run.summary() == head.summary);
             let words = run.map_or(words, |run| run.state_in_words());
-            let is_stop = matches!(verb, Verb::DrillStop | Verb::PlanStop);
+            let is_stop = matches!(verb, OrderKind::DrillStop | OrderKind::PlanStop);
             let is_done = match (&head.state, run.map(|run| &run.state)) {
                 _ if head.runs_on.is_some() => None,
                 _ if is_stop => Some(true),
                 (NoteState::Passed | NoteState::Done, _) => Some(true),
-                (NoteState::Undone, _) => Some(verb == Verb::PlanUndo),
+                (NoteState::Undone, _) => Some(verb == OrderKind::PlanUndo),
                 (NoteState::Waiting, Some(RunState::Halted(_))) => Some(false),
                 // An answer has done its part when the plan asks its next question.
-                (NoteState::Waiting, Some(_)) => (verb != Verb::PlanRun).then_some(true),
+                (NoteState::Waiting, Some(_)) => (verb != OrderKind::PlanRun).then_some(true),
                 (NoteState::Waiting, None) => None,
                 _ => Some(false),
             };
@@ -190,9 +190,9 @@ impl Before {
                 Some(false) => Reading::of(Progress::Failed(words)),
             };
         }
-        let is_there = match verb == Verb::Acknowledge {
+        let is_there = match verb == OrderKind::Acknowledge {
             true => head.state != NoteState::Waiting,
-            false => (head.state == NoteState::Muted) == (verb == Verb::Mute),
+            false => (head.state == NoteState::Muted) == (verb == OrderKind::Mute),
         };
         Reading::of(if is_there { Progress::Done(words) } else { Progress::Pending(words) })
     }

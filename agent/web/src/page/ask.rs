@@ -8,7 +8,7 @@ use maud::{Markup, html};
 use palisade_client::command_line;
 use palisade_client::order::{REASON_MAX, Wanted, one_line};
 use palisade_client::plans::{PlanRun, Question};
-use palisade_core::config::{Verb, duration};
+use palisade_core::config::{OrderKind, parse_duration};
 use palisade_os::sync::lock;
 use serde::Deserialize;
 
@@ -89,9 +89,9 @@ pub(super) async fn ask(visit: Visit, Query(mut chosen): Query<Filled>) -> Resul
         })
         .unwrap_or_default();
     // The operator reads the question on this page, also if the link names none.
-    let question = chosen
-        .question
-        .or(waits_at.filter(|_| [Verb::PlanNext, Verb::PlanAgain, Verb::PlanUndo].contains(&verb)));
+    let question =
+        chosen.question.or(waits_at
+            .filter(|_| [OrderKind::PlanNext, OrderKind::PlanAgain, OrderKind::PlanUndo].contains(&verb)));
     let at = exact.or(chosen.at).or_else(|| is_asked.then(String::new));
     if let Some((typed, Err(fault))) = at.as_ref().map(|typed| (typed, restore_point::read(typed))) {
         let form = visit.page(Tab::Orders, |view, _| {
@@ -109,7 +109,7 @@ pub(super) async fn give(visit: Visit, Form(filled): Form<Filled>) -> Result<Res
     let reason = if filled.reason.trim().is_empty() { "no reason given" } else { &filled.reason };
     let length_ms = match filled.length.trim() {
         "" => Ok(0),
-        length => duration(length)
+        length => parse_duration(length)
             .map(|length| length.0)
             .ok_or_else(|| format!("`{length}` is not a valid length of time. Write it like 30min or 2h")),
     };
@@ -117,7 +117,7 @@ pub(super) async fn give(visit: Visit, Form(filled): Form<Filled>) -> Result<Res
         Ok(length_ms) => length_ms,
         Err(fault) => return page(&visit, &filled, Some(&fault)).await,
     };
-    if filled.order == Verb::Confirm.name
+    if filled.order == OrderKind::Confirm.name
         && (filled.typed.trim() != filled.about || one_line(&filled.checked).is_err())
     {
         let fault =
@@ -141,8 +141,8 @@ pub(super) async fn give(visit: Visit, Form(filled): Form<Filled>) -> Result<Res
 
 async fn preview(visit: &Visit, filled: &Filled) -> Result<(Wanted, Preview), Refusal> {
     // The agent tells the losses only of a complete order.
-    let lasts = orders::verb(&visit.app, &filled.order)?.lasts;
-    let length_ms = duration(LENGTH).filter(|_| lasts).map_or(0, |length| length.0);
+    let lasts = orders::verb(&visit.app, &filled.order)?.has_duration;
+    let length_ms = parse_duration(LENGTH).filter(|_| lasts).map_or(0, |length| length.0);
     let wanted = orders::wanted(&visit.app, &visit.visitor, filled.order(length_ms, "a question"))?;
     let preview = orders::preview(&visit.app, &visit.visitor, visit.cluster.as_deref(), &wanted).await?;
     Ok((wanted, preview))
@@ -213,7 +213,7 @@ fn hidden_fields(wanted: &Wanted, form: &str, preview: &Preview) -> Markup {
 fn own_fields(wanted: &Wanted, filled: &Filled, preview: &Preview, is_first: bool) -> Markup {
     let is_short = preview.losses.len() + preview.consequences.len() <= SENTENCES_MAX;
     html! {
-        @if wanted.verb == Verb::Confirm {
+        @if wanted.verb == OrderKind::Confirm {
             label for="checked" { "What have you checked?" }
             p.hint #checks { "Such as: both power cords are out." }
             input #checked name="checked" value=(filled.checked) required maxlength=(REASON_MAX) autocomplete="off" aria-describedby="checks";
@@ -226,10 +226,10 @@ fn own_fields(wanted: &Wanted, filled: &Filled, preview: &Preview, is_first: boo
             label for="typed" { "Type the name of the host" }
             input #typed name="typed" required autocomplete="off" autocapitalize="none" spellcheck="false";
         }
-        @if wanted.verb.lasts { label for="length" { "For how long" } p.hint { "The text above assumes " (LENGTH) "." } input #length name="length" value=(filled.length) required autocomplete="off"; }
+        @if wanted.verb.has_duration { label for="length" { "For how long" } p.hint { "The text above assumes " (LENGTH) "." } input #length name="length" value=(filled.length) required autocomplete="off"; }
         label for="reason" { "Reason" @if !preview.is_dangerous() { " (optional)" } }
         p.hint #hint { "The audit log keeps it, with your name and the time." }
-        input #reason name="reason" value=(filled.reason) required[preview.is_dangerous()] autofocus[is_short && is_first && wanted.verb != Verb::Confirm]
+        input #reason name="reason" value=(filled.reason) required[preview.is_dangerous()] autofocus[is_short && is_first && wanted.verb != OrderKind::Confirm]
             maxlength=(REASON_MAX) autocomplete="off" aria-describedby="hint";
     }
 }
@@ -238,7 +238,7 @@ fn signed_fields(view: &View<'_>, wanted: &Wanted, filled: &Filled) -> Markup {
     let hosts = view.report.iter().flat_map(|report| &report.status().view);
     // A host does not fence itself.
     let to = hosts.into_iter().find(|host| **host != wanted.name).map_or("HOST", String::as_str);
-    let lasts = if wanted.verb.lasts { " --for 1h" } else { "" };
+    let lasts = if wanted.verb.has_duration { " --for 1h" } else { "" };
     let at = wanted.at.as_ref().map(|at| command_line(&["--at".to_owned(), at.to_string()]));
     let at = at.map(|at| format!(" {at}")).unwrap_or_default();
     let question = wanted.question.map(|question| format!(" --question {question}")).unwrap_or_default();

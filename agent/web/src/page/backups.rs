@@ -45,7 +45,7 @@ pub(super) fn tested(view: &View<'_>, backup: &Backup<'_>) -> (Rated, Option<u64
 }
 
 fn last_run(view: &View<'_>, backup: &Backup<'_>, job: &JobStatus) -> (Rated, Option<u64>) {
-    let age_ms = job.succeeded_ms.map(|ms| ms.saturating_add(backup.report.age_ms(view.now)));
+    let age_ms = job.last_success_ago_ms.map(|ms| ms.saturating_add(backup.report.age_ms(view.now)));
     let is_late = backup.report.status().unhealthy_probes.iter().any(|probe| probe.probe == job.name);
     let rated = match age_ms {
         _ if job.failure.is_some() => rated(State::Alarm, "failed"),
@@ -65,12 +65,12 @@ fn row(visit: &Visit, view: &View<'_>, backup: &Backup<'_>) -> Vec<Markup> {
         .flatten()
         .find_map(|job| job.failure.as_ref().or(job.warning.as_ref()));
     let state = html! {
-        @if !is_here { (label(State::Planned, "not made")) " " (save.not_here.as_deref().unwrap_or_default()) }
+        @if !is_here { (label(State::Planned, "not made")) " " (save.not_run_here_reason.as_deref().unwrap_or_default()) }
         @else if let Some(trouble) = trouble { (label(State::Alarm, "alarm")) " " (prose(trouble)) }
         @else if let Some(progress) = &save.progress { (progress.step) " on " (report.host) }
         @else { "runs on " (report.host) }
     };
-    let took = prove.and_then(|job| job.proof.as_ref()).map(|proof| span(proof.recovery_ms));
+    let took = prove.and_then(|job| job.last_restore_test.as_ref()).map(|proof| span(proof.recovery_ms));
     vec![
         text(name),
         save.workload

@@ -6,7 +6,7 @@ use palisade_client::notes::NoteHead;
 use palisade_client::notices::{NOTICES, Notice, notices_of};
 use palisade_client::status::{HostState, HostStatus, NoteState};
 use palisade_client::verdict::{Problem, outlook, spared_ms, without_watchdog};
-use palisade_core::config::Verb;
+use palisade_core::config::OrderKind;
 use palisade_core::record::AlarmCode;
 
 use super::cards::Cards;
@@ -57,7 +57,9 @@ fn content(visit: &Visit, view: &View<'_>, trouble: Option<&str>, orders: &Marku
         view.findings.first().map(|worst| actions::of_problem(view, &worst.problem)).unwrap_or_default();
     // A host without a quorum may be the one that is cut off. It offers to confirm another one off only on that host's page.
     let is_quorate = view.report.is_some_and(|report| report.is_quorate);
-    buttons.retain(|button| button.verb != Verb::Acknowledge && (is_quorate || button.verb != Verb::Confirm));
+    buttons.retain(|button| {
+        button.verb != OrderKind::Acknowledge && (is_quorate || button.verb != OrderKind::Confirm)
+    });
     let has_button = buttons.iter().any(|button| visit.may_give(button.verb));
     let unfenced = failover.map(|(host, _)| &host.name).filter(|name| {
         let is_awaited = status
@@ -66,7 +68,7 @@ fn content(visit: &Visit, view: &View<'_>, trouble: Option<&str>, orders: &Marku
             .any(|one| one.is_down() && one.waits_for.contains(name));
         is_awaited && view.needs_confirmation(name)
     });
-    buttons.extend(is_unacknowledged.then(|| Action::new(Verb::Acknowledge, "", "Acknowledge")));
+    buttons.extend(is_unacknowledged.then(|| Action::new(OrderKind::Acknowledge, "", "Acknowledge")));
     if view.state < State::Unknown && !is_under_way {
         buttons.extend(actions::failbacks(view).into_iter().take(actions::FAILBACKS_MAX));
     }

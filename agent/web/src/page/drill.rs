@@ -5,7 +5,7 @@ use axum::response::Response;
 use maud::{Markup, html};
 use palisade_client::drills::{Drill, DrillVerdict};
 use palisade_client::duration::decimal_seconds;
-use palisade_core::config::Verb;
+use palisade_core::config::OrderKind;
 
 use super::parts::{label, prose, table, text};
 use super::time::moment;
@@ -23,7 +23,7 @@ pub(super) async fn list(visit: Visit) -> Result<Response, Refusal> {
                     h1 { "Drills" }
                     @for head in view.heads().iter().filter(is_told) { p { (prose(&head.summary)) } }
                     @if visit.app.source.is_fleet() { p { (prose("For all reports, run `palisade drill report` on a host.")) } }
-                    @if visit.visitor.role.may_give(Verb::DrillHost) { p { "A drill begins on the page of its host or workload." } }
+                    @if visit.visitor.role.may_give(OrderKind::DrillHost) { p { "A drill begins on the page of its host or workload." } }
                 }
                 @if !visit.app.source.is_fleet() { (all(&drills, |drill| Some(visit.link(&format!("/drills/{}", drill.number))))) }
             };
@@ -37,7 +37,7 @@ pub(super) async fn one(visit: Visit, Path(number): Path<String>) -> Result<Resp
         visit.page(Tab::Drills, |view, _| {
             let drill = view.drill(&number)?;
             let stop =
-                drill.verdict.is_none().then(|| visit.order_link(Verb::DrillStop, "", "End the drill"));
+                drill.verdict.is_none().then(|| visit.order_link(OrderKind::DrillStop, "", "End the drill"));
             Ok((format!("Drill {}: {}", drill.number, drill.state()), report(drill, view.name, stop)))
         })
     })

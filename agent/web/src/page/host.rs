@@ -5,8 +5,8 @@ use axum::response::Response;
 use maud::{Markup, html};
 use palisade_client::health::{self, summary};
 use palisade_client::status::HostStatus;
-use palisade_core::config::Policy;
-use palisade_core::health::{ProbeReport, Verdict};
+use palisade_core::config::FailurePolicy;
+use palisade_core::health::{ProbeReport, ProbeVerdict};
 
 use super::cards::{Cards, meter};
 use super::parts::{ago, capital, label, prose, rating, text, titled, value};
@@ -110,15 +110,15 @@ fn parts(view: &View<'_>, host: &str) -> Markup {
 fn probes(view: &View<'_>, host: &str) -> Markup {
     let row = |ProbeReport { name, verdict, why, policy, sampled_ms, .. }: &ProbeReport| {
         let state = match verdict {
-            Verdict::Healthy => label(State::Well, "passes"),
-            Verdict::Degraded => label(State::Alarm, "warns"),
-            Verdict::Failed => label(State::Alarm, "fails"),
-            Verdict::Unknown => label(State::Unknown, "no result"),
+            ProbeVerdict::Healthy => label(State::Well, "passes"),
+            ProbeVerdict::Degraded => label(State::Alarm, "warns"),
+            ProbeVerdict::Failed => label(State::Alarm, "fails"),
+            ProbeVerdict::Unknown => label(State::Unknown, "no result"),
         };
         let consequence = match policy {
-            Policy::Report => "alarm",
-            Policy::Drain => "the host is drained",
-            Policy::Fence => "the host reboots",
+            FailurePolicy::Report => "alarm",
+            FailurePolicy::Drain => "the host is drained",
+            FailurePolicy::SelfFence => "the host reboots",
         };
         vec![
             text(name),

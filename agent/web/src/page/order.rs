@@ -5,8 +5,8 @@ use axum::response::{IntoResponse, Redirect, Response};
 use maud::{Markup, html};
 use palisade_client::plans::{PlanRun, RunState};
 use palisade_client::{all_of, span};
-use palisade_core::config::Verb;
-use palisade_core::config::order::Names;
+use palisade_core::config::OrderKind;
+use palisade_core::config::order::SubjectKind;
 use palisade_os::sync::lock;
 
 use super::parts::{capital, label, prose, share, table, text};
@@ -141,7 +141,7 @@ pub(super) async fn one(
         let words = capital(&order.words());
         // That answer only names the command that follows the job, as this page does.
         let has_begun_job = order.stage == Stage::Accepted
-            && (order.wanted.verb == Verb::PlanRun || order.wanted.verb.is_drill());
+            && (order.wanted.verb == OrderKind::PlanRun || order.wanted.verb.is_drill());
         visit.page(Tab::Orders, |view, _| {
             let main = html! {
                 section.verdict.down[order.ending == Ending::Failed && order.stage != Stage::Withdrawn] {
@@ -153,7 +153,7 @@ pub(super) async fn one(
                             dd #result { span role="status" { (ending(order.ending)) } p { (prose(&order.reading)) " " @if let Some(part) = order.share { (share(part)) } @else if restores(view, &order) { progress aria-label="Progress" {} } } }
                         }
                         dt { "Started" } dd { (origin(&order)) }
-                        @if order.wanted.verb.lasts { dt { "For" } dd { (span(order.wanted.length_ms)) } }
+                        @if order.wanted.verb.has_duration { dt { "For" } dd { (span(order.wanted.length_ms)) } }
                         dt { "Reason" } dd { (order.wanted.reason) }
                     }
                     @if let Some(preview) = preview {
@@ -201,27 +201,29 @@ fn answers(visit: &Visit, view: &View<'_>, order: &Order) -> Markup {
     let run = view.cluster.notes.runs.get(name).filter(is_shown);
     let Some((run, question)) = run.zip(run.and_then(PlanRun::question)) else { return Markup::default() };
     let is_last = matches!(run.state, RunState::Asks(_)) && !run.asks_time() && run.at + 1 == run.steps.len();
-    if !is_last || !visit.may_give(Verb::PlanNext) {
+    if !is_last || !visit.may_give(OrderKind::PlanNext) {
         return super::plan::buttons(visit, name, Some(run));
     }
     html! {
         form.act method="post" action=(visit.link("/orders")) {
-            input type="hidden" name="order" value=(Verb::PlanNext.name);
+            input type="hidden" name="order" value=(OrderKind::PlanNext.name);
             input type="hidden" name="about" value=(name);
             input type="hidden" name="question" value=(question);
-            button { "Yes, end the plan" } " " (visit.order_link(Verb::PlanStop, name, "No"))
+            button { "Yes, end the plan" } " " (visit.order_link(OrderKind::PlanStop, name, "No"))
         }
     }
 }
 
 fn onward(visit: &Visit, order: &Order) -> Markup {
     let name = escaped(&order.wanted.name);
-    let (path, words) = match order.wanted.verb.names() {
+    let (path, words) = match order.wanted.verb.subject_kind() {
         _ if order.wanted.verb.is_drill() => ("/drills".to_owned(), "To the drills"),
-        Names::Plan if !visit.app.source.is_fleet() => (format!("/plans/{name}"), "To the plan"),
-        Names::Host => (format!("/hosts/{name}"), "To the host"),
-        Names::Workload => (format!("/workloads/{name}"), "To the workload"),
-        Names::Plan | Names::Site | Names::Backup | Names::Nothing => ("/".to_owned(), "To the cluster"),
+        SubjectKind::Plan if !visit.app.source.is_fleet() => (format!("/plans/{name}"), "To the plan"),
+        SubjectKind::Host => (format!("/hosts/{name}"), "To the host"),
+        SubjectKind::Workload => (format!("/workloads/{name}"), "To the workload"),
+        SubjectKind::Plan | SubjectKind::Site | SubjectKind::Backup | SubjectKind::Nothing => {
+            ("/".to_owned(), "To the cluster")
+        }
     };
     html! { p { a href=(visit.link(&path)) { (words) } } }
 }

@@ -4,7 +4,7 @@ use axum::extract::Path;
 use axum::response::Response;
 use maud::{Markup, html};
 use palisade_client::plans::{PlanRun, PlanText, RunState, StepState};
-use palisade_core::config::Verb;
+use palisade_core::config::OrderKind;
 
 use super::parts::{label, prose, table, text, value};
 use super::time::moment;
@@ -62,24 +62,24 @@ pub(super) async fn one(visit: Visit, Path(name): Path<String>) -> Result<Respon
 
 /// The orders that a plan takes now.
 pub(super) fn buttons(visit: &Visit, name: &str, run: Option<&PlanRun>) -> Markup {
-    let orders: &[(Verb, &str)] = match run.map(|run| &run.state) {
-        Some(RunState::Running) => &[(Verb::PlanStop, "End the plan")],
+    let orders: &[(OrderKind, &str)] = match run.map(|run| &run.state) {
+        Some(RunState::Running) => &[(OrderKind::PlanStop, "End the plan")],
         Some(RunState::Asks(_)) if run.is_some_and(PlanRun::asks_time) => {
-            &[(Verb::PlanNext, "Choose the time"), (Verb::PlanStop, "End the plan")]
+            &[(OrderKind::PlanNext, "Choose the time"), (OrderKind::PlanStop, "End the plan")]
         }
         Some(RunState::Asks(_)) => &[
-            (Verb::PlanNext, "Yes"),
-            (Verb::PlanStop, "No, end the plan"),
-            (Verb::PlanUndo, "Undo the plan"),
+            (OrderKind::PlanNext, "Yes"),
+            (OrderKind::PlanStop, "No, end the plan"),
+            (OrderKind::PlanUndo, "Undo the plan"),
         ],
         Some(RunState::Halted(_)) => &[
-            (Verb::PlanAgain, "Try again"),
-            (Verb::PlanNext, "Skip the step"),
-            (Verb::PlanUndo, "Undo the plan"),
-            (Verb::PlanStop, "End the plan"),
+            (OrderKind::PlanAgain, "Try again"),
+            (OrderKind::PlanNext, "Skip the step"),
+            (OrderKind::PlanUndo, "Undo the plan"),
+            (OrderKind::PlanStop, "End the plan"),
         ],
         Some(RunState::Done | RunState::Undone | RunState::Stopped(_)) | None => {
-            &[(Verb::PlanRun, "Run the plan")]
+            &[(OrderKind::PlanRun, "Run the plan")]
         }
     };
     let about = run
@@ -87,7 +87,7 @@ pub(super) fn buttons(visit: &Visit, name: &str, run: Option<&PlanRun>) -> Marku
         .map_or_else(|| name.to_owned(), |question| format!("{name}&question={question}"));
     html! {
         p.act.offers {
-            @if run.is_some_and(|run| run.takes_time && !run.asks_time()) { (visit.order_link(Verb::PlanAgain, &format!("{about}&at="), "Choose another time")) }
+            @if run.is_some_and(|run| run.takes_time && !run.asks_time()) { (visit.order_link(OrderKind::PlanAgain, &format!("{about}&at="), "Choose another time")) }
             @for (verb, words) in orders { (visit.order_link(*verb, &about, words)) }
         }
     }

@@ -7,7 +7,7 @@ use palisade_client::RestorePoint;
 use palisade_client::backups::{Listed, Listing};
 use palisade_client::plans::{PlanRun, Question};
 use palisade_client::time::point;
-use palisade_core::config::Verb;
+use palisade_core::config::OrderKind;
 
 use super::Visit;
 use super::parts::{prose, table, text};
@@ -19,9 +19,9 @@ use crate::view::View;
 const SHOWN_MAX: usize = 8;
 
 /// Whether this order about a plan should say which data to restore.
-pub(super) fn is_asked(view: &View<'_>, verb: Verb, plan: &str) -> bool {
-    (verb == Verb::PlanRun && view.plan(plan).is_ok_and(|plan| plan.asks_time))
-        || (verb == Verb::PlanNext && view.cluster.notes.runs.get(plan).is_some_and(PlanRun::asks_time))
+pub(super) fn is_asked(view: &View<'_>, verb: OrderKind, plan: &str) -> bool {
+    (verb == OrderKind::PlanRun && view.plan(plan).is_ok_and(|plan| plan.asks_time))
+        || (verb == OrderKind::PlanNext && view.cluster.notes.runs.get(plan).is_some_and(PlanRun::asks_time))
 }
 
 /// The operator's answer. The error is empty if there is no answer yet.

@@ -2,7 +2,7 @@
 
 use maud::{Markup, html};
 use palisade_client::status::{UnprotectedGuests, UnprotectedOn};
-use palisade_core::config::Verb;
+use palisade_core::config::OrderKind;
 
 use super::Visit;
 use super::parts::{label, names, prose, table, value};
@@ -37,7 +37,7 @@ pub(super) fn section(visit: &Visit, view: &View<'_>, hosts: &[UnprotectedOn]) -
                 (table("Unprotected VMs", "fold", &[("Host", ""), ("State", ""), ("VMs", "")], &rows))
                 @if hosts.iter().any(|on| !on.names(false).is_empty()) {
                     p { (prose("To protect them, run `palisade guest add --all`. If a VM is meant to be unprotected, run `palisade guest ignore NAME`.")) }
-                    (visit.actions(&[Action::new(Verb::PlanRun, PLAN, "Protect all VMs")]))
+                    (visit.actions(&[Action::new(OrderKind::PlanRun, PLAN, "Protect all VMs")]))
                 }
             }
         }

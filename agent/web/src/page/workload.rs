@@ -8,7 +8,7 @@ use palisade_client::duration::length;
 use palisade_client::status::{CopyRole, CopyStatus, WorkloadStatus};
 use palisade_client::verdict::spared_host;
 use palisade_client::{RestorePoint, all_of, copy_words, span};
-use palisade_core::config::Verb;
+use palisade_core::config::OrderKind;
 use palisade_journal::incident::outages::Outage;
 
 use super::cluster::{self, LISTED_OF_PART};
@@ -118,7 +118,7 @@ fn snapshots(visit: &Visit, view: &View<'_>, part: Part<'_>) -> Markup {
         let row = |Listed { id, time_ms, proven, .. }: &&Listed| {
             let about = format!("{}&at={}+{}", escaped(&plan), RestorePoint::SNAPSHOT, escaped(id));
             let is_offered = view.plan(&plan).is_ok_and(|plan| plan.asks_time);
-            let restore = html! { @if is_offered { (visit.order_link(Verb::PlanRun, &about, &format!("Restore {id}"))) } };
+            let restore = html! { @if is_offered { (visit.order_link(OrderKind::PlanRun, &about, &format!("Restore {id}"))) } };
             vec![
                 moment(*time_ms),
                 text(if *proven { "yes" } else { "no" }),

@@ -1,6 +1,6 @@
 //! The scripts for the machine with the target.
 
-use palisade_config::{Lun, LunTarget, Ssh};
+use palisade_config::{Lun, LunTarget, SshSettings};
 use palisade_ladder::DeviceReading;
 
 use super::{lio, tgt};
@@ -18,7 +18,7 @@ pub enum View {
 impl Point for Lun {
     type View = View;
 
-    fn ssh(&self) -> Option<&Ssh> {
+    fn ssh(&self) -> Option<&SshSettings> {
         Some(&self.ssh)
     }
 

@@ -35,7 +35,7 @@ impl Connect for palisade_config::Nft {
             check_key(ssh, around)?;
             return Ok(NftPoint::new(self.clone(), &[]));
         }
-        let links = around.me.map(|host| host.links.as_slice()).unwrap_or_default();
+        let links = around.me.map(|host| host.link_addresses.as_slice()).unwrap_or_default();
         let ports: Vec<u16> = links.iter().map(std::net::SocketAddr::port).collect();
         Ok(NftPoint::new(self.clone(), &ports))
     }

@@ -1,6 +1,6 @@
 //! The scripts for the machine with the table.
 
-use palisade_config::{Nft, Ssh};
+use palisade_config::{Nft, SshSettings};
 use palisade_ladder::DeviceReading;
 
 use super::table::{self, Table};
@@ -33,7 +33,7 @@ impl NftPoint {
 impl Point for NftPoint {
     type View = Table;
 
-    fn ssh(&self) -> Option<&Ssh> {
+    fn ssh(&self) -> Option<&SshSettings> {
         self.settings.ssh.as_ref()
     }
 

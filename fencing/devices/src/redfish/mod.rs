@@ -51,7 +51,7 @@ impl RedfishConfig {
     ) -> Result<Self, String> {
         let tls = settings.tls.as_ref().map(|tls| {
             let pem = read(&tls.ca).map_err(|error| error.to_string());
-            pem.and_then(|pem| Tls::new(&pem, &tls.name))
+            pem.and_then(|pem| Tls::new(&pem, &tls.server_name))
                 .map_err(|error| format!("ca {}: {error}", tls.ca.display()))
         });
         let tls = tls.transpose()?;

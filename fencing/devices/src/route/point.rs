@@ -2,7 +2,7 @@
 
 use std::net::Ipv4Addr;
 
-use palisade_config::{Route, Ssh};
+use palisade_config::{Route, SshSettings};
 use palisade_ladder::DeviceReading;
 
 use super::table::{self, PRIORITY, Routes, TABLE};
@@ -15,7 +15,7 @@ const PROTOCOL: u8 = 77;
 impl Point for Route {
     type View = Routes;
 
-    fn ssh(&self) -> Option<&Ssh> {
+    fn ssh(&self) -> Option<&SshSettings> {
         Some(&self.ssh)
     }
 

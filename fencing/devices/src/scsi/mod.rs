@@ -101,8 +101,8 @@ impl Connect for palisade_config::Scsi {
         config.in_shadow = cluster.fencing.mode == FencingMode::Shadow;
         for device in &cluster.devices {
             if let DeviceKind::Scsi(scsi) = &device.kind {
-                let name = cluster.host(device.fences).map_or("", |host| &host.name);
-                config.users.push((name.to_owned(), device.fences, scsi.clone()));
+                let name = cluster.host(device.target_host).map_or("", |host| &host.name);
+                config.users.push((name.to_owned(), device.target_host, scsi.clone()));
             }
         }
         Ok(config)

@@ -1,6 +1,6 @@
 //! The device: something that is switched for one host by another one, over ssh, or by this one.
 
-use palisade_config::Ssh;
+use palisade_config::SshSettings;
 use palisade_ladder::{
     DeviceCommand, DeviceError, DeviceIdentity, DeviceReading, DeviceResponse, VerifiedFencePath,
 };
@@ -16,7 +16,7 @@ pub trait Point: Send + Sync {
     type View: Send;
 
     /// The login on the machine that enforces the cut. `None`: this host enforces it.
-    fn ssh(&self) -> Option<&Ssh>;
+    fn ssh(&self) -> Option<&SshSettings>;
 
     /// Scripts that only read. They run one after the other.
     fn questions(&self) -> Vec<String>;

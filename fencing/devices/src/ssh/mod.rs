@@ -13,18 +13,18 @@ mod enforcing;
 pub(crate) mod fuzz;
 mod shell;
 
-use palisade_config::Ssh;
+use palisade_config::SshSettings;
 
 pub use enforcing::{Enforcing, Point};
 
 use crate::access::Surroundings;
 
 /// The machine that enforces the cut, for people. Without a login, this host does.
-fn name_of(ssh: Option<&Ssh>) -> String {
-    ssh.map_or_else(|| "this host".to_owned(), Ssh::to_string)
+fn name_of(ssh: Option<&SshSettings>) -> String {
+    ssh.map_or_else(|| "this host".to_owned(), SshSettings::to_string)
 }
 
 /// Fails if the private key cannot be read. The key stays in its file, because the ssh client itself reads it.
-pub(crate) fn check_key(ssh: &Ssh, around: &Surroundings<'_>) -> Result<(), String> {
-    (around.load)(&ssh.identity).map(drop).map_err(|error| format!("identity: {error}"))
+pub(crate) fn check_key(ssh: &SshSettings, around: &Surroundings<'_>) -> Result<(), String> {
+    (around.load)(&ssh.identity_file).map(drop).map_err(|error| format!("identity: {error}"))
 }

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use palisade_config::{SecretRef, Ssh};
+use palisade_config::{SecretRef, SshSettings};
 use palisade_ladder::DeviceError;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::Instant;
@@ -37,7 +37,7 @@ pub(super) struct Shell {
 
 impl Shell {
     /// Logs in. Nothing has been ordered if that fails.
-    pub(super) async fn open(ssh: Option<&Ssh>) -> Result<Self, DeviceError> {
+    pub(super) async fn open(ssh: Option<&SshSettings>) -> Result<Self, DeviceError> {
         let (program, arguments, package) = match ssh {
             Some(ssh) => (SSH, arguments(ssh), "openssh-client"),
             None => (SH, Vec::new(), "dash"),
@@ -150,14 +150,14 @@ impl Shell {
     }
 
     /// Why there is no shell.
-    async fn why_none(mut self, ssh: Option<&Ssh>) -> DeviceError {
+    async fn why_none(mut self, ssh: Option<&SshSettings>) -> DeviceError {
         // A client that waits for more would never say.
         self.running.stdin = None;
         let (stdout, stderr) = (self.running.stdout.take(), self.running.stderr.take());
         let (_, words, status) = tokio::join!(text(stdout), text(stderr), self.running.ended());
         match (status, ssh) {
             (Ok(status), Some(ssh)) if status.code() == Some(EXIT_NO_LOGIN) => {
-                no_login(&words, &ssh.known_as(), &ssh.known_hosts.display().to_string())
+                no_login(&words, &ssh.known_hosts_name(), &ssh.known_hosts.display().to_string())
             }
             (Ok(status), _) => {
                 let (name, how) = (name_of(ssh), how(status));
@@ -221,7 +221,7 @@ fn hundredths(uptime: &str) -> Option<u64> {
 }
 
 /// Everything that a file of the user or of the system could change is said here, and no such file is read.
-fn arguments(ssh: &Ssh) -> Vec<String> {
+fn arguments(ssh: &SshSettings) -> Vec<String> {
     let known_hosts = format!("UserKnownHostsFile={}", ssh.known_hosts.display());
     let options = [
         "BatchMode=yes",
@@ -241,7 +241,7 @@ fn arguments(ssh: &Ssh) -> Vec<String> {
     for option in options {
         arguments.extend(["-o".to_owned(), option.to_owned()]);
     }
-    if let SecretRef::File(identity) = &ssh.identity {
+    if let SecretRef::File(identity) = &ssh.identity_file {
         arguments.extend(["-i".to_owned(), identity.display().to_string()]);
     }
     let destination = format!("{}@{}", ssh.user, ssh.address.ip());

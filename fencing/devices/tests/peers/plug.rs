@@ -51,7 +51,7 @@ fn access(address: SocketAddr, settings: &str) -> Access {
         load: &load,
         read: &|path| std::fs::read(path),
         cluster: &cluster,
-        fences: device.fences,
+        fences: device.target_host,
         me: None,
     };
     Access::to(device, &around).unwrap()

@@ -133,7 +133,7 @@ async fn a_reader_of_sensors_takes_no_session_and_reads_only_its_own_system() {
             load: &load,
             read: &|path| std::fs::read(path),
             cluster: &cluster,
-            fences: device.fences,
+            fences: device.target_host,
             me: None,
         };
         let Some(Ok(RemoteBmc::Redfish(reader))) = sensors::open(device, &around) else {

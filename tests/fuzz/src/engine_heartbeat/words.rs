@@ -45,7 +45,7 @@ pub(super) fn heartbeat(bench: &Bench, bytes: &mut FuzzInput<'_>) -> Heartbeat {
     let me = bench.engine.me();
     let from = life(bytes);
     let all: IncarnationSet = [me, peer(1, 0), peer(2, 0), from].into_iter().collect();
-    let machine = bench.cluster.host(from.host).map_or([0; 16], |host| host.machine.bytes());
+    let machine = bench.cluster.host(from.host).map_or([0; 16], |host| host.machine_id.bytes());
     let timing = &bench.cluster.timing;
     let mut word = Heartbeat {
         from,
@@ -58,7 +58,7 @@ pub(super) fn heartbeat(bench: &Bench, bytes: &mut FuzzInput<'_>) -> Heartbeat {
         lineage: bench.founding(),
         config_digest: bench.cluster.digest(),
         lease: timing.lease,
-        drift: timing.drift,
+        drift: timing.clock_drift,
         electorate: all.clone(),
         dead: IncarnationSet::new(),
         fenced: IncarnationSet::new(),

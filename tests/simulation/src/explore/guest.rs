@@ -1,6 +1,6 @@
 //! The workload with copies as a guest that migrates live between two hosts (PROTOCOL, "Live migration with copies").
 
-use palisade_core::action::{CopyReport, Request, RunState, WorkloadReport};
+use palisade_core::action::{CopyReport, OrderRequest, RunState, WorkloadReport};
 use palisade_proto::replication::ReplicaState;
 use serde::Serialize;
 
@@ -23,7 +23,12 @@ pub(super) struct Migration {
 
 impl World {
     pub(super) fn operator_moves(&mut self, host: usize) {
-        let request = Request::Move { workload: DATA, to: None, reason: "test".into(), by: "root".into() };
+        let request = OrderRequest::Move {
+            workload: DATA,
+            target_host: None,
+            reason: "test".into(),
+            ordered_by: "root".into(),
+        };
         self.with_engine(host, |engine, now| drop(engine.handle_request(request, now)));
     }
 

@@ -206,7 +206,7 @@ impl World {
                 held: Vec::new(),
                 agenda: Vec::new(),
                 leases: Vec::new(),
-                copies: if cluster.workload(DATA).is_some_and(Workload::copies_data) {
+                copies: if cluster.workload(DATA).is_some_and(Workload::is_replicated) {
                     Copy::all(hosts)
                 } else {
                     Vec::new()
@@ -416,7 +416,7 @@ impl World {
     pub(super) fn start_witness(&mut self) {
         if self.cluster.witness.is_some() {
             let timing = &self.cluster.timing;
-            let drift: ClockDrift = timing.drift;
+            let drift: ClockDrift = timing.clock_drift;
             self.body.witness = Some(Witness::new(self.body.now, timing.lease, drift));
             self.tell(|| "witness: starts".to_owned());
         }

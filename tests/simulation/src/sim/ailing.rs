@@ -3,7 +3,7 @@
 
 use palisade_core::config::ProbeKind;
 use palisade_core::engine::Engine;
-use palisade_core::health::{Board, Capacity, Sample};
+use palisade_core::health::{Board, CapacitySample, ProbeSample};
 use palisade_core::record::{self, Event as Record, WorkloadReason};
 use palisade_proto::HostId;
 
@@ -85,13 +85,15 @@ impl World {
         for (id, probe) in probes {
             let failing = (0..PROBES).any(|at| fails[at].is_some() && probe.name == format!("p{at}"));
             let sample = match &probe.kind {
-                _ if failing => Sample::Refused("drawn".to_owned()),
-                ProbeKind::Storage(_) if disk => Sample::Written { took_us: 1 },
-                ProbeKind::Storage(_) => Sample::Refused("it is cut off".to_owned()),
-                ProbeKind::Capacity(_) => Sample::Capacity(Capacity::default()),
-                ProbeKind::ClusterProbe(asked) => Sample::Cluster(running.engine.status(now).answer(*asked)),
-                ProbeKind::Clock(_) => Sample::Clock { synchronised: true, error_us: 0 },
-                _ => Sample::Answered { took_us: 1 },
+                _ if failing => ProbeSample::Refused("drawn".to_owned()),
+                ProbeKind::Storage(_) if disk => ProbeSample::FileWritten { took_us: 1 },
+                ProbeKind::Storage(_) => ProbeSample::Refused("it is cut off".to_owned()),
+                ProbeKind::Capacity(_) => ProbeSample::Capacity(CapacitySample::default()),
+                ProbeKind::ClusterProbe(asked) => {
+                    ProbeSample::Cluster(running.engine.status(now).answer(*asked))
+                }
+                ProbeKind::Clock(_) => ProbeSample::Clock { synchronised: true, max_error_us: 0 },
+                _ => ProbeSample::Answered { took_us: 1 },
             };
             changed |= board.take(id, &sample, now);
         }

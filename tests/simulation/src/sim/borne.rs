@@ -64,10 +64,12 @@ impl Setup {
 pub(super) fn disturb(rng: &mut Rng, setup: &Setup) -> (Vec<Micros>, Timeline) {
     let (cluster, mut line) = (setup.cluster(), Timeline::new());
     let certain = |time: palisade_proto::Duration| ms(time.0) * (1_000_000 - setup.drift_ppm) / 1_000_000;
-    let bears = cluster.tolerance();
-    let (cable, late_port) =
-        (certain(bears.cable), certain(cluster.timing.outage_delay()).saturating_sub(ms(setup.lease)));
-    let network = bears.network.map_or(late_port * 3, certain);
+    let bears = cluster.outage_tolerance();
+    let (cable, late_port) = (
+        certain(bears.one_host_cut_off),
+        certain(cluster.timing.fence_delay_after_outage()).saturating_sub(ms(setup.lease)),
+    );
+    let network = bears.all_hosts_cut_off.map_or(late_port * 3, certain);
     let unplug = |host: usize, from: Micros, until: Micros, line: &mut Timeline| {
         isolate(setup, from, until, host, line);
         line.push((from, Fault::WitnessWay { host, cut: true }));
@@ -142,7 +144,7 @@ impl World {
             self.fail(format!(
                 "I6: {} {harm}, and the cluster bears {}",
                 NAMES[host],
-                self.cluster.tolerance()
+                self.cluster.outage_tolerance()
             ));
         }
     }

@@ -10,7 +10,7 @@ mod replication;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 pub use generations::Replacement;
-use palisade_core::action::{CopyOrder, CopyReport, Request};
+use palisade_core::action::{CopyOrder, CopyReport, OrderRequest};
 use palisade_core::record::AlarmCode;
 use palisade_proto::replication::{ReplicaState, SyncSet};
 use palisade_proto::{HostId, Incarnation, WorkloadId};
@@ -441,7 +441,8 @@ impl World {
         }
         self.with_engine(host, |engine, now| {
             let (reason, by) = ("the other copy is lost".to_owned(), "root".to_owned());
-            let order = Request::AcceptLoss { workload: DATA, loss, reason, by };
+            let order =
+                OrderRequest::AcceptLoss { workload: DATA, generation_nonce: loss, reason, ordered_by: by };
             answer = Some(engine.handle_request(order, now));
         });
         self.trace(|| format!("{}: an operator accepts a loss: {answer:?}", NAMES[host]));

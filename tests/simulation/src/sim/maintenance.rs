@@ -1,6 +1,6 @@
 //! Hosts that operators keep out, in the middle of whatever else happens; and what nobody does to them meanwhile.
 
-use palisade_core::action::{DeviceOrder, Request};
+use palisade_core::action::{DeviceOrder, OrderRequest};
 use palisade_ladder::DeviceCommand;
 use palisade_proto::{Duration, HostId};
 
@@ -51,7 +51,7 @@ impl World {
         let host = HostId::new(host as u8).expect("few hosts");
         let (reason, by) = ("drawn".to_owned(), "root".to_owned());
         let length = begins.then_some(Duration::secs(5));
-        self.request(on, Request::Maintain { host, length, reason, by });
+        self.request(on, OrderRequest::SetMaintenance { host, duration: length, reason, ordered_by: by });
     }
 
     /// Somebody ends every maintenance that is still known of.

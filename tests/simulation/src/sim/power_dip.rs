@@ -50,7 +50,7 @@ impl World {
         let mut readers =
             self.cluster.hosts.iter().zip(&self.machines).filter(|(_, machine)| !machine.broken);
         readers.any(|(reader, machine)| {
-            self.cluster.reaches_power(reader.id, id) && !machine.unreached_bmcs.contains(&victim)
+            self.cluster.can_reach_power_devices(reader.id, id) && !machine.unreached_bmcs.contains(&victim)
         })
     }
 

@@ -13,7 +13,7 @@ const QUICK: Micros = ms(200);
 
 /// When the hosts boot, and the failure with all around it.
 pub(super) fn fail_one(rng: &mut Rng, setup: &Setup) -> (Vec<Micros>, Timeline) {
-    let stated = setup.cluster().recovery().expect("the plot suits");
+    let stated = setup.cluster().recovery_times().expect("the plot suits");
     let (host, mut line) = (rng.index(setup.hosts), Timeline::new());
     let survivor = (host + 1 + rng.index(setup.hosts - 1)) % setup.hosts;
     let (suspect, mut at) = (ms(setup.suspect), BEGIN + rng.below(ms(1000)));
@@ -23,9 +23,9 @@ pub(super) fn fail_one(rng: &mut Rng, setup: &Setup) -> (Vec<Micros>, Timeline) 
         line.push((at, restart(rng, host)));
         at += suspect * 6;
     }
-    let (mut takes, mut last) = (ms(stated.by_power.0 + setup.chassis.off_takes), at);
+    let (mut takes, mut last) = (ms(stated.with_power_fence.0 + setup.chassis.off_takes), at);
     let for_good = ms(3_600_000);
-    match (rng.below(5), stated.by_watchdog) {
+    match (rng.below(5), stated.with_watchdog_proof) {
         (0, Some(time)) => {
             line.push((at, Fault::Bmc { host, mode: BmcMode::Dead }));
             line.push((at, Fault::PowerLoss { host, back: None }));
@@ -80,14 +80,16 @@ impl World {
 
     pub(super) fn check_recovered(&mut self, failed: usize) {
         let cluster = std::sync::Arc::clone(&self.cluster);
-        for workload in cluster.workloads.iter().filter(|workload| cluster.held_back(workload.id).is_none()) {
+        for workload in
+            cluster.workloads.iter().filter(|workload| cluster.workload_hazard(workload.id).is_none())
+        {
             let mut runs = self
                 .machines
                 .iter()
                 .filter(|machine| !machine.frozen)
                 .filter_map(|it| it.runs.get(&workload.id));
             if !runs.any(|run| run.phase == Phase::Running) {
-                let stated = cluster.recovery().expect("the plot suits");
+                let stated = cluster.recovery_times().expect("the plot suits");
                 self.fail(format!("I8: {} does not run, and should start {stated}", workload.name));
             }
         }

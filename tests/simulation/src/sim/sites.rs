@@ -2,7 +2,7 @@
 
 pub mod stories;
 
-use palisade_core::action::{DeviceOrder, Request};
+use palisade_core::action::{DeviceOrder, OrderRequest};
 use palisade_core::config::Workload;
 use palisade_proto::{Duration, WorkloadId};
 
@@ -85,7 +85,7 @@ impl World {
     pub(super) fn operator_orders_site(&mut self, on: usize, site: usize, away: bool) {
         self.was_drained |= away;
         let (site, reason, by) = (SITES[site].to_owned(), "drawn".to_owned(), "root".to_owned());
-        self.request(on, Request::Site { site, away, reason, by });
+        self.request(on, OrderRequest::SetSiteDrain { site, drain: away, reason, ordered_by: by });
     }
 
     pub(super) fn change_sites(&mut self, south: u32) {
@@ -95,7 +95,10 @@ impl World {
 
     pub(super) fn power_down(&mut self, host: usize, within: Micros) {
         let (reason, by) = ("drawn".to_owned(), "root".to_owned());
-        self.request(host, Request::PowerDown { within: Duration(within / 1000), reason, by });
+        self.request(
+            host,
+            OrderRequest::PowerDown { timeout: Duration(within / 1000), reason, ordered_by: by },
+        );
     }
 
     /// The mains are back.
@@ -117,9 +120,10 @@ impl World {
         let hosts = 0..self.machines.len();
         let lost = hosts.clone().find(is_site_lost).or_else(|| hosts.clone().find(is_broken));
         let is_late = self.is_mended_since(super::ms(60_000));
-        let stays = self.cluster.workloads.iter().find(|workload| workload.stays_at_home && is_late);
+        let stays = self.cluster.workloads.iter().find(|workload| workload.stays_at_home_site && is_late);
         // The newest copy may be at the other site, where the workload starts only by this order.
-        let is_stranded = |workload: &&Workload| workload.stays_at_home && is_late && self.has_no_primary();
+        let is_stranded =
+            |workload: &&Workload| workload.stays_at_home_site && is_late && self.has_no_primary();
         let stranded =
             self.cluster.workloads.first().filter(is_stranded).map(|workload| workload.hosts[0].index());
         let Some(site) =
@@ -167,7 +171,7 @@ impl World {
         let (Some(sites), Some(workload)) = (self.setup.sites, self.cluster.workload(id)) else { return };
         *self.starts.entry(id).or_default() += 1;
         let is_abroad = sites.of(host) != sites.of(workload.hosts[0].index());
-        if workload.stays_at_home && is_abroad && !self.was_drained && self.setup.removed.is_none() {
+        if workload.stays_at_home_site && is_abroad && !self.was_drained && self.setup.removed.is_none() {
             self.fail(format!("Sites: {} starts w{id} away from its home, without an order", NAMES[host]));
         }
     }

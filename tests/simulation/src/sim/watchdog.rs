@@ -34,7 +34,7 @@ impl World {
         let short = palisade_proto::Duration::secs(self.setup.device_timeout.filter(|_| host != UNPROVEN)?);
         let machine = &mut self.machines[host];
         let (dog, engine) = (machine.dog.as_mut()?, &mut machine.process.as_mut()?.engine);
-        let hold = engine.cluster().watchdog.as_ref()?.hold(short, &engine.cluster().timing);
+        let hold = engine.cluster().watchdog.as_ref()?.feed_window(short, &engine.cluster().timing);
         let was_long = dog.deadline.replace(self.now + ms(hold.0)).is_none();
         dog.timeout = ms(short.0);
         if !engine.is_watchdog_shortened() {

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::Args;
-use palisade_core::config::{Cluster, Written};
+use palisade_core::config::{Cluster, ConfigWithText};
 
 use crate::backups::{Backups, covered_guests, create_repositories};
 use crate::command::{Ended, Failure, failed, print};
@@ -65,7 +65,7 @@ pub(crate) fn run(options: &Options) -> Ended {
 }
 
 /// The file with the new table, and the lines that differ.
-fn with_table(before: &Written, options: &Options) -> Result<(Written, String), Failure> {
+fn with_table(before: &ConfigWithText, options: &Options) -> Result<(ConfigWithText, String), Failure> {
     if let Some(table) = &before.cluster().guest_backup {
         return Err(Failure::failed(format!(
             "backup `{}` already saves all guests. To change it, edit its [[backup]] in {CONFIG}, and run `palisade push`",

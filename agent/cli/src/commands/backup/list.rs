@@ -7,7 +7,7 @@ use std::time::SystemTime;
 use clap::Args;
 use palisade_client::jobs::{JobFiles, JobStatus, has_scheduler};
 use palisade_client::{size, time};
-use palisade_core::config::{Backup, BackupTask, READY_FOR_BACKUPS};
+use palisade_core::config::{BACKUP_READINESS_JOB, Backup, BackupTask};
 use palisade_jobs::backup::{BackupHere, Owner, Snapshot};
 use palisade_os::time::from_unix_ms;
 use serde::Serialize;
@@ -108,12 +108,12 @@ fn stored(backup: &BackupHere, cluster: Option<&str>, json: bool) -> Result<Stri
         with_heads(&["TIME", "SNAPSHOT", "SIZE", "REPOSITORY", ""], snapshots.iter().map(cells).collect());
     text.extend(backup.periods_with_log().into_iter().map(|sentence| sentence + "\n"));
     backup.catch_up();
-    let proofs = JobFiles(&BackupTask::Prove.job(name)).record().unwrap_or_default().memory.proofs;
+    let proofs = JobFiles(&BackupTask::RestoreTest.job_name(name)).record().unwrap_or_default().memory.proofs;
     if !proofs.is_empty() {
         let time = |ms| time::shown(from_unix_ms(ms));
-        let rows = proofs
-            .into_iter()
-            .map(|one| vec![time(one.time_ms), one.snapshot, span(one.recovery_ms), span(one.loss_ms)]);
+        let rows = proofs.into_iter().map(|one| {
+            vec![time(one.started_unix_ms), one.snapshot, span(one.recovery_ms), span(one.data_age_ms)]
+        });
         text += &with_heads(&["RESTORE TEST", "SNAPSHOT", "RESTORED IN", "AGE OF THE DATA"], rows.collect());
     }
     if snapshots.iter().any(|one| one.owner == Owner::Unclaimed) {
@@ -152,17 +152,17 @@ fn marks(one: &Snapshot) -> String {
 fn row(backups: &Backups, backup: &Backup) -> Result<Row, Failure> {
     let here = backups.here(backup);
     // The scheduler keeps these records current. To ask every member about each of hundreds of guests would take long.
-    if !backup.is_of_guests() || !has_scheduler() {
+    if !backup.is_guest_backup() || !has_scheduler() {
         here.catch_up();
     }
     let status = |task: BackupTask| {
-        JobFiles(&task.job(&backup.name))
+        JobFiles(&task.job_name(&backup.name))
             .status()
             .map_err(|error| failed("the result of the last run", &error))
     };
     let save = JobStatus {
         name: backup.name.clone(),
-        every_ms: backup.schedule.longest().0,
+        interval_ms: backup.schedule.longest_gap().0,
         // The row has this field already.
         workload: None,
         ..status(BackupTask::Save)?
@@ -171,7 +171,7 @@ fn row(backups: &Backups, backup: &Backup) -> Result<Row, Failure> {
         backup.tasks().filter(|task| *task != BackupTask::Save).map(status).collect::<Result<_, _>>()?;
     let is_queued =
         |job: &String| JobFiles(job).plan().is_ok_and(|plan| plan.is_some_and(|plan| plan.is_queued));
-    let queued = backup.tasks().map(|task| task.job(&backup.name)).filter(is_queued).collect();
+    let queued = backup.tasks().map(|task| task.job_name(&backup.name)).filter(is_queued).collect();
     Ok(Row { workload: here.workload, save, jobs, queued })
 }
 
@@ -181,25 +181,28 @@ fn render(rows: &[Row]) -> String {
     let cells = |Row { workload, save, jobs, queued }: &Row| {
         let saves =
             workload.as_ref().map_or_else(|| "each host".to_owned(), |name| format!("workload {name}"));
-        let proven_ms = jobs.iter().find(|job| job.proof.is_some()).and_then(|job| job.succeeded_ms);
+        let proven_ms =
+            jobs.iter().find(|job| job.last_restore_test.is_some()).and_then(|job| job.last_success_ago_ms);
         vec![
             save.name.clone(),
             saves,
-            span(save.every_ms),
-            ago(save.succeeded_ms),
+            span(save.interval_ms),
+            ago(save.last_success_ago_ms),
             ago(proven_ms),
-            state(save, queued.contains(&BackupTask::Save.job(&save.name))),
+            state(save, queued.contains(&BackupTask::Save.job_name(&save.name))),
         ]
     };
     let lines: Vec<_> = std::iter::once(heads).chain(rows.iter().map(cells)).collect();
-    let ready = JobFiles(READY_FOR_BACKUPS).status().ok().filter(|job| job.failure.is_some());
+    let ready = JobFiles(BACKUP_READINESS_JOB).status().ok().filter(|job| job.failure.is_some());
     let others = rows.iter().flat_map(|row| row.jobs.iter().map(|job| (job, row.queued.contains(&job.name))));
-    let others = others.chain(ready.iter().map(|job| (job, false))).filter(|(job, _)| job.not_here.is_none());
+    let others = others
+        .chain(ready.iter().map(|job| (job, false)))
+        .filter(|(job, _)| job.not_run_here_reason.is_none());
     let others: Vec<_> = others
         .map(|(job, is_queued)| {
             // "never" would read as a failure.
-            let is_new = job.succeeded_ms.is_none() && job.failure.is_none();
-            let success = if is_new { "-".to_owned() } else { ago(job.succeeded_ms) };
+            let is_new = job.last_success_ago_ms.is_none() && job.failure.is_none();
+            let success = if is_new { "-".to_owned() } else { ago(job.last_success_ago_ms) };
             vec![job.name.clone(), success, state(job, is_queued)]
         })
         .collect();
@@ -208,7 +211,7 @@ fn render(rows: &[Row]) -> String {
 }
 
 fn state(job: &JobStatus, is_queued: bool) -> String {
-    let JobStatus { progress, not_here, failure, warning, result, .. } = job;
+    let JobStatus { progress, not_run_here_reason: not_here, failure, warning, result, .. } = job;
     let failure = failure.as_ref().map(|why| format!("FAILED: {why}"));
     let told = progress
         .as_ref()

@@ -63,7 +63,7 @@ fn save_one(backups: &Backups, backup: &BackupHere, options: &Options) -> Ended 
 /// Saves the guests of this host in turn, also after a failure.
 fn save_guests(backups: &Backups, options: &Options) -> Ended {
     let mut failed = Vec::new();
-    for backup in backups.cluster.backups.iter().filter(|backup| backup.is_of_guests()) {
+    for backup in backups.cluster.backups.iter().filter(|backup| backup.is_guest_backup()) {
         let (name, backup) = (&backup.name, backups.here(backup));
         let save = || {
             if options.anew {

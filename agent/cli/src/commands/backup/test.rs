@@ -19,5 +19,5 @@ pub(crate) struct Options {
 
 pub(crate) fn run(Options { name }: &Options) -> Ended {
     let backups = Backups::of_this_host()?;
-    backups.run_now(&backups.named(name)?, BackupTask::Prove)
+    backups.run_now(&backups.named(name)?, BackupTask::RestoreTest)
 }

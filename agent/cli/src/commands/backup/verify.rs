@@ -18,5 +18,6 @@ pub(crate) struct Options {
 
 pub(crate) fn run(Options { name, live }: &Options) -> Ended {
     let backups = Backups::of_this_host()?;
-    backups.run_now(&backups.named(name)?, if *live { BackupTask::Scrub } else { BackupTask::Verify })
+    backups
+        .run_now(&backups.named(name)?, if *live { BackupTask::Scrub } else { BackupTask::VerifyRepository })
 }

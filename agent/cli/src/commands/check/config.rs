@@ -12,8 +12,8 @@ use clap::Args;
 use palisade_agent::identity;
 use palisade_agent::workload::{CanStart, Reading, address};
 use palisade_client::all_of;
-use palisade_core::config::part::HandOver;
-use palisade_core::config::{Cluster, OnQuorumLoss, Part, PartKind, Policy, Profile, Workload};
+use palisade_core::config::part::HandOverInstructions;
+use palisade_core::config::{Cluster, FailurePolicy, OnQuorumLoss, Part, PartKind, TimingProfile, Workload};
 use palisade_jobs::secrets::SecretFiles;
 use palisade_proto::Duration;
 
@@ -103,7 +103,7 @@ fn runs_unguarded(cluster: &Cluster) -> Vec<String> {
         Ok(running) => running,
         Err(why) => return vec![why],
     };
-    let runs = running.into_iter().map(|(workload, HandOver { what, end, .. })| {
+    let runs = running.into_iter().map(|(workload, HandOverInstructions { description: what, stop_command: end, .. })| {
         format!(
             "{what} is running on this host, and the agent will kill it when the agent starts for the first time. Before you start the agents, run `{end}` on every host. The agents then start workload `{}` on one host",
             workload.name
@@ -125,9 +125,9 @@ fn summary(cluster: &Cluster) -> String {
     );
     let hosts = cluster.hosts.iter().map(|host| {
         let devices: Vec<&str> = cluster.devices_of(host.id).map(|device| device.name.as_str()).collect();
-        let links: Vec<String> = host.links.iter().map(ToString::to_string).collect();
+        let links: Vec<String> = host.link_addresses.iter().map(ToString::to_string).collect();
         let devices = if devices.is_empty() { "none".to_owned() } else { devices.join(", ") };
-        vec![host.id.to_string(), host.name.clone(), host.machine.to_string(), links.join(", "), devices]
+        vec![host.id.to_string(), host.name.clone(), host.machine_id.to_string(), links.join(", "), devices]
     });
     let head = ["ID", "HOST", "MACHINE", "LINKS", "FENCED BY"].map(str::to_owned).to_vec();
     text.push_str(&table(&std::iter::once(head).chain(hosts).collect::<Vec<_>>()));
@@ -139,9 +139,11 @@ fn summary(cluster: &Cluster) -> String {
     }
     text.extend(cluster.sites.first().map(|_| '\n'));
     text.push_str(&timing(cluster));
-    text.push_str(&format!("\nthis configuration bears {}\n", cluster.tolerance()));
+    text.push_str(&format!("\nthis configuration bears {}\n", cluster.outage_tolerance()));
     text.extend(
-        cluster.recovery().map(|time| format!("the workloads of a failed host start elsewhere {time}\n")),
+        cluster
+            .recovery_times()
+            .map(|time| format!("the workloads of a failed host start elsewhere {time}\n")),
     );
     text.extend(cluster.tolerance_advice().map(|advice| format!("note: {advice}\n")));
     text.push('\n');
@@ -157,18 +159,18 @@ fn probes(cluster: &Cluster) -> String {
         ["PROBE", "LEVEL", "KIND", "EVERY", "DETECTED WITHIN", "ON FAILURE"].map(str::to_owned).to_vec();
     let rows = cluster.probes.iter().map(|probe| {
         let policy = match probe.on_failure {
-            Policy::Report => "report",
-            Policy::Drain => "drain",
-            Policy::Fence => "fence",
+            FailurePolicy::Report => "report",
+            FailurePolicy::Drain => "drain",
+            FailurePolicy::SelfFence => "fence",
         };
         vec![
             probe.name.clone(),
             probe.level.name().to_owned(),
             probe.kind.name().to_owned(),
-            probe.every.to_string(),
-            probe.verdict_within().to_string(),
+            probe.interval.to_string(),
+            probe.max_time_to_verdict().to_string(),
             probe
-                .cause
+                .common_cause
                 .as_deref()
                 .map_or_else(|| policy.to_owned(), |cause| format!("{policy} (cause {cause})")),
         ]
@@ -179,22 +181,22 @@ fn probes(cluster: &Cluster) -> String {
 fn timing(cluster: &Cluster) -> String {
     let timing = &cluster.timing;
     let profile = match cluster.profile {
-        Profile::Default => "default",
-        Profile::Fast => "fast",
-        Profile::Wan => "wan",
+        TimingProfile::Default => "default",
+        TimingProfile::Fast => "fast",
+        TimingProfile::Wan => "wan",
     };
     let mut rows = vec![["TIMING".to_owned(), format!("profile {profile}"), String::new()]];
     let mut row = |name: &str, length: Duration, meaning: &str| {
         rows.push([format!("  {name}"), length.to_string(), meaning.to_owned()]);
     };
-    row("heartbeat", timing.heartbeat, "how often a host sends a heartbeat");
+    row("heartbeat", timing.heartbeat_interval, "how often a host sends a heartbeat");
     row("lease", timing.lease, "how long a vote counts for the host that received it");
     row(
         "voter's lease",
         timing.voter_lease(),
         "how long a host cannot change its vote, and how long it cannot vote after its agent has started",
     );
-    row("suspect", timing.suspect, "a host that has sent no heartbeat for this time is unreachable");
+    row("suspect", timing.suspect_after, "a host that has sent no heartbeat for this time is unreachable");
     row(
         "fence_delay",
         timing.fence_delay,
@@ -206,7 +208,7 @@ fn timing(cluster: &Cluster) -> String {
             "without effect on a host that has lost its quorum, because `on_quorum_loss` is `keep`"
         }
     };
-    row("grace", timing.grace, grace);
+    row("grace", timing.quorum_loss_grace, grace);
     row(
         "rejoin_hold",
         timing.rejoin_hold,
@@ -240,9 +242,9 @@ fn timing(cluster: &Cluster) -> String {
     );
     match &cluster.watchdog {
         Some(watchdog) => {
-            let patience = cluster.watchdog_patience();
+            let patience = cluster.watchdog_grace();
             let announced =
-                |bound: Duration| Duration(bound.0.saturating_add(timing.drift.add_margin(patience).0));
+                |bound: Duration| Duration(bound.0.saturating_add(timing.clock_drift.add_margin(patience).0));
             if patience.0 > 0 {
                 row(
                     "watchdog's patience",
@@ -258,14 +260,14 @@ fn timing(cluster: &Cluster) -> String {
             if watchdog.runs_while_frozen {
                 row(
                     "watchdog's bound",
-                    announced(watchdog.bound(timing.drift)),
+                    announced(watchdog.reset_bound(timing.clock_drift)),
                     "a host that has sent no heartbeat for this time is considered reset, if its watchdog is armed",
                 );
             }
             if let Some(short) = watchdog.short_timeout() {
                 row(
                     "watchdog's short bound",
-                    announced(watchdog.short_bound(short, timing)),
+                    announced(watchdog.short_reset_bound(short, timing)),
                     "the same, for a host on which `palisade check watchdog` has passed",
                 );
             }

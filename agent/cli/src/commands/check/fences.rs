@@ -64,14 +64,21 @@ fn check(config: &Path) -> Ended {
 fn report(cluster: &Cluster, devices: &[Device], verdicts: &[Verdict]) -> String {
     let mut rows = vec![["DEVICE", "FENCES", "ADDRESS", "STATE", "RESULT"].map(str::to_owned).to_vec()];
     for (device, verdict) in devices.iter().zip(verdicts) {
-        let host = cluster.host(device.fences).map_or("?", |host| &host.name);
+        let host = cluster.host(device.target_host).map_or("?", |host| &host.name);
         let (power, verdict) = match verdict {
-            Ok(proven) => {
-                (power(proven.reading), format!("works: {} {}", device.kind.advice().proves, proven.identity))
-            }
+            Ok(proven) => (
+                power(proven.reading),
+                format!("works: {} {}", device.kind.hints().success_message, proven.identity),
+            ),
             Err(error) => ("-", format!("NOT working: {error}")),
         };
-        rows.push(vec![device.name.clone(), host.to_owned(), device.kind.place(), power.to_owned(), verdict]);
+        rows.push(vec![
+            device.name.clone(),
+            host.to_owned(),
+            device.kind.location(),
+            power.to_owned(),
+            verdict,
+        ]);
     }
     table(&rows)
 }

@@ -45,7 +45,7 @@ pub(crate) fn run(options: &Options) -> Ended {
         let read = read(cluster, device).and_then(|survey| {
             rows.push(row(device, &survey));
             record(options.record.as_deref(), number, survey.transcript.as_ref())?;
-            tell(device, cluster.host(device.fences).map_or("HOST", |host| &host.name), survey)
+            tell(device, cluster.host(device.target_host).map_or("HOST", |host| &host.name), survey)
         });
         if let Err(why) = read {
             print(&format!("{}: NOT working: {why}\n", device.name));
@@ -99,7 +99,7 @@ fn tell(device: &Device, host: &str, Survey { answer, took, transcript }: Survey
         findings.as_ref().map_or_else(|| format!("a device of kind `{}`", device.kind.name()), makers::model);
     print(&format!("{}: OK, reads `{}` ({model})\n", device.name, power(proven.reading)));
     // A proof takes up to six answers, and a fence needs three of them for one command if it has to log in.
-    let slow = (took > Duration::from_millis(device.deadline.0)).then(|| {
+    let slow = (took > Duration::from_millis(device.answer_timeout.0)).then(|| {
         format!("it took {} ms with the login, which is more than its `deadline`. A fence may need a second try, unless you raise that setting", took.as_millis())
     });
     let known = findings
@@ -141,10 +141,10 @@ fn row(device: &Device, Survey { answer, took, transcript }: &Survey) -> String 
 /// Tells about each watchdog, and returns their lines of the report.
 fn watchdogs(cluster: Option<&Cluster>) -> Vec<String> {
     let configured = cluster.and_then(|cluster| cluster.watchdog.as_ref());
-    let all = watchdog::described(configured.is_some_and(|its| its.never_paused));
+    let all = watchdog::described(configured.is_some_and(|its| its.hosts_never_paused));
     let has_failed = |device: &Path| {
         let Ok((boot, Some(last))) = trial::last_test() else { return false };
-        let margin_ms = configured.map_or(last.margin_ms, |its| its.margin.0);
+        let margin_ms = configured.map_or(last.margin_ms, |its| its.reset_margin.0);
         last.has_failed_on(&watchdog::Trial::hardware_of(device), margin_ms, &boot)
     };
     if all.is_empty() {

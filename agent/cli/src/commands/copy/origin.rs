@@ -37,7 +37,7 @@ pub(crate) fn run(options: &Options) -> Ended {
     let workload = workload.ok_or_else(|| crate::orders::unknown_name("workload", name, &names))?;
     let me = identity::host_in(&cluster).filter(|me| workload.hosts.contains(&me.id));
     let me = me.ok_or_else(|| Failure::failed(format!("this host is not in `hosts` of workload {name}")))?;
-    let part = workload.parts.iter().find(|part| part.kind.copies_data());
+    let part = workload.parts.iter().find(|part| part.kind.is_replicated());
     let part = part
         .ok_or_else(|| Failure::failed(format!("the hosts do not replicate the data of workload {name}")))?;
     // Two first copies would be two different histories, and each of them could start.

@@ -2,7 +2,7 @@
 
 use clap::Args;
 use palisade_client::OrderBody;
-use palisade_core::config::Verb;
+use palisade_core::config::OrderKind;
 
 use crate::command::{Ended, NO_REASON};
 use crate::orders;
@@ -29,5 +29,5 @@ pub(crate) struct Options {
 pub(crate) fn run(options: &Options) -> Ended {
     let Options { workload, host, reason, yes } = options;
     let body = OrderBody { to: host.clone(), ..OrderBody::new(workload, reason) };
-    orders::give_agreed(Verb::RebuildCopy, &body, *yes)
+    orders::give_agreed(OrderKind::RebuildReplica, &body, *yes)
 }

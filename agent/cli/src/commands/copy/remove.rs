@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use palisade_client::SOCKET;
-use palisade_core::config::{Cluster, PartKind, Verb, Workload};
+use palisade_core::config::{Cluster, OrderKind, PartKind, Workload};
 use palisade_postgres::Cluster as Database;
 
 use crate::command::{Ended, Failure, print};
@@ -53,7 +53,7 @@ pub(crate) fn run(options: &Options) -> Ended {
         primary.name
     ));
     ask(options.yes)?;
-    orders::give(Verb::Stop, name, REASON, true)?;
+    orders::give(OrderKind::Stop, name, REASON, true)?;
     Waiting::default().until(Effect::Stopped(name))?;
     let pushed = replica_on(&replicas, name, false)
         .and_then(|primary| push_confirmed(&hosts, &new, REASON).map(|()| primary));

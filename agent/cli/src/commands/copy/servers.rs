@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use palisade_client::status::{CopyRole, CopyStatus, ServerStatus, WorkloadStatus};
 use palisade_client::{OrderBody, SOCKET};
-use palisade_core::config::{Part, PartKind, Verb};
+use palisade_core::config::{OrderKind, Part, PartKind};
 use palisade_os::wait::{self, Poll, Unreached};
 
 use crate::command::Failure;
@@ -108,7 +108,7 @@ impl Servers<'_> {
     }
 
     /// Gives an order about the copy on `host`, or about a move there.
-    pub(super) fn order(&self, verb: Verb, host: &str) -> Result<(), Failure> {
+    pub(super) fn order(&self, verb: OrderKind, host: &str) -> Result<(), Failure> {
         let body = OrderBody { to: host.to_owned(), ..OrderBody::new(self.name, self.reason) };
         let unknown = |name: &str, known: &[String]| orders::unknown_name("host or workload", name, known);
         socket::give(Path::new(SOCKET), verb, &body, unknown).map(drop)
@@ -125,17 +125,24 @@ impl Servers<'_> {
 
     /// Has the server on `host` read its files. Returns the first reading after that.
     pub(super) fn reload(&self, host: &str) -> Result<ServerStatus, Failure> {
-        self.task(Verb::ReloadCopy, host, "its reload", READING_TIMEOUT)
+        self.task(OrderKind::ReloadReplica, host, "its reload", READING_TIMEOUT)
     }
 
     /// Has the server on `host` write its changed pages, which it would otherwise do while it stops.
     pub(super) fn checkpoint(&self, host: &str) -> Result<(), Failure> {
-        let error = self.task(Verb::CheckpointCopy, host, "its checkpoint", CHECKPOINT_TIMEOUT)?.task_error;
+        let error =
+            self.task(OrderKind::CheckpointReplica, host, "its checkpoint", CHECKPOINT_TIMEOUT)?.task_error;
         error
             .map_or(Ok(()), |why| Err(Failure::failed(format!("the checkpoint on {host} has failed: {why}"))))
     }
 
-    fn task(&self, verb: Verb, host: &str, what: &str, limit: Duration) -> Result<ServerStatus, Failure> {
+    fn task(
+        &self,
+        verb: OrderKind,
+        host: &str,
+        what: &str,
+        limit: Duration,
+    ) -> Result<ServerStatus, Failure> {
         let before = self.read()?.server(host).cloned();
         let before =
             before.ok_or_else(|| Failure::failed(format!("{host} does not report its replica any more")))?;

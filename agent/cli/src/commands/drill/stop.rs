@@ -1,7 +1,7 @@
 //! `palisade drill stop`.
 
 use clap::Args;
-use palisade_core::config::Verb;
+use palisade_core::config::OrderKind;
 
 use crate::command::{Ended, NO_REASON};
 use crate::orders;
@@ -15,5 +15,5 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> Ended {
-    orders::give(Verb::DrillStop, "", &options.reason, true)
+    orders::give(OrderKind::DrillStop, "", &options.reason, true)
 }

@@ -129,12 +129,12 @@ fn chains(cluster: &Cluster, host: HostId) -> (Vec<Chain>, Vec<String>) {
     for effect in [FenceEffect::Power, FenceEffect::Storage, FenceEffect::Network] {
         let mut levels: BTreeMap<u8, Vec<DeviceId>> = BTreeMap::new();
         let devices = (0u16..).map(DeviceId).zip(&cluster.devices);
-        let of_it = |device: &Device| device.fences == host && device.effect == effect;
+        let of_it = |device: &Device| device.target_host == host && device.effect == effect;
         for (id, device) in devices.clone().filter(|(_, device)| of_it(device)) {
             levels.entry(device.level).or_default().push(id);
         }
         for (_, device) in devices.filter(|(_, device)| of_it(device)) {
-            if let Some(why) = device.kind.needs_an_agent()
+            if let Some(why) = device.kind.agent_only_reason()
                 && levels.remove(&device.level).is_some()
             {
                 left_out.push(format!("level {} ({}: {why})", device.level, device.name));

@@ -59,7 +59,7 @@ fn ladder(status: &Status, host: &Host, devices: &[&Device], is_out_of_reach: bo
     for device in devices {
         let takes = match device.effect {
             FenceEffect::Power => "power".to_owned(),
-            FenceEffect::Storage => format!("storage {}", device.storage.join(", ")),
+            FenceEffect::Storage => format!("storage {}", device.blocked_storages.join(", ")),
             FenceEffect::Network => "network".to_owned(),
         };
         let begins = begins(devices, device);
@@ -86,7 +86,7 @@ fn begins(devices: &[&Device], device: &Device) -> &'static str {
     let first = devices.iter().filter(same).map(|other| other.level).min() == Some(device.level);
     // Without a device for the power, that part of a fence has failed from the beginning.
     let power_failed = devices.iter().all(|other| other.effect != FenceEffect::Power).then_some(0);
-    match (first, device.effect == FenceEffect::Power || Device::isolation_begins(devices, power_failed)) {
+    match (first, device.effect == FenceEffect::Power || Device::is_isolation_due(devices, power_failed)) {
         (true, true) => "at once",
         (true, false) => "if the power devices fail",
         (false, _) => "if the previous level fails",
@@ -123,7 +123,7 @@ fn workloads(cluster: &Cluster, there: Vec<PredictedWorkload>) -> String {
         let isolation = cluster
             .workload_named(&name)
             .into_iter()
-            .flat_map(|workload| &workload.proofs)
+            .flat_map(|workload| &workload.accepted_isolation)
             .map(|effect| effect.proof_kind().name());
         let proofs = ["death"].into_iter().chain(isolation).collect::<Vec<_>>().join(", ");
         rows.push(vec![name, on, proofs]);

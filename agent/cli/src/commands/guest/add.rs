@@ -13,7 +13,7 @@ use palisade_client::SOCKET;
 use palisade_client::guests::Guest;
 use palisade_client::status::Status;
 use palisade_client::versions::VERSION;
-use palisade_core::config::Written;
+use palisade_core::config::ConfigWithText;
 use palisade_core::guest::StatePlace;
 use palisade_guests::adoption::{Candidate, Fitness};
 use palisade_os::wait;
@@ -148,7 +148,12 @@ fn compare(hosts: &Hosts, on: &Host, guests: &[String], to: &Host) -> Result<Com
 }
 
 /// An earlier run may have been interrupted after it has written cluster.toml. The agent of this host is the last one to reload.
-fn complete_push(hosts: &Hosts, file: &Written, status: &Status, options: &Options) -> Result<(), Failure> {
+fn complete_push(
+    hosts: &Hosts,
+    file: &ConfigWithText,
+    status: &Status,
+    options: &Options,
+) -> Result<(), Failure> {
     let is_unknown = |guest: &Guest| {
         (options.all || options.names.contains(&guest.domain))
             && status.workload_named(&guest.workload).is_none_or(|workload| workload.guest.is_none())
@@ -163,7 +168,7 @@ fn complete_push(hosts: &Hosts, file: &Written, status: &Status, options: &Optio
 }
 
 /// Notes the disks of `--same-disk` for the guests that are protected already.
-fn vouch(hosts: &Hosts, file: &Written, status: &Status, options: &Options) -> Result<(), Failure> {
+fn vouch(hosts: &Hosts, file: &ConfigWithText, status: &Status, options: &Options) -> Result<(), Failure> {
     let is_meant = |guest: &Guest| {
         !options.same_disk.is_empty() && guest.xml.is_none() && options.names.contains(&guest.domain)
     };
@@ -183,7 +188,7 @@ fn vouch(hosts: &Hosts, file: &Written, status: &Status, options: &Options) -> R
     Ok(())
 }
 
-fn push(hosts: &Hosts, new: &Written) -> Result<(), Failure> {
+fn push(hosts: &Hosts, new: &ConfigWithText) -> Result<(), Failure> {
     push_confirmed(hosts, new, "palisade guest add")
 }
 

@@ -64,11 +64,11 @@ fn listed<'a>(workload: &'a WorkloadStatus, all: &'a [Status], cluster: &Cluster
     let (name, guest) = (workload.name.as_str(), workload.guest.clone().unwrap_or_default());
     let backups =
         cluster.backups.iter().filter(|backup| backup.workload.is_some_and(|id| id.0 == workload.id));
-    let proofs: Vec<String> = backups.map(|backup| BackupTask::Prove.job(&backup.name)).collect();
+    let proofs: Vec<String> = backups.map(|backup| BackupTask::RestoreTest.job_name(&backup.name)).collect();
     let jobs = all
         .iter()
         .flat_map(|there| &there.jobs)
-        .filter(|job| proofs.contains(&job.name) && job.proof.is_some());
+        .filter(|job| proofs.contains(&job.name) && job.last_restore_test.is_some());
     let lacks =
         |there: &'a Status| Some((there.host.as_str(), there.workload_named(name)?.lacks.as_deref()?));
     Listed {
@@ -86,7 +86,7 @@ fn listed<'a>(workload: &'a WorkloadStatus, all: &'a [Status], cluster: &Cluster
         can_run_on: workload.can_run_on.as_deref(),
         lacks: all.iter().filter_map(lacks).collect(),
         has_backup: !proofs.is_empty(),
-        proven_ms: jobs.filter_map(|job| job.succeeded_ms).min(),
+        proven_ms: jobs.filter_map(|job| job.last_success_ago_ms).min(),
     }
 }
 

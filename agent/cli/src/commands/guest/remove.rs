@@ -7,7 +7,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use palisade_client::guests::{Guest, is_volume};
-use palisade_core::config::{Verb, Workload};
+use palisade_core::config::{OrderKind, Workload};
 use palisade_guests::adoption::Found;
 use palisade_guests::deletion::Deleted;
 
@@ -54,7 +54,7 @@ pub(crate) fn run(options: &Options) -> Ended {
             )));
         }
         let is_copied = guest.state.as_deref().is_some_and(is_volume);
-        let is_alone = |one: &Workload| one.can_be_handed_back() || (is_copied && one.parts.len() == 2);
+        let is_alone = |one: &Workload| one.is_plain_libvirt_guest() || (is_copied && one.parts.len() == 2);
         if !before.cluster().workload_named(workload).is_some_and(is_alone) {
             return Err(Failure::failed(format!(
                 "workload {workload} has other parts besides guest {name}. Remove them from cluster.toml first, and run `palisade push`"
@@ -146,7 +146,7 @@ fn deleted(hosts: &Hosts, guests: &[Guest]) -> Result<Vec<Deleted>, Failure> {
 /// The hosts try to start a deleted guest in turn, and an agent rejects the removal of a workload that it is starting.
 fn end_starts(workload: &str) -> Result<(), Failure> {
     // A cluster that takes no such order, as for an unmanaged workload, does not start it either.
-    if orders::give(Verb::Stop, workload, REASON, true).is_ok() {
+    if orders::give(OrderKind::Stop, workload, REASON, true).is_ok() {
         Waiting::default().until(Effect::Stopped(workload))?;
     }
     Ok(())

@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::process::ExitCode;
 
 use clap::Args;
-use palisade_core::config::{Cluster, MachineId, Written};
+use palisade_core::config::{Cluster, ConfigWithText, MachineId};
 
 use crate::bmc_login::{Target, misnamed};
 use crate::command::{Ended, Failure, print};
@@ -95,7 +95,7 @@ pub(crate) fn run(options: &Options) -> Ended {
 
 /// Finds mistakes in the arguments before the command logs in, asks a question or installs the package.
 fn check_arguments(
-    before: &Written,
+    before: &ConfigWithText,
     typed: &Host,
     site: Option<&str>,
     bmc: Option<&str>,
@@ -121,7 +121,8 @@ fn check_arguments(
         return Ok(());
     }
     // The machine and the address are placeholders. The address has the family of the other links.
-    let has_ipv6 = cluster.hosts.iter().filter_map(|host| host.links.first()).any(SocketAddr::is_ipv6);
+    let has_ipv6 =
+        cluster.hosts.iter().filter_map(|host| host.link_addresses.first()).any(SocketAddr::is_ipv6);
     let address: IpAddr =
         if has_ipv6 { [0x2001, 0xdb8, 0, 0, 0, 0, 0, 0xfe].into() } else { [192, 0, 2, 254].into() };
     let draft = DraftHost {
@@ -168,7 +169,7 @@ struct New<'a> {
 }
 
 impl New<'_> {
-    fn plan(&self, before: &Written, seen: &[HostFacts]) -> Result<Plan, Failure> {
+    fn plan(&self, before: &ConfigWithText, seen: &[HostFacts]) -> Result<Plan, Failure> {
         let (name, cluster) = (self.name, before.cluster());
         let given = membership::given_bmc(name, self.bmc)?;
         let mut obstacles: Vec<String> =
@@ -226,8 +227,9 @@ impl New<'_> {
     /// Its addresses, one for each link of this host: hosts send from the first link to the first, from the second to the second. And what it
     /// lacks.
     fn links(&self, cluster: &Cluster) -> Result<(Vec<SocketAddr>, Vec<String>), Failure> {
-        let me =
-            palisade_agent::identity::host_in(cluster).map(|host| host.links.as_slice()).unwrap_or_default();
+        let me = palisade_agent::identity::host_in(cluster)
+            .map(|host| host.link_addresses.as_slice())
+            .unwrap_or_default();
         let peers: Vec<_> = me.iter().map(SocketAddr::ip).collect();
         let own = self.hosts.ask(self.host, &tasks::links(&peers))?;
         let mut links: Vec<SocketAddr> = Vec::new();
@@ -257,11 +259,11 @@ impl New<'_> {
 }
 
 /// The configuration with the new host, on which these workloads may run.
-fn with(before: &Written, host: &DraftHost, workloads: &[&str]) -> Result<Changed, Failure> {
+fn with(before: &ConfigWithText, host: &DraftHost, workloads: &[&str]) -> Result<Changed, Failure> {
     edited(before, |edit| {
         let id = edit.free_host_id().unwrap_or_default();
         edit.add_host(&host.table(id.into()), &host.device());
-        workloads.iter().for_each(|workload| edit.allow(workload, &host.name));
+        workloads.iter().for_each(|workload| edit.allow_on_host(workload, &host.name));
     })
 }
 

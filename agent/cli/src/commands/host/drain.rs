@@ -1,7 +1,7 @@
 //! `palisade host drain`.
 
 use clap::Args;
-use palisade_core::config::Verb;
+use palisade_core::config::OrderKind;
 
 use crate::command::{Ended, NO_REASON};
 use crate::effect::{Effect, Waiting};
@@ -27,6 +27,6 @@ pub(crate) struct Options {
 }
 
 pub(super) fn run(Options { host, reason, yes, waiting }: &Options) -> Ended {
-    orders::give(Verb::Drain, host, reason, *yes)?;
+    orders::give(OrderKind::Drain, host, reason, *yes)?;
     waiting.until(Effect::Drained(host))
 }

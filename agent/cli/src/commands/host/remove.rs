@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use clap::Args;
 use palisade_agent::run::in_force;
 use palisade_client::forecast::Going;
-use palisade_core::config::Edit;
+use palisade_core::config::ConfigEditor;
 
 use crate::command::{Ended, print};
 use crate::files::written;
@@ -31,7 +31,7 @@ pub(crate) fn run(options: &Options) -> Ended {
         return remove(&before, Going::Host(name), &[gone], options.yes);
     }
     let is_in_use = in_force().is_some_and(|used| used.cluster().host_named(name).is_some());
-    if !is_in_use && Edit::of(before.text()).is_some_and(|file| file.had_host(name)) {
+    if !is_in_use && ConfigEditor::parse(before.text()).is_some_and(|file| file.has_removed_host(name)) {
         print(&format!("{name} is no longer in the cluster. Nothing was changed\n"));
         return Ok(ExitCode::SUCCESS);
     }

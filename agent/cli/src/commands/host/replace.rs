@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use clap::Args;
 use palisade_client::Status;
 use palisade_core::config::{
-    Device, DeviceKind, Host as ConfiguredHost, MachineId, SecretRef, Written, quote_toml,
+    ConfigWithText, Device, DeviceKind, Host as ConfiguredHost, MachineId, SecretRef, quote_toml,
 };
 
 use crate::bmc_login::{Given, Target, misnamed};
@@ -83,15 +83,16 @@ pub(crate) fn run(options: &Options) -> Ended {
     }
 
     let refill = Refill::read(&hosts, before.cluster(), host, options.disk.as_deref())?;
-    let machine = (MachineId::parse(&facts.machine) != Some(old.machine)).then(|| quote_toml(&facts.machine));
+    let machine =
+        (MachineId::parse(&facts.machine) != Some(old.machine_id)).then(|| quote_toml(&facts.machine));
     let new = edited(&before, |edit| {
-        machine.iter().for_each(|machine| edit.set("host", name, "machine", machine));
+        machine.iter().for_each(|machine| edit.set_value("host", name, "machine", machine));
     })?;
     let exchanged = Exchanged { hosts: &hosts, host, facts, seen: &seen };
     let (settings, made) = exchanged.bmc(&new.written, old, given.as_ref())?;
     let new = edited(&before, |edit| {
-        machine.iter().for_each(|machine| edit.set("host", name, "machine", machine));
-        settings.iter().for_each(|(device, key, value)| edit.set("device", device, key, value));
+        machine.iter().for_each(|machine| edit.set_value("host", name, "machine", machine));
+        settings.iter().for_each(|(device, key, value)| edit.set_value("device", device, key, value));
     })?;
     let text = new.written.text().as_bytes();
     let reason = format!("host {name} was replaced");
@@ -131,7 +132,7 @@ pub(crate) fn run(options: &Options) -> Ended {
 }
 
 /// The workloads that the new machine cannot run, a sentence each.
-fn unable(hosts: &Hosts, host: &Host, written: &Written) -> Result<Vec<String>, Failure> {
+fn unable(hosts: &Hosts, host: &Host, written: &ConfigWithText) -> Result<Vec<String>, Failure> {
     let unable = hosts.ask(host, &tasks::unable(written.text()))?;
     Ok(unable
         .iter()
@@ -141,7 +142,7 @@ fn unable(hosts: &Hosts, host: &Host, written: &Written) -> Result<Vec<String>, 
 
 /// Why this machine cannot take the place of the host.
 fn obstacles(
-    before: &Written,
+    before: &ConfigWithText,
     old: &ConfiguredHost,
     facts: &HostFacts,
     status: Option<&Status>,
@@ -155,7 +156,7 @@ fn obstacles(
         obstacles.push(format!("{name}: this machine is host {} of the cluster. Check that ssh reaches the right machine under this name", other.name));
     }
     let known = status.and_then(|status| status.hosts.iter().find(|host| host.name == *name));
-    if machine != Some(old.machine) && known.is_some_and(|host| !host.is_out()) {
+    if machine != Some(old.machine_id) && known.is_some_and(|host| !host.is_out()) {
         obstacles.push(format!(
             "the other hosts do not know yet that the old machine of {name} is off. Check that it has no power, and run `palisade confirm`. Then run the same command again"
         ));
@@ -163,7 +164,7 @@ fn obstacles(
     let has = |link: &std::net::SocketAddr| {
         link.is_ipv6() || facts.addresses.iter().any(|(own, _)| link.ip() == *own)
     };
-    let missing = old.links.iter().filter(|link| !has(link)).map(|link| link.ip().to_string());
+    let missing = old.link_addresses.iter().filter(|link| !has(link)).map(|link| link.ip().to_string());
     let missing: Vec<String> = missing.collect();
     if !missing.is_empty() {
         obstacles.push(format!(
@@ -188,7 +189,7 @@ impl Exchanged<'_> {
     /// The new settings of the BMC, and the files that go with them. Nothing, if the BMC is the same as before.
     fn bmc(
         &self,
-        new: &Written,
+        new: &ConfigWithText,
         old: &ConfiguredHost,
         given: Option<&Given>,
     ) -> Result<(Vec<Setting>, Vec<Made>), Failure> {
@@ -206,7 +207,7 @@ impl Exchanged<'_> {
             name: name.clone(),
             site: old.site.clone(),
             machine: self.facts.machine.clone(),
-            links: old.links.clone(),
+            links: old.link_addresses.clone(),
             bmc: None,
         };
         let target = Target {

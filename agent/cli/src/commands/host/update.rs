@@ -8,7 +8,7 @@ use palisade_client::SOCKET;
 use palisade_client::forecast::{Going, predict};
 use palisade_client::status::Departure;
 use palisade_client::verdict::Reboot;
-use palisade_core::config::{Reboots, Step, UpdateStep, Verb, update_plan};
+use palisade_core::config::{OrderKind, PlanStep, RebootPolicy, UpdateStep, update_plan_name};
 use palisade_jobs::plan::against_update;
 
 use crate::command::{Ended, Failure, print};
@@ -49,10 +49,10 @@ pub(super) fn run(options: &Options) -> Ended {
             &cluster.hosts.iter().map(|host| host.name.clone()).collect::<Vec<_>>(),
         ));
     }
-    let (_, plan) = plans::named(&update_plan(options.host.as_deref()))?;
+    let (_, plan) = plans::named(&update_plan_name(options.host.as_deref()))?;
     let mut is_safe = true;
     for step in &plan.steps {
-        let Step::Update(host, UpdateStep::Check) = step else { continue };
+        let PlanStep::UpdateHost(host, UpdateStep::Check) = step else { continue };
         let forecast = predict(Path::new(SOCKET), Going::Host(host), Departure::Leave);
         let moves = forecast.iter().flat_map(|forecast| &forecast.workloads);
         let moves: Vec<String> = moves
@@ -72,11 +72,11 @@ pub(super) fn run(options: &Options) -> Ended {
             "nothing was done, for the reasons above. Correct them, then run the same command again",
         ));
     }
-    let program = cluster.update.program.iter().flatten().next().map_or("apt or dnf", String::as_str);
-    let reboots = match cluster.update.reboots {
-        Reboots::IfNeeded => "reboots if that is needed",
-        Reboots::Always => "reboots",
-        Reboots::Never => "does not reboot",
+    let program = cluster.update.update_command.iter().flatten().next().map_or("apt or dnf", String::as_str);
+    let reboots = match cluster.update.reboot_policy {
+        RebootPolicy::IfNeeded => "reboots if that is needed",
+        RebootPolicy::Always => "reboots",
+        RebootPolicy::Never => "does not reboot",
     };
     let name = &plan.name;
     print(&format!(
@@ -89,6 +89,6 @@ pub(super) fn run(options: &Options) -> Ended {
     if !options.yes && !terminal::agrees("Type yes to continue: ")? {
         return Err(Failure::failed("nothing was done, because you did not answer yes"));
     }
-    plans::give(Verb::PlanRun, name, None, None, &options.reason)?;
+    plans::give(OrderKind::PlanRun, name, None, None, &options.reason)?;
     options.following.follow(name)
 }

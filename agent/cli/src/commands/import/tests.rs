@@ -67,7 +67,7 @@ fn a_cluster_of_crmsh_is_carried_over_as_far_as_it_can_be() {
     assert!(dns1.anti_affinity.is_some() && dns1.anti_affinity.as_deref() == dns2.anti_affinity.as_deref());
     assert_eq!((wiki.start_after.as_slice(), wiki.anti_affinity.as_deref()), ([dns1.id].as_slice(), None));
     let PartKind::Libvirt(domain) = &dns2.parts[0].kind else { panic!("{text}") };
-    assert_eq!((domain.domain.as_str(), domain.migrate), ("dns2", true));
+    assert_eq!((domain.domain.as_str(), domain.migrates_live), ("dns2", true));
     // Its own list of operations comes before that of its template.
     let limits = |part: &palisade_core::config::Part| {
         [part.start_timeout, part.stop_timeout].map(|time| time.unwrap().0)

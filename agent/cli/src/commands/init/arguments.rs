@@ -45,7 +45,7 @@ pub(super) fn check(options: &Options, hosts: &[Host], typed: &[&str]) -> Result
         return Err(together(&wrong));
     }
     Cluster::parse(&draft(options, &names, sites).text(), CONFIG)
-        .map_err(|error| Failure::usage(format!("{}\n  fix: {}", error.what(), error.fix())))?;
+        .map_err(|error| Failure::usage(format!("{}\n  fix: {}", error.message(), error.help())))?;
     if let Some(witness) = &options.witness
         && (target(witness).as_str(), 0).to_socket_addrs().is_err()
     {

@@ -235,10 +235,10 @@ impl Broker {
 
     /// The files that [`Broker::lines`] name. Asks for the password, if the broker requires another one than that of the witness.
     pub(super) fn files(&self, of_witness: &[u8]) -> Result<Vec<Made>, String> {
-        let ca = self.ca.iter().map(|ca| (BROKER_CA.into(), parcel::OPEN, Zeroizing::new(ca.clone())));
+        let ca = self.ca.iter().map(|ca| (BROKER_CA.into(), parcel::PUBLIC_MODE, Zeroizing::new(ca.clone())));
         let mut files: Vec<Made> = ca.collect();
         if let Some(user) = &self.user {
-            files.push((BROKER_PASSWORD.into(), parcel::SECRET, self.password(user, of_witness)?));
+            files.push((BROKER_PASSWORD.into(), parcel::SECRET_MODE, self.password(user, of_witness)?));
         }
         Ok(files)
     }

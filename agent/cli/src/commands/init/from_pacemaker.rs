@@ -65,7 +65,7 @@ impl Import {
     }
 
     pub(super) fn secrets(&self) -> impl Iterator<Item = Made> {
-        self.0.secrets.iter().map(|(path, secret)| (path.into(), parcel::SECRET, secret.clone()))
+        self.0.secrets.iter().map(|(path, secret)| (path.into(), parcel::SECRET_MODE, secret.clone()))
     }
 
     /// SAFE-1: the workloads stay out of `cluster.toml` while Pacemaker runs them.

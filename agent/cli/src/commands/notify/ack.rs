@@ -1,7 +1,7 @@
 //! `palisade notify ack`.
 
 use clap::Args;
-use palisade_core::config::Verb;
+use palisade_core::config::OrderKind;
 
 use crate::command::Ended;
 use crate::orders;
@@ -15,5 +15,5 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> Ended {
-    orders::give(Verb::Acknowledge, "", &options.reason, true)
+    orders::give(OrderKind::Acknowledge, "", &options.reason, true)
 }

@@ -1,7 +1,7 @@
 //! `palisade notify mute`.
 
 use clap::Args;
-use palisade_core::config::Verb;
+use palisade_core::config::OrderKind;
 
 use crate::command::{Ended, NO_REASON};
 use crate::orders;
@@ -18,5 +18,5 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> Ended {
-    orders::give_for(Verb::Mute, "", &options.length, &options.reason, true)
+    orders::give_for(OrderKind::Mute, "", &options.length, &options.reason, true)
 }

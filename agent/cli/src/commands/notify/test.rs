@@ -20,7 +20,7 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> Ended {
-    let mut channels = checked_configuration(Path::new(CONFIG))?.channels;
+    let mut channels = checked_configuration(Path::new(CONFIG))?.notify_channels;
     let known: Vec<String> = channels.iter().map(|channel| channel.name.clone()).collect();
     if known.is_empty() {
         return Err(Failure::usage(format!(
@@ -32,7 +32,7 @@ pub(crate) fn run(options: &Options) -> Ended {
         channels.first().ok_or_else(|| unknown_name("channel", name, &known))?;
     }
     let failures =
-        channels.iter().filter_map(|channel| run_job(&channel.job(), || ask_for_test(channel)).err());
+        channels.iter().filter_map(|channel| run_job(&channel.job_name(), || ask_for_test(channel)).err());
     let failures: Vec<String> = failures.map(|failure| failure.message).collect();
     if failures.is_empty() { Ok(ExitCode::SUCCESS) } else { Err(together(&failures)) }
 }

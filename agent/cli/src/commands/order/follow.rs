@@ -7,7 +7,7 @@ use palisade_broker::{Session, Settings, Talk};
 use palisade_client::Status;
 use palisade_client::effect::{EFFECT_TIMEOUT, Effect, FenceOrder, Progress};
 use palisade_client::order::signed::Written;
-use palisade_core::config::Verb;
+use palisade_core::config::OrderKind;
 use rumqttc::{AsyncClient, Publish};
 use tokio::sync::{mpsc, watch};
 
@@ -20,8 +20,8 @@ const UNREPORTED: Duration = Duration::from_secs(25);
 pub(super) async fn to_its_end(written: &Written, settings: Settings, sent: Instant) -> Ended {
     let order = FenceOrder::new(&written.about, None);
     let effect = match () {
-        () if written.verb == Verb::Fence => Effect::Fenced(order),
-        () if written.verb == Verb::Unfence => Effect::PoweredOn(order),
+        () if written.verb == OrderKind::Fence => Effect::Fenced(order),
+        () if written.verb == OrderKind::Unfence => Effect::PoweredOn(order),
         () => return Ok(ExitCode::SUCCESS),
     };
     let (newest, states) = watch::channel(None);

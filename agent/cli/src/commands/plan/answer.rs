@@ -2,7 +2,7 @@
 
 use clap::{Args, ValueEnum};
 use palisade_client::plans::{PlanRun, Question, RunState};
-use palisade_core::config::Verb;
+use palisade_core::config::OrderKind;
 use palisade_jobs::{notes, plan};
 
 use crate::command::{Ended, Failure};
@@ -57,11 +57,11 @@ pub(crate) fn run(Options { name, answer, question, choice, reason, following }:
         return Err(Failure::failed(format!("the plan does not ask this question now: {}", run.summary())));
     }
     let (verb, words) = match answer {
-        Answer::Yes => (Verb::PlanNext, "yes"),
-        Answer::No => (Verb::PlanStop, "no"),
-        Answer::Again => (Verb::PlanAgain, "again"),
-        Answer::Skip => (Verb::PlanNext, "skip"),
-        Answer::Undo => (Verb::PlanUndo, "undo"),
+        Answer::Yes => (OrderKind::PlanNext, "yes"),
+        Answer::No => (OrderKind::PlanStop, "no"),
+        Answer::Again => (OrderKind::PlanAgain, "again"),
+        Answer::Skip => (OrderKind::PlanNext, "skip"),
+        Answer::Undo => (OrderKind::PlanUndo, "undo"),
     };
     let reason = reason.as_deref().unwrap_or(words);
     if answer == Answer::No {

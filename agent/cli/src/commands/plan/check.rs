@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use clap::Args;
 use palisade_client::SOCKET;
 use palisade_client::jobs::JobFiles;
-use palisade_core::config::{CHECK_PLANS, Cluster, Plan, Step, UpgradeStep};
+use palisade_core::config::{CHECK_PLANS_JOB, Cluster, Plan, PlanStep, UpgradeStep};
 use palisade_jobs::Run;
 use palisade_jobs::plan::check::{lacks_of_members, restores_here};
 
@@ -51,24 +51,24 @@ pub(crate) fn run(options: &Options) -> Ended {
     }
     // So that this host's alarm follows the result soon. Without it, the job runs at its time.
     if !cluster.plans.is_empty() {
-        drop(JobFiles(CHECK_PLANS).ask());
+        drop(JobFiles(CHECK_PLANS_JOB).ask());
     }
     Ok(if has_fault { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
 /// The machines that the plan reaches by ssh, and that this host cannot log in to.
 fn logins(cluster: &Cluster, plan: &Plan) -> Vec<String> {
-    let reach = |step: &Step| {
-        if let Step::ReplaceHost(name) = step {
+    let reach = |step: &PlanStep| {
+        if let PlanStep::ReplaceHost(name) = step {
             return Hosts::reach_living(
                 of_cluster(cluster)?.into_iter().filter(|host| host.name != *name).collect(),
             )
             .map(drop);
         }
-        if matches!(step, Step::Upgrade(_, UpgradeStep::Prepare)) {
+        if matches!(step, PlanStep::UpgradePostgres(_, UpgradeStep::Prepare)) {
             return Hosts::reach(of_cluster(cluster)?).map(drop);
         }
-        if *step == Step::RotateKeys { witness_host::reach(cluster, None).map(drop) } else { Ok(()) }
+        if *step == PlanStep::RotateKeys { witness_host::reach(cluster, None).map(drop) } else { Ok(()) }
     };
     plan.steps.iter().filter_map(|step| reach(step).err()).map(|failure| failure.message).collect()
 }

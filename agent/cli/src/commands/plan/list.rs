@@ -26,7 +26,7 @@ pub(crate) fn run(_: &Options) -> Ended {
             Some(None) => "never".to_owned(),
             Some(Some(head)) => format!("{}, {}", head.state, shown_ms(head.time_ms)),
         };
-        rows.push(vec![plan.name, plan.steps.len().to_string(), last, plan.about]);
+        rows.push(vec![plan.name, plan.steps.len().to_string(), last, plan.description]);
     }
     print(&table(&rows));
     Ok(ExitCode::SUCCESS)

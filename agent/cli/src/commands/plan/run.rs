@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use clap::Args;
 use palisade_client::SOCKET;
 use palisade_client::order::one_line;
-use palisade_core::config::{Step, Verb};
+use palisade_core::config::{OrderKind, PlanStep};
 use palisade_jobs::plan::power_off::for_empty_ups;
 use palisade_jobs::plan::takes_time;
 
@@ -49,7 +49,7 @@ pub(crate) fn run(Options { name, reason, choice, yes, join, following }: &Optio
             return Err(Failure::failed("nothing was done, because you did not answer yes"));
         }
     }
-    if *join && plan.steps.first() == Some(&Step::PowerOff) {
+    if *join && plan.steps.first() == Some(&PlanStep::PowerOff) {
         let reason = one_line(reason).map_err(Failure::usage)?;
         print(&format!("{}\n", for_empty_ups(&cluster, &reason)?));
         return Ok(ExitCode::SUCCESS);
@@ -59,7 +59,7 @@ pub(crate) fn run(Options { name, reason, choice, yes, join, following }: &Optio
             status.notes.iter().any(|head| head.plan() == Some(name) && head.runs_on.is_some())
         })
     };
-    match plans::give(Verb::PlanRun, name, point, None, reason) {
+    match plans::give(OrderKind::PlanRun, name, point, None, reason) {
         Err(failure) if !join || !is_running() => Err(failure),
         Ok(_) | Err(_) => following.follow(name),
     }

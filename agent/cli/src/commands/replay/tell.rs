@@ -6,7 +6,7 @@ use palisade_agent::recording::{Ending, Head};
 use palisade_client::duration::decimal_seconds;
 use palisade_client::plain;
 use palisade_core::Input;
-use palisade_core::config::Override;
+use palisade_core::config::TimingOverride;
 use palisade_core::record::Event;
 use palisade_core::replay::{self, Decision, Parting};
 use palisade_journal::Line;
@@ -22,7 +22,7 @@ use crate::records::render;
 const ACTIONS_SHOWN: usize = 20;
 
 /// One segment, in lines.
-pub(super) fn in_words(told: &SegmentResult, set: &[Override]) -> String {
+pub(super) fn in_words(told: &SegmentResult, set: &[TimingOverride]) -> String {
     let Head { host, life, program, .. } = &told.head;
     let begun = time(&told.head, Time(told.head.at_ms));
     let mut text = format!("{}: host {host}, run {life}, from {begun}, recorded by {program}\n", told.path);
@@ -134,7 +134,7 @@ fn entry(head: &Head, decision: &Decision) -> Line {
 }
 
 /// Both time lines, what differs marked.
-fn both(head: &Head, lines: &[replay::ComparedDecision], set: &[Override]) -> String {
+fn both(head: &Head, lines: &[replay::ComparedDecision], set: &[TimingOverride]) -> String {
     let mut text = String::new();
     let (mut only_recorded, mut only_otherwise) = (0, 0);
     for line in lines {

@@ -121,7 +121,7 @@ fn other_settings_are_told_beside_what_was() {
     let dir = journal(None);
     let path = segment(&dir);
     assert_eq!(code(run(&options(path.clone(), &["suspect=3s"]))), good());
-    let set = [Override::parse("suspect=3s").unwrap()];
+    let set = [TimingOverride::parse("suspect=3s").unwrap()];
     let words = tell::in_words(&one(&path, &set, &[]).unwrap(), &set);
     assert!(words.lines().any(|line| line.starts_with("- ") && line.contains("must be fenced")), "{words}");
     assert!(words.contains("with suspect = 3 s, ") && words.contains("recorded answers of hosts"), "{words}");

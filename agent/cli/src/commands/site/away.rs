@@ -4,7 +4,7 @@ use std::path::Path;
 
 use clap::Args;
 use palisade_client::SOCKET;
-use palisade_core::config::Verb;
+use palisade_core::config::OrderKind;
 
 use crate::command::{Ended, NO_REASON};
 use crate::effect::{Effect, Waiting};
@@ -31,6 +31,6 @@ pub(crate) struct Options {
 pub(crate) fn run(options: &Options) -> Ended {
     let Options { site, reason, yes, waiting } = options;
     orders::known_site(&socket::status(Path::new(SOCKET))?, site)?;
-    orders::give(Verb::SiteAway, site, reason, *yes)?;
+    orders::give(OrderKind::SiteAway, site, reason, *yes)?;
     waiting.until(Effect::Away(site))
 }

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use clap::Args;
 use palisade_client::status::Status;
 use palisade_client::{SOCKET, all_of};
-use palisade_core::config::{Cluster, Verb, Workload};
+use palisade_core::config::{Cluster, OrderKind, Workload};
 
 use crate::command::{Ended, Failure, print};
 use crate::effect::{self, Effect, Waiting};
@@ -29,8 +29,8 @@ pub(crate) fn run(options: &Options) -> Ended {
     let Options { site, reason } = options;
     orders::known_site(&socket::status(Path::new(SOCKET))?, site)?;
     let cluster = configuration(Path::new(CONFIG))?;
-    orders::give(Verb::SiteBack, site, reason, true)?;
-    let is_its = |workload: &&Workload| cluster.home_of(workload).is_some_and(|home| home.name == *site);
+    orders::give(OrderKind::SiteBack, site, reason, true)?;
+    let is_its = |workload: &&Workload| cluster.home_site(workload).is_some_and(|home| home.name == *site);
     let mut workloads: Vec<&Workload> = cluster.workloads.iter().filter(is_its).collect();
     workloads.sort_by_key(|workload| (std::cmp::Reverse(workload.priority), workload.id));
     let mut abroad = Vec::new();
@@ -69,14 +69,15 @@ fn bring_home(cluster: &Cluster, workload: &Workload, options: &Options) -> Resu
     let to = host_at_home(cluster, workload, &socket::status_at(socket, from)?)
         .ok_or_else(|| Failure::failed(format!("no host of site {site} can run workload {name} any more")))?;
     let moved = effect::moved(name, Some(&to));
-    orders::give_to(Verb::Move, name, &to, reason)?;
+    orders::give_to(OrderKind::Move, name, &to, reason)?;
     Waiting::default().until(moved).map(drop)
 }
 
 /// The first of its hosts at its home that can run it now.
 fn host_at_home(cluster: &Cluster, workload: &Workload, status: &Status) -> Option<String> {
     let (home, able) =
-        (cluster.home_of(workload)?, status.workload_named(&workload.name)?.can_run_on.as_ref()?);
-    let hosts = workload.hosts.iter().filter(|host| home.has(**host)).filter_map(|host| cluster.host(*host));
+        (cluster.home_site(workload)?, status.workload_named(&workload.name)?.can_run_on.as_ref()?);
+    let hosts =
+        workload.hosts.iter().filter(|host| home.contains(**host)).filter_map(|host| cluster.host(*host));
     hosts.map(|host| host.name.clone()).find(|host| able.contains(host))
 }

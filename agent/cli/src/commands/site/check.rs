@@ -9,7 +9,7 @@ use palisade_agent::run::in_force;
 use palisade_client::SOCKET;
 use palisade_client::forecast::{Going, predict};
 use palisade_client::status::{self, Departure};
-use palisade_core::config::SharedFate;
+use palisade_core::config::WitnessSharedFate;
 use serde::Serialize;
 
 use crate::command::{Ended, print, table};
@@ -68,11 +68,11 @@ fn shared_fate(site: &str) -> Option<Finding> {
     let addresses: Vec<IpAddr> = addresses.map(|address| address.ip()).collect();
     let name = &site.name;
     let (holds, why) = match cluster.witness_shares_fate(site, &addresses)? {
-        SharedFate::OnHost(host) => (false, format!("its broker runs on {host}, at {name}")),
-        SharedFate::InWorkload(workload) => {
+        WitnessSharedFate::BrokerOnHost(host) => (false, format!("its broker runs on {host}, at {name}")),
+        WitnessSharedFate::BrokerInWorkload(workload) => {
             (false, format!("its broker has the address of workload {workload}"))
         }
-        SharedFate::InNetwork(address) => {
+        WitnessSharedFate::BrokerInSiteNetwork(address) => {
             (true, format!("WARNING: its broker {address} is in a network of {name}, so it may stand there"))
         }
     };

@@ -5,7 +5,7 @@ use std::cell::Cell;
 use std::path::Path;
 use std::time::Duration;
 
-use palisade_core::config::{Cluster, Written};
+use palisade_core::config::{Cluster, ConfigWithText};
 use palisade_os::destroy;
 use palisade_os::wait::{Poll, Unreached, until};
 
@@ -29,7 +29,12 @@ pub(super) fn hosts_of(hosts: &Hosts) -> Result<Vec<&str>, Failure> {
 }
 
 /// Adds the `workloads` to the configuration of a running cluster, and ends Pacemaker.
-pub(super) fn take_over(hosts: &Hosts, before: &Written, workloads: &str, yes: bool) -> Result<(), Failure> {
+pub(super) fn take_over(
+    hosts: &Hosts,
+    before: &ConfigWithText,
+    workloads: &str,
+    yes: bool,
+) -> Result<(), Failure> {
     if workloads.trim().is_empty() || !before.text().contains(workloads) {
         switch(hosts, before, workloads, yes)?;
         // To disable a unit reloads systemd, which would delay the starts. The caller reports a workload that does not answer.
@@ -48,7 +53,7 @@ pub(super) fn take_over(hosts: &Hosts, before: &Written, workloads: &str, yes: b
     destroy::set_aside(Path::new(WORKLOADS)).map(drop).map_err(|error| failed(WORKLOADS, &error))
 }
 
-fn switch(hosts: &Hosts, before: &Written, workloads: &str, yes: bool) -> Result<(), Failure> {
+fn switch(hosts: &Hosts, before: &ConfigWithText, workloads: &str, yes: bool) -> Result<(), Failure> {
     // In this order, an error has the number of its line in the file that the operator has edited.
     Cluster::parse(&format!("{workloads}\n{}", before.text()), WORKLOADS)
         .map_err(|error| Failure::usage(error.to_string()))?;
@@ -108,7 +113,7 @@ fn effects(active: &[Active], workloads: &str, cluster: &Cluster, losses: &[Stri
         };
         text += &format!("  {} on {}{role}: {fate}\n", resource.id, resource.node);
     }
-    for workload in cluster.workloads.iter().filter(|workload| workload.copies_data()) {
+    for workload in cluster.workloads.iter().filter(|workload| workload.is_replicated()) {
         text += &format!(
             "warning: {0} starts only when you run `palisade replica origin {0}` on the host of its primary\n",
             workload.name

@@ -7,7 +7,7 @@ use palisade_client::SOCKET;
 use palisade_client::forecast::{Going, predict};
 use palisade_client::status::Departure;
 use palisade_client::verdict::Reboot;
-use palisade_core::config::Verb;
+use palisade_core::config::OrderKind;
 use palisade_os::systemd::systemctl_argv;
 use palisade_os::wait::{Poll, Unreached, until};
 
@@ -40,7 +40,7 @@ impl Reset<'_> {
             socket::status(Path::new(SOCKET))?.host_named(name).is_some_and(|host| host.drained);
         let order =
             |verb| if was_drained { Ok(()) } else { orders::give(verb, name, REASON, true).map(drop) };
-        order(Verb::Drain)?;
+        order(OrderKind::Drain)?;
         let tested = Waiting::default()
             .until(Effect::Drained(name))
             .and_then(|_| self.agent("stop"))
@@ -48,7 +48,7 @@ impl Reset<'_> {
         let returned = self
             .agent("start")
             .and_then(|()| Waiting::default().until(Effect::Member(name)))
-            .and_then(|_| order(Verb::Undrain));
+            .and_then(|_| order(OrderKind::Undrain));
         let is_left_drained = returned.is_err() && !was_drained;
         tested.and(returned).map_err(|failure| {
             failure.with(is_left_drained, &format!("When {name} is back, run `palisade host undrain {name}`"))

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use palisade_client::all_of;
-use palisade_core::config::{Cluster, Edit, FencingMode, Written, quote_toml};
+use palisade_core::config::{Cluster, ConfigEditor, ConfigWithText, FencingMode, quote_toml};
 
 use super::reset::Reset;
 use crate::command::{Ended, Failure, print, span, table};
@@ -53,7 +53,7 @@ pub(crate) fn run(options: &Options) -> Ended {
         text = appended(&text, &format!("{line}\n"));
     }
     if text != before.text() {
-        let new = Written::parse(&text, CONFIG).map_err(|error| Failure::usage(error.to_string()))?;
+        let new = ConfigWithText::parse(&text, CONFIG).map_err(|error| Failure::usage(error.to_string()))?;
         push(
             &hosts,
             new.cluster(),
@@ -90,7 +90,7 @@ fn is_running(hosts: &Hosts, seen: &[HostFacts]) -> Result<bool, Failure> {
 }
 
 /// The configuration with a `[watchdog]`. A new one is its last table.
-fn with_watchdog(hosts: &Hosts, before: &Written, never_paused: bool) -> Result<String, Failure> {
+fn with_watchdog(hosts: &Hosts, before: &ConfigWithText, never_paused: bool) -> Result<String, Failure> {
     match &before.cluster().watchdog {
         Some(watchdog) if watchdog.runs_while_frozen => return Ok(before.text().to_owned()),
         Some(_) => {
@@ -122,9 +122,9 @@ fn with_long_grace(text: String) -> String {
     if !Cluster::parse(&text, CONFIG).is_ok_and(|cluster| cluster.assumes_independent_links) {
         return text;
     }
-    let Some(mut edit) = Edit::of(text.trim_start_matches('\u{feff}')) else { return text };
-    edit.add_dependent_links();
-    edit.text()
+    let Some(mut edit) = ConfigEditor::parse(text.trim_start_matches('\u{feff}')) else { return text };
+    edit.mark_links_dependent();
+    edit.edited_text()
 }
 
 fn watchdog_table(device: &Path, never_paused: bool) -> String {
@@ -260,7 +260,7 @@ mod tests {
             }
             let text = with_long_grace(text + &watchdog_table(Path::new("/dev/watchdog0"), false));
             let cluster = Cluster::parse(&text, "x").unwrap_or_else(|error| panic!("{error}"));
-            assert_eq!(cluster.timing.grace.0, grace_ms, "{text}");
+            assert_eq!(cluster.timing.quorum_loss_grace.0, grace_ms, "{text}");
         }
     }
 }

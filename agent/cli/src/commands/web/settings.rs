@@ -49,7 +49,7 @@ fn set(lines: &mut Vec<String>, first: usize, key: &str, value: &str) {
 #[cfg(test)]
 mod tests {
     use clap::Parser;
-    use palisade_core::config::Web;
+    use palisade_core::config::WebSettings;
 
     use super::*;
 
@@ -74,7 +74,7 @@ mod tests {
             ),
         ] {
             let text = changed(before, &Line::parse_from(line.split(' ')).options);
-            let web = Web::parse(&text, line).unwrap_or_else(|error| panic!("{error}"));
+            let web = WebSettings::parse(&text, line).unwrap_or_else(|error| panic!("{error}"));
             let found = web.telemetry.map(|telemetry| telemetry.broker.to_string());
             assert_eq!((&*web.listen.to_string(), found.as_deref()), (listen, broker), "{line}");
             assert_eq!([text.contains("# ours"), text.contains("username")], [before.is_some(); 2], "{text}");

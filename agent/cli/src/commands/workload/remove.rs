@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use clap::Args;
 use palisade_client::verdict::Judged;
 use palisade_client::{OrderBody, SOCKET, all_of};
-use palisade_core::config::{Cluster, PartKind, Verb, Workload};
+use palisade_core::config::{Cluster, OrderKind, PartKind, Workload};
 
 use crate::command::{Ended, Failure, print};
 use crate::config_change::{changed, file_to_push, outdated, push_confirmed};
@@ -108,7 +108,7 @@ pub(super) fn run(options: &Options) -> Ended {
 /// Stops a workload, and waits until no host can be running it. An agent rejects the removal of a workload that it runs.
 pub(super) fn stop(name: &str, reason: &str) -> Result<(), Failure> {
     let order = OrderBody::new(name, reason);
-    socket::give(Path::new(SOCKET), Verb::Stop, &order, |name, known| {
+    socket::give(Path::new(SOCKET), OrderKind::Stop, &order, |name, known| {
         orders::unknown_name("workload", name, known)
     })?;
     Waiting::default().until(Effect::Stopped(name)).map(drop)

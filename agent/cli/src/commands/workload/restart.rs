@@ -7,7 +7,7 @@ use clap::Args;
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use palisade_client::effect::EFFECT_TIMEOUT;
 use palisade_client::{OrderBody, SOCKET, home};
-use palisade_core::config::Verb;
+use palisade_core::config::OrderKind;
 use palisade_os::wait;
 
 use crate::command::{Ended, Failure, print};
@@ -49,7 +49,7 @@ pub(super) fn run(Options { on: Order { workload: name, reason }, yes }: &Option
         Failure::failed(format!("workload {name} is not known to run. To see why, run `palisade status`"))
     })?;
     let body = OrderBody::new(name, reason);
-    let mut warnings = orders::losses(socket, Verb::Stop, &body);
+    let mut warnings = orders::losses(socket, OrderKind::Stop, &body);
     // Replicated data keeps its primary.
     let away = home::away(&cluster, &status)
         .into_iter()
@@ -70,14 +70,14 @@ pub(super) fn run(Options { on: Order { workload: name, reason }, yes }: &Option
         .and_then(|()| SignalFd::with_flags(&ends, SfdFlags::SFD_NONBLOCK))
         .map_err(|error| Failure::failed(format!("cannot block signals: {error}")))?;
     let sent = Instant::now();
-    give(Verb::Stop)?;
+    give(OrderKind::Stop)?;
     // Nothing is printed before the start, because the terminal may be gone or blocked.
     let mut has_stopped = false;
     wait::within(EFFECT_TIMEOUT, POLL_INTERVAL, || {
         has_stopped = socket::status(socket).is_ok_and(|now| Effect::Stopped(name).progress(&now).is_done());
         has_stopped || matches!(signals.read_signal(), Ok(Some(_)))
     });
-    give(Verb::Start)
+    give(OrderKind::Start)
         .map_err(|failure| failure.with(true, &format!("Workload {name} stays stopped until you {start}")))?;
     let _ = ends.thread_unblock();
     warn_of_kills(&Effect::Stopped(name), sent);

@@ -9,7 +9,7 @@ use clap::Args;
 use palisade_client::effect::EFFECT_TIMEOUT;
 use palisade_client::status::{Status, WorkloadStatus};
 use palisade_client::{OrderBody, SOCKET, all_of, jobs, span};
-use palisade_core::config::{Cluster, PartKind, Verb, Workload, Written};
+use palisade_core::config::{Cluster, ConfigWithText, OrderKind, PartKind, Workload};
 use palisade_os::wait;
 
 use crate::command::{Ended, Failure, print};
@@ -74,7 +74,12 @@ pub(super) fn run(options: &Options) -> Ended {
 }
 
 /// The data that would stay behind. Only `origin`, which runs the workload, is sure to have it.
-fn local_data(file: &Written, workload: &Workload, origin: &str, me: &str) -> Result<Vec<String>, Failure> {
+fn local_data(
+    file: &ConfigWithText,
+    workload: &Workload,
+    origin: &str,
+    me: &str,
+) -> Result<Vec<String>, Failure> {
     let may_have_data = workload
         .parts
         .iter()
@@ -149,7 +154,9 @@ fn go_to(name: &str, host: &str) -> Result<(), Failure> {
     let moved = effect::moved(name, Some(host));
     let sent = Instant::now();
     let order = OrderBody { to: host.to_owned(), ..OrderBody::new(name, REASON) };
-    socket::give(socket, Verb::Move, &order, |name, known| orders::unknown_name("workload", name, known))?;
+    socket::give(socket, OrderKind::Move, &order, |name, known| {
+        orders::unknown_name("workload", name, known)
+    })?;
     let has_ended = AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| report_stop(name, &from, sent, &has_ended));

@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use nix::unistd::{Uid, User};
-use palisade_core::config::{Edit, Written};
+use palisade_core::config::{ConfigEditor, ConfigWithText};
 use palisade_os::file::{self, Access, Survives, at};
 
 use super::lines::{Revocation, SshFiles};
@@ -20,11 +20,11 @@ pub(crate) fn public_key() -> Result<Option<String>, String> {
 }
 
 /// Takes the login away from every host that this configuration does not have.
-pub(crate) fn follow(configuration: &Written) -> Result<(), String> {
+pub(crate) fn follow(configuration: &ConfigWithText) -> Result<(), String> {
     let cluster = configuration.cluster();
     let was_removed = |host: &String| {
         cluster.host_named(host).is_none()
-            && Edit::of(configuration.text()).is_some_and(|file| file.had_host(host))
+            && ConfigEditor::parse(configuration.text()).is_some_and(|file| file.has_removed_host(host))
     };
     change(|files| {
         files.keep_only(Some(cluster));

@@ -95,5 +95,5 @@ fn reason(error: &ConfigError, draft: &Draft<'_>, tables: &[(Table, String)]) ->
     let used_twice = error.first_use().and_then(|(what, line)| {
         Some(format!("{what} is already used in {}", draft.name(table_at(tables, line))?))
     });
-    format!("{}. To correct this, {}", used_twice.as_deref().unwrap_or(error.what()), error.fix())
+    format!("{}. To correct this, {}", used_twice.as_deref().unwrap_or(error.message()), error.help())
 }

@@ -5,7 +5,7 @@
 
 use std::net::IpAddr;
 
-use palisade_core::config::{is_secret_option, names_secret, quote_toml};
+use palisade_core::config::{is_secret_name, is_secret_option, quote_toml};
 
 use super::cib::Primitive;
 use super::messages::Weight;
@@ -68,7 +68,7 @@ type Settings = Vec<(&'static str, String)>;
 
 /// Whether an option must not stand in a file that users can read (SAFE-6).
 pub(super) fn is_secret(name: &str, value: &str) -> bool {
-    names_secret(name) || is_secret_option(name, value)
+    is_secret_name(name) || is_secret_option(name, value)
 }
 
 /// The primitive as a part.

@@ -11,11 +11,16 @@ struct Bench {
 
 impl Bench {
     fn take(&mut self, items: Vec<Item>, is_complete: bool) {
-        let mut settings = HostChecks::default();
-        (settings.after, settings.back) = (3, 3);
+        let mut settings = HostCheckSettings::default();
+        (settings.failure_threshold, settings.recovery_threshold) = (3, 3);
         self.now = self.now.after(EVERY);
-        let result =
-            CheckResult { check: BMC.to_owned(), level: Level::L2, every_ms: EVERY.0, is_complete, items };
+        let result = CheckResult {
+            check: BMC.to_owned(),
+            level: ProbeLevel::Readiness,
+            every_ms: EVERY.0,
+            is_complete,
+            items,
+        };
         self.findings.take(result, &settings, Duration::secs(15), self.now);
     }
 
@@ -100,7 +105,7 @@ fn a_change_is_read_again_soon_and_an_old_reading_does_not_pass() {
         assert_eq!(is_due_soon(&bench), is_due, "{readings}");
     }
     let verdict = |after| bench.findings.reports(bench.now.after(Duration::secs(after)))[0].1.verdict;
-    assert_eq!([verdict(200), verdict(220)], [Verdict::Healthy, Verdict::Unknown]);
+    assert_eq!([verdict(200), verdict(220)], [ProbeVerdict::Healthy, ProbeVerdict::Unknown]);
 }
 
 #[test]
@@ -153,7 +158,7 @@ fn many_findings_of_one_check_raise_few_alarms_and_twins_are_told_apart() {
 
 #[test]
 fn a_probe_of_kind_bmc_fails_only_by_a_threshold() {
-    for (fails_probe, verdict) in [(false, Verdict::Degraded), (true, Verdict::Failed)] {
+    for (fails_probe, verdict) in [(false, ProbeVerdict::Degraded), (true, ProbeVerdict::Failed)] {
         let mut bench = Bench::default();
         assert_eq!(bench.findings.of_bmc(bench.now), None);
         for _ in 0..3 {
@@ -162,7 +167,7 @@ fn a_probe_of_kind_bmc_fails_only_by_a_threshold() {
                 true,
             );
         }
-        assert_eq!(bench.findings.of_bmc(bench.now).unwrap().grade, verdict);
+        assert_eq!(bench.findings.of_bmc(bench.now).unwrap().verdict, verdict);
     }
 }
 
@@ -171,10 +176,15 @@ fn a_lost_redundancy_is_accepted_with_its_cause_and_a_later_one_is_not() {
     let fault = |name| Item::ok(Group::Power, name, "").with(State::Fault, "", "bad");
     let lost = || Item { has_no_alarm: true, ..fault("Redundancy") };
     for (at_acceptance, later, alarms, verdict) in [
-        (vec![fault("PS2"), lost()], vec![fault("PS2"), lost()], "", Verdict::Healthy),
-        (vec![fault("PS2")], vec![fault("PS2"), lost()], "Redundancy", Verdict::Failed),
-        (vec![fault("PS2"), fault("PS3"), lost()], vec![fault("PS2"), lost()], "Redundancy", Verdict::Failed),
-        (vec![fault("PS2")], vec![fault("PS2"), fault("PS3"), lost()], "PS3", Verdict::Failed),
+        (vec![fault("PS2"), lost()], vec![fault("PS2"), lost()], "", ProbeVerdict::Healthy),
+        (vec![fault("PS2")], vec![fault("PS2"), lost()], "Redundancy", ProbeVerdict::Failed),
+        (
+            vec![fault("PS2"), fault("PS3"), lost()],
+            vec![fault("PS2"), lost()],
+            "Redundancy",
+            ProbeVerdict::Failed,
+        ),
+        (vec![fault("PS2")], vec![fault("PS2"), fault("PS3"), lost()], "PS3", ProbeVerdict::Failed),
     ] {
         let mut bench = Bench::default();
         (0..3).for_each(|_| bench.take(at_acceptance.clone(), true));

@@ -1,7 +1,7 @@
 //! The `[[backup]]` with `guests = true`.
 
 use super::*;
-use crate::Edit;
+use crate::ConfigEditor;
 
 const TABLE: &str = r#"
 [[backup]]
@@ -36,7 +36,7 @@ fn parsed(guests: &[&str], tables: &str) -> Cluster {
 }
 
 fn places(cluster: &Cluster) -> Vec<&str> {
-    cluster.backups.iter().flat_map(|backup| &backup.repositories).map(|one| one.place.as_str()).collect()
+    cluster.backups.iter().flat_map(|backup| &backup.repositories).map(|one| one.location.as_str()).collect()
 }
 
 #[test]
@@ -64,9 +64,9 @@ parts = [{ libvirt = { domain = "one" } }, { libvirt = { domain = "two" } }]
     let web = &cluster.backups[2];
     let tool = BackupTool::ResticGuest { domain: "WEB".to_owned() };
     assert_eq!((web.name.as_str(), web.workload, &web.tool), ("web", Some(WorkloadId(4)), &tool));
-    assert!(web.keep.is_some() && web.is_of_guests() && !cluster.backups[0].is_of_guests());
+    assert!(web.retention.is_some() && web.is_guest_backup() && !cluster.backups[0].is_guest_backup());
     assert!(cluster.hazards.is_empty(), "a name that is gone keeps no agent from starting or reloading");
-    let warnings = cluster.futile_settings();
+    let warnings = cluster.ineffective_settings();
     let [removed, pair] = warnings.as_slice() else { panic!("{warnings:?}") };
     assert!(
         removed.contains("`except` has `removed`") && pair.contains("`pair` is not saved"),
@@ -98,7 +98,7 @@ fn the_most_guests_need_no_more_probes_or_secrets_than_one() {
     // Every host has the password before the first guest is added.
     for cluster in [cluster, parsed(&[], TABLE)] {
         let secrets: Vec<String> =
-            crate::files::secrets(&cluster).into_iter().map(|(whose, ..)| whose).collect();
+            crate::referenced_files::all_secrets(&cluster).into_iter().map(|(whose, ..)| whose).collect();
         assert_eq!(secrets, ["cluster key 1", "password of backup `all`"]);
     }
 }
@@ -112,22 +112,26 @@ fn one_probe_names_the_guests_whose_jobs_are_worst() {
         let job = match letter {
             'f' => JobStatus { failure: Some("no room".to_owned()), ..JobStatus::default() },
             'w' => JobStatus { warning: Some("shrunk".to_owned()), ..JobStatus::default() },
-            'u' => return Sample::Untaken("unread".to_owned()),
+            'u' => return ProbeSample::NotMeasurable("unread".to_owned()),
             _ => JobStatus::default(),
         };
-        Sample::Job(JobSample { is_scheduled: true, job: Box::new(job) })
+        ProbeSample::Job(JobSample { has_scheduler: true, status: Box::new(job) })
     };
     let also = "backup-a: no room. `palisade backup list` also shows trouble with backup-b";
     for (letters, grade, why) in [
-        ("........", Verdict::Healthy, String::new()),
-        ("..u.....", Verdict::Unknown, "backup-c: unread".to_owned()),
-        ("u..w....", Verdict::Degraded, "backup-d: shrunk".to_owned()),
-        ("uw.....f", Verdict::Failed, "backup-h: no room".to_owned()),
-        ("ff......", Verdict::Failed, also.to_owned()),
-        ("ffffffff", Verdict::Failed, format!("{also}, backup-c, backup-d, backup-e, backup-f and 2 more")),
+        ("........", ProbeVerdict::Healthy, String::new()),
+        ("..u.....", ProbeVerdict::Unknown, "backup-c: unread".to_owned()),
+        ("u..w....", ProbeVerdict::Degraded, "backup-d: shrunk".to_owned()),
+        ("uw.....f", ProbeVerdict::Failed, "backup-h: no room".to_owned()),
+        ("ff......", ProbeVerdict::Failed, also.to_owned()),
+        (
+            "ffffffff",
+            ProbeVerdict::Failed,
+            format!("{also}, backup-c, backup-d, backup-e, backup-f and 2 more"),
+        ),
     ] {
-        let found = probe.judge(&Sample::Jobs(letters.chars().map(sample).collect()));
-        assert_eq!((found.grade, found.why), (grade, why), "{letters}");
+        let found = probe.grade(&ProbeSample::GuestJobs(letters.chars().map(sample).collect()));
+        assert_eq!((found.verdict, found.reason), (grade, why), "{letters}");
     }
 }
 
@@ -154,9 +158,9 @@ fn a_mistake_in_the_table_is_named() {
 #[test]
 fn the_added_table_loads() {
     let text = file(&["erp", "scratch"]);
-    let mut edit = Edit::of(&text).unwrap();
+    let mut edit = ConfigEditor::parse(&text).unwrap();
     edit.add_guest_backup("/mnt/\"all\" vms", "/p", Some("/e"), &["scratch".to_owned()]);
-    let cluster = Cluster::parse(&edit.text(), "x").unwrap();
+    let cluster = Cluster::parse(&edit.edited_text(), "x").unwrap();
     assert_eq!(places(&cluster), ["/mnt/\"all\" vms/erp"]);
-    assert!(cluster.backups[0].repositories[0].environment.is_some());
+    assert!(cluster.backups[0].repositories[0].environment_file.is_some());
 }

@@ -4,8 +4,8 @@
 
 use super::Entry;
 use crate::{
-    Cluster, DeviceKind, HypervisorTransport, ProbeKind, Schedule, SentBy, SnmpLogin, WebhookFormat, device,
-    part, probe,
+    Cluster, DeviceKind, HypervisorTransport, NotifyTransport, ProbeKind, Schedule, SnmpLogin, WebhookFormat,
+    device, part, probe,
 };
 
 const FAST: &str = "[cluster]; profile = 'fast'";
@@ -109,11 +109,11 @@ pub(super) fn for_section(section: &str) -> Vec<Entry> {
         "cluster" => cluster(),
         "timing" => timing(),
         "witness" => broker(
-            |c| c.witness.as_ref().unwrap().broker.tls.as_ref().unwrap().client.is_none(),
+            |c| c.witness.as_ref().unwrap().broker.tls.as_ref().unwrap().client_cert_and_key.is_none(),
             |c| c.witness.as_ref().unwrap().login.is_none(),
         ),
         "telemetry" => broker(
-            |c| c.telemetry.as_ref().unwrap().broker.tls.as_ref().unwrap().client.is_none(),
+            |c| c.telemetry.as_ref().unwrap().broker.tls.as_ref().unwrap().client_cert_and_key.is_none(),
             |c| c.telemetry.as_ref().unwrap().login.is_none(),
         ),
         "fencing" => vec![
@@ -124,7 +124,7 @@ pub(super) fn for_section(section: &str) -> Vec<Entry> {
         ],
         "host" => vec![
             none("replication_address").holds("", |c| c.hosts[0].replication_address.is_none()),
-            Entry::new("memory", "not counted").holds("", |c| c.hosts[0].memory.is_none()),
+            Entry::new("memory", "not counted").holds("", |c| c.hosts[0].workload_memory_bytes.is_none()),
             none("site").holds("", |c| c.hosts[0].site.is_none()),
         ],
         "device" => device(),
@@ -142,18 +142,19 @@ pub(super) fn for_section(section: &str) -> Vec<Entry> {
         "backup" => backup(),
         "notify" => notify(),
         "drills" => drills(),
-        "plan" => vec![
-            none("about")
-                .holds("steps = [{ stop = 'shop' }, { start = 'shop' }]", |c| c.plans[0].about.is_empty()),
-        ],
+        "plan" => {
+            vec![none("about").holds("steps = [{ stop = 'shop' }, { start = 'shop' }]", |c| {
+                c.plans[0].description.is_empty()
+            })]
+        }
         "update" => vec![
             // The update job chooses the package manager.
-            Entry::new("program", "apt or dnf").holds("", |c| c.update.program.is_none()),
-            none("check").holds("", |c| c.update.check.is_none()),
+            Entry::new("program", "apt or dnf").holds("", |c| c.update.update_command.is_none()),
+            none("check").holds("", |c| c.update.check_command.is_none()),
         ],
         "reminders" => vec![
-            Entry::new("keys", "no reminder").holds("", |c| c.reminders.keys.is_none()),
-            Entry::new("passwords", "no reminder").holds("", |c| c.reminders.passwords.is_none()),
+            Entry::new("keys", "no reminder").holds("", |c| c.reminders.max_key_age.is_none()),
+            Entry::new("passwords", "no reminder").holds("", |c| c.reminders.max_password_age.is_none()),
         ],
         "probe" => probe(),
         "probe.storage" => vec![
@@ -161,10 +162,14 @@ pub(super) fn for_section(section: &str) -> Vec<Entry> {
             Entry::new("path", "needed without `storage`").required_with(""),
         ],
         "probe.upsc" => vec![
-            none("charge")
-                .holds("", |c| matches!(&c.probes[0].kind, ProbeKind::Upsc(ups) if ups.charge.is_none())),
-            none("runtime")
-                .holds("", |c| matches!(&c.probes[0].kind, ProbeKind::Upsc(ups) if ups.runtime.is_none())),
+            none("charge").holds(
+                "",
+                |c| matches!(&c.probes[0].kind, ProbeKind::Upsc(ups) if ups.min_charge_percent.is_none()),
+            ),
+            none("runtime").holds(
+                "",
+                |c| matches!(&c.probes[0].kind, ProbeKind::Upsc(ups) if ups.min_runtime.is_none()),
+            ),
         ],
         "probe.capacity" => vec![Entry::new("disks", "/ and /var").same_as("", "['/', '/var']")],
         "orders" => vec![none("two_operators").same_as("", "[]")],
@@ -224,7 +229,7 @@ fn timing() -> Vec<Entry> {
         )
         .same_as("lease = '1500ms'", "'1530ms'")
         .same_as(&format!("lease = '250ms'; {FAST}"), "'255ms'")
-        .holds("drift = '5%'", |c| c.timing.suspect.0 > 1020),
+        .holds("drift = '5%'", |c| c.timing.suspect_after.0 > 1020),
         Entry::new("fence_delay", "0s (`palisade init` writes 10s)").same_as("", "'0s'"),
         Entry::new("grace", "3s, plus 6 times `fence_delay`")
             .same_as("", "'3s'")
@@ -363,20 +368,20 @@ fn workload() -> Vec<Entry> {
         none("failback").holds(SERVICE, |c| c.workloads[0].failback.is_none()),
         Entry::new("failback_hours", "at any time").same_as(&failback, "'00:00-24:00'"),
         Entry::new("failback_days", "every day").holds(&failback, |c| {
-            (0..7).all(|day| c.workloads[0].failback.as_ref().unwrap().hours.contain(day, 0))
+            (0..7).all(|day| c.workloads[0].failback.as_ref().unwrap().time_window.contains(day, 0))
         }),
         Entry::new("other_site", "auto. With `replication = \"async\"` and without `max_loss`: operator")
             .same_as(&replicated, "'auto'")
             .same_as(&format!("replication = 'async'; {replicated}"), "'operator'")
             .same_as(&format!("replication = 'async'; max_loss = '1min'; {replicated}"), "'auto'"),
         Entry::new("replication", "sync").same_as(&replicated, "'sync'"),
-        none("reads_from").holds(SERVICE, |c| c.workloads[0].reads_from.is_none()),
-        none("target").holds(SERVICE, |c| c.workloads[0].target == crate::Target::default()),
+        none("reads_from").holds(SERVICE, |c| c.workloads[0].reads_from_database.is_none()),
+        none("target").holds(SERVICE, |c| c.workloads[0].recovery_target == crate::RecoveryTarget::default()),
         // The agent asks libvirt for the memory of the guests.
         Entry::new("memory", "that of its guests, otherwise not counted")
-            .holds(SERVICE, |c| c.workloads[0].memory.is_none()),
+            .holds(SERVICE, |c| c.workloads[0].memory_bytes.is_none()),
     ];
-    for name in part::KINDS.iter().map(|kind| kind.name).chain([part::PARTS]) {
+    for name in part::KINDS.iter().map(|kind| kind.name).chain([part::PARTS_KEY]) {
         let another_part = if name == "systemd" { DATABASE } else { SERVICE };
         entries.push(none(name).holds(another_part, |c| c.workloads[0].parts.len() == 1));
     }
@@ -433,14 +438,15 @@ fn backup() -> Vec<Entry> {
         tool("command", "workload = 'shop'"),
         Entry::new("second", "only one repository").holds(RESTIC, |c| c.backups[0].repositories.len() == 1),
         Entry::new("exclude", "everything is saved").holds(RESTIC, |c| c.backups[0].exclude.is_empty()),
-        Entry::new("bandwidth", "no limit").holds(RESTIC, |c| c.backups[0].bandwidth.is_none()),
-        Entry::new("processes", "as the tool chooses").holds(RESTIC, |c| c.backups[0].processes.is_none()),
-        Entry::new("before", "no program").holds(RESTIC, |c| c.backups[0].before.is_none()),
-        Entry::new("after", "no program").holds(RESTIC, |c| c.backups[0].after.is_none()),
+        Entry::new("bandwidth", "no limit").holds(RESTIC, |c| c.backups[0].bandwidth_limit.is_none()),
+        Entry::new("processes", "as the tool chooses")
+            .holds(RESTIC, |c| c.backups[0].process_count.is_none()),
+        Entry::new("before", "no program").holds(RESTIC, |c| c.backups[0].pre_command.is_none()),
+        Entry::new("after", "no program").holds(RESTIC, |c| c.backups[0].post_command.is_none()),
         Entry::new("at", "by `every`").holds(RESTIC, |c| matches!(c.backups[0].schedule, Schedule::Every(_))),
         Entry::new("days", "every day")
             .same_as(&format!("{RESTIC}; at = '02:00'"), "['mon', 'tue', 'wed', 'thu', 'fri', 'sat', 'sun']"),
-        Entry::new("keep", "all backups are kept").holds(RESTIC, |c| c.backups[0].keep.is_none()),
+        Entry::new("keep", "all backups are kept").holds(RESTIC, |c| c.backups[0].retention.is_none()),
         Entry::new("prove", "every 7 days, with up to 20GiB")
             .same_as(RESTIC, "{ every = '7d', space = '20GiB' }"),
         Entry::new("scrub", "the live data is not checked").holds(RESTIC, |c| c.backups[0].scrub.is_none()),
@@ -449,11 +455,13 @@ fn backup() -> Vec<Entry> {
 
 fn notify() -> Vec<Entry> {
     fn mail(cluster: &Cluster) -> &crate::Mail {
-        let SentBy::Mail(mail) = &cluster.channels[0].by else { panic!("not a mail channel") };
+        let NotifyTransport::Mail(mail) = &cluster.notify_channels[0].transport else {
+            panic!("not a mail channel")
+        };
         mail
     }
     fn webhook(cluster: &Cluster) -> &crate::Webhook {
-        cluster.channels[0].webhook().unwrap()
+        cluster.notify_channels[0].webhook().unwrap()
     }
     let relay = format!("{MAIL}; from = 'a@example.org'; smtp = 'smtp://mail.example.org'");
     let way = |name| Entry::new(name, "needed without another way").required_with("");
@@ -477,8 +485,8 @@ fn notify() -> Vec<Entry> {
         none("headers").same_as(WEBHOOK, "{}"),
         none("proxy").holds(WEBHOOK, |c| webhook(c).proxy.is_none()),
         Entry::new("ca", "those of the system")
-            .holds(WEBHOOK, |c| c.channels[0].ca().is_none())
-            .holds(&relay, |c| c.channels[0].ca().is_none()),
+            .holds(WEBHOOK, |c| c.notify_channels[0].ca().is_none())
+            .holds(&relay, |c| c.notify_channels[0].ca().is_none()),
         Entry::new("events", "all, or down for a ping")
             .same_as(MAIL, "['down', 'lost', 'alarm', 'drill', 'plan']")
             .same_as(PING, "['down']"),
@@ -489,10 +497,10 @@ fn notify() -> Vec<Entry> {
 fn drills() -> Vec<Entry> {
     vec![
         Entry::new("hours", "at any time").same_as("", "'00:00-24:00'"),
-        Entry::new("days", "every day").holds("", |c| (0..7).all(|day| c.drills.hours.contain(day, 0))),
+        Entry::new("days", "every day").holds("", |c| (0..7).all(|day| c.drills.hours.contains(day, 0))),
         Entry::new("every", "no schedule").holds("", |c| c.drills.schedule.is_none()),
         Entry::new("clients_on", "the host that leads the drill")
-            .holds("", |c| c.drills.clients_on.is_none()),
+            .holds("", |c| c.drills.client_machine.is_none()),
     ]
 }
 
@@ -528,12 +536,12 @@ fn probe() -> Vec<Entry> {
         level,
         on_failure,
         Entry::new("on", "all hosts").same_as("", "['a', 'b']"),
-        none("cause").holds("", |c| c.probes[0].cause.is_none()),
+        none("cause").holds("", |c| c.probes[0].common_cause.is_none()),
         Entry::new("every", "as [health] says").same_as(health, "'20s'"),
         Entry::new("timeout", "`every`, at most 10s")
             .same_as("every = '5s'", "'5s'")
             .same_as("every = '1min'", "'10s'"),
-        none("slow").holds("", |c| c.probes[0].slow.is_none()),
+        none("slow").holds("", |c| c.probes[0].slow_threshold.is_none()),
         Entry::new("after", "as [health] says").same_as(health, "5"),
         Entry::new("back", "as [health] says").same_as(health, "7"),
     ]

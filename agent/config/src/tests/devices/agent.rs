@@ -22,7 +22,7 @@ fn a_fence_agent_is_told_what_is_written() {
     assert_eq!(told, ["ip=10.0.0.5", "passwd_script=/x", "plug=7", "ssh=true"]);
     let secrets: Vec<_> = agent.secrets.iter().map(|(name, secret)| format!("{name}: {secret}")).collect();
     assert_eq!(secrets, ["password: file /etc/palisade/pdu.pass"]);
-    assert_eq!((device.deadline, device.retries), (Duration::secs(9), 2));
+    assert_eq!((device.answer_timeout, device.max_tries), (Duration::secs(9), 2));
     assert_ne!(cluster.digest(), with_agent(&settings.replace('7', "8")).unwrap().digest());
     let own = with_agent("agent = \"/opt/fence_x\"").unwrap_or_else(|error| panic!("{error}"));
     let device = own.devices_of(own.host_named("b").unwrap().id).next().unwrap();

@@ -20,13 +20,13 @@ fn a_server_of_haproxy_is_known_by_its_address_and_cuts_the_network() {
         assert_eq!(balancer.socket.to_string(), socket);
         assert_eq!((balancer.backend.as_str(), balancer.server.as_str()), ("web", "b"));
         assert_eq!(balancer.server_address.to_string(), "10.77.1.2");
-        assert_eq!((device.effect, device.deadline), (FenceEffect::Network, Duration::secs(4)));
+        assert_eq!((device.effect, device.answer_timeout), (FenceEffect::Network, Duration::secs(4)));
         let warned = |words: &str| cluster.warnings().iter().any(|warning| warning.contains(words));
         assert_eq!(
             (warned("no login over TCP"), warned("the HAProxy on the host that carries out the fence")),
             (tcp, !tcp)
         );
-        assert!(!device.kind.opened_by_its_host() && device.kind.reads_soon());
+        assert!(!device.kind.is_unfenced_by_own_host() && device.kind.has_fast_read());
         let other = with_haproxy(&format!("{}socket = \"{socket}\"", named.replace("web", "api")));
         assert_ne!(other.unwrap().digest(), cluster.digest());
     }

@@ -32,9 +32,9 @@ fn a_machine_is_known_by_its_uuid_and_reached_in_one_way() {
         let host = cluster.host_named("b").unwrap();
         let device = cluster.devices_of(host.id).next().unwrap();
         let DeviceKind::Hypervisor(below) = &device.kind else { panic!("a hypervisor") };
-        let machine: String = host.machine.bytes().iter().map(|byte| format!("{byte:02x}")).collect();
+        let machine: String = host.machine_id.bytes().iter().map(|byte| format!("{byte:02x}")).collect();
         assert_eq!((&below.transport, &below.uuid.0), (&way, &machine));
-        assert_eq!(device.kind.reads_soon(), soon);
+        assert_eq!(device.kind.has_fast_read(), soon);
         let tcp = matches!(way, HypervisorTransport::QmpAddress(_));
         assert_eq!(
             cluster.warnings().iter().any(|warning| warning.contains("QMP has no login over TCP")),

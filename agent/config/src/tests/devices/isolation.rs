@@ -17,13 +17,13 @@ fn a_device_says_what_it_takes_and_a_workload_what_suffices() {
     let san = "level = 2\nproof = \"storage_revoked\"\nrace = true\nstorage = [\"images\"]";
     let cluster = with_isolation(san, images).unwrap_or_else(|error| panic!("{error}"));
     let devices: Vec<_> = cluster.devices_of(cluster.host_named("b").unwrap().id).collect();
-    assert_eq!((devices[0].effect, devices[0].race), (FenceEffect::Power, false));
-    assert_eq!((devices[1].effect, devices[1].race), (FenceEffect::Storage, true));
-    assert_eq!(devices[1].storage, ["images"]);
+    assert_eq!((devices[0].effect, devices[0].races_with_power), (FenceEffect::Power, false));
+    assert_eq!((devices[1].effect, devices[1].races_with_power), (FenceEffect::Storage, true));
+    assert_eq!(devices[1].blocked_storages, ["images"]);
     let proofs = |workload: &str| {
         let cluster = with_isolation(san, workload).unwrap_or_else(|error| panic!("{error}"));
         let db = cluster.workloads.iter().find(|workload| workload.name == "db").unwrap();
-        db.proofs.clone()
+        db.accepted_isolation.clone()
     };
     assert_eq!(proofs(images), [FenceEffect::Storage], "from its storage");
     assert_eq!(proofs("proofs = [\"network_cut\"]"), [FenceEffect::Network]);
@@ -57,7 +57,7 @@ fn a_device_says_whether_it_keeps_clients_out() {
         let b = cluster.host_named("b").unwrap().id;
         let warned =
             cluster.warnings().iter().any(|warning| warning.contains("only after `b` is confirmed off"));
-        (cluster.keeps_clients_out(b), warned)
+        (cluster.isolation_blocks_clients(b), warned)
     };
     let wall = "kind = \"nft\"\non = \"survivors\"\naddresses = [\"10.0.0.2\"]";
     let port = "kind = \"switch\"\naddress = \"10.0.0.200:161\"\nport = 3\ncommunity = { file = \"/c\" }";

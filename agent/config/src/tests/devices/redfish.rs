@@ -23,16 +23,21 @@ fn a_redfish_service_is_bound_to_its_host_by_the_machines_uuid() {
     let host = cluster.host_named("b").unwrap();
     let device = cluster.devices_of(host.id).next().unwrap();
     let DeviceKind::Redfish(redfish) = &device.kind else { panic!("a Redfish service") };
-    let machine: String = host.machine.bytes().iter().map(|byte| format!("{byte:02x}")).collect();
+    let machine: String = host.machine_id.bytes().iter().map(|byte| format!("{byte:02x}")).collect();
     assert_eq!(redfish.uuid.0, machine);
     let tls = redfish.tls.as_ref().unwrap();
-    assert_eq!((tls.ca.to_str(), tls.name.as_str()), (Some("/etc/palisade/bmc-ca.pem"), "10.77.1.102"));
+    assert_eq!(
+        (tls.ca.to_str(), tls.server_name.as_str()),
+        (Some("/etc/palisade/bmc-ca.pem"), "10.77.1.102")
+    );
     assert_eq!((redfish.auth, redfish.system.as_deref()), (RedfishAuth::Session, None));
-    assert_eq!((device.deadline, device.retries), (Duration::secs(6), 3));
+    assert_eq!((device.answer_timeout, device.max_tries), (Duration::secs(6), 3));
     for name in ["bmc-b.lab.example", "fd00::66"] {
         let named = with_redfish(&format!("ca = \"/x\"\ntls_name = \"{name}\"")).unwrap();
         let device = &named.devices_of(host.id).next().unwrap().kind;
-        assert!(matches!(device, DeviceKind::Redfish(redfish) if redfish.tls.as_ref().unwrap().name == name));
+        assert!(
+            matches!(device, DeviceKind::Redfish(redfish) if redfish.tls.as_ref().unwrap().server_name == name)
+        );
     }
     let settings = "insecure_http = true\nauth = \"basic\"\nsystem = \"/redfish/v1/Systems/2\"\n\
                     uuid = \"4C4C4544-0051-3510-8052-00000000000A\"";

@@ -28,7 +28,7 @@ fn reservations_take_the_logical_units_of_their_storage() {
         ]
     );
     assert_eq!(device.effect, palisade_ladder::FenceEffect::Storage);
-    assert!(device.kind.opened_by_its_host() && device.kind.reads_soon());
+    assert!(device.kind.is_unfenced_by_own_host() && device.kind.has_fast_read());
     let other = with_reservations("luns = [\"naa.6001405aaaaaaaaaaaaaaaaaaaaaaaa2\"]", SCSI).unwrap();
     let unregistered = |cluster: &Cluster| -> Vec<String> {
         cluster

@@ -25,11 +25,11 @@ fn enforcing(kind: &str, settings: &str) -> String {
 fn a_host_that_enforces_a_cut_is_logged_in_to() {
     let cluster = with_enforcing("nft", "addresses = [\"fd00::2\", \"10.0.0.2\", \"10.0.0.2\"]").unwrap();
     let device = cluster.devices.last().unwrap();
-    assert_eq!((device.effect, device.race, device.level), (FenceEffect::Network, true, 2));
+    assert_eq!((device.effect, device.races_with_power, device.level), (FenceEffect::Network, true, 2));
     let DeviceKind::Nft(nft) = &device.kind else { panic!("nftables") };
     assert_eq!(nft.addresses.iter().map(ToString::to_string).collect::<Vec<_>>(), ["10.0.0.2", "fd00::2"]);
     assert_eq!(nft.ssh.as_ref().unwrap().to_string(), "palisade@10.77.1.9:22");
-    assert!(device.kind.address().is_none() && !device.kind.reads_soon());
+    assert!(device.kind.address().is_none() && !device.kind.has_fast_read());
     let cluster = with_enforcing("route", "addresses = [\"10.0.0.2\"]").unwrap();
     let device = cluster.devices.last().unwrap();
     assert!(matches!(&device.kind, DeviceKind::Route(_)) && device.effect == FenceEffect::Network);
@@ -64,10 +64,10 @@ fn a_host_is_kept_out_by_all_others() {
     let addresses = "addresses = [\"fd00::2\", \"10.0.0.2\"]";
     let cluster = with_wall(&format!("on = \"survivors\"\n{addresses}")).unwrap();
     let device = cluster.devices.last().unwrap();
-    assert_eq!((device.effect, device.race), (FenceEffect::Network, true));
+    assert_eq!((device.effect, device.races_with_power), (FenceEffect::Network, true));
     let DeviceKind::Nft(wall) = &device.kind else { panic!("everybody's nftables") };
     assert_eq!(wall.addresses.iter().map(ToString::to_string).collect::<Vec<_>>(), ["10.0.0.2", "fd00::2"]);
-    assert!(device.kind.is_wall() && device.kind.ssh().is_none() && device.kind.reads_soon());
+    assert!(device.kind.is_peer_firewall() && device.kind.ssh().is_none() && device.kind.has_fast_read());
     let other = with_wall("on = \"survivors\"\naddresses = [\"10.0.0.2\"]").unwrap();
     assert_ne!(cluster.digest(), other.digest(), "peers must agree on whom they keep out");
     let twice = "[[device]]\nname = \"wall-2\"\nkind = \"nft\"\nfences = \"b\"\nlevel = 2\non = \"survivors\"\naddresses = [\"10.0.0.4\"]";
@@ -172,13 +172,13 @@ fn a_lun_is_taken_from_one_initiator_at_one_target() {
     let of = |target: &str| with_enforcing("lun", &format!("target = \"{target}\"\n{names}"));
     let cluster = of("tgt").unwrap_or_else(|error| panic!("{error}"));
     let device = cluster.devices.last().unwrap();
-    assert_eq!((device.effect, &device.storage), (FenceEffect::Storage, &vec!["images".to_owned()]));
+    assert_eq!((device.effect, &device.blocked_storages), (FenceEffect::Storage, &vec!["images".to_owned()]));
     let DeviceKind::Lun(lun) = &device.kind else { panic!("a LUN") };
     assert_eq!(
         (lun.iqn.as_str(), lun.initiator.as_str()),
         ("iqn.2026-01.example:store", "iqn.2026-01.example:b")
     );
-    assert_eq!((lun.target, device.kind.reads_soon()), (LunTarget::Tgt, false));
+    assert_eq!((lun.target, device.kind.has_fast_read()), (LunTarget::Tgt, false));
     assert_ne!(cluster.digest(), of("lio").unwrap().digest());
     let again = |host: &str, iqn: &str| {
         format!(

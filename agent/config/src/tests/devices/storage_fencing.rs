@@ -34,8 +34,8 @@ fn safe_1_storage_fencing_frees_an_address_only_if_the_owner_accepts_it() {
     let default = cluster(&[BMC, SAN], SERVICE);
     let accepted = cluster(&[BMC, SAN], &format!("{SERVICE}\n{ACCEPTED}"));
     let host = default.hosts[0].id;
-    assert!(!default.isolation_frees(host, &default.workloads[0]));
-    assert!(accepted.isolation_frees(host, &accepted.workloads[0]));
+    assert!(!default.isolation_allows_failover(host, &default.workloads[0]));
+    assert!(accepted.isolation_allows_failover(host, &accepted.workloads[0]));
     assert_ne!(accepted.digest(), default.digest());
     assert_eq!(cluster(&[BMC, SAN], &format!("{SERVICE}\nproofs = []")).digest(), default.digest());
 }

@@ -30,7 +30,10 @@ fn a_switch_port_is_known_by_its_alias_and_cuts_the_network() {
         let device = cluster.devices.iter().find(|device| device.name == "port-b").unwrap();
         let DeviceKind::Switch(switch) = &device.kind else { panic!("a switch") };
         assert_eq!((&switch.port, switch.alias.0.as_str()), (&port, alias));
-        assert_eq!((device.effect, device.race), (FenceEffect::Network, settings.contains("race")));
+        assert_eq!(
+            (device.effect, device.races_with_power),
+            (FenceEffect::Network, settings.contains("race"))
+        );
         assert_eq!(cluster.warnings().iter().any(|warning| warning.contains("SNMPv2c")), clear);
         let sha1 = matches!(switch.login, SnmpLogin::User { auth: SnmpAuth::Sha1, .. });
         assert_eq!(sha1, settings.contains("sha1"));

@@ -173,7 +173,7 @@ fn copies_are_limited() {
     let copied = |id: usize| format!("postgres = \"15/w{id}\"\nmax_loss = \"{id}min\"");
     let all: Vec<String> = (0..129).map(|id| workload(id, 2, &copied(id))).collect();
     let cluster = Cluster::parse(&text(2, &all[..8]), "f").unwrap();
-    assert_eq!(cluster.workloads.iter().map(|one| one.max_loss.0).max(), Some(7 * 60_000));
+    assert_eq!(cluster.workloads.iter().map(|one| one.max_data_loss.0).max(), Some(7 * 60_000));
     let other = text(2, &all[..8]).replace("\"7min\"", "\"8min\"");
     assert_ne!(cluster.digest(), Cluster::parse(&other, "f").unwrap().digest());
     for (text, message) in [

@@ -81,14 +81,14 @@ impl Engine {
     /// Reads the power of a member that has been silent for half of `suspect`, if this host would fence it. So the fence of a host that has
     /// lost its power need not wait for readings that last.
     pub(in crate::engine) fn read_ahead(&mut self) {
-        let (view, suspect, me) = (self.quorum.view(), self.timing().suspect, self.me);
+        let (view, suspect, me) = (self.quorum.view(), self.timing().suspect_after, self.me);
         let is_ours = |who: &&Incarnation| view.iter().find(|other| other != who) == Some(&me);
         let last = |who: &Incarnation| Some((who.host, self.accepted(who.host).filter(|_| *who != me)?.at));
         for (host, last) in view.iter().filter(is_ours).filter_map(last).collect::<Vec<_>>() {
             let due = last.after(Duration(suspect.0 / 2));
             if self.now < due {
                 self.wake_at(due);
-            } else if self.cluster.reaches_power(me.host, host)
+            } else if self.cluster.can_reach_power_devices(me.host, host)
                 // SAFE-4: a fence must see each reading, or it could miss the `on` between two wrong ones.
                 && !self.has_running_fence(host)
                 && self.cold.reads.entry(host).or_default().read_ahead.replace(last) != Some(last)
@@ -98,7 +98,7 @@ impl Engine {
                     self.cluster
                         .devices
                         .get(usize::from(device.0))
-                        .is_some_and(|device| !device.kind.verifies())
+                        .is_some_and(|device| !device.kind.verifies_own_commands())
                 };
                 for (device, _) in self.first_level(host).into_iter().filter(is_quick).collect::<Vec<_>>() {
                     let id =
@@ -114,7 +114,7 @@ impl Engine {
 
     /// Whether this device has read `off` since the last heartbeat of its host, and long enough ago.
     pub(in crate::engine) fn has_read_off_ahead(&self, host: HostId, device: DeviceId) -> bool {
-        let lasted = MAX_FALSE_OFF_DURATION.min(Duration(self.timing().suspect.0 * 2 / 5));
+        let lasted = MAX_FALSE_OFF_DURATION.min(Duration(self.timing().suspect_after.0 * 2 / 5));
         let sent = self.cold.reads.get(&host).and_then(|reads| reads.off.get(&device));
         sent.zip(self.accepted(host))
             .is_some_and(|(sent, last)| *sent > last.at && self.now >= sent.after(lasted))
@@ -127,7 +127,7 @@ impl Engine {
 
     /// The host that asks the power devices of a silent one: this host, or each host at that site in turn that has the same configuration.
     fn reader_of(&self, host: HostId) -> Option<HostId> {
-        if self.cluster.reaches_power(self.me.host, host) {
+        if self.cluster.can_reach_power_devices(self.me.host, host) {
             return Some(self.me.host);
         }
         let mut near = self.linked_unadmitted();
@@ -135,7 +135,8 @@ impl Engine {
             |who: &&Incarnation| self.hears(**who).is_some_and(|peer| peer.config_digest == self.digest);
         near.extend(self.quorum.view().iter().filter(has_our_digest));
         near.retain(|who| {
-            self.cluster.reaches_power(who.host, host) && !mutant::is_active(Mutant::SiteNeighbourUnasked)
+            self.cluster.can_reach_power_devices(who.host, host)
+                && !mutant::is_active(Mutant::SiteNeighbourUnasked)
         });
         let turn = usize::try_from(self.now.0 / READER_TURN.0).unwrap_or(0).checked_rem(near.len())?;
         near.get(turn).map(|who| who.host)
@@ -144,12 +145,12 @@ impl Engine {
     pub(in crate::engine) fn first_level(&self, host: HostId) -> Vec<(DeviceId, Duration)> {
         let all = || {
             let devices = (0u16..).map(DeviceId).zip(&self.cluster.devices);
-            devices.filter(|(_, device)| device.fences == host && device.effect == FenceEffect::Power)
+            devices.filter(|(_, device)| device.target_host == host && device.effect == FenceEffect::Power)
         };
         let lowest = all().map(|(_, device)| device.level).min();
         all()
             .filter(|(_, device)| Some(device.level) == lowest)
-            .map(|(id, device)| (id, device.deadline))
+            .map(|(id, device)| (id, device.answer_timeout))
             .collect()
     }
 

@@ -6,7 +6,7 @@ use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Duration, HostId, Incarnation, Time, WitnessVerdict};
 use serde::{Deserialize, Serialize};
 
-use crate::config::{KILL, OnQuorumLoss};
+use crate::config::{KILL_TIMEOUT, OnQuorumLoss};
 use crate::engine::Engine;
 use crate::record::{AlarmCode, Hindrance, WithheldStep};
 
@@ -39,7 +39,7 @@ impl Engine {
     pub(super) fn is_doubted(&self, host: HostId) -> bool {
         let Some(statement) = self.cold.stated.get(&host) else { return false };
         // While this host has a quorum, no other one has. What lost it has killed its workloads by then.
-        let end = Duration(self.timing().grace.0.saturating_add(KILL.0));
+        let end = Duration(self.timing().quorum_loss_grace.0.saturating_add(KILL_TIMEOUT.0));
         let grace_began = |since: Time| since.max(self.quorum.disarm_end().unwrap_or(since));
         let holds = self.quorum.since().is_some_and(|since| self.now >= grace_began(since).after(end))
             && !self.others_may_run_on();
@@ -51,8 +51,8 @@ impl Engine {
     /// Whether a host without a quorum may run its workloads for longer than the witness remembers it.
     fn others_may_run_on(&self) -> bool {
         let runs_on = self.cluster.on_quorum_loss == OnQuorumLoss::Keep
-            || self.timing().patience().0 > 0
-            || self.cluster.stops_only_for_watchdog
+            || self.timing().watchdog_grace().0 > 0
+            || self.cluster.stop_implied_by_watchdog
             || self.is_disarmed();
         runs_on && !mutant::is_active(Mutant::StatementOutlives)
     }

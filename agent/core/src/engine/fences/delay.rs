@@ -72,7 +72,7 @@ impl Engine {
                 && !absence.was_gap_brief
                 && !mutant::is_active(Mutant::DelayShortAfterGap) =>
             {
-                timing.outage_delay()
+                timing.fence_delay_after_outage()
             }
             () if mutant::is_active(Mutant::DelayForEver) => timing.fence_delay,
             () => timing.fence_delay.min(left),
@@ -143,7 +143,9 @@ impl Engine {
         if self.awaited_until(who).is_none() {
             return false;
         }
-        if !self.cluster.reaches_power(self.me.host, who.host) || mutant::is_active(Mutant::DelayForOff) {
+        if !self.cluster.can_reach_power_devices(self.me.host, who.host)
+            || mutant::is_active(Mutant::DelayForOff)
+        {
             return true;
         }
         let spoke = self.accepted(who.host).map_or(self.started, |last| last.at);
@@ -180,8 +182,9 @@ impl Engine {
         }
         let (gap_since, is_quorate) =
             (self.quorum.lost_since().filter(|_| self.is_in_gap()), self.is_quorate(now));
-        let is_outage = gap_since
-            .is_some_and(|since| now >= since.after(self.timing().suspect.times(SUSPECTS_IN_AN_OUTAGE)));
+        let is_outage = gap_since.is_some_and(|since| {
+            now >= since.after(self.timing().suspect_after.times(SUSPECTS_IN_AN_OUTAGE))
+        });
         let delays = &mut self.lost.delays;
         let ended_gap = std::mem::replace(&mut delays.gap_since, gap_since).filter(|_| gap_since.is_none());
         for absence in delays.absent.values_mut() {
@@ -232,7 +235,7 @@ impl Engine {
         if !absence.was_outvoted || absence.follows_gap {
             return;
         }
-        let silent = Duration(self.now.since(absence.from).0.saturating_add(self.timing().suspect.0));
+        let silent = Duration(self.now.since(absence.from).0.saturating_add(self.timing().suspect_after.0));
         self.lost.delays.used.insert(who, (Duration(absence.used.0.saturating_add(silent.0)), self.now));
         if !self.fences.running.contains_key(&who) && !self.expects_off(who.host) {
             let what = format!("fencing {}", self.name(who.host));
@@ -258,7 +261,7 @@ impl Engine {
     }
 
     fn with_links(&self, host: HostId) -> String {
-        let links = self.cluster.host(host).into_iter().flat_map(|host| &host.links);
+        let links = self.cluster.host(host).into_iter().flat_map(|host| &host.link_addresses);
         format!(
             "{} ({})",
             self.name(host),

@@ -13,7 +13,7 @@ use palisade_proto::{HostId, Incarnation, Time, mutant};
 
 use super::{Authority, Purpose, Running};
 use crate::action::{Action, OrderId};
-use crate::config::{AfterOff, Device, FencingMode};
+use crate::config::{Device, FencingMode, PowerAfterFence};
 use crate::engine::Engine;
 use crate::record::{self, AlarmCode, FenceReason, Hindrance, WithheldStep};
 
@@ -109,7 +109,7 @@ impl Engine {
     }
 
     fn links_until(&self, who: Incarnation) -> Option<Time> {
-        (*self.lost.heard_again.get(&who)?).map(|again| again.after(self.timing().suspect))
+        (*self.lost.heard_again.get(&who)?).map(|again| again.after(self.timing().suspect_after))
     }
 
     /// Whether a reachable host lacks only links to processes that have just begun, its own process among them. Such a process has not
@@ -252,7 +252,7 @@ impl Engine {
     }
 
     fn start_fences(&mut self) {
-        if !self.is_coordinator(self.now) && !self.cluster.fencing.power_from_own_site {
+        if !self.is_coordinator(self.now) && !self.cluster.fencing.power_devices_site_local {
             self.lost.shadowed.clear();
             self.alarms.clear(&mut self.actions, AlarmCode::FenceBudgetSpent);
             return self.alarms.clear(&mut self.actions, AlarmCode::FencingSuspended);
@@ -410,7 +410,9 @@ impl Engine {
         effect: FenceEffect,
     ) -> impl Iterator<Item = (DeviceId, &Device)> {
         (0u16..).map(DeviceId).zip(&self.cluster.devices).filter(move |(_, device)| {
-            device.fences == host && device.effect == effect && self.cluster.reaches(self.me.host, device)
+            device.target_host == host
+                && device.effect == effect
+                && self.cluster.can_reach_device(self.me.host, device)
         })
     }
 
@@ -420,7 +422,7 @@ impl Engine {
 
     pub(super) fn plan(&self, host: HostId, effect: FenceEffect, opening: FenceStartMode) -> FencePlan {
         let mut levels: BTreeMap<u8, FenceLevel> = BTreeMap::new();
-        let reads_soon = self.devices_of(host, effect).all(|(_, device)| device.kind.reads_soon());
+        let reads_soon = self.devices_of(host, effect).all(|(_, device)| device.kind.has_fast_read());
         // A look that is cut off tells nothing, and costs its time.
         let opening = match opening {
             FenceStartMode::ReadFirst if !reads_soon => FenceStartMode::CutAtOnce,
@@ -430,18 +432,18 @@ impl Engine {
             | FenceStartMode::OnlyAfterReading => opening,
         };
         // During the delay, the reading ahead is the first of two, unless one error of the device could last for both.
-        let outlasts_error = self.timing().suspect.0 * 2 / 5 >= MAX_FALSE_OFF_DURATION.0;
+        let outlasts_error = self.timing().suspect_after.0 * 2 / 5 >= MAX_FALSE_OFF_DURATION.0;
         let may_hurry =
             opening != FenceStartMode::OnlyIfOff || (self.timing().fence_delay.0 > 0 && outlasts_error);
         for (id, device) in self.devices_of(host, effect) {
             let read_on = self.fences.paths.get(&id).is_some_and(|path| path.read_on);
-            let mut planned = device.planned(id, read_on);
+            let mut planned = device.to_planned(id, read_on);
             planned.read_off_before_fence = may_hurry && self.has_read_off_ahead(host, id);
             levels.entry(device.level).or_default().devices.push(planned);
         }
         let after_off = match self.cluster.fencing.after_off {
-            AfterOff::On => AfterFence::SwitchBackOn,
-            AfterOff::Off => AfterFence::StayOff,
+            PowerAfterFence::On => AfterFence::SwitchBackOn,
+            PowerAfterFence::Off => AfterFence::StayOff,
         };
         let order_deadline = self.timing().order_deadline;
         FencePlan {

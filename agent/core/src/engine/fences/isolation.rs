@@ -19,7 +19,7 @@ impl Engine {
 
     /// Whether a host opens its own paths: once, in each life, before it is taken in.
     pub(super) fn opens_itself(&self, host: HostId) -> bool {
-        self.cluster.devices_of(host).any(|device| device.kind.opened_by_its_host())
+        self.cluster.devices_of(host).any(|device| device.kind.is_unfenced_by_own_host())
     }
 
     /// PROTOCOL, "Isolation": "x's path is opened (unfence) once, by x, and has completed before x says admitted". Whether this life
@@ -65,7 +65,7 @@ impl Engine {
         let devices =
             [FenceEffect::Power, effect].into_iter().flat_map(|effect| self.devices_of(who.host, effect));
         let devices: Vec<_> = devices.map(|(_, device)| device).collect();
-        if !crate::config::Device::isolation_begins(&devices, running.power_failed) {
+        if !crate::config::Device::is_isolation_due(&devices, running.power_failed) {
             return;
         }
         let plan = self.plan(who.host, effect, running.opening);
@@ -146,7 +146,7 @@ impl Engine {
         if mutant::is_active(Mutant::CutFreesAll) {
             return self.isolation_of(host).is_some();
         }
-        self.cluster.isolation_frees(host, workload)
+        self.cluster.isolation_allows_failover(host, workload)
     }
 
     fn freed_by(&self, who: Incarnation) -> Vec<crate::record::NamedWorkload> {

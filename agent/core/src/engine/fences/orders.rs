@@ -348,8 +348,8 @@ impl Engine {
         if let Some(configured) = self.cluster.devices.get(usize::from(device.0))
             && configured.effect == FenceEffect::Power
         {
-            let host = configured.fences;
-            let asked = Time(self.now.0.saturating_sub(configured.deadline.0));
+            let host = configured.target_host;
+            let asked = Time(self.now.0.saturating_sub(configured.answer_timeout.0));
             let reading = reads.unwrap_or(DeviceReading::Unknown);
             self.note_reading(device, reading, asked);
             self.note_tested_power(host, reading);
@@ -363,18 +363,18 @@ impl Engine {
     /// reads on what it was proven to have taken was opened by somebody else: a restart of nftables flushes its rules.
     fn contradicts(&self, device: DeviceId, reads: DeviceReading) -> Option<String> {
         let (name, configured) = (self.device_name(device), self.cluster.devices.get(usize::from(device.0))?);
-        let host = self.name(configured.fences);
+        let host = self.name(configured.target_host);
         let is_cut = |who| self.electorate.is_living(who) && self.electorate.is_cut(who);
         if reads == DeviceReading::On
             && configured.effect != FenceEffect::Power
-            && self.electorate.of_host(configured.fences).any(is_cut)
+            && self.electorate.of_host(configured.target_host).any(is_cut)
         {
             return Some(format!(
                 "fence device {name} does not isolate {host} any more, so {host} may damage shared data. Power {host} off by hand, then run {}",
-                self.confirm_command(configured.fences)
+                self.confirm_command(configured.target_host)
             ));
         }
-        let member = self.quorum.view().iter().any(|who| who.host == configured.fences);
+        let member = self.quorum.view().iter().any(|who| who.host == configured.target_host);
         let what = match configured.effect {
             FenceEffect::Power => {
                 format!(
@@ -396,7 +396,7 @@ impl Engine {
             && self.health.journal_failing().is_none()
             && !self.is_disarmed()
             && !self.keeps_out(host)
-            && self.cluster.reaches_power(self.me.host, host)
+            && self.cluster.can_reach_power_devices(self.me.host, host)
     }
 
     /// Whether a cold start's order for this host waits for the journal or for its answer.

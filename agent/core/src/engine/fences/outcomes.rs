@@ -7,7 +7,7 @@ use palisade_proto::mutant::Mutant;
 use palisade_proto::{HostId, Incarnation, Time, mutant};
 
 use super::power::power_alarm;
-use crate::config::AfterOff;
+use crate::config::PowerAfterFence;
 use crate::engine::Engine;
 use crate::record::{self, AlarmCode, FenceFailure, Hindrance, WithheldStep};
 
@@ -102,7 +102,8 @@ impl Engine {
             }
             // Another member switches the power, and reports what becomes of that.
             FenceOutcome::Exhausted { .. }
-                if effect == FenceEffect::Power && !self.cluster.reaches_power(self.me.host, who.host) =>
+                if effect == FenceEffect::Power
+                    && !self.cluster.can_reach_power_devices(self.me.host, who.host) =>
             {
                 if let Some(running) = self.fences.running.get_mut(&who) {
                     running.power_failed = Some(u8::MAX);
@@ -180,7 +181,7 @@ impl Engine {
         } else if self.is_quarantined(who.host) {
             let why = "the host is quarantined, because it was fenced too often".to_owned();
             self.withhold_power_on(who.host, why, Hindrance::Quarantined);
-        } else if self.cluster.fencing.after_off == AfterOff::On {
+        } else if self.cluster.fencing.after_off == PowerAfterFence::On {
             self.power_on_after_fence(who, settled_at);
         }
     }

@@ -28,11 +28,11 @@ impl Engine {
         (0u16..)
             .map(DeviceId)
             .zip(&self.cluster.devices)
-            .find(|(_, device)| device.fences == host && device.kind.is_wall())
+            .find(|(_, device)| device.target_host == host && device.kind.is_peer_firewall())
     }
 
     pub(super) fn is_wall(&self, device: DeviceId) -> bool {
-        self.cluster.devices.get(usize::from(device.0)).is_some_and(|device| device.kind.is_wall())
+        self.cluster.devices.get(usize::from(device.0)).is_some_and(|device| device.kind.is_peer_firewall())
     }
 
     /// Takes over the rules that an earlier process has left in the firewall, before anything else is known.
@@ -42,8 +42,8 @@ impl Engine {
             .cluster
             .devices
             .iter()
-            .filter(|device| device.kind.is_wall())
-            .map(|device| device.fences)
+            .filter(|device| device.kind.is_peer_firewall())
+            .map(|device| device.target_host)
             .collect();
         for host in hosts.into_iter().filter(|host| *host != self.me.host) {
             self.fences.walls.insert(host, PeerFirewall::unknown(host, now));
@@ -180,7 +180,7 @@ impl Engine {
 
     fn keep_wall(&mut self, host: HostId) {
         let now = self.now;
-        let device = self.wall_device(host).map(|(id, device)| (id, device.deadline));
+        let device = self.wall_device(host).map(|(id, device)| (id, device.answer_timeout));
         let Some(wall) = self.fences.walls.get_mut(&host) else { return };
         let Some((device, deadline)) = device else {
             let what = format!(
@@ -220,7 +220,7 @@ impl Engine {
             DeviceCommand::Read | DeviceCommand::VerifyPath => true,
         };
         if !may {
-            return self.wait_with_wall(host, self.timing().heartbeat);
+            return self.wait_with_wall(host, self.timing().heartbeat_interval);
         }
         let deadline = now.after(deadline);
         if let Some(wall) = self.fences.walls.get_mut(&host) {
@@ -284,7 +284,7 @@ impl Engine {
 
     /// It was not sent: the quorum was lost, or the journal was slow.
     pub(super) fn withdraw_wall(&mut self, who: Incarnation) {
-        self.wait_with_wall(who.host, self.timing().heartbeat);
+        self.wait_with_wall(who.host, self.timing().heartbeat_interval);
     }
 
     /// This host's own firewall has answered. False if nothing is new: that is not written down.
@@ -294,7 +294,7 @@ impl Engine {
         command: DeviceCommand,
         answer: &Result<DeviceResponse, DeviceError>,
     ) -> bool {
-        let (now, heartbeat) = (self.now, self.timing().heartbeat);
+        let (now, heartbeat) = (self.now, self.timing().heartbeat_interval);
         let name = self.name(who.host).to_owned();
         let Some(wall) = self.fences.walls.get_mut(&who.host) else { return false };
         wall.asked = None;

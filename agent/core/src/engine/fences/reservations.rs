@@ -18,7 +18,7 @@ impl Engine {
     pub(super) fn renew_reservation(&mut self, device: DeviceId) {
         let (host, effect) = (self.me.host, FenceEffect::Storage);
         let own = self.devices_of(host, effect).find(|(id, _)| *id == device);
-        let Some(takes) = own.map(|(_, device)| device.deadline) else { return };
+        let Some(takes) = own.map(|(_, device)| device.answer_timeout) else { return };
         // A command of the previous attempt may still arrive at the disk.
         let is_unsettled = self.fences.unsettled.get(&(host, effect)).is_some_and(|until| self.now < *until);
         if is_unsettled || !self.may_renew_reservation() {

@@ -17,7 +17,7 @@ use crate::record::AlarmCode;
 impl Engine {
     pub(super) fn begin_restore(&mut self, host: HostId, effect: FenceEffect, whom: Incarnation) {
         let key = (host, effect);
-        if effect == FenceEffect::Power && !self.cluster.reaches_power(self.me.host, host) {
+        if effect == FenceEffect::Power && !self.cluster.can_reach_power_devices(self.me.host, host) {
             return;
         }
         if effect != FenceEffect::Power && self.opens_itself(host) {
@@ -223,8 +223,8 @@ impl Engine {
     /// own firewalls they say themselves, until it is done.
     fn settled_before_us(&self, host: HostId, effect: FenceEffect) -> Time {
         let began = self.lost.coordinates_since.max(self.quorum.since()).unwrap_or(self.now);
-        let sent = self.devices_of(host, effect).filter(|(_, device)| !device.kind.is_wall());
-        let Some(longest) = sent.map(|(_, device)| device.deadline).max() else { return self.now };
+        let sent = self.devices_of(host, effect).filter(|(_, device)| !device.kind.is_peer_firewall());
+        let Some(longest) = sent.map(|(_, device)| device.answer_timeout).max() else { return self.now };
         let settles = longest.times(SETTLE_DEADLINE_FACTOR + 1);
         began.after(self.timing().rejoin_hold.max(settles))
     }

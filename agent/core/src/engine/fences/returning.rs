@@ -7,7 +7,7 @@ use palisade_proto::{Duration, HostId, Incarnation};
 
 use super::power::power_alarm;
 use crate::admin::bit;
-use crate::config::AfterOff;
+use crate::config::PowerAfterFence;
 use crate::engine::Engine;
 use crate::record::AlarmCode;
 
@@ -111,7 +111,8 @@ impl Engine {
     /// Whether a fence has ended the host's last incarnation, and nothing that is known keeps the next one from beginning.
     fn is_expected_back(&self, host: HostId) -> bool {
         let last_death = self.electorate.deaths().iter().rfind(|death| death.who.host == host);
-        let is_wanted = self.cluster.fencing.after_off == AfterOff::On || self.lost.pardoned.contains(&host);
+        let is_wanted =
+            self.cluster.fencing.after_off == PowerAfterFence::On || self.lost.pardoned.contains(&host);
         last_death.is_some_and(|death| death.fenced)
             && is_wanted
             && !self.has_left(host)

@@ -17,14 +17,14 @@ impl Engine {
         mut view: impl Iterator<Item = Incarnation>,
         host: HostId,
     ) -> Option<Incarnation> {
-        let is_victim = |who: &Incarnation| self.cluster.fencing.power_from_own_site && who.host == host;
-        view.find(|who| self.cluster.reaches_power(who.host, host) && !is_victim(who))
+        let is_victim = |who: &Incarnation| self.cluster.fencing.power_devices_site_local && who.host == host;
+        view.find(|who| self.cluster.can_reach_power_devices(who.host, host) && !is_victim(who))
     }
 
     /// Whether this host is that member, and may act.
     pub(in crate::engine) fn switches(&self, host: HostId) -> bool {
-        let is_any =
-            mutant::is_active(Mutant::SiteEveryHostFences) && self.cluster.reaches_power(self.me.host, host);
+        let is_any = mutant::is_active(Mutant::SiteEveryHostFences)
+            && self.cluster.can_reach_power_devices(self.me.host, host);
         self.is_quorate(self.now)
             && !self.is_about_to_leave()
             && (self.switcher_of(host) == Some(self.me) || is_any)
@@ -34,7 +34,7 @@ impl Engine {
     /// the coordinator has lost the victim, too.
     pub(super) fn is_to_fence(&self, who: Incarnation) -> bool {
         if self.is_coordinator(self.now) {
-            return self.cluster.reaches_power(self.me.host, who.host)
+            return self.cluster.can_reach_power_devices(self.me.host, who.host)
                 || self.isolation_of(who.host).is_some();
         }
         let coordinator = self.quorum.view().first().and_then(|first| self.heartbeat_of(*first));
@@ -64,8 +64,8 @@ impl Engine {
     /// Rule 5: until when a host at the other site is left alone. If only the link is broken, it has killed its workloads and has left by
     /// then. A member beside it that does not hear it either shows that the link is not the cause.
     pub(super) fn spared_until(&self, who: Incarnation) -> Option<Time> {
-        let site = self.cluster.site_of(who.host).filter(|site| !site.has(self.me.host))?;
-        let beside = self.quorum.view().iter().filter(|member| site.has(member.host));
+        let site = self.cluster.site_of(who.host).filter(|site| !site.contains(self.me.host))?;
+        let beside = self.quorum.view().iter().filter(|member| site.contains(member.host));
         let mut said = beside.filter_map(|member| self.heartbeat_of(*member));
         if said.any(|said| !said.in_silent_period && !said.recently_heard.contains(who))
             || mutant::is_active(Mutant::SiteFencedAtOnce)
@@ -74,7 +74,7 @@ impl Engine {
         }
         let lost = self.quorum.outside_since(who).unwrap_or_else(|| self.counted_since(who));
         // A lease is longer than a kill and the way through the broker usually take.
-        Some(lost.after(self.cluster.gives_way_after()).after(self.timing().lease))
+        Some(lost.after(self.cluster.losing_site_grace()).after(self.timing().lease))
     }
 
     /// Rule 6: whether the fence of another host has already spent the one fence that the loss of their site costs.
@@ -93,7 +93,10 @@ impl Engine {
 
     /// SAFE-8: the lost hosts whose power another member switches. They count as fences under way.
     pub(super) fn switched_by_others(&self) -> impl Iterator<Item = Incarnation> {
-        let lost = self.electorate.living().filter(|who| !self.cluster.reaches_power(self.me.host, who.host));
+        let lost = self
+            .electorate
+            .living()
+            .filter(|who| !self.cluster.can_reach_power_devices(self.me.host, who.host));
         lost.filter(|who| self.is_victim(*who) && self.switcher_of(who.host).is_some())
     }
 

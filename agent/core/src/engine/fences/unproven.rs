@@ -19,7 +19,7 @@ impl Engine {
         if self.awaited_until(who).is_some() {
             return None;
         }
-        if !self.cluster.reaches_power(self.me.host, who.host) {
+        if !self.cluster.can_reach_power_devices(self.me.host, who.host) {
             let lost = self.quorum.outside_since(who).unwrap_or_else(|| self.counted_since(who));
             let is_late =
                 self.now >= lost.after(self.timing().fence_delay).after(self.timing().order_deadline);

@@ -41,12 +41,15 @@ impl Forecast<'_> {
     /// PROTOCOL, "Sites": with `replication = "async"`, the primary waits for a copy at the other site once its own site is drained.
     /// A primary that is already stopping does not wait.
     pub(super) fn catches_up(&self, workload: &Workload, host: HostId) -> bool {
-        let is_abroad = self.engine.cluster.home_of(workload).is_some_and(|home| !home.has(host));
+        let is_abroad = self.engine.cluster.home_site(workload).is_some_and(|home| !home.contains(host));
         let stops = |who: &Incarnation| {
             let there = self.report(*who).and_then(|report| report.workload_named(&workload.name));
             there.is_some_and(|there| there.here == LocalState::Stopping)
         };
-        workload.is_async && is_abroad && self.drains_home_of(workload) && !self.lives.iter().any(stops)
+        workload.replicates_async
+            && is_abroad
+            && self.drains_home_of(workload)
+            && !self.lives.iter().any(stops)
     }
 
     /// The workloads whose last complete copy goes, or whose writes would wait.
@@ -93,7 +96,7 @@ impl Forecast<'_> {
         notice: &ReplicaNotice,
         delay: Duration,
     ) -> Result<(), Obstacle> {
-        let is_allowed = workload.max_loss > Duration(0)
+        let is_allowed = workload.max_data_loss > Duration(0)
             && self.departure != Departure::Drain
             && notice.state == ReplicaState::Usable
             && notice.sync_set.successors.contains(on.host)
@@ -102,7 +105,7 @@ impl Forecast<'_> {
         let behind =
             notice.max_lag.filter(|_| is_allowed).ok_or(Obstacle::Refuses(StartRefusal::LacksWrites))?;
         let lost = behind.0.saturating_add(delay.0);
-        if lost <= workload.max_loss.0 { Ok(()) } else { Err(Obstacle::BeyondMaxLoss(lost)) }
+        if lost <= workload.max_data_loss.0 { Ok(()) } else { Err(Obstacle::BeyondMaxLoss(lost)) }
     }
 
     fn is_complete(&self, copies: &CopiesStatus, who: Incarnation) -> bool {

@@ -25,10 +25,12 @@ impl Forecast<'_> {
                 return fence.watchdog_ms.unwrap_or(0);
             }
             // PROTOCOL, "Sites", rule 5.
-            let is_spared =
-                self.survivors.first().is_some_and(|first| cluster.are_apart(first.host, who.host));
+            let is_spared = self
+                .survivors
+                .first()
+                .is_some_and(|first| cluster.are_at_different_sites(first.host, who.host));
             let spared = timing.fence_delay.0.max(if is_spared {
-                cluster.gives_way_after().0 + timing.lease.0
+                cluster.losing_site_grace().0 + timing.lease.0
             } else {
                 0
             });
@@ -41,7 +43,7 @@ impl Forecast<'_> {
         };
         let sudden = self.lives.iter().zip(fences).filter(|_| !self.departure.is_planned());
         // The loss is noticed after `suspect`, and the quorum for the new view takes up to a lease.
-        Duration(timing.suspect.0 + timing.lease.0 + sudden.map(takes).max().unwrap_or(0))
+        Duration(timing.suspect_after.0 + timing.lease.0 + sudden.map(takes).max().unwrap_or(0))
     }
 
     fn fence(&self, who: Incarnation, orphans: &[&Workload]) -> PredictedFence {
@@ -125,7 +127,7 @@ impl Forecast<'_> {
             return false;
         };
         // A primary waits for the copy of an isolated host.
-        let has_copy = |workload: &Workload| workload.copies_data() && workload.hosts.contains(&host);
+        let has_copy = |workload: &Workload| workload.is_replicated() && workload.hosts.contains(&host);
         let is_able = |by: &Incarnation| {
             self.withheld_by(*by).is_none() && self.broken_ladder(*by, host, effect).is_none()
         };

@@ -15,16 +15,16 @@ impl Forecast<'_> {
         let members: Vec<Incarnation> = engine.quorum.view().iter().copied().collect();
         let voters = if self.departure == Departure::Drain { &members } else { &self.survivors };
         let living = || engine.electorate.living().map(|who| who.host);
-        let before = engine.cluster.needed(living());
+        let before = engine.cluster.votes_needed(living());
         let electorates = match self.departure {
             Departure::Drain => vec![before],
             // A host that leaves is proven dead at once, and is not counted any more.
             Departure::Leave => {
-                vec![engine.cluster.needed(living().filter(|host| !self.hosts.contains(host)))]
+                vec![engine.cluster.votes_needed(living().filter(|host| !self.hosts.contains(host)))]
             }
             // A dead voter still counts for a lease. A joining host may be counted at any moment, and votes only later.
             Departure::Crash | Departure::Drill | Departure::Outage => {
-                vec![before, engine.needed(), engine.cluster.needed(living().chain(self.joining()))]
+                vec![before, engine.needed(), engine.cluster.votes_needed(living().chain(self.joining()))]
             }
         };
         let margin = |has_witness: bool| {
@@ -62,15 +62,18 @@ impl Forecast<'_> {
     pub(super) fn outlasts_grace(&self, quorum: &PredictedQuorum) -> bool {
         let (cluster, timing) = (&self.engine.cluster, self.engine.timing());
         // A watchdog may have been fed a quarter of its time-out before the quorum was lost.
-        let by_watchdog = cluster.watchdog.as_ref().map(|watchdog| watchdog.bears().0 + timing.patience().0);
-        let bearable = by_watchdog.unwrap_or(u64::MAX).min(timing.grace.0);
+        let by_watchdog = cluster
+            .watchdog
+            .as_ref()
+            .map(|watchdog| watchdog.tolerated_quorum_loss().0 + timing.watchdog_grace().0);
+        let bearable = by_watchdog.unwrap_or(u64::MAX).min(timing.quorum_loss_grace.0);
         let gap = match self.departure {
             // A host that has left is still counted for a lease.
             Departure::Leave if self.survivors.len() < self.engine.needed().without_witness => {
-                timing.vote_renewal().0
+                timing.vote_renewal_time().0
             }
             Departure::Crash | Departure::Drill | Departure::Outage if quorum.votes == Votes::WithWitness => {
-                (timing.suspect.0 + timing.witness_delay(!cluster.sites.is_empty()).0)
+                (timing.suspect_after.0 + timing.witness_vote_delay(!cluster.sites.is_empty()).0)
                     .saturating_sub(timing.lease.0)
             }
             Departure::Drain | Departure::Leave | Departure::Crash | Departure::Drill | Departure::Outage => {

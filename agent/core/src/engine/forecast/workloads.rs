@@ -40,7 +40,7 @@ impl<'a> Forecast<'a> {
         let mut ordered = Vec::new();
         while !waiting.is_empty() {
             let is_ready = |workload: &&Workload| {
-                let mut earlier = workload.start_after.iter().chain(&workload.reads_from);
+                let mut earlier = workload.start_after.iter().chain(&workload.reads_from_database);
                 !earlier.any(|id| waiting.iter().any(|other| other.id == *id))
             };
             let (ready, later): (Vec<&Workload>, Vec<&Workload>) =
@@ -69,7 +69,7 @@ impl<'a> Forecast<'a> {
                             None if let Some(doubt) = self.doubt(workload, on) => {
                                 Fate::InDoubt(doubt.clone())
                             }
-                            None if loses_writes => Fate::StartsWithLoss(workload.max_loss.0),
+                            None if loses_writes => Fate::StartsWithLoss(workload.max_data_loss.0),
                             None => Fate::Starts,
                         };
                         (Some(on), fate)
@@ -137,7 +137,8 @@ impl<'a> Forecast<'a> {
         }
         let rank = |candidate: &Candidate| {
             let on = candidate.on;
-            let reads_primary = workload.reads_from.is_some_and(|source| self.would_run(source, on, placed));
+            let reads_primary =
+                workload.reads_from_database.is_some_and(|source| self.would_run(source, on, placed));
             let is_apart = self.parts_from_companions(workload, on, placed, delay);
             let preference = self.engine.preference(workload, on, reads_primary || is_apart, |other| {
                 self.would_run(other, on, placed)
@@ -181,7 +182,7 @@ impl<'a> Forecast<'a> {
             // The copy is judged below, as it will be after the loss.
             StartRefusal::Drained | StartRefusal::LacksWrites => true,
             StartRefusal::LacksDataToRead => {
-                workload.reads_from.is_some_and(|source| self.would_run(source, on, placed))
+                workload.reads_from_database.is_some_and(|source| self.would_run(source, on, placed))
             }
             StartRefusal::Other => self.reports.is_none() && (is_drained || self.catches_up(workload, host)),
             StartRefusal::Leaving
@@ -233,7 +234,7 @@ impl<'a> Forecast<'a> {
 
     /// Whether the whole home site of a workload is drained afterwards, as by `palisade site away`.
     pub(super) fn drains_home_of(&self, workload: &Workload) -> bool {
-        let home = self.engine.cluster.home_of(workload).filter(|_| self.departure == Departure::Drain);
+        let home = self.engine.cluster.home_site(workload).filter(|_| self.departure == Departure::Drain);
         home.is_some_and(|home| self.engine.is_away_with(home, self.hosts))
     }
 

@@ -9,9 +9,9 @@ use palisade_proto::wire::PROBES_AND_ADMIN_VERSION;
 use palisade_proto::{Duration, Incarnation, Time, WorkloadId, mutant};
 
 use super::ProbeState;
-use crate::config::{Cluster, Policy, Probe, ProbeId, ProbeKind};
+use crate::config::{Cluster, FailurePolicy, Probe, ProbeId, ProbeKind};
 use crate::engine::Engine;
-use crate::health::{UnhealthyProbe, Verdict};
+use crate::health::{ProbeVerdict, UnhealthyProbe};
 use crate::record::{self, AlarmCode};
 
 /// For so long after it was not served in time a host takes itself for worse than others: what it missed was its own doing.
@@ -42,7 +42,7 @@ impl Engine {
             if let (Some(before), Some(probe)) =
                 (self.health.unhealthy_probes.remove(&id), self.cluster.probe(id).cloned())
             {
-                self.turned(&probe, before.unhealthy.verdict, Verdict::Healthy, String::new());
+                self.turned(&probe, before.unhealthy.verdict, ProbeVerdict::Healthy, String::new());
                 self.alarms.clear(&mut self.actions, (probe.id, AlarmCode::CommonCause));
             }
         }
@@ -57,15 +57,16 @@ impl Engine {
                 .unhealthy_probes
                 .get(&unhealthy.probe)
                 .map(|before| (before.unhealthy.verdict, before.due));
-            let verdict = before.map_or(Verdict::Healthy, |(verdict, _)| verdict);
+            let verdict = before.map_or(ProbeVerdict::Healthy, |(verdict, _)| verdict);
             let due = before.filter(|(verdict, _)| *verdict == unhealthy.verdict).map(|(_, due)| due);
-            let due = due
-                .unwrap_or_else(|| self.now.after(self.hold(&probe, first || verdict == Verdict::Unknown)));
+            let due = due.unwrap_or_else(|| {
+                self.now.after(self.hold(&probe, first || verdict == ProbeVerdict::Unknown))
+            });
             self.health
                 .unhealthy_probes
                 .insert(unhealthy.probe, ProbeState { unhealthy: unhealthy.clone(), due });
             if unhealthy.looked {
-                let told = if told { verdict } else { Verdict::Healthy };
+                let told = if told { verdict } else { ProbeVerdict::Healthy };
                 self.turned(&probe, told, unhealthy.verdict, unhealthy.why);
             }
         }
@@ -84,22 +85,22 @@ impl Engine {
         self.health.unhealthy_probes.retain(|id, _| new.probe(*id).is_some());
     }
 
-    fn turned(&mut self, probe: &Probe, from: Verdict, to: Verdict, why: String) {
+    fn turned(&mut self, probe: &Probe, from: ProbeVerdict, to: ProbeVerdict, why: String) {
         let alarm = (probe.id, AlarmCode::ProbeFailed);
         // That nothing was known yet, and then is as it should be, is nothing to tell.
-        if matches!((from, to), (Verdict::Unknown, Verdict::Healthy)) {
+        if matches!((from, to), (ProbeVerdict::Unknown, ProbeVerdict::Healthy)) {
             return self.alarms.clear(&mut self.actions, alarm);
         }
         let (name, host) = (&probe.name, self.name(self.me.host));
-        let told = matches!(&probe.kind, ProbeKind::ClusterProbe(asked) if asked.has_alarm_of_engine());
+        let told = matches!(&probe.kind, ProbeKind::ClusterProbe(asked) if asked.has_engine_alarm());
         let what = match to {
-            Verdict::Failed if told => None,
-            Verdict::Failed => Some(format!("probe {name} has failed on {host}: {why}")),
+            ProbeVerdict::Failed if told => None,
+            ProbeVerdict::Failed => Some(format!("probe {name} has failed on {host}: {why}")),
             // It would lead to something, and cannot.
-            Verdict::Unknown if probe.on_failure > Policy::Report => {
+            ProbeVerdict::Unknown if probe.on_failure > FailurePolicy::Report => {
                 Some(format!("probe {name} has no result on {host}: {why}"))
             }
-            Verdict::Healthy | Verdict::Degraded | Verdict::Unknown => None,
+            ProbeVerdict::Healthy | ProbeVerdict::Degraded | ProbeVerdict::Unknown => None,
         };
         // A verdict that stands may have another reason by now: its alarm tells that one.
         if from == to {
@@ -119,9 +120,9 @@ impl Engine {
             return HealthClass::Failed;
         }
         let stalled = self.health.stalled.is_some_and(|at| self.now < at.after(BLAME));
-        let failed_probes = self
-            .unhealthy_probes()
-            .any(|(probe, unhealthy)| unhealthy.verdict != Verdict::Healthy && probe.judges_the_host());
+        let failed_probes = self.unhealthy_probes().any(|(probe, unhealthy)| {
+            unhealthy.verdict != ProbeVerdict::Healthy && probe.affects_host_health()
+        });
         if stalled || failed_probes {
             self.health.class.max(HealthClass::Degraded)
         } else {
@@ -131,13 +132,13 @@ impl Engine {
 
     /// Whether a probe fails or is degraded. A single failed look is not enough.
     fn is_ailing(&self) -> bool {
-        self.health.unhealthy_probes.values().any(|state| state.unhealthy.verdict != Verdict::Healthy)
+        self.health.unhealthy_probes.values().any(|state| state.unhealthy.verdict != ProbeVerdict::Healthy)
     }
 
     /// Every input begins here. A host whose loop did not run for long was starved itself, so missed heartbeats may be its own fault.
     /// It blames itself before its peers, but only in its rank: no lease lasts longer for it.
     pub(in crate::engine) fn notice_stall(&mut self) {
-        if self.now.since(self.wake).0 > self.timing().suspect.0 / 2 {
+        if self.now.since(self.wake).0 > self.timing().suspect_after.0 / 2 {
             self.health.stalled = Some(self.now);
         }
     }
@@ -147,11 +148,11 @@ impl Engine {
         if self.speaks_to_older(PROBES_AND_ADMIN_VERSION) {
             return Few::new();
         }
-        let mut ailing: Vec<(Reverse<Policy>, FailedProbeId)> = self
+        let mut ailing: Vec<(Reverse<FailurePolicy>, FailedProbeId)> = self
             .cluster
             .probes
             .iter()
-            .filter(|probe| probe.is_on(self.me.host) && probe.is_told())
+            .filter(|probe| probe.runs_on(self.me.host) && probe.is_announced())
             .filter(|probe| {
                 !self.health.looked
                     || self
@@ -160,7 +161,7 @@ impl Engine {
                         .get(&probe.id)
                         .is_some_and(|state| state.unhealthy.is_failing())
             })
-            .map(|probe| (Reverse(probe.on_failure), probe.told_as.0))
+            .map(|probe| (Reverse(probe.on_failure), probe.announced_id.0))
             .collect();
         ailing.sort_unstable();
         let mut told = Few::new();
@@ -202,8 +203,8 @@ impl Engine {
 
     /// The probes that look at the same thing as this one, itself among them.
     fn of_cause(&self, probe: &Probe) -> impl Iterator<Item = &Probe> {
-        let cause = probe.told_as;
-        self.cluster.probes.iter().filter(move |other| other.told_as == cause)
+        let cause = probe.announced_id;
+        self.cluster.probes.iter().filter(move |other| other.announced_id == cause)
     }
 
     /// SAFE-8: "never a host because half or more of the hosts fail the same probe", or one of the same cause. Counted are the
@@ -216,11 +217,11 @@ impl Engine {
         let (mut looking, mut failing) = (1, 1);
         for accepted in self.heard() {
             let said = &accepted.heartbeat;
-            if self.of_cause(probe).any(|other| other.is_on(said.from.host)) {
+            if self.of_cause(probe).any(|other| other.runs_on(said.from.host)) {
                 looking += 1;
                 // A host with another configuration may not run this probe. A host whose list of failures is full may have left it out.
                 let untold = said.config_digest != self.digest || said.failed_probes.is_full();
-                failing += usize::from(untold || said.failed_probes.contains(&probe.told_as.0));
+                failing += usize::from(untold || said.failed_probes.contains(&probe.announced_id.0));
             }
         }
         (failing >= 2 && failing * 2 >= looking).then_some((failing, looking))
@@ -231,19 +232,23 @@ impl Engine {
     /// A row that begins when nothing is known yet takes no time to speak of: looks come sooner then. Of a cause the probe that looks
     /// least often counts.
     fn hold(&self, probe: &Probe, quick: bool) -> Duration {
-        let slowest = self.of_cause(probe).map(|probe| probe.every).max().unwrap_or(probe.every);
-        let row = if quick { 0 } else { probe.every.0.saturating_mul(u64::from(probe.after.min(3))) };
+        let slowest = self.of_cause(probe).map(|probe| probe.interval).max().unwrap_or(probe.interval);
+        let row = if quick {
+            0
+        } else {
+            probe.interval.0.saturating_mul(u64::from(probe.failure_threshold.min(3)))
+        };
         let rest = slowest.0.saturating_mul(3).saturating_sub(row);
-        Duration(rest.saturating_add(self.timing().suspect.0))
+        Duration(rest.saturating_add(self.timing().suspect_after.0))
     }
 
     pub(super) fn tell_common_causes(&mut self) {
         let cluster = std::sync::Arc::clone(&self.cluster);
         for probe in &cluster.probes {
             let Some(state) = self.health.unhealthy_probes.get(&probe.id) else { continue };
-            let shared = self.common(probe).filter(|_| state.unhealthy.verdict == Verdict::Failed);
+            let shared = self.common(probe).filter(|_| state.unhealthy.verdict == ProbeVerdict::Failed);
             let what = shared.map(|(failing, looking)| {
-                let name = match probe.cause.as_deref() {
+                let name = match probe.common_cause.as_deref() {
                     Some(cause) => format!("{} (cause: {cause})", probe.name),
                     None => probe.name.clone(),
                 };

@@ -65,7 +65,7 @@ impl Engine {
                 && !bound
                 && x.config_digest == self.digest
                 && x.lease == self.timing().lease
-                && x.drift == self.timing().drift
+                && x.drift == self.timing().clock_drift
                 && x.health != HealthClass::Failed
                 && self.electorate.of_host(x.from.host).next().is_none()
                 && !self.electorate.is_dead(x.from)

@@ -246,7 +246,7 @@ impl Engine {
             self.start_gap_after_restart_hold(announced);
             return false;
         }
-        let end = announced.after(self.timing().heartbeat);
+        let end = announced.after(self.timing().heartbeat_interval);
         self.wake_at(end);
         self.now < end
     }

@@ -56,10 +56,10 @@ impl Engine {
         let timing = self.timing();
         let lost = self.quorum.lost_since().filter(|_| timing.fence_delay.0 > 0 && !self.is_disarmed())?;
         let refused = self.witness.refused_since().filter(|refused| *refused >= lost)?;
-        let follows_gap = refused >= lost.after(timing.suspect.times(ASKED_WITHIN));
+        let follows_gap = refused >= lost.after(timing.suspect_after.times(ASKED_WITHIN));
         Some(match () {
             () if mutant::is_active(Mutant::SiteYieldsAtOnce) => refused,
-            () if follows_gap => refused.after(timing.outage_delay()),
+            () if follows_gap => refused.after(timing.fence_delay_after_outage()),
             () => refused.after(timing.fence_delay),
         })
     }

@@ -64,7 +64,8 @@ impl Engine {
         let Some(site) = self.cluster.site_named(name) else {
             return refuse(format!("the configuration has no site {name}"));
         };
-        let takes = |who: &Incarnation| site.has(who.host) != away && !(away && self.is_drained(who.host));
+        let takes =
+            |who: &Incarnation| site.contains(who.host) != away && !(away && self.is_drained(who.host));
         if !self.quorum.view().iter().any(takes) {
             return refuse(match away {
                 true => "no host of the other site can take workloads: see `palisade site status`".to_owned(),
@@ -72,7 +73,7 @@ impl Engine {
             });
         }
         let in_part = away && mutant::is_active(Mutant::SiteAwayInPart);
-        let hosts = if in_part { site.hosts & site.hosts.wrapping_neg() } else { site.hosts };
+        let hosts = if in_part { site.host_mask & site.host_mask.wrapping_neg() } else { site.host_mask };
         let before = self.admin.admin_state.drained;
         self.admin.admin_state.drained = if away { before | hosts } else { before & !hosts };
         if self.admin.admin_state.drained != before {

@@ -2,7 +2,7 @@
 
 use palisade_proto::{HostId, Time};
 
-use crate::action::Request;
+use crate::action::OrderRequest;
 use crate::config::{FencingMode, Workload};
 use crate::engine::Engine;
 use crate::record::AlarmCode;
@@ -12,30 +12,32 @@ impl Engine {
     /// The protection that the cluster loses by this order, a sentence each. `reports` is as for [`Self::predict`]. Without it, only the
     /// losses that the heartbeats show are named.
     #[must_use]
-    pub fn losses(&self, request: &Request, reports: Option<&[Status]>, now: Time) -> Vec<String> {
+    pub fn losses(&self, request: &OrderRequest, reports: Option<&[Status]>, now: Time) -> Vec<String> {
         if !self.is_quorate(now) {
             // The order is refused.
             return Vec::new();
         }
         let without = |hosts: &[HostId], departure| self.lost_with(hosts, departure, reports, now);
         match request {
-            Request::Drain { host, drain: true, .. } if !self.is_drained(*host) => {
+            OrderRequest::SetDrain { host, drain: true, .. } if !self.is_drained(*host) => {
                 without(&[*host], Departure::Drain)
             }
-            Request::Site { site, away: true, .. } => {
+            OrderRequest::SetSiteDrain { site, drain: true, .. } => {
                 let hosts =
                     self.cluster.site_named(site).into_iter().flat_map(|site| self.cluster.hosts_at(site));
                 without(&hosts.map(|host| host.id).collect::<Vec<_>>(), Departure::Drain)
             }
-            Request::Maintain { host, length: Some(_), .. } if !self.is_in_maintenance(*host) => {
+            OrderRequest::SetMaintenance { host, duration: Some(_), .. }
+                if !self.is_in_maintenance(*host) =>
+            {
                 without(&[*host], Departure::Leave)
             }
-            Request::Fence { host, .. } => {
+            OrderRequest::Fence { host, .. } => {
                 // Until its proof the host is missing as after a crash, and then as if it had left.
                 let until_proof = self.predict_from(&[*host], Departure::Crash, reports, now).quorum_gap();
                 until_proof.into_iter().chain(without(&[*host], Departure::Leave)).collect()
             }
-            Request::Arm { disarmed, .. } => {
+            OrderRequest::SetDisarm { disarm_for: disarmed, .. } => {
                 let armed = self.cluster.fencing.mode == FencingMode::Enforce;
                 let longer = self.disarmed_for(now).is_none_or(|left| left < *disarmed);
                 let lost = (armed && longer && disarmed.0 > 0).then(|| {
@@ -45,7 +47,7 @@ impl Engine {
                 });
                 lost.into_iter().collect()
             }
-            Request::Desire { workload, run: false, .. } => {
+            OrderRequest::SetDesiredState { workload, should_run: false, .. } => {
                 let needs = |other: &&Workload| {
                     other.start_after.contains(workload)
                         && !self.workloads.desired().stopped.contains(other.id)
@@ -60,7 +62,7 @@ impl Engine {
                 });
                 told.collect()
             }
-            Request::Desire { workload, run: true, .. } => {
+            OrderRequest::SetDesiredState { workload, should_run: true, .. } => {
                 let (name, own) = (self.named_workload(*workload).name, self.status(now));
                 let alarms = reports.into_iter().flatten().chain([&own]).flat_map(Status::active_alarms);
                 let is_outside = alarms
@@ -71,26 +73,26 @@ impl Engine {
                 });
                 told.into_iter().collect()
             }
-            Request::RebuildCopy { workload, .. } => {
+            OrderRequest::RebuildReplica { workload, .. } => {
                 let lost =
                     self.cluster.workload(*workload).and_then(|workload| self.lost_with_copy(workload));
                 lost.into_iter().collect()
             }
             // What is lost can only be told with the facts of the program that keeps the copy.
-            Request::AcceptLoss { .. }
-            | Request::Drain { .. }
-            | Request::Maintain { .. }
-            | Request::Move { .. }
-            | Request::MoveOrRestart { .. }
-            | Request::Confirm { .. }
-            | Request::Exempt { .. }
-            | Request::PowerDown { .. }
-            | Request::Kill { .. }
-            | Request::Unmanage { .. }
-            | Request::CopyTask { .. }
-            | Request::NewGeneration { .. }
-            | Request::Site { away: false, .. }
-            | Request::Unfence { .. } => Vec::new(),
+            OrderRequest::AcceptLoss { .. }
+            | OrderRequest::SetDrain { .. }
+            | OrderRequest::SetMaintenance { .. }
+            | OrderRequest::Move { .. }
+            | OrderRequest::MoveOrRestart { .. }
+            | OrderRequest::ConfirmDead { .. }
+            | OrderRequest::ExemptFromFenceBudget { .. }
+            | OrderRequest::PowerDown { .. }
+            | OrderRequest::Kill { .. }
+            | OrderRequest::SetUnmanaged { .. }
+            | OrderRequest::RunReplicaTask { .. }
+            | OrderRequest::NewGeneration { .. }
+            | OrderRequest::SetSiteDrain { drain: false, .. }
+            | OrderRequest::Unfence { .. } => Vec::new(),
         }
     }
 

@@ -7,7 +7,7 @@ use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Duration, Time, WorkloadId};
 
 use crate::action::RequestRefused;
-use crate::config::{KILL, Workload};
+use crate::config::{KILL_TIMEOUT, Workload};
 use crate::engine::Engine;
 use crate::engine::workloads::LocalWorkload;
 use crate::persisted::PowerDown;
@@ -78,7 +78,8 @@ impl Engine {
             }
         }
         let others_stop = self.cluster.workloads.iter().any(|workload| self.stops_elsewhere(workload.id));
-        let is_ready = (self.nothing_runs_here() && (is_late || !others_stop)) || now >= deadline.after(KILL);
+        let is_ready =
+            (self.nothing_runs_here() && (is_late || !others_stop)) || now >= deadline.after(KILL_TIMEOUT);
         if let Some(order) = &mut self.admin.power_down {
             order.ready_since = is_ready.then(|| order.ready_since.unwrap_or(now));
         }

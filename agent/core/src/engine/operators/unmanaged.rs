@@ -49,7 +49,7 @@ impl Engine {
     fn why_managed(&self, workload: &Workload) -> Option<String> {
         let (id, name) = (workload.id, &workload.name);
         // Such a server acknowledges writes only as its keeper has started it (SAFE-13).
-        let has_kept_server = workload.copies_data()
+        let has_kept_server = workload.is_replicated()
             && !workload.parts.iter().any(|part| matches!(part.kind, PartKind::Drbd(_)));
         match () {
             () if self.is_unmanaged(id) => None,

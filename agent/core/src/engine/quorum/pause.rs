@@ -29,7 +29,7 @@ impl Engine {
 
     /// When a host that `lost` its quorum at that time stops feeding its watchdog. The rest of `grace` follows.
     pub(super) fn patience_ends(&self, lost: Time) -> Time {
-        let configured = lost.after(self.timing().patience());
+        let configured = lost.after(self.timing().watchdog_grace());
         if self.watchdog.armed {
             self.watchdog.feeds_until.unwrap_or(lost).min(configured)
         } else {
@@ -39,7 +39,7 @@ impl Engine {
 
     /// The heartbeats tell the bound that the configuration and the operators want. This makes it true.
     pub(super) fn change_watchdog(&mut self) {
-        let patience = self.timing().patience();
+        let patience = self.timing().watchdog_grace();
         let change = if self.is_disarmed() { Change::Pause } else { Change::Patience(patience) };
         let watchdog = &mut self.watchdog;
         watchdog.patience = watchdog.patience.min(patience);

@@ -15,7 +15,7 @@ impl Engine {
     /// Whether `group` asks before `others`.
     pub(in crate::engine) fn ranks_above(&self, group: &[Incarnation], others: &[Incarnation]) -> bool {
         let (ours, theirs) = (self.only_runs_in(group, others), self.only_runs_in(others, group));
-        let has_only_copy = ours.iter().chain(&theirs).any(|workload| workload.copies_data());
+        let has_only_copy = ours.iter().chain(&theirs).any(|workload| workload.is_replicated());
         if has_only_copy && ours.len() != theirs.len() && !mutant::is_active(Mutant::SiteDataIgnored) {
             return ours.len() > theirs.len();
         }
@@ -28,7 +28,7 @@ impl Engine {
             group.iter().any(|who| {
                 workload.hosts.contains(&who.host)
                     && self.kept_home(workload, who.host).is_none()
-                    && (!workload.copies_data() || self.reports_complete_copy(*who, workload.id))
+                    && (!workload.is_replicated() || self.reports_complete_copy(*who, workload.id))
             })
         };
         let wanted =

@@ -65,6 +65,6 @@ impl Engine {
     fn unsaid_bound(&self) -> Option<palisade_proto::Duration> {
         let ours =
             self.cluster.watchdog.as_ref().filter(|_| mutant::is_active(Mutant::WatchdogNeverArmed))?;
-        Some(ours.bound(self.timing().drift))
+        Some(ours.reset_bound(self.timing().clock_drift))
     }
 }

@@ -54,8 +54,8 @@ impl Engine {
     /// How many votes are a quorum now.
     pub(in crate::engine) fn needed(&self) -> QuorumThreshold {
         let voters = || self.electorate.counted().iter().map(|who| who.host);
-        let former = self.quorum.site_change.former.iter().map(|layout| layout.needed(voters()));
-        former.fold(self.cluster.needed(voters()), QuorumThreshold::combine)
+        let former = self.quorum.site_change.former.iter().map(|layout| layout.votes_needed(voters()));
+        former.fold(self.cluster.votes_needed(voters()), QuorumThreshold::combine)
     }
 
     /// The last condition of a reload: it changes the engine if it succeeds.

@@ -76,7 +76,7 @@ impl Engine {
             return;
         }
         let Some(grace_start) = self.grace_start(lost) else { return };
-        let end = self.patience_ends(grace_start).after(self.timing().short_grace());
+        let end = self.patience_ends(grace_start).after(self.timing().grace_after_last_feed());
         if self.now < end {
             return self.wake_at(end);
         }
@@ -114,7 +114,7 @@ impl Engine {
             Some(end) if self.now < end => None,
             Some(_) if mutant::is_active(Mutant::DisarmEndKills) => Some(lost),
             // The watchdog is armed again only with a quorum. Until then, no other host can count on it.
-            Some(_) if self.cluster.stops_only_for_watchdog => None,
+            Some(_) if self.cluster.stop_implied_by_watchdog => None,
             Some(end) => Some(end),
         }
     }
@@ -122,8 +122,10 @@ impl Engine {
     /// Whether another host is the coordinator, or this host has lost its quorum for good: then this host ends the alarms that only a
     /// coordinator can judge. A change of the view costs the quorum for an instant, which ends no alarm.
     pub(in crate::engine) fn leaves_alarms_to_another(&self) -> bool {
-        let lost =
-            self.quorum.lost_since.is_some_and(|since| self.now >= since.after(self.timing().short_grace()));
+        let lost = self
+            .quorum
+            .lost_since
+            .is_some_and(|since| self.now >= since.after(self.timing().grace_after_last_feed()));
         !self.is_coordinator(self.now) && (lost || self.is_quorate(self.now))
     }
 }

@@ -71,7 +71,7 @@ impl Engine {
 
     /// This host and everybody who may stand in a view with it.
     pub(super) fn candidates(&mut self) -> Vec<Candidate> {
-        let (me, suspect) = (self.me, self.timing().suspect);
+        let (me, suspect) = (self.me, self.timing().suspect_after);
         let mut next_silence = None::<Time>;
         let mut members: Vec<&Heartbeat> = Vec::with_capacity(self.peers.all().len());
         for accepted in self.heard() {

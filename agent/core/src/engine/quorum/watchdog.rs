@@ -24,7 +24,7 @@ impl Engine {
             self.cluster.watchdog.as_ref().filter(|_| self.cluster.on_quorum_loss == OnQuorumLoss::Stop);
         let interval = match configured.map(|watchdog| watchdog.feed_interval(short, timing)) {
             // Often enough for any settings that the device may have.
-            _ if self.watchdog.is_outdated => timing.heartbeat.min(SHORTEST_FEED_INTERVAL),
+            _ if self.watchdog.is_outdated => timing.heartbeat_interval.min(SHORTEST_FEED_INTERVAL),
             None => return,
             Some(interval) => {
                 self.change_watchdog();
@@ -70,7 +70,9 @@ impl Engine {
             }
             return;
         }
-        let at = self.patience_ends(lost).after(Duration(watchdog.bears().0.saturating_sub(LEAVING_TAKES.0)));
+        let at = self
+            .patience_ends(lost)
+            .after(Duration(watchdog.tolerated_quorum_loss().0.saturating_sub(LEAVING_TAKES.0)));
         if self.now < at {
             return self.wake_at(at);
         }
@@ -150,10 +152,10 @@ impl Engine {
                 let assumed =
                     watchdog.short_timeout().filter(|_| mutant::is_active(Mutant::WatchdogBoundUnshortened));
                 let unfed = match self.watchdog.short.or(assumed) {
-                    Some(short) => watchdog.short_bound(short, self.timing()),
-                    None => watchdog.bound(self.timing().drift),
+                    Some(short) => watchdog.short_reset_bound(short, self.timing()),
+                    None => watchdog.reset_bound(self.timing().clock_drift),
                 };
-                let fed = self.timing().drift.add_margin(self.timing().patience());
+                let fed = self.timing().clock_drift.add_margin(self.timing().watchdog_grace());
                 Duration(unfed.0.saturating_add(if mutant::is_active(Mutant::WatchdogBoundWithoutPatience) {
                     0
                 } else {

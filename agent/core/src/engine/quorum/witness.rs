@@ -35,7 +35,7 @@ impl Engine {
         self.witness.rejects =
             matches!(answer.verdict, WitnessVerdict::TimingMismatch | WitnessVerdict::CapacityExceeded);
         let awaited = self.witness.awaited.take();
-        if awaited.is_some_and(|since| self.now >= since.after(self.timing().suspect)) {
+        if awaited.is_some_and(|since| self.now >= since.after(self.timing().suspect_after)) {
             self.note_witness_again();
         }
         let refused = self
@@ -97,7 +97,7 @@ impl Engine {
         } else {
             return;
         }
-        self.witness.next_ask = self.now.after(self.timing().heartbeat);
+        self.witness.next_ask = self.now.after(self.timing().heartbeat_interval);
         self.wake_at(self.witness.next_ask);
     }
 
@@ -108,7 +108,7 @@ impl Engine {
         }
         self.witness.pending.insert(seq, self.now);
         self.witness.awaited.get_or_insert(self.now);
-        let (lease, drift) = (self.timing().lease, self.timing().drift);
+        let (lease, drift) = (self.timing().lease, self.timing().clock_drift);
         self.actions.push_back(Action::Ask(Box::new(WitnessRequest {
             from: self.me,
             seq,
@@ -144,7 +144,8 @@ impl Engine {
         if self.ranks_above(&self.quorum.view.iter().copied().collect::<Vec<_>>(), &others) {
             return true;
         }
-        let from = self.quorum.view_since.after(self.timing().hesitation(!self.cluster.sites.is_empty()));
+        let from =
+            self.quorum.view_since.after(self.timing().witness_request_delay(!self.cluster.sites.is_empty()));
         if self.now < from {
             self.wake_at(from);
             return false;
@@ -155,7 +156,8 @@ impl Engine {
     /// PROTOCOL, "Sites", rule 2: the hosts of a lost site fall silent one by one. So a view with hosts of the other site may be about to
     /// change again, until each of them has been heard in this view.
     fn may_be_losing_a_site(&self) -> bool {
-        let mut far = self.quorum.view.iter().filter(|who| self.cluster.are_apart(self.me.host, who.host));
+        let mut far =
+            self.quorum.view.iter().filter(|who| self.cluster.are_at_different_sites(self.me.host, who.host));
         far.any(|who| self.accepted(who.host).is_none_or(|last| last.at < self.quorum.view_since))
             && !mutant::is_active(Mutant::SiteSpanAsksAtOnce)
     }

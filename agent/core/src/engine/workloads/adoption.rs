@@ -69,7 +69,7 @@ impl Engine {
             return false;
         }
         // SAFE-13: a replica needs a takeover, which only a member with a quorum can carry out.
-        let copies_data = self.cluster.workload(id).is_some_and(|workload| workload.copies_data());
+        let copies_data = self.cluster.workload(id).is_some_and(|workload| workload.is_replicated());
         if copies_data && (!self.is_quorate(self.now) || self.lacks_writes(id)) {
             return false;
         }
@@ -116,7 +116,7 @@ impl Engine {
             })
             .map(|last| last.at)
             .max();
-        self.now < last_heard.unwrap_or(self.started).after(self.timing().short_grace())
+        self.now < last_heard.unwrap_or(self.started).after(self.timing().grace_after_last_feed())
     }
 
     /// Looks for the workloads that were just handed back, and kills those that a joining host may no longer keep.
@@ -191,7 +191,7 @@ impl Engine {
         if mutant::is_active(Mutant::JoiningHostIgnored) {
             return false;
         }
-        let silence_limit = self.timing().short_grace().times(2);
+        let silence_limit = self.timing().grace_after_last_feed().times(2);
         self.peers.all().filter_map(|peer| peer.accepted.as_ref()).any(|last| {
             let said = &last.heartbeat;
             said.presence == MemberPresence::Joining

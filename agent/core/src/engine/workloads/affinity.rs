@@ -15,7 +15,7 @@ impl Engine {
     ) -> impl Iterator<Item = &'a Workload> {
         let all = if workload.affinity.is_some() { self.cluster.workloads.as_slice() } else { &[] };
         all.iter().filter(|other| {
-            workload.is_kept_with(other) && !self.workloads.desired.stopped.contains(other.id)
+            workload.has_affinity_with(other) && !self.workloads.desired.stopped.contains(other.id)
         })
     }
 

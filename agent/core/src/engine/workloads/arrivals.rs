@@ -26,7 +26,7 @@ impl Engine {
         self.cluster.workload(id).is_some_and(|workload| {
             let is_guest =
                 matches!(workload.parts.as_slice(), [part] if matches!(&part.kind, PartKind::Libvirt(_)));
-            (is_guest || workload.migrates()) && workload.hosts.contains(&self.me.host)
+            (is_guest || workload.can_migrate()) && workload.hosts.contains(&self.me.host)
         })
     }
 
@@ -143,7 +143,9 @@ impl Engine {
             && !(comes && *seen == RunState::Paused)
             && runner.is_none()
             && self.cluster.workload(id).is_some_and(|workload| {
-                workload.guests().any(|guest| guest.stays_off || (guest.xml.is_none() && !has_arrived))
+                workload
+                    .guests()
+                    .any(|guest| guest.stays_off_after_shutdown || (guest.xml.is_none() && !has_arrived))
             });
         // SAFE-9: the boot may have started this guest beside the one on another host.
         let may_be_autostarted = self.may_start_by_itself(id) && !has_arrived && *seen == RunState::Running;

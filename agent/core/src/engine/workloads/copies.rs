@@ -119,7 +119,7 @@ pub(crate) struct LocalCopy {
 
 /// The copies as the previous process of this life knew them. A host goes on answering for a copy that the configuration no longer names.
 pub(super) fn restore(cluster: &Cluster, saved: &Saved, me: HostId) -> BTreeMap<WorkloadId, LocalCopy> {
-    let copied = cluster.workloads.iter().filter(|one| one.copies_data() && one.hosts.contains(&me));
+    let copied = cluster.workloads.iter().filter(|one| one.is_replicated() && one.hosts.contains(&me));
     let mut copies: BTreeMap<WorkloadId, LocalCopy> =
         copied.map(|one| (one.id, LocalCopy::default())).collect();
     for (id, known) in saved.sync_sets.iter().filter(|_| !mutant::is_active(Mutant::CopyRestartForgets)) {
@@ -373,7 +373,7 @@ impl Engine {
 
     /// Whether a takeover of the workload's data needs an answer from this member.
     pub(super) fn may_have_copy(&self, member: Incarnation, id: WorkloadId) -> bool {
-        self.cluster.workload(id).is_some_and(|workload| workload.copies_data())
+        self.cluster.workload(id).is_some_and(|workload| workload.is_replicated())
             && self.other_copies(id).any(|(who, _)| who == member)
     }
 

@@ -40,7 +40,7 @@ impl Engine {
                 said.map(|said| said.guest_memory_units)
             };
             let told = units.filter(|units| *units > 0).map(|units| u64::from(units) * MEMORY_UNIT);
-            self.cluster.host(who.host)?.memory.or(told)
+            self.cluster.host(who.host)?.workload_memory_bytes.or(told)
         };
         let most = known(&on).map_or(u64::MAX, |own| own.saturating_add(own / EQUAL_WITHIN));
         self.quorum.view().iter().filter_map(known).filter(|other| *other <= most).max().unwrap_or(0)
@@ -49,8 +49,8 @@ impl Engine {
     /// The bytes that a member has left beside the workloads that `runs` accepts. Below zero, it is overcommitted.
     pub(super) fn free_memory(&self, on: Incarnation, runs: impl Fn(WorkloadId) -> bool) -> i128 {
         let needs = |one: &Workload| {
-            let usual = (one.has_guest() || one.spreads).then_some(USUAL_MEMORY);
-            one.memory.or_else(|| self.memory_of_guest(one)).or(usual)
+            let usual = (one.has_guest() || one.prefers_free_memory).then_some(USUAL_MEMORY);
+            one.memory_bytes.or_else(|| self.memory_of_guest(one)).or(usual)
         };
         let taken = self.cluster.workloads.iter().filter(|one| runs(one.id)).filter_map(needs);
         i128::from(self.memory_of_host(on)) - taken.map(i128::from).sum::<i128>()
@@ -64,13 +64,13 @@ impl Engine {
         runs: impl Fn(WorkloadId) -> bool,
     ) -> bool {
         let others = self.cluster.workloads.iter().filter(|other| other.id != workload.id && runs(other.id));
-        self.left_on(host, others).zip(workload.memory).is_none_or(|(left, taken)| taken <= left)
+        self.left_on(host, others).zip(workload.memory_bytes).is_none_or(|(left, taken)| taken <= left)
     }
 
     /// `None`: its memory is not counted.
     fn left_on<'a>(&self, host: HostId, runs: impl Iterator<Item = &'a Workload>) -> Option<u64> {
-        let all = self.cluster.host(host)?.memory?;
-        Some(all.saturating_sub(runs.filter_map(|workload| workload.memory).sum()))
+        let all = self.cluster.host(host)?.workload_memory_bytes?;
+        Some(all.saturating_sub(runs.filter_map(|workload| workload.memory_bytes).sum()))
     }
 
     pub(in crate::engine) fn is_busy(&self, on: Incarnation, id: WorkloadId) -> bool {
@@ -105,7 +105,8 @@ impl Engine {
                         && other.anti_affinity.as_deref() == workload.anti_affinity.as_deref()
                 };
                 let left = self.left_on(who.host, runs.iter().copied());
-                !runs.iter().any(apart) && left.zip(workload.memory).is_none_or(|(left, taken)| taken <= left)
+                !runs.iter().any(apart)
+                    && left.zip(workload.memory_bytes).is_none_or(|(left, taken)| taken <= left)
             };
             let home = workload
                 .hosts

@@ -91,7 +91,10 @@ impl Engine {
             GuestReport::Read(reading) => self.take_reading(id, reading),
             GuestReport::Condition(Condition::ShutDown) => {
                 let ran = self.workloads.here.get(&id) == Some(&LocalWorkload::Running);
-                if ran && !self.is_unmanaged(id) && workload.guests().any(|guest| guest.stays_off) {
+                if ran
+                    && !self.is_unmanaged(id)
+                    && workload.guests().any(|guest| guest.stays_off_after_shutdown)
+                {
                     let by = format!(
                         "the agent, because {} has shut down and has `on_shutdown = \"stay_off\"`",
                         workload.name
@@ -193,7 +196,7 @@ impl Engine {
     /// The memory that counts for the guests of a workload.
     pub(in crate::engine) fn memory_of_guest(&self, workload: &Workload) -> Option<u64> {
         let read = || self.guest(workload.id).map(|guest| guest.reading.memory).filter(|bytes| *bytes > 0);
-        workload.memory.filter(|_| workload.has_guest()).or_else(read)
+        workload.memory_bytes.filter(|_| workload.has_guest()).or_else(read)
     }
 
     /// The measured memory for the guests of this host.
@@ -210,8 +213,9 @@ impl Engine {
         others: impl Iterator<Item = &'a Workload>,
         needs: impl Fn(&Workload) -> Option<u64>,
     ) -> Option<u64> {
-        let configured = self.cluster.host(host).and_then(|host| host.memory);
-        let taken = others.filter_map(|other| needs(other).or(other.memory.filter(|_| configured.is_some())));
+        let configured = self.cluster.host(host).and_then(|host| host.workload_memory_bytes);
+        let taken =
+            others.filter_map(|other| needs(other).or(other.memory_bytes.filter(|_| configured.is_some())));
         Some(taken.fold(configured.or(measured)?, u64::saturating_sub))
     }
 
@@ -285,7 +289,7 @@ impl Engine {
             .pause
             .as_ref()
             .filter(|_| self.workloads.here.get(&id) == Some(&LocalWorkload::Running))?;
-        let domain = self.cluster.workload(id)?.guests().next()?.in_shell();
+        let domain = self.cluster.workload(id)?.guests().next()?.shell_quoted_domain();
         Some(match &pause.cause {
             Condition::StorageFailed(error) => {
                 format!(

@@ -88,7 +88,7 @@ impl Engine {
 
     /// Refuses to stop workloads that a lost host would keep from starting again.
     fn check_start_elsewhere(&self, workloads: &[&Workload]) -> Result<(), RequestRefused> {
-        for workload in workloads.iter().filter(|workload| !workload.migrates()) {
+        for workload in workloads.iter().filter(|workload| !workload.can_migrate()) {
             if let Some(lost) = self.lost_hosts_that_could_run(workload.id).first() {
                 let (name, lost) = (&workload.name, self.name(*lost));
                 let why = format!(
@@ -102,7 +102,7 @@ impl Engine {
 
     /// A guest that migrates does not start, so it waits for no other workload.
     fn may_move(&self, workload: &Workload, on: Incarnation) -> bool {
-        if workload.migrates() { self.may_take(workload, on) } else { self.may_place(workload, on) }
+        if workload.can_migrate() { self.may_take(workload, on) } else { self.may_place(workload, on) }
     }
 
     /// The other host that runs it.

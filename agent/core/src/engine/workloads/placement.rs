@@ -346,7 +346,7 @@ impl Engine {
         // A guest that was migrated by hand to a host outside its `hosts` goes back to its first one.
         let has_strayed =
             |who: &Incarnation| !workload.hosts.contains(&who.host) && self.is_busy(*who, workload.id);
-        let spreads = workload.spreads && !self.quorum.view().iter().any(has_strayed);
+        let spreads = workload.prefers_free_memory && !self.quorum.view().iter().any(has_strayed);
         (
             is_avoided,
             !self.has_room_beside(workload, on.host, others),

@@ -172,7 +172,7 @@ impl Engine {
         {
             return;
         }
-        let first_look = self.now < self.started.after(self.timing().suspect);
+        let first_look = self.now < self.started.after(self.timing().suspect_after);
         let mine = self.cluster.workload(id).is_some_and(|workload| workload.hosts.contains(&self.me.host));
         let unknown = match &seen {
             // SAFE-1: no host starts it while one host cannot tell its state, so that host reports why, even if the workload may not run there.

@@ -52,9 +52,9 @@ impl Listeners {
             let taken = |at: SocketAddr| {
                 at.port() == link.port() && (at.ip() == link.ip() || at.ip().is_unspecified())
             };
-            cluster.monitoring.is_some_and(taken)
+            cluster.metrics_address.is_some_and(taken)
         };
-        let links = cluster.host(*me).map_or(&[][..], |host| &host.links);
+        let links = cluster.host(*me).map_or(&[][..], |host| &host.link_addresses);
         let wanted: Vec<SocketAddr> = links.iter().filter(|link| !monitoring(link)).copied().collect();
         self.open.retain(|(link, task)| {
             let stays = wanted.contains(link);

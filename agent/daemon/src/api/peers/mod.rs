@@ -165,7 +165,7 @@ impl Peers {
 async fn greet(own: &Host, peer: &Host, keyring: &Keyring) -> Result<Greeted<TcpStream>, String> {
     let limit = if own.site == peer.site { LINK_TIMEOUT } else { FAR_LINK_TIMEOUT };
     let mut failed = Vec::new();
-    for (from, to) in own.links.iter().zip(&peer.links) {
+    for (from, to) in own.link_addresses.iter().zip(&peer.link_addresses) {
         let greeted = async {
             let stream = connect(*from, *to).await?;
             exchange::open(stream, keyring, own.id, peer.id).await

@@ -178,7 +178,7 @@ fn safe_12_silent_connections_take_a_limited_number_of_places() {
         let a = first(&cluster);
         let (_b, _told, counters) = second(&cluster, 1);
         assert_eq!(ask(&a, "/v1/status?at=h1", "").await.0, 200);
-        let link = cluster.hosts[1].links[0];
+        let link = cluster.hosts[1].link_addresses[0];
         let mut silent = Vec::new();
         // One after the other: each place is taken before the next connection is there.
         for _ in 0..listen::CONNECTIONS {

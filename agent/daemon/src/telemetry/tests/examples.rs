@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::UNIX_EPOCH;
 
-use palisade_core::config::Level;
+use palisade_core::config::ProbeLevel;
 use palisade_core::record::{self, AlarmCode, HostLife, Lost};
 use palisade_core::status::{AlarmStatus, FencePathStatus};
 use palisade_os::time::unix_ms;
@@ -81,7 +81,7 @@ fn the_examples_are_what_is_written() {
     is_example("order.json", &serde_json::to_vec(&answer).unwrap());
     let health = crate::health::example();
     let levels = health.board().levels(palisade_proto::Time(60 * 60_000));
-    let l2 = levels.iter().find(|level| level.level == Level::L2).unwrap();
+    let l2 = levels.iter().find(|level| level.level == ProbeLevel::Readiness).unwrap();
     is_example("health.json", &messages::level(l2, at));
     is_example("capacity.json", &crate::api::capacity_example(&health));
     is_example("global.json", &crate::api::global_example(&status()));

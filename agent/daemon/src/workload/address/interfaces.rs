@@ -59,17 +59,17 @@ pub(super) fn places_of(address: &part::Address) -> Result<Vec<Interface>, Strin
     if names.is_empty() {
         return Err(format!(
             "no interface of this host has an address in the network of {}/{}. Write `interface` beside the address in cluster.toml",
-            address.ip, address.prefix
+            address.ip, address.prefix_len
         ));
     }
     // The kernel lists the addresses of each interface together.
     names.dedup();
-    names.into_iter().map(|name| described(&all, name, address.prefix)).collect()
+    names.into_iter().map(|name| described(&all, name, address.prefix_len)).collect()
 }
 
 /// Whether it is another address of the same network.
 fn is_beside(ip: IpAddr, address: &part::Address) -> bool {
-    ip != address.ip && shares(ip, address.ip, address.prefix)
+    ip != address.ip && shares(ip, address.ip, address.prefix_len)
 }
 
 /// The interface as it is now, also if it was renamed or created anew.

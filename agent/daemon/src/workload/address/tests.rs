@@ -48,8 +48,11 @@ fn address(dir: &TempDir, text: &str, prefix: u8, interface: Option<&str>) -> Ad
 
 /// The host has a quorum until then, and it is 0 us now.
 fn address_until(quorum_us: u64, dir: &TempDir, text: &str, prefix: u8, interface: Option<&str>) -> Address {
-    let configured =
-        part::Address { ip: text.parse().unwrap(), prefix, interface: interface.map(str::to_owned) };
+    let configured = part::Address {
+        ip: text.parse().unwrap(),
+        prefix_len: prefix,
+        interface: interface.map(str::to_owned),
+    };
     let quorum = SendDeadline::new(quorum_us, || 0);
     let options = Options { quorum, ..Options::new(dir.path().to_owned()) };
     Address {

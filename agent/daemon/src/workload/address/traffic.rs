@@ -126,7 +126,7 @@ fn holder_nearby(status: &Status, workload: &WorkloadStatus) -> Option<String> {
 /// have passed, so that many addresses in one network need only one test.
 async fn silent_interface(address: &part::Address, working: &mut BTreeSet<usize>) -> Option<String> {
     // An address without a network of its own is routed to its host.
-    if address.prefix == if address.ip.is_ipv4() { 32 } else { 128 } {
+    if address.prefix_len == if address.ip.is_ipv4() { 32 } else { 128 } {
         return None;
     }
     // A missing interface or carrier is a doubt of its own.

@@ -35,7 +35,7 @@ pub(super) fn check(workload: &Workload) -> CanStart {
 fn served_addresses(workload: &Workload) -> Vec<SocketAddr> {
     // A standby listens on the port of its primary. A virtual IP alone belongs to a service that runs on all hosts.
     let is_only_address = workload.parts.iter().all(|part| matches!(part.kind, PartKind::Address(_)));
-    if workload.copies_data() || is_only_address {
+    if workload.is_replicated() || is_only_address {
         return Vec::new();
     }
     let is_local = |ip: IpAddr| ip.is_loopback() || workload.addresses().any(|own| own == ip);

@@ -124,7 +124,7 @@ impl Connect for part::Drbd {
     fn driver(&self, of: Of<'_>) -> Driver {
         let keeper = of.host.copies.drbd.get_or_init(|| Arc::new(SharedKeeper::new(of.host))).clone();
         let copied = Copied::new(&of, None);
-        copied.link.is_kept_by(Keeper::Shared(keeper.clone(), of.part.kind.which()));
+        copied.link.is_kept_by(Keeper::Shared(keeper.clone(), of.part.kind.instance_name()));
         Driver::from(Resource { copied, keeper })
     }
 }

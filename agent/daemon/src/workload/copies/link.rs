@@ -8,7 +8,7 @@ use std::time::Duration;
 use palisade_client::copies::{
     CopyCommand, CopyDetails, CopyMessage, CopySettings, SIGN_OF_LIFE, SIGN_OF_LIFE_INTERVAL, supervisor_lock,
 };
-use palisade_core::action::{CopyOrder, CopyReport, CopyTask};
+use palisade_core::action::{CopyOrder, CopyReport, ReplicaTask};
 use palisade_os::sync::lock;
 use palisade_proto::WorkloadId;
 use palisade_proto::replication::{ReplicaState, SyncSet};
@@ -228,7 +228,7 @@ impl Link {
         for _ in 0..CHECKPOINTS_MAX {
             let Some(before) = ended() else { return };
             let begun = tokio::time::Instant::now();
-            self.order(CopyOrder::Task(CopyTask::Checkpoint));
+            self.order(CopyOrder::Task(ReplicaTask::Checkpoint));
             while ended() == Some(before) {
                 tokio::time::sleep(CHECKPOINT_POLL).await;
             }

@@ -36,7 +36,7 @@ impl Parts {
     /// The parts of `new` for a workload that runs with these parts, which are those of `old`.
     pub(in crate::workload) fn changed(&self, old: &Spec, new: &Spec, host: &Arc<Host>) -> Self {
         let pairs = old.parts.iter().zip(&new.parts);
-        let same = pairs.take_while(|(old, new)| old.kind.starts_the_same(&new.kind)).count();
+        let same = pairs.take_while(|(old, new)| old.kind.starts_same_resource(&new.kind)).count();
         let (kept, mut removed) = (same.min(self.active().len()), self.changes().removed.clone());
         // The parts that were removed earlier came later in the workload.
         removed.splice(..0, self.active().iter().skip(kept).cloned());

@@ -33,7 +33,8 @@ impl Parts {
         cluster: &Cluster,
         id: WorkloadId,
     ) -> Result<(), TaskError> {
-        let storages = cluster.workload(id).map(|workload| workload.storage.as_slice()).unwrap_or_default();
+        let storages =
+            cluster.workload(id).map(|workload| workload.required_storages.as_slice()).unwrap_or_default();
         for name in storages {
             let Some(mount) = StorageMount::new(cluster, name) else { continue };
             // A reading that fails or hangs is left to the probe, whose last result has allowed this start.

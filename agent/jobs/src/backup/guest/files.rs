@@ -50,7 +50,7 @@ impl<'a> GuestFiles<'a> {
             .ok_or_else(|| "guestfish is missing. Install the package guestfish".to_owned())?;
         let mut failures = Vec::new();
         for tool in tool::all(backup) {
-            if which.repository.is_some_and(|wanted| wanted != tool.repository().place) {
+            if which.repository.is_some_and(|wanted| wanted != tool.repository().location) {
                 continue;
             }
             let _locks = (marks::hold(backup), tool.lock_for_reading());

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use nix::fcntl::{FallocateFlags, fallocate};
 use nix::sys::statvfs::statvfs;
-use palisade_client::jobs::Cause;
+use palisade_client::jobs::JobFailureCause;
 use palisade_client::size;
 use palisade_libvirt::{SYSTEM_URI, backup_xml, connect_args};
 use palisade_os::destroy::{Made, NoData, Owner as _};
@@ -163,7 +163,7 @@ impl<'a> Guard<'a> {
     fn check_silence(&self) -> Result<(), Trouble> {
         match self.heard.lock().is_ok_and(|heard| heard.elapsed() > SILENCE_MAX) {
             true => Err(Trouble::new(
-                Cause::Unreachable,
+                JobFailureCause::Unreachable,
                 format!(
                     "the repository gave no answer within {} s, so the backup was ended. Check its mount",
                     SILENCE_MAX.as_secs()
@@ -249,7 +249,7 @@ fn space() -> (u64, u64) {
 fn has_room(needed: u64) -> Result<(), Trouble> {
     match space().0 {
         free if free < needed => Err(Trouble::new(
-            Cause::Full,
+            JobFailureCause::Full,
             format!(
                 "no room in {SCRATCH} for the blocks that the guest overwrites during the backup: {} are free, and {} are needed. The backup was ended, so that the guest can go on writing. Free some space there",
                 size(free),

@@ -45,7 +45,7 @@ fn the_last_good_backup_of_each_period_stays_with_its_chain() {
         };
         let snapshots: Vec<Snapshot> = times.into_iter().enumerate().map(marked).collect();
         let now = time::parse("2026-12-24T00:00Z").unwrap();
-        let outdated = outdated(&snapshots, &backup.settings.keep.unwrap(), &Series::default(), now);
+        let outdated = outdated(&snapshots, &backup.settings.retention.unwrap(), &Series::default(), now);
         assert_eq!(
             outdated.iter().map(|one| &*one.id).collect::<String>(),
             expected,
@@ -103,7 +103,7 @@ impl History {
             owner: Owner::Unclaimed,
             complete: !matches!(event, Event::Incomplete),
             chain: Some(last.map_or(id.as_str(), chain).to_owned()),
-            repository: self.backup.settings.repositories[at].place.clone(),
+            repository: self.backup.settings.repositories[at].location.clone(),
             ..snapshot(&id, now + ahead)
         };
         if !is_own {
@@ -134,7 +134,7 @@ impl History {
     fn apply_keep(&mut self, at: usize, now: SystemTime) {
         let listed = self.ledger.marked(&self.backup, self.stored[at].clone());
         let series = self.ledger.series(&self.backup);
-        let outdated = outdated(&listed, &self.backup.settings.keep.unwrap(), &series, now);
+        let outdated = outdated(&listed, &self.backup.settings.retention.unwrap(), &series, now);
         let gone: BTreeSet<String> = outdated.iter().map(|one| one.id.clone()).collect();
         assert!(gone.is_empty() || !self.is_held, "deleted after a shrink");
         assert!(gone.is_disjoint(&self.foreign), "a foreign backup");

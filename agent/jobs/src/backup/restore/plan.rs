@@ -19,7 +19,7 @@ impl Restore<'_> {
             time: self.snapshot.time,
             id: self.snapshot.short_id().to_owned(),
             repository: self.snapshot.repository.clone(),
-            writes: self.backup.settings.archives().then(|| Writes::of(at, names_backup)),
+            writes: self.backup.settings.archives_wal().then(|| Writes::of(at, names_backup)),
             host: self.backup.host.clone(),
             paths: self.paths.iter().map(|place| place.saved.clone()).collect(),
             proven: self.snapshot.proven,

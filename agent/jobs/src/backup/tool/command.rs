@@ -27,7 +27,7 @@ impl OwnPrograms<'_> {
         command
             .env("PALISADE_CLUSTER", &self.backup.maker.cluster)
             .env("PALISADE_BACKUP", &self.backup.settings.name)
-            .env("PALISADE_REPOSITORY", &self.repository.place);
+            .env("PALISADE_REPOSITORY", &self.repository.location);
         Ok(command)
     }
 
@@ -58,7 +58,7 @@ impl Tool for OwnPrograms<'_> {
     fn identity(&self, run: &Run<'_>) -> Result<Identity, Stopped> {
         match self.snapshots(run) {
             Ok(_) => Ok(Identity::Unnamed),
-            Err(_) if self.repository.directory().is_some_and(|directory| !directory.exists()) => {
+            Err(_) if self.repository.local_directory().is_some_and(|directory| !directory.exists()) => {
                 Ok(Identity::Missing)
             }
             Err(why) => Err(why),
@@ -76,7 +76,7 @@ impl Tool for OwnPrograms<'_> {
     fn create(&self, _: &Run<'_>) -> Result<(), Stopped> {
         Err(format!(
             "Palisade cannot create {} for your own programs. Create it by hand",
-            self.repository.place
+            self.repository.location
         )
         .into())
     }

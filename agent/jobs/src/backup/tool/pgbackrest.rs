@@ -21,7 +21,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, SystemTime};
 
-use palisade_client::jobs::Cause;
+use palisade_client::jobs::JobFailureCause;
 use palisade_core::config::{BackupTool, Repository};
 
 use super::{Fetch, Fetched, Identity, Saved, Snapshot, Tool, below, needs_full};
@@ -101,7 +101,7 @@ impl Tool for PgBackRest<'_> {
     }
 
     fn create(&self, run: &Run<'_>) -> Result<(), Stopped> {
-        if let Some(directory) = self.repository.directory().filter(|one| !one.exists()) {
+        if let Some(directory) = self.repository.local_directory().filter(|one| !one.exists()) {
             fs::create_dir(directory).map_err(at(directory))?;
             give(directory)?;
         }
@@ -173,7 +173,7 @@ impl Tool for PgBackRest<'_> {
                 "the live data is corrupt: backup {} has pages with a wrong checksum. Run `pg_amcheck --all`, and restore an earlier backup if the other replica is corrupt too",
                 made.label
             );
-            return Err(Stopped::failed(Cause::Corrupt, why));
+            return Err(Stopped::failed(JobFailureCause::Corrupt, why));
         }
         Ok(Saved {
             id: made.label,

@@ -13,7 +13,7 @@ mod save;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use palisade_client::jobs::Cause;
+use palisade_client::jobs::JobFailureCause;
 use palisade_core::config::Repository;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -90,13 +90,13 @@ impl Restic<'_> {
         // A server counts the days for `keep` in the time zone of each backup, and UTC has no daylight saving.
         command
             .env("TZ", "UTC")
-            .env("RESTIC_REPOSITORY", &self.repository.place)
+            .env("RESTIC_REPOSITORY", &self.repository.location)
             .env("RESTIC_PROGRESS_FPS", "1");
         let BackupHere { settings, new_cache, is_in_job, .. } = self.backup;
-        command.envs(settings.processes.map(|count| ("GOMAXPROCS", count.to_string())));
+        command.envs(settings.process_count.map(|count| ("GOMAXPROCS", count.to_string())));
         command.envs(secrets::variables(self.repository)?);
         command.envs(new_cache.iter().map(|folder| ("RESTIC_CACHE_DIR", folder)));
-        if let Some(kib) = settings.bandwidth.filter(|_| *is_in_job).map(|bytes| bytes >> 10) {
+        if let Some(kib) = settings.bandwidth_limit.filter(|_| *is_in_job).map(|bytes| bytes >> 10) {
             command.args([format!("--limit-upload={kib}"), format!("--limit-download={kib}")]);
         }
         Ok(command)
@@ -152,8 +152,8 @@ impl Restic<'_> {
     /// As [`Self::succeeded`], for a command that reads a backup. If its words name no reason, restic's own check looks for damage.
     fn has_read(&self, ended: &Ended, run: &Run<'_>) -> Result<(), Stopped> {
         match self.succeeded(ended) {
-            Err(why) if why.cause == Cause::Other => match self.check(&[], run) {
-                Err(Stopped::Failed(found)) if found.cause == Cause::Corrupt => {
+            Err(why) if why.cause == JobFailureCause::Other => match self.check(&[], run) {
+                Err(Stopped::Failed(found)) if found.cause == JobFailureCause::Corrupt => {
                     Err(self.trouble(ended, Failure::Damaged).into())
                 }
                 Ok(()) | Err(_) => Err(why.into()),
@@ -197,7 +197,7 @@ impl Restic<'_> {
 
     /// For a restore that goes on past damage. It must also work without an agent.
     fn note_damage(&self, why: &Trouble) {
-        if why.cause == Cause::Corrupt {
+        if why.cause == JobFailureCause::Corrupt {
             drop(Ledger::note_verdict(self.backup, self, Verdict::Damaged(&why.text)));
         }
     }
@@ -211,9 +211,9 @@ impl Restic<'_> {
             }
             _ if failure == Failure::Damaged => format!(
                 "First restore what you need, with `palisade restore {} --salvage`. Then repair {} as \"Troubleshooting\" in restic's manual describes: move the damaged files out and keep them, run `restic repair index` (before version 0.16: `restic rebuild-index`), make a backup, and `restic forget` the snapshots that still lack data",
- self.backup.settings.name, self.repository.place
+ self.backup.settings.name, self.repository.location
             ),
-            _ => format!("Check the repository {}", self.repository.place),
+            _ => format!("Check the repository {}", self.repository.location),
         }
     }
 
@@ -223,7 +223,7 @@ impl Restic<'_> {
             |directory: &Path| directory.join("config").try_exists().is_ok_and(|exists| !exists);
         !ended.status.success()
             && failure_of(ended) == Failure::NotOpened
-            && self.repository.directory().is_none_or(lacks_config)
+            && self.repository.local_directory().is_none_or(lacks_config)
     }
 
     /// The tags by which a backup names this cluster and host.
@@ -287,7 +287,7 @@ impl Tool for Restic<'_> {
     }
 
     fn check_host(&self, _: &Run<'_>) -> Result<(), Stopped> {
-        let Some(directory) = self.repository.directory() else { return Ok(()) };
+        let Some(directory) = self.repository.local_directory() else { return Ok(()) };
         nix::unistd::access(&directory.join("data"), nix::unistd::AccessFlags::W_OK).map_err(|error| {
             format!("the repository {} cannot be written to: {error}. Mount it read-write, and let root write there", directory.display()).into()
         })

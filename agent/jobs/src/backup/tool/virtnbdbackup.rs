@@ -24,7 +24,7 @@ use std::time::Duration;
 use chains::Chains;
 use intact::Intact;
 use nix::unistd::{AccessFlags, access};
-use palisade_client::jobs::Cause;
+use palisade_client::jobs::JobFailureCause;
 use palisade_core::config::Repository;
 use palisade_libvirt::backup_xml;
 use palisade_os::destroy::{Owner as _, Private};
@@ -75,7 +75,7 @@ impl<'a> VirtNbdBackup<'a> {
     fn chains(&self) -> Chains<'a> {
         let backup = &self.backup.settings.name;
         Chains {
-            root: Path::new(&self.repository.place).join(backup),
+            root: Path::new(&self.repository.location).join(backup),
             backup,
             domain: self.domain,
             own: &self.backup.maker,
@@ -101,7 +101,7 @@ impl<'a> VirtNbdBackup<'a> {
     /// No later increment builds on a file that a restore or a verification has found damaged.
     fn after_damage(&self, stopped: Stopped, advice: &str) -> Stopped {
         match stopped {
-            Stopped::Failed(why) if why.cause == Cause::Corrupt => {
+            Stopped::Failed(why) if why.cause == JobFailureCause::Corrupt => {
                 self.distrust();
                 why.and(advice.to_owned().into()).into()
             }
@@ -202,8 +202,8 @@ impl Tool for VirtNbdBackup<'_> {
             Ok(saved) => drop(self.just_saved.replace(Some(saved.id.clone()).filter(|_| first.is_none()))),
             // The files of a backup that has filled the repository must not keep it full. The next backup tries again.
             Err(Stopped::Failed(why)) => {
-                if why.cause == Cause::Other && save::is_full(&chains.root) {
-                    why.cause = Cause::Full;
+                if why.cause == JobFailureCause::Other && save::is_full(&chains.root) {
+                    why.cause = JobFailureCause::Full;
                 }
                 drop(chains.remove_unfinished());
             }

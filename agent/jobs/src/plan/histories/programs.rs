@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_client::Status;
 use palisade_client::plans::{PlanRun, RunState, StepState};
-use palisade_core::config::{Plan, Step};
+use palisade_core::config::{Plan, PlanStep};
 
 use super::world::Link;
 use crate::notes::protocol::{self, Hosts};
@@ -137,14 +137,14 @@ pub(super) async fn runner(link: Link<'_>, plan: &Plan) {
     }
 }
 
-async fn turn(link: Link<'_>, run: &PlanRun, step: &Step) -> Option<PlanRun> {
+async fn turn(link: Link<'_>, run: &PlanRun, step: &PlanStep) -> Option<PlanRun> {
     let (world, back) = (link.world, step::Steps::inverse(step));
     let step = match back.as_ref().filter(|_| rules::has_effect(run.steps[run.at].state)) {
         _ if !run.undoes => step,
         Some(back) => back,
         None => return write(link, run, false, go_on).await,
     };
-    if let Step::Ask(question) = step {
+    if let PlanStep::AskOperator(question) = step {
         return write(link, run, false, |run| run.state = RunState::Asks(question.clone())).await;
     }
     // As for a step with `on` or `beside`.

@@ -78,7 +78,7 @@ pub(super) fn of_host(cluster: &Cluster, status: &Status) -> Vec<Obstacle> {
         }
         let Some(copy) = state.copies.as_ref().and_then(|copies| copies.of(host)) else { continue };
         // Writes never wait for such a copy, so it is never complete.
-        let follows = copy.state.is_usable() && (workload.is_async || copy.age_ms.is_some());
+        let follows = copy.state.is_usable() && (workload.replicates_async || copy.age_ms.is_some());
         if let Some(why) = copy
             .server
             .as_ref()

@@ -1,6 +1,6 @@
 //! Records of the health of a host, and of alarms.
 
-use palisade_core::health::Verdict;
+use palisade_core::health::ProbeVerdict;
 use palisade_core::record::{Alarm, AlarmCleared, Probe, Subject};
 
 use super::super::extent::{Finder, Kind, Role};
@@ -13,26 +13,26 @@ impl InStory for Probe {
             return Role::Unrelated;
         }
         match self.verdict {
-            Verdict::Failed => Role::passes(&at.entry.life),
-            Verdict::Healthy if finder.lost_by.is_empty() => Role::Settles,
-            Verdict::Healthy | Verdict::Degraded | Verdict::Unknown => Role::Joins,
+            ProbeVerdict::Failed => Role::passes(&at.entry.life),
+            ProbeVerdict::Healthy if finder.lost_by.is_empty() => Role::Settles,
+            ProbeVerdict::Healthy | ProbeVerdict::Degraded | ProbeVerdict::Unknown => Role::Joins,
         }
     }
 
     fn weight(&self, _: &Moment, _: &Weights<'_>) -> u8 {
         match self.verdict {
-            Verdict::Failed => 8,
-            Verdict::Healthy | Verdict::Degraded => 4,
-            Verdict::Unknown => 2,
+            ProbeVerdict::Failed => 8,
+            ProbeVerdict::Healthy | ProbeVerdict::Degraded => 4,
+            ProbeVerdict::Unknown => 2,
         }
     }
 
     fn step(&self, _: &str, _: &str) -> String {
         let Self { probe, verdict, why, .. } = self;
         match verdict {
-            Verdict::Healthy => format!("probe {probe} is healthy again"),
-            Verdict::Failed => format!("probe {probe} has failed: {why}"),
-            Verdict::Degraded | Verdict::Unknown => format!("probe {probe} is {verdict}: {why}"),
+            ProbeVerdict::Healthy => format!("probe {probe} is healthy again"),
+            ProbeVerdict::Failed => format!("probe {probe} has failed: {why}"),
+            ProbeVerdict::Degraded | ProbeVerdict::Unknown => format!("probe {probe} is {verdict}: {why}"),
         }
     }
 }

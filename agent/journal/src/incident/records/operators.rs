@@ -1,6 +1,6 @@
 //! Records of operators' orders, and of the configuration.
 
-use palisade_core::record::{AdminChange, Configuration, Desired, Job, Operator, Verb};
+use palisade_core::record::{AdminChange, Configuration, Desired, Job, Operator, OrderKind};
 
 use super::super::extent::{Finder, Kind, Role};
 use super::{InStory, Moment};
@@ -39,7 +39,13 @@ impl InStory for Operator {
         // Every member records the exemption right before the fault of a drill, so the incident begins with that.
         if matches!(
             self.order,
-            Some(Verb::DrillHost | Verb::DrillLink | Verb::DrillSite | Verb::DrillSiteCut | Verb::EndExempt)
+            Some(
+                OrderKind::DrillHost
+                    | OrderKind::DrillLink
+                    | OrderKind::DrillSite
+                    | OrderKind::DrillSiteCut
+                    | OrderKind::EndExempt
+            )
         ) {
             return Role::Unrelated;
         }
@@ -47,9 +53,10 @@ impl InStory for Operator {
             return Role::of_any_life(false, Kind::Warns);
         }
         // An order that lets the host return harms nothing.
-        let lets_return = [Verb::Unfence, Verb::Undrain, Verb::MaintenanceOff, Verb::SiteBack]
-            .map(Some)
-            .contains(&self.order);
+        let lets_return =
+            [OrderKind::Unfence, OrderKind::Undrain, OrderKind::MaintenanceOff, OrderKind::SiteBack]
+                .map(Some)
+                .contains(&self.order);
         Role::of_any_life(!lets_return, Kind::Passes)
     }
 

@@ -1,7 +1,7 @@
 //! Ends that no fence has brought about, and lesser things.
 
-use palisade_core::config::Level;
-use palisade_core::health::Verdict;
+use palisade_core::config::ProbeLevel;
+use palisade_core::health::ProbeVerdict;
 
 use super::*;
 
@@ -51,10 +51,10 @@ fn other_ends_name_what_ended_it() {
     );
 }
 
-fn probe(verdict: Verdict, why: &str) -> Event {
+fn probe(verdict: ProbeVerdict, why: &str) -> Event {
     Event::Probe(record::Probe {
         probe: "gateway".to_owned(),
-        level: Level::L2,
+        level: ProbeLevel::Readiness,
         verdict,
         why: why.to_owned(),
     })
@@ -62,13 +62,13 @@ fn probe(verdict: Verdict, why: &str) -> Event {
 
 #[test]
 fn what_a_host_found_wrong_with_itself_is_the_cause_of_what_it_did() {
-    let unhealthy = || three().says(60_000, probe(Verdict::Failed, "no answer"));
+    let unhealthy = || three().says(60_000, probe(ProbeVerdict::Failed, "no answer"));
     let headline = told(vec![unhealthy()], "a").headline;
     assert_eq!(
         headline,
         "nothing happened to a, but its probe gateway has been failing since 14:04:10: no answer"
     );
-    let again = unhealthy().says(2_500, probe(Verdict::Healthy, ""));
+    let again = unhealthy().says(2_500, probe(ProbeVerdict::Healthy, ""));
     let headline = told(vec![again], "a").headline;
     assert_eq!(
         headline,
@@ -102,13 +102,13 @@ fn what_a_host_found_wrong_with_itself_is_the_cause_of_what_it_did() {
 fn a_restart_is_told_before_a_probe_that_failed_in_passing() {
     let restarted =
         || three().says(60_000, record::Away {}).says(200, record::Started { me: who("a"), resumed: true });
-    let failing = || restarted().says(50, probe(Verdict::Failed, "no answer"));
+    let failing = || restarted().says(50, probe(ProbeVerdict::Failed, "no answer"));
     begins(
         vec![failing()],
         "a",
         "nothing happened to a, but its probe gateway has been failing since 14:04:10",
     );
-    let over = failing().says(900, probe(Verdict::Healthy, ""));
+    let over = failing().says(900, probe(ProbeVerdict::Healthy, ""));
     begins(vec![over], "a", "a was NOT fenced: its agent was restarted at 14:04:10");
     let gone = three().says(60_000, record::Away {}).stands(5, false, &[], "0 of 3");
     let slow = gone.says(2_800, record::Started { me: who("a"), resumed: true });

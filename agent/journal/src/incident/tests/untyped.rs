@@ -1,7 +1,7 @@
 //! The codes that are read from the sentences of the first release.
 
 use palisade_core::record::{
-    self, Basis, DeviceAnswer, FenceFailure, FenceReason, Hindrance, Refusal, Verb, WithheldStep,
+    self, Basis, DeviceAnswer, FenceFailure, FenceReason, Hindrance, OrderKind, Refusal, WithheldStep,
     WorkloadReason,
 };
 
@@ -133,13 +133,13 @@ fn what_was_not_done_to_which_host_and_why() {
 #[test]
 fn what_an_operator_asked_for_and_about_which_host() {
     for (asked, expected, host) in [
-        ("fence a (why)", Verb::Fence, Some("a")),
-        ("unfence a (b is well)", Verb::Unfence, Some("a")),
-        ("confirm that a is dead (b)", Verb::Confirm, Some("a")),
-        ("drain a (change a fan)", Verb::Drain, Some("a")),
-        ("end of the maintenance of a (done)", Verb::MaintenanceOff, Some("a")),
-        ("disarm for 60 s (a switch)", Verb::Disarm, None),
-        ("move db to a (a disk)", Verb::Move, None),
+        ("fence a (why)", OrderKind::Fence, Some("a")),
+        ("unfence a (b is well)", OrderKind::Unfence, Some("a")),
+        ("confirm that a is dead (b)", OrderKind::Confirm, Some("a")),
+        ("drain a (change a fan)", OrderKind::Drain, Some("a")),
+        ("end of the maintenance of a (done)", OrderKind::MaintenanceOff, Some("a")),
+        ("disarm for 60 s (a switch)", OrderKind::Disarm, None),
+        ("move db to a (a disk)", OrderKind::Move, None),
     ] {
         let Event::Operator(record::Operator { order, refused, about, .. }) =
             typed(a().asked(0, asked, "done"))

@@ -1,6 +1,6 @@
 //! What is told of a workload: what happened, who ordered it, and why.
 
-use palisade_core::record::{AlarmCode, CopyChange, Maintained, Verb, WorkloadReason};
+use palisade_core::record::{AlarmCode, CopyChange, Maintained, OrderKind, WorkloadReason};
 
 use super::*;
 
@@ -55,7 +55,7 @@ impl Journal {
         self.says(after_ms, db(WorkloadState::Failed, &format!("{why} ({reason})"), Some(reason)))
     }
 
-    fn ordered(self, order: Verb, asked: &str, about: Subject) -> Self {
+    fn ordered(self, order: OrderKind, asked: &str, about: Subject) -> Self {
         let (by, asked) = ("root (process 9)".to_owned(), asked.to_owned());
         let outcome = "done".to_owned();
         self.says(0, record::Operator { by, asked, outcome, order: Some(order), about, ..Default::default() })
@@ -115,13 +115,14 @@ fn are_told(cases: Vec<(Vec<Journal>, &str)>) {
 fn an_operators_order_is_told_with_its_reason() {
     let moved = || WorkloadReason::Moved { by: "root (process 9)".to_owned(), to: Some("b".to_owned()) };
     let moves =
-        || on_a().stops(moved()).ordered(Verb::Move, "move db to b (patches)", of_db(None)).places("b");
+        || on_a().stops(moved()).ordered(OrderKind::Move, "move db to b (patches)", of_db(None)).places("b");
     let (asked_stop, asked_start) = ("stop db (upgrade)", "start db (upgraded)");
     let c = || Journal::of("c").at(100_000).wants(1, &["db"], "operator root (process 9)");
-    let c = || c().ordered(Verb::Stop, asked_stop, of_db(None));
+    let c = || c().ordered(OrderKind::Stop, asked_stop, of_db(None));
     let stopped = || on_a().wants(1, &["db"], "host c").stops(WorkloadReason::Stopped);
     let again = |journal: Journal, by: &str| journal.at(200_000).wants(2, &[], by);
-    let c_again = || again(c(), "operator root (process 9)").ordered(Verb::Start, asked_start, of_db(None));
+    let c_again =
+        || again(c(), "operator root (process 9)").ordered(OrderKind::Start, asked_start, of_db(None));
     are_told(vec![
         (
             vec![moves(), on_b()],
@@ -167,7 +168,7 @@ fn a_host_that_gives_the_workload_away_is_told_with_the_reason() {
     let left = || left().stops(WorkloadReason::HostLeaves);
     are_told(vec![
         (
-            vec![drained(), on_b(), c(Verb::Drain, "drain a (a new disk)")],
+            vec![drained(), on_b(), c(OrderKind::Drain, "drain a (a new disk)")],
             "db moved from a to b at 14:04:40, because operator root asked: drain a (a new disk); db runs on b, 160 ms later",
         ),
         (
@@ -175,7 +176,7 @@ fn a_host_that_gives_the_workload_away_is_told_with_the_reason() {
             "db moved from a to b at 14:04:40, because an operator drains a; host c reports the operator's command; db runs on b, 160 ms later",
         ),
         (
-            vec![left(), on_b(), c(Verb::MaintenanceOn, "maintenance of a for 1 h (a new board)")],
+            vec![left(), on_b(), c(OrderKind::MaintenanceOn, "maintenance of a for 1 h (a new board)")],
             "db moved from a to b at 14:04:40, because operator root asked: maintenance of a for 1 h (a new board); db runs on b, 160 ms later",
         ),
         (
@@ -209,8 +210,8 @@ fn a_host_that_an_operator_keeps_out_or_that_stays_away_is_told_so() {
     );
     let told = [
         vec![drained(three())],
-        vec![drain, order(Verb::Drain, "drain b (a new disk)")],
-        vec![left, order(Verb::MaintenanceOn, "maintenance of b for 1 h (a new board)")],
+        vec![drain, order(OrderKind::Drain, "drain b (a new disk)")],
+        vec![left, order(OrderKind::MaintenanceOn, "maintenance of b for 1 h (a new board)")],
         vec![away],
     ]
     .map(|journals| told(journals, "b").headline);
@@ -330,7 +331,7 @@ fn a_live_migration_is_told_as_one() {
     let detail = format!("{reason}: the workload is migrated to b");
     let begun = || {
         let stopping = db(WorkloadState::Stopping, &detail, Some(reason.clone()));
-        on_a().says(0, stopping).ordered(Verb::Move, "move db to b (patches)", of_db(None))
+        on_a().says(0, stopping).ordered(OrderKind::Move, "move db to b (patches)", of_db(None))
     };
     let from = begun().says(9_000, db(WorkloadState::Stopped, "", None));
     let stayed = begun().says(400, db(WorkloadState::Running, "unsafe", Some(WorkloadReason::NotMoved)));
@@ -361,7 +362,7 @@ fn lesser_things_hide_nothing() {
         by: "root".to_owned(),
         asked: "move db (typo)".to_owned(),
         outcome: "refused: no other host can run it".to_owned(),
-        order: Some(Verb::Move),
+        order: Some(OrderKind::Move),
         refused: Some(record::Refusal::NoOtherHost),
         about: of_db(None),
         ..Default::default()

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use palisade_core::record::{
-    Alarm, AlarmCleared, AlarmCode, Desired, Event, Operator, Placed, Verb, Workload, WorkloadReason,
+    Alarm, AlarmCleared, AlarmCode, Desired, Event, Operator, OrderKind, Placed, Workload, WorkloadReason,
     WorkloadState,
 };
 
@@ -20,7 +20,7 @@ const AT_ONCE_MS: i64 = 1_000;
 const OBEYED_MS: i64 = 5_000;
 
 /// These orders and alarms neither stop nor start a workload, so they belong to no change.
-const LEFT_ALONE: [Option<Verb>; 2] = [Some(Verb::Unmanage), Some(Verb::Manage)];
+const LEFT_ALONE: [Option<OrderKind>; 2] = [Some(OrderKind::Unmanage), Some(OrderKind::Manage)];
 const LEFT_ALONE_ALARMS: [Option<AlarmCode>; 2] =
     [Some(AlarmCode::WorkloadUnmanaged), Some(AlarmCode::UnmanagedOverdue)];
 
@@ -135,8 +135,11 @@ impl<'a> Finder<'a> {
         }
         if let Some(order) = Fact::<Operator>::of(moment) {
             // Of the steps of a restart or a reload, only the restart of the primary stops the workload.
-            let stops = order.order == Some(Verb::RestartCopy) && self.runs_on == Some(moment.writer());
-            if (order.order.is_some_and(Verb::is_copy_task) && !stops) || LEFT_ALONE.contains(&order.order) {
+            let stops =
+                order.order == Some(OrderKind::RestartReplica) && self.runs_on == Some(moment.writer());
+            if (order.order.is_some_and(OrderKind::is_replica_task) && !stops)
+                || LEFT_ALONE.contains(&order.order)
+            {
                 return None;
             }
             let sign = if order.refused.is_some() { Sign::Refused } else { Sign::Ordered };

@@ -4,7 +4,7 @@
 //! D5: no completed replacement is undone, except by a host that has missed it and later starts alone. New data ends with a write of its
 //! own, which counts as acknowledged once the command has returned. So D1 notices a primary with older data.
 
-use palisade_core::action::{CopyOrder, CopyReport, Request};
+use palisade_core::action::{CopyOrder, CopyReport, OrderRequest};
 use palisade_core::status::{CopiesStatus, RestoredData, WorkloadStatus};
 use palisade_proto::HostId;
 use palisade_proto::mutant::{self, Mutant};
@@ -212,7 +212,7 @@ impl World {
         let mut is_accepted = false;
         self.with_engine(host, |engine, now| {
             let (reason, by) = ("a restore".to_owned(), "root".to_owned());
-            let order = Request::NewGeneration { workload: DATA, on: None, reason, by };
+            let order = OrderRequest::NewGeneration { workload: DATA, host: None, reason, ordered_by: by };
             is_accepted = engine.handle_request(order, now).is_ok();
         });
         if is_accepted && let Some(database) = &mut self.database {
@@ -362,7 +362,10 @@ impl World {
         }
         self.with_engine(host, |engine, now| {
             let (reason, by) = ("a damaged page".to_owned(), "root".to_owned());
-            drop(engine.handle_request(Request::RebuildCopy { workload: DATA, on: None, reason, by }, now));
+            drop(engine.handle_request(
+                OrderRequest::RebuildReplica { workload: DATA, host: None, reason, ordered_by: by },
+                now,
+            ));
         });
     }
 

@@ -109,8 +109,9 @@ pub fn tell(seed: u64, tracing: bool) -> Told {
         ..Setup::plain(hosts, true, false)
     };
     if round_trip == 200 {
-        let wan = palisade_core::config::Timing::of(palisade_core::config::Profile::Wan);
-        (setup.heartbeat, setup.lease, setup.suspect) = (wan.heartbeat.0, wan.lease.0, wan.suspect.0);
+        let wan = palisade_core::config::Timing::for_profile(palisade_core::config::TimingProfile::Wan);
+        (setup.heartbeat, setup.lease, setup.suspect) =
+            (wan.heartbeat_interval.0, wan.lease.0, wan.suspect_after.0);
     }
     let boots: Vec<Micros> = (0..hosts).map(|_| rng.below(ms(300))).collect();
     let far = Weather::far(round_trip, 10);

@@ -25,7 +25,7 @@ pub(super) fn told(cluster: &Cluster) -> Vec<String> {
     let guests: Vec<&Workload> = cluster
         .workloads
         .iter()
-        .filter(|workload| workload.migrates() && workload.hosts.contains(&me.id))
+        .filter(|workload| workload.can_migrate() && workload.hosts.contains(&me.id))
         .collect();
     let others: BTreeSet<_> =
         guests.iter().flat_map(|guest| &guest.hosts).copied().filter(|host| *host != me.id).collect();

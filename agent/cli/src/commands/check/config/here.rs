@@ -26,7 +26,7 @@ fn of_host(cluster: &Cluster, me: &Host, interfaces: &[(String, IpAddr)]) -> (Ve
     let devices = if devices.is_empty() { "no device".to_owned() } else { devices.join(", ") };
     let mut lines = vec![format!("this host is `{}`, and {devices} can fence it", me.name)];
     let mut warnings = Vec::new();
-    for link in &me.links {
+    for link in &me.link_addresses {
         match interface_of(link, interfaces) {
             Some(name) => lines.push(format!("link {link} uses interface {name}")),
             None => warnings.push(format!(

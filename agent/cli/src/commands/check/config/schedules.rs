@@ -2,7 +2,8 @@
 
 use palisade_client::all_of;
 use palisade_core::config::{
-    Backup, BackupTool, Channel, Cluster, DrillKind, Drills, Hours, Reminders, Schedule, SentBy, interval,
+    Backup, BackupTool, Cluster, DrillKind, DrillSettings, NotifyChannel, NotifyTransport, Schedule,
+    SecretAgeReminders, TimeWindow, format_interval,
 };
 use palisade_proto::Duration;
 
@@ -10,13 +11,13 @@ use palisade_proto::Duration;
 pub(super) fn in_words(cluster: &Cluster) -> String {
     let mut lines: Vec<String> = cluster.backup_tables().map(backup).collect();
     lines.extend(crate::backups::covered_guests(cluster));
-    lines.extend(cluster.channels.iter().map(channel));
+    lines.extend(cluster.notify_channels.iter().map(channel));
     lines.extend(cluster.workloads.iter().filter_map(|workload| {
         let (name, failback) = (&workload.name, workload.failback.as_ref()?);
         Some(format!(
             "workload `{name}`: fails back after {}, from {}",
-            length(failback.after),
-            failback.hours
+            length(failback.delay),
+            failback.time_window
         ))
     }));
     lines.extend(drills(&cluster.drills));
@@ -37,12 +38,12 @@ fn backup(backup: &Backup) -> String {
     }
     told.push(
         backup
-            .prove
+            .restore_test
             .as_ref()
             .map_or("no restore test".to_owned(), |prove| format!("restore test {}", prove.schedule)),
     );
     told.extend(backup.scrub.as_ref().map(|scrub| format!("live data checked {}", scrub.schedule)));
-    told.push(backup.keep.map_or("keeps all backups".to_owned(), |keep| {
+    told.push(backup.retention.map_or("keeps all backups".to_owned(), |keep| {
         let counts = keep.counts.iter().filter(|(_, count)| *count > 0).map(|(name, count)| match *name {
             "last" => format!("the last {count}"),
             name => format!("{count} {name}"),
@@ -52,22 +53,22 @@ fn backup(backup: &Backup) -> String {
     format!("backup `{}`: {}", backup.name, told.join("; "))
 }
 
-fn channel(channel: &Channel) -> String {
-    if let (SentBy::Ping(_), Some(time)) = (&channel.by, channel.repeat) {
+fn channel(channel: &NotifyChannel) -> String {
+    if let (NotifyTransport::HealthPing(_), Some(time)) = (&channel.transport, channel.repeat_interval) {
         return format!("channel `{}`: pings {} while all is well", channel.name, Schedule::Every(time));
     }
     let again = |time| format!("{} until it is acknowledged or over", Schedule::Every(time));
     format!(
         "channel `{}`: sends an incident {}",
         channel.name,
-        channel.repeat.map_or("once".to_owned(), again)
+        channel.repeat_interval.map_or("once".to_owned(), again)
     )
 }
 
-fn drills(drills: &Drills) -> Option<String> {
+fn drills(drills: &DrillSettings) -> Option<String> {
     let hours = &drills.hours;
     let Some(schedule) = &drills.schedule else {
-        return (*hours != Hours::default()).then(|| format!("drills: only by a command, from {hours}"));
+        return (*hours != TimeWindow::default()).then(|| format!("drills: only by a command, from {hours}"));
     };
     let fault = |kind: &DrillKind| match kind {
         DrillKind::Host => "a host",
@@ -77,17 +78,17 @@ fn drills(drills: &Drills) -> Option<String> {
     };
     let faults: Vec<&str> = schedule.kinds.iter().map(fault).collect();
     let announced = schedule
-        .announce
+        .announce_before
         .map_or("not announced".to_owned(), |time| format!("announced {} before", length(time)));
     Some(format!(
         "drills: {} fails {}, from {hours}; {announced}",
         faults.join(" or "),
-        Schedule::Every(schedule.every)
+        Schedule::Every(schedule.interval)
     ))
 }
 
-fn reminders(reminders: &Reminders) -> Option<String> {
-    let ages = [("keys", reminders.keys), ("passwords", reminders.passwords)];
+fn reminders(reminders: &SecretAgeReminders) -> Option<String> {
+    let ages = [("keys", reminders.max_key_age), ("passwords", reminders.max_password_age)];
     let told: Vec<String> = ages
         .iter()
         .filter_map(|(what, age)| Some(format!("{what} that are older than {}", length((*age)?))))
@@ -97,6 +98,6 @@ fn reminders(reminders: &Reminders) -> Option<String> {
 
 /// `1 day`, `90 minutes`.
 fn length(time: Duration) -> String {
-    let words = interval(time);
+    let words = format_interval(time);
     if words.contains(' ') { words } else { format!("1 {words}") }
 }

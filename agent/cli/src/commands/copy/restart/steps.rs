@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use palisade_client::status::Takeover;
-use palisade_core::config::Verb;
+use palisade_core::config::OrderKind;
 use palisade_os::wait::Poll;
 
 use super::super::servers::{Reading, STEP_TIMEOUT, Servers};
@@ -35,16 +35,16 @@ pub(super) fn carry_out(
     let before = Before::of(&now, primary);
     match way {
         Way::Switchover(host) => {
-            servers.order(Verb::Move, host)?;
+            servers.order(OrderKind::Move, host)?;
             if !is_strict(&now) && servers.takes_over(host) {
                 // Otherwise the clients would also wait for the start of the previous primary. If this fails, they do.
-                drop(servers.order(Verb::ReleaseCopy, primary));
+                drop(servers.order(OrderKind::ReleaseReplica, primary));
             }
             await_primary(servers, host, &before)?;
             print(&await_standby(servers, &before)?);
         }
         Way::InPlace(_) => {
-            servers.order(Verb::RestartCopy, primary)?;
+            servers.order(OrderKind::RestartReplica, primary)?;
             await_primary(servers, primary, &before)?;
             servers.read_anew()?;
             for host in standbys {
@@ -124,7 +124,7 @@ fn restart_standby(servers: &Servers<'_>, host: &str, primary: &str) -> Result<(
     let before = Before::of(&now, host);
     if before.counted && !is_strict(&now) {
         // Otherwise the clients would wait until the primary has noticed that the standby is gone.
-        servers.order(Verb::ReleaseCopy, host)?;
+        servers.order(OrderKind::ReleaseReplica, host)?;
         let released =
             servers.until(RELEASE_TIMEOUT, |now| match now.copy(host).is_some_and(|copy| copy.complete) {
                 true => Poll::Pending(format!("{primary} still waits for the replica on {host}")),
@@ -133,7 +133,7 @@ fn restart_standby(servers: &Servers<'_>, host: &str, primary: &str) -> Result<(
         // The restart is as safe without it.
         drop(released);
     }
-    servers.order(Verb::RestartCopy, host)?;
+    servers.order(OrderKind::RestartReplica, host)?;
     print(&await_standby(servers, &before)?);
     Ok(())
 }

@@ -62,7 +62,7 @@ pub(super) fn check(copies: &Copies<'_>, plan: &Plan, seen: &InitialState<'_>) -
 
 /// Whether a standby on one host would reach a primary on the other one.
 fn reach(copies: &Copies<'_>, plan: &Plan, (from, to): (&Host, &Host), port: u16) -> Result<(), Failure> {
-    let address = |host: &Host| Some(plan.new.cluster().host_named(&host.name)?.links.first()?.ip());
+    let address = |host: &Host| Some(plan.new.cluster().host_named(&host.name)?.link_addresses.first()?.ip());
     let Some((own, other)) = address(from).zip(address(to)) else { return Ok(()) };
     let route = Route { from: own, to: SocketAddr::new(other, port) };
     std::thread::scope(|scope| {

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use palisade_client::status::{CopyStatus, Status};
-use palisade_core::config::{Cluster, PartKind, Workload, Written};
+use palisade_core::config::{Cluster, ConfigWithText, PartKind, Workload};
 use palisade_postgres::Cluster as Database;
 
 use super::Options;
@@ -20,8 +20,8 @@ pub(super) struct Plan {
     pub(super) workload: String,
     pub(super) database: Database,
     /// The previous configuration, the new one, and the lines that differ.
-    pub(super) before: Written,
-    pub(super) new: Written,
+    pub(super) before: ConfigWithText,
+    pub(super) new: ConfigWithText,
     pub(super) lines: String,
     /// Whether the agents run, so that they take over the database at once.
     pub(super) is_live: bool,
@@ -37,7 +37,7 @@ pub(super) struct Plan {
 /// Which data, on which hosts, and the new configuration.
 pub(super) fn plan(
     options: &Options,
-    before: Written,
+    before: ConfigWithText,
     here: &str,
     status: Option<&Status>,
 ) -> Result<Plan, Failure> {
@@ -100,7 +100,7 @@ pub(super) fn plan(
         if let Part::Unit { unit, .. } = part {
             is_written &= edit.replace_part(name, (only, unit), &postgres);
         }
-        second.iter().for_each(|host| edit.allow(name, host));
+        second.iter().for_each(|host| edit.allow_on_host(name, host));
     })?;
     if !is_written {
         let address = address.map(|address| format!(", add the part `{address}`")).unwrap_or_default();

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use palisade_client::SOCKET;
 use palisade_copies::setup::{self, Needs};
-use palisade_core::config::{Verb, Written};
+use palisade_core::config::{ConfigWithText, OrderKind};
 use palisade_proto::HostId;
 
 use super::plan::Plan;
@@ -103,7 +103,7 @@ fn prepare(copies: &Copies<'_>, plan: &Plan, needs: &Needs) -> Result<(), Failur
     Ok(())
 }
 
-fn push(copies: &Copies<'_>, written: &Written, agree: Agree<'_>) -> Result<(), Failure> {
+fn push(copies: &Copies<'_>, written: &ConfigWithText, agree: Agree<'_>) -> Result<(), Failure> {
     push_with(copies.hosts, written.cluster(), written.text().as_bytes(), &[], Some(REASON), agree)
 }
 
@@ -120,13 +120,13 @@ fn release(plan: &Plan, here: &Host) -> Result<(), Failure> {
 }
 
 fn stop(plan: &Plan) -> Result<(), Failure> {
-    orders::give(Verb::Stop, &plan.workload, REASON, true)?;
+    orders::give(OrderKind::Stop, &plan.workload, REASON, true)?;
     Waiting::default().until(Effect::Stopped(&plan.workload)).map(drop)
 }
 
 fn start(plan: &Plan, was_stopped: bool) -> Result<(), Failure> {
     if was_stopped {
-        orders::give(Verb::Start, &plan.workload, REASON, true)?;
+        orders::give(OrderKind::Start, &plan.workload, REASON, true)?;
     }
     Waiting::default().until(Effect::Runs(&plan.workload)).map(drop)
 }

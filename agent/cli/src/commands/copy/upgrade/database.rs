@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use palisade_client::SOCKET;
 use palisade_client::status::{CopiesStatus, CopyStatus, DesiredState, WorkloadStatus};
 use palisade_copies::upgrade::{Record, Upgrade};
-use palisade_core::config::{Backup, PartKind, Workload, Written};
+use palisade_core::config::{Backup, ConfigWithText, PartKind, Workload};
 use palisade_core::record::AlarmCode;
 use palisade_os::wait;
 use palisade_postgres::Cluster;
@@ -25,7 +25,7 @@ const ALARM_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The workload, and the way to its hosts.
 pub(super) struct Database {
-    pub(super) configuration: Written,
+    pub(super) configuration: ConfigWithText,
     pub(super) workload: Workload,
     /// The cluster that the configuration names now.
     pub(super) configured: Cluster,
@@ -62,7 +62,7 @@ impl Database {
 
     pub(super) fn backup(&self) -> Option<&Backup> {
         let mut backups = self.configuration.cluster().backups.iter();
-        backups.find(|backup| backup.workload == Some(self.workload.id) && backup.archives())
+        backups.find(|backup| backup.workload == Some(self.workload.id) && backup.archives_wal())
     }
 
     /// The upgrade that was prepared last.
@@ -148,7 +148,7 @@ impl Database {
 
     /// Whether a standby is as good as the configuration wants it.
     pub(super) fn follows(&self, copy: &CopyStatus) -> bool {
-        copy.complete || (self.workload.is_async && is_usable(copy))
+        copy.complete || (self.workload.replicates_async && is_usable(copy))
     }
 
     /// Names this cluster in the configuration of all hosts, and waits until the other one has stopped everywhere.
@@ -195,7 +195,7 @@ impl Database {
     }
 }
 
-fn has_copy(configuration: &Written, workload: &Workload, host: &Host) -> bool {
+fn has_copy(configuration: &ConfigWithText, workload: &Workload, host: &Host) -> bool {
     configuration.cluster().host_named(&host.name).is_some_and(|host| workload.hosts.contains(&host.id))
 }
 

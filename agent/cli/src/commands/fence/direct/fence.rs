@@ -11,7 +11,7 @@ use palisade_client::duration::decimal_seconds;
 use palisade_client::plain;
 use palisade_core::config::{Cluster, Device, Host};
 use palisade_core::record::{
-    self, AlarmCode, Basis, Event, FenceFailure, FenceReason, Hindrance, HostLife, Subject, Verb,
+    self, AlarmCode, Basis, Event, FenceFailure, FenceReason, Hindrance, HostLife, OrderKind, Subject,
     WithheldStep,
 };
 use palisade_devices::scsi::Me;
@@ -75,7 +75,7 @@ impl<'a> Direct<'a> {
         let handle = |device: &Device| access(device, cluster, me).map(|access| access.spawn(by, None));
         let devices = (0u16..).map(DeviceId).zip(&cluster.devices);
         let handles = devices
-            .filter(|(_, device)| device.fences == host.id && device.kind.needs_an_agent().is_none())
+            .filter(|(_, device)| device.target_host == host.id && device.kind.agent_only_reason().is_none())
             .map(|(id, device)| (id, handle(device)))
             .collect();
         let victim = Incarnation::new(host.id, NO_LIFE);
@@ -102,7 +102,7 @@ impl<'a> Direct<'a> {
             asked,
             outcome,
             statement: None,
-            order: Some(Verb::Fence),
+            order: Some(OrderKind::Fence),
             refused: None,
             about,
         })
@@ -204,11 +204,11 @@ impl<'a> Direct<'a> {
         let device = |id: &DeviceId| self.cluster.devices.get(usize::from(id.0)).map(|device| (*id, device));
         let all = || levels.values().flatten().filter_map(device);
         // No earlier read has shown its state.
-        let planned = |(id, device): (DeviceId, &Device)| device.planned(id, false);
+        let planned = |(id, device): (DeviceId, &Device)| device.to_planned(id, false);
         let level = |ids: &Vec<DeviceId>| FenceLevel {
             devices: ids.iter().filter_map(device).map(planned).collect(),
         };
-        let looks = all().all(|(_, device)| device.kind.reads_soon());
+        let looks = all().all(|(_, device)| device.kind.has_fast_read());
         FencePlan {
             effect,
             levels: levels.values().map(level).collect(),

@@ -7,7 +7,7 @@ use std::process::ExitCode;
 
 use palisade_client::guests::Guest;
 use palisade_client::size;
-use palisade_core::config::{PartKind, Written, quote_toml};
+use palisade_core::config::{ConfigWithText, PartKind, quote_toml};
 use palisade_guests::copying::{GuestFacts, HostFacts, Layout, Side};
 
 use super::plan::{FITS_NOWHERE, Plan, TIED};
@@ -105,7 +105,7 @@ fn examine<'a>(
         let address = before
             .cluster()
             .host_named(&host.name)
-            .and_then(|host| host.replication_address.or(host.links.first().map(|link| link.ip())));
+            .and_then(|host| host.replication_address.or(host.link_addresses.first().map(|link| link.ip())));
         Side::choose(
             &host.name,
             address.ok_or("the host has no link")?,
@@ -173,7 +173,7 @@ impl<'a> Copy<'a> {
     }
 
     /// The configuration with a workload for the disks alone.
-    fn with_disks(&self, before: &Written) -> Result<Written, Failure> {
+    fn with_disks(&self, before: &ConfigWithText) -> Result<ConfigWithText, Failure> {
         if before.cluster().workload_named(&self.layout.name).is_some() {
             return Ok(before.clone());
         }
@@ -184,7 +184,7 @@ impl<'a> Copy<'a> {
         valid(changed(before, |edit| edit.add_workload(&lines)))
     }
 
-    fn with_guest(&self, before: &Written) -> Result<Written, Failure> {
+    fn with_guest(&self, before: &ConfigWithText) -> Result<ConfigWithText, Failure> {
         let (name, state) = (&self.layout.name, self.layout.state());
         let migrate = if self.restart_cause().is_some() { "" } else { ", migrate = true" };
         let part = format!(
@@ -261,7 +261,7 @@ impl<'a> Copy<'a> {
     }
 }
 
-fn valid(changed: Result<(Written, String), String>) -> Result<Written, Failure> {
+fn valid(changed: Result<(ConfigWithText, String), String>) -> Result<ConfigWithText, Failure> {
     changed
         .map(|(new, _)| new)
         .map_err(|why| Failure::failed(format!("cluster.toml would not be valid with it:\n{why}")))

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use palisade_client::guests::Guest;
-use palisade_core::config::{Written, quote_toml};
+use palisade_core::config::{ConfigWithText, quote_toml};
 use palisade_guests::adoption::{Candidate, Fitness, Found};
 
 use crate::command::Failure;
@@ -131,7 +131,7 @@ fn workload_name(domain: &str) -> String {
 pub(super) struct Plan<'a> {
     /// The guests of the configuration before the command.
     configured: Vec<Guest>,
-    pub(super) new: Written,
+    pub(super) new: ConfigWithText,
     /// Whether all members know the setting `spread`.
     may_spread: bool,
     lines: String,
@@ -142,7 +142,7 @@ pub(super) struct Plan<'a> {
 }
 
 impl<'a> Plan<'a> {
-    pub(super) fn new(before: Written, may_spread: bool) -> Self {
+    pub(super) fn new(before: ConfigWithText, may_spread: bool) -> Self {
         let configured = configured(before.cluster());
         Self {
             configured,

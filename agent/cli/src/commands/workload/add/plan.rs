@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
 use palisade_client::all_of;
-use palisade_core::config::{Cluster, ConfigError, Workload, Written, quote_toml};
+use palisade_core::config::{Cluster, ConfigError, ConfigWithText, Workload, quote_toml};
 
 use super::containers::{ContainerPart, Surveys};
 use super::{Options, refuse_if_any};
@@ -35,7 +35,7 @@ const UNIT_TYPES: [&str; 11] = [
 type Facts<'a> = [(&'a str, &'a HostFacts)];
 
 pub(super) struct Plan {
-    pub(super) new: Written,
+    pub(super) new: ConfigWithText,
     /// The preferred one first.
     pub(super) hosts: Vec<String>,
     /// The folders and volumes whose data would not move with the workload, each as an operator would name it.
@@ -48,7 +48,11 @@ pub(super) struct Plan {
 }
 
 impl Plan {
-    pub(super) fn new(options: &Options, before: &Written, facts: &Facts<'_>) -> Result<Self, Failure> {
+    pub(super) fn new(
+        options: &Options,
+        before: &ConfigWithText,
+        facts: &Facts<'_>,
+    ) -> Result<Self, Failure> {
         let name = &options.name;
         if before.cluster().workload_named(name).is_some() {
             return Err(Failure::usage(format!(
@@ -67,7 +71,11 @@ impl Plan {
         refuse_if_any(containers.iter().flat_map(|part| part.obstacles(name)).collect())?;
         // The place of a mistake would be a line of a file that the operator has never seen.
         let refusal = |error: &ConfigError| {
-            Failure::usage(format!("the workload cannot be added: {}\n  fix: {}", error.what(), error.fix()))
+            Failure::usage(format!(
+                "the workload cannot be added: {}\n  fix: {}",
+                error.message(),
+                error.help()
+            ))
         };
         let edited =
             apply_edit(before, CONFIG, |edit| edit.add_workload(&table(options, &hosts, &containers)));
@@ -279,7 +287,7 @@ mod tests {
             );
         }
         text += "[[workload]]\nid = 1\nname = 'db'\nhosts = ['a']\nsystemd = 'db.service'";
-        let before = Written::parse(&text.replace('\n', "\r\n"), "x").unwrap();
+        let before = ConfigWithText::parse(&text.replace('\n', "\r\n"), "x").unwrap();
         let command = Options::augment_args(Command::new("add").no_binary_name(true));
         let matches = command.try_get_matches_from(line.split(' ')).map_err(|error| error.to_string())?;
         Plan::new(&Options::from_arg_matches(&matches).unwrap(), &before, &[("b", b)])

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use palisade_client::SOCKET;
-use palisade_core::config::{Verb, Written};
+use palisade_core::config::{ConfigWithText, OrderKind};
 
 use super::super::{remove, trial};
 use super::Options;
@@ -66,7 +66,7 @@ impl<'a> Trial<'a> {
     }
 
     /// Runs the trial after the new configuration was pushed. `before` is the previous one.
-    pub(super) fn run(&self, plan: &Plan, before: &Written) -> Result<(), Failure> {
+    pub(super) fn run(&self, plan: &Plan, before: &ConfigWithText) -> Result<(), Failure> {
         let Err(failure) = self.visit_hosts() else { return Ok(()) };
         let outcome = match self.undo(plan, before) {
             Ok(()) => "The configuration and the services are as they were. Correct the cause, and run this command again".to_owned(),
@@ -84,7 +84,7 @@ impl<'a> Trial<'a> {
     }
 
     /// A service starts by itself again only after every host has dropped the workload, so it never runs beside the cluster's instance.
-    fn undo(&self, plan: &Plan, before: &Written) -> Result<(), Failure> {
+    fn undo(&self, plan: &Plan, before: &ConfigWithText) -> Result<(), Failure> {
         let name = self.name;
         let stays = format!(
             "The cluster keeps {name}. To hand it back, run `palisade workload remove {name}` when all hosts answer"
@@ -95,7 +95,7 @@ impl<'a> Trial<'a> {
             .map_err(|failure| failure.with(true, &stays))?;
         if let Err(failure) = remove::stop(name, REASON).and_then(|()| push_confirmed(&hosts, before, REASON))
         {
-            let restarted = orders::give(Verb::Start, name, REASON, true);
+            let restarted = orders::give(OrderKind::Start, name, REASON, true);
             let remedy = format!("To start it, run `palisade workload start {name}`");
             return Err(failure.with(true, &stays).with(restarted.is_err(), &remedy));
         }

@@ -65,7 +65,8 @@ impl Engine {
 
     /// A fence agent is not read before its order, so its last test stands in for that reading.
     fn is_working_fence_agent(&self, device: DeviceId) -> bool {
-        let verifies = self.cluster.devices.get(usize::from(device.0)).is_some_and(|it| it.kind.verifies());
+        let verifies =
+            self.cluster.devices.get(usize::from(device.0)).is_some_and(|it| it.kind.verifies_own_commands());
         verifies && self.fences.paths.get(&device).is_some_and(|path| path.read_on && path.error.is_none())
     }
 
@@ -83,7 +84,7 @@ impl Engine {
     /// A fence device has answered a reading that was `asked` at that time. A failure counts as `Unknown`.
     pub(in crate::engine) fn note_reading(&mut self, device: DeviceId, reading: DeviceReading, asked: Time) {
         let Some(configured) = self.cluster.devices.get(usize::from(device.0)) else { return };
-        let host = configured.fences;
+        let host = configured.target_host;
         if configured.effect != FenceEffect::Power || host == self.me.host {
             return;
         }

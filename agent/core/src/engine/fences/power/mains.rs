@@ -23,7 +23,7 @@ impl Engine {
             | ProofKind::NetworkCut => false,
         };
         let is_on_battery =
-            self.unhealthy_probes().any(|(probe, unhealthy)| probe.lacks_mains(&unhealthy.why))
+            self.unhealthy_probes().any(|(probe, unhealthy)| probe.is_mains_failure(&unhealthy.why))
                 || self.heartbeat_of(who).is_some_and(|last| self.reports_failed_ups(last));
         if went_off && (is_on_battery || mutant::is_active(Mutant::ShutDownPoweredOn)) {
             self.note_without_power(who.host);
@@ -32,7 +32,7 @@ impl Engine {
 
     /// This host is off when the cluster starts, or a power failure has taken it.
     pub(in crate::engine) fn note_without_power(&mut self, host: HostId) {
-        if self.cluster.fencing.ends_power_failure && !self.keeps_out(host) {
+        if self.cluster.fencing.powers_on_after_outage && !self.keeps_out(host) {
             self.fences.power.host_mut(host).await_mains();
         }
     }
@@ -48,14 +48,14 @@ impl Engine {
     fn has_mains(&self) -> bool {
         let is_in_doubt = |probe: &Probe| {
             self.unhealthy_probes().any(|(unhealthy, _)| unhealthy.id == probe.id)
-                || (probe.is_on(self.me.host) && !self.health.has_looked())
+                || (probe.runs_on(self.me.host) && !self.health.has_looked())
         };
         !self.ups_probes().any(is_in_doubt)
             && !self.heard().any(|last| self.reports_failed_ups(&last.heartbeat))
     }
 
     fn reports_failed_ups(&self, heartbeat: &Heartbeat) -> bool {
-        self.ups_probes().any(|probe| heartbeat.failed_probes.contains(&probe.told_as.0))
+        self.ups_probes().any(|probe| heartbeat.failed_probes.contains(&probe.announced_id.0))
     }
 
     fn ups_probes(&self) -> impl Iterator<Item = &Probe> {

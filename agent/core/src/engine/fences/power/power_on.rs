@@ -13,7 +13,7 @@ use palisade_proto::{Duration, Heartbeat, HostId, Incarnation, Time};
 
 use super::state::PowerState;
 use crate::admin::bit;
-use crate::config::{AfterOff, FencingMode};
+use crate::config::{FencingMode, PowerAfterFence};
 use crate::engine::Engine;
 use crate::engine::alarms::Key;
 use crate::engine::cold::CONFIRMING;
@@ -64,8 +64,10 @@ impl Engine {
         if self.offs_under_way().is_possible(host) {
             return self.fences.power.owe_power(host, self.now);
         }
-        let is_wanted = self.lost.pardoned.contains(&host) || self.cluster.fencing.after_off == AfterOff::On;
-        let can_switch = self.cluster.host(host).is_some() && self.cluster.reaches_power(self.me.host, host);
+        let is_wanted =
+            self.lost.pardoned.contains(&host) || self.cluster.fencing.after_off == PowerAfterFence::On;
+        let can_switch =
+            self.cluster.host(host).is_some() && self.cluster.can_reach_power_devices(self.me.host, host);
         let has_failed =
             self.fences.restores.get(&(host, FenceEffect::Power)).is_some_and(|it| it.failed.is_some());
         if self.keeps_out(host) {
@@ -103,7 +105,7 @@ impl Engine {
         let echo = heartbeat.echo_of(self.me.host).filter(|echo| echo.sender == self.me);
         let is_stale =
             self.is_admitted() && echo.is_some_and(|echo| !self.support.is_recent(echo.seq, self.now));
-        let longest_delay = if is_stale { STALE_HEARTBEAT_MAX_DELAY } else { self.timing().suspect };
+        let longest_delay = if is_stale { STALE_HEARTBEAT_MAX_DELAY } else { self.timing().suspect_after };
         !was_fenced && last.at >= from.after(longest_delay)
     }
 
@@ -199,7 +201,7 @@ impl Engine {
         }
         let has_spoken_since = |time| self.accepted(host).is_some_and(|last| last.at >= time);
         let was_shut_down = self.has_left(host) && has_spoken_since(powered_on);
-        let has_power = has_spoken_since(until.after(self.timing().suspect));
+        let has_power = has_spoken_since(until.after(self.timing().suspect_after));
         // A fence reads the power by itself. Without one, a host that is found off this late was switched off by a person.
         let is_being_fenced = self.has_running_fence(host);
         let is_too_late = !is_being_fenced && self.now >= until.after(self.power_timeout(host));
@@ -344,11 +346,11 @@ impl Engine {
         if lost.is_none() && self.peers.counted_since(who).is_none() {
             return !self.fences.power.lost_before_restart.contains(&who);
         }
-        let suspect = self.timing().suspect;
+        let suspect = self.timing().suspect_after;
         let peers = self.peers.all().filter_map(|peer| peer.accepted.as_ref());
         peers.filter(|last| lost.is_none_or(|lost| last.at.after(suspect) >= lost)).any(|last| {
             let peer = &last.heartbeat;
-            let needed = self.cluster.needed(peer.electorate.iter().map(|voter| voter.host));
+            let needed = self.cluster.votes_needed(peer.electorate.iter().map(|voter| voter.host));
             peer.from != who
                 && self.switcher_among(peer.view.iter(), who.host) == Some(peer.from)
                 && peer.electorate.contains(who)

@@ -53,7 +53,7 @@ impl Engine {
         let view = self.quorum.view().len();
         let voters = self.electorate.counted().len();
         let is_partial_majority = view < voters && view * 2 > voters;
-        let tolerated = self.timing().suspect.times(if is_partial_majority { 2 } else { 1 });
+        let tolerated = self.timing().suspect_after.times(if is_partial_majority { 2 } else { 1 });
         self.is_admitted() && self.quorum.lost_since().is_some_and(|since| self.now >= since.after(tolerated))
     }
 
@@ -106,7 +106,7 @@ impl Engine {
     /// Every member has received the restart that this host has `announced`, and sends no order for `restart_hold`.
     pub(in crate::engine) fn start_gap_after_restart_hold(&mut self, announced: Time) {
         let hold = self.timing().restart_hold;
-        let drift = self.timing().drift.add_margin(hold).0 - hold.0;
+        let drift = self.timing().clock_drift.add_margin(hold).0 - hold.0;
         if let Some(gap) = &mut self.fences.power.gap {
             gap.start = announced.after(Duration(hold.0.saturating_sub(drift)));
         }
@@ -128,7 +128,7 @@ impl Engine {
     pub(in crate::engine) fn others_may_have_had_quorum(&self) -> bool {
         let Some(gap) = &self.fences.power.gap else { return false };
         let could_have_quorum = |voters: &BTreeSet<Incarnation>| {
-            let needed = self.cluster.needed(voters.iter().map(|who| who.host));
+            let needed = self.cluster.votes_needed(voters.iter().map(|who| who.host));
             voters.difference(self.quorum.view()).count() >= needed.min_votes(self.cluster.witness.is_some())
         };
         could_have_quorum(&gap.voters) || could_have_quorum(self.electorate.counted())
@@ -219,7 +219,10 @@ impl Engine {
         let timing = self.timing();
         // A vote from before that time counts for a lease.
         let reaches_back = |heard: Time, voted: Duration| {
-            voted > timing.drift.add_margin(Duration(length(heard).0.saturating_add(timing.voter_lease().0)))
+            voted
+                > timing
+                    .clock_drift
+                    .add_margin(Duration(length(heard).0.saturating_add(timing.voter_lease().0)))
                 || mutant::is_active(Mutant::VotesUndated)
         };
         let peers = self.heard().filter(|last| {

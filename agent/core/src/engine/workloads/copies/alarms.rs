@@ -21,7 +21,7 @@ impl Engine {
             if !self.workloads.copies.contains_key(&id) {
                 continue;
             }
-            if !workload.copies_data() {
+            if !workload.is_replicated() {
                 use AlarmCode::{CopiesDiverged, CopyFailed, CopyMissing, CopyWaits};
                 for code in [CopiesDiverged, CopyFailed, CopyMissing, CopyWaits] {
                     self.alarms.clear(&mut self.actions, (id, code));
@@ -79,13 +79,14 @@ impl Engine {
         // The configuration accepts the loss of the writes that such a copy lacks.
         let is_recent = |notice: &ReplicaNotice| {
             notice.state == ReplicaState::Usable
-                && notice.max_lag.is_some_and(|behind| behind <= workload.max_loss)
+                && notice.max_lag.is_some_and(|behind| behind <= workload.max_data_loss)
         };
         let successors =
             self.other_copies(workload.id).filter(|(who, _)| copy.known.successors.contains(who.host));
         let mut notices = successors.filter_map(|(_, notice)| notice);
         // So does `replication = "async"`, if an operator decides about each loss.
-        let is_by_hand = workload.is_async && workload.max_loss == Duration(0) && !copy.follows.is_empty();
+        let is_by_hand =
+            workload.replicates_async && workload.max_data_loss == Duration(0) && !copy.follows.is_empty();
         if has_second || is_by_hand || others.is_empty() || notices.any(is_recent) {
             return None;
         }
@@ -98,7 +99,7 @@ impl Engine {
     }
 
     fn why_incomplete(&self, workload: &Workload, host: HostId) -> String {
-        let never_waits = workload.parts.iter().any(|part| matches!(part.kind, PartKind::OwnCopy(_)));
+        let never_waits = workload.parts.iter().any(|part| matches!(part.kind, PartKind::CustomReplica(_)));
         let (name, here) = (self.name(host), self.name(self.me.host));
         let heard = self.accepted(host).and_then(|accepted| self.hears(accepted.heartbeat.from));
         let state = heard.map(|said| self.notice_in(said, workload.id).map(|notice| notice.state));
@@ -110,7 +111,7 @@ impl Engine {
             Some(None) => {
                 format!("the agent on {name} does not report a replica. If it is older, upgrade it")
             }
-            Some(Some(ReplicaState::Usable)) if never_waits && workload.max_loss == Duration(0) => {
+            Some(Some(ReplicaState::Usable)) if never_waits && workload.max_data_loss == Duration(0) => {
                 format!(
                     "the replica on {name} may lack the last writes. To accept their loss, set `max_loss`"
                 )

@@ -42,7 +42,7 @@ impl Engine {
         if let Some(on) = on.filter(|on| *on != self.me.host) {
             return refused(format!("the replica is on {0}: run this command on {0}", self.name(on)));
         }
-        let copies_data = self.cluster.workload(id).is_some_and(Workload::copies_data);
+        let copies_data = self.cluster.workload(id).is_some_and(Workload::is_replicated);
         if !copies_data || !self.workloads.copies.contains_key(&id) {
             return refused(format!("{here} has no replica of the data of {name}"));
         }
@@ -122,7 +122,7 @@ impl Engine {
     }
 
     pub(super) fn run_generations(&mut self) {
-        let is_copied = |id: &WorkloadId| self.cluster.workload(*id).is_some_and(Workload::copies_data);
+        let is_copied = |id: &WorkloadId| self.cluster.workload(*id).is_some_and(Workload::is_replicated);
         let ids: Vec<WorkloadId> = self.workloads.copies.keys().copied().filter(is_copied).collect();
         for id in ids {
             self.begin_generation_of_origin(id);

@@ -47,7 +47,7 @@ fn place_of_old_copy(workload: &Workload, last: &SyncSet) -> String {
     let place = |kind: &PartKind| {
         if let PartKind::Postgres(database) = kind {
             Some(format!("in the folder {}.before-TIME beside the data directory", database.name))
-        } else if let PartKind::OwnCopy(_) = kind {
+        } else if let PartKind::CustomReplica(_) = kind {
             Some(format!("under the name old-{}", last.term))
         } else {
             None

@@ -70,7 +70,7 @@ impl Engine {
         there: &Heartbeat,
         id: WorkloadId,
     ) -> Result<bool, String> {
-        let is_copied = self.cluster.workload(id).is_some_and(|workload| workload.copies_data());
+        let is_copied = self.cluster.workload(id).is_some_and(|workload| workload.is_replicated());
         let Some(copy) = self.workloads.copies.get(&id).filter(|_| is_copied) else { return Ok(true) };
         let name = self.name(there.from.host);
         if self.part_in_migration(id) != ReplicaMigration::InvitesTarget {

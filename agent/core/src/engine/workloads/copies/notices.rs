@@ -78,7 +78,7 @@ impl Engine {
 
     /// Whether the configuration gives this host a copy, so that a keeper will report on it.
     fn keeps_copy(&self, id: WorkloadId) -> bool {
-        self.cluster.workload(id).is_some_and(|one| one.copies_data() && one.hosts.contains(&self.me.host))
+        self.cluster.workload(id).is_some_and(|one| one.is_replicated() && one.hosts.contains(&self.me.host))
     }
 
     /// Adds the notices whose turn it is to this host's heartbeat. True: a changed one had no room.

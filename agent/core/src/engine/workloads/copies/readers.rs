@@ -39,7 +39,9 @@ impl Engine {
         let is_primary = |source: &WorkloadId| {
             self.workloads.here.get(source).is_some_and(|here| *here != LocalWorkload::Unseen)
         };
-        let Some(source) = workload.reads_from.filter(|source| !is_primary(source)) else { return false };
+        let Some(source) = workload.reads_from_database.filter(|source| !is_primary(source)) else {
+            return false;
+        };
         let since = self.workloads.copies.get(&source).and_then(|copy| copy.readable_since(self.now));
         match self.workloads.here.contains_key(&workload.id) {
             // An agent that has restarted has no report yet.
@@ -54,7 +56,7 @@ impl Engine {
         workload: &Workload,
         on: Incarnation,
     ) -> bool {
-        workload.reads_from.is_some_and(|source| self.is_busy(on, source))
+        workload.reads_from_database.is_some_and(|source| self.is_busy(on, source))
     }
 
     /// Gives the readers away if this standby is behind, or if a standby can relieve this primary.
@@ -63,7 +65,8 @@ impl Engine {
             matches!(self.workloads.here.get(id), Some(LocalWorkload::Running | LocalWorkload::Starting))
         };
         let leaves = |workload: &Workload| {
-            let (source, here) = (self.named_workload(workload.reads_from?), self.name(self.me.host));
+            let (source, here) =
+                (self.named_workload(workload.reads_from_database?), self.name(self.me.host));
             if self.lacks_data_to_read(workload) {
                 return Some(format!(
                     "the replica of {source} on {here} is behind, or does not answer queries"
@@ -76,11 +79,10 @@ impl Engine {
                     .any(|on| !self.reads_primary_on(workload, on) && self.may_place(workload, on));
             is_relieved.then(|| format!("a standby of {source} can serve the readers"))
         };
-        let readers = self
-            .cluster
-            .workloads
-            .iter()
-            .filter(|one| one.reads_from.is_some() && is_up(&one.id) && !self.is_unmanaged(one.id));
+        let readers =
+            self.cluster.workloads.iter().filter(|one| {
+                one.reads_from_database.is_some() && is_up(&one.id) && !self.is_unmanaged(one.id)
+            });
         let leaving: Vec<(WorkloadId, String)> =
             readers.filter_map(|one| Some((one.id, leaves(one)?))).collect();
         for (id, why) in leaving {

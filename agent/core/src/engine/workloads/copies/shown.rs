@@ -13,7 +13,7 @@ use crate::status::{CopiesStatus, CopyRole, CopyStatus};
 
 impl Engine {
     pub(in crate::engine) fn copies_status(&self, workload: &Workload) -> Option<CopiesStatus> {
-        if !workload.copies_data() {
+        if !workload.is_replicated() {
             return None;
         }
         let newest = self.newest_sync_set(workload.id);

@@ -244,6 +244,6 @@ impl Engine {
     fn standby_expires_at(&self, id: WorkloadId, who: Incarnation) -> Option<Time> {
         let silence = self.workloads.copies.get(&id)?.silent.get(&who)?;
         let start = silence.since.max(self.quorum.since()?).max(self.quorum.outside_since(who)?);
-        Some(start.after(self.timing().drift.add_margin(self.wait_for_silent_standby(id, who)?)))
+        Some(start.after(self.timing().clock_drift.add_margin(self.wait_for_silent_standby(id, who)?)))
     }
 }

@@ -35,7 +35,7 @@ impl Engine {
                 false
             }
         };
-        let is_copied = |id: &&WorkloadId| self.cluster.workload(**id).is_some_and(|one| one.copies_data());
+        let is_copied = |id: &&WorkloadId| self.cluster.workload(**id).is_some_and(|one| one.is_replicated());
         let primary_of: Vec<WorkloadId> =
             self.workloads.copies.keys().filter(may_write).filter(is_copied).copied().collect();
         for id in primary_of {
@@ -61,7 +61,7 @@ impl Engine {
 
     /// Ends a standby that the configuration no longer has, as soon as the primary goes on without it. The host still answers for it.
     fn still_keeps_copy(&mut self, id: WorkloadId) -> bool {
-        let workload = self.cluster.workload(id).filter(|workload| workload.copies_data());
+        let workload = self.cluster.workload(id).filter(|workload| workload.is_replicated());
         let is_wanted = workload.map(|workload| workload.hosts.contains(&self.me.host));
         let Some(copy) = self.workloads.copies.get_mut(&id) else { return false };
         // It may be the last complete copy.
@@ -200,7 +200,7 @@ impl Engine {
     fn is_waited_for(&self, id: WorkloadId, host: HostId) -> bool {
         self.cluster.workload(id).is_some_and(|workload| {
             let powers_down = self.is_powering_down() && !mutant::is_active(Mutant::PowerDownLosesWrites);
-            let is_far = workload.is_async && self.cluster.are_apart(self.me.host, host);
+            let is_far = workload.replicates_async && self.cluster.are_at_different_sites(self.me.host, host);
             workload.hosts.contains(&host)
                 && !self.is_released(id, host)
                 && (!is_far || self.belongs_at(workload, host) || powers_down)
@@ -211,8 +211,11 @@ impl Engine {
     pub(in crate::engine) fn awaits_far_copy(&self, id: WorkloadId) -> bool {
         let copy = self.workloads.copies.get(&id).filter(|_| self.is_primary_here(id));
         copy.is_some_and(|copy| {
-            let mut far =
-                self.quorum.view().iter().filter(|who| self.cluster.are_apart(self.me.host, who.host));
+            let mut far = self
+                .quorum
+                .view()
+                .iter()
+                .filter(|who| self.cluster.are_at_different_sites(self.me.host, who.host));
             far.any(|who| {
                 copy.follows.contains(&who.host)
                     && self.is_waited_for(id, who.host)
@@ -223,7 +226,7 @@ impl Engine {
 
     /// The hosts that the configuration allows to take over with a loss.
     fn wanted_successors(&self, id: WorkloadId) -> SuccessorSet {
-        let workload = self.cluster.workload(id).filter(|workload| workload.max_loss > Duration(0));
+        let workload = self.cluster.workload(id).filter(|workload| workload.max_data_loss > Duration(0));
         workload.into_iter().flat_map(|workload| workload.hosts.iter().copied()).collect()
     }
 

@@ -43,7 +43,7 @@ impl Engine {
     /// Why this host's copy may lack acknowledged writes. `None`: it lacks none, or the workload's data is not copied.
     pub(super) fn lack(&self, id: WorkloadId) -> Option<Lack> {
         // While the hosts reload, another host may still place the workload here, although this one is no longer to have a copy.
-        let copies_data = self.cluster.workload(id).is_some_and(Workload::copies_data);
+        let copies_data = self.cluster.workload(id).is_some_and(Workload::is_replicated);
         copies_data.then(|| self.basis_of(id, 0).err())?
     }
 
@@ -57,7 +57,8 @@ impl Engine {
             .filter(|copy| copy.state == ReplicaState::Usable && !copy.has_ended);
         let copy = copy.ok_or(Lack::NoCopy)?;
         let workload = self.cluster.workload(id);
-        let (hosts, max_loss) = workload.map_or((&[][..], Duration(0)), |one| (&one.hosts, one.max_loss));
+        let (hosts, max_loss) =
+            workload.map_or((&[][..], Duration(0)), |one| (&one.hosts, one.max_data_loss));
         let notices: Vec<(Incarnation, &ReplicaNotice)> =
             self.other_copies(id).filter_map(|(who, notice)| Some((who, notice?))).collect();
         let mut newest = &copy.known;
@@ -183,7 +184,7 @@ impl Engine {
         let lost = Duration((until.0.saturating_add(behind.0)).saturating_sub(at.0));
         let own = behind.0.saturating_add(self.now.since(at).0);
         // Two copies that are equally far behind must not wait for each other.
-        let is_better = |behind: Duration| behind.0.saturating_add(self.cluster.timing.suspect.0) < own;
+        let is_better = |behind: Duration| behind.0.saturating_add(self.cluster.timing.suspect_after.0) < own;
         let better = notices
             .iter()
             .any(|(_, notice)| notice.state == ReplicaState::Usable && notice.max_lag.is_some_and(is_better));
@@ -198,7 +199,7 @@ impl Engine {
         let ids: Vec<WorkloadId> = self.workloads.copies.keys().copied().collect();
         for id in ids
             .into_iter()
-            .filter(|id| self.cluster.workload(*id).is_some_and(|one| one.max_loss > Duration(0)))
+            .filter(|id| self.cluster.workload(*id).is_some_and(|one| one.max_data_loss > Duration(0)))
         {
             let others: BTreeSet<Incarnation> = self.other_copies(id).map(|(who, _)| who).collect();
             let (is_member, now) = (self.is_admitted(), self.now);
@@ -215,7 +216,7 @@ impl Engine {
     /// force and on the disk, and the data program waits for every copy that the sync set names.
     pub(in crate::engine::workloads) fn takes_over_data(&mut self, id: WorkloadId, claim: Seq) -> bool {
         // This host still answers for a copy that the workload had in an earlier configuration.
-        if !self.cluster.workload(id).is_some_and(Workload::copies_data) {
+        if !self.cluster.workload(id).is_some_and(Workload::is_replicated) {
             return true;
         }
         let Some(copy) = self.workloads.copies.get(&id) else { return false };

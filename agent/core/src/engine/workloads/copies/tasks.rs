@@ -2,7 +2,7 @@
 
 use palisade_proto::{Duration, HostId, WorkloadId};
 
-use crate::action::{Action, CopyOrder, CopyTask, RequestRefused};
+use crate::action::{Action, CopyOrder, ReplicaTask, RequestRefused};
 use crate::config::{PartKind, Workload};
 use crate::engine::Engine;
 use crate::engine::workloads::LocalWorkload;
@@ -16,7 +16,7 @@ impl Engine {
         &mut self,
         id: WorkloadId,
         on: Option<HostId>,
-        task: CopyTask,
+        task: ReplicaTask,
     ) -> Result<String, RequestRefused> {
         self.may_record()?;
         let refused = |why: String| Err(RequestRefused::Copy { why });
@@ -35,14 +35,14 @@ impl Engine {
             ));
         }
         let done = match task {
-            CopyTask::Release => return self.release(workload, on),
+            ReplicaTask::Release => return self.release(workload, on),
             _ if on != self.me.host => {
                 return refused(format!("the replica is on {host}: run this command on {host}"));
             }
-            CopyTask::Restart if here.is_some() => return self.restart_primary(workload, part),
-            CopyTask::Restart => "restarts",
-            CopyTask::Reload => "reads its configuration files",
-            CopyTask::Checkpoint => "makes a checkpoint",
+            ReplicaTask::Restart if here.is_some() => return self.restart_primary(workload, part),
+            ReplicaTask::Restart => "restarts",
+            ReplicaTask::Reload => "reads its configuration files",
+            ReplicaTask::Checkpoint => "makes a checkpoint",
         };
         self.actions.push_back(Action::Copy { id, order: CopyOrder::Task(task) });
         Ok(format!("the database server of {name} on {host} {done}"))

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use nix::unistd::User;
-use palisade_client::jobs::Cause;
+use palisade_client::jobs::JobFailureCause;
 
 use super::PgBackRest;
 use super::stored::Stored;
@@ -31,7 +31,7 @@ impl PgBackRest<'_> {
 
     /// Debian gives the user `postgres` the next free uid, so a shared directory can belong to another user on this host.
     pub(super) fn check_permissions(&self, run: &Run<'_>) -> Result<(), Stopped> {
-        let Some(directory) = self.repository.directory() else { return Ok(()) };
+        let Some(directory) = self.repository.local_directory() else { return Ok(()) };
         let name = &self.backup.settings.name;
         let mut find = as_postgres("find")?;
         find.arg("-H").args(["archive", "backup"].map(|folder| directory.join(folder).join(name)));
@@ -81,7 +81,7 @@ impl PgBackRest<'_> {
                     damage.join(", "),
                     self.way_out_of_damage()?
                 );
-                Err(Stopped::failed(Cause::Corrupt, why))
+                Err(Stopped::failed(JobFailureCause::Corrupt, why))
             }
         }
     }
@@ -105,7 +105,7 @@ impl PgBackRest<'_> {
             let history = stored.timelines.history(end.timeline);
             if let Some(segment) = stored.lacks(&history, begin.position, end.position.saturating_sub(1)) {
                 return Err(Stopped::failed(
-                    Cause::Corrupt,
+                    JobFailureCause::Corrupt,
                     format!(
                         "the repository is damaged: backup {} cannot be restored without segment {segment} of the WAL, which is missing. {}",
                         backup.label,

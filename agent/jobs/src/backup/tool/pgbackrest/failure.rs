@@ -4,7 +4,7 @@
 use std::process::Command;
 
 use nix::errno::Errno;
-use palisade_client::jobs::Cause;
+use palisade_client::jobs::JobFailureCause;
 
 use super::PgBackRest;
 use crate::job::Stopped;
@@ -98,12 +98,14 @@ impl PgBackRest<'_> {
                 format!("{why}. PostgreSQL does not archive its WAL. Its log in /var/log/postgresql says why")
                     .into()
             }
-            Failure::Checksum => Trouble::new(Cause::Corrupt, why),
-            Failure::Unreachable => Trouble::new(Cause::Unreachable, why),
-            Failure::Locked => Trouble::new(Cause::Locked, why),
-            Failure::Rejected => Trouble::new(Cause::Password, why),
-            Failure::Format if self.repository.password.is_some() => Trouble::new(Cause::Password, why),
-            Failure::Full => Trouble::new(Cause::Full, why),
+            Failure::Checksum => Trouble::new(JobFailureCause::Corrupt, why),
+            Failure::Unreachable => Trouble::new(JobFailureCause::Unreachable, why),
+            Failure::Locked => Trouble::new(JobFailureCause::Locked, why),
+            Failure::Rejected => Trouble::new(JobFailureCause::WrongPassword, why),
+            Failure::Format if self.repository.password.is_some() => {
+                Trouble::new(JobFailureCause::WrongPassword, why)
+            }
+            Failure::Full => Trouble::new(JobFailureCause::Full, why),
             Failure::Format | Failure::Other => why.into(),
         }
     }

@@ -117,7 +117,7 @@ impl PgBackRest<'_> {
     }
 
     pub(super) fn missing(&self) -> String {
-        let (name, place) = (&self.backup.settings.name, &self.repository.place);
+        let (name, place) = (&self.backup.settings.name, &self.repository.location);
         format!(
             "the repository {place} does not exist on this host. Mount it: all hosts need the same directory. Only if it has never existed, run `palisade backup run {name} --init`"
         )
@@ -139,7 +139,7 @@ impl PgBackRest<'_> {
                 self.check_permissions(run)?;
                 let failure = Failure::of_info(message);
                 let message = message.split_whitespace().collect::<Vec<_>>().join(" ");
-                let place = &self.repository.place;
+                let place = &self.repository.location;
                 let why = format!("pgbackrest: {message}. Check the repository {place} and its password");
                 Err(self.trouble(failure, why).into())
             }

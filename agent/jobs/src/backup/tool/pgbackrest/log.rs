@@ -149,7 +149,7 @@ impl PgBackRest<'_> {
         let stray = stored.timelines.stored.keys().find(|timeline| **timeline > live.history.timeline()).map(|timeline| {
             format!(
                 "another copy of the database has archived timeline {timeline} in the repository {}, so a restore can return the data of that copy. Stop that copy, delete the files and folders that begin with {timeline:08X} in archive/{1}, and run `palisade backup run {1}`",
-                self.repository.place, self.backup.settings.name
+                self.repository.location, self.backup.settings.name
             )
         });
         Ok(Filled { sent: missing.len(), gap: gap.or(stray) })
@@ -158,7 +158,7 @@ impl PgBackRest<'_> {
     pub(super) fn gap_since_backup(&self, segment: &str) -> String {
         format!(
             "the WAL in the repository {} has a gap at segment {segment}, so later writes cannot be restored from there. The next backup ends the gap. Run `palisade backup run {}`",
-            self.repository.place, self.backup.settings.name
+            self.repository.location, self.backup.settings.name
         )
     }
 }

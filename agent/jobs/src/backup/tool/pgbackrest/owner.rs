@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use palisade_client::format::STANZA_OWNER;
-use palisade_client::jobs::Cause;
+use palisade_client::jobs::JobFailureCause;
 use serde::{Deserialize, Serialize};
 
 use super::PgBackRest;
@@ -44,20 +44,20 @@ impl PgBackRest<'_> {
         const MISSING: i32 = 1;
         let file = self.owner_file();
         let mut get = self.command(&["repo-get", "--raw", "--ignore-missing", &file])?;
-        let (ended, text) = run.answer(Limit::Answer(ANSWER, Cause::Unreachable), &mut get)?;
+        let (ended, text) = run.answer(Limit::Answer(ANSWER, JobFailureCause::Unreachable), &mut get)?;
         if ended.status.code() == Some(MISSING) {
             return Ok(None);
         }
         self.succeeded(&ended).or_else(|why| self.check_permissions(run).and(Err(why.into())))?;
         STANZA_OWNER.check(text.as_bytes()).map_err(|newer| {
-            format!("the file {file} in the repository {}: {newer}", self.repository.place)
+            format!("the file {file} in the repository {}: {newer}", self.repository.location)
         })?;
         let owner: Owner = serde_json::from_str(&text).map_err(|error| {
             let why = format!(
                 "the file {file} in the repository {} is damaged: {error}. Delete it, and run `palisade backup adopt {}`",
-                self.repository.place, self.backup.settings.name
+                self.repository.location, self.backup.settings.name
             );
-            Stopped::failed(Cause::Corrupt, why)
+            Stopped::failed(JobFailureCause::Corrupt, why)
         })?;
         // So a standby is ready before it takes over.
         self.write_archiving(self.may_write(&owner).is_ok())?;
@@ -80,7 +80,7 @@ impl PgBackRest<'_> {
     }
 
     fn not_ours(&self, why: &str, options: &str) -> String {
-        let (name, place) = (&self.backup.settings.name, &self.repository.place);
+        let (name, place) = (&self.backup.settings.name, &self.repository.location);
         format!(
             "the stanza {name} in the repository {place} {why}, so this cluster writes neither backups nor its WAL there. Give this backup another repository or name. If the other cluster no longer exists, run `palisade backup adopt {name}{options}`"
         )

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use palisade_client::copies::COPY_FILE;
-use palisade_client::jobs::Cause;
+use palisade_client::jobs::JobFailureCause;
 use palisade_os::time::from_unix_ms;
 
 use super::PgBackRest;
@@ -127,7 +127,7 @@ impl PgBackRest<'_> {
             let why = format!(
                 "the repository is damaged: backup {label} cannot be restored without segment {segment} of the WAL, which is missing. Choose another backup"
             );
-            return Err(Stopped::failed(Cause::Corrupt, why));
+            return Err(Stopped::failed(JobFailureCause::Corrupt, why));
         }
         let timeline = match history.timeline() {
             own if own == end.timeline => "current".to_owned(),
@@ -186,7 +186,7 @@ impl PgBackRest<'_> {
         });
         // Another moment than the wanted one is a failure, and the other repository may have the right one. A copy of the newest data
         // replaces nothing, so it has all that comes before the gap.
-        let (salvages, place) = (fetch.salvages && !fetch.is_either, &self.repository.place);
+        let (salvages, place) = (fetch.salvages && !fetch.is_either, &self.repository.location);
         if let Some(gap) = gap.as_ref().filter(|_| (fetch.at.is_some() || is_live(fetch)) && !salvages) {
             return Err(Stopped::failed(
                 gap.cause,
@@ -205,11 +205,11 @@ impl PgBackRest<'_> {
         }
         };
         let Some(why) = gap.or_else(|| short().map(Trouble::from)) else { return Ok((reached, None)) };
-        let Some(other) = Self::all(self.backup).find(|other| other.repository.place != *place) else {
+        let Some(other) = Self::all(self.backup).find(|other| other.repository.location != *place) else {
             return Ok((reached, Some(why)));
         };
         let why =
-            why.reworded(|why| format!("{why}. The repository {} may have more", other.repository.place));
+            why.reworded(|why| format!("{why}. The repository {} may have more", other.repository.location));
         if fetch.is_either && self.gives_way_to(&other, fetch, run) {
             return Err(why
                 .reworded(|why| format!("{why}. To restore this data, add --repository {place}"))
@@ -228,7 +228,8 @@ impl PgBackRest<'_> {
         match is_live(fetch) {
             true => has_more != Some(false),
             false => {
-                has_more == Some(true) && first.is_some_and(|first| first.place == self.repository.place)
+                has_more == Some(true)
+                    && first.is_some_and(|first| first.location == self.repository.location)
             }
         }
     }

@@ -101,7 +101,7 @@ impl PgBackRest<'_> {
             "{WRITTEN_BY}\n[global]\nlog-level-file=off\nlog-level-stderr=warn\nlock-path={SOCKETS}/palisade-pgbackrest\n\
              compress-type=zst\nexpire-auto=n\n{more}"
         );
-        text.extend(self.backup.settings.processes.map(|count| format!("process-max={count}\n")));
+        text.extend(self.backup.settings.process_count.map(|count| format!("process-max={count}\n")));
         for (number, repository) in (1..).zip(repositories) {
             for (name, value) in options(repository)? {
                 let _ = writeln!(text, "repo{number}-{name}={value}");
@@ -115,10 +115,10 @@ impl PgBackRest<'_> {
 /// The options of a repository, without the `repo1-` before their names.
 fn options(repository: &Repository) -> Result<Vec<(String, String)>, String> {
     let (kind, path) = repository
-        .place
+        .location
         .split_once(':')
-        .filter(|_| repository.directory().is_none())
-        .unwrap_or(("posix", &repository.place));
+        .filter(|_| repository.local_directory().is_none())
+        .unwrap_or(("posix", &repository.location));
     // Palisade applies `keep`, so pgBackRest deletes nothing by itself.
     let own = [("type", kind), ("path", path.trim_end_matches('/')), ("retention-full", "9999999")];
     let mut options: Vec<(String, String)> =
@@ -132,7 +132,7 @@ fn options(repository: &Repository) -> Result<Vec<(String, String)>, String> {
     }
     let fixed = options.len();
     for (name, value) in secrets::variables(repository)? {
-        let file = repository.environment.iter().map(ToString::to_string).collect::<String>();
+        let file = repository.environment_file.iter().map(ToString::to_string).collect::<String>();
         let option = option(&name).map_err(|why| format!("{file}: {why}"))?;
         // With these, pgBackRest would delete backups and log that Palisade keeps.
         if option.starts_with("retention-") {

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::SystemTime;
 
-use palisade_client::jobs::Cause;
+use palisade_client::jobs::JobFailureCause;
 use palisade_os::destroy::{Owner as _, Private};
 
 use super::PgBackRest;
@@ -57,7 +57,7 @@ impl Supply<'_> {
             .contains(checksum)
         {
             true => Ok(()),
-            false => Err(Stopped::failed(Cause::Corrupt, "its checksum is wrong".to_owned())),
+            false => Err(Stopped::failed(JobFailureCause::Corrupt, "its checksum is wrong".to_owned())),
         };
         let again = |stopped| match stopped {
             Stopped::Failed(_) => self.tool.info(run).map(|_| get()),
@@ -70,7 +70,7 @@ impl Supply<'_> {
                 self.tool.info(run)?;
                 let text =
                     format!("segment {name} in the archive is damaged ({})", crate::one_line(&why.text, 200));
-                self.damage = Some(Trouble::new(Cause::Corrupt, text));
+                self.damage = Some(Trouble::new(JobFailureCause::Corrupt, text));
                 Ok(false)
             }
             Err(elsewhere @ Stopped::NotHere(_)) => Err(elsewhere),

@@ -29,7 +29,7 @@ impl BackupHere {
     pub fn upgrade_stanzas(&self) -> Result<(), String> {
         let run = Run::for_questions();
         let fault = |tool: PgBackRest<'_>| {
-            tool.upgrade_stanza(&run).err().map(|why| format!("{}: {why}", tool.repository.place))
+            tool.upgrade_stanza(&run).err().map(|why| format!("{}: {why}", tool.repository.location))
         };
         let faults: Vec<String> = PgBackRest::all(self).filter_map(fault).collect();
         if faults.is_empty() { Ok(()) } else { Err(faults.join(". ")) }

@@ -3,7 +3,7 @@
 //!
 //! A line of Go has the form `action PATH: step: reason`. So only its fixed beginning and its last parts are read, never a path or an address.
 
-use palisade_client::jobs::Cause;
+use palisade_client::jobs::JobFailureCause;
 
 const EXIT_NO_REPOSITORY: i32 = 10;
 const EXIT_LOCKED: i32 = 11;
@@ -80,14 +80,14 @@ impl Failure {
         }
     }
 
-    pub(super) fn cause(self) -> Cause {
+    pub(super) fn cause(self) -> JobFailureCause {
         match self {
-            Self::Full => Cause::Full,
-            Self::WrongPassword | Self::LoginRejected => Cause::Password,
-            Self::Locked => Cause::Locked,
-            Self::Damaged => Cause::Corrupt,
-            Self::Unreachable => Cause::Unreachable,
-            Self::NoSftpSession | Self::Refused | Self::NotOpened | Self::Other => Cause::Other,
+            Self::Full => JobFailureCause::Full,
+            Self::WrongPassword | Self::LoginRejected => JobFailureCause::WrongPassword,
+            Self::Locked => JobFailureCause::Locked,
+            Self::Damaged => JobFailureCause::Corrupt,
+            Self::Unreachable => JobFailureCause::Unreachable,
+            Self::NoSftpSession | Self::Refused | Self::NotOpened | Self::Other => JobFailureCause::Other,
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
-use palisade_core::config::{Keep, Schedule};
+use palisade_core::config::{Retention, Schedule};
 
 use super::{CLUSTER, MACHINE, Restic, Snapshot};
 use crate::backup::BackupHere;
@@ -25,9 +25,10 @@ const IDS_MAX: usize = 2000;
 impl Restic<'_> {
     pub(super) fn forget(&self, outdated: &Outdated, run: &Run<'_>) -> Result<(), Stopped> {
         let settings = &self.backup.settings;
-        let for_server = settings.keep.map(|keep| command_for_server(self.backup, &keep)).unwrap_or_default();
+        let for_server =
+            settings.retention.map(|keep| command_for_server(self.backup, &keep)).unwrap_or_default();
         // Unused data is removed once a day, since that reads the whole index.
-        let (today, place) = (time::seconds(SystemTime::now()) / DAY_S, &self.repository.place);
+        let (today, place) = (time::seconds(SystemTime::now()) / DAY_S, &self.repository.location);
         let prunes = run.memory.borrow().pruned_day.get(place) != Some(&today);
         if self.repository.append_only {
             // The lock of a host that has died in a backup would keep the server's command from running for ever.
@@ -103,7 +104,7 @@ impl Restic<'_> {
 }
 
 /// How an append-only server applies `keep` to its own directory.
-pub(crate) fn command_for_server(backup: &BackupHere, keep: &Keep) -> String {
+pub(crate) fn command_for_server(backup: &BackupHere, keep: &Retention) -> String {
     let counts = keep
         .counts
         .iter()
@@ -132,6 +133,6 @@ pub(crate) fn pin_on_server(snapshot: &Snapshot, pins: bool) -> String {
 fn interval_ms(schedule: &Schedule) -> u64 {
     match schedule {
         Schedule::Every(every) => every.0,
-        Schedule::At(times) => DAY_S * 1000 / times.minutes.len().max(1) as u64,
+        Schedule::At(times) => DAY_S * 1000 / times.minutes_of_day.len().max(1) as u64,
     }
 }

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use archive::{FILE, Head, SavedDisk};
 use mounted::Mounted;
-use palisade_client::jobs::Cause;
+use palisade_client::jobs::JobFailureCause;
 use palisade_core::config::Repository;
 use palisade_libvirt::backup_xml;
 
@@ -82,7 +82,9 @@ impl ResticGuest<'_> {
         run: &Run<'_>,
     ) -> Result<(Trouble, Mounted), Stopped> {
         match stopped {
-            Stopped::Failed(why) if why.cause == Cause::Corrupt && !self.restic.backup.is_in_job => {
+            Stopped::Failed(why)
+                if why.cause == JobFailureCause::Corrupt && !self.restic.backup.is_in_job =>
+            {
                 match Mounted::open(&self.restic, snapshot, run) {
                     Ok(archive) => Ok((why, archive)),
                     Err(unmounted) => Err(why.and(unmounted.into_trouble()).into()),

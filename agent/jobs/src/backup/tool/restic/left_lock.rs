@@ -43,7 +43,7 @@ impl LeftLock {
     }
 
     fn remove_in(&self, backup: &BackupHere) -> Result<(), Stopped> {
-        let repository = backup.settings.repositories.iter().find(|one| one.place == self.place);
+        let repository = backup.settings.repositories.iter().find(|one| one.location == self.place);
         let run = Run::for_quick_questions();
         repository.map_or(Ok(()), |repository| Restic { backup, repository }.remove_own_locks(&run))
     }
@@ -80,7 +80,7 @@ impl LockNote {
 
 impl Restic<'_> {
     pub(super) fn left_lock(&self) -> LeftLock {
-        LeftLock { backup: self.backup.settings.name.clone(), place: self.repository.place.clone() }
+        LeftLock { backup: self.backup.settings.name.clone(), place: self.repository.location.clone() }
     }
 
     /// `command` runs a command of restic that takes a lock.
@@ -122,7 +122,7 @@ mod tests {
         ));
         std::env::set_current_dir("/run").unwrap();
         let mut backup = crate::backup::testing::backup("");
-        backup.settings.repositories[0].place = place.to_owned();
+        backup.settings.repositories[0].location = place.to_owned();
         backup.settings.repositories[0].password =
             Some(palisade_core::config::SecretRef::File("/run/password".into()));
         backup

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant, SystemTime};
 
-use palisade_client::jobs::Cause;
+use palisade_client::jobs::JobFailureCause;
 use palisade_os::destroy::Owner;
 use serde::Deserialize;
 
@@ -162,7 +162,7 @@ impl Restic<'_> {
             }
         }
         let why = "`restic unlock` would also affect another program. A later backup removes the lock";
-        Err(Stopped::failed(Cause::Locked, why.to_owned()))
+        Err(Stopped::failed(JobFailureCause::Locked, why.to_owned()))
     }
 
     /// Reads all locks, and deletes this host's dead ones if the repository is a directory. Returns all ids, and the fates of the other locks.
@@ -172,7 +172,7 @@ impl Restic<'_> {
         let (ids, own, mut fates) = (self.lock_ids(run)?, own_processes(), Vec::new());
         for (id, lock) in self.locks(&ids, run) {
             let fate = lock.fate(host.trim_end(), &own, Process::of, SystemTime::now());
-            match self.repository.directory().and_then(|directory| OwnLock::of(directory, &id, fate)) {
+            match self.repository.local_directory().and_then(|directory| OwnLock::of(directory, &id, fate)) {
                 Some(file) => file.remove(&file.0).map_err(at(&file.0))?,
                 None => fates.push(fate),
             }
@@ -210,7 +210,7 @@ impl Restic<'_> {
                 Some((_, Lock { time, hostname, pid })) if last_attempt => {
                     let time = crate::time::parse(&time).map_or(time, crate::time::shown);
                     return Err(Stopped::failed(
-                        Cause::Locked,
+                        JobFailureCause::Locked,
                         format!(
                             "the repository is locked by process {pid} on {hostname} (last seen at {time}). Let that program end. If it no longer runs, the lock ends after 30 min"
                         ),
@@ -230,7 +230,7 @@ impl Restic<'_> {
             let why = format!(
                 "the repository has more than {LOCKS_MAX} locks. Run `restic unlock` while no host makes a backup"
             );
-            return Err(Stopped::failed(Cause::Locked, why));
+            return Err(Stopped::failed(JobFailureCause::Locked, why));
         }
         Ok(ids.lines().map(str::to_owned).collect())
     }

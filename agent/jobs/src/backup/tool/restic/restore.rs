@@ -14,7 +14,7 @@ use std::path::Path;
 use std::process::Command;
 
 use nix::errno::Errno;
-use palisade_client::jobs::Cause;
+use palisade_client::jobs::JobFailureCause;
 
 use super::{Fetch, Fetched, Restic};
 use crate::backup::attributes;
@@ -27,7 +27,7 @@ use sparse::Sparse;
 impl Restic<'_> {
     pub(super) fn restore(&self, fetch: &Fetch<'_>, run: &Run<'_>) -> Result<Fetched, Stopped> {
         match self.restore_all(fetch, run) {
-            Err(Stopped::Failed(why)) if fetch.salvages && why.cause == Cause::Corrupt => {
+            Err(Stopped::Failed(why)) if fetch.salvages && why.cause == JobFailureCause::Corrupt => {
                 self.salvage(fetch, run)
             }
             ended => ended,
@@ -60,7 +60,7 @@ impl Restic<'_> {
         let gap = last.map(|_| {
             format!("the files of {} that are listed above are missing or incomplete", fetch.path.display())
         });
-        Ok(Fetched { gap: gap.map(|gap| Trouble::new(Cause::Corrupt, gap)), ..fetch.done() })
+        Ok(Fetched { gap: gap.map(|gap| Trouble::new(JobFailureCause::Corrupt, gap)), ..fetch.done() })
     }
 
     fn restore_all(&self, fetch: &Fetch<'_>, run: &Run<'_>) -> Result<Fetched, Stopped> {

@@ -108,7 +108,7 @@ impl Restic<'_> {
         let run_ms = begun_ms..=time::now_ms();
         // It is noted again after the run.
         drop(Ledger::change(self.backup, None, |ledger| {
-            let stored = ledger.stored_mut(self.backup, &self.repository.place);
+            let stored = ledger.stored_mut(self.backup, &self.repository.location);
             stored.note_failed_run(run_ms.clone());
             stored.has_new_marks = true;
         }));

@@ -20,7 +20,7 @@ impl VirtNbdBackup<'_> {
             return Some(saved);
         }
         // The first repository was not due. A backup from the guest would end its chain.
-        let recent = Duration::from_millis(self.backup.settings.schedule.longest().0);
+        let recent = Duration::from_millis(self.backup.settings.schedule.longest_gap().0);
         let is_due = |one: &Snapshot| {
             one.age().is_none_or(|age| age >= recent) || earlier.iter().any(|own| own.id == one.id)
         };

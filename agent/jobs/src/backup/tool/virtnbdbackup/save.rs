@@ -9,7 +9,7 @@ use std::process::Command;
 use std::time::SystemTime;
 
 use nix::sys::statvfs::statvfs;
-use palisade_client::jobs::Cause;
+use palisade_client::jobs::JobFailureCause;
 use palisade_os::file;
 
 use super::VirtNbdBackup;
@@ -195,7 +195,7 @@ pub(super) fn is_full(folder: &Path) -> bool {
 fn reason(folder: &Path) -> Option<Trouble> {
     if is_full(folder) {
         let text = format!("no room in {}. Free some space, or keep fewer backups", folder.display());
-        return Some(Trouble::new(Cause::Full, text));
+        return Some(Trouble::new(JobFailureCause::Full, text));
     }
     // Without its log, the failure of the tool is reported as it is.
     let files = file::list(folder).ok()?.into_iter();
@@ -208,6 +208,6 @@ fn reason(folder: &Path) -> Option<Trouble> {
     // Python writes an error of the system as `[Errno 122] WrittenDisk quota exceeded`, before the name of the file.
     let errno = error.split_once("[Errno ").and_then(|(_, rest)| rest.split_once(']')?.0.parse::<i32>().ok());
     let has_no_room = errno.is_some_and(|errno| [nix::libc::ENOSPC, nix::libc::EDQUOT].contains(&errno));
-    let cause = if has_no_room { Cause::Full } else { Cause::Other };
+    let cause = if has_no_room { JobFailureCause::Full } else { JobFailureCause::Other };
     Some(Trouble::new(cause, format!("virtnbdbackup: {}", one_line(error, REASON_MAX))))
 }

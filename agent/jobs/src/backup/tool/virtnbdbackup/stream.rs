@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::{BufReader, ErrorKind, Read};
 use std::path::Path;
 
-use palisade_client::jobs::Cause;
+use palisade_client::jobs::JobFailureCause;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
@@ -72,7 +72,7 @@ pub(super) struct Reader<'a> {
 }
 
 pub(super) fn damaged(path: &Path, why: &str) -> Trouble {
-    Trouble::new(Cause::Corrupt, format!("{} is damaged: {why}", path.display()))
+    Trouble::new(JobFailureCause::Corrupt, format!("{} is damaged: {why}", path.display()))
 }
 
 impl<'a> Reader<'a> {

@@ -102,7 +102,7 @@ impl Year {
         let all = self.ledger.marked(&self.backup, self.stored.iter().map(|(_, one)| one.clone()).collect());
         let series = self.ledger.series(&self.backup);
         let mut outdated =
-            keep::outdated(&all, &self.backup.settings.keep.unwrap(), &series, moment(self.now()));
+            keep::outdated(&all, &self.backup.settings.retention.unwrap(), &series, moment(self.now()));
         outdated.spare(&ids);
         let Some(newest) = outdated.last() else { return };
         self.stored.retain(|(_, one)| outdated.iter().all(|gone| gone.id != one.id));

@@ -33,7 +33,7 @@ pub(super) struct Baseline {
 
 /// A short name for the backups of a guest in one repository.
 pub(super) fn series(restic: &Restic<'_>) -> String {
-    format!("{:016x}", checksum(format!("{} {}", restic.backup.owner, restic.repository.place).as_bytes()))
+    format!("{:016x}", checksum(format!("{} {}", restic.backup.owner, restic.repository.location).as_bytes()))
 }
 
 fn file_of(restic: &Restic<'_>) -> PathBuf {

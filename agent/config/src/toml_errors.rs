@@ -2,10 +2,10 @@
 
 use std::ops::Range;
 
-use crate::error::{ConfigError, Excerpt};
-use crate::form::{Form, rewritten};
-use crate::shape::{settings_of, table_named};
-use crate::source::{Source, printable, shown};
+use crate::config_reader::{ConfigReader, printable, printable_prefix};
+use crate::error::{ConfigError, SourceExcerpt};
+use crate::schema_check::{settings_of, table_named};
+use crate::value_type::{ValueType, suggest_rewrite};
 
 /// The most characters of a message of the reader: room for every key that a table can have.
 const READER_MAX: usize = 1000;
@@ -13,13 +13,13 @@ const READER_MAX: usize = 1000;
 const COMPARE: &str = "compare the file with `man 5 palisade.toml`";
 
 /// The reader's names of the forms that a value can have.
-const FORMS: [(&str, Form); 6] = [
-    ("a string", Form::Text),
-    ("i64", Form::Number),
-    ("a boolean", Form::Flag),
-    ("a sequence", Form::List),
-    ("a table", Form::Table),
-    ("a map", Form::Table),
+const FORMS: [(&str, ValueType); 6] = [
+    ("a string", ValueType::Text),
+    ("i64", ValueType::Number),
+    ("a boolean", ValueType::Flag),
+    ("a sequence", ValueType::List),
+    ("a table", ValueType::Table),
+    ("a map", ValueType::Table),
 ];
 
 /// Whether a text in the place of a secret is a path. A secret could begin with a slash, too.
@@ -34,20 +34,20 @@ fn step_in_braces(raw: &str) -> Option<String> {
     let words: Vec<&str> = raw.trim_matches(['"', '\'']).split_whitespace().collect();
     match words.as_slice() {
         [verb @ ("stop" | "start" | "drain" | "undrain" | "backup" | "prove" | "restore"), name] => {
-            Some(format!("{{ {verb} = \"{}\" }}", shown(name)))
+            Some(format!("{{ {verb} = \"{}\" }}", printable(name)))
         }
         ["move", name, "to", host] => {
-            Some(format!("{{ move = \"{}\", to = \"{}\" }}", shown(name), shown(host)))
+            Some(format!("{{ move = \"{}\", to = \"{}\" }}", printable(name), printable(host)))
         }
         _ => None,
     }
 }
 
-impl Source<'_> {
+impl ConfigReader<'_> {
     pub(crate) fn toml_error(&self, error: &toml::de::Error) -> ConfigError {
         let said = error.message().trim().replace('\n', "; ");
         let Some(span) = error.span() else {
-            return self.placeless(printable(&said, READER_MAX), COMPARE);
+            return self.error_without_span(printable_prefix(&said, READER_MAX), COMPARE);
         };
         // The whole message: a long secret would hide its end.
         if said.ends_with("a table that names the file of the secret")
@@ -70,8 +70,9 @@ impl Source<'_> {
         // It names the keys concerned, each between backticks.
         let mut names = said.split('`').skip(1).step_by(2);
         if said.starts_with("unknown field") {
-            let (key, here) = (names.next().unwrap_or_default(), names.chain(self.beside.iter().copied()));
-            return self.unknown(span, key, &here.collect::<Vec<_>>());
+            let (key, here) =
+                (names.next().unwrap_or_default(), names.chain(self.sibling_settings.iter().copied()));
+            return self.unknown_nested_key_error(span, key, &here.collect::<Vec<_>>());
         }
         if said.starts_with("missing field") {
             let name = names.next().unwrap_or_default();
@@ -91,17 +92,19 @@ impl Source<'_> {
             .and_then(|(_, wanted)| FORMS.iter().find(|(name, _)| *name == wanted));
         if let Some((_, form)) = wanted {
             // The reader itself repeats the value, which may be a secret.
-            let own =
-                self.example_at(span.start).filter(|_| *form == Form::Text).map(|text| format!("\"{text}\""));
-            let help = rewritten("", own.as_deref().unwrap_or(form.example()), self.harmless(&span));
-            return self.error(span, format!("this value must be {}", form.in_words()), help);
+            let own = self
+                .example_at(span.start)
+                .filter(|_| *form == ValueType::Text)
+                .map(|text| format!("\"{text}\""));
+            let help = suggest_rewrite("", own.as_deref().unwrap_or(form.example()), self.harmless(&span));
+            return self.error(span, format!("this value must be {}", form.describe()), help);
         }
         if said.contains("overflow") {
             return self.error(span, "this number is too large", "write a smaller number");
         }
         let Some((_, wanted)) = said.rsplit_once(", expected ") else {
-            let help = rewritten("", Form::Text.example(), self.harmless(&span));
-            return self.error(span, printable(&said, READER_MAX), help);
+            let help = suggest_rewrite("", ValueType::Text.example(), self.harmless(&span));
+            return self.error(span, printable_prefix(&said, READER_MAX), help);
         };
         let (kind, example) = wanted.split_once(", such as ").unwrap_or((wanted, ""));
         let help = match (step_in_braces(self.harmless(&span)).filter(|_| kind == "a step"), example) {
@@ -114,7 +117,7 @@ impl Source<'_> {
 
     /// SAFE-6: the text of a place, unless its line may hold a secret.
     fn harmless(&self, span: &Range<usize>) -> &str {
-        let is_shown = Excerpt::of(self.text, span).is_shown();
+        let is_shown = SourceExcerpt::from_span(self.text, span).is_printable();
         self.text.get(span.clone()).filter(|_| is_shown).unwrap_or_default()
     }
 }

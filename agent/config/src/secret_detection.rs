@@ -10,7 +10,7 @@ const WORDS_OF_LINES: [&str; 8] =
 
 /// Whether an option of this name holds a secret.
 #[must_use]
-pub fn names_secret(name: &str) -> bool {
+pub fn is_secret_name(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
     let is_secret = SECRET_WORDS.iter().any(|word| name.contains(word));
     is_secret && !HARMLESS_ENDS.iter().any(|end| name.ends_with(end))
@@ -20,7 +20,7 @@ pub fn names_secret(name: &str) -> bool {
 #[must_use]
 pub fn is_secret_option(name: &str, value: &str) -> bool {
     let names =
-        names_secret(name) || ["pass", "pwd"].iter().any(|end| name.to_ascii_lowercase().ends_with(end));
+        is_secret_name(name) || ["pass", "pwd"].iter().any(|end| name.to_ascii_lowercase().ends_with(end));
     let is_harmless = value.is_empty()
         || value.starts_with('/')
         || ["true", "false", "yes", "no", "0", "1"].contains(&value);
@@ -44,7 +44,7 @@ pub(crate) fn without_secrets(text: &str) -> String {
     let mut from = 0;
     for word in shown.split_inclusive([' ', '=']) {
         from += word.len();
-        let names = names_secret(word) && (word.ends_with('=') || word.starts_with('-'));
+        let names = is_secret_name(word) && (word.ends_with('=') || word.starts_with('-'));
         if let Some(before) = shown.get(..from).filter(|before| names && before.len() < shown.len()) {
             return format!("{before}...");
         }

@@ -6,27 +6,32 @@ use std::net::IpAddr;
 use std::ops::Range;
 
 /// The things of one part.
-pub(crate) struct Starts {
+pub(crate) struct ExclusiveResources {
     /// Where they are written.
     pub(crate) span: Range<usize>,
-    pub(crate) things: Vec<Thing>,
+    pub(crate) resources: Vec<ExclusiveResource>,
 }
 
 /// One of them.
-pub(crate) struct Thing {
+pub(crate) struct ExclusiveResource {
     /// Alike in both parts.
     pub(crate) identity: Vec<String>,
     /// For people.
-    pub(crate) what: String,
+    pub(crate) description: String,
     /// The kind of thing of which each workload needs one of its own.
-    pub(crate) own: &'static str,
+    pub(crate) kind_name: &'static str,
     /// Another host may have another thing of this name, and parts of one workload may share it. An example is a disk.
-    pub(crate) is_of_host: bool,
+    pub(crate) is_host_local: bool,
 }
 
-impl Thing {
+impl ExclusiveResource {
     pub(crate) fn new(kind: &str, name: &str, what: String, own: &'static str) -> Self {
-        Self { identity: vec![kind.to_owned(), name.to_owned()], what, own, is_of_host: false }
+        Self {
+            identity: vec![kind.to_owned(), name.to_owned()],
+            description: what,
+            kind_name: own,
+            is_host_local: false,
+        }
     }
 
     pub(crate) fn address(ip: &str) -> Self {
@@ -47,24 +52,24 @@ impl Thing {
     }
 
     /// A virtual machine by the file that describes it.
-    pub(crate) fn machine_of(xml: &str) -> Self {
+    pub(crate) fn from_guest_xml(xml: &str) -> Self {
         let thing = Self::new("xml", xml, format!("virtual machine `{xml}`"), "virtual machine");
-        Self { is_of_host: true, ..thing }
+        Self { is_host_local: true, ..thing }
     }
 
     /// The thing that a resource agent of ClusterLabs takes for itself, whatever its other options are.
-    pub(crate) fn of_agent(agent: &str, options: &BTreeMap<String, String>) -> Option<Self> {
+    pub(crate) fn from_ocf_agent(agent: &str, options: &BTreeMap<String, String>) -> Option<Self> {
         let option =
             |name: &str| options.get(name).map(|value| value.trim()).filter(|value| !value.is_empty());
         let of_host = |kind: &str, name: &str, own| {
             let thing = Self::new(kind, name, format!("{own} `{name}`"), own);
-            Self { is_of_host: true, ..thing }
+            Self { is_host_local: true, ..thing }
         };
         match agent {
             "IPaddr2" | "IPaddr" => option("ip").map(Self::address),
             "IPv6addr" => option("ipv6addr")?.split('/').next().map(Self::address),
             "podman" | "docker" => option("name").map(|name| Self::container(agent, name)),
-            "VirtualDomain" => option("config").map(Self::machine_of),
+            "VirtualDomain" => option("config").map(Self::from_guest_xml),
             "Filesystem" if is_of_one_host(option("fstype"), option("options")) => {
                 option("device").map(|device| of_host("file system", device, "file system"))
             }

@@ -9,11 +9,11 @@ use palisade_proto::ClockDrift;
 use palisade_proto::broker::find_unicode_space;
 use toml::Spanned;
 
-use crate::error::{ConfigError, Excerpt, Mistake};
-use crate::exposed::without_secrets;
-pub use crate::quantity::duration;
-use crate::setting::{nearest, one_of};
-use crate::shape::table_named;
+use crate::error::{ConfigError, ConfigErrorDetails, SourceExcerpt};
+pub use crate::quantity::parse_duration;
+use crate::schema_check::table_named;
+use crate::secret_detection::without_secrets;
+use crate::setting::{closest_names, format_choices};
 
 /// The largest drift, in ppm: clocks further apart than this are broken, not drifting.
 const DRIFT_MAX_PPM: u32 = 200_000;
@@ -26,89 +26,89 @@ const LABEL_MAX: usize = 64;
 const CHOICES_MAX: usize = 4;
 
 /// A text of the file, with its place.
-pub(crate) type Text = Spanned<String>;
+pub(crate) type SpannedText = Spanned<String>;
 /// A whole number of the file, with its place.
-pub(crate) type Number = Spanned<i64>;
+pub(crate) type SpannedNumber = Spanned<i64>;
 
 /// The text being read and the name of its file.
 #[derive(Clone, Copy)]
-pub(crate) struct Source<'a> {
+pub(crate) struct ConfigReader<'a> {
     pub(crate) text: &'a str,
-    pub(crate) name: &'a str,
+    pub(crate) file_name: &'a str,
     /// Settings that may stand beside those of the table that is being read.
-    pub(crate) beside: &'a [&'a str],
+    pub(crate) sibling_settings: &'a [&'a str],
     /// Settings that are probably a mistake, but that an earlier release accepted.
-    pub(crate) doubts: &'a RefCell<Vec<ConfigError>>,
+    pub(crate) deferred_errors: &'a RefCell<Vec<ConfigError>>,
 }
 
 /// The values met so far of something that must not occur twice, each with its place.
-pub(crate) type Occurrences<T> = Vec<(T, Range<usize>)>;
+pub(crate) type SeenValues<T> = Vec<(T, Range<usize>)>;
 
-impl Source<'_> {
+impl ConfigReader<'_> {
     pub(crate) fn error(
         &self,
         span: Range<usize>,
         what: impl Into<String>,
         help: impl Into<String>,
     ) -> ConfigError {
-        let mut error = self.placeless(what, help);
-        error.0.place = Some(Excerpt::of(self.text, &span));
+        let mut error = self.error_without_span(what, help);
+        error.0.excerpt = Some(SourceExcerpt::from_span(self.text, &span));
         error
     }
 
     /// Notes a setting that an earlier release accepted. An agent starts with it, but `check config` and a reload reject it.
-    pub(crate) fn doubt(&self, error: ConfigError) {
-        let mut doubts = self.doubts.borrow_mut();
+    pub(crate) fn defer_error(&self, error: ConfigError) {
+        let mut doubts = self.deferred_errors.borrow_mut();
         // Some tables are read several times.
         if !doubts.contains(&error) {
             doubts.push(error);
         }
     }
 
-    pub(crate) fn placeless(&self, what: impl Into<String>, help: impl Into<String>) -> ConfigError {
-        ConfigError(Box::new(Mistake {
+    pub(crate) fn error_without_span(&self, what: impl Into<String>, help: impl Into<String>) -> ConfigError {
+        ConfigError(Box::new(ConfigErrorDetails {
             first_use: None,
-            file: self.name.to_owned(),
-            place: None,
-            what: what.into(),
-            also: Vec::new(),
+            file: self.file_name.to_owned(),
+            excerpt: None,
+            message: what.into(),
+            notes: Vec::new(),
             help: help.into(),
             contradictions: Vec::new(),
         }))
     }
 
     /// Refuses a value that was already there.
-    pub(crate) fn once<T: PartialEq>(
+    pub(crate) fn check_unique<T: PartialEq>(
         &self,
-        seen: &mut Occurrences<T>,
+        seen: &mut SeenValues<T>,
         value: T,
         span: Range<usize>,
         what: &str,
         help: &str,
     ) -> Result<(), ConfigError> {
         if let Some((_, first)) = seen.iter().find(|(earlier, _)| *earlier == value) {
-            return Err(self.used_twice(first, span, what, help));
+            return Err(self.duplicate_error(first, span, what, help));
         }
         seen.push((value, span));
         Ok(())
     }
 
-    pub(crate) fn used_twice(
+    pub(crate) fn duplicate_error(
         &self,
         first: &Range<usize>,
         again: Range<usize>,
         what: &str,
         help: &str,
     ) -> ConfigError {
-        let line = Excerpt::of(self.text, first).line();
+        let line = SourceExcerpt::from_span(self.text, first).line_number();
         let mut error = self.error(again, format!("{what} is already used in line {line}"), help);
         error.0.first_use = Some((what.to_owned(), line));
         error
     }
 
-    pub(crate) fn drift(&self, text: &Text) -> Result<ClockDrift, ConfigError> {
+    pub(crate) fn read_clock_drift(&self, text: &SpannedText) -> Result<ClockDrift, ConfigError> {
         drift(text.get_ref()).filter(|drift| drift.ppm <= DRIFT_MAX_PPM).ok_or_else(|| {
-            let what = format!("`{}` is not a valid clock drift", shown(text.get_ref()));
+            let what = format!("`{}` is not a valid clock drift", printable(text.get_ref()));
             self.error(
                 text.span(),
                 what,
@@ -117,9 +117,9 @@ impl Source<'_> {
         })
     }
 
-    pub(crate) fn number<T: TryFrom<i64>>(
+    pub(crate) fn read_number<T: TryFrom<i64>>(
         &self,
-        number: &Number,
+        number: &SpannedNumber,
         range: RangeInclusive<i64>,
         what: &str,
     ) -> Result<T, ConfigError> {
@@ -131,27 +131,27 @@ impl Source<'_> {
     }
 
     /// A name that can stand in a topic, a unit's name and a file's name.
-    pub(crate) fn label(&self, text: &Text, what: &str) -> Result<String, ConfigError> {
+    pub(crate) fn read_safe_name(&self, text: &SpannedText, what: &str) -> Result<String, ConfigError> {
         let name = text.get_ref();
         let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
         if (1..=LABEL_MAX).contains(&name.len()) && name.bytes().all(allowed) {
             return Ok(name.clone());
         }
-        let what = format!("`{}` is not a valid {what} name", shown(name));
+        let what = format!("`{}` is not a valid {what} name", printable(name));
         Err(self.error(text.span(), what, "use 1 to 64 letters, digits, dots, underscores and hyphens"))
     }
 
-    pub(crate) fn choice<T: Copy>(
+    pub(crate) fn read_choice<T: Copy>(
         &self,
-        text: &Text,
+        text: &SpannedText,
         what: &str,
         choices: &[(&str, T)],
     ) -> Result<T, ConfigError> {
         choices.iter().find(|(name, _)| name == text.get_ref()).map(|(_, value)| *value).ok_or_else(|| {
             let names: Vec<String> = choices.iter().map(|(name, _)| format!("\"{name}\"")).collect();
             let is_day = what == "day";
-            let what = format!("`{}` is not a valid {what}", shown(text.get_ref()));
-            let near = nearest(text.get_ref(), choices.iter().map(|(name, _)| *name));
+            let what = format!("`{}` is not a valid {what}", printable(text.get_ref()));
+            let near = closest_names(text.get_ref(), choices.iter().map(|(name, _)| *name));
             let place = |word: &str| choices.iter().position(|(name, _)| *name == word.trim());
             let range = text
                 .get_ref()
@@ -163,16 +163,18 @@ impl Source<'_> {
                 }
                 ..=CHOICES_MAX => format!("write {}", names.join(" or ")),
                 _ if near.is_empty() => format!("write one of: {}", names.join(", ")),
-                _ => format!("did you mean {}? Valid values are: {}", one_of(&near), names.join(", ")),
+                _ => {
+                    format!("did you mean {}? Valid values are: {}", format_choices(&near), names.join(", "))
+                }
             };
             self.error(text.span(), what, help)
         })
     }
 
     /// One or more of the choices, in upper or lower case.
-    pub(crate) fn choices<T: Copy>(
+    pub(crate) fn read_choices<T: Copy>(
         &self,
-        list: &Spanned<Vec<Text>>,
+        list: &Spanned<Vec<SpannedText>>,
         what: &str,
         choices: &[(&str, T)],
     ) -> Result<Vec<T>, ConfigError> {
@@ -183,22 +185,22 @@ impl Source<'_> {
                 format!("write at least one {what}, or remove the setting"),
             ));
         }
-        let lower = |text: &Text| Spanned::new(text.span(), text.get_ref().to_ascii_lowercase());
-        list.get_ref().iter().map(|text| self.choice(&lower(text), what, choices)).collect()
+        let lower = |text: &SpannedText| Spanned::new(text.span(), text.get_ref().to_ascii_lowercase());
+        list.get_ref().iter().map(|text| self.read_choice(&lower(text), what, choices)).collect()
     }
 
     /// The configured thing that a name refers to.
-    pub(crate) fn reference<'v, T>(
+    pub(crate) fn resolve_name<'v, T>(
         &self,
-        text: &Text,
+        text: &SpannedText,
         what: &str,
         values: &'v [T],
         name: impl Fn(&T) -> &str,
     ) -> Result<&'v T, ConfigError> {
         values.iter().find(|value| name(value) == text.get_ref()).ok_or_else(|| {
             let known: Vec<&str> = values.iter().map(&name).collect();
-            let written = shown(text.get_ref());
-            let near = nearest(text.get_ref(), known.iter().copied());
+            let written = printable(text.get_ref());
+            let near = closest_names(text.get_ref(), known.iter().copied());
             let words: Vec<&str> =
                 text.get_ref().split([',', ';', ' ']).filter(|word| !word.is_empty()).collect();
             let has_table = table_named(what).is_some();
@@ -207,7 +209,7 @@ impl Source<'_> {
             } else if near.iter().any(|near| near.eq_ignore_ascii_case(text.get_ref())) || !has_table {
                 match near.as_slice() {
                     [] => format!("write one of: {}", known.join(", ")),
-                    near => format!("did you mean {}?", one_of(near)),
+                    near => format!("did you mean {}?", format_choices(near)),
                 }
             } else if known.is_empty() {
                 format!("add a [[{what}]] with the name `{written}`")
@@ -216,19 +218,19 @@ impl Source<'_> {
             } else {
                 format!(
                     "did you mean {}? Otherwise, add a [[{what}]] with the name `{written}`",
-                    one_of(&near)
+                    format_choices(&near)
                 )
             };
             self.error(text.span(), format!("there is no {what} `{written}`"), help)
         })
     }
 
-    pub(crate) fn address(&self, text: &Text, what: &str) -> Result<SocketAddr, ConfigError> {
+    pub(crate) fn read_address(&self, text: &SpannedText, what: &str) -> Result<SocketAddr, ConfigError> {
         let help = "write a numeric address with its port, such as \"10.0.0.1:7411\" or \"[fd00::1]:7411\". Host names are not accepted, because they depend on DNS";
         let Ok(address) = text.get_ref().parse::<SocketAddr>() else {
             return Err(self.error(
                 text.span(),
-                format!("`{}` is not a valid {what}", shown(text.get_ref())),
+                format!("`{}` is not a valid {what}", printable(text.get_ref())),
                 help,
             ));
         };
@@ -238,18 +240,18 @@ impl Source<'_> {
         Ok(address)
     }
 
-    pub(crate) fn absolute(&self, text: &Text) -> Result<PathBuf, ConfigError> {
+    pub(crate) fn read_absolute_path(&self, text: &SpannedText) -> Result<PathBuf, ConfigError> {
         let written = text.get_ref();
         if !written.starts_with('/') || written.contains('\0') {
-            let what = format!("`{}` is not an absolute path", shown(written));
+            let what = format!("`{}` is not an absolute path", printable(written));
             return Err(self.error(text.span(), what, "write the whole path, beginning with a slash"));
         }
         Ok(PathBuf::from(written))
     }
 
     /// The absolute path of a program.
-    pub(crate) fn program(&self, text: &Text) -> Result<PathBuf, ConfigError> {
-        let path = self.absolute(text)?;
+    pub(crate) fn read_program_path(&self, text: &SpannedText) -> Result<PathBuf, ConfigError> {
+        let path = self.read_absolute_path(text)?;
         if let Some(program) = before_arguments(text.get_ref()) {
             let what = format!("the program {program} and its arguments are written as one text");
             let help = format!(
@@ -257,18 +259,18 @@ impl Source<'_> {
                  program contains a space, rename the program"
             );
             // SAFE-6: an argument may be a secret.
-            self.doubt(self.error(text.span(), what, help).without_excerpt());
+            self.defer_error(self.error(text.span(), what, help).without_excerpt());
         }
         Ok(path)
     }
 
-    pub(crate) fn words(&self, raw: &Spanned<Vec<Text>>) -> Result<Vec<String>, ConfigError> {
+    pub(crate) fn read_command(&self, raw: &Spanned<Vec<SpannedText>>) -> Result<Vec<String>, ConfigError> {
         let words = raw.get_ref();
         let Some(program) = words.first() else {
             let help = "write the program's absolute path and its arguments, such as [\"/bin/true\"]";
             return Err(self.error(raw.span(), "the command is empty", help));
         };
-        self.program(program)?;
+        self.read_program_path(program)?;
         if words.len() > WORDS_MAX {
             let what = format!("the command has {} words, which is too many", words.len());
             return Err(self.error(
@@ -283,19 +285,19 @@ impl Source<'_> {
         Ok(words.iter().map(|word| word.get_ref().clone()).collect())
     }
 
-    pub(crate) fn unit(&self, text: &Text) -> Result<String, ConfigError> {
+    pub(crate) fn read_unit_name(&self, text: &SpannedText) -> Result<String, ConfigError> {
         const UNIT_MAX: usize = 255;
         let unit = text.get_ref();
         let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b":-_.\\@".contains(&byte);
         let service = Path::new(unit).extension().is_some_and(|end| end == "service");
         if unit.len() > UNIT_MAX || !unit.bytes().all(allowed) || !service {
-            let what = format!("`{}` is not a valid service unit", shown(unit));
+            let what = format!("`{}` is not a valid service unit", printable(unit));
             let name = match unit.rsplit_once('.') {
-                Some((name, end)) if !nearest(end, ["service"].into_iter()).is_empty() => name,
+                Some((name, end)) if !closest_names(end, ["service"].into_iter()).is_empty() => name,
                 Some(_) => "db",
                 None => unit,
             };
-            let help = format!("write the unit's full name, such as \"{}.service\"", shown(name));
+            let help = format!("write the unit's full name, such as \"{}.service\"", printable(name));
             return Err(self.error(text.span(), what, help));
         }
         Ok(unit.clone())
@@ -310,12 +312,12 @@ fn before_arguments(command: &str) -> Option<&str> {
 }
 
 /// A value as a message shows it: short, and without what would act on a terminal.
-pub(crate) fn shown(text: &str) -> String {
-    printable(&without_secrets(text), 60)
+pub(crate) fn printable(text: &str) -> String {
+    printable_prefix(&without_secrets(text), 60)
 }
 
 /// At most `max` characters of a text, none of which a terminal obeys.
-pub(crate) fn printable(text: &str, max: usize) -> String {
+pub(crate) fn printable_prefix(text: &str, max: usize) -> String {
     let mut shown = String::new();
     for char in text.chars().take(max) {
         match find_unicode_space(char.encode_utf8(&mut [0; 4]), 0) {

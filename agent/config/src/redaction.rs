@@ -24,16 +24,16 @@ const FREE_TABLES: [&str; 3] = ["options", "headers", "secrets"];
 
 /// A file, and the places in it that are not known to be harmless.
 #[derive(Debug)]
-pub struct Withheld<'a> {
+pub struct RedactedConfig<'a> {
     text: &'a str,
     values: Vec<Range<usize>>,
     comments: Vec<Range<usize>>,
 }
 
-impl<'a> Withheld<'a> {
+impl<'a> RedactedConfig<'a> {
     /// `None`: the text is not TOML.
     #[must_use]
-    pub fn of(text: &'a str) -> Option<Self> {
+    pub fn parse(text: &'a str) -> Option<Self> {
         let (mut found, mut quoted) = (Self { text, values: Vec::new(), comments: Vec::new() }, Vec::new());
         found.take_table(DeTable::parse(text).ok()?.get_ref(), false, &mut quoted);
         quoted.sort_by_key(|place| place.start);
@@ -80,7 +80,7 @@ impl<'a> Withheld<'a> {
                 self.values.push(place.start + marks + harmless_bytes(name, text, inner)..place.end - marks);
                 self.values.pop_if(|place| place.start == place.end);
             }
-            DeValue::Integer(_) | DeValue::Float(_) if name.is_empty() || crate::names_secret(name) => {
+            DeValue::Integer(_) | DeValue::Float(_) if name.is_empty() || crate::is_secret_name(name) => {
                 self.values.push(value.span())
             }
             DeValue::Integer(_) | DeValue::Float(_) | DeValue::Boolean(_) | DeValue::Datetime(_) => {}
@@ -88,7 +88,7 @@ impl<'a> Withheld<'a> {
     }
 
     /// The texts of the settings that are withheld, each with whether it is the path of a URL.
-    pub fn values(&self) -> impl Iterator<Item = (&'a str, bool)> {
+    pub fn redacted_values(&self) -> impl Iterator<Item = (&'a str, bool)> {
         self.values.iter().filter_map(|place| {
             Some((self.text.get(place.clone())?, self.text.get(..place.start)?.ends_with('/')))
         })
@@ -96,13 +96,13 @@ impl<'a> Withheld<'a> {
 
     /// The file for people.
     #[must_use]
-    pub fn shown(&self) -> String {
+    pub fn display_text(&self) -> String {
         self.replaced(|_| "[withheld]".to_owned())
     }
 
     /// The file with as many bytes as before, for a recording. Digits are valid in a URL and in a template.
     #[must_use]
-    pub fn blanked(&self) -> String {
+    pub fn blanked_text(&self) -> String {
         self.replaced(|bytes| "1".repeat(bytes))
     }
 
@@ -167,9 +167,9 @@ mod tests {
             ),
             ("a_later_setting = 'geheim'", "a_later_setting = '[withheld]'"),
         ] {
-            let found = Withheld::of(line).unwrap();
-            assert_eq!((found.shown().as_str(), found.blanked().len()), (shown, line.len()));
+            let found = RedactedConfig::parse(line).unwrap();
+            assert_eq!((found.display_text().as_str(), found.blanked_text().len()), (shown, line.len()));
         }
-        assert!(Withheld::of("password = geheim").is_none());
+        assert!(RedactedConfig::parse("password = geheim").is_none());
     }
 }

@@ -4,40 +4,41 @@ use std::fmt;
 
 use toml::Spanned;
 
+use crate::config_reader::{ConfigReader, SpannedText, printable};
 use crate::error::ConfigError;
-use crate::source::{Source, Text, shown};
 
-pub(crate) const DAY_MIN: u16 = 24 * 60;
+pub(crate) const MINUTES_PER_DAY: u16 = 24 * 60;
 pub(crate) const DAYS: [(&str, u8); 7] =
     [("mon", 0), ("tue", 1), ("wed", 2), ("thu", 3), ("fri", 4), ("sat", 5), ("sun", 6)];
 
 /// The times of the week at which something may begin.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Hours {
+pub struct TimeWindow {
     /// In minutes since midnight.
-    pub(crate) from: u16,
+    pub(crate) start_minute: u16,
     /// The first minute after them. If it is not later than `from`, they end on the next day.
-    pub(crate) until: u16,
+    pub(crate) end_minute: u16,
     /// Monday is 0. Empty: every day.
-    pub(crate) days: Vec<u8>,
+    pub(crate) weekdays: Vec<u8>,
 }
 
-impl Hours {
+impl TimeWindow {
     /// Whether they include this minute since midnight, on this day of the week (Monday is 0).
     #[must_use]
-    pub fn contain(&self, day: u8, minute: u16) -> bool {
-        let began_on = |day: u8| self.days.is_empty() || self.days.contains(&(day % 7));
-        if self.from < self.until {
-            return began_on(day) && (self.from..self.until).contains(&minute);
+    pub fn contains(&self, day: u8, minute: u16) -> bool {
+        let began_on = |day: u8| self.weekdays.is_empty() || self.weekdays.contains(&(day % 7));
+        if self.start_minute < self.end_minute {
+            return began_on(day) && (self.start_minute..self.end_minute).contains(&minute);
         }
-        (began_on(day) && minute >= self.from) || (began_on(day.saturating_add(6)) && minute < self.until)
+        (began_on(day) && minute >= self.start_minute)
+            || (began_on(day.saturating_add(6)) && minute < self.end_minute)
     }
 }
 
-impl fmt::Display for Hours {
+impl fmt::Display for TimeWindow {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { from, until, days } = self;
-        let until = if *until == 0 { DAY_MIN } else { *until };
+        let Self { start_minute: from, end_minute: until, weekdays: days } = self;
+        let until = if *until == 0 { MINUTES_PER_DAY } else { *until };
         write!(f, "{:02}:{:02} to {:02}:{:02}", from / 60, from % 60, until / 60, until % 60)?;
         let days: Vec<&str> =
             DAYS.iter().filter(|(_, day)| days.contains(day)).map(|(name, _)| *name).collect();
@@ -45,16 +46,16 @@ impl fmt::Display for Hours {
     }
 }
 
-impl Source<'_> {
+impl ConfigReader<'_> {
     /// Without either setting, it is any time.
-    pub(crate) fn hours(
+    pub(crate) fn read_time_window(
         &self,
-        range: Option<&Text>,
-        days: Option<&Spanned<Vec<Text>>>,
-    ) -> Result<Hours, ConfigError> {
+        range: Option<&SpannedText>,
+        days: Option<&Spanned<Vec<SpannedText>>>,
+    ) -> Result<TimeWindow, ConfigError> {
         let (from, until) = range.map_or(Ok((0, 0)), |text| {
             hours(text.get_ref()).ok_or_else(|| {
-                let what = format!("`{}` is not a valid range of hours", shown(text.get_ref()));
+                let what = format!("`{}` is not a valid range of hours", printable(text.get_ref()));
                 self.error(
                     text.span(),
                     what,
@@ -62,7 +63,11 @@ impl Source<'_> {
                 )
             })
         })?;
-        Ok(Hours { from, until, days: days.map(|days| self.days(days)).transpose()?.unwrap_or_default() })
+        Ok(TimeWindow {
+            start_minute: from,
+            end_minute: until,
+            weekdays: days.map(|days| self.read_weekdays(days)).transpose()?.unwrap_or_default(),
+        })
     }
 }
 
@@ -71,11 +76,11 @@ fn hours(text: &str) -> Option<(u16, u16)> {
     let minutes = |time: &str| {
         let (hour, minute) = time.trim().split_once(':')?;
         let (hour, minute) = (u16::from(hour.parse::<u8>().ok()?), u16::from(minute.parse::<u8>().ok()?));
-        Some(hour * 60 + minute).filter(|all| minute < 60 && *all <= DAY_MIN)
+        Some(hour * 60 + minute).filter(|all| minute < 60 && *all <= MINUTES_PER_DAY)
     };
     let (from, until) = text.split_once(['-', '\u{2013}']).or_else(|| text.split_once(" to "))?;
     let (from, until) = (minutes(from)?, minutes(until)?);
-    (from != until && from < DAY_MIN).then_some((from, until % DAY_MIN))
+    (from != until && from < MINUTES_PER_DAY).then_some((from, until % MINUTES_PER_DAY))
 }
 
 #[cfg(test)]
@@ -97,7 +102,7 @@ mod tests {
         ] {
             let (from, until) = hours(text).unwrap();
             assert_eq!(
-                Hours { from, until, days: vec![6] }.contain(day, minute),
+                TimeWindow { start_minute: from, end_minute: until, weekdays: vec![6] }.contains(day, minute),
                 within,
                 "{text} {day} {minute}"
             );

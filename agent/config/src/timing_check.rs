@@ -3,33 +3,33 @@
 use palisade_proto::Duration;
 use palisade_proto::mutant::{self, Mutant};
 
-use crate::contradiction::{Contradiction, Findings, Relation};
+use crate::contradiction::{BoundComparison, TimingContradiction, TimingContradictions};
 use crate::device::Device;
 use crate::timing::Timing;
-use crate::watchdog::Watchdog;
+use crate::watchdog::WatchdogSettings;
 
 /// How long killing every workload of a host may take once `grace` has run out: a kill, never a graceful shutdown.
-pub const KILL: Duration = Duration::secs(5);
+pub const KILL_TIMEOUT: Duration = Duration::secs(5);
 
 /// Every inequality that does not hold among these (SAFE-10).
-pub(crate) fn contradictions(
+pub(crate) fn find_contradictions(
     timing: &Timing,
-    watchdog: Option<&Watchdog>,
+    watchdog: Option<&WatchdogSettings>,
     with_witness: bool,
     devices: &[Device],
-) -> Vec<Contradiction> {
-    use Relation::{Above, AtLeast};
-    let mut found = Findings::default();
+) -> Vec<TimingContradiction> {
+    use BoundComparison::{Above, AtLeast};
+    let mut found = TimingContradictions::default();
     // SAFE-10: Ls >= 4*hb, so that three lost heartbeats cost no quorum.
     found.require(
         ("timing.lease", timing.lease),
         AtLeast,
-        ("4*timing.heartbeat", timing.heartbeat.times(4)),
+        ("4*timing.heartbeat", timing.heartbeat_interval.times(4)),
         &["timing.lease", "timing.heartbeat"],
     );
     // SAFE-10: suspect >= vls, so that leases given to a crashed host have run out when it leaves the view.
     found.require(
-        ("timing.suspect", timing.suspect),
+        ("timing.suspect", timing.suspect_after),
         AtLeast,
         ("timing.lease*(1+drift), rounded up", timing.voter_lease()),
         &["timing.suspect", "timing.lease", "timing.drift"],
@@ -38,14 +38,14 @@ pub(crate) fn contradictions(
     found.require(
         ("timing.rejoin_hold", timing.rejoin_hold),
         Above,
-        ("timing.suspect", timing.suspect),
+        ("timing.suspect", timing.suspect_after),
         &["timing.rejoin_hold", "timing.suspect"],
     );
     if with_witness {
         // SAFE-10: broker round trip < Ls/2, else the witness's support expires before it arrives.
         found.require(
             ("timing.broker_round_trip", timing.broker_round_trip),
-            Relation::Below,
+            BoundComparison::Below,
             ("timing.lease/2", Duration(timing.lease.0 / 2)),
             &["timing.broker_round_trip", "timing.lease"],
         );
@@ -60,29 +60,29 @@ pub(crate) fn contradictions(
 }
 
 /// A relation that an earlier release did not check, and what happens to healthy hosts without it.
-pub(crate) type Harm = (Contradiction, &'static str);
+pub(crate) type TimingRisk = (TimingContradiction, &'static str);
 
 /// Every such relation that does not hold among these (SAFE-10). They cost healthy hosts their workloads or their power, and never let
 /// anything run twice. `kills`: a host without a quorum kills its workloads.
-pub(crate) fn harms(
+pub(crate) fn find_risks(
     timing: &Timing,
-    watchdog: Option<&Watchdog>,
+    watchdog: Option<&WatchdogSettings>,
     with_witness: bool,
     kills: bool,
     hosts: usize,
     has_sites: bool,
-) -> Vec<Harm> {
-    use Relation::{Above, AtLeast, Below};
+) -> Vec<TimingRisk> {
+    use BoundComparison::{Above, AtLeast, Below};
     let mut harms = Vec::new();
     let mut require = |left, relation, right, settings: &[&str], harm| {
-        let mut found = Findings::default();
+        let mut found = TimingContradictions::default();
         found.require(left, relation, right, settings);
         harms.extend(found.0.pop().map(|contradiction| (contradiction, harm)));
     };
-    let suspect = ("timing.suspect", timing.suspect);
-    let join = ("timing.lease*(1+drift) + 2*timing.heartbeat", timing.vote_renewal());
+    let suspect = ("timing.suspect", timing.suspect_after);
+    let join = ("timing.lease*(1+drift) + 2*timing.heartbeat", timing.vote_renewal_time());
     if kills && with_witness && hosts > 1 {
-        let late = timing.witness_delay(has_sites && !mutant::is_active(Mutant::SiteSuspectTooLong)).0;
+        let late = timing.witness_vote_delay(has_sites && !mutant::is_active(Mutant::SiteSuspectTooLong)).0;
         let (by_grace, by_watchdog) = match has_sites {
             true => (
                 "timing.lease + timing.grace - 3*timing.heartbeat - 2*timing.broker_round_trip",
@@ -97,7 +97,7 @@ pub(crate) fn harms(
         require(
             suspect,
             Below,
-            (by_grace, end(timing.grace)),
+            (by_grace, end(timing.quorum_loss_grace)),
             &["timing.suspect", "timing.grace", "timing.broker_round_trip"],
             "if half of the hosts are lost, the other half kills its own workloads before the witness votes for it",
         );
@@ -106,7 +106,12 @@ pub(crate) fn harms(
             require(
                 suspect,
                 Below,
-                (by_watchdog, end(Duration(watchdog.bears().0.saturating_add(timing.patience().0)))),
+                (
+                    by_watchdog,
+                    end(Duration(
+                        watchdog.tolerated_quorum_loss().0.saturating_add(timing.watchdog_grace().0),
+                    )),
+                ),
                 &["timing.suspect", "watchdog.timeout", "timing.broker_round_trip"],
                 "if half of the hosts are lost, the watchdogs reset the other half before the witness votes for it",
             );
@@ -114,7 +119,7 @@ pub(crate) fn harms(
     }
     if kills && !with_witness && hosts == 2 {
         require(
-            ("timing.grace", timing.grace),
+            ("timing.grace", timing.quorum_loss_grace),
             Above,
             join,
             &["timing.grace", "timing.lease", "timing.heartbeat"],
@@ -140,8 +145,8 @@ pub(crate) fn harms(
     harms
 }
 
-fn watchdog_contradictions(timing: &Timing, watchdog: &Watchdog, found: &mut Findings) {
-    use Relation::{AtLeast, AtMost, Below};
+fn watchdog_contradictions(timing: &Timing, watchdog: &WatchdogSettings, found: &mut TimingContradictions) {
+    use BoundComparison::{AtLeast, AtMost, Below};
     let period = ("watchdog.timeout", watchdog.timeout);
     // SAFE-10: T >= 5*Ls.
     found.require(
@@ -154,7 +159,7 @@ fn watchdog_contradictions(timing: &Timing, watchdog: &Watchdog, found: &mut Fin
     found.require(
         (
             "the sum of timing.grace and the 5 s for killing the workloads",
-            Duration(timing.short_grace().0.saturating_add(KILL.0)),
+            Duration(timing.grace_after_last_feed().0.saturating_add(KILL_TIMEOUT.0)),
         ),
         Below,
         period,
@@ -162,7 +167,7 @@ fn watchdog_contradictions(timing: &Timing, watchdog: &Watchdog, found: &mut Fin
     );
     // SAFE-10: feed at most every T/4; the check that feeds runs once a heartbeat.
     found.require(
-        ("timing.heartbeat", timing.heartbeat),
+        ("timing.heartbeat", timing.heartbeat_interval),
         AtMost,
         ("watchdog.timeout/4", Duration(watchdog.timeout.0 / 4)),
         &["timing.heartbeat", "watchdog.timeout"],
@@ -176,20 +181,20 @@ fn watchdog_contradictions(timing: &Timing, watchdog: &Watchdog, found: &mut Fin
     );
 }
 
-fn device_contradictions(timing: &Timing, device: &Device, found: &mut Findings) {
-    let Device { name, deadline, retries, .. } = device;
+fn device_contradictions(timing: &Timing, device: &Device, found: &mut TimingContradictions) {
+    let Device { name, answer_timeout: deadline, max_tries: retries, .. } = device;
     let settings = [format!("device.{name}.deadline"), format!("device.{name}.retries")];
     // SAFE-10: device deadline x retries < order deadline.
     found.require(
         (&format!("device `{name}`: deadline*retries"), deadline.times(u64::from(*retries))),
-        Relation::Below,
+        BoundComparison::Below,
         ("timing.order_deadline", timing.order_deadline),
         &[&settings[0], &settings[1], "timing.order_deadline"],
     );
     // SAFE-10: rejoin_hold >= the longest BMC read that a cold start accepts.
     found.require(
         ("timing.rejoin_hold", timing.rejoin_hold),
-        Relation::AtLeast,
+        BoundComparison::AtLeast,
         (&format!("the deadline of device `{name}`"), *deadline),
         &["timing.rejoin_hold", &settings[0]],
     );

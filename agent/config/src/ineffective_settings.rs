@@ -4,9 +4,9 @@
 use crate::backup::{Backup, BackupTool};
 use crate::cluster::Cluster;
 use crate::drills::DrillKind;
-use crate::notify::{Channel, Piece, SentBy, WebhookFormat};
+use crate::notify::{NotifyChannel, NotifyTransport, TemplatePiece, WebhookFormat};
 use crate::part::PartKind;
-use crate::plan::{Plan, Step};
+use crate::plan::{Plan, PlanStep};
 use crate::probe::ProbeKind;
 use crate::workload::Workload;
 
@@ -14,21 +14,23 @@ use crate::workload::Workload;
 const OPERATORS: [&str; 10] = [">", ">>", "<", "|", "||", "&&", "&", "2>", "2>&1", "&>"];
 
 impl Cluster {
-    pub(crate) fn futile_settings(&self) -> Vec<String> {
+    pub(crate) fn ineffective_settings(&self) -> Vec<String> {
         let mut all = Vec::new();
         for workload in &self.workloads {
             let found = misordered(workload).into_iter().chain(self.unit_of_database(workload));
             let found = found.chain(programs(workload).into_iter().find_map(needs_shell));
             all.extend(found.map(|what| format!("workload `{}`: {what}", workload.name)));
         }
-        all.extend(self.warnings_of_guest_backup());
+        all.extend(self.guest_backup_warnings());
         for backup in self.backup_tables() {
-            let hooks =
-                [&backup.before, &backup.after].into_iter().flatten().find_map(|words| needs_shell(words));
+            let hooks = [&backup.pre_command, &backup.post_command]
+                .into_iter()
+                .flatten()
+                .find_map(|words| needs_shell(words));
             let found = saves_nothing(backup).into_iter().chain(one_place_twice(backup)).chain(hooks);
             all.extend(found.map(|what| format!("backup `{}`: {what}", backup.name)));
         }
-        for channel in &self.channels {
+        for channel in &self.notify_channels {
             all.extend(cannot_send(channel).map(|what| format!("channel `{}`: {what}", channel.name)));
         }
         for plan in &self.plans {
@@ -61,13 +63,13 @@ impl Cluster {
 
     fn failing_steps<'a>(&'a self, plan: &'a Plan) -> impl Iterator<Item = String> + 'a {
         (1..).zip(&plan.steps).filter_map(move |(number, step)| {
-            let what = if let Step::Move(name, to) = step {
+            let what = if let PlanStep::Move(name, to) = step {
                 let (workload, host) =
                     (self.workloads.iter().find(|one| one.name == *name)?, self.host_named(to)?);
                 (!workload.hosts.contains(&host.id))
                     .then(|| format!("`{to}` is not among the `hosts` of `{name}`. Write another host"))
-            } else if let Step::Run(program) = step {
-                [Some(&program.run), program.done.as_ref(), program.undo.as_ref()]
+            } else if let PlanStep::RunProgram(program) = step {
+                [Some(&program.run), program.done_check.as_ref(), program.undo.as_ref()]
                     .into_iter()
                     .flatten()
                     .find_map(|words| needs_shell(words))
@@ -111,7 +113,7 @@ fn misordered(workload: &Workload) -> Option<String> {
 }
 
 fn programs(workload: &Workload) -> Vec<&[String]> {
-    let mut all: Vec<&[String]> = workload.target.program.as_deref().into_iter().collect();
+    let mut all: Vec<&[String]> = workload.recovery_target.client_program.as_deref().into_iter().collect();
     for part in &workload.parts {
         if let PartKind::Command(part) = &part.kind {
             all.extend([&part.start, &part.stop, &part.status].map(Vec::as_slice));
@@ -158,9 +160,9 @@ fn saves_nothing(backup: &Backup) -> Option<String> {
 /// Two names of one place.
 fn one_place_twice(backup: &Backup) -> Option<String> {
     let [first, second] = backup.repositories.as_slice() else { return None };
-    let is_same = match first.directory().zip(second.directory()) {
+    let is_same = match first.local_directory().zip(second.local_directory()) {
         Some((one, other)) => one.starts_with(other) || other.starts_with(one),
-        None => first.place.trim_end_matches('/') == second.place.trim_end_matches('/'),
+        None => first.location.trim_end_matches('/') == second.location.trim_end_matches('/'),
     };
     is_same.then(|| {
         "both repositories are in one place, so one loss takes both. Write another place into `second`"
@@ -168,19 +170,19 @@ fn one_place_twice(backup: &Backup) -> Option<String> {
     })
 }
 
-fn cannot_send(channel: &Channel) -> Option<String> {
-    let what = match &channel.by {
-        SentBy::Command(words) => return needs_shell(words),
-        SentBy::Mail(mail) => match mail.relay.as_ref()?.url.split_once("://")? {
+fn cannot_send(channel: &NotifyChannel) -> Option<String> {
+    let what = match &channel.transport {
+        NotifyTransport::Command(words) => return needs_shell(words),
+        NotifyTransport::Mail(mail) => match mail.relay.as_ref()?.url.split_once("://")? {
             ("smtp", server) if server.ends_with(":465") => "port 465 begins with TLS. Write smtps://",
             ("smtps", server) if server.ends_with(":587") || server.ends_with(":25") => {
                 "this port begins without TLS. Write smtp://"
             }
             _ => return None,
         },
-        SentBy::Webhook(webhook) => match () {
+        NotifyTransport::Webhook(webhook) => match () {
             () if !webhook.template.is_empty()
-                && !webhook.template.iter().any(|piece| matches!(piece, Piece::Field(_))) =>
+                && !webhook.template.iter().any(|piece| matches!(piece, TemplatePiece::Field(_))) =>
             {
                 "its `template` has no field, so all messages are the same. Write a field such as {{text}}"
             }
@@ -191,7 +193,7 @@ fn cannot_send(channel: &Channel) -> Option<String> {
             }
             () => return None,
         },
-        SentBy::Ping(_) => return None,
+        NotifyTransport::HealthPing(_) => return None,
     };
     Some(what.to_owned())
 }
@@ -266,7 +268,7 @@ mod tests {
         ] {
             let [wrong, right] = [wrong, right].map(|value| {
                 let text = format!("{head}{workload}{}\n", settings.replace("; ", "\n").replace('@', value));
-                Cluster::parse(&text, "test").unwrap_or_else(|error| panic!("{error}")).futile_settings()
+                Cluster::parse(&text, "test").unwrap_or_else(|error| panic!("{error}")).ineffective_settings()
             });
             assert!(
                 wrong.len() == 1 && wrong[0].contains(told) && right.is_empty(),

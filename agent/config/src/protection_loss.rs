@@ -10,7 +10,7 @@ use crate::workload::Workload;
 impl Cluster {
     /// The losses of protection once `new` replaces this configuration, a sentence each.
     #[must_use]
-    pub fn losses(&self, new: &Self) -> Vec<String> {
+    pub fn protection_losses(&self, new: &Self) -> Vec<String> {
         let mut losses = Vec::new();
         if (self.fencing.mode, new.fencing.mode) == (FencingMode::Enforce, FencingMode::Shadow) {
             losses.push(
@@ -33,17 +33,18 @@ impl Cluster {
             );
         }
         let needs_test = self.watchdog.as_ref().zip(new.watchdog.as_ref()).is_some_and(|(old, new)| {
-            new.require_test && (!old.require_test || new.device != old.device || new.margin < old.margin)
+            new.require_test
+                && (!old.require_test || new.device != old.device || new.reset_margin < old.reset_margin)
         });
         if needs_test && proves(self) && proves(new) {
             losses.push("a watchdog that has not passed `palisade check watchdog` with these settings no longer proves that its host is off".to_owned());
         }
-        let tolerated_longer_outage =
-            self.on_quorum_loss == OnQuorumLoss::Keep || self.timing.grace > new.timing.grace;
+        let tolerated_longer_outage = self.on_quorum_loss == OnQuorumLoss::Keep
+            || self.timing.quorum_loss_grace > new.timing.quorum_loss_grace;
         if new.assumes_independent_links && tolerated_longer_outage {
             losses.push(format!(
                 "with a watchdog and two links on each host, an outage of all links kills the workloads after {}. If one switch carries all links, write `independent_links = false` into [timing]",
-                new.timing.grace
+                new.timing.quorum_loss_grace
             ));
         }
         losses.extend(new.hosts.iter().filter_map(|host| self.no_longer_fenced(new, host)));
@@ -53,7 +54,7 @@ impl Cluster {
 
     /// How many hosts can fail at once and leave the others a quorum.
     fn may_fail(&self) -> usize {
-        let needed = self.needed(self.hosts.iter().map(|host| host.id));
+        let needed = self.votes_needed(self.hosts.iter().map(|host| host.id));
         self.hosts.len().saturating_sub(needed.min_votes(self.witness.is_some()))
     }
 

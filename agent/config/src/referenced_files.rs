@@ -6,16 +6,16 @@ use crate::backup::Backup;
 use crate::broker::BrokerTls;
 use crate::cluster::Cluster;
 use crate::device::DeviceKind;
-use crate::notify::Channel;
+use crate::notify::NotifyChannel;
 use crate::secret::SecretRef;
 
 /// The mode of a secret, which only root may read.
-pub const SECRET: u32 = 0o600;
+pub const SECRET_MODE: u32 = 0o600;
 /// The mode of the other files.
-pub const OPEN: u32 = 0o644;
+pub const PUBLIC_MODE: u32 = 0o644;
 
 /// Every secret of a configuration: whose it is, where it lies, and whether it is a key of the cluster or the witness.
-pub fn secrets(cluster: &Cluster) -> Vec<(String, &SecretRef, bool)> {
+pub fn all_secrets(cluster: &Cluster) -> Vec<(String, &SecretRef, bool)> {
     let mut secrets = Vec::new();
     for key in &cluster.keys {
         secrets.push((format!("cluster key {}", key.id), &key.secret, true));
@@ -32,13 +32,13 @@ pub fn secrets(cluster: &Cluster) -> Vec<(String, &SecretRef, bool)> {
         secrets.push(("telemetry broker's password".to_owned(), &login.password, false));
     }
     for (whose, tls) in broker_certificates(cluster) {
-        if let Some((_, key)) = tls.client() {
+        if let Some((_, key)) = tls.client_identity() {
             secrets.push((format!("{whose} broker's client key"), key, false));
         }
     }
     for Backup { name, repositories, .. } in cluster.backup_tables() {
         for repository in repositories {
-            let named = [("password", &repository.password), ("environment", &repository.environment)];
+            let named = [("password", &repository.password), ("environment", &repository.environment_file)];
             for (what, secret) in named {
                 secrets.extend(
                     secret.iter().map(|secret| (format!("{what} of backup `{name}`"), secret, false)),
@@ -46,7 +46,7 @@ pub fn secrets(cluster: &Cluster) -> Vec<(String, &SecretRef, bool)> {
             }
         }
     }
-    for channel in &cluster.channels {
+    for channel in &cluster.notify_channels {
         for (what, secret) in channel.secrets() {
             secrets.push((format!("{what} of channel `{}`", channel.name), secret, false));
         }
@@ -70,7 +70,7 @@ pub fn broker_certificates(cluster: &Cluster) -> impl Iterator<Item = (&'static 
 }
 
 /// The files that all hosts need beside their configuration, each with its mode and once. Each host has its own certificate for a broker.
-pub fn files(cluster: &Cluster) -> Vec<(PathBuf, u32)> {
+pub fn required_files(cluster: &Cluster) -> Vec<(PathBuf, u32)> {
     let mut files: Vec<(PathBuf, u32)> = Vec::new();
     let mut add = |path: &Path, mode| {
         if files.iter().all(|(known, _)| known != path) {
@@ -78,26 +78,26 @@ pub fn files(cluster: &Cluster) -> Vec<(PathBuf, u32)> {
         }
     };
     let own: Vec<&SecretRef> =
-        broker_certificates(cluster).filter_map(|(_, tls)| Some(tls.client()?.1)).collect();
-    for (_, secret, _) in secrets(cluster) {
+        broker_certificates(cluster).filter_map(|(_, tls)| Some(tls.client_identity()?.1)).collect();
+    for (_, secret, _) in all_secrets(cluster) {
         if let SecretRef::File(path) = secret
             && !own.contains(&secret)
         {
-            add(path, SECRET);
+            add(path, SECRET_MODE);
         }
     }
     for (_, tls) in broker_certificates(cluster) {
-        add(&tls.ca, OPEN);
+        add(&tls.ca, PUBLIC_MODE);
     }
-    cluster.channels.iter().filter_map(Channel::ca).for_each(|ca| add(ca, OPEN));
+    cluster.notify_channels.iter().filter_map(NotifyChannel::ca).for_each(|ca| add(ca, PUBLIC_MODE));
     for kind in cluster.devices.iter().map(|device| &device.kind) {
         if let Some(ssh) = kind.ssh() {
-            add(&ssh.known_hosts, OPEN);
+            add(&ssh.known_hosts, PUBLIC_MODE);
         }
         if let DeviceKind::Redfish(redfish) = kind
             && let Some(tls) = &redfish.tls
         {
-            add(&tls.ca, OPEN);
+            add(&tls.ca, PUBLIC_MODE);
         }
     }
     files
@@ -152,11 +152,11 @@ known_hosts = "/known"
 addresses = ["10.0.0.1"]
 "#;
         let cluster = Cluster::parse(text, "x").unwrap_or_else(|error| panic!("{error}"));
-        let named = files(&cluster);
+        let named = required_files(&cluster);
         let of = |mode| -> Vec<&str> {
             named.iter().filter(|(_, its)| *its == mode).filter_map(|(path, _)| path.to_str()).collect()
         };
-        assert_eq!(of(SECRET), ["/k", "/w", "/w.pass", "/b.pass", "/b.env", "/a.pass", "/id"]);
-        assert_eq!(of(OPEN), ["/ca", "/bmc-ca", "/known"]);
+        assert_eq!(of(SECRET_MODE), ["/k", "/w", "/w.pass", "/b.pass", "/b.env", "/a.pass", "/id"]);
+        assert_eq!(of(PUBLIC_MODE), ["/ca", "/bmc-ca", "/known"]);
     }
 }

@@ -6,25 +6,25 @@ use serde::de::DeserializeOwned;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue, ValueDeserializer};
 
+use crate::config_reader::ConfigReader;
 use crate::error::ConfigError;
 use crate::setting::Setting;
-use crate::source::Source;
 
 /// One of them as it is written.
-pub(crate) struct RawTable<'t, C> {
+pub(crate) struct RawTableWithKind<'t, C> {
     /// The settings that every kind has.
     pub(crate) common: C,
     /// The rest.
-    pub(crate) own: Spanned<DeTable<'t>>,
+    pub(crate) kind_settings: Spanned<DeTable<'t>>,
 }
 
-impl<'t, C: DeserializeOwned> RawTable<'t, C> {
+impl<'t, C: DeserializeOwned> RawTableWithKind<'t, C> {
     /// Takes all of one name out of a file. What is not a list of tables stays there, and is refused with the rest.
-    pub(crate) fn take(
+    pub(crate) fn take_all_from_document(
         document: &mut DeTable<'t>,
         name: &str,
         settings: &[Setting],
-        source: Source<'_>,
+        source: ConfigReader<'_>,
     ) -> Result<Vec<Self>, ConfigError> {
         let is_table = |value: &Spanned<DeValue<'t>>| matches!(value.get_ref(), DeValue::Table(_));
         let tables = match document.get(name).map(Spanned::get_ref) {
@@ -32,14 +32,14 @@ impl<'t, C: DeserializeOwned> RawTable<'t, C> {
             _ => return Ok(Vec::new()),
         };
         document.remove(name);
-        tables.into_iter().filter_map(|table| Self::of(table, settings, source).transpose()).collect()
+        tables.into_iter().filter_map(|table| Self::from_value(table, settings, source).transpose()).collect()
     }
 
     /// One of them; `None`: it is not a table.
-    pub(crate) fn of(
+    pub(crate) fn from_value(
         value: Spanned<DeValue<'t>>,
         settings: &[Setting],
-        source: Source<'_>,
+        source: ConfigReader<'_>,
     ) -> Result<Option<Self>, ConfigError> {
         let span = value.span();
         let DeValue::Table(mut own) = value.into_inner() else { return Ok(None) };
@@ -51,13 +51,13 @@ impl<'t, C: DeserializeOwned> RawTable<'t, C> {
         }
         let common = ValueDeserializer::from(Spanned::new(span.clone(), DeValue::Table(common)));
         let common = C::deserialize(common).map_err(|error| source.toml_error(&error))?;
-        Ok(Some(Self { common, own: Spanned::new(span, own) }))
+        Ok(Some(Self { common, kind_settings: Spanned::new(span, own) }))
     }
 }
 
-impl<C> RawTable<'_, C> {
+impl<C> RawTableWithKind<'_, C> {
     /// Where one of its own settings stands.
-    pub(crate) fn written(&self, setting: &str) -> Option<Range<usize>> {
-        self.own.get_ref().get(setting).map(Spanned::span)
+    pub(crate) fn setting_span(&self, setting: &str) -> Option<Range<usize>> {
+        self.kind_settings.get_ref().get(setting).map(Spanned::span)
     }
 }

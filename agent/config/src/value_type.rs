@@ -3,14 +3,14 @@
 use palisade_proto::broker::find_unicode_space;
 use toml::de::DeValue;
 
-use crate::exposed::{may_hold_secret, names_secret};
-use crate::quantity::{units_like, with_unit};
-use crate::setting::nearest;
-use crate::source::shown;
+use crate::config_reader::printable;
+use crate::quantity::{suggest_unit, units_for_example};
+use crate::secret_detection::{is_secret_name, may_hold_secret};
+use crate::setting::closest_names;
 
 /// The form of a value in the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Form {
+pub(crate) enum ValueType {
     Text,
     Number,
     Flag,
@@ -20,9 +20,9 @@ pub(crate) enum Form {
     Other,
 }
 
-impl Form {
+impl ValueType {
     /// That of an example in the reference.
-    pub(crate) fn of(example: &str) -> Self {
+    pub(crate) fn from_example(example: &str) -> Self {
         match example.as_bytes() {
             [b'"', ..] => Self::Text,
             [b'[', ..] => Self::List,
@@ -32,7 +32,7 @@ impl Form {
         }
     }
 
-    pub(crate) fn of_value(value: &DeValue<'_>) -> Self {
+    pub(crate) fn from_value(value: &DeValue<'_>) -> Self {
         match value {
             DeValue::String(_) => Self::Text,
             DeValue::Integer(_) => Self::Number,
@@ -54,7 +54,7 @@ impl Form {
         }
     }
 
-    pub(crate) fn in_words(self) -> &'static str {
+    pub(crate) fn describe(self) -> &'static str {
         match self {
             Self::Text => "a text in quotation marks",
             Self::Number | Self::Other => "a whole number without quotation marks",
@@ -71,23 +71,25 @@ pub(crate) fn is_space(char: char) -> bool {
 }
 
 /// How to write a setting whose value has a wrong form, or is not valid TOML, after an example from the reference.
-pub(crate) fn rewritten(name: &str, example: &str, raw: &str) -> String {
+pub(crate) fn suggest_rewrite(name: &str, example: &str, raw: &str) -> String {
     let setting = if name.is_empty() { String::new() } else { format!("{name} = ") };
     let such_as = format!("write a value such as {setting}{example}");
     // SAFE-6. And in a template, the marks are part of the value.
-    if names_secret(name) || may_hold_secret(raw) || example.contains("{{") {
+    if is_secret_name(name) || may_hold_secret(raw) || example.contains("{{") {
         return such_as;
     }
     let marks = "[](){}<>\"',;`\u{201c}\u{201d}\u{201e}\u{2018}\u{2019}\u{ab}\u{bb}";
     let words: Vec<&str> =
         raw.split(|char| is_space(char) || marks.contains(char)).filter(|word| !word.is_empty()).collect();
-    let quoted = |word: &str| format!("\"{}\"", shown(word));
+    let quoted = |word: &str| format!("\"{}\"", printable(word));
     let bare = example.trim_matches('"');
     let is_number = |word: &str| word.parse::<f64>().is_ok();
-    let written = match (Form::of(example), words.as_slice()) {
-        (Form::Text, [number]) if bare.ends_with('%') && is_number(number) => Some(format!("\"{number}%\"")),
-        (Form::Text, [word]) if let Some(units) = units_like(bare) => {
-            return match with_unit(word, bare, &(1..=u64::MAX)) {
+    let written = match (ValueType::from_example(example), words.as_slice()) {
+        (ValueType::Text, [number]) if bare.ends_with('%') && is_number(number) => {
+            Some(format!("\"{number}%\""))
+        }
+        (ValueType::Text, [word]) if let Some(units) = units_for_example(bare) => {
+            return match suggest_unit(word, bare, &(1..=u64::MAX)) {
                 Some(value) => {
                     format!("write the value with its unit ({units}), such as {setting}\"{value}\"")
                 }
@@ -99,21 +101,21 @@ pub(crate) fn rewritten(name: &str, example: &str, raw: &str) -> String {
             };
         }
         // A number alone is neither a time of day nor an address, and `true` is not a name.
-        (Form::Text, [word])
+        (ValueType::Text, [word])
             if (bare.contains(':') && is_number(word)) || ["true", "false"].contains(&raw) =>
         {
             None
         }
-        (Form::Text, [word]) => Some(quoted(word)),
-        (Form::Text, [_, _, ..]) if !raw.starts_with('[') => Some(quoted(&words.join(" "))),
-        (Form::Number, [word]) => {
+        (ValueType::Text, [word]) => Some(quoted(word)),
+        (ValueType::Text, [_, _, ..]) if !raw.starts_with('[') => Some(quoted(&words.join(" "))),
+        (ValueType::Number, [word]) => {
             let digits = word.trim_end_matches(|char: char| !char.is_ascii_digit());
             let digits = digits.strip_suffix(".0").unwrap_or(digits);
             digits.parse::<i64>().ok().map(|number| number.to_string())
         }
-        (Form::Flag, [word]) => flag(word).map(str::to_owned),
+        (ValueType::Flag, [word]) => flag(word).map(str::to_owned),
         // Not a list of tables, and not a program with its arguments.
-        (Form::List, [_, ..]) if example.starts_with("[\"") && !example.starts_with("[\"/") => {
+        (ValueType::List, [_, ..]) if example.starts_with("[\"") && !example.starts_with("[\"/") => {
             Some(format!("[{}]", words.iter().map(|word| quoted(word)).collect::<Vec<_>>().join(", ")))
         }
         _ => None,
@@ -122,7 +124,7 @@ pub(crate) fn rewritten(name: &str, example: &str, raw: &str) -> String {
 }
 
 /// Whether a value is meant to switch its setting off.
-pub(crate) fn is_off(raw: &str) -> bool {
+pub(crate) fn means_disabled(raw: &str) -> bool {
     ["false", "no", "off", "never", "none"].contains(&raw.trim_matches(['"', '\'']))
 }
 
@@ -131,6 +133,6 @@ fn flag(word: &str) -> Option<&'static str> {
     match word.to_ascii_lowercase().as_str() {
         "yes" | "on" | "1" | "y" => Some("true"),
         "no" | "off" | "0" | "n" => Some("false"),
-        word => nearest(word, ["true", "false"].into_iter()).first().copied(),
+        word => closest_names(word, ["true", "false"].into_iter()).first().copied(),
     }
 }

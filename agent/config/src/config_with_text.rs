@@ -8,8 +8,8 @@ use palisade_proto::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::Cluster;
+use crate::config_reader::ConfigReader;
 use crate::error::ConfigError;
-use crate::source::Source;
 use crate::timing::Timing;
 
 /// The name of a recorded configuration in messages.
@@ -19,12 +19,12 @@ const RECORDED: &str = "the recorded configuration";
 /// it is read back.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
-pub struct Written {
+pub struct ConfigWithText {
     text: Arc<str>,
     cluster: Arc<Cluster>,
 }
 
-impl Written {
+impl ConfigWithText {
     /// Checks `text` as [`Cluster::parse`] does, and keeps it.
     ///
     /// # Errors
@@ -47,7 +47,7 @@ impl Written {
 
     /// The text with `mode = "enforce"` in the place of another mode of `[fencing]`; every other letter stays.
     #[must_use]
-    pub fn enforcing(&self) -> String {
+    pub fn text_with_enforce_mode(&self) -> String {
         #[derive(Default, Deserialize)]
         struct Fencing {
             mode: Option<toml::Spanned<String>>,
@@ -64,8 +64,8 @@ impl Written {
 
     /// This configuration with the probes that each host had before version 0.5.0.
     #[must_use]
-    pub fn with_former_probes(mut self) -> Self {
-        Arc::make_mut(&mut self.cluster).add_former_probes();
+    pub fn with_legacy_probes(mut self) -> Self {
+        Arc::make_mut(&mut self.cluster).add_legacy_probes();
         self
     }
 
@@ -73,19 +73,19 @@ impl Written {
     ///
     /// # Errors
     /// The times contradict one another (SAFE-10).
-    pub fn with(&self, overrides: &[Override]) -> Result<Self, ConfigError> {
+    pub fn with_overrides(&self, overrides: &[TimingOverride]) -> Result<Self, ConfigError> {
         let cluster = Cluster::parse_with(&self.text, RECORDED, overrides)?;
         Ok(Self { text: Arc::clone(&self.text), cluster: Arc::new(cluster) })
     }
 }
 
-impl From<Written> for String {
-    fn from(written: Written) -> Self {
+impl From<ConfigWithText> for String {
+    fn from(written: ConfigWithText) -> Self {
         Self::from(&*written.text)
     }
 }
 
-impl TryFrom<String> for Written {
+impl TryFrom<String> for ConfigWithText {
     type Error = ConfigError;
 
     fn try_from(text: String) -> Result<Self, ConfigError> {
@@ -97,9 +97,9 @@ type Field = fn(&mut Timing) -> &mut Duration;
 
 /// The settings of `[timing]` that can be replaced. Not `lease` and `drift`: the peers' recorded words promise theirs.
 const SETTABLE: [(&str, Field); 10] = [
-    ("heartbeat", |timing| &mut timing.heartbeat),
-    ("suspect", |timing| &mut timing.suspect),
-    ("grace", |timing| &mut timing.grace),
+    ("heartbeat", |timing| &mut timing.heartbeat_interval),
+    ("suspect", |timing| &mut timing.suspect_after),
+    ("grace", |timing| &mut timing.quorum_loss_grace),
     ("rejoin_hold", |timing| &mut timing.rejoin_hold),
     ("join_timeout", |timing| &mut timing.join_timeout),
     ("boot_wait", |timing| &mut timing.boot_wait),
@@ -111,13 +111,13 @@ const SETTABLE: [(&str, Field); 10] = [
 
 /// Another value for one setting of `[timing]`, as `suspect=2s`.
 #[derive(Clone, Copy)]
-pub struct Override {
+pub struct TimingOverride {
     key: &'static str,
     field: Field,
     value: Duration,
 }
 
-impl Override {
+impl TimingOverride {
     /// Reads `KEY=VALUE`; the key as it stands in `[timing]`, the value as it would stand there, without quotes.
     ///
     /// # Errors
@@ -142,14 +142,19 @@ impl Override {
         };
         let value = value.trim().trim_matches('"');
         let written = toml::Spanned::new(0..value.len(), value.to_owned());
-        let value = Source { text: value, name: key, beside: &[], doubts: &RefCell::default() }
-            .duration(&written)
-            .map_err(|error| error.to_string())?;
+        let value = ConfigReader {
+            text: value,
+            file_name: key,
+            sibling_settings: &[],
+            deferred_errors: &RefCell::default(),
+        }
+        .read_duration(&written)
+        .map_err(|error| error.to_string())?;
         Ok(Self { key, field: *field, value })
     }
 
     /// Its name in a contradiction.
-    pub(super) fn name(&self) -> String {
+    pub(super) fn setting_name(&self) -> String {
         format!("timing.{}", self.key)
     }
 
@@ -158,13 +163,13 @@ impl Override {
     }
 }
 
-impl fmt::Display for Override {
+impl fmt::Display for TimingOverride {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} = {}", self.key, self.value)
     }
 }
 
-impl fmt::Debug for Override {
+impl fmt::Debug for TimingOverride {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
     }

@@ -1,0 +1,114 @@
+//! `[[device]]` as it is written: what every kind has, and what the settings of a kind are checked against.
+
+use std::ops::{Deref, Range};
+
+use serde::Deserialize;
+use toml::Spanned;
+
+use crate::config_reader::{ConfigReader, SpannedNumber, SpannedText, printable};
+use crate::error::ConfigError;
+use crate::host::Host;
+use crate::kind_table::RawTableWithKind;
+use crate::setting::{Setting, SettingsTable};
+use crate::storage::Storage;
+
+/// The table of all kinds.
+pub(crate) const TABLE: SettingsTable =
+    SettingsTable::new("[[device]]", "A fence device. Each kind also has its own settings, below.", SETTINGS);
+
+/// The settings that every device has.
+pub(crate) const SETTINGS: &[Setting] = &[
+    Setting::required("name", "name", "\"bmc-b\"")
+        .with_description("the device's name in messages and commands"),
+    Setting::required("kind", "kind of device", "\"ipmi\"")
+        .with_description("the kind of device, which decides the other settings"),
+    Setting::required("fences", "host", "\"b\"").with_description("the host that the device fences"),
+    Setting::new("level", "1 to 9", "1", "2")
+        .with_description("the order: level 2 is tried after level 1 has failed"),
+    Setting::new("deadline", "time", "depends on the device's `kind`", "\"8s\"")
+        .with_description("how long the device may take to answer one command"),
+    Setting::new("power_timeout", "time", "30s for BMCs and fence agents, otherwise `deadline`", "\"60s\"")
+        .with_description(
+            "how long the device may take to power the host off. Powering it on may take three times as long",
+        ),
+    Setting::new("min_off_time", "time", "5s for plugs and PDUs, otherwise 0s", "\"10s\"").with_description(
+        "how long the device must report `off` before the host counts as off and its power returns",
+    ),
+    Setting::new("retries", "1 to 10", "depends on the device's `kind`", "3")
+        .with_description("the maximum number of attempts for one command to the device"),
+    Setting::new("race", "true or false", "false", "true").with_description(
+        "use the device at once, without waiting until the devices that switch power have failed",
+    ),
+    Setting::new("storage", "list of storages", "none", "[\"images\"]")
+        .with_description("the storages from which the device blocks the host"),
+];
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, expecting = "a table")]
+pub(crate) struct CommonDeviceSettings {
+    pub(crate) name: SpannedText,
+    pub(crate) kind: SpannedText,
+    pub(crate) fences: SpannedText,
+    pub(crate) level: Option<SpannedNumber>,
+    pub(crate) deadline: Option<SpannedText>,
+    pub(crate) power_timeout: Option<SpannedText>,
+    pub(crate) min_off_time: Option<SpannedText>,
+    pub(crate) retries: Option<SpannedNumber>,
+    pub(crate) race: Option<Spanned<bool>>,
+    #[serde(default)]
+    pub(crate) storage: Vec<SpannedText>,
+}
+
+/// A device as it is written: `kind` says who reads its own settings.
+pub(crate) type RawDevice<'t> = RawTableWithKind<'t, CommonDeviceSettings>;
+
+impl RawDevice<'_> {
+    /// Where one of its own settings stands, or else its name.
+    pub(crate) fn span_or_name(&self, setting: &str) -> Range<usize> {
+        self.setting_span(setting).unwrap_or_else(|| self.common.name.span())
+    }
+
+    /// The host that it fences.
+    pub(crate) fn target_host(&self) -> &str {
+        self.common.fences.get_ref()
+    }
+}
+
+/// The rest of the configuration, for the checks of a kind's settings.
+pub(crate) struct CheckContext<'a> {
+    pub(crate) reader: ConfigReader<'a>,
+    pub(crate) common: &'a CommonDeviceSettings,
+    /// The host that the device fences.
+    pub(crate) host: &'a Host,
+    pub(crate) hosts: &'a [Host],
+    pub(crate) storages: &'a [Storage],
+}
+
+impl<'a> Deref for CheckContext<'a> {
+    type Target = ConfigReader<'a>;
+
+    fn deref(&self) -> &ConfigReader<'a> {
+        &self.reader
+    }
+}
+
+impl CheckContext<'_> {
+    pub(crate) fn require<'r, T>(&self, name: &str, value: &'r Option<T>) -> Result<&'r T, ConfigError> {
+        value.as_ref().ok_or_else(|| {
+            let help =
+                format!("add `{name}`, which a device of kind \"{}\" needs", self.common.kind.get_ref());
+            self.missing_settings_error(&[name], help)
+        })
+    }
+
+    /// An error at the device's name.
+    pub(crate) fn missing_settings_error(&self, settings: &[&str], help: impl Into<String>) -> ConfigError {
+        let (name, settings) = (&self.common.name, settings.join("` and no `"));
+        self.error(name.span(), format!("device `{}` has no `{settings}`", printable(name.get_ref())), help)
+    }
+
+    /// The storages that it takes away, as they are written.
+    pub(crate) fn storage_names(&self) -> &[SpannedText] {
+        &self.common.storage
+    }
+}
