@@ -8,7 +8,7 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::Duration;
 
 use palisade_client::jobs::{JobFiles, JobProgress};
-use palisade_client::{SOCKET, Status, all_of, size, time};
+use palisade_client::{SOCKET, Status, join_with_and, size, time};
 use palisade_core::config::{Backup, BackupTask, Cluster, Host};
 use palisade_jobs::backup::BackupHere;
 use palisade_jobs::start::{start, unit};
@@ -179,9 +179,9 @@ pub(crate) fn covered_guests(cluster: &Cluster) -> Vec<String> {
         }
     }
     saved.push("each guest that is protected later".to_owned());
-    let mut lines = vec![format!("backup `{name}` saves {}", all_of(&saved))];
+    let mut lines = vec![format!("backup `{name}` saves {}", join_with_and(&saved))];
     if !left_out.is_empty() {
-        lines.push(format!("backup `{name}` leaves out {}", all_of(&left_out)));
+        lines.push(format!("backup `{name}` leaves out {}", join_with_and(&left_out)));
     }
     lines
 }
@@ -259,7 +259,9 @@ pub(crate) fn wait_for_backups(workload: &str) {
     let Ok(backups) = Backups::of_this_host() else { return };
     let id = backups.cluster.workload_named(workload).map(|workload| workload.id);
     let mut all = backups.status.iter().flat_map(|status| &status.workloads);
-    let Some(host) = all.find(|one| one.name == workload).and_then(|one| one.on.first()) else { return };
+    let Some(host) = all.find(|one| one.name == workload).and_then(|one| one.busy_hosts.first()) else {
+        return;
+    };
     for backup in backups.cluster.backups.iter().filter(|backup| backup.workload == id) {
         let job = BackupTask::Save.job_name(&backup.name);
         let runs = || match *host == backups.host {

@@ -31,7 +31,7 @@ pub(crate) struct Part<'a> {
 pub(crate) fn export_drill(note: &str, out: &Path) -> Ended {
     let (journal, mut first, mut end) = (Path::new(JOURNAL), None, None);
     let scanned = journal::scan_kind(journal, "job", |line| {
-        if let Some(job) = job_of(&line).filter(|job| job.note == note) {
+        if let Some(job) = job_of(&line).filter(|job| job.note_name == note) {
             first.get_or_insert(line.n);
             end = job.report.map(|_| (line.n, line.host, job.text)).or(end.take());
         }
@@ -88,7 +88,7 @@ pub(crate) fn certify(part: &Part<'_>, journal: &Path, config: &Path, out: Optio
 
 /// The job record in a line of the audit log, if the line has one.
 pub(crate) fn job_of(line: &Line) -> Option<record::Job> {
-    incident::event(line)?.of_kind::<record::Job>().cloned()
+    incident::event(line)?.as_kind::<record::Job>().cloned()
 }
 
 /// Those of a configuration that may not be there.

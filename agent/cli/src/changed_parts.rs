@@ -37,8 +37,10 @@ impl Running {
         let begun = Instant::now();
         for (host, names) in self.0.iter().filter(|(_, names)| !names.is_empty()) {
             while let Ok(status) = socket::status_at(Path::new(SOCKET), host) {
-                let changing =
-                    status.workloads.iter().find(|one| names.contains(&one.name) && one.part.is_some());
+                let changing = status
+                    .workloads
+                    .iter()
+                    .find(|one| names.contains(&one.name) && one.starting_part.is_some());
                 match changing {
                     Some(_) if begun.elapsed() < TIMEOUT => {
                         wait::pause(POLL_INTERVAL);
@@ -51,9 +53,11 @@ impl Running {
                     None => {}
                 }
                 for alarm in status.active_alarms() {
-                    let is_its = alarm.about.workload.as_ref().is_some_and(|name| names.contains(name));
-                    if is_its && [AlarmCode::WorkloadFailed, AlarmCode::StateUnknown].contains(&alarm.code) {
-                        print(&format!("warning: {}\n", alarm.what));
+                    let is_its = alarm.subject.workload.as_ref().is_some_and(|name| names.contains(name));
+                    if is_its
+                        && [AlarmCode::WorkloadFailed, AlarmCode::WorkloadStateUnknown].contains(&alarm.code)
+                    {
+                        print(&format!("warning: {}\n", alarm.message));
                     }
                 }
                 break;
@@ -64,6 +68,7 @@ impl Running {
 
 fn running(status: &Status) -> (String, Vec<String>) {
     let here = |hosts: &[String]| hosts.contains(&status.host);
-    let running = status.workloads.iter().filter(|one| here(&one.on) && !here(&one.not_yet_on));
+    let running =
+        status.workloads.iter().filter(|one| here(&one.busy_hosts) && !here(&one.transitioning_hosts));
     (status.host.clone(), running.map(|one| one.name.clone()).collect())
 }

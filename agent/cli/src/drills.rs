@@ -76,7 +76,7 @@ pub(crate) fn begin(kind: DrillKind, about: &str, options: &DrillOptions) -> End
     }
     orders::send(socket, kind.order_kind(), &OrderBody::new(about, &options.reason))?;
     let Some(number) =
-        socket::status(socket)?.newest_drill().and_then(NoteHead::drill).filter(|_| !options.no_wait)
+        socket::status(socket)?.newest_drill().and_then(NoteHead::drill_number).filter(|_| !options.no_wait)
     else {
         return Ok(ExitCode::SUCCESS);
     };

@@ -168,8 +168,9 @@ pub(crate) fn warn_of_kills(effect: &Effect<'_>, sent: Instant) {
 /// A bar for each live migration that the order has begun.
 fn bars(effect: &Effect<'_>, status: &Status) -> Vec<String> {
     let bar = |(name, migration): (&str, &MigrationStatus)| {
-        let (step, total_bytes) = (format!("{name} migrates to {}", migration.to), migration.total);
-        let done_bytes = total_bytes.saturating_sub(migration.remaining);
+        let (step, total_bytes) =
+            (format!("{name} migrates to {}", migration.target_host), migration.total_bytes);
+        let done_bytes = total_bytes.saturating_sub(migration.remaining_bytes);
         crate::backups::bar(&jobs::JobProgress { step, done_bytes, total_bytes, unchanged_ms: None })
     };
     effect.migrations(status).into_iter().map(bar).collect()

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use palisade_client::home::{Away, away};
 use palisade_client::retry::add_retries;
-use palisade_client::{SOCKET, Status, all_of};
+use palisade_client::{SOCKET, Status, join_with_and};
 use palisade_core::config::{Cluster, OrderKind};
 use palisade_os::wait;
 
@@ -91,7 +91,7 @@ pub(crate) fn run(options: &Options) -> Ended {
         true => Ok(ExitCode::SUCCESS),
         false => Err(Failure::failed(format!(
             "not at home: {}. `palisade workload home --dry-run` shows why",
-            all_of(&left)
+            join_with_and(&left)
         ))),
     }
 }

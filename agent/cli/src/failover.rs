@@ -54,7 +54,7 @@ fn with_lacks(mut refused: Failure, workload: &str, to: Option<&str>) -> Failure
     for host in members.iter().filter(|host| to.is_none_or(|to| to == *host)) {
         if let Some(lacks) = socket::status_at(socket, host)
             .ok()
-            .and_then(|there| there.workload_named(workload)?.lacks.clone())
+            .and_then(|there| there.workload_named(workload)?.missing_prerequisite.clone())
         {
             refused.message += &format!("\npalisade: {host}: {lacks}");
         }

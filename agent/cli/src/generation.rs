@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use palisade_client::status::{CopiesStatus, CopyRole, Status};
+use palisade_client::status::{ReplicaRole, ReplicationStatus, Status};
 use palisade_client::{OrderBody, SOCKET};
 use palisade_core::config::OrderKind;
 use palisade_os::wait;
@@ -35,7 +35,7 @@ impl<'a> NewGeneration<'a> {
     /// be stopped.
     pub(crate) fn begin(workload: &'a str, host: &'a str, reason: &str) -> Result<Self, Failure> {
         let body = OrderBody { to: host.to_owned(), ..OrderBody::new(workload, reason) };
-        let generation = Self { workload, host, previous: read_copies(workload, host)?.generation };
+        let generation = Self { workload, host, previous: read_copies(workload, host)?.data_generation };
         let mut accepted = Ok(String::new());
         wait::within(ORDER_TIMEOUT, ORDER_INTERVAL, || {
             accepted = socket::give(Path::new(SOCKET), OrderKind::NewGeneration, &body, |name, known| {
@@ -56,7 +56,7 @@ impl<'a> NewGeneration<'a> {
                 .or_else(|| self.unaware_members(copies))
                 .or_else(|| self.not_stored(copies))
         })?;
-        for absent in copies.hosts.iter().filter(|copy| copy.state == CopyRole::Unknown) {
+        for absent in copies.replicas.iter().filter(|copy| copy.state == ReplicaRole::Unknown) {
             print(&format!(
                 "warning: {0} is absent, and does not know that its replica of {1} is outdated. Start {0} only while {2} is running\n",
                 absent.host, self.workload, self.host
@@ -65,7 +65,7 @@ impl<'a> NewGeneration<'a> {
         Ok(())
     }
 
-    fn forgotten(&self, copies: &CopiesStatus) -> Option<String> {
+    fn forgotten(&self, copies: &ReplicationStatus) -> Option<String> {
         (!copies.has_generation_after(self.previous)).then(|| {
             format!(
                 "the agent on {} has restarted, and has forgotten that its data of {} is the newest. Run the command again",
@@ -74,7 +74,7 @@ impl<'a> NewGeneration<'a> {
         })
     }
 
-    fn unaware_members(&self, copies: &CopiesStatus) -> Option<String> {
+    fn unaware_members(&self, copies: &ReplicationStatus) -> Option<String> {
         let unaware = copies.unaware_of_generation.join(" and ");
         (!unaware.is_empty()).then(|| {
             format!(
@@ -84,9 +84,9 @@ impl<'a> NewGeneration<'a> {
         })
     }
 
-    fn not_stored(&self, copies: &CopiesStatus) -> Option<String> {
-        let stored = copies.of(self.host).and_then(|own| own.generation);
-        (stored.is_none() || stored != copies.generation).then(|| {
+    fn not_stored(&self, copies: &ReplicationStatus) -> Option<String> {
+        let stored = copies.replica_on(self.host).and_then(|own| own.data_generation);
+        (stored.is_none() || stored != copies.data_generation).then(|| {
             format!(
                 "{0} has not recorded on its disk that its data of {1} is the newest. See `palisade replica list {1}` on {0}",
                 self.host, self.workload
@@ -95,7 +95,10 @@ impl<'a> NewGeneration<'a> {
     }
 
     /// Reads the status of the host with the new data until `obstacle` finds none.
-    fn wait(&self, obstacle: impl Fn(&CopiesStatus) -> Option<String>) -> Result<CopiesStatus, Failure> {
+    fn wait(
+        &self,
+        obstacle: impl Fn(&ReplicationStatus) -> Option<String>,
+    ) -> Result<ReplicationStatus, Failure> {
         let mut outcome = Err(Failure::failed("the agent has not answered"));
         wait::within(TIMEOUT, POLL_INTERVAL, || {
             outcome = read_copies(self.workload, self.host).and_then(|copies| match obstacle(&copies) {
@@ -109,10 +112,10 @@ impl<'a> NewGeneration<'a> {
 }
 
 /// The replicas of a workload, as `host` sees them.
-fn read_copies(workload: &str, host: &str) -> Result<CopiesStatus, Failure> {
+fn read_copies(workload: &str, host: &str) -> Result<ReplicationStatus, Failure> {
     let own: Status = socket::status(Path::new(SOCKET))?;
     let status = if own.host == host { own } else { socket::status_at(Path::new(SOCKET), host)? };
-    let copies = status.workload_named(workload).and_then(|workload| workload.copies.clone());
+    let copies = status.workload_named(workload).and_then(|workload| workload.replication.clone());
     copies.ok_or_else(|| Failure::failed(format!("the agent on {host} no longer replicates {workload}")))
 }
 

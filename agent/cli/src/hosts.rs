@@ -110,7 +110,7 @@ impl Hosts {
 
     pub(crate) fn reach_living_for(all: Vec<Host>, purpose: Purpose) -> Result<Self, Failure> {
         let status = crate::socket::status(Path::new(SOCKET)).ok().filter(|status| status.quorate);
-        let is_out = |name: &str| status.as_ref()?.host_named(name).map(HostStatus::is_out);
+        let is_out = |name: &str| status.as_ref()?.host_named(name).map(HostStatus::is_out_of_cluster);
         Self::reach_but(all, purpose, |host| is_out(&host.name) == Some(true))
     }
 

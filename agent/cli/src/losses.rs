@@ -66,7 +66,7 @@ pub(crate) fn of(text: &str, arrived: impl Fn(&Path) -> Option<String>) -> Losse
         }));
         let known = status
             .workload_named(&reading.workload)
-            .and_then(|one| one.lacks.as_ref().or(one.doubt.as_ref()));
+            .and_then(|one| one.missing_prerequisite.as_ref().or(one.start_warning.as_ref()));
         here.extend(starts::in_words(&reading).filter(|why| known.is_none_or(|known| !why.contains(known))));
     }
     let unfenced = fence_paths::gaps_of(&new, &changed(before.cluster(), &new, text, arrived));
@@ -111,7 +111,7 @@ pub(crate) fn not_armed(cluster: &Cluster) -> Option<Vec<String>> {
     let end = Instant::now() + JUDGED;
     loop {
         // The agent has taken the configuration, so this is no reason to put the previous one back.
-        let said = status().map_or_else(|failure| vec![failure.message], |status| status.not_armed);
+        let said = status().map_or_else(|failure| vec![failure.message], |status| status.not_armed_reasons);
         if said.is_empty() != expected || Instant::now() > end {
             return Some(said);
         }

@@ -90,7 +90,7 @@ pub(crate) fn join(hosts: &Hosts, host: &Host, name: &str) -> Result<(), Failure
     })?;
     let is_in = |status: &Status| {
         let mut hosts = status.hosts.iter().filter(|host| host.name == name);
-        hosts.any(|host| host.state == HostState::Member || host.maintenance_ms.is_some())
+        hosts.any(|host| host.state == HostState::Member || host.maintenance_remaining_ms.is_some())
     };
     wait(QUORUM_LIMIT, is_in).map_err(|states| {
         failed(format!(

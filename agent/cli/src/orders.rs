@@ -238,14 +238,19 @@ pub(crate) fn may_run_there<'a>(status: &'a Status, host: &str) -> Vec<&'a Workl
     {
         return Vec::new();
     }
-    status.workloads.iter().filter(|workload| workload.is_wanted() && workload.on.is_empty()).collect()
+    status
+        .workloads
+        .iter()
+        .filter(|workload| workload.should_run() && workload.busy_hosts.is_empty())
+        .collect()
 }
 
 /// The workloads that a host runs by its own word, or ran by its last one.
 pub(crate) fn last_ran<'a>(status: &'a Status, host: &str) -> Vec<&'a str> {
-    let said = status.hosts.iter().find(|known| known.name == host).map_or(&[][..], |known| &known.last_ran);
+    let said =
+        status.hosts.iter().find(|known| known.name == host).map_or(&[][..], |known| &known.last_workloads);
     let runs = |workload: &&WorkloadStatus| {
-        workload.on.iter().any(|name| name == host) || said.contains(&workload.name)
+        workload.busy_hosts.iter().any(|name| name == host) || said.contains(&workload.name)
     };
     status.workloads.iter().filter(runs).map(|workload| workload.name.as_str()).collect()
 }

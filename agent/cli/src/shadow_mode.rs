@@ -1,6 +1,6 @@
 //! Ends shadow mode, in which fences are only recorded.
 
-use palisade_client::all_of;
+use palisade_client::join_with_and;
 use palisade_core::config::ConfigWithText;
 
 use crate::command::{Failure, print};
@@ -21,12 +21,12 @@ pub(crate) fn enforce(
     if !unprovable.is_empty() {
         return Err(Failure::failed(format!(
             "shadow mode has ended, but no fence device can power {} off. Add a [[device]] for each host, or run `palisade watchdog setup`",
-            all_of(&unprovable)
+            join_with_and(&unprovable)
         )));
     }
     print(&match unfenced.is_empty() {
         true => "fencing is enforced. From now on, a lost host is powered off\n".to_owned(),
-        false => format!("fencing is enforced. Only the watchdog can reset {}\n", all_of(&unfenced)),
+        false => format!("fencing is enforced. Only the watchdog can reset {}\n", join_with_and(&unfenced)),
     });
     Ok(())
 }

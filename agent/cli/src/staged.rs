@@ -167,7 +167,7 @@ fn runs_on_own_volumes(cluster: &Cluster, workload: &Workload, part: &Part) -> b
     let PartKind::Libvirt(guest) = &part.kind else { return false };
     let runs_here = || {
         let status = status_of(&workload.name).ok()??;
-        Some(status.runs_on()? == identity::host_in(cluster)?.name.as_str())
+        Some(status.running_host()? == identity::host_in(cluster)?.name.as_str())
     };
     guest.state_path.as_deref().is_some_and(is_volume) && runs_here() == Some(true)
 }

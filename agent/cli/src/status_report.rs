@@ -9,7 +9,7 @@ use std::sync::mpsc::channel;
 use std::time::{Duration, Instant, SystemTime};
 
 use palisade_client::status::{
-    CheckState, FencePathStatus, HostState, HostStatus, Status, WorkloadStatus, one_of,
+    CheckState, FencePathStatus, HostState, HostStatus, Status, WorkloadStatus, join_with_or,
 };
 use palisade_client::verdict::{
     Condition, Judged, Problem, Verdict, could_start_on, outlook, unhealthy_probe_in_words, without_watchdog,
@@ -80,9 +80,13 @@ fn render(status: &Status, verdict: &Verdict, now: SystemTime) -> String {
     text.push_str(&replicas::lines(status));
     text.push_str(&paths(status));
     text.push_str(&witness(status));
-    text.extend(status.bears.as_ref().map(|bears| format!("this cluster bears {}\n", bears.words)));
+    text.extend(
+        status.outage_tolerance.as_ref().map(|bears| format!("this cluster bears {}\n", bears.description)),
+    );
     text.extend(without_watchdog(status).map(|note| format!("Note: {note}\n")));
-    text.extend(status.unprotected().filter_map(|on| on.warning(None)).map(|note| format!("Note: {note}\n")));
+    text.extend(
+        status.unprotected_by_host().filter_map(|on| on.warning(None)).map(|note| format!("Note: {note}\n")),
+    );
     text.extend(status.untested_notes().iter().map(|note| format!("Note: {note}\n")));
     text.push_str(&crate::backups::running(status));
     // The verdict tells of the others.
@@ -142,7 +146,7 @@ pub(crate) fn hosts(status: &Status) -> String {
             host.id.to_string(),
             host.name.clone(),
             state(host),
-            if host.name == status.host { "this host".to_owned() } else { ago(host.heard_ms) },
+            if host.name == status.host { "this host".to_owned() } else { ago(host.heard_ago_ms) },
             host.health.as_ref().map_or_else(|| "-".to_owned(), ToString::to_string),
         ]
     }));
@@ -151,9 +155,9 @@ pub(crate) fn hosts(status: &Status) -> String {
 
 /// Where it stands, and what operators want of it.
 pub(crate) fn state(host: &HostStatus) -> String {
-    let state = host.state_in_words();
+    let state = host.describe_state();
     let out = host.state == HostState::Maintenance;
-    match host.maintenance_ms {
+    match host.maintenance_remaining_ms {
         Some(0) if out => format!("{state}, overdue"),
         Some(left) if out => format!("{state}, {} left", span(left)),
         Some(_) => format!("{state}, entering maintenance"),
@@ -185,7 +189,7 @@ pub(crate) fn workloads(status: &Status) -> String {
     }));
     let failed = |workload: &WorkloadStatus| {
         let why = workload.last_failure.as_ref()?;
-        let next = workload.next_try_ms.map(|left| format!(". This host tries again in {}", span(left)));
+        let next = workload.retry_in_ms.map(|left| format!(". This host tries again in {}", span(left)));
         Some(format!("last failure of {} on this host: {why}{}\n", workload.name, next.unwrap_or_default()))
     };
     let failures: String = status.workloads.iter().filter_map(failed).collect();
@@ -194,7 +198,7 @@ pub(crate) fn workloads(status: &Status) -> String {
 
 /// What operators want of a workload.
 pub(crate) fn desired(workload: &WorkloadStatus) -> String {
-    match workload.unmanaged_ms {
+    match workload.unmanaged_remaining_ms {
         Some(0) => "unmanaged, overdue".to_owned(),
         Some(left) => format!("unmanaged, {} left", span(left)),
         None => workload.desired.to_string(),
@@ -203,7 +207,7 @@ pub(crate) fn desired(workload: &WorkloadStatus) -> String {
 
 /// The state of a workload on this host.
 pub(crate) fn here(workload: &WorkloadStatus) -> String {
-    let WorkloadStatus { here, part, check, .. } = workload;
+    let WorkloadStatus { local_state: here, starting_part: part, check, .. } = workload;
     match (part, check.as_ref().map(|check| &check.state)) {
         (Some(part), _) => format!("{here} {part}"),
         (None, Some(CheckState::Answers)) => format!("{here}, answers"),
@@ -215,7 +219,7 @@ pub(crate) fn here(workload: &WorkloadStatus) -> String {
 
 /// The other hosts that could run it now.
 pub(crate) fn also_on(workload: &WorkloadStatus) -> String {
-    if workload.unmanaged_ms.is_some() {
+    if workload.unmanaged_remaining_ms.is_some() {
         return list(&[]);
     }
     could_start_on(workload).map_or_else(|| "unknown".to_owned(), |hosts| list(&hosts))
@@ -223,21 +227,21 @@ pub(crate) fn also_on(workload: &WorkloadStatus) -> String {
 
 /// Which hosts run it. Those that only have claimed it, or are stopping it, are marked.
 pub(crate) fn on(status: &Status, workload: &WorkloadStatus) -> String {
-    if !workload.waits_for.is_empty() {
+    if !workload.awaits_fencing_of.is_empty() {
         // Nothing starts before these hosts are confirmed off, whichever host has claimed it.
-        let lost = status.hosts.iter().filter(|host| workload.waits_for.contains(&host.name));
-        let ran = lost.filter(|host| host.last_ran.contains(&workload.name));
+        let lost = status.hosts.iter().filter(|host| workload.awaits_fencing_of.contains(&host.name));
+        let ran = lost.filter(|host| host.last_workloads.contains(&workload.name));
         let ran: Vec<String> = ran.map(|host| host.name.clone()).collect();
         return if ran.is_empty() { list(&ran) } else { format!("perhaps still on {}", ran.join(", ")) };
     }
     let marked = |host: &String| match host {
         host if workload.claimed_on.contains(host) => format!("{host} (starting)"),
-        host if workload.not_yet_on.contains(host) => format!("{host} (not running)"),
+        host if workload.transitioning_hosts.contains(host) => format!("{host} (not running)"),
         host => host.clone(),
     };
-    let mut places: Vec<String> = workload.on.iter().map(marked).collect();
-    if !workload.may_run_on.is_empty() {
-        places.push(format!("may still be running on {}", one_of(&workload.may_run_on)));
+    let mut places: Vec<String> = workload.busy_hosts.iter().map(marked).collect();
+    if !workload.possibly_running_on.is_empty() {
+        places.push(format!("may still be running on {}", join_with_or(&workload.possibly_running_on)));
     }
     list(&places)
 }
@@ -253,9 +257,9 @@ fn paths(status: &Status) -> String {
 
 /// A row of the table of fence devices.
 pub(crate) fn path(path: &FencePathStatus) -> Vec<String> {
-    let tested = path.tested_ms.map(|ms| format!(" ({} ago)", span(ms))).unwrap_or_default();
+    let tested = path.tested_ago_ms.map(|ms| format!(" ({} ago)", span(ms))).unwrap_or_default();
     let error = path.error.as_ref().map_or_else(|| "-".to_owned(), |error| format!("{error}{tested}"));
-    vec![path.device.clone(), path.fences.clone(), ago(path.proven_ms), error]
+    vec![path.device.clone(), path.fenced_host.clone(), ago(path.verified_ago_ms), error]
 }
 
 fn witness(status: &Status) -> String {
@@ -264,7 +268,7 @@ fn witness(status: &Status) -> String {
         return "witness: none\n".to_owned();
     }
     let granting = if witness.granting { ", votes for this host now" } else { "" };
-    match (witness.proven_ms, witness.awaited_ms) {
+    match (witness.answered_ago_ms, witness.unanswered_for_ms) {
         (Some(age), _) => format!("witness: answered {} ago{granting}\n", span(age)),
         (None, Some(waited)) if witness.is_silent() => {
             format!("witness: NO ANSWER for {}\n", span(waited))
@@ -377,7 +381,7 @@ Note: No hardware watchdog is armed on a, c and d. If such a host and its fence 
     #[test]
     fn a_host_without_a_quorum_does_not_say_that_a_workload_runs_nowhere() {
         let may_run_on = vec!["a".to_owned(), "c".to_owned()];
-        let workload = WorkloadStatus { may_run_on, ..WorkloadStatus::default() };
+        let workload = WorkloadStatus { possibly_running_on: may_run_on, ..WorkloadStatus::default() };
         assert_eq!(on(&Status::default(), &workload), "may still be running on a or c");
     }
 

@@ -5,9 +5,9 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use palisade_core::action::{CopyOrder, CopyReport};
+use palisade_core::action::{ReplicaOrder, ReplicaReport};
 use palisade_core::config::PartKind;
-use palisade_core::status::{CopyStatus, ServerStatus};
+use palisade_core::status::{DatabaseServerStatus, ReplicaStatus};
 use palisade_proto::HostId;
 use serde::{Deserialize, Serialize};
 
@@ -17,13 +17,13 @@ pub enum CopyCommand {
     /// The first message of a connection, and again after each change of the configuration.
     Configure(CopySettings),
     /// An order of the engine.
-    Order(CopyOrder),
+    Order(ReplicaOrder),
     /// Accept writes from now on. The answer is a [`CopyMessage::Done`] with this number.
     Promote(u64),
     /// Accept no more writes. The answer is a [`CopyMessage::Done`] with this number.
     Demote(u64),
     /// The answer to [`CopyMessage::AskOthers`].
-    Others(Vec<CopyStatus>),
+    Others(Vec<ReplicaStatus>),
 }
 
 /// The other hosts, and how to log in there.
@@ -117,7 +117,7 @@ pub struct CopyHost {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum CopyMessage {
     /// For the engine.
-    Report(CopyReport),
+    Report(ReplicaReport),
     /// The program begins to carry out the command with this number. A program that hangs does not.
     Begun(u64),
     /// The result of the command with this number.
@@ -166,7 +166,7 @@ pub struct CopyDetails {
     pub notes: Vec<String>,
     /// The newest reading of the database server.
     #[serde(default)]
-    pub server: Option<ServerStatus>,
+    pub server: Option<DatabaseServerStatus>,
     /// The program's version of Palisade. Absent before 0.4.0.
     #[serde(default)]
     pub version: Option<String>,

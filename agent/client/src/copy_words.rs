@@ -1,24 +1,24 @@
 //! The words in which commands and pages describe a copy of a workload's data.
 
 use crate::duration::span;
-use crate::status::{CopyStatus, Takeover};
+use crate::status::{ReplicaStatus, TakeoverReadiness};
 
 /// Whether the copy has all data and can take over now. Only then does the answer begin with `yes`.
 #[must_use]
-pub fn has_all_data(copy: &CopyStatus) -> String {
-    match (copy.takeover(), copy.incomplete_for_ms) {
-        (Takeover::Prompt, _) => "yes".to_owned(),
-        (Takeover::Slow(ms), _) => format!("yes, takes over in {} s", ms.div_ceil(1000)),
-        (Takeover::Unknown, _) => "when last heard".to_owned(),
-        (Takeover::Fails(_), _) => "cannot take over".to_owned(),
-        (Takeover::Incomplete, Some(ms)) => format!("no, for {}", span(ms)),
-        (Takeover::Incomplete, None) => "no".to_owned(),
+pub fn has_all_data(copy: &ReplicaStatus) -> String {
+    match (copy.takeover_readiness(), copy.out_of_sync_for_ms) {
+        (TakeoverReadiness::Ready, _) => "yes".to_owned(),
+        (TakeoverReadiness::Slow(ms), _) => format!("yes, takes over in {} s", ms.div_ceil(1000)),
+        (TakeoverReadiness::Unknown, _) => "when last heard".to_owned(),
+        (TakeoverReadiness::WouldFail(_), _) => "cannot take over".to_owned(),
+        (TakeoverReadiness::OutOfSync, Some(ms)) => format!("no, for {}", span(ms)),
+        (TakeoverReadiness::OutOfSync, None) => "no".to_owned(),
     }
 }
 
 /// How much the copy has still to receive and to apply. Only a copy that lacks nothing reads 0.
 #[must_use]
-pub fn behind(copy: &CopyStatus) -> Option<String> {
+pub fn behind(copy: &ReplicaStatus) -> Option<String> {
     const MIB: u64 = 1 << 20;
     /// A shorter delay of the replay comes and goes under any load.
     const SHOWN_DELAY_MS: u64 = 2000;
@@ -33,10 +33,11 @@ pub fn behind(copy: &CopyStatus) -> Option<String> {
 
 /// What else an operator has to know about this copy of `workload`, a sentence each.
 #[must_use]
-pub fn remarks(workload: &str, copy: &CopyStatus) -> Vec<String> {
+pub fn remarks(workload: &str, copy: &ReplicaStatus) -> Vec<String> {
     let host = &copy.host;
-    let cannot = copy.cannot_take_over.iter().map(|why| format!("{host} cannot take over {workload}: {why}"));
-    let silent = (copy.takeover() == Takeover::Unknown).then(|| {
+    let cannot =
+        copy.takeover_obstacle.iter().map(|why| format!("{host} cannot take over {workload}: {why}"));
+    let silent = (copy.takeover_readiness() == TakeoverReadiness::Unknown).then(|| {
         format!(
             "{host} has not reported the state of its replica of {workload}. See `palisade status` on {host}"
         )
@@ -45,11 +46,11 @@ pub fn remarks(workload: &str, copy: &CopyStatus) -> Vec<String> {
         let reasons = copy.restart_pending.join(", ");
         format!("restart pending on {host}: {reasons}. Run `palisade replica restart {workload}`")
     });
-    let errors = copy.server.iter().flat_map(|server| &server.file_errors);
+    let errors = copy.server.iter().flat_map(|server| &server.config_file_errors);
     let errors =
         errors.map(|error| format!("the configuration of {workload} on {host} has an error: {error}"));
     let notes = copy.notes.iter().map(|note| format!("{workload} on {host}: {note}"));
-    let aside = copy.kept_aside.iter().map(|folder| {
+    let aside = copy.set_aside_folders.iter().map(|folder| {
         format!("writes that only the old replica on {host} had are in {folder} there. Remove this folder when you do not need them")
     });
     cannot.chain(silent).chain(restart).chain(errors).chain(notes).chain(aside).collect()
@@ -61,21 +62,25 @@ mod tests {
 
     #[test]
     fn only_a_copy_that_can_take_over_reads_yes() {
-        let ready =
-            CopyStatus { complete: true, answered: true, takeover_ms: Some(5000), ..CopyStatus::default() };
+        let ready = ReplicaStatus {
+            is_in_sync: true,
+            has_host_answered: true,
+            max_takeover_ms: Some(5000),
+            ..ReplicaStatus::default()
+        };
         let paused = Some("its replay is paused".to_owned());
         for (copy, words) in [
             (ready.clone(), "yes"),
-            (CopyStatus { takeover_ms: Some(5001), ..ready.clone() }, "yes, takes over in 6 s"),
-            (CopyStatus { answered: false, ..ready.clone() }, "when last heard"),
-            (CopyStatus { state: "unknown".into(), ..ready.clone() }, "when last heard"),
-            (CopyStatus { cannot_take_over: paused, ..ready.clone() }, "cannot take over"),
-            (CopyStatus { complete: false, ..ready.clone() }, "no"),
+            (ReplicaStatus { max_takeover_ms: Some(5001), ..ready.clone() }, "yes, takes over in 6 s"),
+            (ReplicaStatus { has_host_answered: false, ..ready.clone() }, "when last heard"),
+            (ReplicaStatus { state: "unknown".into(), ..ready.clone() }, "when last heard"),
+            (ReplicaStatus { takeover_obstacle: paused, ..ready.clone() }, "cannot take over"),
+            (ReplicaStatus { is_in_sync: false, ..ready.clone() }, "no"),
         ] {
             assert_eq!(has_all_data(&copy), words);
         }
         let lags = |behind_bytes, replay_behind_bytes| {
-            behind(&CopyStatus { behind_bytes, replay_behind_bytes, ..ready.clone() }).unwrap_or_default()
+            behind(&ReplicaStatus { behind_bytes, replay_behind_bytes, ..ready.clone() }).unwrap_or_default()
         };
         assert_eq!(
             [

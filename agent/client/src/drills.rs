@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::duration::seconds;
 use crate::status::{HostState, NoteState, Status};
-use crate::words::all_of;
+use crate::words::join_with_and;
 
 /// The fault of a drill.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,9 +37,11 @@ impl Fault {
     pub fn hosts<'a>(&'a self, status: &'a Status) -> Vec<&'a str> {
         match self.site() {
             Some(site) => status.hosts_at(site).map(|host| host.name.as_str()).collect(),
-            None => {
-                self.host().or_else(|| status.workload_named(&self.about)?.runs_on()).into_iter().collect()
-            }
+            None => self
+                .host()
+                .or_else(|| status.workload_named(&self.about)?.running_host())
+                .into_iter()
+                .collect(),
         }
     }
 }
@@ -290,7 +292,7 @@ impl Drill {
             }
             Some(DrillVerdict::NoData) => {
                 let names: Vec<String> = with(DrillVerdict::NoData).map(Measured::label).collect();
-                format!("everything came back, but no client could measure {}", all_of(&names))
+                format!("everything came back, but no client could measure {}", join_with_and(&names))
             }
             Some(DrillVerdict::Passed) => match self.workloads.iter().filter_map(|one| one.recovery_ms).max()
             {

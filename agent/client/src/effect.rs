@@ -14,8 +14,8 @@ use palisade_core::record::AlarmCode;
 
 use crate::order::Wanted;
 use crate::routes::{self, AgentError};
-use crate::status::{DesiredState, HostState, HostStatus, MigrationStatus, Pinned, Status, WorkloadStatus};
-use crate::words::all_of;
+use crate::status::{DesiredState, HostState, HostStatus, MigrationStatus, PinnedTo, Status, WorkloadStatus};
+use crate::words::join_with_and;
 pub use fence::FenceOrder;
 
 /// For so long, an order is followed. By default, a guest may take half of it to shut down, and then has to start and answer.
@@ -144,7 +144,8 @@ impl<'a> Effect<'a> {
     /// A move, by the status before the order.
     #[must_use]
     pub fn moved(workload: &'a str, to: Option<&'a str>, before: Option<&Status>) -> Self {
-        let from = before.and_then(|status| status.workload_named(workload)?.runs_on()).map(str::to_owned);
+        let from =
+            before.and_then(|status| status.workload_named(workload)?.running_host()).map(str::to_owned);
         Self::Moved { workload, from, to, left: false }
     }
 
@@ -183,7 +184,7 @@ impl<'a> Effect<'a> {
             return Ok(there.unwrap_or(own));
         }
         if let Self::Unmanaged(name) | Self::Managed(name) = self
-            && let Some(host) = own.workload_named(name).and_then(WorkloadStatus::runs_on)
+            && let Some(host) = own.workload_named(name).and_then(WorkloadStatus::running_host)
             && host != own.host
         {
             return routes::status().at(host).send(socket);
@@ -222,7 +223,7 @@ impl<'a> Effect<'a> {
             .workloads
             .iter()
             .filter(|one| one.guest.is_some() && only.is_none_or(|name| name == one.name));
-        guests.any(|one| one.on.iter().any(|on| on == host)).then_some(host)
+        guests.any(|one| one.busy_hosts.iter().any(|on| on == host)).then_some(host)
     }
 
     /// The live migrations that the order waits for, each with its workload.
@@ -240,7 +241,7 @@ impl<'a> Effect<'a> {
     fn not_migrated(&self, status: &Status) -> Option<String> {
         let host = self.host_with_guests(status).filter(|_| self.migrations(status).is_empty())?;
         if let Self::Moved { workload: name, .. } = self {
-            let why = status.workload_named(name)?.guest.as_ref()?.not_moved.as_ref()?;
+            let why = status.workload_named(name)?.guest.as_ref()?.move_failure.as_ref()?;
             return Some(format!(
                 "guest {name} was not moved, and goes on running on {host}: {why}. Repair the cause, or add --restart to accept a restart of the guest"
             ));
@@ -248,7 +249,7 @@ impl<'a> Effect<'a> {
         let failed: Vec<&str> = status
             .active_alarms()
             .filter(|alarm| alarm.code == AlarmCode::MigrationFailed)
-            .map(|alarm| alarm.what)
+            .map(|alarm| alarm.message)
             .collect();
         (!failed.is_empty()).then(|| failed.join(". "))
     }
@@ -257,14 +258,14 @@ impl<'a> Effect<'a> {
     #[must_use]
     pub fn alarm<'s>(&self, status: &'s Status) -> Option<&'s str> {
         let (Self::Runs(name) | Self::Moved { workload: name, .. }) = self else { return None };
-        status.workload_named(name).filter(|workload| workload.on.is_empty())?;
+        status.workload_named(name).filter(|workload| workload.busy_hosts.is_empty())?;
         let failed = status.active_alarms().find(|alarm| {
             matches!(
                 alarm.code,
-                AlarmCode::WorkloadFailed | AlarmCode::RunsNowhere | AlarmCode::WorkloadOutside
+                AlarmCode::WorkloadFailed | AlarmCode::RunsNowhere | AlarmCode::WorkloadOutsideItsHosts
             ) && alarm.is_about_workload(name)
         });
-        failed.map(|alarm| alarm.what)
+        failed.map(|alarm| alarm.message)
     }
 
     /// Whether the hosts have done their part. [`Self::outcome`] also waits for the answers of the workloads. A move remembers the earlier
@@ -281,7 +282,7 @@ impl<'a> Effect<'a> {
         if let Some(why) = self.not_migrated(status) {
             return Progress::Failed(why);
         }
-        let runs_on = |name: &str| status.workload_named(name).and_then(WorkloadStatus::runs_on);
+        let runs_on = |name: &str| status.workload_named(name).and_then(WorkloadStatus::running_host);
         match self {
             Self::Stopped(name) => stopped(status, name),
             Self::Runs(name) => runs(name, runs_on(name), |_| true),
@@ -325,7 +326,7 @@ impl<'a> Effect<'a> {
             Self::PoweredOn(order) => order.powered_on(status),
             Self::Returned(order) => order.returned(status),
             Self::Confirmed { host, life } => off(status, host, life.as_ref()),
-            Self::Armed(true) if status.disarmed_ms.is_none() => {
+            Self::Armed(true) if status.disarmed_remaining_ms.is_none() => {
                 Progress::Done("automatic fencing is armed".to_owned())
             }
             Self::Armed(true) => Progress::Pending("automatic fencing is disarmed".to_owned()),
@@ -366,12 +367,12 @@ impl<'a> Effect<'a> {
 /// How far the order to disarm is. It does not wait for a host that is unreachable, and names that host.
 #[must_use]
 pub fn disarmed(status: &Status) -> Progress {
-    if status.disarmed_ms.is_none() {
+    if status.disarmed_remaining_ms.is_none() {
         return Progress::Pending("automatic fencing is armed".to_owned());
     }
-    let awaited = &status.disarm_awaits;
+    let awaited = &status.disarm_unacknowledged_by;
     let (hosts, (is, has)) =
-        (all_of(awaited), if awaited.len() == 1 { ("is", "has") } else { ("are", "have") });
+        (join_with_and(awaited), if awaited.len() == 1 { ("is", "has") } else { ("are", "have") });
     match () {
         () if awaited.is_empty() => Progress::Done("automatic fencing is disarmed".to_owned()),
         () if awaited.iter().any(|host| status.view.contains(host)) => {
@@ -384,7 +385,7 @@ pub fn disarmed(status: &Status) -> Progress {
 }
 
 fn is_unmanaged(status: &Status, name: &str) -> bool {
-    status.workload_named(name).is_some_and(|workload| workload.unmanaged_ms.is_some())
+    status.workload_named(name).is_some_and(|workload| workload.unmanaged_remaining_ms.is_some())
 }
 
 fn runs(name: &str, on: Option<&str>, is_meant: impl Fn(&str) -> bool) -> Progress {
@@ -398,7 +399,7 @@ fn runs(name: &str, on: Option<&str>, is_meant: impl Fn(&str) -> bool) -> Progre
 /// A host that was powered on again may be back before the next status.
 fn off(status: &Status, name: &str, life: Option<&String>) -> Progress {
     match status.host_named(name) {
-        Some(host) if host.is_out() => Progress::Done(format!("{name} is confirmed off")),
+        Some(host) if host.is_out_of_cluster() => Progress::Done(format!("{name} is confirmed off")),
         Some(host) if life.is_some() && host.incarnation.as_ref() != life => {
             Progress::Done(format!("{name} was off, and has started again"))
         }
@@ -410,9 +411,9 @@ fn stopped(status: &Status, name: &str) -> Progress {
     let Some(workload) = status.workload_named(name) else {
         return Progress::Stuck(format!("the agent no longer knows workload {name}"));
     };
-    let lost = unconfirmed(status).find(|host| host.last_ran.contains(&workload.name));
-    if !workload.on.is_empty() {
-        Progress::Pending(format!("workload {name} still stops on {}", workload.on.join(", ")))
+    let lost = unconfirmed(status).find(|host| host.last_workloads.contains(&workload.name));
+    if !workload.busy_hosts.is_empty() {
+        Progress::Pending(format!("workload {name} still stops on {}", workload.busy_hosts.join(", ")))
     } else if workload.desired != DesiredState::Stopped {
         Progress::Pending(format!("workload {name} is still set to run"))
     } else if let Some(HostStatus { name: host, .. }) = lost {
@@ -428,20 +429,22 @@ fn drained(status: &Status, name: &str) -> Progress {
     if !status.host_named(name).is_some_and(|host| host.drained) {
         return Progress::Pending(format!("{name} is not drained"));
     }
-    if let Some(lost) = unconfirmed(status).find(|host| host.name == name && !host.last_ran.is_empty()) {
+    if let Some(lost) = unconfirmed(status).find(|host| host.name == name && !host.last_workloads.is_empty())
+    {
         return Progress::Pending(format!(
             "{name} is unreachable, and may still run {}",
-            lost.last_ran.join(", ")
+            lost.last_workloads.join(", ")
         ));
     }
-    let there = status.workloads.iter().filter(|workload| workload.on.iter().any(|on| on == name));
-    let (unmanaged, there): (Vec<_>, Vec<_>) = there.partition(|workload| workload.unmanaged_ms.is_some());
+    let there = status.workloads.iter().filter(|workload| workload.busy_hosts.iter().any(|on| on == name));
+    let (unmanaged, there): (Vec<_>, Vec<_>) =
+        there.partition(|workload| workload.unmanaged_remaining_ms.is_some());
     // A host that takes a guest over live is busy with it, too, and is not among those that could.
     let (stays, leaves): (Vec<_>, Vec<_>) = there.into_iter().partition(|workload| {
-        workload.on.len() == 1 && workload.can_run_on.as_ref().is_some_and(Vec::is_empty)
+        workload.busy_hosts.len() == 1 && workload.takeover_candidates.as_ref().is_some_and(Vec::is_empty)
     });
     let (stays, stuck): (Vec<_>, Vec<_>) =
-        stays.into_iter().partition(|one| one.pinned_to == Some(Pinned::Host));
+        stays.into_iter().partition(|one| one.pinned_to == Some(PinnedTo::Host));
     match (leaves.as_slice(), stays.as_slice()) {
         ([], _) if !stuck.is_empty() => Progress::Stuck(format!(
             "{name} is drained, but keeps what no other host can run now: {}. `palisade status` shows why. To end the drain, run `palisade host undrain {name}`",
@@ -466,18 +469,19 @@ fn unconfirmed(status: &Status) -> impl Iterator<Item = &HostStatus> {
 
 fn away(status: &Status, site: &str) -> Progress {
     let is_elsewhere = |host: &str| status.site_of(host) != Some(site);
-    let has_arrived = |workload: &WorkloadStatus| workload.runs_on().is_some_and(is_elsewhere);
-    let is_concerned = |one: &&WorkloadStatus| !one.on.is_empty() || one.home.as_deref() == Some(site);
+    let has_arrived = |workload: &WorkloadStatus| workload.running_host().is_some_and(is_elsewhere);
+    let is_concerned =
+        |one: &&WorkloadStatus| !one.busy_hosts.is_empty() || one.home_site.as_deref() == Some(site);
     let concerned =
-        status.workloads.iter().filter(is_concerned).filter(|one| one.is_wanted() && !has_arrived(one));
+        status.workloads.iter().filter(is_concerned).filter(|one| one.should_run() && !has_arrived(one));
     let (moving, stuck): (Vec<_>, Vec<_>) = concerned.partition(|one| {
-        let is_taken = one.on.iter().any(|host| is_elsewhere(host));
-        let may_follow =
-            can_run(one, is_elsewhere) || (!one.on.is_empty() && is_copied_to(status, one, is_elsewhere));
-        is_taken || (may_follow && one.unmanaged_ms.is_none())
+        let is_taken = one.busy_hosts.iter().any(|host| is_elsewhere(host));
+        let may_follow = can_run(one, is_elsewhere)
+            || (!one.busy_hosts.is_empty() && is_copied_to(status, one, is_elsewhere));
+        is_taken || (may_follow && one.unmanaged_remaining_ms.is_none())
     });
     let may_stay = |one: &&WorkloadStatus| {
-        one.runs_on().is_some() && (one.pinned_to.is_some() || one.unmanaged_ms.is_some())
+        one.running_host().is_some() && (one.pinned_to.is_some() || one.unmanaged_remaining_ms.is_some())
     };
     match (moving.as_slice(), stuck.as_slice()) {
         ([], []) => Progress::Done(format!("site {site} runs no workloads")),
@@ -494,12 +498,12 @@ fn away(status: &Status, site: &str) -> Progress {
 }
 
 fn can_run(workload: &WorkloadStatus, is_meant: impl Fn(&str) -> bool) -> bool {
-    workload.can_run_on.iter().flatten().any(|host| is_meant(host))
+    workload.takeover_candidates.iter().flatten().any(|host| is_meant(host))
 }
 
 /// Whether such a member has a copy of the workload's data, which may still be catching up.
 fn is_copied_to(status: &Status, workload: &WorkloadStatus, is_meant: impl Fn(&str) -> bool) -> bool {
-    let mut copies = workload.copies.iter().flat_map(|copies| &copies.hosts);
+    let mut copies = workload.replication.iter().flat_map(|copies| &copies.replicas);
     copies.any(|copy| is_meant(&copy.host) && status.view.contains(&copy.host))
 }
 

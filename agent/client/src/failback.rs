@@ -43,11 +43,9 @@ impl Watch {
         self.0.retain(|name, seen| {
             all.iter().any(|away| away.workload.name == *name) || (seen.has_failed && is_down(name))
         });
-        let is_busy = status
-            .notes
-            .iter()
-            .any(|head| head.runs_on.is_some() && (head.plan().is_some() || head.drill().is_some()))
-            || status.hosts.iter().any(|host| host.state.is_lost());
+        let is_busy = status.notes.iter().any(|head| {
+            head.runs_on.is_some() && (head.plan_name().is_some() || head.drill_number().is_some())
+        }) || status.hosts.iter().any(|host| host.state.is_lost());
         let mut due = None;
         for away in all {
             let (name, home) = (&away.workload.name, status.host_named(away.home)?);
@@ -110,8 +108,8 @@ mod tests {
         let workload = |name: &str| WorkloadStatus {
             name: name.to_owned(),
             desired: "running".into(),
-            on: vec!["b".to_owned()],
-            can_run_on: Some(vec!["a".to_owned()]),
+            busy_hosts: vec!["b".to_owned()],
+            takeover_candidates: Some(vec!["a".to_owned()]),
             ..WorkloadStatus::default()
         };
         Status {
@@ -126,11 +124,11 @@ mod tests {
     #[test]
     fn the_time_begins_anew_after_each_trouble_of_the_home() {
         let troubles: [fn(&mut Status); 6] = [
-            |status| status.workloads[1].unmanaged_ms = Some(0),
+            |status| status.workloads[1].unmanaged_remaining_ms = Some(0),
             |status| status.hosts[0].drained = true,
             |status| status.hosts[0].health = Some(HostHealth::Failed),
             |status| status.hosts[0].incarnation = Some("another".to_owned()),
-            |status| status.workloads[1].can_run_on = Some(Vec::new()),
+            |status| status.workloads[1].takeover_candidates = Some(Vec::new()),
             |status| drop(status.view.remove(0)),
         ];
         for (number, trouble) in troubles.into_iter().enumerate() {

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use crate::routes::{self, AgentError};
-use crate::status::{Departure, Prediction};
+use crate::status::{DepartureKind, Forecast};
 
 /// The HTTP status with which an agent of version 0.3 rejects the question.
 const BAD_QUERY: u16 = 400;
@@ -21,7 +21,7 @@ pub enum Going<'a> {
 ///
 /// # Errors
 /// Why there is no forecast, as a sentence. That is never a "yes".
-pub fn predict(socket: &Path, going: Going<'_>, departure: Departure) -> Result<Prediction, String> {
+pub fn predict(socket: &Path, going: Going<'_>, departure: DepartureKind) -> Result<Forecast, String> {
     routes::prediction(going, departure).send(socket).map_err(|error| {
         if error.is_unknown_route() || matches!(error, AgentError::Refused { status: BAD_QUERY, .. }) {
             return "the agent on this host is of an earlier release, and gives no forecast. Run `systemctl restart palisade`".to_owned();

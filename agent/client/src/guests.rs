@@ -196,9 +196,9 @@ pub enum FromKeeper {
 
 /// Completes a status with what only the host of a guest knows: that the guest migrates, or is paused.
 pub fn ask_their_hosts(socket: &Path, status: &mut Status) {
-    for host in status.hosts_with_news_of_guests() {
+    for host in status.hosts_with_guest_details() {
         if let Ok(there) = routes::status().at(&host).send(socket) {
-            status.add_guests_of(&there);
+            status.merge_guests_from(&there);
         }
     }
 }

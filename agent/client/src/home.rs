@@ -21,7 +21,7 @@ pub struct Away<'a> {
 #[must_use]
 pub fn away<'a>(cluster: &'a Cluster, status: &'a Status) -> Vec<Away<'a>> {
     let of = |workload: &'a Workload| {
-        let on = status.workload_named(&workload.name).filter(|state| state.is_wanted())?.runs_on()?;
+        let on = status.workload_named(&workload.name).filter(|state| state.should_run())?.running_host()?;
         let home = cluster.home_host(workload)?.name.as_str();
         (on != home).then_some(Away { workload, on, home })
     };
@@ -34,12 +34,15 @@ pub fn away<'a>(cluster: &'a Cluster, status: &'a Status) -> Vec<Away<'a>> {
 #[must_use]
 pub fn obstacle(status: &Status, state: &WorkloadStatus, home: &str) -> Option<String> {
     let host = status.host_named(home).filter(|host| host.state == HostState::Member);
-    let is_able = state.can_run_on.iter().flatten().any(|able| able == home);
-    let lacks_data =
-        state.copies.as_ref().and_then(|copies| copies.of(home)).is_some_and(|copy| !copy.complete);
+    let is_able = state.takeover_candidates.iter().flatten().any(|able| able == home);
+    let lacks_data = state
+        .replication
+        .as_ref()
+        .and_then(|copies| copies.replica_on(home))
+        .is_some_and(|copy| !copy.is_in_sync);
     Some(match host {
         _ if !status.quorate => format!("{} has no quorum", status.host),
-        _ if state.unmanaged_ms.is_some() => "it is unmanaged".to_owned(),
+        _ if state.unmanaged_remaining_ms.is_some() => "it is unmanaged".to_owned(),
         None => format!("{home} is not a member"),
         Some(host) if host.drained => format!("{home} is drained"),
         Some(_) if is_able => return None,

@@ -391,7 +391,7 @@ pub fn interrupted() -> Vec<String> {
 /// # Errors
 /// /run/palisade cannot be read.
 pub fn plans_of_this_boot() -> io::Result<Vec<String>> {
-    of_this_boot(crate::notes::NoteHead::PLAN)
+    of_this_boot(crate::notes::NoteHead::PLAN_PREFIX)
 }
 
 /// The jobs that are making a backup now.

@@ -44,15 +44,15 @@ pub use palisade_core::status::{self, Status};
 pub use palisade_os::config_file::CONFIG;
 pub use restore_point::RestorePoint;
 use serde::{Deserialize, Serialize};
-pub use words::{all_of, command_line, one_line, plain, size};
+pub use words::{command_line, join_with_and, one_line, plain, size};
 
 /// The socket on which the agent listens.
 pub const SOCKET: &str = "/run/palisade/agent.sock";
 /// After the path of an order: asks what the order would take away. An agent of an earlier release knows no such path, and does nothing.
 pub const LOSSES: &str = "/losses";
-/// With `?host=NAME` or `?site=NAME`, and `&how=` a [`status::Departure`]: what happens if these hosts go, as a [`status::Prediction`].
+/// With `?host=NAME` or `?site=NAME`, and `&how=` a [`status::Departure`]: what happens if these hosts go, as a [`status::Forecast`].
 pub const PREDICTION: &str = "/v1/prediction";
-/// What the crash of each member would lead to, as a list of [`status::Prediction`].
+/// What the crash of each member would lead to, as a list of [`status::Forecast`].
 pub const OUTLOOK: &str = "/v1/outlook";
 /// With `?plan=NAME`: what this host lacks for that plan, as [`Losses`]. Without a plan: what it lacks for the fault of a drill.
 pub const LACKS: &str = "/v1/lacks";

@@ -1,4 +1,4 @@
-//! Lets a program wait until the agent's status has news (`Status::has_news_since`), instead of asking each second.
+//! Lets a program wait until the agent's status has news (`Status::has_changed_since`), instead of asking each second.
 
 use std::os::fd::AsFd as _;
 use std::path::PathBuf;

@@ -31,7 +31,7 @@ pub fn has_units() -> bool {
 /// The unit of a job's runs, whose log tells more.
 #[must_use]
 pub fn unit(job: &str) -> String {
-    match job.strip_prefix(NoteHead::PLAN) {
+    match job.strip_prefix(NoteHead::PLAN_PREFIX) {
         // The programs of a plan may do all that an operator may.
         Some(plan) => format!("palisade-plan@{plan}.service"),
         None => format!("palisade-job@{job}.service"),

@@ -69,7 +69,7 @@ impl Readiness {
             fencing(status),
             witness(status),
             armed(status),
-            whole("journal", 10, status.journal.ok, || {
+            whole("journal", 10, status.journal.is_writable, || {
                 status.journal.error.clone().unwrap_or_else(|| "the audit log cannot be written".to_owned())
             }),
             whole("alarms", 5, verdict.condition == Condition::Well, || verdict.title.clone()),
@@ -83,7 +83,11 @@ impl Readiness {
         let score = there / weights.max(1) / 10;
         let drills = status.notes.iter().filter(|head| head.is_complete_drill());
         let drills = drills.filter_map(|head| {
-            Some(LastDrill { number: head.drill()?, time_ms: head.time_ms, verdict: head.state.clone() })
+            Some(LastDrill {
+                number: head.drill_number()?,
+                time_ms: head.time_ms,
+                verdict: head.state.clone(),
+            })
         });
         let restores = status.jobs.iter().filter_map(|job| {
             let backup = job.name.strip_prefix(&BackupTask::RestoreTest.job_name(""))?.to_owned();
@@ -133,8 +137,8 @@ fn margin(status: &Status) -> Option<Part> {
 
 /// Every path by which another host can be fenced, as this host proved it.
 fn fencing(status: &Status) -> Option<Part> {
-    let sound = |path: &&FencePathStatus| path.proven_ms.is_some() && path.error.is_none();
-    let others = || status.paths_to_others();
+    let sound = |path: &&FencePathStatus| path.verified_ago_ms.is_some() && path.error.is_none();
+    let others = || status.fence_paths_to_others();
     let (there, of) = (others().filter(sound).count(), others().count());
     // The only host of a site may reach the devices of no other host.
     let is_alone_at_site = !status.sites.is_empty() && !status.fence_paths.is_empty();
@@ -161,11 +165,13 @@ fn witness(status: &Status) -> Option<Part> {
         return even
             .then(|| whole("witness", 10, false, || "an even number of hosts needs a witness".to_owned()))?;
     }
-    whole("witness", 10, status.witness_answers(), || "the witness has not answered within 30 s".to_owned())
+    whole("witness", 10, status.is_witness_answering(), || {
+        "the witness has not answered within 30 s".to_owned()
+    })
 }
 
 fn armed(status: &Status) -> Option<Part> {
-    whole("armed", 10, status.not_armed.is_empty(), || status.not_armed.join("; "))
+    whole("armed", 10, status.not_armed_reasons.is_empty(), || status.not_armed_reasons.join("; "))
 }
 
 #[cfg(test)]
@@ -176,9 +182,9 @@ mod tests {
     fn path(device: &str, fences: &str, sound: bool) -> FencePathStatus {
         FencePathStatus {
             device: device.to_owned(),
-            fences: fences.to_owned(),
-            proven_ms: Some(5),
-            tested_ms: Some(5),
+            fenced_host: fences.to_owned(),
+            verified_ago_ms: Some(5),
+            tested_ago_ms: Some(5),
             error: (!sound).then(|| "no answer".to_owned()),
         }
     }
@@ -197,8 +203,8 @@ mod tests {
             hosts: names.iter().map(member).collect(),
             electorate: names.clone(),
             view: names,
-            witness: WitnessStatus { configured: true, proven_ms: Some(5), ..WitnessStatus::default() },
-            journal: JournalStatus { ok: true, error: None },
+            witness: WitnessStatus { configured: true, answered_ago_ms: Some(5), ..WitnessStatus::default() },
+            journal: JournalStatus { is_writable: true, error: None },
             fence_paths: vec![path("bmc-b", "b", true), path("bmc-c", "c", true), path("bmc-a", "a", false)],
             ..Status::default()
         }
@@ -214,9 +220,9 @@ mod tests {
             ("quorum", 75, |status| status.admitted = false),
             ("quorum_margin", 85, |status| status.view.truncate(2)),
             ("fence_paths", 87, |status| status.fence_paths[0].error = Some("x".into())),
-            ("witness", 90, |status| status.witness.proven_ms = Some(30_001)),
-            ("armed", 85, |status| status.not_armed.push("storage".into())),
-            ("journal", 85, |status| status.journal.ok = false),
+            ("witness", 90, |status| status.witness.answered_ago_ms = Some(30_001)),
+            ("armed", 85, |status| status.not_armed_reasons.push("storage".into())),
+            ("journal", 85, |status| status.journal.is_writable = false),
             ("alarms", 95, |status| status.alarms.push("look".into())),
         ];
         for (name, score, spoil) in spoiled {

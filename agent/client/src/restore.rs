@@ -91,10 +91,10 @@ pub fn awaits_start(head: &NoteHead) -> Option<&str> {
 #[must_use]
 pub fn obstacle(status: &Status, workload: &str) -> Option<String> {
     let head = status.notes.iter().find(|head| awaits_start(head) == Some(workload))?;
-    let there = status.host_named(&head.by)?;
+    let there = status.host_named(&head.written_by)?;
     let can_start_there = there.state == HostState::Member && !there.drained;
     let name = &there.name;
-    (*name != status.host && can_start_there && status.workload_named(workload)?.runs_on().is_none()).then(|| {
+    (*name != status.host && can_start_there && status.workload_named(workload)?.running_host().is_none()).then(|| {
         format!("its files were restored on {name}, so it starts there. To start it elsewhere, run `palisade host drain {name}`")
     })
 }

@@ -13,9 +13,9 @@ pub fn refuses_only_for_failures(there: &Status, workload: &str) -> bool {
 /// Adds the host of `there` to `can_run_on` of each workload that a move would try again on that host.
 pub fn add_retries(status: &mut Status, there: &Status) {
     for workload in &mut status.workloads {
-        if let Some(hosts) = &mut workload.can_run_on
+        if let Some(hosts) = &mut workload.takeover_candidates
             && !hosts.contains(&there.host)
-            && !workload.on.contains(&there.host)
+            && !workload.busy_hosts.contains(&there.host)
             && refuses_only_for_failures(there, &workload.name)
         {
             hosts.push(there.host.clone());
@@ -30,22 +30,22 @@ mod tests {
 
     #[test]
     fn a_move_tries_a_host_again_only_if_nothing_but_failures_speaks_against_it() {
-        use StartRefusal::{FailedTooOften, Storage};
+        use StartRefusal::{FailedTooOften, StorageNotHealthy};
         for (refusals, expected) in [
             (Some(vec![FailedTooOften]), vec!["b".to_owned()]),
-            (Some(vec![Storage, FailedTooOften]), Vec::new()),
+            (Some(vec![StorageNotHealthy, FailedTooOften]), Vec::new()),
             (None, Vec::new()),
         ] {
             let web = WorkloadStatus {
                 name: "web".to_owned(),
-                can_run_on: Some(Vec::new()),
+                takeover_candidates: Some(Vec::new()),
                 refusals,
                 ..WorkloadStatus::default()
             };
             let mut status = Status { host: "a".to_owned(), workloads: vec![web], ..Status::default() };
             let there = Status { host: "b".to_owned(), ..status.clone() };
             add_retries(&mut status, &there);
-            assert_eq!(status.workloads[0].can_run_on, Some(expected));
+            assert_eq!(status.workloads[0].takeover_candidates, Some(expected));
         }
     }
 }

@@ -15,7 +15,7 @@ use crate::notes::{NOTES, Note, NoteHead, NoteWrite};
 use crate::order::waiting::{Held, WAITING, WaitingRequest};
 use crate::plans::{PLANS, PlanText};
 use crate::push::{PUSH, PushAnswer, PushRequest};
-use crate::status::{Departure, Prediction};
+use crate::status::{DepartureKind, Forecast};
 use crate::verdict::{Judged, Verdict};
 use crate::{
     ClientError, LACKS, LOSSES, Losses, MissingRequirements, NEEDS_OPERATOR, OUTLOOK, OrderBody, Outcome,
@@ -116,7 +116,7 @@ pub fn losses(verb: OrderKind, body: &OrderBody) -> Request<Losses> {
 }
 
 /// What happens if these hosts go now.
-pub fn prediction(going: Going<'_>, departure: Departure) -> Request<Prediction> {
+pub fn prediction(going: Going<'_>, departure: DepartureKind) -> Request<Forecast> {
     let (key, name) = match going {
         Going::Host(name) => ("host", name),
         Going::Site(name) => ("site", name),
@@ -141,7 +141,7 @@ pub fn inventory() -> Request<crate::inventory::Inventory> {
 }
 
 /// What the crash of each member would lead to.
-pub fn outlook() -> Request<Vec<Prediction>> {
+pub fn outlook() -> Request<Vec<Forecast>> {
     Request::get(OUTLOOK.to_owned())
 }
 

@@ -8,16 +8,18 @@ use palisade_libvirt::{STATUS_FOLDER, trial_start, unprotected_mark};
 use palisade_os::file::{self, ReadError};
 use palisade_proto::HostId;
 
-use crate::status::{UnprotectedGuest, UnprotectedGuests};
+use crate::status::{UnprotectedGuest, UnprotectedGuestsReading};
 
 /// The unprotected guests of this host, whose id is `me`. A host without libvirt has none.
 #[must_use]
-pub fn read(cluster: &Cluster, me: HostId) -> UnprotectedGuests {
+pub fn read(cluster: &Cluster, me: HostId) -> UnprotectedGuestsReading {
     let own = cluster.workloads.iter().filter(|workload| workload.hosts.contains(&me));
     let protected: Vec<&str> =
         own.flat_map(|workload| workload.guests()).map(|guest| guest.domain.as_str()).collect();
-    running(Path::new(STATUS_FOLDER), &protected)
-        .map_or_else(|error| UnprotectedGuests::Unreadable(error.to_string()), UnprotectedGuests::Running)
+    running(Path::new(STATUS_FOLDER), &protected).map_or_else(
+        |error| UnprotectedGuestsReading::Unreadable(error.to_string()),
+        UnprotectedGuestsReading::Running,
+    )
 }
 
 fn running(folder: &Path, protected: &[&str]) -> Result<Vec<UnprotectedGuest>, ReadError> {

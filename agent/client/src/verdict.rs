@@ -8,10 +8,10 @@ mod outages;
 mod reboot;
 mod title;
 
-use palisade_core::record::{AlarmCode, Subject};
+use palisade_core::record::{AlarmCode, AlarmSubject};
 use serde::{Deserialize, Serialize};
 
-use crate::status::{GapCause, HostState, HostStatus, Status, WorkloadStatus};
+use crate::status::{CoverageGapCause, HostState, HostStatus, Status, WorkloadStatus};
 pub use alarms::{STARTS, unhealthy_probe_in_words};
 pub use coverage::outlook;
 pub use outages::{could_start_on, spared_host, spared_ms};
@@ -87,13 +87,13 @@ pub enum Topic {
     /// These workloads are down, or `quorum`.
     Down(Vec<String>),
     /// An alarm.
-    Alarm(AlarmCode, Subject),
+    Alarm(AlarmCode, AlarmSubject),
     /// This host is not connected.
     Missing(String),
     /// This probe of the reporting host fails.
     Probe(String),
     /// The loss of a host is not covered, for all workloads or for these.
-    Uncovered(GapCause, Vec<String>),
+    Uncovered(CoverageGapCause, Vec<String>),
     /// A state without an alarm, by a name that never changes.
     Named(String),
     /// Anything else.
@@ -117,7 +117,7 @@ impl Problem {
         let code = match &topic {
             Topic::Alarm(code, _) => Some(*code).filter(|code| *code != AlarmCode::Other),
             Topic::Probe(_) => Some(AlarmCode::ProbeFailed),
-            Topic::Uncovered(..) => Some(AlarmCode::LossNotCovered),
+            Topic::Uncovered(..) => Some(AlarmCode::HostLossNotCovered),
             Topic::Down(_) | Topic::Missing(_) | Topic::Named(_) | Topic::Other => None,
         };
         Self { topic, code, ..Self::alarm(what) }
@@ -194,7 +194,8 @@ impl Verdict {
         let mut told = Status { quorate: true, ..status.clone() };
         told.hosts.retain(|host| host.name == status.host);
         told.workloads.retain(|workload| {
-            workload.check.is_some() || workload.guest.as_ref().is_some_and(|guest| guest.paused.is_some())
+            workload.check.is_some()
+                || workload.guest.as_ref().is_some_and(|guest| guest.pause_reason.is_some())
         });
         told.coverage
             .iter_mut()
@@ -210,8 +211,10 @@ impl Verdict {
         let others = || others.iter().filter(|other| other.host != status.host);
         // Only its own host knows that a guest migrates, and so is not down.
         let mut known = status.clone();
-        let sends = |other: &&Status| status.workloads.iter().any(|one| one.not_yet_on.contains(&other.host));
-        others().filter(sends).for_each(|other| known.add_guests_of(other));
+        let sends = |other: &&Status| {
+            status.workloads.iter().any(|one| one.transitioning_hosts.contains(&other.host))
+        };
+        others().filter(sends).for_each(|other| known.merge_guests_from(other));
         let own = Self::of_cluster(&known, |name| others().any(|other| other.host == name));
         let theirs = others().map(|other| (other.host.as_str(), Self::of_host(other).problems));
         let mut verdict =
@@ -220,7 +223,7 @@ impl Verdict {
             if !problem.reported_by.contains(&status.host) {
                 problem.what = format!("{}: {}", problem.reported_by.join(", "), problem.what);
             } else if problem.reported_by.len() > 1 && problem.is_local() && !problem.planned {
-                problem.what += &format!(" (on {})", crate::all_of(&problem.reported_by));
+                problem.what += &format!(" (on {})", crate::join_with_and(&problem.reported_by));
             }
         }
         verdict
@@ -269,7 +272,7 @@ fn problems(told: &Status, whole: &Status) -> Vec<Problem> {
 pub fn ailing(status: &Status) -> impl Iterator<Item = &str> {
     let others = status.hosts.iter().filter(|host| host.name != status.host && status.admitted);
     others
-        .filter(|host| host.state == HostState::Member && host.maintenance_ms.is_none())
+        .filter(|host| host.state == HostState::Member && host.maintenance_remaining_ms.is_none())
         .filter(|host| ails(host))
         .map(|host| host.name.as_str())
 }
@@ -280,7 +283,9 @@ pub fn is_current(report: &Status, status: &Status) -> bool {
     let (then, now) = (report.host_named(&report.host), status.host_named(&report.host));
     status.view.contains(&report.host)
         && then.zip(now).is_some_and(|(then, now)| {
-            then.incarnation == now.incarnation && ails(then) == ails(now) && then.last_ran == now.last_ran
+            then.incarnation == now.incarnation
+                && ails(then) == ails(now)
+                && then.last_workloads == now.last_workloads
         })
 }
 
@@ -292,7 +297,7 @@ fn ails(host: &HostStatus) -> bool {
 #[must_use]
 pub fn unmanaged(workload: &WorkloadStatus) -> Option<String> {
     let name = &workload.name;
-    workload.unmanaged_ms.map(|_| {
+    workload.unmanaged_remaining_ms.map(|_| {
         format!(
             "workload {name} is unmanaged. When the work on it is done, run `palisade workload manage {name}`"
         )
@@ -308,7 +313,7 @@ pub fn without_watchdog(status: &Status) -> Option<String> {
     (status.hosts.len() > 1 && !bare.is_empty()).then(|| {
         format!(
             "No hardware watchdog is armed on {}. If such a host and its fence devices lose their power together, as by a pulled cord, its workloads wait until an operator runs `palisade confirm`",
-            crate::all_of(&bare)
+            crate::join_with_and(&bare)
         )
     })
 }

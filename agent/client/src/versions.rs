@@ -4,8 +4,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::all_of;
-use crate::status::{CopyRole, KeeperStatus, Status, WorkloadStatus};
+use crate::join_with_and;
+use crate::status::{KeeperStatus, ReplicaRole, Status, WorkloadStatus};
 
 /// The version of this program.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -29,7 +29,7 @@ pub fn notes(installed: &str, hosts: &[&Status]) -> Vec<String> {
         let (agents, run) = if hosts.len() == 1 { ("agent", "runs") } else { ("agents", "run") };
         format!(
             "The {agents} on {} {run} {}, and version {installed} is installed on this host",
-            all_of(&hosts),
+            join_with_and(&hosts),
             in_words(version)
         )
     });
@@ -37,7 +37,7 @@ pub fn notes(installed: &str, hosts: &[&Status]) -> Vec<String> {
         outdated_keepers(status).into_iter().map(|outdated| {
             format!(
                 "The keeper of {} on {host} runs {}. Run `palisade replica restart-keepers` on {host}",
-                all_of(&outdated.workloads),
+                join_with_and(&outdated.workloads),
                 in_words(outdated.keeper.version.as_deref()),
                 host = status.host
             )
@@ -62,7 +62,8 @@ pub struct OutdatedKeeper<'a> {
 pub fn outdated_keepers(status: &Status) -> Vec<OutdatedKeeper<'_>> {
     let mut by_process: BTreeMap<i32, OutdatedKeeper<'_>> = BTreeMap::new();
     for workload in &status.workloads {
-        let Some(copy) = workload.copies.as_ref().and_then(|copies| copies.of(&status.host)) else {
+        let Some(copy) = workload.replication.as_ref().and_then(|copies| copies.replica_on(&status.host))
+        else {
             continue;
         };
         let Some(keeper) = copy.keeper.as_ref().filter(|keeper| keeper.version != status.version) else {
@@ -76,20 +77,22 @@ pub fn outdated_keepers(status: &Status) -> Vec<OutdatedKeeper<'_>> {
     by_process.into_values().collect()
 }
 
-fn obstacle(status: &Status, workload: &WorkloadStatus, role: &CopyRole) -> Option<String> {
+fn obstacle(status: &Status, workload: &WorkloadStatus, role: &ReplicaRole) -> Option<String> {
     let name = &workload.name;
     let migrates = workload.guest.as_ref().is_some_and(|guest| guest.migration.is_some());
     if !status.quorate {
         return Some("this host has no quorum".to_owned());
     }
-    if migrates || !workload.not_yet_on.is_empty() || !workload.waits_for.is_empty() {
+    if migrates || !workload.transitioning_hosts.is_empty() || !workload.awaits_fencing_of.is_empty() {
         return Some(format!("{name} is starting, stopping or moving"));
     }
     match role {
-        CopyRole::Primary | CopyRole::Standby => None,
+        ReplicaRole::Primary | ReplicaRole::Standby => None,
         // A full copy takes hours, and would begin again.
-        CopyRole::Partial | CopyRole::Absent => Some(format!("the replica of {name} is not complete yet")),
-        CopyRole::Unknown | CopyRole::Other(_) => {
+        ReplicaRole::Partial | ReplicaRole::Absent => {
+            Some(format!("the replica of {name} is not complete yet"))
+        }
+        ReplicaRole::Unknown | ReplicaRole::Other(_) => {
             Some(format!("the state of the replica of {name} is unknown"))
         }
     }
@@ -98,16 +101,20 @@ fn obstacle(status: &Status, workload: &WorkloadStatus, role: &CopyRole) -> Opti
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::status::{CopiesStatus, CopyStatus, GuestStatus, MigrationStatus};
+    use crate::status::{GuestStatus, MigrationStatus, ReplicaStatus, ReplicationStatus};
 
     /// A host whose keepers are given by their workload, their process and their version.
     fn host(name: &str, version: Option<&str>, keepers: &[(&str, i32, Option<&str>)]) -> Status {
         let workload = |&(workload, pid, version): &(&str, i32, Option<&str>)| {
             let keeper = Some(KeeperStatus { pid, version: version.map(str::to_owned) });
-            let copy =
-                CopyStatus { host: name.into(), state: CopyRole::Standby, keeper, ..Default::default() };
-            let copies = Some(CopiesStatus { hosts: vec![copy], ..Default::default() });
-            WorkloadStatus { name: workload.into(), copies, ..Default::default() }
+            let copy = ReplicaStatus {
+                host: name.into(),
+                state: ReplicaRole::Standby,
+                keeper,
+                ..Default::default()
+            };
+            let copies = Some(ReplicationStatus { replicas: vec![copy], ..Default::default() });
+            WorkloadStatus { name: workload.into(), replication: copies, ..Default::default() }
         };
         Status {
             host: name.into(),
@@ -137,18 +144,21 @@ mod tests {
 
     #[test]
     fn a_keeper_is_not_restarted_while_any_of_its_workloads_needs_it() {
-        fn role(status: &mut Status, role: CopyRole) {
-            status.workloads[1].copies.as_mut().unwrap().hosts[0].state = role;
+        fn role(status: &mut Status, role: ReplicaRole) {
+            status.workloads[1].replication.as_mut().unwrap().replicas[0].state = role;
         }
         let moves = Some("wiki is starting, stopping or moving");
         let cases: [(fn(&mut Status), _); 8] = [
             (|_| (), None),
-            (|status| role(status, CopyRole::Primary), None),
-            (|status| role(status, CopyRole::Partial), Some("the replica of wiki is not complete yet")),
-            (|status| role(status, CopyRole::Unknown), Some("the state of the replica of wiki is unknown")),
+            (|status| role(status, ReplicaRole::Primary), None),
+            (|status| role(status, ReplicaRole::Partial), Some("the replica of wiki is not complete yet")),
+            (
+                |status| role(status, ReplicaRole::Unknown),
+                Some("the state of the replica of wiki is unknown"),
+            ),
             (|status| status.quorate = false, Some("this host has no quorum")),
-            (|status| status.workloads[1].not_yet_on.push("b".into()), moves),
-            (|status| status.workloads[1].waits_for.push("b".into()), moves),
+            (|status| status.workloads[1].transitioning_hosts.push("b".into()), moves),
+            (|status| status.workloads[1].awaits_fencing_of.push("b".into()), moves),
             (
                 |status| {
                     let migration = Some(MigrationStatus::default());

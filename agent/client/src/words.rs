@@ -1,7 +1,7 @@
 //! Words that commands and pages share.
 
-pub use palisade_core::status::all_of;
-pub(crate) use palisade_core::status::one_of;
+pub use palisade_core::status::join_with_and;
+pub(crate) use palisade_core::status::join_with_or;
 
 /// One line, and nothing that a terminal would obey: another host or a device may have chosen some of these words.
 #[must_use]

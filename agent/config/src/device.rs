@@ -81,7 +81,7 @@ pub struct Device {
 
 impl Device {
     /// Whether the fence of a host has come to its isolation: at once in a race, or where its level comes first; else once every level of power
-    /// before it has failed. `devices` are those of the host, and `power_failed` is the last level of power that has failed.
+    /// before it has failed. `devices` are those of the host, and `failed_power_level` is the last level of power that has failed.
     #[must_use]
     pub fn is_isolation_due(devices: &[&Self], power_failed: Option<u8>) -> bool {
         let (power, isolating): (Vec<&Self>, Vec<&Self>) =

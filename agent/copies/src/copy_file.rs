@@ -6,7 +6,7 @@ use std::path::Path;
 
 use palisade_client::copies::COPY_FILE as FILE;
 use palisade_client::format::COPY_FILE;
-use palisade_core::action::CopyReport;
+use palisade_core::action::ReplicaReport;
 use palisade_os::destroy::Owner;
 use palisade_proto::HostId;
 use palisade_proto::replication::{ReplicaState, SyncSet};
@@ -89,8 +89,8 @@ impl CopyFile {
         sync_folder(folder)
     }
 
-    pub(crate) fn report(&self) -> CopyReport {
-        CopyReport::Found { state: self.state, sync_set: self.sync_set.clone() }
+    pub(crate) fn report(&self) -> ReplicaReport {
+        ReplicaReport::FoundOnDisk { state: self.state, sync_set: self.sync_set.clone() }
     }
 }
 

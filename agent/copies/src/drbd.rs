@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 
 use discard::Discardable;
 use palisade_client::copies::{CopyDetails, CopySettings, keeper_socket, minors_file};
-use palisade_core::action::{CopyOrder, CopyReport};
+use palisade_core::action::{ReplicaOrder, ReplicaReport};
 use palisade_drbd::{ConnectionState, DiskState, ResourceState};
 use palisade_os::destroy::{Owner as _, Private};
 use palisade_proto::HostId;
@@ -52,7 +52,7 @@ pub(crate) struct Drbd {
     /// The folder of the file about the attached disks.
     folder: Option<PathBuf>,
     /// The last report about the disk.
-    found: Option<CopyReport>,
+    found: Option<ReplicaReport>,
     last: Option<ResourceState>,
     peer: Peer,
     is_listening: bool,
@@ -270,7 +270,7 @@ impl Store for Drbd {
         self.other.reported = None;
         self.checked = None;
         if self.is_open() {
-            agent.report(CopyReport::Opened);
+            agent.report(ReplicaReport::OpenForMigration);
         }
         if let (_, Some(state)) = self.read(Instant::now())? {
             // A promotion of a killed keeper may wait for its handler, and DRBD carries out no other command until then.
@@ -286,10 +286,10 @@ impl Store for Drbd {
         Ok(())
     }
 
-    fn obey(&mut self, order: CopyOrder, agent: &Agent) -> Result<(), String> {
+    fn obey(&mut self, order: ReplicaOrder, agent: &Agent) -> Result<(), String> {
         self.next_full_look = Instant::now();
         match order {
-            CopyOrder::Store(sync_set) => {
+            ReplicaOrder::StoreSyncSet(sync_set) => {
                 let file = self.file()?;
                 let is_new = |loss| !file.sync_set.generations.contains(loss);
                 if sync_set.written_by.is_some_and(|by| by.host == file.host) {
@@ -298,9 +298,9 @@ impl Store for Drbd {
                     self.forget_following()?;
                 }
                 self.write(&CopyFile { sync_set: sync_set.clone(), ..file })?;
-                agent.report(CopyReport::Stored(sync_set));
+                agent.report(ReplicaReport::SyncSetStored(sync_set));
             }
-            CopyOrder::WaitFor { hosts, order } => {
+            ReplicaOrder::WaitForStandbys { hosts, order_number: order } => {
                 let is_primary = self.resource.is_primary()?;
                 let waits = !hosts.is_empty();
                 let was_open = self.take_over_open()?;
@@ -322,24 +322,26 @@ impl Store for Drbd {
                     self.resource.adm(&["disconnect", "--force"])?;
                     self.next_try = Instant::now();
                 }
-                agent.report(CopyReport::Waits(order));
+                agent.report(ReplicaReport::WaitOrderConfirmed(order));
             }
-            CopyOrder::CatchUp { host, order } => self.catching_up = Some((host, order)),
-            CopyOrder::Follow(host) => {
+            ReplicaOrder::AwaitCatchUp { host, order_number: order } => {
+                self.catching_up = Some((host, order))
+            }
+            ReplicaOrder::FollowPrimary(host) => {
                 self.following = Some(host);
                 self.has_tried = false;
             }
-            CopyOrder::Reinitialise { keeps_old, .. } => {
+            ReplicaOrder::Reinitialise { keeps_old_replica: keeps_old, .. } => {
                 self.found = None;
                 self.reinitialise(keeps_old)?;
             }
             // The keeper does that for every kind of data.
-            CopyOrder::End => {}
+            ReplicaOrder::StopReplicating => {}
             // The engine orders these only for a database.
-            CopyOrder::Task(_) => {}
+            ReplicaOrder::RunTask(_) => {}
             // It is not tried again: by then, the migration may be given up.
-            CopyOrder::Open => self.not_opened = self.open(agent).err(),
-            CopyOrder::Rebuild => {
+            ReplicaOrder::OpenForMigration => self.not_opened = self.open(agent).err(),
+            ReplicaOrder::Rebuild => {
                 // It may not be connected.
                 drop(self.resource.adm(&["disconnect"]));
                 self.is_rebuilt = true;

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use palisade_client::copies::{CopyCommand, CopyDetails, CopyMessage, SIGN_OF_LIFE, SIGN_OF_LIFE_INTERVAL};
 use palisade_client::versions::VERSION;
-use palisade_core::action::CopyReport;
+use palisade_core::action::ReplicaReport;
 use palisade_proto::replication::{ReplicaState, SyncSet};
 
 use crate::keeper::POLL_INTERVAL;
@@ -65,7 +65,10 @@ impl HungDisk {
                 [CopyMessage::Begun(SIGN_OF_LIFE), CopyMessage::Details(Box::new(details.clone()))];
             messages.iter().for_each(|message| agent.tell(message));
             // So this host does not start the workload, and a new primary does not wait for this copy. The file beside the data stays true.
-            agent.report(CopyReport::Found { state: ReplicaState::Partial, sync_set: self.sync_set.clone() });
+            agent.report(ReplicaReport::FoundOnDisk {
+                state: ReplicaState::Partial,
+                sync_set: self.sync_set.clone(),
+            });
             Instant::now() + SIGN_OF_LIFE_INTERVAL
         };
         let (mut next_sign, mut waiting) = (greet(), VecDeque::new());

@@ -10,7 +10,7 @@ use palisade_client::copies::{
     CopyCommand, CopyDetails, CopyMessage, CopySettings, SIGN_OF_LIFE, SIGN_OF_LIFE_INTERVAL,
 };
 use palisade_client::versions::VERSION;
-use palisade_core::action::CopyOrder;
+use palisade_core::action::ReplicaOrder;
 use palisade_proto::HostId;
 
 use crate::hung_disk::HungDisk;
@@ -46,10 +46,10 @@ pub(crate) trait Store {
     /// The first command of an agent, and each change of the configuration.
     fn configure(&mut self, settings: CopySettings, agent: &Agent) -> Result<(), String>;
 
-    /// Orders are carried out one after the other. Reports about them may follow later. At [`CopyOrder::Rebuild`], the data program stops, and
-    /// the next [`CopyOrder::Reinitialise`] removes the old copy before it copies anything. From that order on, the engine takes the copy for partial,
+    /// Orders are carried out one after the other. Reports about them may follow later. At [`ReplicaOrder::Rebuild`], the data program stops, and
+    /// the next [`ReplicaOrder::Reinitialise`] removes the old copy before it copies anything. From that order on, the engine takes the copy for partial,
     /// so its state has to be reported again, even if the order fails or has no effect.
-    fn obey(&mut self, order: CopyOrder, agent: &Agent) -> Result<(), String>;
+    fn obey(&mut self, order: ReplicaOrder, agent: &Agent) -> Result<(), String>;
 
     /// Lets the data accept writes. It returns when the data does, or when [`Store::promoted`] is to be asked.
     fn promote(&mut self, agent: &Agent) -> Result<(), String>;
@@ -87,8 +87,8 @@ pub(crate) trait Store {
 
 fn obey(
     store: &mut dyn Store,
-    order: CopyOrder,
-    failed: &mut Vec<CopyOrder>,
+    order: ReplicaOrder,
+    failed: &mut Vec<ReplicaOrder>,
     agent: &Agent,
 ) -> Result<(), String> {
     let done = store.obey(order.clone(), agent);
@@ -115,7 +115,7 @@ pub(crate) fn keep(mut store: Box<dyn Store>, prefix: &str, agent: &Agent, event
     let mut told = CopyDetails::default();
     let mut promotion = None;
     // Such as a sync set for which the disk had no room.
-    let mut failed: Vec<CopyOrder> = Vec::new();
+    let mut failed: Vec<ReplicaOrder> = Vec::new();
     let mut next_attempt = Instant::now();
     let mut is_to_end = false;
     let mut next_sign = Instant::now();
@@ -146,7 +146,7 @@ pub(crate) fn keep(mut store: Box<dyn Store>, prefix: &str, agent: &Agent, event
                 told = CopyDetails::default();
                 store.configure(settings, agent)
             }
-            Ok(Event::Command(CopyCommand::Order(CopyOrder::End))) => {
+            Ok(Event::Command(CopyCommand::Order(ReplicaOrder::StopReplicating))) => {
                 is_to_end = true;
                 Ok(())
             }

@@ -28,7 +28,7 @@ use keeper::Store;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::{User, getpgrp, initgroups, setgid, setuid};
 use palisade_client::copies::CopyCommand;
-use palisade_core::action::CopyOrder;
+use palisade_core::action::ReplicaOrder;
 use palisade_core::config::part::CustomReplica;
 use palisade_os::destroy::{NoData, Owner as _};
 use palisade_os::wait::{self, pause};
@@ -132,8 +132,8 @@ fn keeper_socket(cluster: &palisade_postgres::Cluster) -> PathBuf {
 /// # Errors
 /// A text for people.
 pub fn end_keepers() -> Result<(), String> {
-    let order =
-        serde_json::to_string(&CopyCommand::Order(CopyOrder::End)).map_err(|error| error.to_string())?;
+    let order = serde_json::to_string(&CopyCommand::Order(ReplicaOrder::StopReplicating))
+        .map_err(|error| error.to_string())?;
     for cluster in palisade_postgres::Cluster::all()?.iter().filter(|cluster| has_keeper(cluster)) {
         let socket = keeper_socket(cluster);
         UnixStream::connect(&socket)

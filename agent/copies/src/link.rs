@@ -10,8 +10,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use palisade_client::copies::{CopyCommand, CopyMessage};
-use palisade_core::action::CopyReport;
-use palisade_core::status::CopyStatus;
+use palisade_core::action::ReplicaReport;
+use palisade_core::status::ReplicaStatus;
 use palisade_os::destroy::{NoData, Owner as _};
 use palisade_os::sync::lock;
 
@@ -30,7 +30,7 @@ pub(crate) enum Event {
 pub(crate) struct Agent {
     stream: Arc<Mutex<Option<UnixStream>>>,
     /// The answer to [`Agent::ask_others`]. It is not an event, because a promotion waits for it.
-    others: Arc<Mutex<Option<Vec<CopyStatus>>>>,
+    others: Arc<Mutex<Option<Vec<ReplicaStatus>>>>,
 }
 
 impl Agent {
@@ -52,11 +52,11 @@ impl Agent {
         self.tell(&CopyMessage::AskOthers);
     }
 
-    pub(crate) fn take_others(&self) -> Option<Vec<CopyStatus>> {
+    pub(crate) fn take_others(&self) -> Option<Vec<ReplicaStatus>> {
         lock(&self.others).take()
     }
 
-    pub(crate) fn report(&self, report: CopyReport) {
+    pub(crate) fn report(&self, report: ReplicaReport) {
         self.tell(&CopyMessage::Report(report));
     }
 }

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use palisade_client::copies::{CopyDetails, CopySettings};
-use palisade_core::action::{CopyOrder, CopyReport};
+use palisade_core::action::{ReplicaOrder, ReplicaReport};
 use palisade_core::config::part::CustomReplica;
 use palisade_os::program::Running;
 use palisade_os::time;
@@ -45,7 +45,7 @@ const BEHIND: &str = "behind_ms=";
 pub(crate) struct ScriptedCopy {
     programs: CustomReplica,
     settings: Option<CopySettings>,
-    found: Option<CopyReport>,
+    found: Option<ReplicaReport>,
     next_ask: Instant,
     promotion: Option<Running>,
     following: Option<HostId>,
@@ -140,7 +140,7 @@ impl ScriptedCopy {
 
     fn ask_to_reinitialise(&mut self, agent: &Agent) {
         self.asks_to_reinitialise = true;
-        agent.report(CopyReport::CannotFollow);
+        agent.report(ReplicaReport::CannotFollow);
     }
 
     fn end_follow(&mut self) {
@@ -226,7 +226,7 @@ impl ScriptedCopy {
     /// This copy has every write that the primary had acknowledged so long ago.
     fn report_age(&mut self, ms: u64, agent: &Agent) {
         self.details.newest_write_ms = Some(time::now_ms().saturating_sub(ms));
-        agent.report(CopyReport::Behind { ms });
+        agent.report(ReplicaReport::LagMeasured { lag_ms: ms });
     }
 
     fn look_at_data(&mut self, agent: &Agent) -> Result<(), String> {
@@ -316,38 +316,42 @@ impl Store for ScriptedCopy {
         self.report_data(agent)
     }
 
-    fn obey(&mut self, order: CopyOrder, agent: &Agent) -> Result<(), String> {
+    fn obey(&mut self, order: ReplicaOrder, agent: &Agent) -> Result<(), String> {
         match order {
-            CopyOrder::Store(sync_set) => {
+            ReplicaOrder::StoreSyncSet(sync_set) => {
                 let file = self.file()?;
                 self.write(&CopyFile { sync_set: sync_set.clone(), ..file }, agent)?;
-                agent.report(CopyReport::Stored(sync_set));
+                agent.report(ReplicaReport::SyncSetStored(sync_set));
             }
-            CopyOrder::WaitFor { hosts, order } if hosts.is_empty() => agent.report(CopyReport::Waits(order)),
-            CopyOrder::WaitFor { .. } => {
+            ReplicaOrder::WaitForStandbys { hosts, order_number: order } if hosts.is_empty() => {
+                agent.report(ReplicaReport::WaitOrderConfirmed(order))
+            }
+            ReplicaOrder::WaitForStandbys { .. } => {
                 return Err(format!(
                     "the data in {} does not wait for its replicas. To accept the loss, use `palisade workload start` with --accept-loss",
                     self.programs.folder
                 ));
             }
             // No copy counts as complete.
-            CopyOrder::CatchUp { .. } => {}
-            CopyOrder::Follow(host) => {
+            ReplicaOrder::AwaitCatchUp { .. } => {}
+            ReplicaOrder::FollowPrimary(host) => {
                 self.end_follow();
                 self.following = Some(host);
                 self.next_follow = Instant::now();
             }
             // The keeper does that for every kind of data.
-            CopyOrder::End => {}
+            ReplicaOrder::StopReplicating => {}
             // The engine orders these only for a database.
-            CopyOrder::Task(_) => {}
+            ReplicaOrder::RunTask(_) => {}
             // The engine orders this only for DRBD.
-            CopyOrder::Open => {}
-            CopyOrder::Rebuild => {
+            ReplicaOrder::OpenForMigration => {}
+            ReplicaOrder::Rebuild => {
                 self.end_follow();
                 self.ask_to_reinitialise(agent);
             }
-            CopyOrder::Reinitialise { keeps_old, .. } if std::mem::take(&mut self.asks_to_reinitialise) => {
+            ReplicaOrder::Reinitialise { keeps_old_replica: keeps_old, .. }
+                if std::mem::take(&mut self.asks_to_reinitialise) =>
+            {
                 self.found = None;
                 // The sync set stays until the copy is complete: it tells that this host has writes of its own, also after a restart.
                 let file = self.file()?;
@@ -358,7 +362,7 @@ impl Store for ScriptedCopy {
                 self.next_follow = Instant::now();
             }
             // The copy was made anew since it last asked for that.
-            CopyOrder::Reinitialise { .. } => self.found = None,
+            ReplicaOrder::Reinitialise { .. } => self.found = None,
         }
         Ok(())
     }
@@ -500,7 +504,10 @@ mod tests {
         own.settings =
             serde_json::from_str(r#"{"me":0,"hosts":{"1":{"name":"b","address":"::1"}},"password":""}"#).ok();
         own.declare_origin(HostId::new(0).unwrap()).unwrap();
-        for order in [CopyOrder::Follow(from), CopyOrder::Reinitialise { from, keeps_old: false }] {
+        for order in [
+            ReplicaOrder::FollowPrimary(from),
+            ReplicaOrder::Reinitialise { primary: from, keeps_old_replica: false },
+        ] {
             own.obey(order, &agent).unwrap();
             let has_ended = || own.look_at_follow(&agent).is_ok() && own.follow.is_none();
             assert!(palisade_os::wait::within(Duration::from_secs(60), Duration::from_millis(1), has_ended));

@@ -48,7 +48,7 @@ use std::time::{Duration, Instant};
 use monitor::Monitor;
 use nix::unistd::Pid;
 use palisade_client::copies::{CopyDetails, CopySettings};
-use palisade_core::action::CopyOrder;
+use palisade_core::action::ReplicaOrder;
 use palisade_postgres::files::CORRUPT_FILE;
 use palisade_proto::HostId;
 use palisade_proto::replication::SyncSet;
@@ -196,12 +196,12 @@ impl Store for Postgres {
         keeper.run(steps, agent).and(found.map(drop))
     }
 
-    fn obey(&mut self, order: CopyOrder, agent: &Agent) -> Result<(), String> {
+    fn obey(&mut self, order: ReplicaOrder, agent: &Agent) -> Result<(), String> {
         let keeper = self.keeper()?;
-        if let CopyOrder::Task(task) = order {
+        if let ReplicaOrder::RunTask(task) = order {
             return keeper.carry_out(task);
         }
-        if let CopyOrder::Follow(_) | CopyOrder::Rebuild = order {
+        if let ReplicaOrder::FollowPrimary(_) | ReplicaOrder::Rebuild = order {
             keeper.standby.look_at_once();
         }
         let found = keeper.found()?;

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use palisade_core::config::{Cluster, ProbeId};
-use palisade_core::health::{Board, CapacitySample, ProbeSample};
+use palisade_core::health::{CapacitySample, HostProbes, ProbeSample};
 use palisade_proto::{HostId, Time};
 
 const NUMBERS: usize = 500;
@@ -44,7 +44,7 @@ fn main() {
         [[host]]\nid = 0\nname = \"a\"\nmachine = \"00000001-0000-0000-0000-000000000001\"\nlinks = [\"127.0.0.1:1\"]\n\
         [[host]]\nid = 1\nname = \"b\"\nmachine = \"00000002-0000-0000-0000-000000000001\"\nlinks = [\"127.0.0.1:2\"]\n";
     let cluster = Cluster::parse(text, "bench").unwrap();
-    let mut board = Board::default().arranged(&cluster, HostId::new(0).unwrap());
+    let mut board = HostProbes::default().reconfigured(&cluster, HostId::new(0).unwrap());
     let sample = |look: u32| {
         let pressure_permille = (0..NUMBERS).map(|at| (format!("number {at:03}"), look % 300)).collect();
         ProbeSample::Capacity(CapacitySample { pressure_permille, ..CapacitySample::default() })
@@ -54,14 +54,14 @@ fn main() {
     for look in 0..LOOKS {
         let sample = sample(look);
         let begin = Instant::now();
-        board.take(ProbeId::from_name("capacity"), &sample, Time(u64::from(look) * 60_000));
+        board.add_sample(ProbeId::from_name("capacity"), &sample, Time(u64::from(look) * 60_000));
         took += begin.elapsed();
     }
     let held = HELD.load(Relaxed).saturating_sub(before);
     let each_us = took.as_secs_f64() * 1e6 / f64::from(LOOKS);
     println!(
         "figure: {} metrics: {held} bytes of memory, {each_us:.0} us per sample, {:.5} % of a core at one sample a minute",
-        board.values().count(),
+        board.last_measurements().count(),
         each_us / MINUTE_US * 100.0
     );
 }

@@ -6,17 +6,21 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum GuestReport {
     /// This host has not read yet what the guest needs.
-    Unread,
+    #[serde(rename = "Unread")]
+    NotReadYet,
     /// The result of the regular check.
-    Read(GuestReading),
+    #[serde(rename = "Read")]
+    Reading(GuestReading),
     /// libvirt's reason for the state that the next report has.
-    Condition(Condition),
+    Condition(GuestCondition),
     /// The progress of a live migration from this host, in bytes of memory.
     Migrating {
         /// All of it.
-        total: u64,
+        #[serde(rename = "total")]
+        total_bytes: u64,
         /// What is still to be sent.
-        remaining: u64,
+        #[serde(rename = "remaining")]
+        remaining_bytes: u64,
     },
 }
 
@@ -24,23 +28,30 @@ pub enum GuestReport {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GuestReading {
     /// The memory that the guest may use, in bytes. Zero: it is unknown, or consists of reserved huge pages.
-    pub memory: u64,
+    #[serde(rename = "memory")]
+    pub memory_bytes: u64,
     /// Why this host could not start the guest, with the way out.
-    pub obstacle: Option<String>,
+    #[serde(rename = "obstacle")]
+    pub start_obstacle: Option<String>,
     /// Whether this host lacks a disk or the state of the guest. That counts only if QEMU has paused the guest, which keeps its files open.
     pub has_lost_storage: bool,
     /// How the running guest differs from its file `xml`.
-    pub differs: Option<String>,
+    #[serde(rename = "differs")]
+    pub difference_from_xml: Option<String>,
     /// Why the guest's newest state does not reach the other hosts.
-    pub unsaved: Option<String>,
+    #[serde(rename = "unsaved")]
+    pub not_saved_reason: Option<String>,
     /// Where the state is.
-    pub places: Vec<StatePlace>,
+    #[serde(rename = "places")]
+    pub state_locations: Vec<GuestStateLocation>,
     /// The storage that this host cannot read.
     #[serde(default)]
-    pub storage: Option<StorageFault>,
+    #[serde(rename = "storage")]
+    pub storage_fault: Option<StorageFault>,
     /// Whether the obstacle is a lock that another host holds on a disk.
     #[serde(default)]
-    pub is_locked: bool,
+    #[serde(rename = "is_locked")]
+    pub is_disk_locked_elsewhere: bool,
 }
 
 /// A storage with a disk or the state of a guest, which this host cannot read.
@@ -49,42 +60,50 @@ pub struct StorageFault {
     /// A folder or a server. It is the same for all guests on that storage.
     pub name: String,
     /// What the reading has found.
-    pub why: String,
+    #[serde(rename = "why")]
+    pub reason: String,
     /// What that means for the guest.
-    pub impact: Impact,
+    pub impact: StorageFaultImpact,
     /// A running guest that Palisade does not protect, and that a reboot of this host would end.
-    pub bystander: Option<String>,
+    #[serde(rename = "bystander")]
+    pub unprotected_guest: Option<String>,
 }
 
 /// The consequence of a [`StorageFault`], the least one first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Impact {
+pub enum StorageFaultImpact {
     /// A file or a device does not exist. That may concern this guest alone.
-    Missing,
+    #[serde(rename = "Missing")]
+    FileMissing,
     /// The guest could not start on this host. If it runs here, its disks work.
-    NoStart,
+    #[serde(rename = "NoStart")]
+    PreventsStart,
     /// The guest runs here without a disk, but the storage may still be changing to another path.
-    Stalls,
+    #[serde(rename = "Stalls")]
+    IoStalled,
     /// The guest runs here without a disk, and its writes end with its process.
-    Fails,
+    #[serde(rename = "Fails")]
+    IoFails,
     /// The guest runs here without a disk, and the kernel keeps its writes until the storage returns.
-    Hangs,
+    #[serde(rename = "Hangs")]
+    IoHangs,
 }
 
 /// The place of a guest's saved state. The other hosts learn it from the status.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StatePlace {
+pub struct GuestStateLocation {
     /// The guest's name in libvirt.
     pub domain: String,
     /// The folder.
     pub folder: String,
     /// Tells this state from one that another host has at the same path on its own disk.
-    pub series: String,
+    #[serde(rename = "series")]
+    pub series_id: String,
 }
 
 /// Why a guest is in its state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Condition {
+pub enum GuestCondition {
     /// Nothing to add.
     Ordinary,
     /// QEMU has paused it after a failed read or write: the disk and the error.
@@ -92,7 +111,8 @@ pub enum Condition {
     /// A person has paused it.
     PausedByHand,
     /// Its system has suspended itself.
-    Asleep,
+    #[serde(rename = "Asleep")]
+    SelfSuspended,
     /// Its system has shut down and switched it off.
     ShutDown,
     /// It is off here, because it was migrated to another host.
@@ -100,5 +120,6 @@ pub enum Condition {
     /// A migration brings it here, or has brought it here.
     Arrived,
     /// A person has saved its memory to a file, and it has no process.
-    Saved,
+    #[serde(rename = "Saved")]
+    SavedToFile,
 }

@@ -10,14 +10,14 @@ pub mod engine;
 pub mod guest;
 pub mod health;
 pub mod input;
-pub mod owed_power;
+pub mod owed_power_on;
 pub mod persisted;
 pub mod record;
 pub mod replay;
 pub mod status;
-mod support;
 mod view;
+mod view_support;
 
 pub use engine::Engine;
-pub use input::Input;
+pub use input::EngineInput;
 pub use palisade_config as config;

@@ -4,13 +4,13 @@
 //! struct with its [`Record`], and its name as the last entry of `records!`.
 
 mod alarm;
-mod copies;
 mod fences;
 mod health;
 mod members;
 mod operators;
 mod quorum;
 mod reason;
+mod replication;
 mod workloads;
 
 use core::any::Any;
@@ -21,15 +21,19 @@ use palisade_proto::{Incarnation, WorkloadId};
 use serde::{Deserialize, Serialize};
 
 pub use crate::config::OrderKind;
-pub use alarm::{AlarmCode, Subject};
-pub use copies::{Copies, CopyChange, DataLoss};
+pub use alarm::{AlarmCode, AlarmSubject};
 pub use fences::{Dead, FenceDecided, FenceFailed, Isolated, OrderAnswered, OrderIntended, Withheld};
 pub use health::{Alarm, AlarmCleared, Probe};
 pub use members::{Admitted, Away, Electorate, Founded, Left, Lock, Reboots, Started};
-pub use operators::{AdminChange, Configuration, Desired, Job, Maintained, Operator, Unmanaged};
-pub use quorum::{Lost, Quorum, SelfFenced, View, Witness};
-pub use reason::{Basis, DeviceAnswer, FenceFailure, FenceReason, Hindrance, Refusal, WithheldStep};
-pub use workloads::{ClaimDropped, Claimed, Placed, StartIntended, Workload, WorkloadReason, WorkloadState};
+pub use operators::{AdminChange, Configuration, Desired, Job, MaintenanceEntry, Operator, UnmanagedEntry};
+pub use quorum::{LostHost, Quorum, SelfFenced, View, Witness};
+pub use reason::{
+    DeviceAnswerCode, FenceFailure, FenceReason, ProofBasis, RefusalCode, WithheldReason, WithheldStep,
+};
+pub use replication::{DataLoss, ReplicaChange, Replicas};
+pub use workloads::{
+    ClaimDropped, Claimed, Placed, StartIntended, Workload, WorkloadChangeReason, WorkloadState,
+};
 
 /// The description of a kind of record.
 pub trait Record: Any + fmt::Debug {
@@ -37,7 +41,7 @@ pub trait Record: Any + fmt::Debug {
     fn sentence(&self) -> String;
 
     /// The sentence for a reader on another host. A sentence whose subject is the host that wrote the record begins with `writer`.
-    fn sentence_of(&self, _writer: &str) -> String {
+    fn sentence_with_writer(&self, _writer: &str) -> String {
         self.sentence()
     }
 
@@ -52,7 +56,7 @@ pub trait Record: Any + fmt::Debug {
     }
 
     /// Removes the sentences and the codes, which each release may word differently, and keeps what was decided.
-    fn keep_decision(&mut self) {}
+    fn strip_wording(&mut self) {}
 }
 
 /// What a record calls the host that writes it.
@@ -119,7 +123,7 @@ records! { $
     AlarmCleared,
     Configuration,
     Operator,
-    Copies,
+    #[serde(rename = "copies")] Replicas,
     Job,
     DataLoss,
 }
@@ -135,16 +139,16 @@ impl Deref for Event {
 impl Event {
     /// The record, if it is of this kind.
     #[must_use]
-    pub fn of_kind<R: Record>(&self) -> Option<&R> {
+    pub fn as_kind<R: Record>(&self) -> Option<&R> {
         let record: &dyn Any = &**self;
         record.downcast_ref()
     }
 
     /// The record without its wording: a replay compares what an earlier release has decided, not its sentences.
     #[must_use]
-    pub(crate) fn decision(&self) -> Self {
+    pub(crate) fn without_wording(&self) -> Self {
         let mut event = self.clone();
-        with_record!(&mut event, record => record.keep_decision());
+        with_record!(&mut event, record => record.strip_wording());
         event
     }
 }
@@ -163,14 +167,14 @@ impl fmt::Debug for Event {
 
 /// A host in one of its lives, as a reader knows it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HostLife {
+pub struct NamedIncarnation {
     /// The configured name.
     pub host: String,
     /// The life's name, 16 hexadecimal digits.
     pub life: String,
 }
 
-impl HostLife {
+impl NamedIncarnation {
     /// `incarnation`, with the host's configured name.
     #[must_use]
     pub fn new(host: &str, incarnation: Incarnation) -> Self {
@@ -178,7 +182,7 @@ impl HostLife {
     }
 }
 
-impl fmt::Display for HostLife {
+impl fmt::Display for NamedIncarnation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.host)
     }
@@ -200,11 +204,11 @@ impl fmt::Display for NamedWorkload {
 }
 
 /// Names, separated by commas.
-fn list<T: fmt::Display>(items: &[T]) -> String {
-    list_or(items, "none")
+fn join_with_commas<T: fmt::Display>(items: &[T]) -> String {
+    join_with_commas_or(items, "none")
 }
 
-fn list_or<T: fmt::Display>(items: &[T], none: &str) -> String {
+fn join_with_commas_or<T: fmt::Display>(items: &[T], none: &str) -> String {
     if items.is_empty() {
         return none.to_owned();
     }

@@ -4,37 +4,40 @@ use palisade_proto::{Incarnation, MAX_HOSTS};
 
 /// One host that may be in the view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Candidate {
+pub(crate) struct ViewCandidate {
     /// Who.
-    pub(crate) who: Incarnation,
+    pub(crate) incarnation: Incarnation,
     /// Weight of its health class: 0 is best.
-    pub(crate) health: u32,
+    pub(crate) health_weight: u32,
     /// With whom it is linked: one bit a host id.
-    pub(crate) links: u32,
+    pub(crate) link_mask: u32,
 }
 
 /// PROTOCOL, "Views": "best clique of links containing h [...]: most members, then lowest sum of health class, then lowest
 /// indices". `me` must be among the candidates; a host has one candidate at the most.
-pub(crate) fn best_clique(me: Incarnation, candidates: &[Candidate]) -> Vec<Incarnation> {
+pub(crate) fn best_clique(me: Incarnation, candidates: &[ViewCandidate]) -> Vec<Incarnation> {
     let mut search = Search { at: [None; MAX_HOSTS], best: None };
     for candidate in candidates {
-        if let Some(slot) = search.at.get_mut(candidate.who.host.index()) {
+        if let Some(slot) = search.at.get_mut(candidate.incarnation.host.index()) {
             // A peer that claims to hear itself is no neighbour of its own.
-            *slot = Some(Candidate { links: candidate.links & !bit(candidate.who), ..*candidate });
+            *slot = Some(ViewCandidate {
+                link_mask: candidate.link_mask & !bit(candidate.incarnation),
+                ..*candidate
+            });
         }
     }
-    let present = candidates.iter().fold(0, |mask, candidate| mask | bit(candidate.who));
+    let present = candidates.iter().fold(0, |mask, candidate| mask | bit(candidate.incarnation));
     let mine = search.links(bit(me).trailing_zeros()) & present & !bit(me);
     search.extend(bit(me), mine, 0);
     let members = search.best.map_or(bit(me), |best| best.members);
-    bits(members)
+    set_bit_positions(members)
         .filter_map(|index| search.at.get(index as usize).copied().flatten())
-        .map(|member| member.who)
+        .map(|member| member.incarnation)
         .collect()
 }
 
 struct Search {
-    at: [Option<Candidate>; MAX_HOSTS],
+    at: [Option<ViewCandidate>; MAX_HOSTS],
     best: Option<Best>,
 }
 
@@ -46,13 +49,13 @@ struct Best {
 
 impl Search {
     fn links(&self, index: u32) -> u32 {
-        self.at.get(index as usize).copied().flatten().map_or(0, |candidate| candidate.links)
+        self.at.get(index as usize).copied().flatten().map_or(0, |candidate| candidate.link_mask)
     }
 
     fn health(&self, members: u32) -> u32 {
-        bits(members)
+        set_bit_positions(members)
             .filter_map(|index| self.at.get(index as usize).copied().flatten())
-            .map(|member| member.health)
+            .map(|member| member.health_weight)
             .sum()
     }
 
@@ -64,11 +67,11 @@ impl Search {
             }
             return;
         }
-        let pivot =
-            bits(candidates | excluded).max_by_key(|index| (self.links(*index) & candidates).count_ones());
+        let pivot = set_bit_positions(candidates | excluded)
+            .max_by_key(|index| (self.links(*index) & candidates).count_ones());
         let skip = pivot.map_or(0, |index| self.links(index));
         let (mut candidates, mut excluded) = (candidates, excluded);
-        for index in bits(candidates & !skip) {
+        for index in set_bit_positions(candidates & !skip) {
             let links = self.links(index);
             self.extend(members | 1 << index, candidates & links, excluded & links);
             candidates &= !(1 << index);
@@ -93,7 +96,7 @@ fn bit(who: Incarnation) -> u32 {
 }
 
 /// The places of the bits that are set, the lowest first.
-pub(crate) fn bits(mut mask: u32) -> impl Iterator<Item = u32> {
+pub(crate) fn set_bit_positions(mut mask: u32) -> impl Iterator<Item = u32> {
     std::iter::from_fn(move || {
         let lowest = (mask != 0).then(|| mask.trailing_zeros())?;
         mask &= mask - 1;
@@ -112,7 +115,7 @@ mod tests {
     }
 
     fn clique(me: u8, links: &[(u8, u8)], health: &[u32]) -> Vec<u8> {
-        let candidates: Vec<Candidate> = health
+        let candidates: Vec<ViewCandidate> = health
             .iter()
             .enumerate()
             .map(|(id, health)| {
@@ -122,7 +125,7 @@ mod tests {
                     () if *b == id => mask | 1 << a,
                     () => mask,
                 });
-                Candidate { who: host(id), health: *health, links }
+                ViewCandidate { incarnation: host(id), health_weight: *health, link_mask: links }
             })
             .collect();
         best_clique(host(me), &candidates).into_iter().map(|who| who.host.number()).collect()
@@ -159,7 +162,7 @@ mod tests {
             };
             let best = (0u32..64)
                 .filter(|mask| mask & 1 != 0)
-                .map(|mask| bits(mask).map(|id| u8::try_from(id).unwrap()).collect::<Vec<u8>>())
+                .map(|mask| set_bit_positions(mask).map(|id| u8::try_from(id).unwrap()).collect::<Vec<u8>>())
                 .filter(|members| members.iter().all(|a| members.iter().all(|b| a == b || linked(*a, *b))))
                 .max_by_key(|members| score(members))
                 .unwrap();

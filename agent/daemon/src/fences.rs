@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use palisade_core::action::OrderId;
+use palisade_core::action::DeviceOrderId;
 use palisade_core::config::{Cluster, Device, SecretRef};
 use palisade_devices::scsi::Me;
 use palisade_devices::{Access, DeviceHandle, Reprove, Secret, Surroundings, Warrant};
@@ -38,7 +38,7 @@ pub(crate) enum Work {
     /// Carry out one command now.
     Order {
         /// Quoted in the answer.
-        id: OrderId,
+        id: DeviceOrderId,
         /// Which device, by position.
         device: DeviceId,
         /// The host it must fence: an order that a reload has overtaken must not reach another host's device.
@@ -49,7 +49,7 @@ pub(crate) enum Work {
         warrant: Warrant,
     },
     /// Have the agent of another host read a device.
-    ReadThrough { id: OrderId, neighbour: String, path: String, within: Duration },
+    ReadThrough { id: DeviceOrderId, neighbour: String, path: String, within: Duration },
     /// Read a device for the agent of another host.
     ReadForPeer {
         device: DeviceId,
@@ -58,7 +58,7 @@ pub(crate) enum Work {
         reply: oneshot::Sender<Result<DeviceResponse, DeviceError>>,
     },
     /// The answer no longer matters.
-    Cancel(OrderId),
+    Cancel(DeviceOrderId),
     /// Whether this host may have to fence: the coordinator and its deputy keep every session warm.
     Interest(bool),
     /// Another configuration.
@@ -69,7 +69,7 @@ pub(crate) enum Work {
 #[derive(Debug)]
 pub(crate) enum Reply {
     /// An order ended; exactly one for each order that was not cancelled.
-    Answer(OrderId, Result<DeviceResponse, DeviceError>),
+    Answer(DeviceOrderId, Result<DeviceResponse, DeviceError>),
     /// A fence path was proven, or was not.
     Path(DeviceId, Result<VerifiedFencePath, DeviceError>),
 }
@@ -233,7 +233,7 @@ pub(crate) async fn run(
 struct Fences {
     me: Me,
     devices: Vec<Held>,
-    open: BTreeMap<OrderId, AbortHandle>,
+    open: BTreeMap<DeviceOrderId, AbortHandle>,
     warm: bool,
     replies: mpsc::Sender<Reply>,
 }
@@ -313,7 +313,7 @@ impl Fences {
 
     fn order(
         &mut self,
-        id: OrderId,
+        id: DeviceOrderId,
         device: DeviceId,
         host: HostId,
         command: DeviceCommand,

@@ -74,8 +74,8 @@ impl Notes {
         }
         if old.is_none() {
             NOTE.check_file(&path)?;
-            if new.drill().is_none()
-                && heads.iter().filter(|head| head.drill().is_none()).count() >= OTHERS_MAX
+            if new.drill_number().is_none()
+                && heads.iter().filter(|head| head.drill_number().is_none()).count() >= OTHERS_MAX
             {
                 let what = format!(
                     "there are more than {OTHERS_MAX} notes. Delete those of removed plans and backups on every host"
@@ -86,11 +86,11 @@ impl Notes {
         self.write(&path, &NOTE.encode(note)?).map_err(at(&path))?;
         heads.retain(|old| old.name != new.name);
         heads.push(new.clone());
-        let oldest = heads.iter().filter_map(NoteHead::drill).min();
-        if heads.iter().filter_map(NoteHead::drill).count() > DRILLS_MAX {
+        let oldest = heads.iter().filter_map(NoteHead::drill_number).min();
+        if heads.iter().filter_map(NoteHead::drill_number).count() > DRILLS_MAX {
             // A file that stays is found again at the next start, and removed with a later drill.
             heads
-                .extract_if(.., |head| head.drill() == oldest)
+                .extract_if(.., |head| head.drill_number() == oldest)
                 .for_each(|head| drop(Private.remove(&self.file(&head.name))));
         }
         self.publish(heads);
@@ -118,7 +118,8 @@ mod tests {
     use crate::testing::TempDir;
 
     fn note(name: &str, version: u64, by: &str) -> Note<Value> {
-        let head = NoteHead { name: name.to_owned(), version, by: by.to_owned(), ..NoteHead::default() };
+        let head =
+            NoteHead { name: name.to_owned(), version, written_by: by.to_owned(), ..NoteHead::default() };
         Note { head, content: Value::from(by) }
     }
 

@@ -39,7 +39,7 @@ use palisade_client::copies::CopyDetails;
 use palisade_core::Engine;
 use palisade_core::action::ExitKind;
 use palisade_core::config::Cluster;
-use palisade_core::persisted::Awakening;
+use palisade_core::persisted::StartupDecision;
 use palisade_devices::SendDeadline;
 use palisade_os::config_file;
 use palisade_proto::{Time, WorkloadId};
@@ -115,8 +115,10 @@ fn begin(config: &Path, stored: Option<std::os::fd::OwnedFd>) -> Result<ExitCode
         api::bind(Path::new(api::SOCKET)).map_err(|error| failed(error.to_string()))?
     };
     let (me, mut saved, resumed) = match born.awakening {
-        Awakening::Live { me, saved, resumed } => (me, saved, resumed),
-        Awakening::MustReboot { why } => return Err(failed(act::reboot(&why))),
+        StartupDecision::Proceed { incarnation: me, state: saved, is_resumed: resumed } => {
+            (me, saved, resumed)
+        }
+        StartupDecision::MustReboot { reason: why } => return Err(failed(act::reboot(&why))),
     };
     let before = accepted.load().map_or_else(|| setup.cluster.clone(), |before| before.cluster().clone());
     let watchdog = WatchdogHandle::new(&before, &setup.cluster, stored, &mut saved).map_err(failed)?;
@@ -131,7 +133,7 @@ fn begin(config: &Path, stored: Option<std::os::fd::OwnedFd>) -> Result<ExitCode
         config: config.to_owned(),
         cluster: setup.cluster.clone(),
         me,
-        first_of_boot: saved.life == 0,
+        first_of_boot: saved.incarnation_number == 0,
         devices: setup.devices,
         run_dir: Path::new(RUN_DIR),
         quorum: quorum.clone(),
@@ -313,10 +315,11 @@ impl Agent {
             let begun_us = self.clock.now_us();
             if self.clock.has_slept() {
                 // Before anything that arrived meanwhile.
-                self.own.push_front(std::mem::replace(&mut input, palisade_core::Input::Slept.into()));
+                self.own
+                    .push_front(std::mem::replace(&mut input, palisade_core::EngineInput::HostSlept.into()));
             }
             self.take(input, begun_us);
-            self.orders.renew(|id| self.engine.order_stands_until(id));
+            self.orders.renew(|id| self.engine.order_valid_until(id));
             self.quorum.set(self.engine.quorum_until().map_or(0, |until| until.0.saturating_mul(1000)));
             if let Some(ended) = self.carry_out() {
                 return ended;
@@ -355,9 +358,9 @@ impl Agent {
             }
         }
         let (code, words) = match &ended {
-            Ended::By(ExitKind::Left) => (ExitCode::SUCCESS, "this host has left the cluster"),
-            Ended::By(ExitKind::Restart) => (ExitCode::from(EXIT_AGAIN), "restarting"),
-            Ended::By(ExitKind::Reborn) => {
+            Ended::By(ExitKind::LeftCluster) => (ExitCode::SUCCESS, "this host has left the cluster"),
+            Ended::By(ExitKind::AgentRestart) => (ExitCode::from(EXIT_AGAIN), "restarting"),
+            Ended::By(ExitKind::NewIncarnation) => {
                 (ExitCode::from(EXIT_AGAIN), "the agent restarts, so that this host can rejoin the cluster")
             }
             Ended::Failed(error) => {
@@ -366,7 +369,7 @@ impl Agent {
             }
         };
         systemd::stopping(words);
-        if matches!(ended, Ended::By(ExitKind::Left)) {
+        if matches!(ended, Ended::By(ExitKind::LeftCluster)) {
             self.accepted.forget();
         }
         let (written, recorded) = (self.journal.close(), self.engine.close());

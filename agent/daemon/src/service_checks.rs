@@ -1,12 +1,12 @@
 //! Service checks: whether the workloads that run on this host answer, as their `check`s in the configuration ask. The kinds of checks are
-//! those of the health probes. `palisade_core::health::Checks` decides what the results mean.
+//! those of the health probes. `palisade_core::health::WorkloadChecks` decides what the results mean.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use palisade_core::action::Answering;
+use palisade_core::action::ServiceHealth;
 use palisade_core::config::{Cluster, Probe, Workload, WorkloadCheck};
-use palisade_core::health::{Checks, Look, ProbeVerdict};
+use palisade_core::health::{CheckSample, ProbeVerdict, WorkloadChecks};
 use palisade_proto::{MAX_WORKLOADS, Time, WorkloadId, WorkloadSet};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -22,7 +22,7 @@ pub(crate) struct Checked {
     pub(crate) id: WorkloadId,
     /// Tells this run of the workload from earlier ones.
     run: u64,
-    result: Look,
+    result: CheckSample,
 }
 
 /// The checks of all workloads that run on this host.
@@ -38,7 +38,7 @@ pub(crate) struct ServiceChecks {
 
 struct RunningChecks {
     run: u64,
-    checks: Checks,
+    checks: WorkloadChecks,
     /// The tasks end when this is dropped. A program that is under way goes on to its end or its time-out.
     _tasks: JoinSet<()>,
 }
@@ -83,7 +83,7 @@ impl ServiceChecks {
         }
         self.runs += 1;
         let run = self.runs;
-        let checks = Checks::new(workload, started, Health::now());
+        let checks = WorkloadChecks::new(workload, started, Health::now());
         let mut tasks = JoinSet::new();
         for (check, WorkloadCheck { probe, first_part_to_restart: from, .. }) in workload.checks().enumerate()
         {
@@ -103,7 +103,7 @@ impl ServiceChecks {
     /// Takes another configuration. If the checks of a workload have changed, they begin anew after the next look at the workload.
     pub(crate) fn reload(&mut self, cluster: &Cluster) {
         let same = |id: &WorkloadId, running: &mut RunningChecks| {
-            cluster.workload(*id).is_some_and(|workload| running.checks.are_of(workload))
+            cluster.workload(*id).is_some_and(|workload| running.checks.matches_workload(workload))
         };
         self.running.retain(same);
         self.guards.retain(|(id, _), _| cluster.workload(*id).is_some());
@@ -116,13 +116,13 @@ impl ServiceChecks {
 
     /// Until when a workload that runs here is known to have been well: by its checks, or now if it has none.
     pub(crate) fn last_well(&self, id: WorkloadId) -> Option<Time> {
-        self.running.get(&id).map_or_else(|| Some(Health::now()), |running| running.checks.last_well())
+        self.running.get(&id).map_or_else(|| Some(Health::now()), |running| running.checks.last_healthy_at())
     }
 
     /// Takes a result, and returns what all checks of the workload come to if that has changed.
-    pub(crate) fn take(&mut self, checked: &Checked) -> Option<Answering> {
+    pub(crate) fn take(&mut self, checked: &Checked) -> Option<ServiceHealth> {
         let running = self.running.get_mut(&checked.id).filter(|running| running.run == checked.run)?;
-        running.checks.take(&checked.result)
+        running.checks.add_sample(&checked.result)
     }
 }
 
@@ -141,10 +141,10 @@ async fn repeat(
         let grade = probe.grade_as_check(&sample).verdict;
         answered |= matches!(grade, ProbeVerdict::Healthy | ProbeVerdict::Degraded);
         failures = if grade == ProbeVerdict::Failed { failures.saturating_add(1) } else { 0 };
-        let result = Look { check, begun, ended: Health::now(), sample };
+        let result = CheckSample { check_index: check, started_at: begun, ended_at: Health::now(), sample };
         if results.send(Checked { id, run, result }).await.is_err() {
             return;
         }
-        next = begin + Duration::from_millis(Checks::interval(&probe, answered, failures).0);
+        next = begin + Duration::from_millis(WorkloadChecks::interval(&probe, answered, failures).0);
     }
 }

@@ -19,7 +19,7 @@ use std::time::{Duration, SystemTime};
 
 use palisade_broker::{Access, Session, Settings, Talk};
 use palisade_core::config::{Cluster, ProbeLevel};
-use palisade_core::health::LevelReport;
+use palisade_core::health::HealthLevelReport;
 use palisade_core::status::Status;
 use rumqttc::{AsyncClient, LastWill, Publish, QoS};
 use tokio::sync::mpsc;
@@ -105,7 +105,7 @@ struct Telling {
     health: Health,
     members: Members,
     /// The levels as the broker retains them.
-    told_health: Vec<LevelReport>,
+    told_health: Vec<HealthLevelReport>,
     /// The retained state, which is published again after the last will has replaced it.
     state: Option<Vec<u8>>,
     keeper: Keeper,

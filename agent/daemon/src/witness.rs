@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use palisade_broker::{Session, Settings, Talk};
-use palisade_core::Input;
+use palisade_core::EngineInput;
 use palisade_core::config::Cluster;
 use palisade_core::record::AlarmCode;
 use palisade_proto::seal::{Keyring, KeyringError, MessageKind, MessageSender, Opener, Sealer};
@@ -109,7 +109,7 @@ pub(crate) async fn run(
     access: Access,
     way: Arc<Transport>,
     asks: mpsc::Receiver<Out>,
-    answers: mpsc::Sender<Input>,
+    answers: mpsc::Sender<EngineInput>,
     counters: Arc<Counters>,
 ) -> Result<(), KeyringError> {
     let Some(witness) = &cluster.witness else {
@@ -152,7 +152,7 @@ struct Asking {
     unanswered: VecDeque<(Seq, Instant)>,
     relay: Option<Relay>,
     way: Arc<Transport>,
-    answers: mpsc::Sender<Input>,
+    answers: mpsc::Sender<EngineInput>,
     counters: Arc<Counters>,
 }
 
@@ -212,7 +212,7 @@ impl Talk for Asking {
 
     fn hear(&mut self, publish: Publish) {
         if let Some(relay) = self.relay.as_mut().filter(|relay| relay.is_about(&publish)) {
-            let passed_on = |who| self.answers.try_send(Input::Left(who)).is_ok();
+            let passed_on = |who| self.answers.try_send(EngineInput::RelayedLeft(who)).is_ok();
             if !relay.hear(&publish).is_ok_and(|who| who.is_none_or(passed_on)) {
                 self.counters.witness_dropped.count();
             }
@@ -231,7 +231,7 @@ impl Talk for Asking {
             // The ask was published after the test of the broker, so the echo would be here by now.
             self.way.drops_left.store(self.relay.as_ref().is_some_and(|relay| !relay.has_echoed()), Relaxed);
         }
-        if self.answers.try_send(Input::Answer(answer)).is_err() {
+        if self.answers.try_send(EngineInput::WitnessAnswer(answer)).is_err() {
             self.counters.witness_dropped.count();
         }
     }

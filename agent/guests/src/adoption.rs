@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use palisade_client::guests::{Guest, is_volume};
 use palisade_client::size;
-use palisade_core::guest::StatePlace;
+use palisade_core::guest::GuestStateLocation;
 use palisade_libvirt::definition::GuestDefinition;
 use palisade_libvirt::{DomainRef, STATUS_FOLDER, unprotected_mark};
 use palisade_os::destroy::{Owner as _, Private, remove_empty_folder};
@@ -235,7 +235,7 @@ pub fn judge(there: &str, candidates: &[Candidate], same_disks: &[PathBuf]) -> R
 ///
 /// # Errors
 /// libvirt does not answer, or the state cannot be written.
-pub fn adopt(me: &str, guest: &Guest, same_disks: &[PathBuf]) -> Result<StatePlace, String> {
+pub fn adopt(me: &str, guest: &Guest, same_disks: &[PathBuf]) -> Result<GuestStateLocation, String> {
     let mut custody = custody(me, guest);
     let _lock = custody.own.lock()?;
     if is_ignored(&guest.domain)? {
@@ -272,7 +272,7 @@ fn disable_autostart(name: &str) -> Result<(), String> {
 ///
 /// # Errors
 /// This host's disk takes no file, or libvirt does not answer.
-pub fn learn(place: &StatePlace) -> Result<(), String> {
+pub fn learn(place: &GuestStateLocation) -> Result<(), String> {
     let own = LocalGuestState::of(&place.domain);
     let _lock = own.lock()?;
     own.note_place(place)?;

@@ -9,7 +9,7 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use palisade_core::guest::StatePlace;
+use palisade_core::guest::GuestStateLocation;
 use palisade_os::file::{self, Access, Survives};
 
 use crate::libvirt::{self, Domain};
@@ -96,9 +96,11 @@ pub fn restore(
         }
         Some(place) => place,
         // After the loss of a whole cluster, the other hosts learn the place from this one.
-        None => {
-            StatePlace { domain: name.to_owned(), folder: folder.display().to_string(), series: unique()? }
-        }
+        None => GuestStateLocation {
+            domain: name.to_owned(),
+            folder: folder.display().to_string(),
+            series_id: unique()?,
+        },
     };
     own.note_place(&place)?;
     // The disks are where they were, so what is known about them still holds.
@@ -114,7 +116,7 @@ pub fn restore(
     let definition = saved.xml_with_images(&ejected.chain(images.iter().cloned()).collect::<Vec<_>>());
     State {
         definition,
-        series: place.series,
+        series: place.series_id,
         variables: state.variables,
         tpm: state.tpm,
         came_with_disks,

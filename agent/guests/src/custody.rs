@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use palisade_client::guests::{Guest, is_volume};
-use palisade_core::guest::StatePlace;
+use palisade_core::guest::GuestStateLocation;
 use palisade_libvirt::definition::GuestDefinition;
 use palisade_os::destroy::Owner;
 use palisade_os::time::from_unix_ms;
@@ -103,7 +103,9 @@ impl Custody {
                 }
                 if let Some(new) = state.moved_to {
                     folder = new;
-                } else if self.travels() && place.as_ref().is_some_and(|place| place.series != state.series) {
+                } else if self.travels()
+                    && place.as_ref().is_some_and(|place| place.series_id != state.series)
+                {
                     break;
                 } else {
                     let saved = Saved { folder, state };
@@ -123,11 +125,11 @@ impl Custody {
         )
     }
 
-    pub(crate) fn place_of(&self, saved: &Saved) -> StatePlace {
-        StatePlace {
+    pub(crate) fn place_of(&self, saved: &Saved) -> GuestStateLocation {
+        GuestStateLocation {
             domain: self.name().to_owned(),
             folder: saved.folder.display().to_string(),
-            series: saved.state.series.clone(),
+            series_id: saved.state.series.clone(),
         }
     }
 
@@ -190,7 +192,7 @@ impl Custody {
     /// A state for a guest that has none, or whose state is lost. The other hosts hear of it at once, so that they do not start the guest
     /// from a definition of their own, also if the state cannot be written.
     fn begin(&self, guest: &GuestDefinition) -> Result<Saved, String> {
-        let series = self.own.place().map_or_else(unique, |place| Ok(place.series))?;
+        let series = self.own.place().map_or_else(unique, |place| Ok(place.series_id))?;
         let state = State { series, definition: guest.xml.clone(), ..State::default() };
         let saved = Saved { folder: self.folder_for(guest, None), state };
         self.own.note_place(&self.place_of(&saved)).map(|()| saved)

@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 use cluster::Cluster;
 use guest::{GuestThread, Message};
 use palisade_client::guests::{FromKeeper, Guest, ToKeeper, waits_in_migration};
-use palisade_core::guest::{GuestReading, Impact};
+use palisade_core::guest::{GuestReading, StorageFaultImpact};
 use palisade_libvirt::STATUS_FOLDER;
 use palisade_os::sync::lock;
 use palisade_os::{file, wait};
@@ -206,7 +206,7 @@ impl Keeper {
             }
             if kept.busy_since.take_if(|since| since.elapsed() > HANGS).is_some() {
                 let reading = kept.reading.get_or_insert_default();
-                reading.obstacle =
+                reading.start_obstacle =
                     Some(format!("its storage, or libvirt, has not answered for {} s", HANGS.as_secs()));
                 reading.has_lost_storage = true;
                 changed.push(domain.clone());
@@ -252,26 +252,26 @@ impl Keeper {
                 if *answer != Answer::Failed(READ_FAILED.to_owned())
                     && connections::reaches(domain, remote) =>
             {
-                Impact::NoStart
+                StorageFaultImpact::PreventsStart
             }
-            _ if !self.host.disks.is_old_fault(place) => Impact::Stalls,
-            Place::Path(_) | Place::Remote(_) | Place::State(_) => Impact::Hangs,
+            _ if !self.host.disks.is_old_fault(place) => StorageFaultImpact::IoStalled,
+            Place::Path(_) | Place::Remote(_) | Place::State(_) => StorageFaultImpact::IoHangs,
         };
         storage::add_fault(&mut reading, domain, &answers, || libvirt::running_definition(domain), most);
-        if let Some(fault) = &mut reading.storage {
+        if let Some(fault) = &mut reading.storage_fault {
             // Without that folder, no guest runs.
             let files = file::names(STATUS_FOLDER.as_ref()).unwrap_or_default();
             let mut running = files.iter().filter_map(|file| file.strip_suffix(".xml"));
-            fault.bystander = running
+            fault.unprotected_guest = running
                 .find(|name| *name != palisade_libvirt::trial_start::DOMAIN_NAME && !all.contains_key(*name))
                 .map(str::to_owned);
         }
         let Some(kept) = all.get_mut(domain) else { return };
-        let has_returned = kept.told.as_ref().is_some_and(|told| told.storage.is_some())
+        let has_returned = kept.told.as_ref().is_some_and(|told| told.storage_fault.is_some())
             && answers.iter().all(|(_, answer)| answer.fault().is_none());
         if has_returned && reading.has_lost_storage {
             // The guest's thread has not looked since. Its obstacle would raise an alarm of its own for a moment.
-            (reading.obstacle, reading.has_lost_storage) = (None, false);
+            (reading.start_obstacle, reading.has_lost_storage) = (None, false);
         }
         if has_lost_disk(&reading) && !kept.is_unwritten {
             self.follow_writes(domain, kept, Unwritten::begin(domain, answers.iter().map(|(used, _)| used)));
@@ -287,7 +287,7 @@ impl Keeper {
         let (keeper, domain) = (Arc::clone(self), domain.to_owned());
         spawn("unwritten", move || {
             let is_well =
-                |kept: &mut KeptGuest| kept.told.as_ref().is_some_and(|told| told.storage.is_none());
+                |kept: &mut KeptGuest| kept.told.as_ref().is_some_and(|told| told.storage_fault.is_none());
             unwritten.follow(&domain, || keeper.with(&domain, is_well).unwrap_or(true));
             keeper.with(&domain, |kept| kept.is_unwritten = false);
             tell(&FromKeeper::Changed(domain));
@@ -302,7 +302,7 @@ impl Keeper {
             kept.reading
                 .as_ref()
                 .filter(|_| kept.is_held && !stopped.contains(&kept.workload))
-                .map(|reading| reading.memory)
+                .map(|reading| reading.memory_bytes)
         };
         let bytes = bytes.max(lock(&self.guests).values().filter_map(held).sum());
         let mut known = lock(&self.memory);
@@ -314,5 +314,5 @@ impl Keeper {
 }
 
 fn has_lost_disk(reading: &GuestReading) -> bool {
-    reading.storage.as_ref().is_some_and(|fault| fault.impact >= Impact::Stalls)
+    reading.storage_fault.as_ref().is_some_and(|fault| fault.impact >= StorageFaultImpact::IoStalled)
 }

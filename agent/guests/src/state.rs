@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 pub(crate) use files::is_shared;
 use palisade_client::format::GUEST_STATE;
 use palisade_client::guests::is_volume;
-use palisade_core::guest::StatePlace;
+use palisade_core::guest::GuestStateLocation;
 use palisade_libvirt::definition::GuestDefinition;
 use palisade_os::destroy::{Owner as _, Private, remove_empty_folder};
 use palisade_os::file::{self, Access, Survives};
@@ -37,7 +37,7 @@ const BYTES_MAX: u64 = 256 << 20;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct State {
-    /// See [`StatePlace::series`].
+    /// See [`GuestStateLocation::series`].
     pub(crate) series: String,
     /// The host whose libvirt is the truth. `None`: the state is restored from a backup.
     pub(crate) claim: Option<Claim>,
@@ -214,11 +214,11 @@ impl LocalGuestState {
         File::create(&path).and_then(|file| file.lock().map(|()| file)).map_err(at(&path))
     }
 
-    pub(crate) fn place(&self) -> Option<StatePlace> {
+    pub(crate) fn place(&self) -> Option<GuestStateLocation> {
         GUEST_STATE.read(&self.folder.join("place.json")).ok()?
     }
 
-    pub(crate) fn note_place(&self, place: &StatePlace) -> Result<(), String> {
+    pub(crate) fn note_place(&self, place: &GuestStateLocation) -> Result<(), String> {
         if self.place().as_ref() == Some(place) {
             return Ok(());
         }

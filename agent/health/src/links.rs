@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use palisade_client::all_of;
 use palisade_client::health::interfaces_file;
+use palisade_client::join_with_and;
 use palisade_os::file::{self, ReadError};
 
 use super::{Group, Host, Item, Reading, State, attribute, list};
@@ -93,7 +93,7 @@ impl Net {
             1 => "The bond has no spare link",
             _ => "The bond has fewer links",
         };
-        let dead = if dead.is_empty() { "any port".to_owned() } else { all_of(&dead) };
+        let dead = if dead.is_empty() { "any port".to_owned() } else { join_with_and(&dead) };
         Ok(Some(item.with(
             State::Fault,
             &dead,
@@ -118,7 +118,7 @@ impl Net {
         for port in &uplinks {
             has_link |= self.has_link(port)?;
         }
-        let ports = all_of(&uplinks);
+        let ports = join_with_and(&uplinks);
         let item = Item { members, ..Item::ok(Group::Network, name, &format!("bridge on {ports}")) };
         let what = format!(
             "the bridge {name} has no link on {ports}. The workloads that use it are cut off on this host"

@@ -1,7 +1,7 @@
 //! Paths to shared storage, and the RAIDs and thin pools of LVM, by `dmsetup status` (Documentation/admin-guide/device-mapper). The paths of
 //! NVMe, which needs no device mapper, are in sysfs.
 
-use palisade_client::all_of;
+use palisade_client::join_with_and;
 use palisade_os::{file, program};
 
 use super::{Group, Host, Item, Reading, SpaceLimits, State, TOOL_TIMEOUT, attribute, list, tool, with_fill};
@@ -61,7 +61,8 @@ fn with_paths(name: &str, paths: &[(String, bool)]) -> Item {
     let working = paths.len() - failed.len();
     let item = Item::ok(Group::Storage, name, &format!("{working} of {} paths", paths.len()));
     let item = Item { members: Some(paths.len()), ..item };
-    let lost = if failed.is_empty() { String::new() } else { format!(" (failed: {})", all_of(&failed)) };
+    let lost =
+        if failed.is_empty() { String::new() } else { format!(" (failed: {})", join_with_and(&failed)) };
     let (state, what) = match working {
         0 => (State::Fault, format!("has no working path{lost}. This host cannot reach that storage")),
         // The kernel removes a path that stays away.

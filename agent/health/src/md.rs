@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use palisade_client::all_of;
+use palisade_client::join_with_and;
 
 use super::{Group, Host, Item, Reading, State, Unread, attribute, list};
 
@@ -77,7 +77,8 @@ fn array(name: &str, md: &Path) -> Result<Option<Item>, Unread> {
         () if degraded < bears => "It bears the loss of one more disk",
         () => "The next disk that fails can lose its data",
     };
-    let named = if failed.is_empty() { String::new() } else { format!(" (failed: {})", all_of(&failed)) };
+    let named =
+        if failed.is_empty() { String::new() } else { format!(" (failed: {})", join_with_and(&failed)) };
     Ok(Some(match () {
         () if missing > 0 => item.with(
             State::Fault,

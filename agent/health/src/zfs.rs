@@ -1,7 +1,7 @@
 //! The imported pools of ZFS, by `zpool` (zpool-list(8), zpool-status(8), zpoolconcepts(7)).
 
 use palisade_client::health::text;
-use palisade_client::{all_of, size};
+use palisade_client::{join_with_and, size};
 use palisade_os::{file, program};
 
 use super::{Group, Host, Item, Reading, SpaceLimits, State, TOOL_TIMEOUT, tool, with_fill};
@@ -72,7 +72,7 @@ fn pool(name: &str, health: &str, status: &str, space: Option<(u64, u64)>, limit
     let subject = format!("the {}", item.name);
     let mut add = |state, devices: &[&str], what: &str, consequence: &str| {
         if !devices.is_empty() {
-            let devices = text(&all_of(devices));
+            let devices = text(&join_with_and(devices));
             item = item.clone().with(state, &devices, &format!("{subject} {what} {devices}. {consequence}"));
         }
     };

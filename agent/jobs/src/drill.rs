@@ -36,7 +36,8 @@ const EVENTS_MAX: usize = 48;
 const EVENT_MAX: usize = 400;
 
 pub(crate) fn jobs(cluster: &Cluster, status: &Status) -> Vec<Box<dyn Job>> {
-    let Some(number) = status.newest_drill().filter(|head| head.runs_on.is_some()).and_then(NoteHead::drill)
+    let Some(number) =
+        status.newest_drill().filter(|head| head.runs_on.is_some()).and_then(NoteHead::drill_number)
     else {
         return Vec::new();
     };
@@ -50,7 +51,7 @@ pub(crate) fn jobs(cluster: &Cluster, status: &Status) -> Vec<Box<dyn Job>> {
 /// The name of the note of a drill.
 #[must_use]
 pub fn note(number: u32) -> String {
-    format!("{}{number}", NoteHead::DRILL)
+    format!("{}{number}", NoteHead::DRILL_PREFIX)
 }
 
 impl Content for Drill {
@@ -104,7 +105,7 @@ fn recorded(drill: Drill) -> Change<Drill> {
     };
     let host = drill.fault.host().map(str::to_owned);
     Change {
-        record: Some(record::Job { text, host, report, ..record::Job::default() }),
+        record: Some(record::Job { text, fault_host: host, report, ..record::Job::default() }),
         ..Change::silent(drill)
     }
 }

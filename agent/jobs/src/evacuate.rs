@@ -83,8 +83,10 @@ impl Job for Evacuate {
 /// Returns for how long a move that has failed must not be repeated.
 fn try_move(run: &Run<'_>, status: &Status, workload: &str, to: &str) -> Result<Option<Duration>, Stopped> {
     run.step(&format!("{workload} moves to {to}"));
-    let part =
-        status.alarm(AlarmCode::HostFailing).and_then(|alarm| alarm.about.part.clone()).unwrap_or_default();
+    let part = status
+        .alarm(AlarmCode::HostFailing)
+        .and_then(|alarm| alarm.subject.host_part.clone())
+        .unwrap_or_default();
     let reason = format!("{} is about to fail, by its part {part}", status.host);
     let mut command = crate::palisade()?;
     command.args(["workload", "move", workload, "--to", to, "--reason", &reason]);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use palisade_client::Status;
 use palisade_client::jobs::{JobFailureCause, JobRecord};
-use palisade_client::status::LocalState;
+use palisade_client::status::LocalWorkloadState;
 use palisade_core::config::WeeklyTimes;
 use palisade_os::file::ReadError;
 
@@ -171,11 +171,13 @@ pub(crate) fn where_it_runs(name: &str, status: &Status) -> RunsHere {
     let Some(workload) = status.workload_named(name) else {
         return RunsHere::Unknown;
     };
-    let elsewhere = workload.on.iter().find(|host| **host != status.host);
-    match (&workload.here, elsewhere) {
-        (LocalState::Running, _) => RunsHere::Yes,
+    let elsewhere = workload.busy_hosts.iter().find(|host| **host != status.host);
+    match (&workload.local_state, elsewhere) {
+        (LocalWorkloadState::Running, _) => RunsHere::Yes,
         // After a restart of the agent.
-        (LocalState::Unknown | LocalState::Unread | LocalState::Other(_), None) => RunsHere::Unknown,
+        (LocalWorkloadState::Unknown | LocalWorkloadState::Unread | LocalWorkloadState::Other(_), None) => {
+            RunsHere::Unknown
+        }
         (_, Some(host)) => RunsHere::No(format!("workload {name} runs on host {host}")),
         // Also while it stops: its file systems are unmounted soon, which open files would prevent.
         (_, None) => RunsHere::No(format!("workload {name} is not running")),

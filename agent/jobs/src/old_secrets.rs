@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use palisade_client::{Status, all_of};
+use palisade_client::{Status, join_with_and};
 use palisade_core::config::{Cluster, referenced_files};
 
 use crate::job::{Job, RunsHere, Stopped, Succeeded};
@@ -61,7 +61,7 @@ impl Job for OldSecrets {
                 })
                 .collect();
             if !old.is_empty() {
-                warnings.push(format!("older than [reminders] allows: {}. {remedy}", all_of(&old)));
+                warnings.push(format!("older than [reminders] allows: {}. {remedy}", join_with_and(&old)));
             }
         }
         let warning = (!warnings.is_empty()).then(|| warnings.join(". ").into());

@@ -39,7 +39,7 @@ use crate::{agent, one_line};
 pub(crate) fn jobs(cluster: &Cluster, status: &Status) -> Vec<Box<dyn Job>> {
     let mut jobs: Vec<Box<dyn Job>> = Vec::new();
     let notes = |is_meant: fn(&NoteHead) -> bool| -> Vec<String> {
-        let heads = status.notes.iter().filter(|head| head.plan().is_some() && is_meant(head));
+        let heads = status.notes.iter().filter(|head| head.plan_name().is_some() && is_meant(head));
         heads.map(|head| head.name.clone()).collect()
     };
     let open = notes(|head| head.runs_on.is_some() || head.state == NoteState::Waiting);
@@ -69,7 +69,7 @@ pub(crate) fn jobs(cluster: &Cluster, status: &Status) -> Vec<Box<dyn Job>> {
 /// The name of the note of a plan's last run.
 #[must_use]
 pub fn note(plan: &str) -> String {
-    format!("{}{plan}", NoteHead::PLAN)
+    format!("{}{plan}", NoteHead::PLAN_PREFIX)
 }
 
 /// The plan of this name.
@@ -107,7 +107,7 @@ impl Content for PlanRun {
             summary: self.summary(),
             runs_on: (self.state == RunState::Running).then(|| self.host.clone()),
             alarm: self.waits().then_some(AlarmCode::PlanWaits),
-            drains: self.drains(),
+            drained_hosts: self.drains(),
             ..NoteHead::default()
         }
     }

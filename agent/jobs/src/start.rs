@@ -23,7 +23,7 @@ pub fn start(job: &str, ended: Sender<String>) -> io::Result<()> {
     } else {
         let mut command = Command::new(program()?);
         command.args(["run", job]).process_group(0);
-        if job.starts_with(NoteHead::PLAN) {
+        if job.starts_with(NoteHead::PLAN_PREFIX) {
             // By this mark, the agent finds the run when the host leaves.
             command.env(MARK, mark(job));
         }

@@ -189,7 +189,7 @@ pub fn check(line: &[u8]) -> Option<LineHash> {
 
 #[cfg(test)]
 mod tests {
-    use palisade_core::record::{self, HostLife};
+    use palisade_core::record::{self, NamedIncarnation};
     use serde_json::json;
 
     use super::*;
@@ -241,8 +241,8 @@ mod tests {
     fn every_event_has_words_also_one_of_a_later_version() {
         let because = "not heard for 1021 ms".into();
         let decided = Event::FenceDecided(record::FenceDecided {
-            victim: HostLife { host: "b".to_owned(), life: "00".to_owned() },
-            because,
+            victim: NamedIncarnation { host: "b".to_owned(), life: "00".to_owned() },
+            reason_text: because,
             reason: None,
         });
         assert_eq!(sentence(serde_json::to_value(&decided).unwrap()), decided.to_string());

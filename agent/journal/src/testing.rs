@@ -2,7 +2,9 @@
 
 use std::path::Path;
 
-use palisade_core::record::{self, Event, HostLife, Lost, NamedWorkload, Subject, WorkloadState};
+use palisade_core::record::{
+    self, AlarmSubject, Event, LostHost, NamedIncarnation, NamedWorkload, WorkloadState,
+};
 use palisade_ladder::DeviceCommand;
 use palisade_proto::WorkloadId;
 use serde::Deserialize as _;
@@ -19,15 +21,15 @@ pub struct Journal {
     pub entries: Vec<Line>,
 }
 
-pub fn who(host: &str) -> HostLife {
-    HostLife { host: host.to_owned(), life: format!("{host}111111111111111") }
+pub fn who(host: &str) -> NamedIncarnation {
+    NamedIncarnation { host: host.to_owned(), life: format!("{host}111111111111111") }
 }
 
 pub fn what(name: &str) -> NamedWorkload {
     NamedWorkload { id: WorkloadId(1), name: name.to_owned() }
 }
 
-pub fn all(hosts: &[&str]) -> Vec<HostLife> {
+pub fn all(hosts: &[&str]) -> Vec<NamedIncarnation> {
     hosts.iter().map(|host| who(host)).collect()
 }
 
@@ -54,7 +56,16 @@ impl Journal {
 
     pub fn stands(self, after_ms: u64, quorate: bool, votes: &[&str], needed: &str) -> Self {
         let (votes, needed) = (all(votes), format!("{needed} votes"));
-        self.says(after_ms, record::Quorum { quorate, votes, witness: false, needed, counted: None })
+        self.says(
+            after_ms,
+            record::Quorum {
+                quorate,
+                votes,
+                has_witness_vote: false,
+                needed_votes_text: needed,
+                electorate_size: None,
+            },
+        )
     }
 
     pub fn views(self, after_ms: u64, view: &[&str]) -> Self {
@@ -62,12 +73,15 @@ impl Journal {
     }
 
     pub fn loses(self, after_ms: u64, host: &str, silent_ms: u64, view: &[&str]) -> Self {
-        self.says(after_ms, record::View { view: all(view), lost: vec![Lost { who: who(host), silent_ms }] })
+        self.says(
+            after_ms,
+            record::View { view: all(view), lost: vec![LostHost { incarnation: who(host), silent_ms }] },
+        )
     }
 
     pub fn decides(self, after_ms: u64, host: &str, because: &str) -> Self {
         let (victim, because) = (who(host), because.to_owned());
-        self.says(after_ms, record::FenceDecided { victim, because, reason: None })
+        self.says(after_ms, record::FenceDecided { victim, reason_text: because, reason: None })
     }
 
     pub fn orders(self, after_ms: u64, host: &str, device: &str) -> Self {
@@ -79,7 +93,7 @@ impl Journal {
                 device,
                 command: DeviceCommand::Off,
                 attempt: 1,
-                owes_power: false,
+                owes_power_on: false,
             },
         )
     }
@@ -99,14 +113,14 @@ impl Journal {
             command,
             answer,
             took_ms: after_ms,
-            code: None,
+            answer_code: None,
         });
         self.says(after_ms, answered)
     }
 
     pub fn proves(self, after_ms: u64, host: &str, proof: &str, evidence: &str) -> Self {
         let (victim, proof, evidence) = (who(host), proof.to_owned(), evidence.to_owned());
-        self.says(after_ms, record::Dead { victim, proof, evidence, basis: None })
+        self.says(after_ms, record::Dead { victim, proof_kind: proof, evidence, basis: None })
     }
 
     pub fn withholds(self, after_ms: u64, what: &str, why: &str) -> Self {
@@ -114,11 +128,11 @@ impl Journal {
         self.says(
             after_ms,
             Event::Withheld(record::Withheld {
-                what,
-                why,
+                action: what,
+                reason_text: why,
                 step: None,
                 reason: None,
-                about: Subject::default(),
+                subject: AlarmSubject::default(),
             }),
         )
     }
@@ -129,10 +143,10 @@ impl Journal {
             after_ms,
             Event::FenceFailed(record::FenceFailed {
                 victim,
-                why,
+                reason: why,
                 retry_in_ms: 1_000,
-                code: None,
-                said: String::new(),
+                reason_code: None,
+                device_answers: String::new(),
             }),
         )
     }
@@ -145,7 +159,14 @@ impl Journal {
         let (workload, detail) = (what(workload), detail.to_owned());
         self.says(
             after_ms,
-            record::Workload { workload, state, detail, reason: None, migrates: false, well_before_ms: None },
+            record::Workload {
+                workload,
+                state,
+                detail,
+                reason: None,
+                is_live_migration: false,
+                last_healthy_ago_ms: None,
+            },
         )
     }
 
@@ -153,19 +174,22 @@ impl Journal {
         self.says(
             after_ms,
             Event::Operator(record::Operator {
-                by: "root (process 12)".to_owned(),
-                asked: asked.to_owned(),
+                ordered_by: "root (process 12)".to_owned(),
+                order_description: asked.to_owned(),
                 outcome: outcome.to_owned(),
                 statement: None,
                 order: None,
-                refused: None,
-                about: Subject::default(),
+                refusal: None,
+                subject: AlarmSubject::default(),
             }),
         )
     }
 
     pub fn alarms(self, after_ms: u64, what: &str) -> Self {
-        self.says(after_ms, record::Alarm { what: what.to_owned(), code: None, about: Subject::default() })
+        self.says(
+            after_ms,
+            record::Alarm { message: what.to_owned(), code: None, subject: AlarmSubject::default() },
+        )
     }
 
     /// So many records that are part of no incident, a minute apart.

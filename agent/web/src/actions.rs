@@ -63,7 +63,7 @@ fn offered(about: &str, offers: &[(bool, OrderKind, &str)]) -> Vec<Action> {
 }
 
 pub(crate) fn of_host(view: &View<'_>, host: &HostStatus) -> Vec<Action> {
-    let (is_member, is_in) = (host.state == HostState::Member, host.maintenance_ms.is_none());
+    let (is_member, is_in) = (host.state == HostState::Member, host.maintenance_remaining_ms.is_none());
     // The loss of its only link would have the host fenced.
     let has_one_link = view.cluster.inventory.links.get(&host.name) == Some(&1);
     let others = offered(
@@ -75,7 +75,7 @@ pub(crate) fn of_host(view: &View<'_>, host: &HostStatus) -> Vec<Action> {
             (!is_in, OrderKind::MaintenanceOff, "End maintenance"),
             (is_in && !is_member, OrderKind::Unfence, "Unfence"),
             // A host that has left may hang in its shutdown.
-            (is_in && (host.has_left || !host.is_out()), OrderKind::Fence, "Fence"),
+            (is_in && (host.has_left || !host.is_out_of_cluster()), OrderKind::Fence, "Fence"),
             (is_member, OrderKind::DrillHost, "Drill its loss"),
             (is_member && !has_one_link, OrderKind::DrillLink, "Drill its links"),
         ],
@@ -86,10 +86,10 @@ pub(crate) fn of_host(view: &View<'_>, host: &HostStatus) -> Vec<Action> {
 
 /// Offered for a silent host of which it is not known whether it is off. A signature can be made only where the key is.
 pub(crate) fn confirm(view: &View<'_>, host: &HostStatus) -> Option<Action> {
-    let is_silent = view.report?.host != host.name && host.heard_ms.is_none_or(|ms| ms > SILENT_MS);
+    let is_silent = view.report?.host != host.name && host.heard_ago_ms.is_none_or(|ms| ms > SILENT_MS);
     (is_silent
         && host.state != HostState::Member
-        && !host.is_out()
+        && !host.is_out_of_cluster()
         && !view.cluster.inventory.confirm_needs_key)
         .then(|| Action::new(OrderKind::Confirm, &host.name, format!("Confirm that {} is off…", host.name)))
 }
@@ -138,7 +138,7 @@ pub(crate) fn failbacks(view: &View<'_>) -> Vec<Action> {
 fn failback(view: &View<'_>, workload: &WorkloadStatus) -> Option<Action> {
     let name = &workload.name;
     let home = view.cluster.inventory.workloads.get(name)?.home.as_ref()?;
-    let is_away = workload.is_wanted() && workload.runs_on()? != home;
+    let is_away = workload.should_run() && workload.running_host()? != home;
     if !is_away || home::obstacle(view.report?.status(), workload, home).is_some() {
         return None;
     }
@@ -149,12 +149,12 @@ fn failback(view: &View<'_>, workload: &WorkloadStatus) -> Option<Action> {
 }
 
 pub(crate) fn of_workload(view: &View<'_>, workload: &WorkloadStatus) -> Vec<Action> {
-    let (name, runs) = (&workload.name, workload.runs_on().is_some());
-    if workload.unmanaged_ms.is_some() {
+    let (name, runs) = (&workload.name, workload.running_host().is_some());
+    if workload.unmanaged_remaining_ms.is_some() {
         return vec![Action::new(OrderKind::Manage, name, "Manage again")];
     }
     let retries = view.hosts_to_retry(workload);
-    let others = workload.can_run_on.iter().flatten().chain(&retries).filter(|_| runs);
+    let others = workload.takeover_candidates.iter().flatten().chain(&retries).filter(|_| runs);
     let moves = others.map(|to| match failback(view, workload) {
         Some(failback) if failback.to == *to => failback,
         Some(_) | None => {
@@ -164,10 +164,10 @@ pub(crate) fn of_workload(view: &View<'_>, workload: &WorkloadStatus) -> Vec<Act
     // The agent never hands over a server that replicates its own data.
     let inventory = view.cluster.inventory.workloads.get(name);
     let is_on_drbd = inventory.is_some_and(|found| found.parts.iter().any(|(kind, _)| kind == "drbd"));
-    let may_be_unmanaged = workload.copies.is_none() || is_on_drbd;
+    let may_be_unmanaged = workload.replication.is_none() || is_on_drbd;
     let offers = [
         (!runs, OrderKind::Start, "Start"),
-        (workload.is_wanted(), OrderKind::Stop, "Stop"),
+        (workload.should_run(), OrderKind::Stop, "Stop"),
         (runs && may_be_unmanaged, OrderKind::Unmanage, "Unmanage"),
         (runs, OrderKind::DrillWorkload, "Drill its crash"),
     ];
@@ -196,7 +196,7 @@ pub(crate) fn of_cluster(status: &Status) -> Vec<Action> {
         "",
         &[
             (true, OrderKind::Disarm, "Disarm fencing"),
-            (status.disarmed_ms.is_some(), OrderKind::Arm, "Arm fencing"),
+            (status.disarmed_remaining_ms.is_some(), OrderKind::Arm, "Arm fencing"),
             (true, OrderKind::Mute, "Mute notifications"),
             (is_muted, OrderKind::Unmute, "Unmute notifications"),
             (

@@ -8,7 +8,7 @@ use palisade_client::drills::Drill;
 use palisade_client::inventory::Inventory;
 use palisade_client::notices::Notices;
 use palisade_client::plans::{PlanRun, PlanText};
-use palisade_client::status::Prediction;
+use palisade_client::status::Forecast;
 
 use crate::history::History;
 use crate::load::Load;
@@ -26,7 +26,7 @@ pub(crate) struct Cluster {
     pub(crate) history: History,
     pub(crate) notes: Notes,
     /// What the crash of each member would lead to. Only the agent's socket tells it.
-    pub(crate) predictions: Vec<Prediction>,
+    pub(crate) predictions: Vec<Forecast>,
     /// Only the agent's socket tells these two.
     pub(crate) inventory: Inventory,
     pub(crate) loads: BTreeMap<String, Load>,

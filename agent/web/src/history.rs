@@ -71,7 +71,7 @@ impl Digest {
     pub(crate) fn of(records: &Texts, status: Option<&Status>) -> Self {
         let moments = records.moments();
         let orders = moments.iter().rev().filter_map(|moment| {
-            Some((moment.entry.time.clone(), moment.event()?.of_kind::<Operator>()?.clone()))
+            Some((moment.entry.time.clone(), moment.event()?.as_kind::<Operator>()?.clone()))
         });
         Self {
             incidents: incidents::of(incident::newest_unplanned, &moments, status, LISTED_MAX),

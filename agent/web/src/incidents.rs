@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
-use palisade_client::{Status, all_of};
+use palisade_client::{Status, join_with_and};
 use palisade_core::config::OrderKind;
-use palisade_core::record::{Event, FenceFailed, Operator, Workload, WorkloadReason, WorkloadState};
+use palisade_core::record::{Event, FenceFailed, Operator, Workload, WorkloadChangeReason, WorkloadState};
 use palisade_journal::incident::{self, Account, Moment, Names, Needs, Step};
 use palisade_os::time::checked_unix_ms;
 use serde::Serialize;
@@ -165,11 +165,20 @@ pub(crate) fn of(
 
 fn names(status: &Status) -> Names {
     let workloads = status.workloads.iter().map(|workload| {
-        let hosts = workload.on.iter().chain(workload.can_run_on.iter().flatten()).cloned().collect();
+        let hosts = workload
+            .busy_hosts
+            .iter()
+            .chain(workload.takeover_candidates.iter().flatten())
+            .cloned()
+            .collect();
         (workload.name.clone(), Needs { hosts, ..Needs::default() })
     });
     Names {
-        devices: status.fence_paths.iter().map(|path| (path.device.clone(), path.fences.clone())).collect(),
+        devices: status
+            .fence_paths
+            .iter()
+            .map(|path| (path.device.clone(), path.fenced_host.clone()))
+            .collect(),
         hosts: status.hosts.iter().map(|host| host.name.clone()).collect(),
         sites: status.hosts.iter().filter_map(|host| Some((host.name.clone(), host.site.clone()?))).collect(),
         workloads: workloads.collect(),
@@ -206,14 +215,15 @@ fn told(account: Account, moments: &[Moment], status: Option<&Status>) -> Incide
         matches!(moment.event(), Some(Event::Electorate(now)) if now.joined.iter().any(|who| who.host == account.host))
     });
     let events = || own.iter().filter_map(|moment| moment.event());
-    let order = events().filter_map(Event::of_kind::<Operator>).find(|order| {
+    let order = events().filter_map(Event::as_kind::<Operator>).find(|order| {
         let is_decisive = matches!(order.order, Some(OrderKind::Fence | OrderKind::Confirm));
-        order.refused.is_none() && (is_decisive || account.cause.is_planned())
+        order.refusal.is_none() && (is_decisive || account.cause.is_planned())
     });
-    let failure = events().filter_map(Event::of_kind::<FenceFailed>).rfind(|one| !one.said.is_empty());
+    let failure =
+        events().filter_map(Event::as_kind::<FenceFailed>).rfind(|one| !one.device_answers.is_empty());
     Incident {
         order: order.cloned(),
-        fence_answers: failure.map(|failure| failure.said.clone()),
+        fence_answers: failure.map(|failure| failure.device_answers.clone()),
         began: began.and_then(|time| crate::page::rfc3339(checked_unix_ms(time)?)).or(account.since.clone()),
         decided_ms: decision.map(|(at_ms, _)| at_ms),
         rejoined_ms: rejoin.map(|(at_ms, _)| at_ms),
@@ -241,7 +251,7 @@ fn milestones(account: &Account, moments: &[&Moment], status: Option<&Status>) -
     let since_contact = account.steps.iter().filter(|step| step.at_ms >= 0);
     let mut steps = since_contact.filter_map(|step| Some((step, event(step)?)));
     let host = &account.host;
-    let loses = |event: &Event| matches!(event, Event::View(view) if view.lost.iter().any(|lost| lost.who.host == *host));
+    let loses = |event: &Event| matches!(event, Event::View(view) if view.lost.iter().any(|lost| lost.incarnation.host == *host));
     let Some((noticed, _)) = steps.find(|(_, event)| loses(event)) else { return Vec::new() };
     let by = |step: &Step, what| Milestone { at_ms: step.at_ms, what, detail: format!("by {}", step.by) };
     let mut all =
@@ -260,11 +270,11 @@ fn milestones(account: &Account, moments: &[&Moment], status: Option<&Status>) -
         steps.filter_map(runs).filter(|(_, run)| has_failed_over(run)).collect();
     let starts = || {
         runs.iter()
-            .filter(|(_, workload)| workload.reason != Some(WorkloadReason::Answers))
+            .filter(|(_, workload)| workload.reason != Some(WorkloadChangeReason::ChecksPass))
             .map(|(step, _)| *step)
     };
     let hosts: BTreeSet<&str> = starts().map(|step| step.by.as_str()).collect();
-    let detail = format!("on {}", all_of(&Vec::from_iter(hosts)));
+    let detail = format!("on {}", join_with_and(&Vec::from_iter(hosts)));
     all.extend(starts().next_back().map(|last| Milestone {
         at_ms: last.at_ms,
         what: Phase::WorkloadsBack,
@@ -287,12 +297,16 @@ fn clients_back(runs: &[(&Step, Workload)], status: Option<&Status>) -> Option<M
             })
             .map(|address| address.ip.to_string());
         let place = match reason {
-            Some(WorkloadReason::NotAnswered) => return None,
-            Some(WorkloadReason::Answers) => Some(address.unwrap_or_else(|| name.to_owned())),
+            Some(WorkloadChangeReason::ChecksPending) => return None,
+            Some(WorkloadChangeReason::ChecksPass) => Some(address.unwrap_or_else(|| name.to_owned())),
             Some(_) | None => address,
         };
         at_ms = at_ms.max(place.as_ref().map(|_| time_ms));
         places.extend(place);
     }
-    Some(Milestone { at_ms: at_ms?, what: Phase::ClientsBack, detail: format!("at {}", all_of(&places)) })
+    Some(Milestone {
+        at_ms: at_ms?,
+        what: Phase::ClientsBack,
+        detail: format!("at {}", join_with_and(&places)),
+    })
 }

@@ -3,10 +3,10 @@
 //! Decides: how heavy each of these looks. Never: calls something well without a reading that is newer than the trouble.
 
 use palisade_client::status::{
-    CheckState, Concern, CopyRole, CopyStatus, Fate, FencePathStatus, HostState, HostStatus, Status,
-    Takeover, WorkloadStatus, one_of,
+    CheckState, ClusterConcern, FencePathStatus, HostState, HostStatus, ReplicaRole, ReplicaStatus, Status,
+    TakeoverReadiness, WorkloadFate, WorkloadStatus, join_with_or,
 };
-use palisade_client::{all_of, span};
+use palisade_client::{join_with_and, span};
 use palisade_core::record::AlarmCode;
 
 use crate::actions::SILENT_MS;
@@ -37,22 +37,22 @@ pub(crate) fn of_host(host: &HostStatus) -> Rated {
         HostState::Away => rated(State::Alarm, "away"),
         HostState::Isolated => rated(State::Down, "isolated"),
         HostState::Suspect if host.is_heard() => rated(State::Down, "running, but not connected"),
-        HostState::Suspect | HostState::Fencing if host.spared_ms.is_some() => {
+        HostState::Suspect | HostState::Fencing if host.fence_delay_remaining_ms.is_some() => {
             rated(State::Alarm, "unreachable")
         }
         HostState::Suspect | HostState::Fencing | HostState::Unheard => rated(State::Down, "unreachable"),
-        HostState::Other(_) => rated(State::Unknown, host.state_in_words()),
+        HostState::Other(_) => rated(State::Unknown, host.describe_state()),
     }
 }
 
-pub(crate) fn of_replica(copy: &CopyStatus) -> Rated {
-    match copy.takeover() {
-        _ if copy.state == CopyRole::Unknown => rated(State::Unknown, "unknown"),
-        Takeover::Prompt => rated(State::Well, "in sync"),
-        Takeover::Slow(ms) => rated(State::Well, format!("in sync, {} to fail over", span(ms))),
-        Takeover::Unknown => rated(State::Unknown, "unknown"),
-        Takeover::Fails(_) => rated(State::Alarm, "cannot fail over"),
-        Takeover::Incomplete => rated(State::Alarm, "not in sync"),
+pub(crate) fn of_replica(copy: &ReplicaStatus) -> Rated {
+    match copy.takeover_readiness() {
+        _ if copy.state == ReplicaRole::Unknown => rated(State::Unknown, "unknown"),
+        TakeoverReadiness::Ready => rated(State::Well, "in sync"),
+        TakeoverReadiness::Slow(ms) => rated(State::Well, format!("in sync, {} to fail over", span(ms))),
+        TakeoverReadiness::Unknown => rated(State::Unknown, "unknown"),
+        TakeoverReadiness::WouldFail(_) => rated(State::Alarm, "cannot fail over"),
+        TakeoverReadiness::OutOfSync => rated(State::Alarm, "not in sync"),
     }
 }
 
@@ -61,19 +61,19 @@ impl View<'_> {
     pub(crate) fn alarm(&self, code: AlarmCode, host: &str) -> Option<&str> {
         let mut alarms = self.fresh_statuses().flat_map(Status::active_alarms);
         alarms
-            .find(|alarm| alarm.code == code && alarm.about.host.as_deref() == Some(host))
-            .map(|alarm| alarm.what)
+            .find(|alarm| alarm.code == code && alarm.subject.host.as_deref() == Some(host))
+            .map(|alarm| alarm.message)
     }
 
     /// Whether only an operator can say that `name` is off: its fence has failed, no watchdog is about to reset it, and it is silent.
     pub(crate) fn needs_confirmation(&self, name: &str) -> bool {
         self.fresh_statuses().any(|status| {
             let has_failed = status.active_alarms().any(|alarm| {
-                alarm.code == AlarmCode::FenceFailed && alarm.about.host.as_deref() == Some(name)
+                alarm.code == AlarmCode::FenceFailed && alarm.subject.host.as_deref() == Some(name)
             });
             has_failed
                 && status.host_named(name).is_some_and(|host| {
-                    host.watchdog_ms.is_none() && host.heard_ms.is_none_or(|ms| ms > SILENT_MS)
+                    host.watchdog_proof_in_ms.is_none() && host.heard_ago_ms.is_none_or(|ms| ms > SILENT_MS)
                 })
         })
     }
@@ -85,11 +85,13 @@ impl View<'_> {
     /// Each fence device of a host, by the worst test of the other hosts. A test from before the loss of the host says nothing about now.
     pub(crate) fn fence_devices(&self, host: &HostStatus) -> Vec<(Rated, &FencePathStatus)> {
         let has_failed = is_unreachable(host) && self.alarm(AlarmCode::FenceFailed, &host.name).is_some();
-        let rate = |path: &FencePathStatus| match (&path.error, path.proven_ms) {
+        let rate = |path: &FencePathStatus| match (&path.error, path.verified_ago_ms) {
             (Some(_), _) if host.state == HostState::Maintenance => rated(State::Planned, "fails"),
             (Some(_), _) => rated(State::Alarm, "fails"),
             (None, _) if has_failed => rated(State::Alarm, "has not confirmed"),
-            (None, Some(ms)) if is_unreachable(host) || (host.is_out() && Some(ms) >= host.heard_ms) => {
+            (None, Some(ms))
+                if is_unreachable(host) || (host.is_out_of_cluster() && Some(ms) >= host.heard_ago_ms) =>
+            {
                 rated(State::Unknown, "unknown")
             }
             (None, Some(_)) => rated(State::Well, "answers"),
@@ -98,11 +100,16 @@ impl View<'_> {
         let paths = self
             .fresh_statuses()
             .flat_map(|status| {
-                status.fence_paths.iter().filter(|path| path.fences != status.host || path.error.is_some())
+                status
+                    .fence_paths
+                    .iter()
+                    .filter(|path| path.fenced_host != status.host || path.error.is_some())
             })
-            .filter(|path| path.fences == host.name);
+            .filter(|path| path.fenced_host == host.name);
         let mut paths: Vec<&FencePathStatus> = paths.collect();
-        paths.sort_by_key(|path| (&path.device, path.error.is_none(), path.proven_ms.unwrap_or(u64::MAX)));
+        paths.sort_by_key(|path| {
+            (&path.device, path.error.is_none(), path.verified_ago_ms.unwrap_or(u64::MAX))
+        });
         paths.dedup_by_key(|path| &path.device);
         paths.into_iter().map(|path| (rate(path), path)).collect()
     }
@@ -144,14 +151,15 @@ impl View<'_> {
             let there = self.fresh(host).and_then(|report| report.status().workload_named(&workload.name));
             there.and_then(|there| there.check.as_ref()).is_some_and(|check| check.state == CheckState::Hangs)
         };
-        Some(match workload.runs_on() {
+        Some(match workload.running_host() {
             Some(_) if !is_down => return None,
             Some(host) => rated(State::Down, if hangs(host) { "does not answer" } else { "paused" }),
-            None if !workload.may_run_on.is_empty() => {
-                rated(State::Unknown, format!("may still be running on {}", one_of(&workload.may_run_on)))
-            }
-            None if !workload.is_wanted() => rated(State::Planned, "stopped"),
-            None if workload.unmanaged_ms.is_some() => rated(State::Planned, "unmanaged"),
+            None if !workload.possibly_running_on.is_empty() => rated(
+                State::Unknown,
+                format!("may still be running on {}", join_with_or(&workload.possibly_running_on)),
+            ),
+            None if !workload.should_run() => rated(State::Planned, "stopped"),
+            None if workload.unmanaged_remaining_ms.is_some() => rated(State::Planned, "unmanaged"),
             None if is_down => rated(State::Down, "down"),
             // A host without a quorum may be the one that is cut off.
             None => rated(State::Unknown, "unknown"),
@@ -164,57 +172,65 @@ impl View<'_> {
             .cluster
             .predictions
             .iter()
-            .find(|one| one.hosts.first().map(String::as_str) == workload.runs_on());
+            .find(|one| one.departing_hosts.first().map(String::as_str) == workload.running_host());
         let found =
             of_host.and_then(|all| Some((all, all.workloads.iter().find(|one| one.name == workload.name)?)));
         let Some((prediction, own)) = found else {
-            return match workload.can_run_on.as_deref() {
+            return match workload.takeover_candidates.as_deref() {
                 Some([]) => rated(State::Alarm, "no other host can run it"),
                 Some(_) | None => rated(State::Unknown, "not known yet"),
             };
         };
-        let is_doubt = |concern: &Concern| {
-            let is_of_other =
-                matches!(concern, Concern::Down(name) | Concern::WritesWait(name) if *name != workload.name);
-            concern.objects(prediction.departure) && !is_of_other
+        let is_doubt = |concern: &ClusterConcern| {
+            let is_of_other = matches!(concern, ClusterConcern::WorkloadDown(name) | ClusterConcern::WritesWouldBlock(name) if *name != workload.name);
+            concern.is_blocking(prediction.departure) && !is_of_other
         };
         let Some(to) = &own.starts_on else { return rated(State::Alarm, "no other host can run it") };
         match &own.fate {
-            _ if !prediction.quorum.holds() || !prediction.is_proven() => {
+            _ if !prediction.quorum.is_quorate() || !prediction.would_get_proof() => {
                 rated(State::Alarm, "waits for an operator")
             }
-            Fate::Starts | Fate::StartsWithLoss(_) if prediction.concerns.iter().any(is_doubt) => {
+            WorkloadFate::Starts | WorkloadFate::StartsWithLoss(_)
+                if prediction.concerns.iter().any(is_doubt) =>
+            {
                 rated(State::Alarm, "failover is not certain")
             }
-            Fate::Starts if self.host(to).is_ok_and(|(_, to)| to.drained) => {
+            WorkloadFate::Starts if self.host(to).is_ok_and(|(_, to)| to.drained) => {
                 rated(State::Planned, format!("fails over late, to the drained {to}"))
             }
-            Fate::Starts => rated(State::Well, format!("fails over to {to}")),
-            Fate::StartsWithLoss(ms) => {
+            WorkloadFate::Starts => rated(State::Well, format!("fails over to {to}")),
+            WorkloadFate::StartsWithLoss(ms) => {
                 rated(State::Planned, format!("fails over to {to}, may lose {}", span(*ms)))
             }
-            Fate::LacksMemory => rated(State::Alarm, format!("{to} lacks the memory")),
-            Fate::InDoubt(_) => rated(State::Alarm, format!("may not start on {to}")),
-            Fate::Waits(other) => rated(State::Alarm, format!("waits for {other}")),
-            Fate::Contested(_) | Fate::Stranded(_) => rated(State::Alarm, "no other host may run it"),
+            WorkloadFate::LacksMemory => rated(State::Alarm, format!("{to} lacks the memory")),
+            WorkloadFate::StartMayFail(_) => rated(State::Alarm, format!("may not start on {to}")),
+            WorkloadFate::WaitsForDependency(other) => rated(State::Alarm, format!("waits for {other}")),
+            WorkloadFate::AntiAffinityConflict(_) | WorkloadFate::Stranded(_) => {
+                rated(State::Alarm, "no other host may run it")
+            }
         }
     }
 
     /// Where the data of a workload is. `None`: the configuration names none.
     pub(crate) fn data(&self, workload: &WorkloadStatus) -> Option<Rated> {
-        let Some(copies) = &workload.copies else {
+        let Some(copies) = &workload.replication else {
             let storage = self.cluster.inventory.workloads.get(&workload.name).map(|one| &one.storage);
             return match storage.filter(|storage| !storage.is_empty()) {
-                Some(storage) => Some(rated(State::Well, format!("shared storage {}", all_of(storage)))),
+                Some(storage) => {
+                    Some(rated(State::Well, format!("shared storage {}", join_with_and(storage))))
+                }
                 None => workload.guest.as_ref().map(|_| rated(State::Well, "its disks")),
             };
         };
-        let replicas = || copies.hosts.iter().filter(|copy| copy.state != CopyRole::Primary);
+        let replicas = || copies.replicas.iter().filter(|copy| copy.state != ReplicaRole::Primary);
         Some(match replicas().map(|copy| (of_replica(copy), &copy.host)).max() {
             None => rated(State::Alarm, "no replica"),
             Some(((State::Well, _), _)) => rated(
                 State::Well,
-                format!("replica on {}", all_of(&replicas().map(|copy| &copy.host).collect::<Vec<_>>())),
+                format!(
+                    "replica on {}",
+                    join_with_and(&replicas().map(|copy| &copy.host).collect::<Vec<_>>())
+                ),
             ),
             Some(((state, words), host)) => rated(state, format!("replica on {host}: {words}")),
         })

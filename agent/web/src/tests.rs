@@ -29,7 +29,7 @@ pub(crate) fn well(cluster: &str, host: &str) -> Status {
     let member = |name| HostStatus {
         name,
         state: "member".into(),
-        heard_ms: Some(90),
+        heard_ago_ms: Some(90),
         health: Some("healthy".into()),
         ..HostStatus::default()
     };
@@ -46,16 +46,16 @@ pub(crate) fn well(cluster: &str, host: &str) -> Status {
         workloads: vec![WorkloadStatus {
             name: "db".into(),
             desired,
-            here,
-            on: vec!["b".into()],
+            local_state: here,
+            busy_hosts: vec!["b".into()],
             ..Default::default()
         }],
         fence_paths: vec![FencePathStatus {
             device: "bmc-b".into(),
-            fences: "b".into(),
+            fenced_host: "b".into(),
             ..Default::default()
         }],
-        journal: JournalStatus { ok: true, error: None },
+        journal: JournalStatus { is_writable: true, error: None },
         ..Status::default()
     }
 }

@@ -257,8 +257,8 @@ impl<'a> View<'a> {
     pub(crate) fn with_copies(&self, status: &Status) -> Status {
         let mut all = self.with_unprotected(status);
         for report in self.cluster.reports.values().filter(|report| report.is_fresh(self.now)) {
-            all.add_copies_of(report.status());
-            all.add_guests_of(report.status());
+            all.merge_replicas_from(report.status());
+            all.merge_guests_from(report.status());
         }
         all
     }
@@ -267,8 +267,8 @@ impl<'a> View<'a> {
     pub(crate) fn with_unprotected(&self, status: &Status) -> Status {
         let mut all = status.clone();
         for report in self.cluster.reports.values().filter(|report| report.is_fresh(self.now)) {
-            all.add_unprotected_of(report.status());
-            all.add_test_results_of(report.status());
+            all.merge_unprotected_from(report.status());
+            all.merge_test_results_from(report.status());
         }
         all
     }
@@ -276,7 +276,8 @@ impl<'a> View<'a> {
     /// The hosts that refuse a workload only for its earlier failures. An operator's move tries them again.
     pub(crate) fn hosts_to_retry(&self, workload: &WorkloadStatus) -> Vec<String> {
         let is_offered = |host: &String| {
-            workload.on.contains(host) || workload.can_run_on.iter().flatten().any(|able| able == host)
+            workload.busy_hosts.contains(host)
+                || workload.takeover_candidates.iter().flatten().any(|able| able == host)
         };
         let members =
             self.cluster.reports.values().filter(|report| report.is_fresh(self.now) && report.is_quorate);
@@ -301,8 +302,9 @@ impl<'a> View<'a> {
                     .iter()
                     .find(|job| job.name == BackupTask::RestoreTest.job_name(name));
                 let workload = save.workload.as_ref().and_then(|name| report.status().workload_named(name));
-                let is_here = workload
-                    .map_or(save.not_run_here_reason.is_none(), |one| one.runs_on() == Some(&report.host));
+                let is_here = workload.map_or(save.not_run_here_reason.is_none(), |one| {
+                    one.running_host() == Some(&report.host)
+                });
                 all.push(Backup { name, report, save, prove, is_here });
             }
         }

@@ -3,7 +3,7 @@
 mod bench;
 mod words;
 
-use palisade_core::action::{OrderRequest, RunState, StorageHealth, WorkloadReport};
+use palisade_core::action::{OrderRequest, StorageHealth, WorkloadReport, WorkloadRunState};
 use palisade_core::config::ProbeId;
 use palisade_core::health::{ProbeVerdict as Health, UnhealthyProbe};
 use palisade_ladder::{
@@ -60,7 +60,7 @@ fn input(bench: &mut Bench, bytes: &mut FuzzInput<'_>) {
         11 => bench.durable(bytes.read_below(4)),
         12 => {
             let report = workload_report(bytes.read_u8());
-            bench.engine.handle_workload(WorkloadId(bytes.read_u8() % 3), report, bench.now());
+            bench.engine.handle_workload_report(WorkloadId(bytes.read_u8() % 3), report, bench.now());
         }
         13 => {
             let health = match bytes.read_u8() % 3 {
@@ -68,7 +68,7 @@ fn input(bench: &mut Bench, bytes: &mut FuzzInput<'_>) {
                 1 => StorageHealth::Failed("no".to_owned()),
                 _ => StorageHealth::Unknown,
             };
-            bench.engine.handle_storage(bytes.read_below(2), health, bench.now());
+            bench.engine.handle_storage_health(bytes.read_below(2), health, bench.now());
         }
         14 => request(bench, bytes),
         15 => own_state(bench, bytes),
@@ -93,7 +93,7 @@ fn answer_ask(bench: &mut Bench, bytes: &mut FuzzInput<'_>) {
     let back = bytes.read_below(3);
     let ask = bench.asks.iter().rev().nth(back).map_or(bytes.read_u64(), |ask| ask.seq);
     let to = if bytes.read_u8() == 255 { words::life(bytes) } else { bench.engine.me() };
-    bench.engine.handle_answer(
+    bench.engine.handle_witness_answer(
         &WitnessAnswer { witness_start_id: [1; 8], seq: ask, requester: to, request_seq: ask, verdict },
         bench.now(),
     );
@@ -122,10 +122,10 @@ fn answer_order(bench: &mut Bench, bytes: &mut FuzzInput<'_>) {
         } else {
             Err(DeviceError::Cancelled)
         };
-        return bench.engine.handle_fence_path(DeviceId(bytes.read_u8().into()), path, bench.now());
+        return bench.engine.handle_fence_path_test(DeviceId(bytes.read_u8().into()), path, bench.now());
     }
     if let Some(order) = bench.take_order(bytes.read_below(3)) {
-        bench.engine.handle_device(order.id, answer, bench.now());
+        bench.engine.handle_device_answer(order.id, answer, bench.now());
     }
 }
 
@@ -136,9 +136,9 @@ fn workload_report(kind: u8) -> WorkloadReport {
         1 => WorkloadReport::StartFailed(why()),
         2 => WorkloadReport::Stopped,
         3 => WorkloadReport::StopFailed(why()),
-        4 => WorkloadReport::Seen(RunState::Running),
-        5 => WorkloadReport::Seen(RunState::Stopped),
-        _ => WorkloadReport::Seen(RunState::Unknown(why())),
+        4 => WorkloadReport::StateObserved(WorkloadRunState::Running),
+        5 => WorkloadReport::StateObserved(WorkloadRunState::Stopped),
+        _ => WorkloadReport::StateObserved(WorkloadRunState::Unknown(why())),
     }
 }
 
@@ -169,22 +169,22 @@ fn own_state(bench: &mut Bench, bytes: &mut FuzzInput<'_>) {
                 UnhealthyProbe {
                     probe: ProbeId(bench.probe(bytes)),
                     verdict,
-                    last,
-                    looked: true,
-                    why: "no".to_owned(),
+                    last_sample_verdict: last,
+                    has_sample: true,
+                    reason: "no".to_owned(),
                 }
             });
             let unhealthy_probes = unhealthy_probes.collect();
             bench.engine.handle_unhealthy_probes(unhealthy_probes, now);
         }
-        0 => bench.engine.handle_journal(bad, now),
-        1 => bench.engine.handle_unfit(bad.into_iter().collect(), now),
-        2 => bench.engine.handle_watchdog(bad.map_or(Ok(()), Err), now),
+        0 => bench.engine.handle_journal_state(bad, now),
+        1 => bench.engine.handle_must_not_be_armed(bad.into_iter().collect(), now),
+        2 => bench.engine.handle_watchdog_armed(bad.map_or(Ok(()), Err), now),
         3 => {
             let class = if bad.is_some() { HealthClass::Failed } else { HealthClass::Degraded };
             bench.engine.handle_health(class, now);
         }
-        _ => bench.engine.handle_slept(now),
+        _ => bench.engine.handle_host_slept(now),
     }
 }
 

@@ -60,7 +60,7 @@ fn holds(state: &State, observer: &str, report: &Value) -> bool {
     }
 }
 
-/// By the rules of `CopyStatus::takeover`, from which `palisade replica list` takes its column `IN SYNC`.
+/// By the rules of `ReplicaStatus::takeover_readiness`, from which `palisade replica list` takes its column `IN SYNC`.
 fn is_replica(replica: &Replica, reported: &Value) -> bool {
     let is_current = field(reported, "complete") == true && field(reported, "answered") == true;
     let can_take_over = field(reported, "cannot_take_over").is_null();

@@ -2,8 +2,8 @@
 
 use palisade_core::config::job::{JobFailureCause, JobProgress, JobStatus, PassedRestoreTest};
 use palisade_core::status::{
-    AddressStatus, CheckStatus, CopiesStatus, CopyStatus, HostStatus, JournalStatus, Status, WitnessStatus,
-    WorkloadStatus,
+    AddressStatus, CheckStatus, HostStatus, JournalStatus, ReplicaStatus, ReplicationStatus, Status,
+    WitnessStatus, WorkloadStatus,
 };
 
 /// Host a of three, after b has died. It runs a workload with copies and backups.
@@ -25,7 +25,7 @@ pub fn status() -> Status {
                 name: name.into(),
                 id,
                 state: if name == "b" { "dead" } else { "member" }.into(),
-                heard_ms: Some(1_234),
+                heard_ago_ms: Some(1_234),
                 same_configuration: (name != "b").then_some(true),
                 ..HostStatus::default()
             })
@@ -34,39 +34,39 @@ pub fn status() -> Status {
             name: "db".into(),
             id: 1,
             desired: "running".into(),
-            on: vec!["a".into()],
-            can_run_on: Some(vec!["c".into()]),
+            busy_hosts: vec!["a".into()],
+            takeover_candidates: Some(vec!["c".into()]),
             refusals: None,
-            here: "running".into(),
+            local_state: "running".into(),
             addresses: vec![AddressStatus {
                 site: None,
                 ip: [10, 0, 0, 50].into(),
-                held_ms: Some(310_000),
-                announced_ms: Some(4_200),
+                held_for_ms: Some(310_000),
+                announced_ago_ms: Some(4_200),
             }],
-            check: Some(CheckStatus { state: "answers".into(), why: None }),
-            copies: Some(CopiesStatus {
-                generation: None,
+            check: Some(CheckStatus { state: "answers".into(), last_failure: None }),
+            replication: Some(ReplicationStatus {
+                data_generation: None,
                 unaware_of_generation: Vec::new(),
-                hosts: vec![
-                    CopyStatus {
+                replicas: vec![
+                    ReplicaStatus {
                         host: "a".into(),
                         state: "primary".into(),
-                        complete: true,
-                        answered: true,
-                        does: Some("is the primary".into()),
-                        ..CopyStatus::default()
+                        is_in_sync: true,
+                        has_host_answered: true,
+                        activity: Some("is the primary".into()),
+                        ..ReplicaStatus::default()
                     },
-                    CopyStatus {
+                    ReplicaStatus {
                         host: "c".into(),
                         state: "standby".into(),
-                        incomplete_for_ms: Some(12_000),
+                        out_of_sync_for_ms: Some(12_000),
                         behind_bytes: Some(3 << 20),
-                        ..CopyStatus::default()
+                        ..ReplicaStatus::default()
                     },
                 ],
-                single_for_ms: Some(12_000),
-                waits: None,
+                no_redundancy_for_ms: Some(12_000),
+                start_obstacle: None,
                 last_primary: Some("a".into()),
                 synchronous_strict: false,
             }),
@@ -74,12 +74,12 @@ pub fn status() -> Status {
         }],
         witness: WitnessStatus {
             configured: true,
-            proven_ms: Some(350),
+            answered_ago_ms: Some(350),
             granting: true,
-            awaited_ms: None,
-            rejects: false,
+            unanswered_for_ms: None,
+            rejects_cluster: false,
         },
-        journal: JournalStatus { ok: true, error: None },
+        journal: JournalStatus { is_writable: true, error: None },
         jobs: vec![
             JobStatus {
                 name: "backup-db".into(),

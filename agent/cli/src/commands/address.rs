@@ -76,13 +76,13 @@ fn rows(status: &Status) -> Vec<Row<'_>> {
     all.map(|(workload, address)| Row {
         address: address.ip,
         workload: &workload.name,
-        host: if address.held_ms.is_some() {
+        host: if address.held_for_ms.is_some() {
             Some(&status.host)
         } else {
-            elsewhere(status, workload).filter(|host| status.is_used_on(address, host))
+            elsewhere(status, workload).filter(|host| status.is_address_used_on(address, host))
         },
-        held_ms: address.held_ms,
-        announced_ms: address.announced_ms,
+        held_ms: address.held_for_ms,
+        announced_ms: address.announced_ago_ms,
     })
     .collect()
 }
@@ -99,18 +99,18 @@ fn others<'a>(rows: &[Row<'a>], here: &str) -> BTreeSet<&'a str> {
 /// Adds the times that another host knows.
 fn complete(rows: &mut [Row<'_>], there: &Status) {
     let known = there.workloads.iter().flat_map(|workload| &workload.addresses);
-    for address in known.filter(|address| address.held_ms.is_some()) {
+    for address in known.filter(|address| address.held_for_ms.is_some()) {
         let its = |row: &&mut Row<'_>| row.address == address.ip && row.host == Some(&there.host);
         if let Some(row) = rows.iter_mut().find(its) {
-            (row.held_ms, row.announced_ms) = (address.held_ms, address.announced_ms);
+            (row.held_ms, row.announced_ms) = (address.held_for_ms, address.announced_ago_ms);
         }
     }
 }
 
 /// Another host that runs the workload, and so has its addresses.
 fn elsewhere<'a>(status: &Status, workload: &'a WorkloadStatus) -> Option<&'a str> {
-    let runs = |host: &&String| **host != status.host && !workload.not_yet_on.contains(host);
-    workload.on.iter().find(runs).map(String::as_str)
+    let runs = |host: &&String| **host != status.host && !workload.transitioning_hosts.contains(host);
+    workload.busy_hosts.iter().find(runs).map(String::as_str)
 }
 
 fn render(here: &str, rows: &[Row<'_>]) -> String {
@@ -157,12 +157,12 @@ mod tests {
             .iter()
             .map(|(name, ip, on, held_ms)| WorkloadStatus {
                 name: (*name).to_owned(),
-                on: on.iter().map(|host| (*host).to_owned()).collect(),
+                busy_hosts: on.iter().map(|host| (*host).to_owned()).collect(),
                 addresses: vec![AddressStatus {
                     ip: ip.parse().unwrap(),
                     site: None,
-                    held_ms: *held_ms,
-                    announced_ms: held_ms.map(|_| 1_250),
+                    held_for_ms: *held_ms,
+                    announced_ago_ms: held_ms.map(|_| 1_250),
                 }],
                 ..first.clone()
             })
@@ -197,7 +197,7 @@ To see the missing times, run `palisade address list` on c
         let mut there = status.clone();
         there.host = "c".to_owned();
         there.workloads[0].addresses.clear();
-        there.workloads[1].addresses[0].held_ms = Some(7_000);
+        there.workloads[1].addresses[0].held_for_ms = Some(7_000);
         let mut complete_rows = rows(&status);
         complete(&mut complete_rows, &there);
         let text = render(&status.host, &complete_rows);
@@ -212,7 +212,7 @@ To see the missing times, run `palisade address list` on c
     #[test]
     fn a_host_that_only_starts_the_workload_does_not_have_its_address() {
         let mut status = status(&[("web", "10.0.0.51", &["b", "c"], None)]);
-        status.workloads[0].not_yet_on = vec!["b".to_owned()];
+        status.workloads[0].transitioning_hosts = vec!["b".to_owned()];
         assert_eq!(rows(&status)[0].host, Some("c"));
         status.workloads.clear();
         assert_eq!(render(&status.host, &rows(&status)), "no workload has an address\n");

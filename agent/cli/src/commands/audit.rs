@@ -167,8 +167,11 @@ fn certificate_in_words(path: &Path, shown: &Shown) -> String {
     let last = entries.last().map_or(head.first, |entry| entry.n);
     let moments = incident::merge(vec![entries.clone()]);
     // From the records, and not as the head has it: the head is nobody's word.
-    let report =
-        entries.iter().rev().filter_map(job_of).find_map(|job| job.report.filter(|_| job.note == head.about));
+    let report = entries
+        .iter()
+        .rev()
+        .filter_map(job_of)
+        .find_map(|job| job.report.filter(|_| job.note_name == head.about));
     let told = match report.and_then(|report| serde_json::from_str(&report).ok()) {
         Some(drill) => drills::report(&drill).lines().map(plain).collect::<Vec<_>>().join("\n  "),
         None => incident::of_host(&moments, &head.about, &incident::Names::default()).headline,
@@ -315,7 +318,7 @@ fn operators(config: Option<&Path>, files: &[PathBuf]) -> Result<Vec<Operator>, 
 mod tests {
     use palisade_agent::journal::{Journal, Options as JournalOptions};
     use palisade_agent::testing::TempDir;
-    use palisade_core::record::{self, HostLife};
+    use palisade_core::record::{self, NamedIncarnation};
 
     use super::*;
 
@@ -327,10 +330,10 @@ mod tests {
     }
 
     fn dead(proof: &str, evidence: &str) -> Event {
-        let victim = HostLife { host: "b".to_owned(), life: "0123456789abcdef".to_owned() };
+        let victim = NamedIncarnation { host: "b".to_owned(), life: "0123456789abcdef".to_owned() };
         Event::Dead(record::Dead {
             victim,
-            proof: proof.to_owned(),
+            proof_kind: proof.to_owned(),
             evidence: evidence.to_owned(),
             basis: None,
         })
@@ -377,9 +380,9 @@ mod tests {
         assert_eq!(verified(&[&nothing, &c]).unwrap(), ExitCode::SUCCESS, "of another host");
         palisade_testing::remove_dir_all(rewritten.path().join("a")).unwrap();
         palisade_testing::remove_file(&a).unwrap();
-        let victim = HostLife { host: "b".to_owned(), life: "0123456789abcdef".to_owned() };
+        let victim = NamedIncarnation { host: "b".to_owned(), life: "0123456789abcdef".to_owned() };
         let decided =
-            Event::FenceDecided(record::FenceDecided { victim, because: "x".to_owned(), reason: None });
+            Event::FenceDecided(record::FenceDecided { victim, reason_text: "x".to_owned(), reason: None });
         let a = exported(&rewritten, "a", &[decided]);
         assert_eq!(verified(&[&a, &c]).unwrap_err().status, 1);
     }

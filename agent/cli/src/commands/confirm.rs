@@ -61,7 +61,7 @@ fn with_quorum(socket: &Path, status: Status) -> Status {
     // For a host that is not a member yet, no other host is one.
     let heard = |ms: u64| Duration::from_millis(ms) < HEARD;
     let others =
-        status.hosts.iter().filter(|host| host.name != status.host && host.heard_ms.is_some_and(heard));
+        status.hosts.iter().filter(|host| host.name != status.host && host.heard_ago_ms.is_some_and(heard));
     let told = others.filter_map(|host| socket::status_at(socket, &host.name).ok()).find(|told| told.quorate);
     told.unwrap_or(status)
 }
@@ -123,8 +123,11 @@ fn unproven_at(status: &Status, site: &str) -> Result<Vec<String>, Failure> {
             "nothing was done, because {member} at site {site} is running. To confirm a single host, give its name instead of --site"
         )));
     }
-    let unproven: Vec<String> =
-        status.hosts_at(site).filter(|host| !host.is_out()).map(|host| host.name.clone()).collect();
+    let unproven: Vec<String> = status
+        .hosts_at(site)
+        .filter(|host| !host.is_out_of_cluster())
+        .map(|host| host.name.clone())
+        .collect();
     if unproven.is_empty() {
         print(&format!("no host of site {site} needs a statement: each is confirmed off or has left\n"));
     }

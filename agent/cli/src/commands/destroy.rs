@@ -10,7 +10,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use palisade_agent::identity;
-use palisade_client::{OrderBody, SOCKET, Status, all_of, is_absent};
+use palisade_client::{OrderBody, SOCKET, Status, is_absent, join_with_and};
 use palisade_core::config::{Cluster, MachineId, OrderKind, Workload};
 use palisade_os::config_file::accepted;
 use palisade_os::systemd::systemctl_argv;
@@ -136,7 +136,7 @@ fn refuse_strangers(cluster: &Cluster, hosts: &Hosts, facts: &[HostFacts]) -> Re
 
 /// Fails if other agents run with this one. After their next boot, they would fence a host that stays silent.
 fn refuse_member(status: &Status) -> Result<(), Failure> {
-    let others = status.hosts.iter().filter(|host| host.name != status.host && !host.is_out());
+    let others = status.hosts.iter().filter(|host| host.name != status.host && !host.is_out_of_cluster());
     let heard: Vec<&str> = others.filter(|host| host.is_heard()).map(|host| host.name.as_str()).collect();
     if heard.is_empty() {
         return Ok(());
@@ -144,7 +144,7 @@ fn refuse_member(status: &Status) -> Result<(), Failure> {
     Err(Failure::failed(format!(
         "nothing was done, because this host is in a running cluster with {}. On another host, run `palisade host remove` for this one, or \
          `palisade destroy` for the whole cluster",
-        all_of(&heard)
+        join_with_and(&heard)
     )))
 }
 
@@ -153,14 +153,17 @@ fn consequences(cluster: Option<&Cluster>, hosts: &Hosts, status: Option<&Status
     let mut names: Vec<&str> = hosts.all().iter().map(|host| host.name.as_str()).collect();
     names.sort_unstable();
     let mut text = match cluster {
-        Some(cluster) => format!("The cluster {} is removed from {}.\n", cluster.name, all_of(&names)),
+        Some(cluster) => format!("The cluster {} is removed from {}.\n", cluster.name, join_with_and(&names)),
         None => "This host has no usable configuration. Any remains of a cluster are removed from it.\n"
             .to_owned(),
     };
     for workload in status.iter().flat_map(|status| &status.workloads) {
-        if !workload.on.is_empty() && workload.unmanaged_ms.is_none() {
-            text +=
-                &format!("  {} is stopped on {}, and stays stopped\n", workload.name, all_of(&workload.on));
+        if !workload.busy_hosts.is_empty() && workload.unmanaged_remaining_ms.is_none() {
+            text += &format!(
+                "  {} is stopped on {}, and stays stopped\n",
+                workload.name,
+                join_with_and(&workload.busy_hosts)
+            );
         }
     }
     text += "The agents are stopped and disabled. The keys, the passwords of the BMCs and root's logins between the hosts are deleted.\n\
@@ -184,8 +187,8 @@ fn consequences(cluster: Option<&Cluster>, hosts: &Hosts, status: Option<&Status
 fn stop_workloads(status: &Status) -> Result<(), Failure> {
     let give = |verb, body: &OrderBody| socket::give(Path::new(SOCKET), verb, body, orders::unknown);
     give(OrderKind::Disarm, &OrderBody { length_ms: DISARM_MS, ..OrderBody::new("", REASON) })?;
-    let managed = || status.workloads.iter().filter(|workload| workload.unmanaged_ms.is_none());
-    for workload in managed().filter(|workload| workload.is_wanted()) {
+    let managed = || status.workloads.iter().filter(|workload| workload.unmanaged_remaining_ms.is_none());
+    for workload in managed().filter(|workload| workload.should_run()) {
         give(OrderKind::Stop, &OrderBody::new(&workload.name, REASON))?;
     }
     for workload in managed() {
@@ -216,7 +219,7 @@ fn clean_hosts(hosts: &Hosts, cluster: Option<&Cluster>) -> Result<Vec<String>, 
         if kept.is_empty() {
             print(&format!("{} has no cluster\n", host.name));
         } else {
-            print(&format!("{} has no cluster any more, and keeps {}\n", host.name, all_of(&kept)));
+            print(&format!("{} has no cluster any more, and keeps {}\n", host.name, join_with_and(&kept)));
         }
         running.extend(cleaned.running);
     }
@@ -227,7 +230,7 @@ fn clean_hosts(hosts: &Hosts, cluster: Option<&Cluster>) -> Result<Vec<String>, 
 fn services_to_start(cluster: &Cluster, status: Option<&Status>, running: &[String]) -> String {
     let last_host = |workload: &Workload| {
         let known = status?.workload_named(&workload.name)?;
-        known.runs_on().or_else(|| known.copies.as_ref()?.last_primary.as_deref())
+        known.running_host().or_else(|| known.replication.as_ref()?.last_primary.as_deref())
     };
     let mut text = String::new();
     for workload in cluster.workloads.iter().filter(|workload| !running.contains(&workload.name)) {

@@ -41,7 +41,8 @@ pub(crate) fn run(options: &Options) -> Ended {
         socket::status(socket).is_ok_and(|status| disarmed(&status).is_done())
     });
     let is_current = |host: &str| {
-        socket::status_at(socket, host).is_ok_and(|there| there.bears.is_some() || there.hosts.len() == 1)
+        socket::status_at(socket, host)
+            .is_ok_and(|there| there.outage_tolerance.is_some() || there.hosts.len() == 1)
     };
     print(&result(&socket::status(socket)?, is_current)?);
     Ok(ExitCode::SUCCESS)
@@ -49,11 +50,11 @@ pub(crate) fn run(options: &Options) -> Ended {
 
 /// `is_current` asks whether the agent of a host acknowledges. With an earlier release in the cluster, the status awaits no host.
 fn result(status: &Status, is_current: impl Fn(&str) -> bool) -> Result<String, Failure> {
-    let Some(left_ms) = status.disarmed_ms else {
+    let Some(left_ms) = status.disarmed_remaining_ms else {
         return Ok(format!("warning: automatic fencing is armed again. {NOT_SAFE}\n"));
     };
     match disarmed(status) {
-        Progress::Done(_) if status.disarm_awaits.is_empty() => {}
+        Progress::Done(_) if status.disarm_unacknowledged_by.is_empty() => {}
         Progress::Done(words) => return Ok(format!("warning: {words}\n")),
         Progress::Pending(why) | Progress::Stuck(why) | Progress::Failed(why) => {
             return Err(Failure::failed(format!(
@@ -61,7 +62,7 @@ fn result(status: &Status, is_current: impl Fn(&str) -> bool) -> Result<String, 
             )));
         }
     }
-    let hosts = status.hosts.iter().filter(|host| !host.is_out());
+    let hosts = status.hosts.iter().filter(|host| !host.is_out_of_cluster());
     let warnings: String = hosts
         .map(|host| host.name.as_str())
         .filter(|host| !is_current(host))
@@ -89,10 +90,10 @@ mod tests {
     fn work_on_the_network_is_safe_only_if_each_host_has_acknowledged() {
         let b = || "b".to_owned();
         let hosts = vec![HostStatus { name: b(), state: HostState::Member, ..HostStatus::default() }];
-        let mut status = Status { hosts, disarmed_ms: Some(60_000), ..Status::default() };
+        let mut status = Status { hosts, disarmed_remaining_ms: Some(60_000), ..Status::default() };
         assert!(result(&status, |_| true).unwrap().contains("is safe for 1 min"));
         assert!(result(&status, |_| false).unwrap().starts_with("warning: b has an earlier release"));
-        status.disarm_awaits.push(b());
+        status.disarm_unacknowledged_by.push(b());
         assert!(result(&status, |_| true).unwrap().contains("b is unreachable"));
         status.view.push(b());
         assert_eq!(result(&status, |_| true).unwrap_err().status, 1);

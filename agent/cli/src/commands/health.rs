@@ -105,7 +105,7 @@ fn parts(usage: &Usage, shown: usize, width: usize) -> String {
         add(
             "probe",
             &state,
-            vec![[probe.name.as_str(), &probe.why].join(if probe.why.is_empty() { "" } else { ": " })],
+            vec![[probe.name.as_str(), &probe.reason].join(if probe.reason.is_empty() { "" } else { ": " })],
         );
     }
     table(&rows)

@@ -58,7 +58,7 @@ pub(crate) fn run(options: &Options) -> Ended {
     };
     for workload in cluster.workloads.iter().filter(is_added) {
         let is_wanted =
-            |status: Status| status.workload_named(&workload.name).is_some_and(|one| one.is_wanted());
+            |status: Status| status.workload_named(&workload.name).is_some_and(|one| one.should_run());
         if socket::status(Path::new(SOCKET)).is_ok_and(|status| status.quorate && is_wanted(status)) {
             let waited = options.waiting.until(Effect::Runs(&workload.name));
             waited.map_err(|failure| failure.with(true, "The new configuration stays in use"))?;

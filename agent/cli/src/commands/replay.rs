@@ -13,7 +13,7 @@ use std::process::ExitCode;
 use clap::Args;
 use palisade_agent::recording::{Ending, Head, Segment};
 use palisade_core::config::TimingOverride;
-use palisade_core::replay::{self, Decision};
+use palisade_core::replay::{self, TimedDecision};
 
 use crate::command::{Ended, Failure, print};
 use crate::files::JOURNAL;
@@ -79,15 +79,15 @@ struct SegmentResult {
     head: Head,
     inputs: u64,
     came: Timeline,
-    parting: Option<replay::Parting>,
+    parting: Option<replay::ReplayDivergence>,
     /// A decision that the journal should hold after this record, and does not.
-    not_in_journal: Option<(u64, Decision)>,
+    not_in_journal: Option<(u64, TimedDecision)>,
     ending: Ending,
 }
 
 enum Timeline {
     /// Replayed as recorded.
-    Decided(Vec<Decision>),
+    Decided(Vec<TimedDecision>),
     /// Beside what other settings would have decided.
     Otherwise(Vec<replay::ComparedDecision>),
 }
@@ -129,14 +129,14 @@ fn one(path: &Path, set: &[TimingOverride], records: &[Record]) -> Result<Segmen
     let (inputs, came, parting) = if set.is_empty() {
         let steps = segment.by_ref().inspect(|step| recorded.extend(step.recorded_decisions()));
         let replayed = replay::replay(was, steps);
-        (replayed.inputs, Timeline::Decided(replayed.decisions), replayed.parting)
+        (replayed.input_count, Timeline::Decided(replayed.decisions), replayed.divergence)
     } else {
         let written =
             segment.written().with_overrides(set).map_err(|error| Failure::usage(error.to_string()))?;
         let would = segment.engine(&written).map_err(|error| failed(&error))?;
-        let told = replay::otherwise(was, would, set, &mut segment)
+        let told = replay::replay_what_if(was, would, set, &mut segment)
             .map_err(|error| Failure::usage(error.to_string()))?;
-        (told.inputs, Timeline::Otherwise(told.lines), told.parting)
+        (told.input_count, Timeline::Otherwise(told.decisions), told.divergence)
     };
     let not_in_journal = match &came {
         Timeline::Decided(_) if head.is_from_earlier_release() => missing(&recorded, &head.life, records),
@@ -157,10 +157,10 @@ fn one(path: &Path, set: &[TimingOverride], records: &[Record]) -> Result<Segmen
 
 /// The first decision that does not stand in the journal although a later one of the same segment does, and the record before
 /// it. What comes before the file's first record or after its last one stands in another file, or died with the process.
-fn missing(decisions: &[Decision], life: &str, records: &[Record]) -> Option<(u64, Decision)> {
+fn missing(decisions: &[TimedDecision], life: &str, records: &[Record]) -> Option<(u64, TimedDecision)> {
     let mut rest = records.iter().filter(|record| record.life == life);
     let mut last: Option<u64> = None;
-    let mut lacking: Option<(u64, Decision)> = None;
+    let mut lacking: Option<(u64, TimedDecision)> = None;
     for decision in decisions {
         let found = rest.clone().position(|record| record.event == decision.event);
         match (found, last, &lacking) {

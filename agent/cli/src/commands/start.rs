@@ -125,7 +125,7 @@ fn objection(is_promised: bool) -> Option<String> {
             let all = verdict.problems.iter().filter(|problem| !problem.planned);
             let objects = |problem: &&Problem| {
                 problem.condition == Condition::Down
-                    || (is_promised && problem.code == Some(AlarmCode::LossNotCovered))
+                    || (is_promised && problem.code == Some(AlarmCode::HostLossNotCovered))
             };
             match all.flat_map(|problem| problem.follows.iter().chain([problem])).find(objects) {
                 Some(problem) => Poll::Pending(problem.what.clone()),
@@ -224,12 +224,13 @@ fn apart(seen: &str, ports: &BTreeSet<u16>) -> String {
 /// Whether a replicated workload is down. Its data may have to be restored first, which needs the running cluster.
 fn awaits_data() -> bool {
     let status = socket::status(Path::new(palisade_client::SOCKET));
-    status.is_ok_and(|status| status.workloads.iter().any(|one| one.is_down() && one.copies.is_some()))
+    status.is_ok_and(|status| status.workloads.iter().any(|one| one.is_down() && one.replication.is_some()))
 }
 
 fn all_answer(status: &Status) -> bool {
     let status_at = |host: &str| socket::status_at(Path::new(palisade_client::SOCKET), host).ok();
-    let mut wanted = status.workloads.iter().filter(|one| one.is_wanted() && one.unmanaged_ms.is_none());
+    let mut wanted =
+        status.workloads.iter().filter(|one| one.should_run() && one.unmanaged_remaining_ms.is_none());
     wanted.all(|one| Effect::Runs(&one.name).outcome(status, status_at).is_done())
 }
 
@@ -237,7 +238,10 @@ fn all_answer(status: &Status) -> bool {
 fn is_whole(status: &Status) -> bool {
     status.quorate
         && status.admitted
-        && status.hosts.iter().all(|host| host.state == HostState::Member || host.maintenance_ms.is_some())
+        && status
+            .hosts
+            .iter()
+            .all(|host| host.state == HostState::Member || host.maintenance_remaining_ms.is_some())
 }
 
 #[cfg(test)]

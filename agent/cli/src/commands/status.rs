@@ -9,7 +9,7 @@ use std::time::Duration;
 use clap::Args;
 use palisade_client::SOCKET;
 use palisade_client::forecast::{Going, predict};
-use palisade_client::status::Departure;
+use palisade_client::status::DepartureKind;
 use palisade_client::verdict::Reboot;
 
 use crate::command::{Ended, Failure, print};
@@ -70,7 +70,7 @@ fn reboot(socket: &Path, host: &str, json: bool) -> Ended {
     let status = socket::status(socket)?;
     let host = if host.is_empty() { &status.host } else { host };
     crate::orders::known(&status, host)?;
-    let answer = Reboot::of(host, predict(socket, Going::Host(host), Departure::Leave));
+    let answer = Reboot::of(host, predict(socket, Going::Host(host), DepartureKind::Leave));
     let text = match json {
         true => serde_json::to_string(&answer).map_err(Failure::unreadable)? + "\n",
         false => reboot_in_words(&answer),

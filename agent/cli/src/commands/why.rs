@@ -356,8 +356,9 @@ mod tests {
 
     #[test]
     fn a_real_journal_is_told_listed_and_given_as_json() {
-        use palisade_core::record::{self, Event, HostLife, Lost};
-        let who = |host: &str| HostLife { host: host.to_owned(), life: "0123456789abcdef".to_owned() };
+        use palisade_core::record::{self, Event, LostHost, NamedIncarnation};
+        let who =
+            |host: &str| NamedIncarnation { host: host.to_owned(), life: "0123456789abcdef".to_owned() };
         let dir = TempDir::new();
         let opened = palisade_agent::journal::Journal::open(palisade_agent::journal::Options::new(
             dir.path().to_owned(),
@@ -365,10 +366,14 @@ mod tests {
             [1; 8],
         ));
         let (mut journal, _durable) = opened.unwrap();
-        let lost = vec![Lost { who: who("b"), silent_ms: 1021 }];
+        let lost = vec![LostHost { incarnation: who("b"), silent_ms: 1021 }];
         journal.try_append(&Event::View(record::View { view: vec![who("a")], lost }), None).unwrap();
         let because = "not heard for 1021 ms".into();
-        let decided = Event::FenceDecided(record::FenceDecided { victim: who("b"), because, reason: None });
+        let decided = Event::FenceDecided(record::FenceDecided {
+            victim: who("b"),
+            reason_text: because,
+            reason: None,
+        });
         journal.try_append(&decided, None).unwrap();
         journal.try_append(&json!({ "kind": "of_a_later_version" }), None).unwrap();
         palisade_agent::testing::run(async { journal.close().await.unwrap() });

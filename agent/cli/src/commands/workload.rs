@@ -12,7 +12,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use palisade_client::{OrderBody, SOCKET};
 use palisade_core::config::{Cluster, OrderKind, Workload};
-use palisade_core::status::{CopyRole, Status};
+use palisade_core::status::{ReplicaRole, Status};
 use palisade_os::wait;
 
 use crate::command::{Ended, Failure, print};
@@ -125,7 +125,7 @@ pub(crate) fn run(options: &Options) -> Ended {
             orders::give(OrderKind::Manage, &on.workload, &on.reason, true)?;
             waiting.until(Effect::Managed(&on.workload))?;
             let status = socket::status(Path::new(SOCKET))?;
-            match status.workload_named(&on.workload).is_some_and(|workload| workload.is_wanted()) {
+            match status.workload_named(&on.workload).is_some_and(|workload| workload.should_run()) {
                 true => waiting.until(Effect::Runs(&on.workload)),
                 false => Ok(ExitCode::SUCCESS),
             }
@@ -143,9 +143,10 @@ fn named<'a>(cluster: &'a Cluster, name: &str) -> Result<&'a Workload, Failure> 
 /// A script may have just put a base backup in place. Until the keeper has seen it, another host would start with its own data.
 fn await_replicas(workload: &str) {
     let is_unusable = |status: Status| {
-        let stopped = status.workload_named(workload).filter(|one| !one.is_wanted());
-        let mut replicas = stopped.into_iter().flat_map(|one| &one.copies).flat_map(|copies| &copies.hosts);
-        replicas.any(|one| matches!(one.state, CopyRole::Absent | CopyRole::Partial))
+        let stopped = status.workload_named(workload).filter(|one| !one.should_run());
+        let mut replicas =
+            stopped.into_iter().flat_map(|one| &one.replication).flat_map(|copies| &copies.replicas);
+        replicas.any(|one| matches!(one.state, ReplicaRole::Absent | ReplicaRole::Partial))
     };
     // The order itself reports an agent that does not answer.
     wait::within(KEEPER_LOOKS, KEEPER_LOOKS / 10, || {

@@ -6,7 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use palisade_agent::run::in_force;
-use palisade_client::all_of;
+use palisade_client::join_with_and;
 use palisade_core::config::{Cluster, ConfigWithText, SecretRef};
 use zeroize::Zeroizing;
 
@@ -143,7 +143,7 @@ type Reloaded<'a> = (&'a str, Vec<String>);
 
 /// The result: on which hosts the new configuration is in use, and where fencing is not armed.
 fn in_use(reloaded: &[Reloaded<'_>], absent: &[String]) -> String {
-    let but = if absent.is_empty() { String::new() } else { format!(" but {}", all_of(absent)) };
+    let but = if absent.is_empty() { String::new() } else { format!(" but {}", join_with_and(absent)) };
     let (armed, others): (Vec<_>, Vec<_>) = reloaded.iter().partition(|(_, not_armed)| not_armed.is_empty());
     let names = armed.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(", ");
     let mut text = match (reloaded, armed.as_slice()) {

@@ -19,8 +19,10 @@ impl Evacuation {
     /// Takes a status. The result is whether another workload has left.
     pub(super) fn advance(&mut self, effect: &Effect<'_>, status: &Status) -> bool {
         let hosts = hosts(effect, status);
-        let there =
-            status.workloads.iter().filter(|one| one.on.iter().any(|host| hosts.contains(&host.as_str())));
+        let there = status
+            .workloads
+            .iter()
+            .filter(|one| one.busy_hosts.iter().any(|host| hosts.contains(&host.as_str())));
         let there: Vec<String> = there.map(|one| one.name.clone()).collect();
         let (before, remaining) = (self.gone, there.len());
         self.all.extend(there);
@@ -64,7 +66,7 @@ mod tests {
         ] {
             let workload = |(id, hosts): (usize, &str)| WorkloadStatus {
                 name: id.to_string(),
-                on: hosts.chars().map(String::from).collect(),
+                busy_hosts: hosts.chars().map(String::from).collect(),
                 ..WorkloadStatus::default()
             };
             let status = Status {

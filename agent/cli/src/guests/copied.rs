@@ -62,9 +62,9 @@ pub(crate) fn status_of(workload: &str) -> Result<Option<WorkloadStatus>, Failur
 /// Whether both hosts have all data.
 pub(crate) fn is_complete(workload: &WorkloadStatus) -> bool {
     workload
-        .copies
+        .replication
         .as_ref()
-        .is_some_and(|copies| copies.hosts.iter().filter(|copy| copy.complete).count() == 2)
+        .is_some_and(|copies| copies.replicas.iter().filter(|copy| copy.is_in_sync).count() == 2)
 }
 
 /// A line for each host about the room that the layout needs there, or the host that lacks it.
@@ -143,8 +143,8 @@ impl<'a> Copied<'a> {
             Failure::failed(format!("guest {name} was not added with --copy. Change its disks with virsh"))
         };
         let status = status_of(&guest.workload)?.ok_or_else(not_ours)?;
-        let last = status.copies.as_ref().ok_or_else(not_ours)?.last_primary.as_ref();
-        let on = host(hosts, status.runs_on().or(last.map(String::as_str)).ok_or_else(not_ours)?)?;
+        let last = status.replication.as_ref().ok_or_else(not_ours)?.last_primary.as_ref();
+        let on = host(hosts, status.running_host().or(last.map(String::as_str)).ok_or_else(not_ours)?)?;
         let workload = cluster.workload_named(&guest.workload).ok_or_else(not_ours)?;
         let resource = resource_of(workload);
         let read = |host| hosts.ask(host, &tasks::volume_facts(resource.ok_or_else(not_ours)?, &None));
@@ -175,7 +175,7 @@ impl<'a> Copied<'a> {
     /// The guest, if its disks can be changed now.
     pub(crate) fn running(&self, hosts: &Hosts) -> Result<GuestFacts, Failure> {
         let name = &self.status.name;
-        if self.status.runs_on().is_none() || !is_complete(&self.status) {
+        if self.status.running_host().is_none() || !is_complete(&self.status) {
             return Err(Failure::failed(format!(
                 "the guest must run, and both hosts must be in sync. See `palisade replica list {name}`"
             )));

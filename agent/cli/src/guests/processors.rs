@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use palisade_client::all_of;
+use palisade_client::join_with_and;
 use palisade_core::config::Workload;
 use palisade_guests::processors::{self, Misfits, uri_of};
 use palisade_libvirt::SYSTEM_URI;
@@ -40,7 +40,7 @@ impl Comparison {
         let warning = |(why, guests): (&String, Vec<&String>)| {
             format!(
                 "{} cannot migrate live to {to}, because the processor there does not fit: {why}. {REMEDY}",
-                all_of(&guests)
+                join_with_and(&guests)
             )
         };
         by_reason.into_iter().map(warning).collect()

@@ -142,13 +142,16 @@ impl<'a> Refill<'a> {
         let (name, total, mut least, mut since) = (&self.host.name, bytes(layout), u64::MAX, Instant::now());
         loop {
             let status = socket::status_at(Path::new(SOCKET), &other.name)?;
-            let Some(workload) = status.workload_named(guest).filter(|workload| workload.is_wanted()) else {
+            let Some(workload) = status.workload_named(guest).filter(|workload| workload.should_run()) else {
                 print(&format!("{guest} is stopped. Its replica on {name} is filled when it starts\n"));
                 return Ok(());
             };
             let has_ended = copied::is_complete(workload);
-            let behind =
-                workload.copies.as_ref().and_then(|copies| copies.of(name)?.behind_bytes).unwrap_or(total);
+            let behind = workload
+                .replication
+                .as_ref()
+                .and_then(|copies| copies.replica_on(name)?.behind_bytes)
+                .unwrap_or(total);
             copied::show_bar(
                 format!("filling the replica of {guest}"),
                 Progress { done: total.saturating_sub(behind), total, has_ended },

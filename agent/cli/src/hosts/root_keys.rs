@@ -7,7 +7,7 @@ mod lines;
 pub(crate) mod local;
 
 pub(crate) use lines::Revocation;
-use palisade_client::all_of;
+use palisade_client::join_with_and;
 use palisade_core::config::Cluster;
 
 use super::login::Sudo;
@@ -33,7 +33,7 @@ pub(crate) fn offer(hosts: &Hosts, seen: &[HostFacts], yes: bool) -> Result<(), 
     let names: Vec<&str> = hosts.all().iter().map(|host| host.name.as_str()).collect();
     let question = format!(
         "With ssh keys for root, later commands need no passwords, and VMs can migrate live.\nType yes to let root log in between {}: ",
-        all_of(&names)
+        join_with_and(&names)
     );
     if !terminal::takes_offer(&question)? {
         return Ok(());
@@ -76,7 +76,7 @@ pub(crate) fn revoke(hosts: &Hosts, revocation: &Revocation) -> Result<(), Failu
         print(&format!(
             "warning: {machine}{} may still log in as root on {}, by a line in root's authorized_keys that is not known to be Palisade's. Delete that line by hand\n",
             revocation.host,
-            all_of(&open)
+            join_with_and(&open)
         ));
     }
     Ok(())

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use palisade_client::forecast::{Going, predict};
-use palisade_client::status::{Concern, Departure, HostStatus, Prediction, WorkloadStatus};
+use palisade_client::status::{ClusterConcern, DepartureKind, Forecast, HostStatus, WorkloadStatus};
 use palisade_client::{OrderBody, SOCKET, Status};
 use palisade_core::config::{Cluster, ConfigWithText, Host as ConfiguredHost, OrderKind, Site};
 use palisade_os::config_file::accepted;
@@ -182,12 +182,12 @@ enum State {
 
 /// Fails if the host may still run workloads unseen, or if the others would have no quorum without it.
 fn may_go(status: &Status, name: &str) -> Result<State, Failure> {
-    if status.host_named(name).is_none_or(HostStatus::is_out) {
+    if status.host_named(name).is_none_or(HostStatus::is_out_of_cluster) {
         return Ok(State::Out);
     }
-    let prediction = forecast(Going::Host(name), Departure::Leave)?;
+    let prediction = forecast(Going::Host(name), DepartureKind::Leave)?;
     let mut told: Vec<String> = prediction.quorum_objection().into_iter().collect();
-    let unseen = prediction.concerns_in_words(|concern| matches!(concern, Concern::NotMember(_)));
+    let unseen = prediction.describe_concerns(|concern| matches!(concern, ClusterConcern::NotMember(_)));
     told.extend(unseen.map(|why| {
         format!("{why}. Remove the host when its state is `member`, `left` or `dead`. If you have checked that it is off, first run `palisade confirm`")
     }));
@@ -196,7 +196,7 @@ fn may_go(status: &Status, name: &str) -> Result<State, Failure> {
 
 /// The workloads that members give away. Fails if no other host can take one of them now.
 fn moving(going: Going<'_>) -> Result<Vec<String>, Failure> {
-    let prediction = forecast(going, Departure::Drain)?;
+    let prediction = forecast(going, DepartureKind::Drain)?;
     let staying = prediction.workload_objections();
     if !staying.is_empty() {
         return Err(together(&staying));
@@ -207,7 +207,7 @@ fn moving(going: Going<'_>) -> Result<Vec<String>, Failure> {
     Ok(Some(moved).filter(|_| !there.is_empty()).into_iter().collect())
 }
 
-fn forecast(going: Going<'_>, departure: Departure) -> Result<Prediction, Failure> {
+fn forecast(going: Going<'_>, departure: DepartureKind) -> Result<Forecast, Failure> {
     Ok(predict(Path::new(SOCKET), going, departure)?)
 }
 
@@ -222,7 +222,7 @@ fn drain(leaving: &[Leaving]) -> Result<(), Failure> {
     let order_all = |verb| names.iter().try_for_each(|name| order(verb, name).map(drop));
     order_all(OrderKind::Drain)?;
     for name in &names {
-        let runs = |workload: &WorkloadStatus| workload.on.contains(name);
+        let runs = |workload: &WorkloadStatus| workload.busy_hosts.contains(name);
         if wait(MOVE_LIMIT, |status| !status.workloads.iter().any(runs)).is_err() {
             order_all(OrderKind::Undrain)?;
             return Err(Failure::failed(format!(
@@ -241,7 +241,7 @@ fn stop_agent(hosts: &Hosts, host: &Host) -> Result<(), Failure> {
     hosts.run(host, &systemctl_argv(&["disable", "--quiet", "--now", "palisade"]), b"").map_err(failed)?;
     let is_out = |status: &Status| {
         let mut hosts = status.hosts.iter().filter(|host| host.name == name);
-        hosts.any(|host| host.is_out())
+        hosts.any(|host| host.is_out_of_cluster())
     };
     wait(LEAVE_LIMIT, is_out).map_err(|states| {
         failed(format!("its agent has stopped, but the other hosts have not heard this: {states}"))
@@ -254,7 +254,7 @@ fn forget_orders(status: &Status, name: &str, state: State) -> Result<(), Failur
     if state == State::Member || host.drained {
         order(OrderKind::Undrain, name)?;
     }
-    if host.maintenance_ms.is_some() {
+    if host.maintenance_remaining_ms.is_some() {
         order(OrderKind::MaintenanceOff, name)?;
     }
     Ok(())

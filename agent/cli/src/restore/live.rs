@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use palisade_client::jobs::JobFiles;
 use palisade_client::restore::awaits_start;
-use palisade_client::status::{CheckState, HostHealth, RestoredData, WorkloadStatus};
+use palisade_client::status::{CheckState, HostHealth, RestoredDataRole, WorkloadStatus};
 use palisade_client::verdict::unmanaged;
 use palisade_client::{OrderBody, SOCKET};
 use palisade_core::config::{BackupTask, OrderKind, Workload};
@@ -74,7 +74,7 @@ impl<'a> LiveWorkload<'a> {
         let lost = lost_volumes(backups, workload, is_origin)?;
         let reason = reason.map(|reason| format!(": {}", for_journal(reason))).unwrap_or_default();
         let reason = format!("palisade restore {}{reason}", backup.settings.name);
-        Ok(Some(Self { backups, backup, workload, reason, was_running: state.is_wanted(), is_origin, lost }))
+        Ok(Some(Self { backups, backup, workload, reason, was_running: state.should_run(), is_origin, lost }))
     }
 
     fn goes_on(&self, restore: &Restore<'_>, starts: bool) -> bool {
@@ -238,9 +238,9 @@ impl<'a> LiveWorkload<'a> {
 
     fn stop(&self) -> Result<(), Failure> {
         let state = self.state()?;
-        if state.is_wanted() {
+        if state.should_run() {
             self.order(OrderKind::Stop)?;
-        } else if state.on.is_empty() && !socket::status(Path::new(SOCKET))?.quorate {
+        } else if state.busy_hosts.is_empty() && !socket::status(Path::new(SOCKET))?.quorate {
             // The data of a stopped workload can also be restored on a host that is alone.
             return Ok(());
         }
@@ -256,7 +256,7 @@ impl<'a> LiveWorkload<'a> {
     fn keep_start_here(&self) -> Result<bool, Failure> {
         let here = &self.backups.host;
         let state = self.state()?;
-        let able = state.can_run_on.unwrap_or_default();
+        let able = state.takeover_candidates.unwrap_or_default();
         let is_first = self
             .backups
             .cluster
@@ -265,7 +265,7 @@ impl<'a> LiveWorkload<'a> {
         let is_healthy = socket::status(Path::new(SOCKET))?
             .host_named(here)
             .is_some_and(|host| host.health == Some(HostHealth::Healthy));
-        let is_service = state.guest.is_none() && state.copies.is_none();
+        let is_service = state.guest.is_none() && state.replication.is_none();
         let is_preferred = is_first && is_healthy && !self.workload.prefers_free_memory;
         if is_service && !is_preferred && able.contains(here) {
             first_start::set(&self.workload.name, true)?;
@@ -296,16 +296,18 @@ impl<'a> LiveWorkload<'a> {
     fn await_only_here(&self) {
         let is_only_here = |hosts: Vec<String>| hosts.iter().all(|host| *host == self.backups.host);
         wait::within(NOTICED, POLL_INTERVAL, || {
-            self.state().is_ok_and(|state| state.can_run_on.is_none_or(is_only_here))
+            self.state().is_ok_and(|state| state.takeover_candidates.is_none_or(is_only_here))
         });
     }
 
     /// Another host starts the service if it has release 0.4.0, or if this host cannot.
     fn bring_here(&self, restore: &Restore<'_>) -> Result<(), Failure> {
         let (name, here, state) = (&self.workload.name, &self.backups.host, self.state()?);
-        let is_service = state.guest.is_none() && state.copies.is_none();
-        let Some(host) = state.runs_on().filter(|host| is_service && host != here) else { return Ok(()) };
-        if !state.can_run_on.iter().flatten().any(|able| able == here) {
+        let is_service = state.guest.is_none() && state.replication.is_none();
+        let Some(host) = state.running_host().filter(|host| is_service && host != here) else {
+            return Ok(());
+        };
+        if !state.takeover_candidates.iter().flatten().any(|able| able == here) {
             let mut targets = restore.paths.iter().map(|place| place.target.as_path());
             let own = targets.find(|target| !is_shared(target).is_ok_and(|is_shared| is_shared));
             return own.map_or(Ok(()), |own| {
@@ -331,7 +333,7 @@ impl<'a> LiveWorkload<'a> {
         loop {
             let state = self.state()?;
             let Some(host) = state
-                .on
+                .busy_hosts
                 .first()
                 .filter(|_| state.last_failure.is_none() || state.last_failure == failed_before)
             else {
@@ -354,7 +356,10 @@ impl<'a> LiveWorkload<'a> {
                     .find(|one| one.name == *name)
             };
             let check = there.and_then(|there| there.check);
-            match check.as_ref().map(|check| (&check.state, check.why.as_deref().unwrap_or("no answer"))) {
+            match check
+                .as_ref()
+                .map(|check| (&check.state, check.last_failure.as_deref().unwrap_or("no answer")))
+            {
                 Some((CheckState::Answers, _)) => break print(&format!("workload {name} answers\n")),
                 None if self.workload.checks().next().is_none() && started.elapsed() > SUCCESS_DELAY => break,
                 Some((state, why)) if *state == CheckState::Hangs || started.elapsed() > ANSWERS => {
@@ -404,8 +409,8 @@ fn lost_volumes(
 fn check_host(backups: &Backups, backup: &BackupHere, state: &WorkloadStatus) -> Result<bool, Failure> {
     let workload = backup.settings.workload.and_then(|id| backups.cluster.workload(id));
     let is_copied = workload.is_some_and(|workload| ReplicatedData::of(backups, backup, workload).is_some());
-    match unmanaged(state).map_or_else(|| state.restored_on(&backups.host, is_copied), Err) {
-        Ok(data) => Ok(data == RestoredData::Origin),
+    match unmanaged(state).map_or_else(|| state.check_restore_on(&backups.host, is_copied), Err) {
+        Ok(data) => Ok(data == RestoredDataRole::SeedsAllReplicas),
         Err(why) => Err(Failure::failed(format!(
             "{why}. To leave the present data alone, restore to another place with --as DIR"
         ))),

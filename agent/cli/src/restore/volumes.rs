@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use palisade_client::SOCKET;
-use palisade_client::status::CopyRole;
+use palisade_client::status::ReplicaRole;
 use palisade_core::config::Cluster;
 use palisade_guests::copying::{Layout, Side};
 use palisade_jobs::backup::restore::Restore;
@@ -83,8 +83,10 @@ impl LostVolumes {
             copied::until(&what, || {
                 // Other hosts cannot tell an empty copy from a missing one.
                 let status = socket::status_at(Path::new(SOCKET), host)?;
-                let copy = status.workload_named(workload).and_then(|one| one.copies.as_ref()?.of(host));
-                Ok(copy.is_some_and(|copy| copy.state == CopyRole::Partial))
+                let copy = status
+                    .workload_named(workload)
+                    .and_then(|one| one.replication.as_ref()?.replica_on(host));
+                Ok(copy.is_some_and(|copy| copy.state == ReplicaRole::Partial))
             })?;
         }
         copied::make_volumes(hosts, copied::host(hosts, here)?, layout)

@@ -3,34 +3,34 @@
 use std::path::Path;
 
 use palisade_client::copy_words;
-use palisade_client::status::{CopiesStatus, CopyRole, CopyStatus, Status, WorkloadStatus};
+use palisade_client::status::{ReplicaRole, ReplicaStatus, ReplicationStatus, Status, WorkloadStatus};
 
 use crate::command::{span, table};
 use crate::socket;
 
 /// Only its own host knows what happens to a copy, and only the primary's host how far the others are behind.
 pub(crate) fn ask_others(socket: &Path, status: &mut Status) {
-    let copies = status.workloads.iter().filter_map(|workload| workload.copies.as_ref());
-    let copies = copies.flat_map(|copies| &copies.hosts).filter(|copy| copy.state != CopyRole::Unknown);
+    let copies = status.workloads.iter().filter_map(|workload| workload.replication.as_ref());
+    let copies = copies.flat_map(|copies| &copies.replicas).filter(|copy| copy.state != ReplicaRole::Unknown);
     let mut hosts: Vec<String> = copies.map(|copy| copy.host.clone()).collect();
     hosts.sort();
     hosts.dedup();
     hosts.retain(|host| *host != status.host);
     for there in hosts.iter().filter_map(|host| socket::status_at(socket, host).ok()) {
-        status.add_copies_of(&there);
+        status.merge_replicas_from(&there);
     }
 }
 
 /// The copies of all workloads as a table, and what is to be said about them. Empty if there are none.
 pub(crate) fn lines(status: &Status) -> String {
-    let copied = || status.workloads.iter().filter_map(|one| Some((one, one.copies.as_ref()?)));
+    let copied = || status.workloads.iter().filter_map(|one| Some((one, one.replication.as_ref()?)));
     if copied().next().is_none() {
         return String::new();
     }
     let mut rows =
         vec![["REPLICA OF", "HOST", "ROLE", "IN SYNC", "BEHIND", "NOW"].map(str::to_owned).to_vec()];
-    let row = |workload: &WorkloadStatus, copy: &CopyStatus| {
-        let does = copy.does.as_deref().unwrap_or("-");
+    let row = |workload: &WorkloadStatus, copy: &ReplicaStatus| {
+        let does = copy.activity.as_deref().unwrap_or("-");
         vec![
             workload.name.clone(),
             copy.host.clone(),
@@ -45,16 +45,16 @@ pub(crate) fn lines(status: &Status) -> String {
         ]
     };
     rows.extend(
-        copied().flat_map(|(workload, copies)| copies.hosts.iter().map(move |copy| row(workload, copy))),
+        copied().flat_map(|(workload, copies)| copies.replicas.iter().map(move |copy| row(workload, copy))),
     );
     let notes: String = copied().map(|(workload, copies)| notes(&workload.name, copies)).collect();
     format!("{}{notes}\n", table(&rows))
 }
 
-fn notes(name: &str, copies: &CopiesStatus) -> String {
+fn notes(name: &str, copies: &ReplicationStatus) -> String {
     let single =
-        copies.single_for_ms.map(|ms| format!("{name} has had no standby in sync for {}\n", span(ms)));
-    let waits = copies.waits.as_ref().map(|waits| format!("{waits}\n"));
-    let remarks = copies.hosts.iter().flat_map(|copy| copy_words::remarks(name, copy));
+        copies.no_redundancy_for_ms.map(|ms| format!("{name} has had no standby in sync for {}\n", span(ms)));
+    let waits = copies.start_obstacle.as_ref().map(|waits| format!("{waits}\n"));
+    let remarks = copies.replicas.iter().flat_map(|copy| copy_words::remarks(name, copy));
     single.into_iter().chain(waits).chain(remarks.map(|remark| remark + "\n")).collect()
 }

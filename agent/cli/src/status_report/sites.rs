@@ -35,7 +35,7 @@ pub(crate) fn lines(status: &Status) -> String {
     let row = |site: &SiteStatus| {
         let Shown { hosts, members, .. } = Shown::new(status, site);
         let runs: Vec<String> =
-            status.workloads_at(&site.name).map(|one| one.with_home_unless(&site.name)).collect();
+            status.workloads_at(&site.name).map(|one| one.name_with_foreign_home(&site.name)).collect();
         vec![
             format!("{}{}", site.name, if site.preferred { " (preferred)" } else { "" }),
             site.state.name().to_owned(),

@@ -7,7 +7,7 @@ use std::time::Duration;
 use palisade_client::guests::Guest;
 use palisade_copies::setup::{self, DatabaseFacts, Findings, Needs, Route};
 use palisade_copies::upgrade::{self, Upgrade};
-use palisade_core::guest::StatePlace;
+use palisade_core::guest::GuestStateLocation;
 use palisade_guests::adoption::{self, Candidate, Fitness, Found};
 use palisade_guests::copying::{self, GuestFacts, Layout, Progress};
 use palisade_guests::deletion::{self, Deleted, Remains};
@@ -133,10 +133,10 @@ tasks! {
         candidates.iter().for_each(adoption::unmark);
         Ok(())
     }
-    fn adopt_guests(host: &str, guests: &[Guest], same_disks: &[PathBuf]) -> Vec<StatePlace> {
+    fn adopt_guests(host: &str, guests: &[Guest], same_disks: &[PathBuf]) -> Vec<GuestStateLocation> {
         each(guests, |guest| adoption::adopt(host, guest, same_disks))
     }
-    fn learn_places(places: &[StatePlace]) -> () { places.iter().try_for_each(adoption::learn) }
+    fn learn_places(places: &[GuestStateLocation]) -> () { places.iter().try_for_each(adoption::learn) }
     fn hand_guests_back(host: &str, guests: &[Guest]) -> Vec<Option<bool>> { each(guests, |guest| adoption::hand_back(host, guest)) }
     fn ignore_guest(name: &str, is_ignored: &bool) -> () { adoption::set_ignored(name, *is_ignored) }
     fn remains_of_guests(guests: &[Guest]) -> Vec<Remains> { each(guests, deletion::remains) }

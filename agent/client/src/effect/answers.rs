@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use palisade_core::record::AlarmCode;
 
 use super::{Effect, Progress};
-use crate::status::{CheckState, LocalState, PeerCheckState, Pinned, Status, WorkloadStatus};
+use crate::status::{CheckState, LocalWorkloadState, PeerCheckState, PinnedTo, Status, WorkloadStatus};
 
 /// A result names so many workloads. More are counted by their hosts.
 const NAMED_MAX: usize = 10;
@@ -29,7 +29,7 @@ impl Effect<'_> {
         let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
         for workload in status.workloads.iter().filter(|workload| self.has_started(workload, status)) {
             let name = &workload.name;
-            let Some(host) = workload.runs_on() else { return not_running(name, status) };
+            let Some(host) = workload.running_host() else { return not_running(name, status) };
             *counts.entry(host).or_default() += 1;
             let there = match host == status.host {
                 true => Some(status),
@@ -38,7 +38,7 @@ impl Effect<'_> {
             let runs = format!("workload {name} runs on {host}");
             lines.extend((!lines.contains(&runs)).then_some(runs));
             let there = there.and_then(|there| there.workload_named(name));
-            let Some(there) = there.filter(|there| there.runs_on() == Some(host)) else {
+            let Some(there) = there.filter(|there| there.running_host() == Some(host)) else {
                 return Progress::Pending(format!("{host} has not reported whether workload {name} answers"));
             };
             match answer(there, host) {
@@ -79,20 +79,20 @@ impl Effect<'_> {
             | Self::MayRunAt { .. } => None,
         };
         // A maintenance stops a workload that has no other host, and has warned of that.
-        let stays_down = matches!(self, Self::Out(_)) && workload.pinned_to == Some(Pinned::Host);
+        let stays_down = matches!(self, Self::Out(_)) && workload.pinned_to == Some(PinnedTo::Host);
         let changed_ms = workload.running_for_ms.or(workload.down_for_ms);
-        workload.is_wanted()
-            && workload.unmanaged_ms.is_none()
+        workload.should_run()
+            && workload.unmanaged_remaining_ms.is_none()
             && !stays_down
             && changed_ms.zip(since_ms).is_some_and(|(changed, since)| changed <= since)
     }
 }
 
 fn not_running(name: &str, status: &Status) -> Progress {
-    let is_nowhere = status.workload_named(name).is_some_and(|workload| workload.on.is_empty());
+    let is_nowhere = status.workload_named(name).is_some_and(|workload| workload.busy_hosts.is_empty());
     let mut alarms = status.active_alarms().filter(|_| is_nowhere);
     match alarms.find(|alarm| alarm.code == AlarmCode::RunsNowhere && alarm.is_about_workload(name)) {
-        Some(alarm) => Progress::Stuck(alarm.what.to_owned()),
+        Some(alarm) => Progress::Stuck(alarm.message.to_owned()),
         None => Progress::Pending(format!("workload {name} does not run yet")),
     }
 }
@@ -100,11 +100,11 @@ fn not_running(name: &str, status: &Status) -> Progress {
 /// Whether a workload that answers has a `check`, by the status of its host.
 fn answer(workload: &WorkloadStatus, host: &str) -> Result<bool, Progress> {
     let name = &workload.name;
-    if workload.here == LocalState::Paused {
+    if workload.local_state == LocalWorkloadState::Paused {
         return Err(Progress::Stuck(format!("workload {name} is paused on {host}. See `palisade status`")));
     }
     let Some(check) = &workload.check else { return Ok(false) };
-    let why = check.why.as_deref().unwrap_or("no answer");
+    let why = check.last_failure.as_deref().unwrap_or("no answer");
     match check.state {
         CheckState::Answers => answer_to_peers(workload, host).map(|()| true),
         CheckState::Waiting | CheckState::Failing => {
@@ -130,7 +130,7 @@ fn answer_to_peers(workload: &WorkloadStatus, host: &str) -> Result<(), Progress
         }
         PeerCheckState::Lost => Err(Progress::Stuck(format!(
             "workload {name} runs on {host}, but {}. Check the firewall and the network of {host}",
-            check.why.as_deref().unwrap_or("other hosts cannot connect to it")
+            check.failure.as_deref().unwrap_or("other hosts cannot connect to it")
         ))),
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use palisade_core::record::AlarmCode;
 
 use super::{Progress, off};
-use crate::status::{HostState, ManualFence, ManualFenceState, Status};
+use crate::status::{HostState, ManualFenceState, ManualFenceStatus, Status};
 
 /// The agent and the caller count the age of an order from different moments.
 const AGES_DIFFER: Duration = Duration::from_secs(1);
@@ -34,7 +34,7 @@ impl<'a> FenceOrder<'a> {
     /// The life of a host, unless it counts as dead already.
     #[must_use]
     pub fn life_of(status: &Status, host: &str) -> Option<String> {
-        status.host_named(host).filter(|host| !host.is_out())?.incarnation.clone()
+        status.host_named(host).filter(|host| !host.is_out_of_cluster())?.incarnation.clone()
     }
 
     /// Whether this is the status of the host that carries out the order.
@@ -45,7 +45,7 @@ impl<'a> FenceOrder<'a> {
 
     /// The hosts to which the host of this status may have passed the order on.
     pub(super) fn passed_on_to<'s>(&'s self, status: &'s Status) -> impl Iterator<Item = &'s str> {
-        let heard = status.hosts.iter().filter(|host| host.heard_ms.is_some_and(|ms| ms < HEARD_MS));
+        let heard = status.hosts.iter().filter(|host| host.heard_ago_ms.is_some_and(|ms| ms < HEARD_MS));
         heard.map(|host| host.name.as_str()).filter(|name| *name != status.host && *name != self.host)
     }
 
@@ -53,7 +53,7 @@ impl<'a> FenceOrder<'a> {
         self.reported(status).map(|fence| &fence.state)
     }
 
-    fn reported<'s>(&self, status: &'s Status) -> Option<&'s ManualFence> {
+    fn reported<'s>(&self, status: &'s Status) -> Option<&'s ManualFenceStatus> {
         let last = status.host_named(self.host)?.manual_fence.as_ref()?;
         (Duration::from_millis(last.age_ms) <= self.age + AGES_DIFFER).then_some(last)
     }
@@ -72,7 +72,7 @@ impl<'a> FenceOrder<'a> {
                 self.failed(status, &[AlarmCode::FenceFailed, AlarmCode::IsolationFailed])
             }
             Some(ManualFenceState::GivenUp) => {
-                let cause = match self.reported(status).map_or("", |fence| &fence.setbacks) {
+                let cause = match self.reported(status).map_or("", |fence| &fence.device_failures) {
                     "" => format!("To see the cause, run `palisade why {name}`"),
                     setbacks => format!("The fence devices have failed: {setbacks}"),
                 };
@@ -80,10 +80,10 @@ impl<'a> FenceOrder<'a> {
             }
             Some(
                 ManualFenceState::Fencing
-                | ManualFenceState::Allowed
+                | ManualFenceState::MayReturn
                 | ManualFenceState::PoweringOn
                 | ManualFenceState::On
-                | ManualFenceState::StaysOff
+                | ManualFenceState::PowerOnFailed
                 | ManualFenceState::Other(_),
             ) => Progress::Pending(format!("{name} is not confirmed off yet")),
             None if !self.alarms(status, &[AlarmCode::FenceFailed]).is_empty() => {
@@ -100,8 +100,8 @@ impl<'a> FenceOrder<'a> {
         match self.state(status) {
             Some(ManualFenceState::On) => Progress::Done(format!("{name} is powered on")),
             Some(_) | None if has_started => Progress::Done(format!("{name} is a member")),
-            Some(ManualFenceState::Allowed) => Progress::Done(format!("{name} joins when its agent runs")),
-            Some(ManualFenceState::StaysOff) => self.failed(status, &[AlarmCode::PowerNotRestored]),
+            Some(ManualFenceState::MayReturn) => Progress::Done(format!("{name} joins when its agent runs")),
+            Some(ManualFenceState::PowerOnFailed) => self.failed(status, &[AlarmCode::PowerNotRestored]),
             None if self.age >= UNREPORTED => Progress::Done(format!(
                 "no agent reports whether {name} is powered on. Run `palisade status`"
             )),
@@ -136,7 +136,7 @@ impl<'a> FenceOrder<'a> {
 
     fn alarms<'s>(&self, status: &'s Status, codes: &[AlarmCode]) -> Vec<&'s str> {
         let about_host =
-            status.active_alarms().filter(|alarm| alarm.about.host.as_deref() == Some(self.host));
-        about_host.filter(|alarm| codes.contains(&alarm.code)).map(|alarm| alarm.what).collect()
+            status.active_alarms().filter(|alarm| alarm.subject.host.as_deref() == Some(self.host));
+        about_host.filter(|alarm| codes.contains(&alarm.code)).map(|alarm| alarm.message).collect()
     }
 }

@@ -1,7 +1,7 @@
-use palisade_core::record::Subject;
+use palisade_core::record::AlarmSubject;
 
 use super::*;
-use crate::status::{CheckState, CheckStatus, HostStatus, ManualFence, ManualFenceState};
+use crate::status::{CheckState, CheckStatus, HostStatus, ManualFenceState, ManualFenceStatus};
 
 fn names(names: &[&str]) -> Vec<String> {
     names.iter().map(|name| (*name).to_owned()).collect()
@@ -13,8 +13,8 @@ fn status(on: &[&str], not_yet_on: &[&str]) -> Status {
     let db = WorkloadStatus {
         name: "db".to_owned(),
         desired: DesiredState::Running,
-        on: names(on),
-        not_yet_on: names(not_yet_on),
+        busy_hosts: names(on),
+        transitioning_hosts: names(not_yet_on),
         ..WorkloadStatus::default()
     };
     let hosts = names(&["a", "b", "c"]).into_iter().map(host).collect();
@@ -34,7 +34,7 @@ fn a_workload_is_stopped_only_if_no_host_can_still_run_it() {
     type Change = fn(&mut Status);
     let cases: [(Change, Progress); 7] = [
         (|_| (), done("workload db is stopped")),
-        (|status| status.workloads[0].on = names(&["a"]), pending("workload db still stops on a")),
+        (|status| status.workloads[0].busy_hosts = names(&["a"]), pending("workload db still stops on a")),
         (
             |status| status.workloads[0].desired = DesiredState::Running,
             pending("workload db is still set to run"),
@@ -44,12 +44,16 @@ fn a_workload_is_stopped_only_if_no_host_can_still_run_it() {
             pending("a has no quorum, and cannot tell what the other hosts run"),
         ),
         (
-            |status| (status.hosts[1].state, status.hosts[1].last_ran) = (HostState::Suspect, names(&["db"])),
+            |status| {
+                (status.hosts[1].state, status.hosts[1].last_workloads) = (HostState::Suspect, names(&["db"]))
+            },
             pending("workload db may still run on b, which is unreachable and not confirmed off"),
         ),
         (|status| status.hosts[1].state = HostState::Suspect, done("workload db is stopped")),
         (
-            |status| (status.hosts[1].state, status.hosts[1].last_ran) = (HostState::Dead, names(&["db"])),
+            |status| {
+                (status.hosts[1].state, status.hosts[1].last_workloads) = (HostState::Dead, names(&["db"]))
+            },
             done("workload db is stopped"),
         ),
     ];
@@ -65,12 +69,12 @@ fn a_workload_is_stopped_only_if_no_host_can_still_run_it() {
 fn a_start_is_done_when_a_host_runs_the_workload_and_not_when_it_claims_it() {
     assert_eq!(Effect::Runs("db").progress(&status(&["b"], &["b"])), pending("workload db does not run yet"));
     assert_eq!(Effect::Runs("db").progress(&status(&["b"], &[])), done("workload db runs on b"));
-    for code in [AlarmCode::RunsNowhere, AlarmCode::WorkloadOutside] {
+    for code in [AlarmCode::RunsNowhere, AlarmCode::WorkloadOutsideItsHosts] {
         let mut status = status(&[], &[]);
-        let about = Subject { workload: Some("db".to_owned()), ..Subject::default() };
+        let about = AlarmSubject { workload: Some("db".to_owned()), ..AlarmSubject::default() };
         status.add_alarm_about(code, about, "workload db runs nowhere".to_owned());
         assert_eq!(Effect::Runs("db").alarm(&status), Some("workload db runs nowhere"));
-        status.workloads[0].on.push("b".to_owned());
+        status.workloads[0].busy_hosts.push("b".to_owned());
         assert_eq!(Effect::Runs("db").alarm(&status), None, "b tries it again");
     }
 }
@@ -96,8 +100,8 @@ fn a_move_is_done_only_on_the_host_that_the_operator_has_named() {
 fn a_host_is_drained_when_it_runs_nothing_that_can_leave() {
     let drained = |able: &[&str], on: &[&str], state: HostState| {
         let mut status = status(on, &[]);
-        status.workloads[0].can_run_on = Some(names(able));
-        (status.hosts[1].drained, status.hosts[1].state, status.hosts[1].last_ran) =
+        status.workloads[0].takeover_candidates = Some(names(able));
+        (status.hosts[1].drained, status.hosts[1].state, status.hosts[1].last_workloads) =
             (true, state, names(&["db"]));
         Effect::Drained("b").progress(&status)
     };
@@ -107,7 +111,8 @@ fn a_host_is_drained_when_it_runs_nothing_that_can_leave() {
     assert!(matches!(drained(&[], &["b"], HostState::Member), Progress::Stuck(_)));
     let mut pinned = status(&["b"], &[]);
     pinned.hosts[1].drained = true;
-    (pinned.workloads[0].can_run_on, pinned.workloads[0].pinned_to) = (Some(Vec::new()), Some(Pinned::Host));
+    (pinned.workloads[0].takeover_candidates, pinned.workloads[0].pinned_to) =
+        (Some(Vec::new()), Some(PinnedTo::Host));
     assert_eq!(
         Effect::Drained("b").progress(&pinned),
         done("b runs only workloads that have no other host: db")
@@ -126,7 +131,7 @@ fn outcome_of(mut effect: Effect<'_>, state: Option<CheckState>) -> Progress {
     (here.hosts[2].drained, here.hosts[2].drained_for_ms) = (true, Some(900));
     here.workloads[0].running_for_ms = Some(300);
     let mut there = Status { host: "b".to_owned(), ..here.clone() };
-    there.workloads[0].check = state.map(|state| CheckStatus { state, why: None });
+    there.workloads[0].check = state.map(|state| CheckStatus { state, last_failure: None });
     effect.outcome(&here, |host| (host == "b").then(|| there.clone()))
 }
 
@@ -158,7 +163,8 @@ fn a_drain_waits_only_for_the_workloads_that_it_has_stopped() {
     for (down_for_ms, is_done) in [(Some(300), false), (Some(900), false), (Some(901), true), (None, true)] {
         let mut status = status(&[], &[]);
         (status.hosts[2].drained, status.hosts[2].drained_for_ms) = (true, Some(900));
-        (status.workloads[0].down_for_ms, status.workloads[0].pinned_to) = (down_for_ms, Some(Pinned::Site));
+        (status.workloads[0].down_for_ms, status.workloads[0].pinned_to) =
+            (down_for_ms, Some(PinnedTo::Site));
         assert_eq!(Effect::Drained("c").outcome(&status, |_| None).is_done(), is_done, "{down_for_ms:?}");
     }
 }
@@ -166,7 +172,7 @@ fn a_drain_waits_only_for_the_workloads_that_it_has_stopped() {
 #[test]
 fn a_failed_fence_does_not_fail_the_confirmation_that_follows_it() {
     let mut status = status(&[], &[]);
-    let about = Subject { host: Some("b".to_owned()), ..Subject::default() };
+    let about = AlarmSubject { host: Some("b".to_owned()), ..AlarmSubject::default() };
     status.add_alarm_about(AlarmCode::FenceFailed, about, "no answer".to_owned());
     assert_eq!(
         Effect::Fenced(FenceOrder::new("b", None)).progress(&status),
@@ -182,7 +188,12 @@ fn a_failed_fence_does_not_fail_the_confirmation_that_follows_it() {
 fn a_disarm_waits_for_each_host_that_can_be_reached_and_names_the_others() {
     let progress = |awaited: &[&str]| {
         let (view, disarm_awaits) = (names(&["a", "b"]), names(awaited));
-        disarmed(&Status { view, disarm_awaits, disarmed_ms: Some(1), ..Status::default() })
+        disarmed(&Status {
+            view,
+            disarm_unacknowledged_by: disarm_awaits,
+            disarmed_remaining_ms: Some(1),
+            ..Status::default()
+        })
     };
     assert_eq!(progress(&[]), done("automatic fencing is disarmed"));
     assert!(!progress(&["b", "c"]).is_done());
@@ -195,7 +206,7 @@ fn a_drain_does_not_wait_for_an_unmanaged_workload() {
     status.hosts[1].drained = true;
     assert!(!Effect::Unmanaged("db").progress(&status).is_done());
     assert!(!Effect::Drained("b").progress(&status).is_done());
-    status.workloads[0].unmanaged_ms = Some(0);
+    status.workloads[0].unmanaged_remaining_ms = Some(0);
     assert!(Effect::Unmanaged("db").progress(&status).is_done());
     assert!(Effect::Drained("b").progress(&status).is_done());
 }
@@ -204,7 +215,7 @@ fn a_drain_does_not_wait_for_an_unmanaged_workload() {
 fn result_of(mut effect: Effect<'_>, state: ManualFenceState, age_ms: u64) -> Option<bool> {
     let mut status = Status { quorate: false, ..status(&[], &[]) };
     status.hosts[1].state = HostState::Dead;
-    status.hosts[1].manual_fence = Some(ManualFence { state, age_ms, ..ManualFence::default() });
+    status.hosts[1].manual_fence = Some(ManualFenceStatus { state, age_ms, ..ManualFenceStatus::default() });
     effect.set_age(Duration::from_secs(3));
     match effect.progress(&status) {
         Progress::Done(_) => Some(true),
@@ -235,9 +246,9 @@ fn a_host_that_was_dead_before_its_fence_is_not_confirmed_off_by_that() {
 
 #[test]
 fn an_unfence_fails_if_the_host_cannot_be_powered_on() {
-    use ManualFenceState::{Allowed, On, PoweringOn, StaysOff};
+    use ManualFenceState::{MayReturn, On, PowerOnFailed, PoweringOn};
     let results = |effect: fn(FenceOrder<'static>) -> Effect<'static>| {
-        [PoweringOn, On, Allowed, StaysOff]
+        [PoweringOn, On, MayReturn, PowerOnFailed]
             .map(|state| result_of(effect(FenceOrder::new("b", None)), state, 0))
     };
     assert_eq!(results(Effect::PoweredOn), [None, Some(true), Some(true), Some(false)]);
@@ -250,7 +261,7 @@ fn an_order_reports_only_the_kills_that_it_has_caused() {
     // b has killed db a minute ago, and c does not answer.
     let status_at = |host: &str| {
         let mut there = Status { host: host.to_owned(), ..here.clone() };
-        there.workloads[0].killed_ms = Some(60_000);
+        there.workloads[0].killed_ago_ms = Some(60_000);
         (host == "b").then_some(there)
     };
     for (effect, age_s, is_told) in [

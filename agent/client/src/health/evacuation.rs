@@ -8,7 +8,7 @@ use palisade_core::config::{Cluster, Workload};
 
 use super::{Group, Row, State};
 use crate::status::{HostState, Status};
-use crate::{all_of, routes};
+use crate::{join_with_and, routes};
 
 /// The parts of each member that has told them.
 pub type Parts = BTreeMap<String, Vec<Row>>;
@@ -65,7 +65,7 @@ pub fn plan(cluster: &Cluster, status: &Status, parts: &Parts) -> Vec<Move> {
 fn runs_on(status: &Status, workload: &Workload, host: &str) -> bool {
     status
         .workload_named(&workload.name)
-        .is_some_and(|state| state.is_wanted() && state.runs_on() == Some(host))
+        .is_some_and(|state| state.should_run() && state.running_host() == Some(host))
 }
 
 /// Why nothing moves now.
@@ -76,14 +76,16 @@ fn obstacle(status: &Status, parts: &Parts, signs: &[Group]) -> Option<String> {
     let is_busy = status
         .notes
         .iter()
-        .any(|head| head.runs_on.is_some() && (head.plan().is_some() || head.drill().is_some()));
+        .any(|head| head.runs_on.is_some() && (head.plan_name().is_some() || head.drill_number().is_some()));
     // SAFE-8, as for probes: a cause that half of the hosts share, such as a hot room, is not this host's own.
     let is_shared = signs.iter().map(has_it).all(|hosts| hosts >= 2 && 2 * hosts >= status.view.len());
     let why = match () {
         () if !status.quorate => "the host has no quorum",
         () if is_shared => "half of the hosts or more have the same fault",
-        () if status.disarmed_ms.is_some() => "fencing is disarmed",
-        () if status.hosts.iter().any(|host| host.spared_ms.is_some()) => "another host is unreachable",
+        () if status.disarmed_remaining_ms.is_some() => "fencing is disarmed",
+        () if status.hosts.iter().any(|host| host.fence_delay_remaining_ms.is_some()) => {
+            "another host is unreachable"
+        }
         () if is_busy => "a drill or a plan is under way",
         () => return None,
     };
@@ -102,7 +104,7 @@ fn destinations(
     if let Some(guest) = group.iter().find(|workload| workload.has_guest() && !workload.can_migrate()) {
         return Err(format!("{} cannot migrate live, and is not restarted for this", guest.name));
     }
-    if let Some(state) = states().find(|state| state.unmanaged_ms.is_some()) {
+    if let Some(state) = states().find(|state| state.unmanaged_remaining_ms.is_some()) {
         return Err(format!("{} is unmanaged", state.name));
     }
     let hosts =
@@ -139,7 +141,9 @@ fn destinations(
             }
             () if rows.is_empty() => "does not report its health",
             () if rows.iter().any(|row| row.repels() || is_warm(row)) => "is not healthier",
-            () if !states().all(|state| state.can_run_on.iter().flatten().any(|able| able == name)) => {
+            () if !states()
+                .all(|state| state.takeover_candidates.iter().flatten().any(|able| able == name)) =>
+            {
                 "cannot run it now"
             }
             () if host.workload_memory_bytes.is_some_and(|memory| needed > memory) => "has too little memory",
@@ -158,7 +162,7 @@ fn destinations(
     match () {
         () if !able.is_empty() => Ok(able.into_iter().map(|(.., name)| name).collect()),
         () if reasons.is_empty() => Err("it may run on no other host".to_owned()),
-        () => Err(all_of(&reasons)),
+        () => Err(join_with_and(&reasons)),
     }
 }
 
@@ -188,8 +192,8 @@ mod tests {
         let state = |workload: &Workload| WorkloadStatus {
             name: workload.name.clone(),
             desired: "running".into(),
-            on: vec!["a".to_owned()],
-            can_run_on: Some(names.clone().skip(1).collect()),
+            busy_hosts: vec!["a".to_owned()],
+            takeover_candidates: Some(names.clone().skip(1).collect()),
             ..WorkloadStatus::default()
         };
         let mut status = Status {
@@ -279,10 +283,10 @@ mod tests {
         type Change = fn(&mut Status);
         let cases: [(Change, &str); 5] = [
             (|status| status.quorate = false, "the host has no quorum"),
-            (|status| status.disarmed_ms = Some(1), "fencing is disarmed"),
-            (|status| status.hosts[1].spared_ms = Some(1), "another host is unreachable"),
-            (|status| status.workloads[0].unmanaged_ms = Some(1), "w1 is unmanaged"),
-            (|status| status.workloads[0].can_run_on = None, "b cannot run it now"),
+            (|status| status.disarmed_remaining_ms = Some(1), "fencing is disarmed"),
+            (|status| status.hosts[1].fence_delay_remaining_ms = Some(1), "another host is unreachable"),
+            (|status| status.workloads[0].unmanaged_remaining_ms = Some(1), "w1 is unmanaged"),
+            (|status| status.workloads[0].takeover_candidates = None, "b cannot run it now"),
         ];
         for (change, expected) in cases {
             assert_eq!(moves("mo", UNIT, change), expected);

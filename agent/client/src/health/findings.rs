@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use palisade_core::config::{FailurePolicy, HostCheckSettings, ProbeLevel};
-use palisade_core::health::{Hysteresis, MemoryErrors, ProbeFinding, ProbeReport, ProbeVerdict, Trend};
+use palisade_core::health::{
+    CorrectedMemoryErrors, Hysteresis, ProbeFinding, ProbeReport, ProbeVerdict, Trend,
+};
 use palisade_core::record::AlarmCode;
 use palisade_proto::{Duration, Time};
 use serde::{Deserialize, Serialize};
@@ -76,7 +78,7 @@ struct Part {
     #[serde(skip)]
     trends: BTreeMap<String, Trend>,
     #[serde(skip)]
-    errors: MemoryErrors,
+    errors: CorrectedMemoryErrors,
 }
 
 impl Findings {
@@ -273,9 +275,9 @@ impl Findings {
                 name: name.clone(),
                 kind: name.clone(),
                 verdict: found.verdict,
-                why: found.reason,
+                reason: found.reason,
                 policy: FailurePolicy::Report,
-                sampled_ms: Some(now.since(check.read).0),
+                sample_age_ms: Some(now.since(check.read).0),
             };
             (check.level, report)
         };
@@ -333,10 +335,10 @@ fn alarm(row: &Row, host: &str, drains: bool) -> Alarm {
             (AlarmCode::HostFailing, format!("To move its workloads away, run `palisade host drain {host}`"))
         }
         State::Warning | State::Fault if row.has_recovered => {
-            (AlarmCode::PartFaulty, format!("After the repair, run {accept}"))
+            (AlarmCode::HostPartFaulty, format!("After the repair, run {accept}"))
         }
         State::Ok | State::NotChecked | State::Warning | State::Fault => {
-            (AlarmCode::PartFaulty, format!("If this is intended, run {accept}"))
+            (AlarmCode::HostPartFaulty, format!("If this is intended, run {accept}"))
         }
     };
     Alarm {
@@ -362,7 +364,7 @@ impl Part {
     fn new(last: Item) -> Self {
         let mut course = Hysteresis::default();
         // So the first finding needs its row of readings too.
-        course.see(ProbeVerdict::Healthy, 1, 1);
+        course.observe(ProbeVerdict::Healthy, 1, 1);
         Self {
             last,
             course,
@@ -371,7 +373,7 @@ impl Part {
             members: 0,
             differing: 0,
             trends: BTreeMap::new(),
-            errors: MemoryErrors::default(),
+            errors: CorrectedMemoryErrors::default(),
         }
     }
 
@@ -404,7 +406,7 @@ impl Part {
                 self.differing = 0;
             }
         }
-        self.course.see(grade, settings.failure_threshold, settings.recovery_threshold);
+        self.course.observe(grade, settings.failure_threshold, settings.recovery_threshold);
         match self.course.verdict() {
             ProbeVerdict::Healthy | ProbeVerdict::Unknown => self.confirmed = None,
             verdict if verdict == grade => self.confirmed = Some(self.last.clone()),
@@ -445,7 +447,8 @@ impl Part {
             let (condition, what) = match measure.kind {
                 MeasureKind::Plain | MeasureKind::Below(_) => continue,
                 MeasureKind::Fills => {
-                    let left = self.trends.entry(measure.metric).or_default().see(now, measure.value, 100.0);
+                    let left =
+                        self.trends.entry(measure.metric).or_default().observe(now, measure.value, 100.0);
                     let Some(left) = left.filter(|_| measure.value >= FILLING_FROM) else { continue };
                     (
                         "filling",
@@ -458,7 +461,7 @@ impl Part {
                 }
                 MeasureKind::Errors => {
                     // The cast saturates.
-                    let Some(errors) = self.errors.see(now, measure.value as u64) else { continue };
+                    let Some(errors) = self.errors.observe(now, measure.value as u64) else { continue };
                     (
                         "wearing",
                         format!(

@@ -11,7 +11,7 @@ use crate::status::{
     ActiveAlarm, CheckState, DesiredState, HostHealth, HostState, HostStatus, NoteState, Status,
     UnhealthyProbeStatus,
 };
-use crate::words::all_of;
+use crate::words::join_with_and;
 
 /// The name of the problem that a workload has not answered since its start begins with this.
 pub const STARTS: &str = "starts ";
@@ -22,27 +22,27 @@ pub(super) fn all(status: &Status, whole: &Status, outages: &[Outage<'_>]) -> Ve
     let is_told = |alarm: &ActiveAlarm<'_>| outages.iter().any(|outage| outage.alarms.contains(alarm));
     let mut problems = Vec::new();
     for alarm in status.active_alarms().filter(|alarm| !is_told(alarm) && !is_early(alarm, whole)) {
-        let probe = alarm.about.probe.as_ref();
+        let probe = alarm.subject.probe.as_ref();
         if alarm.code == AlarmCode::ProbeFailed
             && status.unhealthy_probes.iter().any(|unhealthy| Some(&unhealthy.probe) == probe)
         {
             continue;
         }
         // Alarms without a known code and without a subject differ only in their words.
-        let is_known = alarm.code != AlarmCode::Other || !alarm.about.is_cluster();
-        let topic = if is_known { Topic::Alarm(alarm.code, alarm.about.clone()) } else { Topic::Other };
-        let mut problem = Problem::about(topic, alarm.what);
-        problem.for_ms = alarm.for_ms;
+        let is_known = alarm.code != AlarmCode::Other || !alarm.subject.is_whole_cluster();
+        let topic = if is_known { Topic::Alarm(alarm.code, alarm.subject.clone()) } else { Topic::Other };
+        let mut problem = Problem::about(topic, alarm.message);
+        problem.for_ms = alarm.active_for_ms;
         if alarm.code == AlarmCode::SplitBrain {
             problem.condition = Condition::Down;
         }
         if alarm.code == AlarmCode::FencingDisarmed {
-            problem.now = status.disarmed_ms.map(|left| format!("This ends in {}", span(left)));
+            problem.now = status.disarmed_remaining_ms.map(|left| format!("This ends in {}", span(left)));
         }
-        let host = alarm.about.host.as_ref().and_then(|host| whole.host_named(host));
+        let host = alarm.subject.host.as_ref().and_then(|host| whole.host_named(host));
         problem.planned = [AlarmCode::HostDrained, AlarmCode::WorkloadUnmanaged].contains(&alarm.code)
             || (alarm.code == AlarmCode::HostInMaintenance
-                && host.is_none_or(|host| host.maintenance_ms != Some(0)));
+                && host.is_none_or(|host| host.maintenance_remaining_ms != Some(0)));
         if let Some(host) = host.filter(|_| alarm.code == AlarmCode::HostDrained) {
             name_plan(&mut problem, &host.name, whole);
         }
@@ -72,7 +72,7 @@ pub(super) fn all(status: &Status, whole: &Status, outages: &[Outage<'_>]) -> Ve
 
 /// Whether the alarm is about the loss of hosts that still have time to return.
 fn is_early(alarm: &ActiveAlarm<'_>, status: &Status) -> bool {
-    let workload = alarm.about.workload.as_ref().and_then(|name| status.workload_named(name));
+    let workload = alarm.subject.workload.as_ref().and_then(|name| status.workload_named(name));
     (alarm.code == AlarmCode::RunsNowhere && workload.is_some_and(|one| spared_host(status, one).is_some()))
         || (alarm.code == AlarmCode::SiteLost
             && status.quorate
@@ -82,9 +82,9 @@ fn is_early(alarm: &ActiveAlarm<'_>, status: &Status) -> bool {
 
 /// A drain of a plan ends with a later step. If the plan was ended before that, no operator has wanted the drain to last.
 fn name_plan(drain: &mut Problem, host: &str, status: &Status) {
-    let heads = status.notes.iter().filter(|head| head.drains.iter().any(|drained| drained == host));
+    let heads = status.notes.iter().filter(|head| head.drained_hosts.iter().any(|drained| drained == host));
     let Some((head, plan)) =
-        heads.max_by_key(|head| head.time_ms).and_then(|head| Some((head, head.plan()?)))
+        heads.max_by_key(|head| head.time_ms).and_then(|head| Some((head, head.plan_name()?)))
     else {
         return;
     };
@@ -102,18 +102,18 @@ fn name_plan(drain: &mut Problem, host: &str, status: &Status) {
 /// A probe about the cluster looks seldom, and the status has its present answer. `None`: it has nothing to add.
 fn up_to_date(unhealthy: &UnhealthyProbeStatus, status: &Status) -> Option<UnhealthyProbeStatus> {
     let Some(asked) = ClusterProbe::ALL.into_iter().find(|asked| asked.label() == unhealthy.probe) else {
-        return (unhealthy.why != NOT_A_MEMBER).then(|| unhealthy.clone());
+        return (unhealthy.reason != NOT_A_MEMBER).then(|| unhealthy.clone());
     };
-    let now = status.answer(asked);
+    let now = status.answer_probe(asked);
     // The outage tells of a missing quorum.
     let is_told = !status.admitted
         || (asked == ClusterProbe::QuorumMargin && !status.quorate)
         || coverage::replaces(status, asked);
-    let is_over = now.verdict == Grade::Healthy || unhealthy.why == NOT_A_MEMBER;
+    let is_over = now.verdict == Grade::Healthy || unhealthy.reason == NOT_A_MEMBER;
     (!is_told && !is_over).then(|| UnhealthyProbeStatus {
         verdict: now.verdict,
-        last: Some(now.verdict),
-        why: now.reason,
+        last_sample_verdict: Some(now.verdict),
+        reason: now.reason,
         ..unhealthy.clone()
     })
 }
@@ -123,17 +123,19 @@ fn wanted(status: &Status) -> impl Iterator<Item = Problem> {
     let planned =
         |name, what| Problem { condition: Condition::Well, planned: true, ..Problem::named(name, what) };
     let stopped = status.workloads.iter().filter(|workload| workload.desired == DesiredState::Stopped);
-    let (stopped, unsure): (Vec<_>, Vec<_>) = stopped.partition(|workload| workload.waits_for.is_empty());
-    let unsure = unsure
-        .iter()
-        .map(|one| format!("{} is to stop, but may still run on {}", one.name, all_of(&one.waits_for)));
+    let (stopped, unsure): (Vec<_>, Vec<_>) =
+        stopped.partition(|workload| workload.awaits_fencing_of.is_empty());
+    let unsure = unsure.iter().map(|one| {
+        format!("{} is to stop, but may still run on {}", one.name, join_with_and(&one.awaits_fencing_of))
+    });
     let unsure = Some(unsure.collect::<Vec<_>>().join(". ")).filter(|words| !words.is_empty());
     let stopped = match stopped.iter().map(|workload| workload.name.as_str()).collect::<Vec<_>>().as_slice() {
         [] => None,
         [one] => Some(format!("{one} is stopped. To start it, run `palisade workload start {one}`")),
-        several => {
-            Some(format!("{} are stopped. To start one, run `palisade workload start NAME`", all_of(several)))
-        }
+        several => Some(format!(
+            "{} are stopped. To start one, run `palisade workload start NAME`",
+            join_with_and(several)
+        )),
     };
     let stopped = stopped.into_iter().chain(unsure).reduce(|sure, unsure| format!("{unsure}. {sure}"));
     let muted = status.notes.iter().find(|head| head.state == NoteState::Muted);
@@ -144,14 +146,14 @@ fn wanted(status: &Status) -> impl Iterator<Item = Problem> {
 /// States for which an agent has an alarm too, but not each release and not at once. Each has a name and a sentence.
 fn without_alarm(status: &Status, has: &dyn Fn(AlarmCode) -> bool) -> Vec<(&'static str, String)> {
     let mut wrong = Vec::new();
-    if !status.journal.ok && !has(AlarmCode::JournalFailed) {
+    if !status.journal.is_writable && !has(AlarmCode::JournalFailed) {
         let error = status.journal.error.as_deref().unwrap_or("no reason given");
         wrong.push((
             "journal",
             format!("the audit log cannot be written, so this host cannot fence others: {error}"),
         ));
     }
-    if let Some(left) = status.disarmed_ms.filter(|_| !has(AlarmCode::FencingDisarmed)) {
+    if let Some(left) = status.disarmed_remaining_ms.filter(|_| !has(AlarmCode::FencingDisarmed)) {
         let left = span(left);
         wrong.push(("disarmed", format!(
             "fencing is disarmed for another {left}: no host is fenced automatically. To end this, run `palisade arm`"
@@ -160,7 +162,7 @@ fn without_alarm(status: &Status, has: &dyn Fn(AlarmCode) -> bool) -> Vec<(&'sta
     if !has(AlarmCode::HostNotArmed) {
         wrong.extend(
             status
-                .not_armed
+                .not_armed_reasons
                 .iter()
                 .map(|reason| ("unfit", format!("this host takes over no workloads: {reason}"))),
         );
@@ -184,15 +186,23 @@ fn without_alarm(status: &Status, has: &dyn Fn(AlarmCode) -> bool) -> Vec<(&'sta
 /// Workloads on this host that did not answer their last check, or have not answered since their start.
 fn silent<'a>(status: &'a Status, has: &dyn Fn(AlarmCode) -> bool) -> impl Iterator<Item = Problem> + 'a {
     let is_told = has(AlarmCode::CheckFailed);
-    status.workloads.iter().filter(|workload| workload.unmanaged_ms.is_none()).filter_map(move |workload| {
-        let check = workload.check.as_ref().filter(|check| check.state != CheckState::Hangs)?;
-        let name = &workload.name;
-        if check.state == CheckState::Waiting {
-            return Some(Problem::named(format!("{STARTS}{name}"), format!("{name} has not answered yet")));
-        }
-        let why = check.why.as_ref().filter(|_| !is_told)?;
-        Some(Problem::named(format!("check {name}"), format!("{name} did not answer its last check: {why}")))
-    })
+    status.workloads.iter().filter(|workload| workload.unmanaged_remaining_ms.is_none()).filter_map(
+        move |workload| {
+            let check = workload.check.as_ref().filter(|check| check.state != CheckState::Hangs)?;
+            let name = &workload.name;
+            if check.state == CheckState::Waiting {
+                return Some(Problem::named(
+                    format!("{STARTS}{name}"),
+                    format!("{name} has not answered yet"),
+                ));
+            }
+            let why = check.last_failure.as_ref().filter(|_| !is_told)?;
+            Some(Problem::named(
+                format!("check {name}"),
+                format!("{name} did not answer its last check: {why}"),
+            ))
+        },
+    )
 }
 
 pub(super) fn is_ill(host: &HostStatus) -> bool {
@@ -204,7 +214,7 @@ fn hosts(status: &Status, outages: &[Outage<'_>]) -> Vec<Problem> {
     let others = || {
         let others = status.hosts.iter().filter(|host| host.name != status.host && status.admitted);
         // An alarm tells of hosts in maintenance.
-        others.filter(|host| host.maintenance_ms.is_none())
+        others.filter(|host| host.maintenance_remaining_ms.is_none())
     };
     let is_told = |host: &&HostStatus| {
         outages.iter().any(|outage| outage.hosts.contains(&host.name))
@@ -213,9 +223,9 @@ fn hosts(status: &Status, outages: &[Outage<'_>]) -> Vec<Problem> {
     let missing = others().filter(|host| host.state != HostState::Member && !is_told(host)).map(|host| {
         let mut problem = match causes::plan_of(host, status) {
             Some(plan) => Problem { planned: true, ..Problem::alarm(format!("{} {plan}", host.name)) },
-            None if host.spared_ms.is_some() => Problem {
-                why: (!host.last_ran.is_empty())
-                    .then(|| format!("{} may still be running there", all_of(&host.last_ran))),
+            None if host.fence_delay_remaining_ms.is_some() => Problem {
+                why: (!host.last_workloads.is_empty())
+                    .then(|| format!("{} may still be running there", join_with_and(&host.last_workloads))),
                 now: time_to_return(status, host),
                 ..Problem::alarm(format!("{} is unreachable, and has time to return", host.name))
             },
@@ -237,7 +247,7 @@ fn hosts(status: &Status, outages: &[Outage<'_>]) -> Vec<Problem> {
             None => Problem::alarm(format!("{} is not connected: its state is `{}`", host.name, host.state)),
         };
         // A joining host is heard all the time, so its last heartbeat does not tell how long it has waited.
-        problem.for_ms = if host.state == HostState::Joining { host.state_for_ms } else { host.heard_ms };
+        problem.for_ms = if host.state == HostState::Joining { host.state_for_ms } else { host.heard_ago_ms };
         problem.topic = Topic::Missing(host.name.clone());
         problem
     });
@@ -245,7 +255,9 @@ fn hosts(status: &Status, outages: &[Outage<'_>]) -> Vec<Problem> {
     let ailing = match ailing.as_slice() {
         [] => None,
         [one] => Some(format!("{one} reports a problem: run `palisade status` on {one}")),
-        several => Some(format!("{} report problems: run `palisade status` on these hosts", all_of(several))),
+        several => {
+            Some(format!("{} report problems: run `palisade status` on these hosts", join_with_and(several)))
+        }
     };
     missing.chain(ailing.map(|what| Problem::named("hosts", what))).collect()
 }
@@ -260,9 +272,9 @@ fn consequence(policy: FailurePolicy) -> &'static str {
 
 /// The sentence about a failing probe of this host. A verdict changes only after several looks, so the last look may already be better.
 pub fn unhealthy_probe_in_words(unhealthy: &UnhealthyProbeStatus) -> String {
-    let why = &unhealthy.why;
+    let why = &unhealthy.reason;
     // An agent of an earlier version does not tell the last look.
-    let found = match (unhealthy.verdict, unhealthy.last.unwrap_or(unhealthy.verdict)) {
+    let found = match (unhealthy.verdict, unhealthy.last_sample_verdict.unwrap_or(unhealthy.verdict)) {
         (verdict, Grade::Healthy) if why.is_empty() => {
             format!("was {verdict}, and has passed its last check. It is healthy when it has passed more")
         }

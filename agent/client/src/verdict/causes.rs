@@ -5,17 +5,19 @@ use palisade_core::record::AlarmCode;
 
 use super::outages::Outage;
 use super::{Problem, Topic};
-use crate::status::{GapCause, HostState, HostStatus, Status};
+use crate::status::{CoverageGapCause, HostState, HostStatus, Status};
 
 /// For so long, a host that has left the cluster counts as rebooting. A large server tests its memory for minutes.
 const REBOOT_MS: u64 = 600_000;
 
 /// Why the host is away, if an operator has wanted that, and it has not lasted too long.
 pub(super) fn plan_of(host: &HostStatus, status: &Status) -> Option<&'static str> {
-    let is_recent = host.heard_ms.is_some_and(|ms| ms < REBOOT_MS);
+    let is_recent = host.heard_ago_ms.is_some_and(|ms| ms < REBOOT_MS);
     match () {
-        () if host.maintenance_ms.is_some() => (host.maintenance_ms > Some(0)).then_some("is in maintenance"),
-        () if status.exempt.as_ref().is_some_and(|exempt| exempt.host == host.name) => {
+        () if host.maintenance_remaining_ms.is_some() => {
+            (host.maintenance_remaining_ms > Some(0)).then_some("is in maintenance")
+        }
+        () if status.budget_exemption.as_ref().is_some_and(|exempt| exempt.host == host.name) => {
             Some("is away for a drill")
         }
         () if (host.has_left || host.state == HostState::Left) && is_recent => {
@@ -66,11 +68,11 @@ pub(super) fn absent_host<'a>(problem: &Problem, status: &'a Status) -> Option<&
     let mut absent = status.hosts.iter().filter(is_absent);
     match &problem.topic {
         _ if !status.quorate => None,
-        Topic::Alarm(AlarmCode::CopyMissing, about) => {
-            let copies = status.workload_named(about.workload.as_ref()?)?.copies.as_ref()?;
-            let mut incomplete = copies.hosts.iter().filter(|copy| !copy.complete && !copy.is_primary());
+        Topic::Alarm(AlarmCode::ReplicaMissing, about) => {
+            let copies = status.workload_named(about.workload.as_ref()?)?.replication.as_ref()?;
+            let mut incomplete = copies.replicas.iter().filter(|copy| !copy.is_in_sync && !copy.is_primary());
             let has_other_cause = incomplete.any(|copy| status.view.contains(&copy.host));
-            absent.find(|host| copies.of(&host.name).is_some()).filter(|_| !has_other_cause)
+            absent.find(|host| copies.replica_on(&host.name).is_some()).filter(|_| !has_other_cause)
         }
         Topic::Alarm(AlarmCode::LinkSilent, about) => {
             absent.find(|host| about.host.as_ref() == Some(&host.name))
@@ -78,14 +80,16 @@ pub(super) fn absent_host<'a>(problem: &Problem, status: &'a Status) -> Option<&
         // The fence device of a lost host is needed now. That of a host on the workbench may have no power.
         Topic::Alarm(AlarmCode::FencePathFailed, about) => {
             let path = status.fence_paths.iter().find(|path| about.device.as_ref() == Some(&path.device))?;
-            absent.find(|host| host.name == path.fences && plan_of(host, status).is_some())
+            absent.find(|host| host.name == path.fenced_host && plan_of(host, status).is_some())
         }
         Topic::Probe(name) if name == ClusterProbe::QuorumMargin.label() => absent.next(),
         // A member that cannot start a workload needs a person, whichever other host is away.
-        Topic::Uncovered(GapCause::Workload | GapCause::Unreported, _) => None,
+        Topic::Uncovered(CoverageGapCause::WorkloadPrerequisite | CoverageGapCause::MemberUnreported, _) => {
+            None
+        }
         // A member is unsettled for a moment on its way into maintenance.
         Topic::Uncovered(..) => {
-            absent.next().or_else(|| status.hosts.iter().find(|host| host.maintenance_ms.is_some()))
+            absent.next().or_else(|| status.hosts.iter().find(|host| host.maintenance_remaining_ms.is_some()))
         }
         Topic::Probe(name) if name == ClusterProbe::FailoverCapacity.label() => {
             absent.next().or_else(|| status.hosts.iter().find(|host| host.drained))

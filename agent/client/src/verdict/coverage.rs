@@ -4,8 +4,8 @@ use palisade_core::config::ClusterProbe;
 use palisade_core::record::AlarmCode;
 
 use super::{Problem, Topic};
-use crate::status::{GapCause, Status};
-use crate::words::all_of;
+use crate::status::{CoverageGapCause, Status};
+use crate::words::join_with_and;
 
 /// A host without a quorum has no forecast, and neither has an agent before 0.5.0.
 pub(super) fn problems(status: &Status) -> Vec<Problem> {
@@ -13,7 +13,7 @@ pub(super) fn problems(status: &Status) -> Vec<Problem> {
     let problem = |cause, workloads, what: String| Problem::about(Topic::Uncovered(cause, workloads), what);
     if coverage.age_ms.is_none() {
         let what = "it is not known yet whether the loss of a host is covered".to_owned();
-        return vec![problem(GapCause::Cluster, Vec::new(), what)];
+        return vec![problem(CoverageGapCause::Other, Vec::new(), what)];
     }
     coverage.gaps.iter().map(|gap| problem(gap.cause, gap.workloads.clone(), gap.to_string())).collect()
 }
@@ -21,8 +21,8 @@ pub(super) fn problems(status: &Status) -> Vec<Problem> {
 /// Whether the forecast says what this probe says, and more.
 pub(super) fn replaces(status: &Status, probe: ClusterProbe) -> bool {
     let cause = match probe {
-        ClusterProbe::FailoverCapacity => GapCause::Room,
-        ClusterProbe::QuorumMargin => GapCause::Quorum,
+        ClusterProbe::FailoverCapacity => CoverageGapCause::NoCapacity,
+        ClusterProbe::QuorumMargin => CoverageGapCause::NoQuorum,
         ClusterProbe::FencePaths | ClusterProbe::Witness | ClusterProbe::ConfigurationMatch => return false,
     };
     status.coverage.iter().flat_map(|coverage| &coverage.gaps).any(|gap| gap.cause == cause)
@@ -45,19 +45,19 @@ fn explains(cause: &Topic, gap: &Topic) -> bool {
     use AlarmCode as Code;
     let Topic::Uncovered(missing, workloads) = gap else { return false };
     let codes: &[Code] = match missing {
-        GapCause::Quorum => &[Code::WitnessSilent, Code::WitnessSlow, Code::WitnessBrokerFailed],
-        GapCause::Proof => &[
+        CoverageGapCause::NoQuorum => &[Code::WitnessSilent, Code::WitnessSlow, Code::WitnessBrokerFailed],
+        CoverageGapCause::NoFenceProof => &[
             Code::FencingDisarmed,
             Code::FencingShadowed,
             Code::FencePathFailed,
-            Code::DeviceIdentity,
+            Code::DeviceIdentityMismatch,
             Code::DeviceContradicts,
             Code::JournalFailed,
         ],
-        GapCause::Budget => &[Code::FenceBudgetSpent],
-        GapCause::Workload => &[Code::JournalFailed, Code::HostNotArmed],
-        GapCause::Cluster => &[Code::OtherConfiguration],
-        GapCause::Unreported | GapCause::Room => &[],
+        CoverageGapCause::FenceBudgetSpent => &[Code::FenceBudgetSpent],
+        CoverageGapCause::WorkloadPrerequisite => &[Code::JournalFailed, Code::HostNotArmed],
+        CoverageGapCause::Other => &[Code::ConfigurationMismatch],
+        CoverageGapCause::MemberUnreported | CoverageGapCause::NoCapacity => &[],
     };
     let is_about = |name: &String| matches!(workloads.as_slice(), [only] if only == name);
     match cause {
@@ -67,7 +67,9 @@ fn explains(cause: &Topic, gap: &Topic) -> bool {
         }
         Topic::Alarm(code, about) => codes.contains(code) || about.workload.as_ref().is_some_and(is_about),
         Topic::Down(names) => names.iter().any(is_about),
-        Topic::Uncovered(GapCause::Unreported, _) => matches!(missing, GapCause::Quorum | GapCause::Proof),
+        Topic::Uncovered(CoverageGapCause::MemberUnreported, _) => {
+            matches!(missing, CoverageGapCause::NoQuorum | CoverageGapCause::NoFenceProof)
+        }
         Topic::Uncovered(..) | Topic::Missing(_) | Topic::Probe(_) | Topic::Named(_) | Topic::Other => false,
     }
 }
@@ -75,16 +77,23 @@ fn explains(cause: &Topic, gap: &Topic) -> bool {
 /// What runs in a cluster that is well, and what the loss of a host leads to.
 #[must_use]
 pub fn outlook(status: &Status) -> String {
-    let running = match status.workloads.iter().filter(|workload| workload.is_wanted()).count() {
+    let running = match status.workloads.iter().filter(|workload| workload.should_run()).count() {
         1 => "1 workload runs".to_owned(),
         count => format!("{count} workloads run"),
     };
     let members = status.view.len();
     let first = format!("{running} on {members} {}.", if members == 1 { "host" } else { "hosts" });
     let promise = format!("{first} If a host is lost now, its workloads start elsewhere");
-    match status.coverage.as_ref().filter(|_| members > 1).map(|coverage| coverage.limits.as_slice()) {
+    match status
+        .coverage
+        .as_ref()
+        .filter(|_| members > 1)
+        .map(|coverage| coverage.manual_failover_workloads.as_slice())
+    {
         None => first,
         Some([]) => format!("{promise}."),
-        Some(limits) => format!("{promise}. The configuration does not allow that for {}.", all_of(limits)),
+        Some(limits) => {
+            format!("{promise}. The configuration does not allow that for {}.", join_with_and(limits))
+        }
     }
 }

@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 
 use super::Problem;
 use crate::duration::span;
-use crate::status::{ActiveAlarm, CheckState, HostState, HostStatus, LocalState, Status, WorkloadStatus};
-use crate::words::{all_of, one_of};
+use crate::status::{
+    ActiveAlarm, CheckState, HostState, HostStatus, LocalWorkloadState, Status, WorkloadStatus,
+};
+use crate::words::{join_with_and, join_with_or};
 use palisade_core::record::AlarmCode;
 
 /// A problem, and what it makes superfluous.
@@ -24,17 +26,19 @@ pub(super) fn all(status: &Status) -> Vec<Outage<'_>> {
         // Such a host may be the one that is cut off, and knows nothing about the workloads of the others.
         return no_quorum(status).into_iter().collect();
     }
-    let managed = || status.workloads.iter().filter(|workload| workload.unmanaged_ms.is_none());
+    let managed = || status.workloads.iter().filter(|workload| workload.unmanaged_remaining_ms.is_none());
     let down = || managed().filter(|workload| workload.is_down() && spared_host(status, workload).is_none());
-    let mut waits: Vec<&[String]> = down().map(|workload| workload.waits_for.as_slice()).collect();
+    let mut waits: Vec<&[String]> = down().map(|workload| workload.awaits_fencing_of.as_slice()).collect();
     waits.sort_unstable();
     waits.dedup();
     let together = waits.into_iter().filter(|hosts| !hosts.is_empty()).map(|hosts| {
-        let workloads: Vec<&WorkloadStatus> = down().filter(|workload| workload.waits_for == hosts).collect();
+        let workloads: Vec<&WorkloadStatus> =
+            down().filter(|workload| workload.awaits_fencing_of == hosts).collect();
         with_its_host(status, &workloads, hosts)
     });
-    let alone =
-        down().filter(|workload| workload.waits_for.is_empty()).map(|workload| alone(status, workload));
+    let alone = down()
+        .filter(|workload| workload.awaits_fencing_of.is_empty())
+        .map(|workload| alone(status, workload));
     let with_disks = managed().filter(|workload| lost_storage(workload).is_none());
     let hung = with_disks.filter_map(|workload| paused(status, workload).or_else(|| hung(status, workload)));
     together.chain(alone).chain(without_disks(status, managed())).chain(hung).collect()
@@ -42,7 +46,7 @@ pub(super) fn all(status: &Status) -> Vec<Outage<'_>> {
 
 /// The host of a running guest, and the storage that it cannot read.
 fn lost_storage(workload: &WorkloadStatus) -> Option<(&str, &str)> {
-    workload.runs_on().zip(workload.guest.as_ref()?.lost_storage.as_deref())
+    workload.running_host().zip(workload.guest.as_ref()?.lost_storage.as_deref())
 }
 
 /// One outage for the guests of each storage that a host has lost.
@@ -57,10 +61,12 @@ fn without_disks<'a>(
     guests.into_iter().map(|((host, storage), names)| {
         let has = if names.len() == 1 { "has" } else { "have" };
         let mut problem =
-            Problem::down(format!("{} {has} lost the storage {storage} on {host}", all_of(&names)));
+            Problem::down(format!("{} {has} lost the storage {storage} on {host}", join_with_and(&names)));
         let alarms = alarms_about(status, &[AlarmCode::GuestStorageLost], host);
-        (problem.why, problem.for_ms) =
-            alarms.first().map(|alarm| (Some(alarm.what.to_owned()), alarm.for_ms)).unwrap_or_default();
+        (problem.why, problem.for_ms) = alarms
+            .first()
+            .map(|alarm| (Some(alarm.message.to_owned()), alarm.active_for_ms))
+            .unwrap_or_default();
         Outage { names, problem, alarms, hosts: Vec::new() }
     })
 }
@@ -68,19 +74,23 @@ fn without_disks<'a>(
 /// The lost host that ran this workload, while that host has time to return. The workload does not count as down meanwhile.
 #[must_use]
 pub fn spared_host<'a>(status: &'a Status, workload: &WorkloadStatus) -> Option<&'a HostStatus> {
-    let mut spared = status.hosts.iter().filter(|host| host.spared_ms.is_some());
-    spared.find(|host| workload.waits_for.contains(&host.name) && host.last_ran.contains(&workload.name))
+    let mut spared = status.hosts.iter().filter(|host| host.fence_delay_remaining_ms.is_some());
+    spared.find(|host| {
+        workload.awaits_fencing_of.contains(&host.name) && host.last_workloads.contains(&workload.name)
+    })
 }
 
 /// The alarm about a lost site, and that site, unless one of its hosts still has time to return.
 pub(super) fn lost_site(status: &Status) -> Option<(ActiveAlarm<'_>, &str)> {
-    status.lost_site().filter(|(_, site)| status.hosts_at(site).all(|host| host.spared_ms.is_none()))
+    status
+        .lost_site()
+        .filter(|(_, site)| status.hosts_at(site).all(|host| host.fence_delay_remaining_ms.is_none()))
 }
 
 /// The alarms with one of these codes about a workload or a host.
 fn alarms_about<'a>(status: &'a Status, codes: &[AlarmCode], name: &str) -> Vec<ActiveAlarm<'a>> {
     let is_meant = |alarm: &ActiveAlarm<'_>| {
-        let about = [&alarm.about.workload, &alarm.about.host];
+        let about = [&alarm.subject.workload, &alarm.subject.host];
         codes.contains(&alarm.code) && about.into_iter().flatten().next().is_some_and(|about| about == name)
     };
     status.active_alarms().filter(is_meant).collect()
@@ -88,7 +98,7 @@ fn alarms_about<'a>(status: &'a Status, codes: &[AlarmCode], name: &str) -> Vec<
 
 fn no_quorum(status: &Status) -> Option<Outage<'_>> {
     let own = status.hosts.iter().find(|host| host.name == status.host);
-    if own.is_some_and(|own| own.maintenance_ms.is_some()) {
+    if own.is_some_and(|own| own.maintenance_remaining_ms.is_some()) {
         // An operator wanted this, and an alarm tells of it.
         return None;
     }
@@ -99,7 +109,7 @@ fn no_quorum(status: &Status) -> Option<Outage<'_>> {
     // A host that hears a running cluster only waits for its admission.
     let members = status.hosts.iter().filter(|other| !status.admitted && other.state == HostState::Member);
     let members: Vec<&str> = members.map(|other| other.name.as_str()).collect();
-    let outside = missing.filter(|other| !other.is_out() && members.is_empty());
+    let outside = missing.filter(|other| !other.is_out_of_cluster() && members.is_empty());
     // A host that is heard is running, so the operator must not be told to start it or to confirm it off.
     let (heard, silent): (Vec<&HostStatus>, Vec<&HostStatus>) = outside.partition(|other| other.is_heard());
     let (joining, unconnected): (Vec<&HostStatus>, Vec<&HostStatus>) =
@@ -108,25 +118,25 @@ fn no_quorum(status: &Status) -> Option<Outage<'_>> {
     let unconnected = names_of(&unconnected);
     let mut reasons = Vec::new();
     if !missing.is_empty() {
-        reasons.push(format!("{host} does not reach {}", all_of(&missing)));
+        reasons.push(format!("{host} does not reach {}", join_with_and(&missing)));
     }
     if !joining.is_empty() {
         let waits = if joining.len() == 1 { "is running and waits" } else { "are running and wait" };
-        reasons.push(format!("{} {waits} to join the cluster", all_of(&names_of(&joining))));
+        reasons.push(format!("{} {waits} to join the cluster", join_with_and(&names_of(&joining))));
     }
     if !unconnected.is_empty() {
         reasons.push(format!(
             "{host} hears {}, but has no working connection in both directions",
-            all_of(&unconnected)
+            join_with_and(&unconnected)
         ));
     }
     let mut problem =
         Problem::down(format!("{host} has no quorum, so it starts no workloads and fences no host"));
     problem.for_ms = status.no_quorum_for_ms;
-    problem.why = joins.map(|alarm| alarm.what.to_owned()).or_else(|| sentences(&reasons));
+    problem.why = joins.map(|alarm| alarm.message.to_owned()).or_else(|| sentences(&reasons));
     let mut now = Vec::new();
     if joins.is_none() && !members.is_empty() {
-        now.push(format!("{host} hears {}, and joins the cluster in a few seconds", all_of(&members)));
+        now.push(format!("{host} hears {}, and joins the cluster in a few seconds", join_with_and(&members)));
     }
     now.extend(running_without_quorum(status));
     problem.now = sentences(&now);
@@ -134,19 +144,19 @@ fn no_quorum(status: &Status) -> Option<Outage<'_>> {
         [] if unconnected.is_empty() => None,
         [] => Some(format!(
             "Run `palisade status` on {}, and check the firewalls and the network between the hosts",
-            all_of(&unconnected)
+            join_with_and(&unconnected)
         )),
         [one] => Some(format!(
             "Start {one}, or repair the network to it. If it has failed, make sure that it has no power, then run `palisade confirm {one} --checked TEXT`"
         )),
         several => Some(format!(
             "Start {0}, or repair the network to them. If one has failed, make sure that it has no power, then run `palisade confirm HOST --checked TEXT`",
-            all_of(several)
+            join_with_and(several)
         )),
     };
     let site = status.lost_site().map(|(alarm, _)| alarm);
     if let Some(alarm) = site {
-        problem.remedy = Some(alarm.what.to_owned());
+        problem.remedy = Some(alarm.message.to_owned());
     }
     Some(Outage {
         names: vec!["quorum".to_owned()],
@@ -169,19 +179,19 @@ fn running_without_quorum(status: &Status) -> Vec<String> {
     let mut here = Vec::new();
     let mut elsewhere = BTreeMap::<&[String], Vec<&str>>::new();
     for workload in &status.workloads {
-        if workload.here == LocalState::Running {
+        if workload.local_state == LocalWorkloadState::Running {
             here.push(workload.name.as_str());
-        } else if !workload.may_run_on.is_empty() {
-            elsewhere.entry(&workload.may_run_on).or_default().push(&workload.name);
+        } else if !workload.possibly_running_on.is_empty() {
+            elsewhere.entry(&workload.possibly_running_on).or_default().push(&workload.name);
         }
     }
     let mut told = Vec::new();
     if !here.is_empty() {
         let is = if here.len() == 1 { "is" } else { "are" };
-        told.push(format!("{} {is} still running on {}", all_of(&here), status.host));
+        told.push(format!("{} {is} still running on {}", join_with_and(&here), status.host));
     }
     for (hosts, workloads) in elsewhere {
-        told.push(format!("{} may still be running on {}", all_of(&workloads), one_of(hosts)));
+        told.push(format!("{} may still be running on {}", join_with_and(&workloads), join_with_or(hosts)));
     }
     told
 }
@@ -189,19 +199,19 @@ fn running_without_quorum(status: &Status) -> Vec<String> {
 /// Workloads that may still run on lost hosts.
 fn with_its_host<'a>(status: &'a Status, workloads: &[&WorkloadStatus], lost: &[String]) -> Outage<'a> {
     let names: Vec<String> = workloads.iter().map(|workload| workload.name.clone()).collect();
-    let (what, hosts) = (all_of(&names), all_of(lost));
+    let (what, hosts) = (join_with_and(&names), join_with_and(lost));
     let is = if names.len() == 1 { "is" } else { "are" };
     let mut problem = Problem::down(format!("{what} {is} down"));
     problem.for_ms = workloads.iter().filter_map(|workload| workload.down_for_ms).max();
     let known = || status.hosts.iter().filter(|host| lost.contains(&host.name));
     let perhaps: Vec<&str> = names
         .iter()
-        .filter(|name| known().any(|host| host.last_ran.contains(name)))
+        .filter(|name| known().any(|host| host.last_workloads.contains(name)))
         .map(String::as_str)
         .collect();
     let perhaps = match perhaps.as_slice() {
         [] => String::new(),
-        names => format!(", and {} may still be running there", all_of(names)),
+        names => format!(", and {} may still be running there", join_with_and(names)),
     };
     let (are, off) = if lost.len() == 1 { ("is", "it is") } else { ("are", "they are") };
     problem.why =
@@ -218,7 +228,7 @@ fn with_its_host<'a>(status: &'a Status, workloads: &[&WorkloadStatus], lost: &[
     let remedies: Vec<String> = match (site, coordinator) {
         (Some((alarm, _)), _) => {
             alarms.push(alarm);
-            vec![alarm.what.to_owned()]
+            vec![alarm.message.to_owned()]
         }
         (None, Some(coordinator)) => {
             vec![format!("{coordinator} fences lost hosts: `palisade status` shows there what helps")]
@@ -227,9 +237,9 @@ fn with_its_host<'a>(status: &'a Status, workloads: &[&WorkloadStatus], lost: &[
             let failed = |host: &HostStatus| alarms_about(status, &[AlarmCode::FenceFailed], &host.name);
             alarms.extend(known().flat_map(failed));
             // The alarm says the same, with the answers of the fence devices.
-            let alarm = |host| failed(host).first().map(|alarm| alarm.what.to_owned());
-            let given_up = known().filter(|host| host.spared_ms.is_none());
-            given_up.filter_map(|host| alarm(host).or_else(|| host.unproven.clone())).collect()
+            let alarm = |host| failed(host).first().map(|alarm| alarm.message.to_owned());
+            let given_up = known().filter(|host| host.fence_delay_remaining_ms.is_none());
+            given_up.filter_map(|host| alarm(host).or_else(|| host.unconfirmed_reason.clone())).collect()
         }
     };
     problem.remedy = (!remedies.is_empty()).then(|| remedies.join(". "));
@@ -240,16 +250,16 @@ fn with_its_host<'a>(status: &'a Status, workloads: &[&WorkloadStatus], lost: &[
 /// them. `None`: this host does not know.
 #[must_use]
 pub fn could_start_on(workload: &WorkloadStatus) -> Option<Vec<String>> {
-    let others = workload.can_run_on.as_ref()?;
+    let others = workload.takeover_candidates.as_ref()?;
     let claimed = workload.claimed_on.iter().filter(|host| !others.contains(host));
-    let claimed = claimed.filter(|_| !workload.waits_for.is_empty());
+    let claimed = claimed.filter(|_| !workload.awaits_fencing_of.is_empty());
     Some(claimed.chain(others).cloned().collect())
 }
 
 /// The time that a lost host has left before it is fenced. `None`: the cluster does not wait for it, or would not fence it afterwards.
 #[must_use]
 pub fn spared_ms(status: &Status, host: &HostStatus) -> Option<u64> {
-    host.spared_ms.filter(|_| status.quorate && status.disarmed_ms.is_none())
+    host.fence_delay_remaining_ms.filter(|_| status.quorate && status.disarmed_remaining_ms.is_none())
 }
 
 pub(super) fn time_to_return(status: &Status, host: &HostStatus) -> Option<String> {
@@ -260,8 +270,8 @@ pub(super) fn time_to_return(status: &Status, host: &HostStatus) -> Option<Strin
 /// What happens to a lost host by itself, and then to its workloads.
 fn next_step(status: &Status, host: &HostStatus) -> Option<String> {
     let name = &host.name;
-    let first = match (host.watchdog_ms, host.next_fence_ms) {
-        _ if host.spared_ms.is_some() => time_to_return(status, host)?,
+    let first = match (host.watchdog_proof_in_ms, host.next_fence_in_ms) {
+        _ if host.fence_delay_remaining_ms.is_some() => time_to_return(status, host)?,
         (Some(left), _) => {
             format!("{name} counts as off in {}, because its hardware watchdog resets it", span(left))
         }
@@ -272,10 +282,10 @@ fn next_step(status: &Status, host: &HostStatus) -> Option<String> {
     let then = status
         .workloads
         .iter()
-        .filter(|workload| workload.is_wanted() && workload.waits_for.contains(name))
+        .filter(|workload| workload.should_run() && workload.awaits_fencing_of.contains(name))
         .map(|workload| {
             let on = could_start_on(workload).unwrap_or_default();
-            let on = if on.is_empty() { "no host".to_owned() } else { one_of(&on) };
+            let on = if on.is_empty() { "no host".to_owned() } else { join_with_or(&on) };
             format!("{} on {on}", workload.name)
         });
     let then: Vec<String> = then.collect();
@@ -288,10 +298,10 @@ fn alone<'a>(status: &'a Status, workload: &WorkloadStatus) -> Outage<'a> {
     let mut problem = Problem::down(format!("{name} is down"));
     problem.for_ms = workload.down_for_ms;
     let alarms = alarms_about(status, &[AlarmCode::RunsNowhere, AlarmCode::WorkloadHeldBack], name);
-    let copies = workload.copies.as_ref().and_then(|copies| copies.waits.clone());
-    problem.why = copies.or_else(|| alarms.first().map(|alarm| alarm.what.to_owned()));
+    let copies = workload.replication.as_ref().and_then(|copies| copies.start_obstacle.clone());
+    problem.why = copies.or_else(|| alarms.first().map(|alarm| alarm.message.to_owned()));
     let starting = &workload.claimed_on;
-    problem.now = (!starting.is_empty()).then(|| format!("{name} starts on {}", all_of(starting)));
+    problem.now = (!starting.is_empty()).then(|| format!("{name} starts on {}", join_with_and(starting)));
     let elsewhere = status.coordinator.as_ref().filter(|coordinator| **coordinator != status.host);
     if problem.why.is_none() && problem.now.is_none() {
         problem.remedy = elsewhere.map(|coordinator| {
@@ -303,10 +313,10 @@ fn alone<'a>(status: &'a Status, workload: &WorkloadStatus) -> Outage<'a> {
 
 /// A guest that has a process, but does not run.
 fn paused<'a>(status: &'a Status, workload: &WorkloadStatus) -> Option<Outage<'a>> {
-    let (name, why) = (&workload.name, workload.guest.as_ref()?.paused.clone()?);
-    let mut problem = Problem::down(format!("{name} is paused on {}", workload.runs_on()?));
+    let (name, why) = (&workload.name, workload.guest.as_ref()?.pause_reason.clone()?);
+    let mut problem = Problem::down(format!("{name} is paused on {}", workload.running_host()?));
     let alarms = alarms_about(status, &[AlarmCode::GuestPaused, AlarmCode::CheckFailed], name);
-    (problem.why, problem.for_ms) = (Some(why), alarms.iter().find_map(|alarm| alarm.for_ms));
+    (problem.why, problem.for_ms) = (Some(why), alarms.iter().find_map(|alarm| alarm.active_for_ms));
     Some(Outage { names: vec![name.clone()], problem, alarms, hosts: Vec::new() })
 }
 
@@ -316,7 +326,7 @@ fn hung<'a>(status: &'a Status, workload: &WorkloadStatus) -> Option<Outage<'a>>
     let name = &workload.name;
     let mut problem = Problem::down(format!("{name} runs on {} but does not answer", status.host));
     let alarms = alarms_about(status, &[AlarmCode::CheckFailed], name);
-    problem.why = alarms.first().map(|alarm| alarm.what.to_owned()).or_else(|| check.why.clone());
-    problem.for_ms = alarms.iter().find_map(|alarm| alarm.for_ms);
+    problem.why = alarms.first().map(|alarm| alarm.message.to_owned()).or_else(|| check.last_failure.clone());
+    problem.for_ms = alarms.iter().find_map(|alarm| alarm.active_for_ms);
     Some(Outage { names: vec![name.clone()], problem, alarms, hosts: Vec::new() })
 }

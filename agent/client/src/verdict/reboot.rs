@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::status::Prediction;
+use crate::status::Forecast;
 
 /// The answer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -18,7 +18,7 @@ pub struct Reboot {
 impl Reboot {
     /// Of the forecast that `host` leaves, or of the reason why there is none.
     #[must_use]
-    pub fn of(host: &str, prediction: Result<Prediction, String>) -> Self {
+    pub fn of(host: &str, prediction: Result<Forecast, String>) -> Self {
         let (against, notes) = match prediction {
             Ok(prediction) => (prediction.objections(), prediction.notes()),
             Err(why) => (vec![why], Vec::new()),

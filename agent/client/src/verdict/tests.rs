@@ -1,10 +1,10 @@
 use palisade_core::config::{FailurePolicy, ProbeLevel};
 use palisade_core::health::ProbeVerdict as Grade;
-use palisade_core::record::{AlarmCode, Subject};
+use palisade_core::record::{AlarmCode, AlarmSubject};
 
 use super::*;
 use crate::status::{
-    AlarmStatus, CheckStatus, Coverage, FencePathStatus, Gap, HostStatus, JournalStatus,
+    AlarmStatus, CheckStatus, CoverageGap, FailoverCoverage, FencePathStatus, HostStatus, JournalStatus,
     UnhealthyProbeStatus, WorkloadStatus,
 };
 
@@ -19,19 +19,19 @@ fn well() -> Status {
     let host = |name: &str| HostStatus {
         name: name.to_owned(),
         state: "member".into(),
-        heard_ms: Some(90),
+        heard_ago_ms: Some(90),
         ..HostStatus::default()
     };
     let workload = |name: &str, on: &str, others: &[&str]| WorkloadStatus {
         name: name.to_owned(),
         desired: "running".into(),
-        on: names(&[on]),
-        can_run_on: Some(names(others)),
+        busy_hosts: names(&[on]),
+        takeover_candidates: Some(names(others)),
         ..WorkloadStatus::default()
     };
     let path = |host: &str| FencePathStatus {
         device: format!("bmc-{host}"),
-        fences: host.to_owned(),
+        fenced_host: host.to_owned(),
         ..FencePathStatus::default()
     };
     Status {
@@ -45,14 +45,14 @@ fn well() -> Status {
         hosts: ["a", "b", "c"].map(host).to_vec(),
         workloads: vec![workload("db", "b", &["a", "c"]), workload("log", "c", &[])],
         fence_paths: ["a", "b", "c"].map(path).to_vec(),
-        journal: JournalStatus { ok: true, error: None },
+        journal: JournalStatus { is_writable: true, error: None },
         ..Status::default()
     }
 }
 
-fn alarm(status: &mut Status, code: AlarmCode, about: Subject, what: &str) {
+fn alarm(status: &mut Status, code: AlarmCode, about: AlarmSubject, what: &str) {
     status.alarms.push(what.to_owned());
-    status.alarm_codes.push(AlarmStatus { code, about, for_ms: Some(2 * MINUTE) });
+    status.alarm_codes.push(AlarmStatus { code, subject: about, active_for_ms: Some(2 * MINUTE) });
 }
 
 #[test]
@@ -69,12 +69,12 @@ fn a_drain_names_its_plan_and_is_an_alarm_when_the_plan_was_given_up() {
         ("stopped", "b", "Planned work", "by an operator"),
     ] {
         let mut status = well();
-        let about = Subject { host: Some("c".to_owned()), ..Subject::default() };
+        let about = AlarmSubject { host: Some("c".to_owned()), ..AlarmSubject::default() };
         alarm(&mut status, AlarmCode::HostDrained, about, "by an operator");
         status.add_notes(&[crate::status::NoteHead {
             name: "plan-update-all".to_owned(),
             state: state.into(),
-            drains: names(&[drained]),
+            drained_hosts: names(&[drained]),
             ..Default::default()
         }]);
         let verdict = Verdict::of(&status);
@@ -98,13 +98,13 @@ fn a_reboot_is_planned_with_its_consequences_until_it_lasts_too_long() {
         status.hosts[0] = HostStatus {
             state: "dead".into(),
             has_left,
-            heard_ms: Some(minutes * MINUTE),
+            heard_ago_ms: Some(minutes * MINUTE),
             ..status.hosts[0].clone()
         };
         alarm(
             &mut status,
             AlarmCode::LinkSilent,
-            Subject { host: Some("a".to_owned()), ..Subject::default() },
+            AlarmSubject { host: Some("a".to_owned()), ..AlarmSubject::default() },
             "link",
         );
         let verdict = Verdict::of(&status);
@@ -127,12 +127,12 @@ fn lost() -> Status {
     let mut status = well();
     status.view = names(&["a", "c"]);
     let b = &mut status.hosts[1];
-    (b.state, b.heard_ms, b.last_ran) = ("fencing".into(), Some(6 * MINUTE), names(&["db"]));
+    (b.state, b.heard_ago_ms, b.last_workloads) = ("fencing".into(), Some(6 * MINUTE), names(&["db"]));
     let db = &mut status.workloads[0];
     // Host a has claimed it, and may not start it yet.
-    (db.on, db.not_yet_on, db.claimed_on) = (names(&["a"]), names(&["a"]), names(&["a"]));
-    (db.waits_for, db.down_for_ms) = (names(&["b"]), Some(6 * MINUTE));
-    db.can_run_on = Some(names(&["c"]));
+    (db.busy_hosts, db.transitioning_hosts, db.claimed_on) = (names(&["a"]), names(&["a"]), names(&["a"]));
+    (db.awaits_fencing_of, db.down_for_ms) = (names(&["b"]), Some(6 * MINUTE));
+    db.takeover_candidates = Some(names(&["c"]));
     status
 }
 
@@ -148,35 +148,45 @@ fn a_cluster_that_is_well_promises_nothing_without_a_forecast() {
     assert_eq!(Reboot::of("b", Err("no forecast".to_owned())).against, ["no forecast"]);
 }
 
-fn with_gap(cause: GapCause, workloads: &[&str]) -> Status {
-    let gap = Gap { cause, hosts: names(&["b"]), workloads: names(workloads), reasons: names(&["why"]) };
-    Status { coverage: Some(Coverage { age_ms: Some(0), gaps: vec![gap], limits: Vec::new() }), ..well() }
+fn with_gap(cause: CoverageGapCause, workloads: &[&str]) -> Status {
+    let gap =
+        CoverageGap { cause, hosts: names(&["b"]), workloads: names(workloads), reasons: names(&["why"]) };
+    Status {
+        coverage: Some(FailoverCoverage {
+            age_ms: Some(0),
+            gaps: vec![gap],
+            manual_failover_workloads: Vec::new(),
+        }),
+        ..well()
+    }
 }
 
 #[test]
 fn all_is_well_only_if_the_loss_of_each_host_is_known_to_be_covered() {
-    let covered = Coverage { age_ms: Some(0), gaps: Vec::new(), limits: names(&["log"]) };
+    let covered =
+        FailoverCoverage { age_ms: Some(0), gaps: Vec::new(), manual_failover_workloads: names(&["log"]) };
     let status = Status { coverage: Some(covered), fence_paths: Vec::new(), ..well() };
     assert_eq!(Verdict::of(&status).title, "All is well", "watchdogs may take the place of fence devices");
     assert!(outlook(&status).ends_with("The configuration does not allow that for log."));
-    let unknown = Status { coverage: Some(Coverage::default()), ..well() };
+    let unknown = Status { coverage: Some(FailoverCoverage::default()), ..well() };
     assert_eq!(Verdict::of(&unknown).condition, Condition::Alarm);
-    let verdict = Verdict::of(&with_gap(GapCause::Proof, &[]));
+    let verdict = Verdict::of(&with_gap(CoverageGapCause::NoFenceProof, &[]));
     assert_eq!(
         (verdict.condition, verdict.title.as_str(), verdict.problems[0].code),
-        (Condition::Alarm, "Alarm: the loss of b is not covered", Some(AlarmCode::LossNotCovered))
+        (Condition::Alarm, "Alarm: the loss of b is not covered", Some(AlarmCode::HostLossNotCovered))
     );
 }
 
 #[test]
 fn a_loss_that_is_not_covered_stands_under_its_cause_also_on_another_host() {
-    let about = Subject { workload: Some("db".to_owned()), ..Subject::default() };
+    let about = AlarmSubject { workload: Some("db".to_owned()), ..AlarmSubject::default() };
     for (cause, code, is_explained) in [
-        (GapCause::Workload, AlarmCode::CopyFailed, true),
-        (GapCause::Proof, AlarmCode::CopyFailed, false),
-        (GapCause::Proof, AlarmCode::JournalFailed, true),
+        (CoverageGapCause::WorkloadPrerequisite, AlarmCode::ReplicaFailed, true),
+        (CoverageGapCause::NoFenceProof, AlarmCode::ReplicaFailed, false),
+        (CoverageGapCause::NoFenceProof, AlarmCode::JournalFailed, true),
     ] {
-        let status = with_gap(cause, if cause == GapCause::Workload { &["db"] } else { &[] });
+        let status =
+            with_gap(cause, if cause == CoverageGapCause::WorkloadPrerequisite { &["db"] } else { &[] });
         let mut other = Status { host: "c".to_owned(), ..status.clone() };
         alarm(&mut other, code, about.clone(), "it is broken: badly");
         let verdict = Verdict::of_members(&status, &[other]);
@@ -207,7 +217,7 @@ fn the_same_alarm_of_several_hosts_is_one_line() {
 #[test]
 fn a_workload_that_has_not_answered_on_another_host_is_not_well() {
     let mut other = Status { host: "b".to_owned(), ..well() };
-    other.workloads[0].check = Some(CheckStatus { state: "waiting".into(), why: None });
+    other.workloads[0].check = Some(CheckStatus { state: "waiting".into(), last_failure: None });
     assert_eq!(Verdict::of_members(&well(), &[other.clone()]).title, "Alarm: db has not answered yet (b)");
     assert!(is_current(&other, &well()));
     let mut later = well();
@@ -224,23 +234,23 @@ fn a_workload_that_waits_for_a_lost_host_is_one_problem() {
         (|_| {}, Some("a fences b"), None),
         (
             |status| {
-                status.hosts[1].next_fence_ms = Some(21_000);
-                status.hosts[1].unproven = Some("No fence device could confirm that the host is off. Once you are sure that b is off, run `palisade confirm b --checked TEXT`".to_owned());
+                status.hosts[1].next_fence_in_ms = Some(21_000);
+                status.hosts[1].unconfirmed_reason = Some("No fence device could confirm that the host is off. Once you are sure that b is off, run `palisade confirm b --checked TEXT`".to_owned());
             },
             Some("The next attempt to fence b follows in 21.0 s"),
             Some(confirm),
         ),
         (
             |status| {
-                let about = Subject { host: Some("b".to_owned()), ..Subject::default() };
+                let about = AlarmSubject { host: Some("b".to_owned()), ..AlarmSubject::default() };
                 alarm(status, AlarmCode::FenceFailed, about, "b cannot be fenced (bmc-b: no answer)");
-                status.hosts[1].unproven = Some("No fence device could confirm".to_owned());
+                status.hosts[1].unconfirmed_reason = Some("No fence device could confirm".to_owned());
             },
             Some("a fences b"),
             Some("b cannot be fenced (bmc-b: no answer)"),
         ),
         (
-            |status| status.hosts[1].watchdog_ms = Some(12_000),
+            |status| status.hosts[1].watchdog_proof_in_ms = Some(12_000),
             Some("b counts as off in 12.0 s, because its hardware watchdog resets it"),
             None,
         ),
@@ -255,10 +265,10 @@ fn a_workload_that_waits_for_a_lost_host_is_one_problem() {
     for (spoil, now, remedy) in cases {
         let mut status = lost();
         spoil(&mut status);
-        let about = Subject { workload: Some("db".to_owned()), ..Subject::default() };
+        let about = AlarmSubject { workload: Some("db".to_owned()), ..AlarmSubject::default() };
         alarm(&mut status, AlarmCode::RunsNowhere, about, "workload db runs nowhere");
-        alarm(&mut status, AlarmCode::HostDrained, Subject::default(), "c is drained");
-        alarm(&mut status, AlarmCode::WitnessSlow, Subject::default(), "the witness is too slow");
+        alarm(&mut status, AlarmCode::HostDrained, AlarmSubject::default(), "c is drained");
+        alarm(&mut status, AlarmCode::WitnessSlow, AlarmSubject::default(), "the witness is too slow");
         let verdict = Verdict::of(&status);
         assert_eq!((verdict.condition, verdict.title.as_str()), (Condition::Down, "DOWN: db"));
         let told: Vec<&str> = verdict.problems.iter().map(|problem| problem.what.as_str()).collect();
@@ -282,8 +292,8 @@ fn a_workload_that_waits_for_a_lost_host_is_one_problem() {
 #[test]
 fn a_workload_is_not_down_while_its_host_has_time_to_return() {
     let mut status = lost();
-    status.hosts[1].spared_ms = Some(7_500);
-    let about = Subject { workload: Some("db".to_owned()), ..Subject::default() };
+    status.hosts[1].fence_delay_remaining_ms = Some(7_500);
+    let about = AlarmSubject { workload: Some("db".to_owned()), ..AlarmSubject::default() };
     alarm(&mut status, AlarmCode::RunsNowhere, about, "workload db runs nowhere");
     let verdict = Verdict::of(&status);
     let b = &verdict.problems[0];
@@ -297,8 +307,8 @@ fn a_workload_is_not_down_while_its_host_has_time_to_return() {
 #[test]
 fn an_unmanaged_workload_is_planned_work_until_it_is_overdue() {
     let mut status = well();
-    (status.workloads[0].on, status.workloads[0].unmanaged_ms) = (Vec::new(), Some(MINUTE));
-    let about = Subject { workload: Some("db".to_owned()), ..Subject::default() };
+    (status.workloads[0].busy_hosts, status.workloads[0].unmanaged_remaining_ms) = (Vec::new(), Some(MINUTE));
+    let about = AlarmSubject { workload: Some("db".to_owned()), ..AlarmSubject::default() };
     alarm(&mut status, AlarmCode::WorkloadUnmanaged, about.clone(), "db is unmanaged");
     assert_eq!(Verdict::of(&status).title, "Planned work");
     alarm(&mut status, AlarmCode::UnmanagedOverdue, about, "db is still unmanaged");
@@ -310,14 +320,14 @@ fn a_host_without_a_quorum_says_whom_it_misses() {
     let mut status = well();
     (status.quorate, status.coordinator, status.no_quorum_for_ms) = (false, None, Some(MINUTE));
     status.view = names(&["a"]);
-    status.workloads[0].on.clear();
+    status.workloads[0].busy_hosts.clear();
     let verdict = Verdict::of(&status);
     assert_eq!((verdict.title.as_str(), verdict.problems[0].for_ms), ("DOWN: quorum", Some(MINUTE)));
     assert_eq!(verdict.problems[0].why.as_deref(), Some("a does not reach b and c"));
-    status.workloads[0].here = "running".into();
+    status.workloads[0].local_state = "running".into();
     assert_eq!(Verdict::of(&status).problems[0].now.as_deref(), Some("db is still running on a"));
-    status.hosts[0].maintenance_ms = Some(MINUTE);
-    alarm(&mut status, AlarmCode::HostInMaintenance, Subject::default(), "a is in maintenance");
+    status.hosts[0].maintenance_remaining_ms = Some(MINUTE);
+    alarm(&mut status, AlarmCode::HostInMaintenance, AlarmSubject::default(), "a is in maintenance");
     assert_eq!(Verdict::of(&status).condition, Condition::Alarm, "an operator wanted this");
 }
 
@@ -329,8 +339,8 @@ fn a_host_without_a_quorum_does_not_blame_a_host_that_it_hears() {
     status.hosts[1].state = "joining".into();
     status.hosts[1].same_configuration = Some(true);
     status.hosts[2].state = "suspect".into();
-    status.workloads[1].on.clear();
-    status.workloads[1].may_run_on = names(&["c"]);
+    status.workloads[1].busy_hosts.clear();
+    status.workloads[1].possibly_running_on = names(&["c"]);
     let problem = Verdict::of(&status).problems.remove(0);
     assert_eq!(problem.why.unwrap(), "a does not reach c. b is running and waits to join the cluster");
     assert_eq!(problem.now.unwrap(), "log may still be running on c");
@@ -353,8 +363,8 @@ fn a_failing_look_is_never_called_healthy() {
             level,
             verdict,
             policy,
-            why,
-            last: Some(last),
+            reason: why,
+            last_sample_verdict: Some(last),
         })
     };
     for (verdict, last, why, expected) in [

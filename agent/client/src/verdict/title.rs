@@ -3,7 +3,7 @@
 use palisade_core::record::AlarmCode;
 
 use super::{Condition, Problem, Topic};
-use crate::words::all_of;
+use crate::words::join_with_and;
 
 /// The first clause of a sentence ends before one of these.
 const CLAUSE_ENDS: [&str; 6] = [": ", ". ", ", because ", ", so ", ", and ", " ("];
@@ -37,7 +37,7 @@ fn cause(problem: &Problem, host: &str) -> String {
     if let Some(headline) = &problem.headline {
         return headline.clone();
     }
-    let reporters = all_of(&problem.reported_by);
+    let reporters = join_with_and(&problem.reported_by);
     if let Topic::Probe(name) = &problem.topic {
         return format!("probe {name} is not healthy on {reporters}");
     }

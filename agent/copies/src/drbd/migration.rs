@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Instant;
 
 use palisade_client::copies::open_mark;
-use palisade_core::action::CopyReport;
+use palisade_core::action::ReplicaReport;
 use palisade_drbd::{ConnectionState, ResourceState};
 use palisade_os::destroy::{Owner as _, Private};
 use palisade_os::file;
@@ -39,7 +39,7 @@ impl Drbd {
         self.resource.adm(&["net-options", "--allow-two-primaries=yes"])?;
         self.resource.adm(&["primary"])?;
         self.told_open = Instant::now();
-        agent.report(CopyReport::Opened);
+        agent.report(ReplicaReport::OpenForMigration);
         Ok(())
     }
 
@@ -64,7 +64,7 @@ impl Drbd {
     pub(super) fn look_at_open(&mut self, state: ResourceState, now: Instant, agent: &Agent) {
         if now > self.told_open + REPORT_AGAIN {
             self.told_open = now;
-            agent.report(CopyReport::Opened);
+            agent.report(ReplicaReport::OpenForMigration);
         }
         if state.connection == ConnectionState::Connected {
             self.peer.was_connected(now);

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use palisade_core::action::CopyReport;
+use palisade_core::action::ReplicaReport;
 use palisade_drbd::{ConnectionState, ResourceState};
 
 use super::{Drbd, REPORT_AGAIN, TRY_AGAIN};
@@ -35,10 +35,10 @@ impl Drbd {
         if follows {
             self.other.followed = now;
             if let Some(order) = self.asked_to_wait.take() {
-                agent.report(CopyReport::Waits(order));
+                agent.report(ReplicaReport::WaitOrderConfirmed(order));
             }
             if let Some((host, order)) = self.catching_up.take() {
-                agent.report(CopyReport::CaughtUp { host, order });
+                agent.report(ReplicaReport::CaughtUp { host, order_number: order });
             }
         }
         let lags = hangs || !follows && (self.peer.is_asking() || now > self.other.followed + GONE);
@@ -46,7 +46,11 @@ impl Drbd {
             self.other.reported.is_some_and(|(told, at)| told == follows && now < at + REPORT_AGAIN);
         if (follows || lags) && !is_told {
             self.other.reported = Some((follows, now));
-            agent.report(if follows { CopyReport::Follows(host) } else { CopyReport::Lags(host) });
+            agent.report(if follows {
+                ReplicaReport::StandbyConnected(host)
+            } else {
+                ReplicaReport::StandbyLagging(host)
+            });
         }
         self.details.behind.clear();
         if state.connection == ConnectionState::Connected {

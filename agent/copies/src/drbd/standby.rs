@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use palisade_core::action::CopyReport;
+use palisade_core::action::ReplicaReport;
 use palisade_drbd::{ConnectionState, DiskState, ResourceState};
 use palisade_proto::replication::{ReplicaState, SyncSet};
 
@@ -62,7 +62,7 @@ impl Drbd {
     pub(super) fn ask_to_discard(&mut self, agent: &Agent) -> Result<(), String> {
         self.discardable = Discardable::check(self.is_rebuilt, || self.has_only_followed())?;
         if self.discardable.is_some() {
-            agent.report(CopyReport::CannotFollow);
+            agent.report(ReplicaReport::CannotFollow);
         } else {
             let (_, name) = self.other_host()?;
             self.details.problem = Some(format!(

@@ -72,7 +72,7 @@ pub(super) fn examine(
         ));
     };
     let system = primary.system()?;
-    let Some(seen) = own.expected_of(primary.host).filter(|seen| seen.system == system) else {
+    let Some(seen) = own.expected_of(primary.host).filter(|seen| seen.system_identifier == system) else {
         return Ok(Lineage::Outdated(why));
     };
     let history = primary.ask(
@@ -303,7 +303,7 @@ mod tests {
             (format!("1\t0/10\t{restored}\n\n2\t0/78"), Fate::Lost),
             (format!("1\t0/8\t{restored}\n\n3\t0/9"), Fate::GivenUp),
         ] {
-            let seen = WalPosition { system: String::new(), timeline: 2, lsn: 0x80 };
+            let seen = WalPosition { system_identifier: String::new(), timeline: 2, lsn: 0x80 };
             assert_eq!(fate(&history, &seen), expected, "{history}");
         }
     }

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, kill};
 use palisade_client::copies::CopyDetails;
 use palisade_core::action::ReplicaTask;
-use palisade_core::status::ServerStatus;
+use palisade_core::status::DatabaseServerStatus;
 use palisade_os::sync::lock;
 use palisade_os::time::ms;
 use palisade_os::wait;
@@ -48,7 +48,7 @@ pub(super) struct Monitor {
 
 #[derive(Clone, Default)]
 struct Reading {
-    server: ServerStatus,
+    server: DatabaseServerStatus,
     restart_pending: Vec<String>,
 }
 
@@ -93,12 +93,12 @@ impl Keeper {
         details.restart_pending.extend(newest.restart_pending);
         let mut server = newest.server;
         let guard = self.primary.as_ref().map_or(&self.standby.guard, |primary| &primary.guard);
-        server.file_errors.extend(guard.misplaced.clone());
-        server.needs_connection = self.server.needs_connection();
+        server.config_file_errors.extend(guard.misplaced.clone());
+        server.lacks_connection_slot = self.server.needs_connection();
         // The positions change with each look at a primary, and no other host is promoted beside one.
         if let Role::Standby(standby) = &self.replica.role {
             let positions = &self.replica.positions;
-            server.seen_on.clone_from(&positions.seen_on);
+            server.wal_seen_by_host.clone_from(&positions.seen_on);
             server.is_reading_wal = positions.source.is_some() && self.standby.is_reading_wal;
             server.is_archiving = standby.is_archiving(Instant::now());
         }
@@ -128,8 +128,13 @@ impl Reader {
                 (tasks_ended, task_error) = (tasks_ended + 1, Result::err(done));
             }
             let mut now = self.read();
-            now.server = ServerStatus { reading, tasks_ended, task_error: task_error.clone(), ..now.server };
-            let is_starting = now.server.started_ms.is_none();
+            now.server = DatabaseServerStatus {
+                reading_number: reading,
+                finished_task_count: tasks_ended,
+                task_error: task_error.clone(),
+                ..now.server
+            };
+            let is_starting = now.server.started_at_ms.is_none();
             *lock(newest) = now;
             // A switchover waits for the end of a checkpoint.
             let has_ended =
@@ -166,7 +171,11 @@ impl Reader {
                 .is_none()
                 .then(|| self.server.cluster.last_error(&self.server.data))
                 .flatten();
-            let server = ServerStatus { silent_because: Some(why), ended_with, ..ServerStatus::default() };
+            let server = DatabaseServerStatus {
+                no_answer_reason: Some(why),
+                exit_error: ended_with,
+                ..DatabaseServerStatus::default()
+            };
             Reading { server, restart_pending: Vec::new() }
         })
     }
@@ -197,19 +206,19 @@ impl Reader {
         restart_pending.truncate(ENTRIES_MAX);
         restart_pending.extend(changes.iter().take(ENTRIES_MAX).map(pending::Change::words));
         let lowered = changes.iter().filter(|change| change.is_lowered());
-        let server = ServerStatus {
-            started_ms: Some(started_ms),
+        let server = DatabaseServerStatus {
+            started_at_ms: Some(started_ms),
             version,
             replay_delay_ms: self.replay_delay_ms(received, applied.filter(|_| is_standby)),
-            file_errors: files
+            config_file_errors: files
                 .errors
                 .iter()
                 .cloned()
                 .chain(pending::access_errors(&mut session))
                 .take(ENTRIES_MAX)
                 .collect(),
-            lowered: lowered.map(|change| change.name.clone()).collect(),
-            ..ServerStatus::default()
+            lowered_settings: lowered.map(|change| change.name.clone()).collect(),
+            ..DatabaseServerStatus::default()
         };
         (self.session, self.files) = (Some(session), Some(files));
         Ok(Reading { server, restart_pending })

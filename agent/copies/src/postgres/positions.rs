@@ -158,7 +158,7 @@ mod tests {
     use super::*;
 
     fn at(timeline: u32, lsn: u64) -> WalPosition {
-        WalPosition { system: "7".to_owned(), timeline, lsn }
+        WalPosition { system_identifier: "7".to_owned(), timeline, lsn }
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use palisade_client::copies::CopySettings;
-use palisade_core::status::{CopyStatus, WalPosition};
+use palisade_core::status::{ReplicaStatus, WalPosition};
 use palisade_postgres::{Lsn, Postmaster, State};
 use palisade_proto::HostId;
 
@@ -61,7 +61,7 @@ pub(super) struct PrimaryWatch {
 struct Others {
     asked: Option<Instant>,
     /// With the time of its question.
-    answer: Option<(Instant, Vec<CopyStatus>)>,
+    answer: Option<(Instant, Vec<ReplicaStatus>)>,
 }
 
 pub(super) fn hang_timeout(settings: &CopySettings) -> Duration {
@@ -72,7 +72,7 @@ pub(super) fn hang_timeout(settings: &CopySettings) -> Duration {
 
 impl Others {
     /// Asks again when that is due, and returns a recent answer.
-    fn poll(&mut self, agent: &Agent) -> Vec<CopyStatus> {
+    fn poll(&mut self, agent: &Agent) -> Vec<ReplicaStatus> {
         self.answer = self.asked.zip(agent.take_others()).or(self.answer.take());
         if self.asked.is_none_or(|at| at.elapsed() > OTHERS_INTERVAL) {
             self.asked = Some(Instant::now());
@@ -257,7 +257,7 @@ impl Keeper {
             waits_alone || matches!(health, Health::Full(_)) || primary.misses_standby(Instant::now());
         let others = if needs_others && settings.asks_others { watch.others.poll(agent) } else { Vec::new() };
         let is_turned_away =
-            |other: &CopyStatus| other.server.as_ref().is_some_and(|server| server.needs_connection);
+            |other: &ReplicaStatus| other.server.as_ref().is_some_and(|server| server.lacks_connection_slot);
         if let Some(session) =
             watch.session.as_mut().filter(|_| waits_alone && others.iter().any(is_turned_away))
         {
@@ -311,5 +311,5 @@ fn position(session: &mut Session, end: Lsn) -> Result<WalPosition, String> {
     let timeline = session.value("select left(pg_walfile_name(pg_current_wal_lsn()), 8)")?;
     let timeline =
         u32::from_str_radix(&timeline, 16).map_err(|error| format!("timeline {timeline}: {error}"))?;
-    Ok(WalPosition { system: session.system()?, timeline, lsn: end.0 })
+    Ok(WalPosition { system_identifier: session.system()?, timeline, lsn: end.0 })
 }

@@ -65,7 +65,8 @@ impl Keeper {
             Phase::Comparing { .. } if is_in_recovery => {
                 let replay = replay::Reading::of(session)?;
                 let timeline = lineage::newest_timeline(&self.server.data)?;
-                let position = WalPosition { system: session.system()?, timeline, lsn: replay.replayed.0 };
+                let position =
+                    WalPosition { system_identifier: session.system()?, timeline, lsn: replay.replayed.0 };
                 PromotionReading::Replays { replay, position }
             }
             Phase::Ending if is_in_recovery => {

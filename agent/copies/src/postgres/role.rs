@@ -13,7 +13,7 @@ use std::time::Instant;
 
 use nix::unistd::Pid;
 use palisade_client::copies::CopySettings;
-use palisade_core::action::{CopyOrder, CopyReport};
+use palisade_core::action::{ReplicaOrder, ReplicaReport};
 use palisade_core::status::WalPosition;
 use palisade_postgres::Lsn;
 use palisade_proto::HostId;
@@ -110,7 +110,7 @@ pub(super) enum Start {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    Report(CopyReport),
+    Report(ReplicaReport),
     /// Tell the agent that the server accepts no writes any more.
     ReportEnd,
     /// Replace the file beside the data.
@@ -207,19 +207,19 @@ impl Replica {
         }
     }
 
-    pub(super) fn obey(&mut self, order: CopyOrder, found: Found, now: Instant) -> Vec<Step> {
+    pub(super) fn obey(&mut self, order: ReplicaOrder, found: Found, now: Instant) -> Vec<Step> {
         match order {
-            CopyOrder::Store(sync_set) => {
+            ReplicaOrder::StoreSyncSet(sync_set) => {
                 let mut steps = Vec::new();
                 // SAFE-13: the agent must not start a recovery in the generation of the data that it replaces.
                 if found.awaits_recovery {
-                    steps.push(Step::Report(CopyReport::Replaced));
+                    steps.push(Step::Report(ReplicaReport::DataReplaced));
                 }
                 let file = CopyFile { sync_set: sync_set.clone(), ..found.file };
-                steps.extend([Step::Write(file), Step::Report(CopyReport::Stored(sync_set))]);
+                steps.extend([Step::Write(file), Step::Report(ReplicaReport::SyncSetStored(sync_set))]);
                 steps
             }
-            CopyOrder::WaitFor { hosts, order } => {
+            ReplicaOrder::WaitForStandbys { hosts, order_number: order } => {
                 self.orders.waits_for = Some(hosts.clone());
                 self.orders.waits_order = Some(order);
                 let mut steps = self.notice_primary(&found.server, now);
@@ -227,12 +227,12 @@ impl Replica {
                     Role::Primary(primary) => steps.extend(primary.wait_for(hosts, order)),
                     // No client can write before the promotion.
                     Role::Standby(_) | Role::Rebuilding(_) | Role::Promoting(_) => {
-                        steps.push(Step::Report(CopyReport::Waits(order)));
+                        steps.push(Step::Report(ReplicaReport::WaitOrderConfirmed(order)));
                     }
                 }
                 steps
             }
-            CopyOrder::CatchUp { host, order } => {
+            ReplicaOrder::AwaitCatchUp { host, order_number: order } => {
                 self.orders.catch_up = Some((host, order));
                 let steps = self.notice_primary(&found.server, now);
                 if let Role::Primary(primary) = &mut self.role {
@@ -240,11 +240,15 @@ impl Replica {
                 }
                 steps
             }
-            CopyOrder::Follow(host) => self.follow(host, &found, now),
-            CopyOrder::Reinitialise { from, keeps_old } => self.rebuild(from, keeps_old, &found),
-            CopyOrder::Rebuild => self.give_up_data(),
+            ReplicaOrder::FollowPrimary(host) => self.follow(host, &found, now),
+            ReplicaOrder::Reinitialise { primary: from, keeps_old_replica: keeps_old } => {
+                self.rebuild(from, keeps_old, &found)
+            }
+            ReplicaOrder::Rebuild => self.give_up_data(),
             // These change no role. Only DRBD is opened.
-            CopyOrder::End | CopyOrder::Task(_) | CopyOrder::Open => Vec::new(),
+            ReplicaOrder::StopReplicating | ReplicaOrder::RunTask(_) | ReplicaOrder::OpenForMigration => {
+                Vec::new()
+            }
         }
     }
 

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use palisade_core::status::{CopyRole, CopyStatus, WalPosition};
+use palisade_core::status::{ReplicaRole, ReplicaStatus, WalPosition};
 use palisade_os::wait;
 use palisade_proto::HostId;
 
@@ -23,14 +23,14 @@ pub(super) const IS_ROLLED_BACK: &str = "it lacks writes that it once had, as af
 pub(super) type Expected = Vec<(String, WalPosition)>;
 
 /// Whether a copy has older data than this `generation`. An operator has given up its WAL, so it cannot show a rollback.
-pub(super) fn is_superseded(copy: &CopyStatus, generation: Option<u64>) -> bool {
+pub(super) fn is_superseded(copy: &ReplicaStatus, generation: Option<u64>) -> bool {
     // Release 0.5 reports no generation, but a complete copy always has the newest one.
-    !copy.complete && copy.generation < generation
+    !copy.is_in_sync && copy.data_generation < generation
 }
 
 /// Waits until the reachable hosts with data of this generation have read their WAL.
-pub(super) fn ask_others(agent: &Agent, generation: Option<u64>) -> Vec<CopyStatus> {
-    let is_awaited = |copy: &CopyStatus| may_know_more(copy) && !is_superseded(copy, generation);
+pub(super) fn ask_others(agent: &Agent, generation: Option<u64>) -> Vec<ReplicaStatus> {
+    let is_awaited = |copy: &ReplicaStatus| may_know_more(copy) && !is_superseded(copy, generation);
     let mut others = None;
     wait::within(OTHERS_TIMEOUT, POLL_INTERVAL, || {
         agent.ask_others();
@@ -44,10 +44,10 @@ pub(super) fn ask_others(agent: &Agent, generation: Option<u64>) -> Vec<CopyStat
 
 /// The position that another copy has seen on this host. A standby that counted has seen only its primary, which may have been rolled back
 /// together with this host. So it expects all that it has itself, and starts in the place of a copy that has less.
-pub(super) fn expected_by(copy: CopyStatus, me: HostId) -> Option<(String, WalPosition)> {
-    let mut seen_on = copy.server?.seen_on;
+pub(super) fn expected_by(copy: ReplicaStatus, me: HostId) -> Option<(String, WalPosition)> {
+    let mut seen_on = copy.server?.wal_seen_by_host;
     let position = seen_on.remove(&me);
-    let own = seen_on.into_values().filter(|_| copy.complete).max_by_key(|seen| (seen.timeline, seen.lsn));
+    let own = seen_on.into_values().filter(|_| copy.is_in_sync).max_by_key(|seen| (seen.timeline, seen.lsn));
     Some((copy.host, position.or(own)?))
 }
 
@@ -55,17 +55,17 @@ pub(super) fn host_ahead<'a>(expected: &'a Expected, own: &WalPosition) -> Optio
     expected.iter().find(|(_, seen)| own.is_before(seen)).map(|(host, _)| host.as_str())
 }
 
-fn may_know_more(copy: &CopyStatus) -> bool {
+fn may_know_more(copy: &ReplicaStatus) -> bool {
     match &copy.server {
         Some(server) => server.is_reading_wal,
         // With release 0.5, a host that has just booted reports an absent copy until its keeper has looked.
-        None => copy.state != CopyRole::Partial,
+        None => copy.state != ReplicaRole::Partial,
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use palisade_core::status::ServerStatus;
+    use palisade_core::status::DatabaseServerStatus;
 
     use super::*;
 
@@ -78,10 +78,13 @@ mod tests {
             (vec![(a, 90)], true, Some(90)),
             (vec![(a, 90)], false, None),
         ] {
-            let at = |(host, lsn)| (host, WalPosition { system: String::new(), timeline: 1, lsn });
-            let server =
-                ServerStatus { seen_on: seen.into_iter().map(at).collect(), ..ServerStatus::default() };
-            let copy = CopyStatus { complete, server: Some(server), ..CopyStatus::default() };
+            let at = |(host, lsn)| (host, WalPosition { system_identifier: String::new(), timeline: 1, lsn });
+            let server = DatabaseServerStatus {
+                wal_seen_by_host: seen.into_iter().map(at).collect(),
+                ..DatabaseServerStatus::default()
+            };
+            let copy =
+                ReplicaStatus { is_in_sync: complete, server: Some(server), ..ReplicaStatus::default() };
             assert_eq!(expected_by(copy, me).map(|(_, position)| position.lsn), expected);
         }
     }

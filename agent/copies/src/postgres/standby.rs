@@ -4,7 +4,7 @@ use std::sync::mpsc::{Receiver, TryRecvError, channel};
 use std::time::{Duration, Instant};
 
 use nix::unistd::Pid;
-use palisade_core::action::CopyReport;
+use palisade_core::action::ReplicaReport;
 use palisade_postgres::Lsn;
 use palisade_postgres::files::{CORRUPT_FILE, LOST_WRITES_FILE};
 use palisade_proto::replication::ReplicaState;
@@ -133,7 +133,7 @@ impl Keeper {
             && let Some(session) = &mut self.standby.session
             && let Some(ms) = session.age_ms()?
         {
-            agent.report(CopyReport::Behind { ms });
+            agent.report(ReplicaReport::LagMeasured { lag_ms: ms });
         }
         // After a switchover, the new primary's commits wait until this replica has passed its trial, which takes several readings.
         if matches!(self.link(), Link::OnTrial(_)) && !self.replica.positions.is_ahead {

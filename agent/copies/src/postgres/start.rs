@@ -52,7 +52,7 @@ impl Server {
         let Ok(control) = self.cluster.control(&self.data) else { return Data::Standby };
         match (control.state, lineage::newest_timeline(&self.data)) {
             (State::StoppedPrimary, Ok(timeline)) => Data::StoppedPrimary(WalPosition {
-                system: control.system,
+                system_identifier: control.system,
                 timeline,
                 lsn: control.checkpoint.0,
             }),

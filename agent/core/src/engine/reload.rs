@@ -6,8 +6,8 @@ use palisade_proto::{Incarnation, Time, WorkloadId};
 
 use crate::config::{Cluster, Workload};
 use crate::engine::Engine;
-use crate::engine::workloads::{LocalWorkload, has_changed};
-use crate::persisted::changed_while_it_runs;
+use crate::engine::workloads::{WorkloadPhase, has_workload_changed};
+use crate::persisted::describe_change_while_running;
 use crate::record;
 
 impl Engine {
@@ -15,8 +15,8 @@ impl Engine {
     ///
     /// # Errors
     /// Why it cannot be taken while this life runs; the old one stays.
-    pub fn handle_cluster(&mut self, cluster: Arc<Cluster>, now: Time) -> Result<(), String> {
-        self.begin(now);
+    pub fn handle_reload(&mut self, cluster: Arc<Cluster>, now: Time) -> Result<(), String> {
+        self.begin_input(now);
         let taken = self.take_cluster(cluster.with_parts_at_site_of(self.me.host));
         let outcome = match &taken {
             Ok(()) => "the new configuration file is now in use".to_owned(),
@@ -27,7 +27,7 @@ impl Engine {
             }
         };
         self.record(record::Configuration { outcome });
-        self.settle();
+        self.run_state_machines();
         taken
     }
 
@@ -37,15 +37,15 @@ impl Engine {
     pub fn is_watchdog_change_under_way(&self, file: &Cluster) -> bool {
         let digest = file.digest();
         self.cluster.differs_only_in_watchdog(file)
-            && digest != self.digest
-            && self.heard().any(|accepted| accepted.heartbeat.config_digest == digest)
+            && digest != self.config_digest
+            && self.heard_peers().any(|accepted| accepted.heartbeat.config_digest == digest)
     }
 
     fn take_cluster(&mut self, new: Arc<Cluster>) -> Result<(), String> {
         let old = Arc::clone(&self.cluster);
         new.check_reload_from(&old)?;
         match new.host(self.me.host) {
-            Some(me) if me.machine_id.bytes() == self.machine => {}
+            Some(me) if me.machine_id.bytes() == self.machine_id => {}
             Some(_) | None => {
                 return Err(
                     "the new configuration does not contain this host, or gives it another `machine`: correct cluster.toml"
@@ -54,7 +54,7 @@ impl Engine {
             }
         }
         for gone in old.hosts.iter().filter(|host| new.host(host.id).is_none()) {
-            if self.electorate.of_host(gone.id).any(|who| self.electorate.is_living(who)) {
+            if self.electorate.incarnations_of(gone.id).any(|who| self.electorate.is_living_voter(who)) {
                 return Err(format!(
                     "host {} was removed from the configuration while it is a cluster member: first stop its agent, or fence it",
                     gone.name
@@ -66,7 +66,7 @@ impl Engine {
             .iter()
             .filter(|host| new.host(host.id).is_some_and(|other| other.machine_id != host.machine_id))
         {
-            if self.electorate.of_host(changed.id).any(|who| self.electorate.is_living(who)) {
+            if self.electorate.incarnations_of(changed.id).any(|who| self.electorate.is_living_voter(who)) {
                 return Err(format!(
                     "the `machine` of host {} was changed while it is a cluster member: first stop its agent, or fence it",
                     changed.name
@@ -75,16 +75,23 @@ impl Engine {
         }
         self.keeps_links(&new)?;
         let runs = |id: &&WorkloadId| {
-            self.workloads.here().get(*id).is_some_and(|here| *here != LocalWorkload::Unseen)
+            self.workloads.local_phases().get(*id).is_some_and(|here| *here != WorkloadPhase::NotCheckedYet)
         };
-        let is_abandoned = |id: &&WorkloadId| new.workload(**id).is_none() && !self.may_hand_back(**id);
-        if let Some(id) = self.workloads.here().keys().filter(runs).find(is_abandoned) {
+        let is_abandoned =
+            |id: &&WorkloadId| new.workload(**id).is_none() && !self.may_hand_back_to_libvirt(**id);
+        if let Some(id) = self.workloads.local_phases().keys().filter(runs).find(is_abandoned) {
             return Err(format!(
                 "workload {} was removed from the configuration while it runs on this host: first run `palisade workload stop`",
                 self.named_workload(*id)
             ));
         }
-        for id in self.workloads.here().keys().filter(runs).filter(|id| has_changed(**id, &old, &new)) {
+        for id in self
+            .workloads
+            .local_phases()
+            .keys()
+            .filter(runs)
+            .filter(|id| has_workload_changed(**id, &old, &new))
+        {
             if let Some((old, new)) = old.workload(*id).zip(new.workload(*id)) {
                 self.may_change(old, new)?;
             }
@@ -95,22 +102,22 @@ impl Engine {
                 self.named_workload(id)
             ));
         }
-        self.take_sites(&new)?;
-        self.take_workloads(&old, &new);
+        self.apply_site_change(&new)?;
+        self.reconfigure_workloads(&old, &new);
         self.forget_devices();
         self.peers.reconfigure(&new, self.me.host, self.next_seq);
         self.health.reconfigure(&old, &new);
-        self.forget_probes(&new);
+        self.forget_removed_probes(&new);
         self.alarms.reconfigure(&mut self.actions, &new);
         // Another configuration may give names to others.
-        self.admin.tell_again();
+        self.operator_state.reset_alarmed_hosts();
         if new.watchdog != old.watchdog {
-            self.watchdog.outdate();
+            self.watchdog.mark_settings_outdated();
         }
-        self.digest = new.digest();
+        self.config_digest = new.digest();
         self.cluster = new;
-        self.tell_held_back();
-        self.dirty = true;
+        self.report_unsafe_settings();
+        self.has_unsent_changes = true;
         Ok(())
     }
 
@@ -118,15 +125,15 @@ impl Engine {
     fn may_change(&self, old: &Workload, new: &Workload) -> Result<(), String> {
         let name = &old.name;
         match new.can_replace_running(old) {
-            true if self.running_here().contains(old.id) => Ok(()),
+            true if self.workloads_running_locally().contains(old.id) => Ok(()),
             true => Err(format!(
                 "parts of workload {name} were added or removed while it starts or stops on this host: run the command again afterwards"
             )),
             // The old one would run on unseen beside the new (SAFE-1).
-            false if new.parts.len() == old.parts.len() => Err(changed_while_it_runs(name)),
+            false if new.parts.len() == old.parts.len() => Err(describe_change_while_running(name)),
             false => Err(format!(
                 "{}. Without a stop, parts can be added or removed only after the first part, the replicated data and the guest",
-                changed_while_it_runs(name)
+                describe_change_while_running(name)
             )),
         }
     }
@@ -137,16 +144,16 @@ impl Engine {
         let is_taken = |workload: &&Workload| {
             let others = new.workloads.iter().filter(|other| other.id != workload.id);
             let mut parts = others.flat_map(|workload| &workload.parts);
-            has_changed(workload.id, old, new)
+            has_workload_changed(workload.id, old, new)
                 && parts
                     .any(|part| workload.parts.iter().any(|was| was.kind.starts_same_resource(&part.kind)))
         };
         old.workloads.iter().filter(is_taken).find_map(|workload| {
-            let mut others = self.electorate.living().filter(|who| *who != self.me);
+            let mut others = self.electorate.living_voters().filter(|who| *who != self.me);
             let runs =
                 |who: &Incarnation| self.heartbeat_of(*who).is_some_and(|said| said.is_running(workload.id));
-            let here = self.running_here().contains(workload.id).then_some(self.me);
-            Some((workload.id, self.name(here.or_else(|| others.find(runs))?.host)))
+            let here = self.workloads_running_locally().contains(workload.id).then_some(self.me);
+            Some((workload.id, self.host_name(here.or_else(|| others.find(runs))?.host)))
         })
     }
 
@@ -156,7 +163,9 @@ impl Engine {
         for host in &self.cluster.hosts {
             let Some(changed) = new.host(host.id) else { continue };
             let kept = host.link_addresses.iter().any(|link| changed.link_addresses.contains(link));
-            if !kept && self.electorate.of_host(host.id).any(|who| self.electorate.is_living(who)) {
+            if !kept
+                && self.electorate.incarnations_of(host.id).any(|who| self.electorate.is_living_voter(who))
+            {
                 let name = &host.name;
                 return Err(format!(
                     "all `links` of {name} were changed at once, so the other hosts could no longer reach it. Add the new address, reload all hosts, then remove the old address. Or put {name} into maintenance first"

@@ -4,15 +4,15 @@ use palisade_ladder::{FenceProof, ProofEvidence};
 use palisade_proto::message::{HealthClass, MemberPresence};
 use palisade_proto::{Duration, HostId, Incarnation, Time};
 
-use crate::action::Answering;
+use crate::action::ServiceHealth;
 use crate::engine::Engine;
-use crate::engine::quorum::WITNESS_PROVEN;
-use crate::engine::workloads::LocalWorkload;
+use crate::engine::quorum::MAX_WITNESS_SILENCE;
+use crate::engine::workloads::WorkloadPhase;
 use crate::record::AlarmCode;
 use crate::status::{
-    AddressStatus, Bears, CheckState, CheckStatus, DesiredState, FencePathStatus, HostHealth, HostState,
-    HostStatus, JournalStatus, LocalState, Pinned, Status, UnhealthyProbeStatus, WitnessStatus,
-    WorkloadStatus,
+    AddressStatus, CheckState, CheckStatus, DesiredState, FencePathStatus, HostHealth, HostState, HostStatus,
+    JournalStatus, LocalWorkloadState, OutageTolerance, PinnedTo, Status, UnhealthyProbeStatus,
+    WitnessStatus, WorkloadStatus,
 };
 
 /// A host that is no member after so long deserves a look.
@@ -33,17 +33,21 @@ enum Busy {
 
 impl Engine {
     /// Raises the alarms about the peers.
-    pub(super) fn watch_peers(&mut self) {
-        self.forget_clones();
-        let waits =
-            !self.is_admitted() && !self.stays_out() && self.now >= self.started.after(ADMISSION_EXPECTED);
+    pub(super) fn update_peer_alarms(&mut self) {
+        self.forget_duplicate_hosts();
+        let waits = !self.is_admitted()
+            && !self.is_out_for_maintenance()
+            && self.now >= self.started_at.after(ADMISSION_EXPECTED);
         let what = waits.then(|| self.why_not_admitted());
         self.alarms.set(&mut self.actions, AlarmCode::NotAdmitted, what);
         let cluster = std::sync::Arc::clone(&self.cluster);
         let me = self.me.host;
         for host in cluster.hosts.iter().filter(|host| host.id != me) {
             let (id, name) = (host.id, &host.name);
-            let what = match self.accepted(id).and_then(|last| self.hears(last.heartbeat.from)) {
+            let what = match self
+                .last_accepted(id)
+                .and_then(|last| self.recent_heartbeat_of(last.heartbeat.from))
+            {
                 Some(said)
                     if said.lease != self.timing().lease || said.drift != self.timing().clock_drift =>
                 {
@@ -52,7 +56,11 @@ impl Engine {
                     ))
                 }
                 Some(said) => {
-                    let since = self.peers.differs(id, said.config_digest != self.digest, self.now);
+                    let since = self.peers.track_config_mismatch(
+                        id,
+                        said.config_digest != self.config_digest,
+                        self.now,
+                    );
                     let until = since.map(|since| since.after(PUSH_TAKES));
                     if let Some(until) = until.filter(|until| self.now < *until) {
                         self.wake_at(until);
@@ -65,37 +73,43 @@ impl Engine {
                     })
                 }
                 // A member that is silent for a moment has the configuration that it had.
-                None if self.electorate.of_host(id).any(|who| self.electorate.is_living(who)) => continue,
+                None if self
+                    .electorate
+                    .incarnations_of(id)
+                    .any(|who| self.electorate.is_living_voter(who)) =>
+                {
+                    continue;
+                }
                 None => None,
             };
-            self.alarms.set(&mut self.actions, (id, AlarmCode::OtherConfiguration), what);
+            self.alarms.set(&mut self.actions, (id, AlarmCode::ConfigurationMismatch), what);
         }
-        let asked = self.witness.awaited().filter(|_| self.cluster.witness.is_some());
-        let silent = asked.is_some_and(|since| self.now >= since.after(WITNESS_PROVEN));
+        let asked = self.witness.unanswered_since().filter(|_| self.cluster.witness.is_some());
+        let silent = asked.is_some_and(|since| self.now >= since.after(MAX_WITNESS_SILENCE));
         let what = (silent && self.is_quorate(self.now))
-            .then(|| format!("the witness has not answered for more than {WITNESS_PROVEN}: check the witness, its broker and the network"));
+            .then(|| format!("the witness has not answered for more than {MAX_WITNESS_SILENCE}: check the witness, its broker and the network"));
         self.alarms.set(&mut self.actions, AlarmCode::WitnessSilent, what);
     }
 
     fn why_not_admitted(&self) -> String {
-        let name = self.name(self.me.host);
-        if !self.health.unfit().is_empty() {
+        let name = self.host_name(self.me.host);
+        if !self.health.must_not_arm_reasons().is_empty() {
             return format!(
                 "{name} has not joined the cluster, because a workload may start there without the agent: {}",
-                self.health.unfit().join("; ")
+                self.health.must_not_arm_reasons().join("; ")
             );
         }
-        if self.awaits_own_paths() {
+        if self.must_unfence_self() {
             return format!(
                 "{name} has not joined the cluster, because it has no access to its shared storage yet: check the storage"
             );
         }
-        if !self.workloads.unseen().is_empty() || !self.nothing_runs_here() {
+        if !self.workloads.not_checked_yet().is_empty() || !self.is_host_idle() {
             return format!(
                 "{name} has not joined the cluster, because a workload may still run on it: see `palisade workload list`"
             );
         }
-        if self.asks_whether_alone() {
+        if self.is_single_host_with_witness() {
             return format!(
                 "{name} has not joined the cluster, because it is the only host and the witness does not answer: repair the witness, or remove \
                  [witness] from the configuration"
@@ -103,7 +117,7 @@ impl Engine {
         }
         // A cluster that runs waits only for the hosts of its view.
         let member = self
-            .heard()
+            .heard_peers()
             .map(|accepted| &accepted.heartbeat)
             .find(|said| said.presence == MemberPresence::Admitted);
         let missing: Vec<&str> = self
@@ -114,7 +128,7 @@ impl Engine {
                 host.id != self.me.host
                     && member.is_none_or(|said| said.view.iter().any(|who| who.host == host.id))
             })
-            .filter(|host| self.heard().all(|last| last.heartbeat.from.host != host.id))
+            .filter(|host| self.heard_peers().all(|last| last.heartbeat.from.host != host.id))
             .map(|host| host.name.as_str())
             .collect();
         if missing.is_empty() {
@@ -128,13 +142,13 @@ impl Engine {
 
     /// Why this host is still not a member although it hears every other host.
     fn why_heard_hosts_do_not_admit(&self) -> String {
-        let name = self.name(self.me.host);
+        let name = self.host_name(self.me.host);
         let names = |is_so: &dyn Fn(&palisade_proto::Heartbeat) -> bool| -> String {
-            let said = self.heard().map(|accepted| &accepted.heartbeat).filter(|said| is_so(said));
-            said.map(|said| self.name(said.from.host)).collect::<Vec<_>>().join(", ")
+            let said = self.heard_peers().map(|accepted| &accepted.heartbeat).filter(|said| is_so(said));
+            said.map(|said| self.host_name(said.from.host)).collect::<Vec<_>>().join(", ")
         };
         let (others, deaf) = (
-            names(&|said| said.config_digest != self.digest),
+            names(&|said| said.config_digest != self.config_digest),
             names(&|said| !said.recently_heard.contains(self.me)),
         );
         if !others.is_empty() {
@@ -152,7 +166,7 @@ impl Engine {
         )
     }
 
-    pub(super) fn in_words(&self, proof: &FenceProof) -> String {
+    pub(super) fn describe_evidence(&self, proof: &FenceProof) -> String {
         match proof.evidence() {
             ProofEvidence::PowerOff { readings, has_cut_power: cut }
             | ProofEvidence::Isolated { readings, has_cut_path: cut } => {
@@ -184,7 +198,7 @@ impl Engine {
                     names.join(" and ")
                 )
             }
-            ProofEvidence::Left => match self.ails_of(proof.victim()).as_slice() {
+            ProofEvidence::Left => match self.failing_probes_of(proof.victim()).as_slice() {
                 [] => "the host itself reported that it left the cluster".to_owned(),
                 failed_probes => format!(
                     "the host itself reported that it left the cluster, with unhealthy probes: {}",
@@ -201,7 +215,7 @@ impl Engine {
             ProofEvidence::Operator { stated_by: by, statement } => {
                 format!("operator {by} states: {statement}")
             }
-            ProofEvidence::Gossiped { from, .. } => format!("{} has the proof", self.name(from.host)),
+            ProofEvidence::Gossiped { from, .. } => format!("{} has the proof", self.host_name(from.host)),
         }
     }
 
@@ -209,47 +223,47 @@ impl Engine {
     #[must_use]
     pub fn status(&self, now: Time) -> Status {
         let names = |who: &mut dyn Iterator<Item = Incarnation>| {
-            who.map(|who| self.name(who.host).to_owned()).collect()
+            who.map(|who| self.host_name(who.host).to_owned()).collect()
         };
         let quorate = self.is_quorate(now);
         let (dead, former_lives) = self.dead_and_former();
-        let (alarms, alarm_codes) = self.alarms.all();
+        let (alarms, alarm_codes) = self.alarms.messages_and_statuses();
         let bears = self.cluster.outage_tolerance();
         let devices = (0u16..).zip(&self.cluster.devices);
         let unreached = devices
             .filter(|(_, device)| self.cluster.can_reach_device(self.me.host, device))
             .map(|(id, device)| {
-                let path = self.fences.path(palisade_ladder::DeviceId(id));
+                let path = self.fences.path_test(palisade_ladder::DeviceId(id));
                 FencePathStatus {
                     device: device.name.clone(),
-                    fences: self.name(device.target_host).to_owned(),
-                    proven_ms: path.and_then(|path| path.proven).map(|at| now.since(at).0),
-                    tested_ms: path.and_then(|path| path.tested).map(|at| now.since(at).0),
+                    fenced_host: self.host_name(device.target_host).to_owned(),
+                    verified_ago_ms: path.and_then(|path| path.last_success_at).map(|at| now.since(at).0),
+                    tested_ago_ms: path.and_then(|path| path.tested_at).map(|at| now.since(at).0),
                     error: path.and_then(|path| path.error.clone()),
                 }
             });
-        let memory_left = self.memory_left();
+        let memory_left = self.guest_memory_left();
         Status {
             cluster: self.cluster.name.clone(),
-            host: self.name(self.me.host).to_owned(),
+            host: self.host_name(self.me.host).to_owned(),
             incarnation: self.me.id.to_string(),
             admitted: self.is_admitted(),
             quorate,
             no_quorum_for_ms: self.quorum.lost_since().filter(|_| !quorate).map(|since| now.since(since).0),
-            found: self
+            cold_start_id: self
                 .membership
-                .found()
-                .map(|found| format!("{} at {}", self.name(found.decider.host), found.epoch)),
+                .cold_start_id()
+                .map(|found| format!("{} at {}", self.host_name(found.decider.host), found.epoch)),
             coordinator: self
                 .quorum
                 .view()
                 .first()
                 .filter(|_| quorate)
-                .map(|who| self.name(who.host).to_owned()),
+                .map(|who| self.host_name(who.host).to_owned()),
             view: names(&mut self.quorum.view().iter().copied()),
-            electorate: names(&mut self.electorate.counted().iter().copied()),
+            electorate: names(&mut self.electorate.voters().iter().copied()),
             dead: names(&mut dead.into_iter()),
-            former_lives: names(&mut former_lives.into_iter()),
+            former_incarnations: names(&mut former_lives.into_iter()),
             hosts: self.cluster.hosts.iter().map(|host| self.host_status(host, now)).collect(),
             sites: self.cluster.sites.iter().map(|site| self.site_status(site)).collect(),
             workloads: self
@@ -260,23 +274,23 @@ impl Engine {
                 .collect(),
             witness: self.witness_status(now),
             memory_for_guests: self.memory_for_guests(),
-            stranded: self
-                .stranded_without_me()
+            stranded_workloads: self
+                .stranded_if_host_lost()
                 .into_iter()
                 .filter_map(|id| Some(self.cluster.workload(id)?.name.clone()))
                 .collect(),
             fence_paths: unreached.collect(),
-            not_armed: self.autostart_reasons(),
+            not_armed_reasons: self.autostart_reasons(),
             journal: JournalStatus {
-                ok: self.health.journal_failing().is_none(),
-                error: self.health.journal_failing().cloned(),
+                is_writable: self.health.journal_error().is_none(),
+                error: self.health.journal_error().cloned(),
             },
-            disarmed_ms: self.disarmed_for(now).map(|left| left.0),
-            disarm_awaits: names(&mut self.disarm_awaits()),
-            bears: (self.cluster.hosts.len() > 1).then(|| Bears {
-                cable_ms: bears.one_host_cut_off.0,
-                network_ms: bears.all_hosts_cut_off.map(|time| time.0),
-                words: bears.to_string(),
+            disarmed_remaining_ms: self.disarm_time_left(now).map(|left| left.0),
+            disarm_unacknowledged_by: names(&mut self.members_unaware_of_disarm()),
+            outage_tolerance: (self.cluster.hosts.len() > 1).then(|| OutageTolerance {
+                one_host_cut_off_ms: bears.one_host_cut_off.0,
+                all_hosts_cut_off_ms: bears.all_hosts_cut_off.map(|time| time.0),
+                description: bears.to_string(),
             }),
             unhealthy_probes: self
                 .unhealthy_probes()
@@ -285,8 +299,8 @@ impl Engine {
                     level: probe.level,
                     verdict: unhealthy.verdict,
                     policy: probe.on_failure,
-                    why: unhealthy.why.clone(),
-                    last: Some(unhealthy.last),
+                    reason: unhealthy.reason.clone(),
+                    last_sample_verdict: Some(unhealthy.last_sample_verdict),
                 })
                 .collect(),
             alarms,
@@ -294,7 +308,7 @@ impl Engine {
             version: None,
             jobs: Vec::new(),
             notes: Vec::new(),
-            exempt: self.exempt_status(now),
+            budget_exemption: self.budget_exemption_status(now),
             power_down: self.power_down_status(now),
             coverage: None,
         }
@@ -303,18 +317,18 @@ impl Engine {
     pub(super) fn witness_status(&self, now: Time) -> WitnessStatus {
         WitnessStatus {
             configured: self.cluster.witness.is_some(),
-            proven_ms: self.witness.answered().map(|at| now.since(at).0),
+            answered_ago_ms: self.witness.last_answer_at().map(|at| now.since(at).0),
             // The only voter holds the vote without needing it.
-            granting: self.quorum.has_witness() && self.electorate.counted().len() > 1,
-            awaited_ms: self.witness.awaited().map(|since| now.since(since).0),
-            rejects: self.witness.rejects(),
+            granting: self.quorum.has_witness_vote() && self.electorate.voters().len() > 1,
+            unanswered_for_ms: self.witness.unanswered_since().map(|since| now.since(since).0),
+            rejects_cluster: self.witness.is_rejecting(),
         }
     }
 
     /// The last life of each host of which none is left, and all others that are known to be over.
     fn dead_and_former(&self) -> (Vec<Incarnation>, Vec<Incarnation>) {
         // A host that was removed from the configuration has no name any more.
-        let lives = self.electorate.deaths().iter().map(|death| death.who);
+        let lives = self.electorate.deaths().iter().map(|death| death.incarnation);
         let lives: Vec<Incarnation> = lives.filter(|who| self.cluster.host(who.host).is_some()).collect();
         let is_last = |at: usize, who: &Incarnation| {
             let newer = lives.iter().skip(at + 1).any(|other| other.host == who.host);
@@ -328,33 +342,36 @@ impl Engine {
 
     /// Whether a life of that host is proven dead, and none is known that could live.
     fn is_known_dead(&self, host: HostId) -> bool {
-        let speaks = self.accepted(host).is_some_and(|last| !self.electorate.is_dead(last.heartbeat.from));
+        let speaks =
+            self.last_accepted(host).is_some_and(|last| !self.electorate.is_dead(last.heartbeat.from));
         host != self.me.host
             && !speaks
-            && !self.electorate.of_host(host).any(|who| self.electorate.is_living(who))
-            && self.electorate.deaths().iter().any(|death| death.who.host == host)
+            && !self.electorate.incarnations_of(host).any(|who| self.electorate.is_living_voter(who))
+            && self.electorate.deaths().iter().any(|death| death.incarnation.host == host)
     }
 
     pub(super) fn host_status(&self, host: &crate::config::Host, now: Time) -> HostStatus {
         let id = host.id;
-        let accepted = self.accepted(id);
-        let counted = self.electorate.of_host(id).next();
-        let living = self.electorate.of_host(id).find(|who| self.electorate.is_living(*who));
+        let accepted = self.last_accepted(id);
+        let counted = self.electorate.incarnations_of(id).next();
+        let living = self.electorate.incarnations_of(id).find(|who| self.electorate.is_living_voter(*who));
         let mine = id == self.me.host;
         let life = if mine {
             Some(self.me)
         } else {
             accepted.map(|accepted| accepted.heartbeat.from).or(living).or(counted)
         };
-        let heard = life.and_then(|who| self.hears(who));
+        let heard = life.and_then(|who| self.recent_heartbeat_of(who));
         let presence =
             if mine { Some(self.membership.presence()) } else { heard.map(|heartbeat| heartbeat.presence) };
         let state = match (presence, living) {
-            _ if self.is_in_maintenance(id) && self.is_out(id) => HostState::Maintenance,
-            _ if self.expects_off(id) && heard.is_some() || mine && self.departure.is_for_power_off() => {
+            _ if self.is_in_maintenance(id) && self.is_out_of_cluster(id) => HostState::Maintenance,
+            _ if self.expects_power_off(id) && heard.is_some()
+                || mine && self.exit_state.is_for_power_off() =>
+            {
                 HostState::Fencing
             }
-            (_, Some(who)) if heard.is_some() && self.is_fenced_by_hand(who) => HostState::Fencing,
+            (_, Some(who)) if heard.is_some() && self.has_manual_fence_sent_order(who) => HostState::Fencing,
             (Some(MemberPresence::Left), _) => HostState::Left,
             (Some(MemberPresence::AgentRestarting), _) => HostState::Away,
             (Some(MemberPresence::Joining), _) => HostState::Joining,
@@ -365,7 +382,7 @@ impl Engine {
             {
                 HostState::Member
             }
-            (_, Some(who)) if self.electorate.is_cut(who) => HostState::Isolated,
+            (_, Some(who)) if self.electorate.is_isolated(who) => HostState::Isolated,
             (_, Some(who)) if self.is_fencing(who) => HostState::Fencing,
             (_, Some(_)) => HostState::Suspect,
             (Some(MemberPresence::Admitted), None) => HostState::Suspect,
@@ -375,8 +392,9 @@ impl Engine {
         let is_rebooting = state == HostState::Dead && self.is_rebooting(id);
         let health = if mine { Some(self.own_health()) } else { heard.map(|heartbeat| heartbeat.health) };
         let said = life.and_then(|who| self.heartbeat_of(who));
-        let bound = if mine { Some(self.advertised_bound()) } else { said.map(|said| said.watchdog_bound) };
-        let lost = living.filter(|who| self.is_victim(*who) && self.is_quorate(now));
+        let bound =
+            if mine { Some(self.advertised_watchdog_bound()) } else { said.map(|said| said.watchdog_bound) };
+        let lost = living.filter(|who| self.needs_fencing(*who) && self.is_quorate(now));
         let in_ms = |at: Time| if now < at { at.since(now).0 } else { 0 };
         HostStatus {
             name: host.name.clone(),
@@ -386,30 +404,32 @@ impl Engine {
             has_left: self.has_left(id),
             is_rebooting,
             drained: self.is_drained(id),
-            maintenance_ms: self.maintenance_left(id, now).map(|left| left.0),
+            maintenance_remaining_ms: self.maintenance_time_left(id, now).map(|left| left.0),
             // Since when is not the engine's to say.
             state_for_ms: None,
             drained_for_ms: None,
             maintenance_for_ms: None,
             unprotected_guests: None,
-            unproven: lost.filter(|_| self.is_coordinator(now)).and_then(|who| self.why_unproven(who)),
-            next_fence_ms: lost.and_then(|who| self.next_fence_at(who)).map(in_ms),
-            manual_fence: self.manual_fence(id, now),
-            spared_ms: lost.and_then(|who| self.awaited_until(who)).map(in_ms),
-            watchdog_ms: lost
-                .and_then(|who| self.watchdog_runs_since(who))
+            unconfirmed_reason: lost
+                .filter(|_| self.is_coordinator(now))
+                .and_then(|who| self.not_proven_dead_reason(who)),
+            next_fence_in_ms: lost.and_then(|who| self.next_fence_at(who)).map(in_ms),
+            manual_fence: self.manual_fence_status(id, now),
+            fence_delay_remaining_ms: lost.and_then(|who| self.return_awaited_until(who)).map(in_ms),
+            watchdog_proof_in_ms: lost
+                .and_then(|who| self.watchdog_countdown_of(who))
                 .map(|(from, bound)| in_ms(from.after(bound))),
             watchdog_bound_ms: bound.map(|bound| bound.0).filter(|ms| *ms > 0),
             incarnation: life.map(|who| who.id.to_string()),
-            heard_ms: accepted.map(|accepted| now.since(accepted.at).0),
-            last_ran: self
+            heard_ago_ms: accepted.map(|accepted| now.since(accepted.received_at).0),
+            last_workloads: self
                 .cluster
                 .workloads
                 .iter()
                 .filter(|workload| {
                     let said =
                         accepted.is_some_and(|last| last.heartbeat.busy_workloads.contains(workload.id));
-                    if mine { self.workloads.here().contains_key(&workload.id) } else { said }
+                    if mine { self.workloads.local_phases().contains_key(&workload.id) } else { said }
                 })
                 .map(|workload| workload.name.clone())
                 .collect(),
@@ -421,7 +441,7 @@ impl Engine {
             same_configuration: if mine {
                 Some(true)
             } else {
-                heard.map(|said| said.config_digest == self.digest)
+                heard.map(|said| said.config_digest == self.config_digest)
             },
             needs_attention: if mine {
                 self.needs_attention()
@@ -438,10 +458,11 @@ impl Engine {
         now: Time,
     ) -> WorkloadStatus {
         let id = workload.id;
-        let is_stopped = self.workloads.desired().stopped.contains(id);
-        let said = self.cluster.hosts.iter().filter_map(|host| self.accepted(host.id));
+        let is_stopped = self.workloads.desired_state().stopped.contains(id);
+        let said = self.cluster.hosts.iter().filter_map(|host| self.last_accepted(host.id));
         let peers = said.map(|accepted| &accepted.heartbeat).filter(|said| {
-            let is_there = self.hears(said.from).is_some() || self.is_briefly_away(said.from.host);
+            let is_there =
+                self.recent_heartbeat_of(said.from).is_some() || self.is_agent_restarting(said.from.host);
             is_there && said.busy_workloads.contains(id)
         });
         let peers = peers.map(|said| match said.is_running(id) {
@@ -453,103 +474,112 @@ impl Engine {
         let guest = self.guest_status(workload);
         let (migrates, is_paused) = guest
             .as_ref()
-            .map_or((false, false), |guest| (guest.migration.is_some(), guest.paused.is_some()));
-        let mine = self.workloads.here().get(&id).map(|here| match here {
+            .map_or((false, false), |guest| (guest.migration.is_some(), guest.pause_reason.is_some()));
+        let mine = self.workloads.local_phases().get(&id).map(|here| match here {
             _ if migrates => (self.me, Busy::Runs),
-            LocalWorkload::Running => (self.me, Busy::Runs),
-            LocalWorkload::Claimed(_)
-            | LocalWorkload::Intended(..)
-            | LocalWorkload::Starting
-            | LocalWorkload::Broken(_) => (self.me, Busy::Starts),
-            LocalWorkload::Unseen | LocalWorkload::Stopping { .. } => (self.me, Busy::Otherwise),
+            WorkloadPhase::Running => (self.me, Busy::Runs),
+            WorkloadPhase::Claimed(_)
+            | WorkloadPhase::AwaitingJournal(..)
+            | WorkloadPhase::Starting
+            | WorkloadPhase::PartRestartPending(_) => (self.me, Busy::Starts),
+            WorkloadPhase::NotCheckedYet | WorkloadPhase::Stopping { .. } => (self.me, Busy::Otherwise),
         });
         let busy: Vec<(Incarnation, Busy)> = mine.into_iter().chain(peers).collect();
         let those = |which: &dyn Fn(Busy) -> bool| -> Vec<String> {
             let those = busy.iter().filter(|(_, busy)| which(*busy));
-            those.map(|(who, _)| self.name(who.host).to_owned()).collect()
+            those.map(|(who, _)| self.host_name(who.host).to_owned()).collect()
         };
         let mut waits_for = Vec::new();
         let mut may_run_on = Vec::new();
         if busy.iter().all(|(_, busy)| *busy != Busy::Runs) {
             if self.is_quorate(now) {
-                waits_for = self.awaits_proof_of(id);
+                waits_for = self.hosts_awaiting_proof(id);
             } else {
                 may_run_on = self.silent_hosts_of(workload, now);
             }
         }
         // A lost host has not heard that the workload is to stop.
         let may_have_it = |host: &HostId| {
-            !is_stopped || self.accepted(*host).is_some_and(|last| last.heartbeat.busy_workloads.contains(id))
+            !is_stopped
+                || self.last_accepted(*host).is_some_and(|last| last.heartbeat.busy_workloads.contains(id))
         };
         waits_for.retain(may_have_it);
         may_run_on.retain(may_have_it);
-        let names = |hosts: Vec<HostId>| hosts.into_iter().map(|host| self.name(host).to_owned()).collect();
-        let refusals: Vec<_> = self.refusals_with(workload, memory_left).collect();
+        let names =
+            |hosts: Vec<HostId>| hosts.into_iter().map(|host| self.host_name(host).to_owned()).collect();
+        let refusals: Vec<_> = self.start_refusals_with_memory(workload, memory_left).collect();
         WorkloadStatus {
             name: workload.name.clone(),
             id: id.0,
-            home: self.cluster.home_site(workload).map(|site| site.name.clone()),
+            home_site: self.cluster.home_site(workload).map(|site| site.name.clone()),
             desired: if is_stopped { DesiredState::Stopped } else { DesiredState::Running },
-            unmanaged_ms: self.admin.admin_state().unmanaged_left(id, now).map(|left| left.0),
-            on: those(&|_| true),
-            not_yet_on: those(&|busy| busy != Busy::Runs),
+            unmanaged_remaining_ms: self
+                .operator_state
+                .admin_state()
+                .unmanaged_time_left(id, now)
+                .map(|left| left.0),
+            busy_hosts: those(&|_| true),
+            transitioning_hosts: those(&|busy| busy != Busy::Runs),
             claimed_on: those(&|busy| busy == Busy::Starts),
-            waits_for: names(waits_for),
-            may_run_on: names(may_run_on),
-            can_run_on: self
+            awaits_fencing_of: names(waits_for),
+            possibly_running_on: names(may_run_on),
+            takeover_candidates: self
                 .is_quorate(now)
-                .then(|| names(self.could_move_to(workload, !refusals.is_empty()))),
-            lacks: self.lacks(workload, memory_left),
+                .then(|| names(self.move_candidates(workload, !refusals.is_empty()))),
+            missing_prerequisite: self.describe_missing_requirement(workload, memory_left),
             // Only the agent's readings have these two.
-            doubt: None,
-            doubt_before_start: None,
+            start_warning: None,
+            warning_before_start: None,
             pinned_to: match self.cluster.home_site(workload) {
-                _ if workload.hosts.len() == 1 => Some(Pinned::Host),
-                Some(home) if workload.hosts.iter().all(|host| home.contains(*host)) => Some(Pinned::Site),
+                _ if workload.hosts.len() == 1 => Some(PinnedTo::Host),
+                Some(home) if workload.hosts.iter().all(|host| home.contains(*host)) => Some(PinnedTo::Site),
                 Some(_) | None => None,
             },
             refusals: Some(refusals),
             // Since when is not the engine's to say.
             down_for_ms: None,
             running_for_ms: None,
-            here: match self.workloads.here().get(&id) {
+            local_state: match self.workloads.local_phases().get(&id) {
                 // The start has failed, and the agent cannot end what it left.
-                Some(LocalWorkload::Unseen | LocalWorkload::Running | LocalWorkload::Starting) | None
-                    if self.is_unknown(id) =>
+                Some(WorkloadPhase::NotCheckedYet | WorkloadPhase::Running | WorkloadPhase::Starting)
+                | None
+                    if self.is_run_state_unknown(id) =>
                 {
-                    LocalState::Unknown
+                    LocalWorkloadState::Unknown
                 }
-                _ if migrates => LocalState::Running,
-                _ if is_paused => LocalState::Paused,
-                Some(LocalWorkload::Unseen) => LocalState::Unread,
-                Some(LocalWorkload::Claimed(_)) => LocalState::Claimed,
-                Some(LocalWorkload::Intended(..) | LocalWorkload::Starting | LocalWorkload::Broken(_)) => {
-                    LocalState::Starting
-                }
-                Some(LocalWorkload::Running) => LocalState::Running,
-                Some(LocalWorkload::Stopping { .. }) => LocalState::Stopping,
-                None if self.has_failed(id) => LocalState::Failed,
-                None => LocalState::Stopped,
+                _ if migrates => LocalWorkloadState::Running,
+                _ if is_paused => LocalWorkloadState::Paused,
+                Some(WorkloadPhase::NotCheckedYet) => LocalWorkloadState::Unread,
+                Some(WorkloadPhase::Claimed(_)) => LocalWorkloadState::Claimed,
+                Some(
+                    WorkloadPhase::AwaitingJournal(..)
+                    | WorkloadPhase::Starting
+                    | WorkloadPhase::PartRestartPending(_),
+                ) => LocalWorkloadState::Starting,
+                Some(WorkloadPhase::Running) => LocalWorkloadState::Running,
+                Some(WorkloadPhase::Stopping { .. }) => LocalWorkloadState::Stopping,
+                None if self.has_failed_too_often(id) => LocalWorkloadState::Failed,
+                None => LocalWorkloadState::Stopped,
             },
-            part: self.workloads.starting_part(id).cloned(),
+            starting_part: self.workloads.starting_part(id).cloned(),
             last_failure: self.workloads.last_failure(id).cloned(),
-            killed_ms: None,
-            next_try_ms: self.next_try_in(id, now).map(|left| left.0),
+            killed_ago_ms: None,
+            retry_in_ms: self.next_try_in(id, now).map(|left| left.0),
             // Whether this host has it is not the engine's to say.
             addresses: workload
                 .addresses_at_all_sites()
                 .map(|(ip, site)| AddressStatus {
                     ip,
                     site: site.cloned(),
-                    held_ms: None,
-                    announced_ms: None,
+                    held_for_ms: None,
+                    announced_ago_ms: None,
                 })
                 .collect(),
             peer_check: self.peer_check_status(workload),
             last_runs: std::collections::BTreeMap::new(),
             check: self.check_status(workload).filter(|_| !is_paused && !self.is_unmanaged(id)),
             guest,
-            copies: self.copies_status(workload),
+            replication: self.replication_status(workload),
         }
     }
 
@@ -558,10 +588,10 @@ impl Engine {
     fn silent_hosts_of(&self, workload: &crate::config::Workload, now: Time) -> Vec<HostId> {
         let mut silent = Vec::new();
         for host in workload.hosts.iter().filter_map(|host| self.cluster.host(*host)) {
-            if host.id == self.me.host || self.heard().any(|last| last.heartbeat.from.host == host.id) {
+            if host.id == self.me.host || self.heard_peers().any(|last| last.heartbeat.from.host == host.id) {
                 continue;
             }
-            if !self.host_status(host, now).is_out() {
+            if !self.host_status(host, now).is_out_of_cluster() {
                 silent.push(host.id);
             }
         }
@@ -569,15 +599,15 @@ impl Engine {
     }
 
     fn check_status(&self, workload: &crate::config::Workload) -> Option<CheckStatus> {
-        let runs = self.workloads.here().get(&workload.id) == Some(&LocalWorkload::Running);
+        let runs = self.workloads.local_phases().get(&workload.id) == Some(&WorkloadPhase::Running);
         workload.checks().next().filter(|_| runs)?;
-        let (state, why) = match self.answering(workload.id) {
-            None | Some(Answering::NotYet) => (CheckState::Waiting, None),
-            Some(Answering::Yes) => (CheckState::Answers, None),
-            Some(Answering::Fails(why)) => (CheckState::Failing, Some(why)),
-            Some(Answering::Hangs { why, .. }) => (CheckState::Hangs, Some(why)),
-            Some(Answering::Unknown(why)) => (CheckState::Unknown, Some(why)),
+        let (state, why) = match self.service_health(workload.id) {
+            None | Some(ServiceHealth::AwaitingFirstAnswer) => (CheckState::Waiting, None),
+            Some(ServiceHealth::Healthy) => (CheckState::Answers, None),
+            Some(ServiceHealth::LastCheckFailed(why)) => (CheckState::Failing, Some(why)),
+            Some(ServiceHealth::Unresponsive { reason: why, .. }) => (CheckState::Hangs, Some(why)),
+            Some(ServiceHealth::Unknown(why)) => (CheckState::Unknown, Some(why)),
         };
-        Some(CheckStatus { state, why: why.cloned() })
+        Some(CheckStatus { state, last_failure: why.cloned() })
     }
 }

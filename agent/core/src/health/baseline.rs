@@ -13,7 +13,7 @@ const FLOOR: f64 = 0.05;
 
 /// The rolling mean and deviation of one number, in fixed memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Baseline {
+pub struct MetricBaseline {
     count: u32,
     mean: f64,
     variance: f64,
@@ -27,19 +27,19 @@ pub struct Anomaly {
     /// The usual value.
     pub mean: f64,
     /// The standard deviation of that.
-    pub deviation: f64,
+    pub std_deviation: f64,
 }
 
-impl Baseline {
+impl MetricBaseline {
     /// Takes a number in; what is unusual about it.
-    pub fn see(&mut self, value: f64) -> Option<Anomaly> {
+    pub fn observe(&mut self, value: f64) -> Option<Anomaly> {
         if !value.is_finite() {
             return None;
         }
         let deviation = self.variance.max(0.0).sqrt();
         let away = (value - self.mean).abs();
         let unusual = self.count >= LEARNT && away > SIGMAS * deviation && away > FLOOR * self.mean.abs();
-        let found = unusual.then_some(Anomaly { value, mean: self.mean, deviation });
+        let found = unusual.then_some(Anomaly { value, mean: self.mean, std_deviation: deviation });
         self.count = self.count.saturating_add(1);
         // The plain mean at first, then one that forgets.
         let weight = (1.0 / f64::from(self.count)).max(WEIGHT);
@@ -58,38 +58,38 @@ mod tests {
 
     #[test]
     fn what_is_far_from_usual_is_found_after_it_has_learnt_what_is() {
-        let mut baseline = Baseline::default();
+        let mut baseline = MetricBaseline::default();
         for at in 0..LEARNT {
-            assert_eq!(baseline.see(50.0 + f64::from(at % 3)), None);
+            assert_eq!(baseline.observe(50.0 + f64::from(at % 3)), None);
         }
-        assert_eq!(baseline.see(52.0), None);
-        let anomaly = baseline.see(80.0).unwrap();
-        assert!((50.0..53.0).contains(&anomaly.mean) && anomaly.deviation < 1.5, "{anomaly:?}");
+        assert_eq!(baseline.observe(52.0), None);
+        let anomaly = baseline.observe(80.0).unwrap();
+        assert!((50.0..53.0).contains(&anomaly.mean) && anomaly.std_deviation < 1.5, "{anomaly:?}");
     }
 
     #[test]
     fn a_number_that_never_moved_may_move_a_little() {
-        let mut baseline = Baseline::default();
-        (0..100).for_each(|_| assert_eq!(baseline.see(40.0), None));
-        assert_eq!(baseline.see(41.0), None);
-        assert!(baseline.see(50.0).is_some());
+        let mut baseline = MetricBaseline::default();
+        (0..100).for_each(|_| assert_eq!(baseline.observe(40.0), None));
+        assert_eq!(baseline.observe(41.0), None);
+        assert!(baseline.observe(50.0).is_some());
     }
 
     #[test]
     fn the_usual_moves_along() {
-        let mut baseline = Baseline::default();
-        assert!((0..100).all(|_| baseline.see(10.0).is_none()));
-        assert!((0..2000).filter(|_| baseline.see(90.0).is_some()).count() < 200);
-        assert_eq!(baseline.see(90.0), None);
-        assert!(baseline.see(10.0).is_some());
+        let mut baseline = MetricBaseline::default();
+        assert!((0..100).all(|_| baseline.observe(10.0).is_none()));
+        assert!((0..2000).filter(|_| baseline.observe(90.0).is_some()).count() < 200);
+        assert_eq!(baseline.observe(90.0), None);
+        assert!(baseline.observe(10.0).is_some());
     }
 
     proptest! {
         #[test]
         fn the_mean_lies_between_what_was_seen(values in proptest::collection::vec(-1e9..1e9f64, 1..200)) {
-            let mut baseline = Baseline::default();
+            let mut baseline = MetricBaseline::default();
             for value in &values {
-                let _ = baseline.see(*value);
+                let _ = baseline.observe(*value);
             }
             let (least, most) =
                 values.iter().fold((f64::MAX, f64::MIN), |(least, most), value| (least.min(*value), most.max(*value)));

@@ -6,7 +6,7 @@
 use palisade_proto::{Duration, Time};
 
 use super::{ProbeSample, ProbeVerdict};
-use crate::action::Answering;
+use crate::action::ServiceHealth;
 use crate::config::{Probe, ProbeKind, Workload};
 
 /// Until the first answer, a check runs this often, so that a workload counts as started soon after it answers.
@@ -16,22 +16,22 @@ const BOOT: Duration = Duration::secs(300);
 
 /// One look of a check.
 #[derive(Clone, Debug)]
-pub struct Look {
+pub struct CheckSample {
     /// The place of the check among those of its workload.
-    pub check: usize,
+    pub check_index: usize,
     /// When it began.
-    pub begun: Time,
+    pub started_at: Time,
     /// When it ended.
-    pub ended: Time,
+    pub ended_at: Time,
     /// Its result.
     pub sample: ProbeSample,
 }
 
 /// The checks of one workload, since it was started here or found to run.
 #[derive(Clone, Debug)]
-pub struct Checks {
+pub struct WorkloadChecks {
     courses: Vec<Course>,
-    told: Answering,
+    told: ServiceHealth,
 }
 
 /// One of them.
@@ -49,10 +49,10 @@ struct Course {
     well: Option<Time>,
     failures: u32,
     untold: u32,
-    says: Answering,
+    says: ServiceHealth,
 }
 
-impl Checks {
+impl WorkloadChecks {
     /// Those of a workload that runs since `now`: because the agent has started it, or as far as the agent knows.
     #[must_use]
     pub fn new(workload: &Workload, started: bool, now: Time) -> Self {
@@ -66,9 +66,9 @@ impl Checks {
             well: None,
             failures: 0,
             untold: 0,
-            says: Answering::NotYet,
+            says: ServiceHealth::AwaitingFirstAnswer,
         };
-        Self { courses: workload.checks().map(course).collect(), told: Answering::NotYet }
+        Self { courses: workload.checks().map(course).collect(), told: ServiceHealth::AwaitingFirstAnswer }
     }
 
     /// The time from the begin of a look to the next one, after so many `failures` in a row. A failed look is repeated when its
@@ -91,13 +91,13 @@ impl Checks {
 
     /// Whether another configuration checks the workload in the same way.
     #[must_use]
-    pub fn are_of(&self, workload: &Workload) -> bool {
+    pub fn matches_workload(&self, workload: &Workload) -> bool {
         self.probes().eq(workload.checks().map(|check| check.probe))
     }
 
     /// Takes the result of one look. What the workload is said to do, if that has changed.
-    pub fn take(&mut self, look: &Look) -> Option<Answering> {
-        self.courses.get_mut(look.check)?.take(look);
+    pub fn add_sample(&mut self, look: &CheckSample) -> Option<ServiceHealth> {
+        self.courses.get_mut(look.check_index)?.take(look);
         let says = self.says();
         // The words of one failure are enough.
         if std::mem::discriminant(&says) == std::mem::discriminant(&self.told) {
@@ -109,30 +109,30 @@ impl Checks {
 
     /// Until when all checks are known to have succeeded.
     #[must_use]
-    pub fn last_well(&self) -> Option<Time> {
+    pub fn last_healthy_at(&self) -> Option<Time> {
         self.courses.iter().map(|course| course.well).min()?
     }
 
     /// The result of all checks together: the worst, and of several that hang, the one with the first part.
-    fn says(&self) -> Answering {
-        let rank = |says: &Answering| match says {
-            Answering::Hangs { from, .. } => (0, *from),
-            Answering::Fails(_) => (1, 0),
-            Answering::Unknown(_) => (2, 0),
-            Answering::NotYet => (3, 0),
-            Answering::Yes => (4, 0),
+    fn says(&self) -> ServiceHealth {
+        let rank = |says: &ServiceHealth| match says {
+            ServiceHealth::Unresponsive { first_part_to_restart: from, .. } => (0, *from),
+            ServiceHealth::LastCheckFailed(_) => (1, 0),
+            ServiceHealth::Unknown(_) => (2, 0),
+            ServiceHealth::AwaitingFirstAnswer => (3, 0),
+            ServiceHealth::Healthy => (4, 0),
         };
         let worst = self.courses.iter().map(|course| &course.says).min_by_key(|says| rank(says));
-        worst.cloned().unwrap_or(Answering::Yes)
+        worst.cloned().unwrap_or(ServiceHealth::Healthy)
     }
 }
 
 impl Course {
-    fn take(&mut self, look: &Look) {
+    fn take(&mut self, look: &CheckSample) {
         let (every, timeout) = (self.probe.interval, self.probe.timeout);
-        let paused = look.begun.since(self.last_ended);
-        let took = look.ended.since(look.begun);
-        self.last_ended = look.ended;
+        let paused = look.started_at.since(self.last_ended);
+        let took = look.ended_at.since(look.started_at);
+        self.last_ended = look.ended_at;
         // A host that stood still finds every time-out exceeded, and has seen nothing of the time before.
         let stood_still = took.0.saturating_sub(timeout.0).max(paused.0.saturating_sub(every.0));
         if stood_still > every.0 {
@@ -146,12 +146,13 @@ impl Course {
             // A plug-in warns by this status, and most other programs fail by it. Earlier releases took it for an answer, so nothing restarts.
             ProbeVerdict::Degraded if matches!(look.sample, ProbeSample::Exit { code: Some(1), .. }) => {
                 (self.answered, self.failures, self.untold) = (true, 0, self.untold.saturating_add(1));
-                if self.says == Answering::NotYet && look.ended < self.first_answer_until {
+                if self.says == ServiceHealth::AwaitingFirstAnswer && look.ended_at < self.first_answer_until
+                {
                     return;
                 }
                 self.says = match self.untold < self.probe.failure_threshold {
-                    true => Answering::Fails(why()),
-                    false => Answering::Unknown(format!(
+                    true => ServiceHealth::LastCheckFailed(why()),
+                    false => ServiceHealth::Unknown(format!(
                         "{} (with `command`, exit status 1 restarts nothing, and with `exec` it does)",
                         found.reason
                     )),
@@ -159,27 +160,31 @@ impl Course {
             }
             ProbeVerdict::Healthy | ProbeVerdict::Degraded => {
                 (self.answered, self.failures, self.untold) = (true, 0, 0);
-                (self.says, self.well) = (Answering::Yes, Some(look.ended));
+                (self.says, self.well) = (ServiceHealth::Healthy, Some(look.ended_at));
             }
             ProbeVerdict::Unknown => {
                 (self.failures, self.untold) = (0, self.untold.saturating_add(1));
                 // Until a guest has booted, libvirt reports the same as for a guest without an agent.
                 let may_boot = matches!(self.probe.kind, ProbeKind::GuestAgent(_))
                     && !self.answered
-                    && look.ended
+                    && look.ended_at
                         < self.first_answer_until.after(if self.started { BOOT } else { Duration(0) });
                 if self.untold >= self.probe.failure_threshold && !may_boot {
-                    self.says = Answering::Unknown(found.reason);
+                    self.says = ServiceHealth::Unknown(found.reason);
                 }
             }
-            ProbeVerdict::Failed if !self.answered && look.ended < self.first_answer_until => {}
+            ProbeVerdict::Failed if !self.answered && look.ended_at < self.first_answer_until => {}
             ProbeVerdict::Failed => {
                 (self.failures, self.untold) = (self.failures.saturating_add(1), 0);
                 let never = self.started && !self.answered;
                 self.says = if never || self.failures >= self.probe.failure_threshold {
-                    Answering::Hangs { from: self.from, why: why(), answered: !never }
+                    ServiceHealth::Unresponsive {
+                        first_part_to_restart: self.from,
+                        reason: why(),
+                        has_answered: !never,
+                    }
                 } else {
-                    Answering::Fails(why())
+                    ServiceHealth::LastCheckFailed(why())
                 };
             }
         }
@@ -194,28 +199,28 @@ mod tests {
     use crate::config::Cluster;
 
     /// A workload that may take 10 s for its first answer, and is checked every 2 s.
-    fn checks(started: bool) -> Checks {
+    fn checks(started: bool) -> WorkloadChecks {
         let text = "[cluster]\nname = \"t\"\nkeys = [ { id = 1, file = \"/k\" } ]\n\
             [[host]]\nid = 0\nname = \"a\"\nmachine = \"00000001-0000-0000-0000-000000000001\"\nlinks = [\"127.0.0.1:1\"]\n\
             [[workload]]\nid = 0\nname = \"w\"\nhosts = [\"a\"]\nstart_timeout = \"10s\"\nparts = [\n\
             { systemd = \"db.service\" },\n\
             { systemd = \"web.service\", check = { tcp = \"127.0.0.1:80\", every = \"2s\", timeout = \"1s\", after = 3 } },\n]\n";
         let cluster = Cluster::parse(text, "t").unwrap();
-        Checks::new(cluster.workload(WorkloadId(0)).unwrap(), started, Time(0))
+        WorkloadChecks::new(cluster.workload(WorkloadId(0)).unwrap(), started, Time(0))
     }
 
     #[test]
     fn a_failed_look_is_repeated_sooner_until_the_service_counts_as_hung() {
         let checks = checks(false);
         let probe = checks.probes().next().unwrap();
-        let intervals = [0, 1, 2, 3, 4].map(|failures| Checks::interval(probe, true, failures).0);
+        let intervals = [0, 1, 2, 3, 4].map(|failures| WorkloadChecks::interval(probe, true, failures).0);
         assert_eq!(intervals, [2000, 1000, 1000, 2000, 2000]);
-        assert_eq!(Checks::interval(probe, false, 9).0, 1000);
+        assert_eq!(WorkloadChecks::interval(probe, false, 9).0, 1000);
     }
 
     /// The course of looks that begin every 2 s: `y` an answer, `n` none within 1 s, `r` refused, `1` exit status 1, `?` not to be told, `z` the host stood
     /// still for 20 s.
-    fn course(mut checks: Checks, looks: &str) -> String {
+    fn course(mut checks: WorkloadChecks, looks: &str) -> String {
         let mut now = 0;
         let mut letter = '.';
         let mut see = |look| {
@@ -229,15 +234,18 @@ mod tests {
                 _ => (1, ProbeSample::NotMeasurable("no such program".to_owned())),
             };
             now = begun + took.max(2000);
-            let look = Look { check: 0, begun: Time(begun), ended: Time(begun + took), sample };
-            letter = match checks.take(&look) {
+            let look =
+                CheckSample { check_index: 0, started_at: Time(begun), ended_at: Time(begun + took), sample };
+            letter = match checks.add_sample(&look) {
                 None => letter,
-                Some(Answering::NotYet) => '.',
-                Some(Answering::Yes) => 'y',
-                Some(Answering::Fails(_)) => 'f',
-                Some(Answering::Unknown(_)) => '?',
-                Some(Answering::Hangs { from: 1, answered: true, .. }) => 'H',
-                Some(Answering::Hangs { answered, .. }) => {
+                Some(ServiceHealth::AwaitingFirstAnswer) => '.',
+                Some(ServiceHealth::Healthy) => 'y',
+                Some(ServiceHealth::LastCheckFailed(_)) => 'f',
+                Some(ServiceHealth::Unknown(_)) => '?',
+                Some(ServiceHealth::Unresponsive {
+                    first_part_to_restart: 1, has_answered: true, ..
+                }) => 'H',
+                Some(ServiceHealth::Unresponsive { has_answered: answered, .. }) => {
                     assert!(!answered);
                     'S'
                 }

@@ -10,7 +10,7 @@ pub const NOT_A_MEMBER: &str = "this host is not a cluster member yet";
 impl Status {
     /// The answer to a probe's question about the cluster.
     #[must_use]
-    pub fn answer(&self, asked: ClusterProbe) -> ProbeFinding {
+    pub fn answer_probe(&self, asked: ClusterProbe) -> ProbeFinding {
         // A host that is not a member knows too little of the others. That is not a failure of this host.
         if !self.admitted {
             return ProbeFinding::unknown(NOT_A_MEMBER);
@@ -26,10 +26,10 @@ impl Status {
 }
 
 fn fit(status: &Status) -> ProbeFinding {
-    if status.stranded.is_empty() {
+    if status.stranded_workloads.is_empty() {
         return ProbeFinding::healthy();
     }
-    let (lost, stranded) = (&status.host, status.stranded.join(", "));
+    let (lost, stranded) = (&status.host, status.stranded_workloads.join(", "));
     ProbeFinding::failed(format!("if {lost} failed now, no other host could run {stranded}"))
 }
 
@@ -48,7 +48,7 @@ fn quorum(status: &Status) -> ProbeFinding {
 }
 
 fn of_electorate(status: &Status) -> String {
-    let witness = match (status.witness.configured, status.witness_answers()) {
+    let witness = match (status.witness.configured, status.is_witness_answering()) {
         (false, _) => "",
         (true, true) => ", and the witness answers",
         (true, false) => ", and the witness does not answer",
@@ -60,17 +60,21 @@ fn of_electorate(status: &Status) -> String {
 fn fence_paths(status: &Status) -> ProbeFinding {
     // A host in maintenance is never fenced, and may have no power at all.
     let is_away = |path: &FencePathStatus| {
-        status.host_named(&path.fences).is_some_and(|host| host.maintenance_ms.is_some())
+        status.host_named(&path.fenced_host).is_some_and(|host| host.maintenance_remaining_ms.is_some())
     };
-    let unsound: Vec<&FencePathStatus> =
-        status.paths_to_others().filter(|path| !path.is_sound() && !is_away(path)).collect();
+    let unsound: Vec<&FencePathStatus> = status
+        .fence_paths_to_others()
+        .filter(|path| !path.is_recently_verified() && !is_away(path))
+        .collect();
     if unsound.is_empty() {
         return ProbeFinding::healthy();
     }
     let bare = |path: &&&FencePathStatus| {
-        !status.paths_to_others().any(|other| other.fences == path.fences && other.is_sound())
+        !status
+            .fence_paths_to_others()
+            .any(|other| other.fenced_host == path.fenced_host && other.is_recently_verified())
     };
-    let mut beyond: Vec<&str> = unsound.iter().filter(bare).map(|path| path.fences.as_str()).collect();
+    let mut beyond: Vec<&str> = unsound.iter().filter(bare).map(|path| path.fenced_host.as_str()).collect();
     beyond.dedup();
     let names: Vec<&str> = unsound.iter().map(|path| path.device.as_str()).collect();
     let what = format!("fence devices without a successful test within 15 min: {}", names.join(", "));
@@ -81,8 +85,8 @@ fn fence_paths(status: &Status) -> ProbeFinding {
 }
 
 fn witness(status: &Status) -> ProbeFinding {
-    match status.witness.proven_ms {
-        Some(_) if status.witness_answers() => ProbeFinding::healthy(),
+    match status.witness.answered_ago_ms {
+        Some(_) if status.is_witness_answering() => ProbeFinding::healthy(),
         Some(age) => ProbeFinding::failed(format!("the witness has not answered for {} s", age / 1000)),
         None if status.witness.is_silent() => ProbeFinding::failed("the witness has never answered"),
         None => ProbeFinding::unknown("the witness has not answered yet"),
@@ -111,8 +115,8 @@ mod tests {
     fn path(device: &str, fences: &str) -> FencePathStatus {
         FencePathStatus {
             device: device.to_owned(),
-            fences: fences.to_owned(),
-            proven_ms: Some(5),
+            fenced_host: fences.to_owned(),
+            verified_ago_ms: Some(5),
             ..FencePathStatus::default()
         }
     }
@@ -124,7 +128,7 @@ mod tests {
             name,
             id,
             state: "member".into(),
-            heard_ms: Some(5),
+            heard_ago_ms: Some(5),
             same_configuration: Some(true),
             ..HostStatus::default()
         };
@@ -138,13 +142,13 @@ mod tests {
             hosts: names().into_iter().zip(0..).map(host).collect(),
             witness: WitnessStatus {
                 configured: true,
-                proven_ms: Some(5),
+                answered_ago_ms: Some(5),
                 granting: true,
-                awaited_ms: None,
-                rejects: false,
+                unanswered_for_ms: None,
+                rejects_cluster: false,
             },
             fence_paths: vec![path("bmc-a", "a"), path("bmc-b", "b"), path("pdu-b", "b"), path("bmc-c", "c")],
-            journal: JournalStatus { ok: true, error: None },
+            journal: JournalStatus { is_writable: true, error: None },
             ..Status::default()
         }
     }
@@ -158,7 +162,7 @@ mod tests {
                 ProbeVerdict::Failed,
                 "if a failed now, no other host could run db, web",
                 |status| {
-                    status.stranded = vec!["db".to_owned(), "web".to_owned()];
+                    status.stranded_workloads = vec!["db".to_owned(), "web".to_owned()];
                 },
             ),
             (
@@ -173,7 +177,7 @@ mod tests {
                 "this host has no quorum: 1 of 3 members are reachable, and the witness does not answer",
                 |status| {
                     status.view.truncate(1);
-                    (status.quorate, status.witness.proven_ms) = (false, None);
+                    (status.quorate, status.witness.answered_ago_ms) = (false, None);
                 },
             ),
             (ClusterProbe::FencePaths, ProbeVerdict::Healthy, "", |status| {
@@ -189,14 +193,17 @@ mod tests {
                 ClusterProbe::FencePaths,
                 ProbeVerdict::Failed,
                 "fence devices without a successful test within 15 min: bmc-c; no way to fence c is left",
-                |status| status.fence_paths[3].proven_ms = Some(crate::status::PATH_FRESH_MS + 1),
+                |status| {
+                    status.fence_paths[3].verified_ago_ms =
+                        Some(crate::status::FENCE_PATH_TEST_MAX_AGE_MS + 1)
+                },
             ),
             (
                 ClusterProbe::FencePaths,
                 ProbeVerdict::Failed,
                 "fence devices without a successful test within 15 min: bmc-b, pdu-b; no way to fence b is left",
                 |status| {
-                    status.fence_paths[1].proven_ms = None;
+                    status.fence_paths[1].verified_ago_ms = None;
                     status.fence_paths[2].error = Some("no answer".to_owned());
                 },
             ),
@@ -205,14 +212,14 @@ mod tests {
                 ProbeVerdict::Failed,
                 "the witness has not answered for 31 s",
                 |status| {
-                    status.witness.proven_ms = Some(31_000);
+                    status.witness.answered_ago_ms = Some(31_000);
                 },
             ),
             (ClusterProbe::Witness, ProbeVerdict::Failed, "the witness has never answered", |status| {
-                (status.witness.proven_ms, status.witness.awaited_ms) = (None, Some(31_000));
+                (status.witness.answered_ago_ms, status.witness.unanswered_for_ms) = (None, Some(31_000));
             }),
             (ClusterProbe::Witness, ProbeVerdict::Unknown, "the witness has not answered yet", |status| {
-                (status.witness.proven_ms, status.witness.awaited_ms) = (None, Some(200))
+                (status.witness.answered_ago_ms, status.witness.unanswered_for_ms) = (None, Some(200))
             }),
             (
                 ClusterProbe::ConfigurationMatch,
@@ -233,10 +240,10 @@ mod tests {
             ),
         ];
         for (asked, grade, why, spoil) in cases {
-            assert_eq!(status().answer(asked).verdict, ProbeVerdict::Healthy, "{asked:?}");
+            assert_eq!(status().answer_probe(asked).verdict, ProbeVerdict::Healthy, "{asked:?}");
             let mut spoilt = status();
             spoil(&mut spoilt);
-            let finding = spoilt.answer(asked);
+            let finding = spoilt.answer_probe(asked);
             assert_eq!((finding.verdict, finding.reason.as_str()), (grade, why), "{asked:?}");
         }
     }
@@ -247,7 +254,7 @@ mod tests {
             let names = |count: usize| (0..count).map(|n| n.to_string()).collect();
             let mut status = status();
             (status.electorate, status.view, status.quorate) = (names(counted), names(view), quorate);
-            status.witness.proven_ms = answers.then_some(5);
+            status.witness.answered_ago_ms = answers.then_some(5);
             status.quorum_margin()
         };
         assert_eq!([with(3, 3, false, true), with(3, 2, true, true), with(3, 1, true, false)], [1, 0, -1]);

@@ -35,7 +35,7 @@ impl Hysteresis {
     }
 
     /// Takes one sample's grade; `after` in a row turn the verdict for the worse, `back` for the better. True if it turned.
-    pub fn see(&mut self, grade: ProbeVerdict, after: u32, back: u32) -> bool {
+    pub fn observe(&mut self, grade: ProbeVerdict, after: u32, back: u32) -> bool {
         self.row = match (self.verdict, grade) {
             (ProbeVerdict::Healthy, ProbeVerdict::Healthy)
             | (ProbeVerdict::Degraded, ProbeVerdict::Degraded)
@@ -122,7 +122,7 @@ mod tests {
             _ => ProbeVerdict::Unknown,
         };
         let mut after = |sample| {
-            course.see(grade(sample), 3, 2);
+            course.observe(grade(sample), 3, 2);
             letter(course.verdict())
         };
         samples.chars().map(&mut after).collect()

@@ -4,19 +4,19 @@
 //! file of its kind of probe (`agent/config/src/probe`). Never: takes a sample, knows of other hosts, or acts on a verdict; the engine does, which hears of the others.
 
 mod baseline;
-mod board;
 mod check;
 mod cluster;
+mod host_probes;
 mod hysteresis;
 mod memory;
 mod trend;
 
-pub use baseline::{Anomaly, Baseline};
-pub use board::{Board, LevelReport, ProbeReport};
-pub use check::{Checks, Look};
+pub use baseline::{Anomaly, MetricBaseline};
+pub use check::{CheckSample, WorkloadChecks};
 pub use cluster::NOT_A_MEMBER;
+pub use host_probes::{HealthLevelReport, HostProbes, ProbeReport};
 pub use hysteresis::Hysteresis;
-pub use memory::MemoryErrors;
+pub use memory::CorrectedMemoryErrors;
 pub use trend::Trend;
 
 use serde::{Deserialize, Serialize};
@@ -32,11 +32,14 @@ pub struct UnhealthyProbe {
     /// Its verdict.
     pub verdict: ProbeVerdict,
     /// The verdict of the last sample alone.
-    pub last: ProbeVerdict,
+    #[serde(rename = "last")]
+    pub last_sample_verdict: ProbeVerdict,
     /// Whether there was one.
-    pub looked: bool,
+    #[serde(rename = "looked")]
+    pub has_sample: bool,
     /// In words.
-    pub why: String,
+    #[serde(rename = "why")]
+    pub reason: String,
 }
 
 impl UnhealthyProbe {
@@ -44,7 +47,7 @@ impl UnhealthyProbe {
     /// common to half of them shows before anybody's verdict stands.
     #[must_use]
     pub fn is_failing(&self) -> bool {
-        match (self.verdict, self.last) {
+        match (self.verdict, self.last_sample_verdict) {
             (ProbeVerdict::Failed, _) | (_, ProbeVerdict::Failed | ProbeVerdict::Unknown) => true,
             (
                 ProbeVerdict::Healthy | ProbeVerdict::Degraded | ProbeVerdict::Unknown,

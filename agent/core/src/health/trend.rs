@@ -22,7 +22,7 @@ pub struct Trend([Deque<(Time, f64), { PERIODS + 1 }>; SCALES.len()]);
 
 impl Trend {
     /// Takes a value. Returns the time until it reaches `limit` at the pace of its slowest period, if that is soon.
-    pub fn see(&mut self, now: Time, value: f64, limit: f64) -> Option<Duration> {
+    pub fn observe(&mut self, now: Time, value: f64, limit: f64) -> Option<Duration> {
         if !value.is_finite() {
             return None;
         }
@@ -52,7 +52,7 @@ mod tests {
     fn first_forecast(percent: fn(f64) -> f64) -> Option<(u32, u64)> {
         let mut trend = Trend::default();
         (0..20 * 1440).find_map(|minute| {
-            let left = trend.see(Time(u64::from(minute) * 60_000), percent(minute.into()), 100.0)?;
+            let left = trend.observe(Time(u64::from(minute) * 60_000), percent(minute.into()), 100.0)?;
             Some((minute, left.0.div_ceil(3_600_000)))
         })
     }

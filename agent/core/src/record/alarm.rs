@@ -23,9 +23,11 @@ pub enum AlarmCode {
     /// A cold start waits for a silent host.
     ColdStartWaits,
     /// A probe fails on many hosts at once.
-    CommonCause,
+    #[serde(rename = "common_cause")]
+    CommonCauseFailure,
     /// A host runs with another configuration.
-    OtherConfiguration,
+    #[serde(rename = "other_configuration")]
+    ConfigurationMismatch,
     /// An operator has disarmed fencing.
     FencingDisarmed,
     /// An operator has drained a host.
@@ -51,9 +53,11 @@ pub enum AlarmCode {
     /// A workload is held back, since its configuration is unsafe.
     WorkloadHeldBack,
     /// A fence device belongs to another machine.
-    DeviceIdentity,
+    #[serde(rename = "device_identity")]
+    DeviceIdentityMismatch,
     /// A workload was started without the agent.
-    StartedOutside,
+    #[serde(rename = "started_outside")]
+    StartedOutsideAgent,
     /// A host cannot be isolated.
     IsolationFailed,
     /// The journal cannot be written.
@@ -99,7 +103,8 @@ pub enum AlarmCode {
     /// The witness answers too slowly to count.
     WitnessSlow,
     /// A workload stays on a host that should give it away.
-    WorkloadStays,
+    #[serde(rename = "workload_stays")]
+    WorkloadCannotLeave,
     /// A workload cannot be killed.
     WorkloadNotKilled,
     /// Events do not reach central monitoring, or are not kept for it.
@@ -109,7 +114,8 @@ pub enum AlarmCode {
     /// A workload runs that is no longer in the configuration.
     WorkloadUnguarded,
     /// Whether a workload runs here cannot be told.
-    StateUnknown,
+    #[serde(rename = "state_unknown")]
+    WorkloadStateUnknown,
     /// This host's firewall does not keep another host out.
     PeerFirewallFailed,
     /// The hardware watchdog is not armed.
@@ -119,23 +125,29 @@ pub enum AlarmCode {
     /// A workload runs and does not answer, or cannot be asked.
     CheckFailed,
     /// Each of two hosts has written without the other one, after an operator accepted a loss there.
-    CopiesDiverged,
+    #[serde(rename = "copies_diverged")]
+    ReplicasDiverged,
     /// The program that keeps a copy needs a person.
-    CopyFailed,
+    #[serde(rename = "copy_failed")]
+    ReplicaFailed,
     /// No second copy of a workload's data has every acknowledged write.
-    CopyMissing,
+    #[serde(rename = "copy_missing")]
+    ReplicaMissing,
     /// The writes of a workload wait for a copy.
-    CopyWaits,
+    #[serde(rename = "copy_waits")]
+    WritesWaitForReplica,
     /// A drill has failed, or a drill of the schedule could not be carried out.
     DrillFailed,
     /// A plan waits for an operator.
     PlanWaits,
     /// A real recovery took longer than the workload's target.
-    TargetMissed,
+    #[serde(rename = "target_missed")]
+    RecoveryTargetMissed,
     /// No host of the other site is reachable.
     SiteLost,
     /// A copy of a workload's data is further behind than the workload's `target.loss` allows.
-    CopyBehind,
+    #[serde(rename = "copy_behind")]
+    ReplicaBehind,
     /// This host lacks something that a guest needs, or the guest's saved definition may be older than its disks.
     GuestCannotStart,
     /// A running guest differs from its XML file.
@@ -157,7 +169,8 @@ pub enum AlarmCode {
     /// A workload has run on two hosts at the same time, or the hosts have formed two clusters.
     SplitBrain,
     /// A workload runs outside its `hosts`, or may.
-    WorkloadOutside,
+    #[serde(rename = "workload_outside")]
+    WorkloadOutsideItsHosts,
     /// A host was lost and has returned again and again.
     LinkFlaps,
     /// An operator has taken a workload over.
@@ -167,9 +180,11 @@ pub enum AlarmCode {
     /// The hardware watchdog counts as proof, and has not passed its test on this machine.
     WatchdogUntested,
     /// By the forecast, the loss of a host would not be followed by a failover.
-    LossNotCovered,
+    #[serde(rename = "loss_not_covered")]
+    HostLossNotCovered,
     /// A part of this host has a fault, or runs out.
-    PartFaulty,
+    #[serde(rename = "part_faulty")]
+    HostPartFaulty,
     /// A part of this host shows that the host is about to fail.
     HostFailing,
     /// This host cannot read a storage with the disks or the states of guests.
@@ -190,8 +205,8 @@ const IN_SNAPSHOTS: [(AlarmCode, &str); 84] = [
     (AlarmCode::FenceBudgetSpent, "budget"),
     (AlarmCode::DuplicateHost, "clone"),
     (AlarmCode::ColdStartWaits, "cold"),
-    (AlarmCode::CommonCause, "common"),
-    (AlarmCode::OtherConfiguration, "digest"),
+    (AlarmCode::CommonCauseFailure, "common"),
+    (AlarmCode::ConfigurationMismatch, "digest"),
     (AlarmCode::FencingDisarmed, "disarmed"),
     (AlarmCode::HostDrained, "drained"),
     (AlarmCode::WorkloadFailed, "failed"),
@@ -204,8 +219,8 @@ const IN_SNAPSHOTS: [(AlarmCode, &str); 84] = [
     (AlarmCode::HostNotUnderstood, "foreign"),
     (AlarmCode::IsolationUnfinished, "half"),
     (AlarmCode::WorkloadHeldBack, "held"),
-    (AlarmCode::DeviceIdentity, "identity"),
-    (AlarmCode::StartedOutside, "intruder"),
+    (AlarmCode::DeviceIdentityMismatch, "identity"),
+    (AlarmCode::StartedOutsideAgent, "intruder"),
     (AlarmCode::IsolationFailed, "isolate"),
     (AlarmCode::JournalFailed, "journal"),
     (AlarmCode::FencingSuspended, "journal fencing"),
@@ -228,26 +243,26 @@ const IN_SNAPSHOTS: [(AlarmCode, &str); 84] = [
     (AlarmCode::HostNotBack, "return"),
     (AlarmCode::FencingShadowed, "shadow"),
     (AlarmCode::WitnessSlow, "slow"),
-    (AlarmCode::WorkloadStays, "stays"),
+    (AlarmCode::WorkloadCannotLeave, "stays"),
     (AlarmCode::WorkloadNotKilled, "stop"),
     (AlarmCode::TelemetryFailed, "telemetry"),
     (AlarmCode::HostNotArmed, "unfit"),
     (AlarmCode::WorkloadUnguarded, "unguarded"),
-    (AlarmCode::StateUnknown, "unknown"),
+    (AlarmCode::WorkloadStateUnknown, "unknown"),
     (AlarmCode::PeerFirewallFailed, "wall"),
     (AlarmCode::WatchdogFailed, "watchdog"),
     (AlarmCode::WitnessSilent, "witness"),
     (AlarmCode::CheckFailed, "workload check"),
-    (AlarmCode::CopiesDiverged, "workload copies diverged"),
-    (AlarmCode::CopyFailed, "workload copy failed"),
-    (AlarmCode::CopyMissing, "workload copy missing"),
-    (AlarmCode::CopyWaits, "workload copy waits"),
+    (AlarmCode::ReplicasDiverged, "workload copies diverged"),
+    (AlarmCode::ReplicaFailed, "workload copy failed"),
+    (AlarmCode::ReplicaMissing, "workload copy missing"),
+    (AlarmCode::WritesWaitForReplica, "workload copy waits"),
     (AlarmCode::DrillFailed, "workload drill"),
     (AlarmCode::PlanWaits, "workload plan"),
-    (AlarmCode::TargetMissed, "workload target"),
+    (AlarmCode::RecoveryTargetMissed, "workload target"),
     (AlarmCode::SiteLost, "zone"),
     // The names of later codes begin with `~` and a number, so that they come last.
-    (AlarmCode::CopyBehind, "~01 copy behind"),
+    (AlarmCode::ReplicaBehind, "~01 copy behind"),
     (AlarmCode::GuestCannotStart, "~02 guest cannot start"),
     (AlarmCode::GuestDiffers, "~03 guest differs"),
     (AlarmCode::GuestNotSaved, "~04 guest not saved"),
@@ -258,13 +273,13 @@ const IN_SNAPSHOTS: [(AlarmCode, &str); 84] = [
     (AlarmCode::PowerDown, "~09 power down"),
     (AlarmCode::DataLost, "~10 data lost"),
     (AlarmCode::SplitBrain, "~11 split brain"),
-    (AlarmCode::WorkloadOutside, "~12 outside"),
+    (AlarmCode::WorkloadOutsideItsHosts, "~12 outside"),
     (AlarmCode::LinkFlaps, "~13 link flaps"),
     (AlarmCode::WorkloadUnmanaged, "~14 unmanaged"),
     (AlarmCode::UnmanagedOverdue, "~15 unmanaged overdue"),
     (AlarmCode::WatchdogUntested, "~16 watchdog untested"),
-    (AlarmCode::LossNotCovered, "~17 loss not covered"),
-    (AlarmCode::PartFaulty, "~18 part faulty"),
+    (AlarmCode::HostLossNotCovered, "~17 loss not covered"),
+    (AlarmCode::HostPartFaulty, "~18 part faulty"),
     (AlarmCode::HostFailing, "~19 host failing"),
     (AlarmCode::GuestStorageLost, "~20 guest storage"),
     (AlarmCode::UnreachableFromPeer, "~21 unreachable from peer"),
@@ -272,7 +287,7 @@ const IN_SNAPSHOTS: [(AlarmCode, &str); 84] = [
 
 impl AlarmCode {
     /// The alarms of a host about one of its guests.
-    pub(crate) const OF_GUESTS: [Self; 6] = [
+    pub(crate) const GUEST_ALARMS: [Self; 6] = [
         Self::GuestCannotStart,
         Self::GuestDiffers,
         Self::GuestNotSaved,
@@ -283,7 +298,7 @@ impl AlarmCode {
 
     /// The code in stored keys, such as `LinkClosed`. It follows from the name in JSON, which never changes.
     #[must_use]
-    pub fn key(self) -> String {
+    pub fn stored_key(self) -> String {
         let name = fmt::from_fn(|f| self.serialize(f)).to_string();
         let capitalised = |word: &str| {
             let mut letters = word.chars();
@@ -315,7 +330,7 @@ impl AlarmCode {
 
 /// The subject of an alarm, by its configured name. Empty: the whole cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Subject {
+pub struct AlarmSubject {
     /// The host: the one that is lost or cut off, the one that a device fences, or the one where a workload, storage or probe fails.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,
@@ -336,22 +351,24 @@ pub struct Subject {
     pub site: Option<String>,
     /// The note of a plan or a drill.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub note: Option<String>,
+    #[serde(rename = "note")]
+    pub plan_or_drill: Option<String>,
     /// The part of the host, as `palisade health accept` names it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub part: Option<String>,
+    #[serde(rename = "part")]
+    pub host_part: Option<String>,
 }
 
-impl Subject {
+impl AlarmSubject {
     /// Whether it names this host, or the site at which the host stands.
     #[must_use]
-    pub fn includes(&self, host: &str, site: Option<&str>) -> bool {
+    pub fn includes_host(&self, host: &str, site: Option<&str>) -> bool {
         self.host.as_deref() == Some(host) || (site.is_some() && self.site.as_deref() == site)
     }
 
     /// Whether it is the whole cluster.
     #[must_use]
-    pub fn is_cluster(&self) -> bool {
+    pub fn is_whole_cluster(&self) -> bool {
         *self == Self::default()
     }
 }

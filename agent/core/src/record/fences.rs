@@ -4,17 +4,18 @@ use palisade_ladder::DeviceCommand;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Basis, DeviceAnswer, FenceFailure, FenceReason, Hindrance, HostLife, NamedWorkload, Record, Subject,
-    WithheldStep, list_or,
+    AlarmSubject, DeviceAnswerCode, FenceFailure, FenceReason, NamedIncarnation, NamedWorkload, ProofBasis,
+    Record, WithheldReason, WithheldStep, join_with_commas_or,
 };
 
 /// The coordinator decided that a host must be fenced.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FenceDecided {
     /// The host.
-    pub victim: HostLife,
+    pub victim: NamedIncarnation,
     /// The reason.
-    pub because: String,
+    #[serde(rename = "because")]
+    pub reason_text: String,
     /// The reason as a code.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<FenceReason>,
@@ -22,15 +23,15 @@ pub struct FenceDecided {
 
 impl Record for FenceDecided {
     fn sentence(&self) -> String {
-        format!("{} must be fenced: {}", self.victim, self.because)
+        format!("{} must be fenced: {}", self.victim, self.reason_text)
     }
 
     fn hosts(&self) -> Vec<&str> {
         vec![&self.victim.host]
     }
 
-    fn keep_decision(&mut self) {
-        self.because.clear();
+    fn strip_wording(&mut self) {
+        self.reason_text.clear();
         self.reason = None;
     }
 }
@@ -39,7 +40,7 @@ impl Record for FenceDecided {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OrderIntended {
     /// The host that is to be fenced.
-    pub victim: HostLife,
+    pub victim: NamedIncarnation,
     /// The configured name of the fence device.
     pub device: String,
     /// The command.
@@ -48,7 +49,8 @@ pub struct OrderIntended {
     pub attempt: u32,
     /// Whether this order may take power that the host has, and is to get back.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub owes_power: bool,
+    #[serde(rename = "owes_power")]
+    pub owes_power_on: bool,
 }
 
 impl Record for OrderIntended {
@@ -57,8 +59,8 @@ impl Record for OrderIntended {
         format!("fence {victim}: this host sends `{}` to {device}", name(*command))
     }
 
-    fn keep_decision(&mut self) {
-        self.owes_power = false;
+    fn strip_wording(&mut self) {
+        self.owes_power_on = false;
     }
 
     fn hosts(&self) -> Vec<&str> {
@@ -70,7 +72,7 @@ impl Record for OrderIntended {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OrderAnswered {
     /// The host that is to be fenced.
-    pub victim: HostLife,
+    pub victim: NamedIncarnation,
     /// The configured name of the fence device.
     pub device: String,
     /// The command that was sent.
@@ -81,7 +83,8 @@ pub struct OrderAnswered {
     pub took_ms: u64,
     /// The answer as a code.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub code: Option<DeviceAnswer>,
+    #[serde(rename = "code")]
+    pub answer_code: Option<DeviceAnswerCode>,
 }
 
 impl Record for OrderAnswered {
@@ -94,9 +97,9 @@ impl Record for OrderAnswered {
         vec![&self.victim.host]
     }
 
-    fn keep_decision(&mut self) {
+    fn strip_wording(&mut self) {
         self.answer.clear();
-        self.code = None;
+        self.answer_code = None;
     }
 }
 
@@ -104,26 +107,27 @@ impl Record for OrderAnswered {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Dead {
     /// The host.
-    pub victim: HostLife,
+    pub victim: NamedIncarnation,
     /// The kind of proof.
-    pub proof: String,
+    #[serde(rename = "proof")]
+    pub proof_kind: String,
     /// The evidence, or the host that reports the proof.
     pub evidence: String,
     /// The evidence as a code.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub basis: Option<Basis>,
+    pub basis: Option<ProofBasis>,
 }
 
 impl Record for Dead {
     fn sentence(&self) -> String {
-        format!("{} is confirmed off by {}: {}", self.victim, self.proof, self.evidence)
+        format!("{} is confirmed off by {}: {}", self.victim, self.proof_kind, self.evidence)
     }
 
     fn hosts(&self) -> Vec<&str> {
         vec![&self.victim.host]
     }
 
-    fn keep_decision(&mut self) {
+    fn strip_wording(&mut self) {
         self.evidence.clear();
         self.basis = None;
     }
@@ -133,22 +137,24 @@ impl Record for Dead {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Isolated {
     /// The host.
-    pub victim: HostLife,
+    pub victim: NamedIncarnation,
     /// The kind of proof.
-    pub proof: String,
+    #[serde(rename = "proof")]
+    pub proof_kind: String,
     /// The evidence, or the host that reports the proof.
     pub evidence: String,
     /// The workloads that other hosts may start because of this proof.
-    pub frees: Vec<NamedWorkload>,
+    #[serde(rename = "frees")]
+    pub freed_workloads: Vec<NamedWorkload>,
     /// The evidence as a code.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub basis: Option<Basis>,
+    pub basis: Option<ProofBasis>,
 }
 
 impl Record for Isolated {
     fn sentence(&self) -> String {
-        let Self { victim, proof, evidence, frees, .. } = self;
-        let frees = list_or(frees, "no workload");
+        let Self { victim, proof_kind: proof, evidence, freed_workloads: frees, .. } = self;
+        let frees = join_with_commas_or(frees, "no workload");
         format!(
             "{victim} is confirmed isolated by {proof}: {evidence}. It may still run, but other hosts can start {frees}"
         )
@@ -158,7 +164,7 @@ impl Record for Isolated {
         vec![&self.victim.host]
     }
 
-    fn keep_decision(&mut self) {
+    fn strip_wording(&mut self) {
         self.evidence.clear();
         self.basis = None;
     }
@@ -168,22 +174,25 @@ impl Record for Isolated {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FenceFailed {
     /// The host that is to be fenced.
-    pub victim: HostLife,
+    pub victim: NamedIncarnation,
     /// The reason, and the answer of each device.
-    pub why: String,
+    #[serde(rename = "why")]
+    pub reason: String,
     /// The time until the next attempt, in ms.
     pub retry_in_ms: u64,
     /// The reason as a code.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub code: Option<FenceFailure>,
+    #[serde(rename = "code")]
+    pub reason_code: Option<FenceFailure>,
     /// The answer of each device that answered.
     #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub said: String,
+    #[serde(rename = "said")]
+    pub device_answers: String,
 }
 
 impl Record for FenceFailed {
     fn sentence(&self) -> String {
-        let Self { victim, why, retry_in_ms, .. } = self;
+        let Self { victim, reason: why, retry_in_ms, .. } = self;
         format!("fence {victim}: not confirmed ({why}); next attempt in {retry_in_ms} ms")
     }
 
@@ -191,10 +200,10 @@ impl Record for FenceFailed {
         vec![&self.victim.host]
     }
 
-    fn keep_decision(&mut self) {
-        self.why.clear();
-        self.said.clear();
-        self.code = None;
+    fn strip_wording(&mut self) {
+        self.reason.clear();
+        self.device_answers.clear();
+        self.reason_code = None;
     }
 }
 
@@ -202,26 +211,29 @@ impl Record for FenceFailed {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Withheld {
     /// The action.
-    pub what: String,
+    #[serde(rename = "what")]
+    pub action: String,
     /// The reason.
-    pub why: String,
+    #[serde(rename = "why")]
+    pub reason_text: String,
     /// The action as a code.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub step: Option<WithheldStep>,
     /// The reason as a code.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub reason: Option<Hindrance>,
+    pub reason: Option<WithheldReason>,
     /// The host that it is about.
-    #[serde(default, skip_serializing_if = "Subject::is_cluster")]
-    pub about: Subject,
+    #[serde(default, skip_serializing_if = "AlarmSubject::is_whole_cluster")]
+    #[serde(rename = "about")]
+    pub subject: AlarmSubject,
 }
 
 impl Record for Withheld {
     fn sentence(&self) -> String {
-        format!("NOT done: {}: {}", self.what, self.why)
+        format!("NOT done: {}: {}", self.action, self.reason_text)
     }
 
-    fn keep_decision(&mut self) {
+    fn strip_wording(&mut self) {
         *self = Self::default();
     }
 }

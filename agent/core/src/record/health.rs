@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{AlarmCode, Record, Subject};
+use super::{AlarmCode, AlarmSubject, Record};
 use crate::config::ProbeLevel;
 use crate::health::ProbeVerdict;
 
@@ -16,12 +16,13 @@ pub struct Probe {
     /// The new verdict.
     pub verdict: ProbeVerdict,
     /// The reason, unless the verdict is healthy.
-    pub why: String,
+    #[serde(rename = "why")]
+    pub reason: String,
 }
 
 impl Record for Probe {
     fn sentence(&self) -> String {
-        let Self { probe, level, verdict, why } = self;
+        let Self { probe, level, verdict, reason: why } = self;
         let level = level.name();
         match verdict {
             ProbeVerdict::Healthy => format!("{level} {probe} is healthy again"),
@@ -31,8 +32,8 @@ impl Record for Probe {
         }
     }
 
-    fn keep_decision(&mut self) {
-        self.why.clear();
+    fn strip_wording(&mut self) {
+        self.reason.clear();
     }
 }
 
@@ -40,18 +41,20 @@ impl Record for Probe {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Alarm {
     /// The alarm's sentence.
-    pub what: String,
+    #[serde(rename = "what")]
+    pub message: String,
     /// The alarm's code. `None` in records of the first release.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub code: Option<AlarmCode>,
     /// The subject of the alarm.
-    #[serde(default, skip_serializing_if = "Subject::is_cluster")]
-    pub about: Subject,
+    #[serde(default, skip_serializing_if = "AlarmSubject::is_whole_cluster")]
+    #[serde(rename = "about")]
+    pub subject: AlarmSubject,
 }
 
 impl Record for Alarm {
     fn sentence(&self) -> String {
-        format!("ALARM: {}", self.what)
+        format!("ALARM: {}", self.message)
     }
 }
 
@@ -59,17 +62,19 @@ impl Record for Alarm {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AlarmCleared {
     /// The alarm's sentence.
-    pub what: String,
+    #[serde(rename = "what")]
+    pub message: String,
     /// The alarm's code. `None` in records of the first release.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub code: Option<AlarmCode>,
     /// The subject of the alarm.
-    #[serde(default, skip_serializing_if = "Subject::is_cluster")]
-    pub about: Subject,
+    #[serde(default, skip_serializing_if = "AlarmSubject::is_whole_cluster")]
+    #[serde(rename = "about")]
+    pub subject: AlarmSubject,
 }
 
 impl Record for AlarmCleared {
     fn sentence(&self) -> String {
-        format!("alarm over: {}", self.what)
+        format!("alarm over: {}", self.message)
     }
 }

@@ -2,20 +2,21 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{HostLife, Record, THIS_HOST, list};
+use super::{NamedIncarnation, Record, THIS_HOST, join_with_commas};
 
 /// The agent's process started.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Started {
     /// This host, and its life.
-    pub me: HostLife,
+    #[serde(rename = "me")]
+    pub incarnation: NamedIncarnation,
     /// Whether the process continues the life of an earlier process.
     pub resumed: bool,
 }
 
 impl Record for Started {
     fn sentence(&self) -> String {
-        let Self { me, resumed } = self;
+        let Self { incarnation: me, resumed } = self;
         let life = &me.life;
         if *resumed {
             format!(
@@ -29,7 +30,7 @@ impl Record for Started {
     }
 
     fn hosts(&self) -> Vec<&str> {
-        vec![&self.me.host]
+        vec![&self.incarnation.host]
     }
 }
 
@@ -37,15 +38,17 @@ impl Record for Started {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lock {
     /// The chosen host. `None`: the choice was given up.
-    pub on: Option<HostLife>,
+    #[serde(rename = "on")]
+    pub chosen_host: Option<NamedIncarnation>,
     /// The reason.
-    pub why: String,
+    #[serde(rename = "why")]
+    pub reason: String,
 }
 
 impl Record for Lock {
     fn sentence(&self) -> String {
-        let why = &self.why;
-        match &self.on {
+        let why = &self.reason;
+        match &self.chosen_host {
             Some(on) => format!("cold start: host {on} is to form the cluster ({why})"),
             None => format!(
                 "cold start: this host no longer waits for the chosen host to form the cluster ({why})"
@@ -53,8 +56,8 @@ impl Record for Lock {
         }
     }
 
-    fn keep_decision(&mut self) {
-        self.why.clear();
+    fn strip_wording(&mut self) {
+        self.reason.clear();
     }
 }
 
@@ -62,12 +65,15 @@ impl Record for Lock {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Founded {
     /// The first members.
-    pub electorate: Vec<HostLife>,
+    pub electorate: Vec<NamedIncarnation>,
 }
 
 impl Record for Founded {
     fn sentence(&self) -> String {
-        format!("cold start: the cluster is formed, and its members are {}", list(&self.electorate))
+        format!(
+            "cold start: the cluster is formed, and its members are {}",
+            join_with_commas(&self.electorate)
+        )
     }
 }
 
@@ -75,12 +81,15 @@ impl Record for Founded {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Admitted {
     /// The members.
-    pub electorate: Vec<HostLife>,
+    pub electorate: Vec<NamedIncarnation>,
 }
 
 impl Record for Admitted {
     fn sentence(&self) -> String {
-        format!("this host is a cluster member now, and the members are {}", list(&self.electorate))
+        format!(
+            "this host is a cluster member now, and the members are {}",
+            join_with_commas(&self.electorate)
+        )
     }
 }
 
@@ -88,21 +97,22 @@ impl Record for Admitted {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Electorate {
     /// The new members.
-    pub joined: Vec<HostLife>,
+    pub joined: Vec<NamedIncarnation>,
     /// The hosts that are no longer members.
-    pub removed: Vec<HostLife>,
+    pub removed: Vec<NamedIncarnation>,
     /// The number of members now.
-    pub count: usize,
+    #[serde(rename = "count")]
+    pub member_count: usize,
 }
 
 impl Record for Electorate {
     fn sentence(&self) -> String {
-        let named = |title: &str, hosts: &[HostLife]| match hosts {
+        let named = |title: &str, hosts: &[NamedIncarnation]| match hosts {
             [] => String::new(),
-            hosts => format!("{title}: {}; ", list(hosts)),
+            hosts => format!("{title}: {}; ", join_with_commas(hosts)),
         };
         let (joined, removed) = (named("joined", &self.joined), named("removed", &self.removed));
-        format!("{joined}{removed}members in all: {}", self.count)
+        format!("{joined}{removed}members in all: {}", self.member_count)
     }
 }
 
@@ -110,20 +120,21 @@ impl Record for Electorate {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Left {
     /// The reason.
-    pub why: String,
+    #[serde(rename = "why")]
+    pub reason: String,
 }
 
 impl Record for Left {
     fn sentence(&self) -> String {
-        self.sentence_of(THIS_HOST)
+        self.sentence_with_writer(THIS_HOST)
     }
 
-    fn sentence_of(&self, writer: &str) -> String {
-        format!("{writer} leaves the cluster: {}", self.why)
+    fn sentence_with_writer(&self, writer: &str) -> String {
+        format!("{writer} leaves the cluster: {}", self.reason)
     }
 
-    fn keep_decision(&mut self) {
-        self.why.clear();
+    fn strip_wording(&mut self) {
+        self.reason.clear();
     }
 }
 
@@ -131,20 +142,21 @@ impl Record for Left {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reboots {
     /// The reason.
-    pub why: String,
+    #[serde(rename = "why")]
+    pub reason: String,
 }
 
 impl Record for Reboots {
     fn sentence(&self) -> String {
-        self.sentence_of(THIS_HOST)
+        self.sentence_with_writer(THIS_HOST)
     }
 
-    fn sentence_of(&self, writer: &str) -> String {
-        format!("{writer} reboots itself at once: {}", self.why)
+    fn sentence_with_writer(&self, writer: &str) -> String {
+        format!("{writer} reboots itself at once: {}", self.reason)
     }
 
-    fn keep_decision(&mut self) {
-        self.why.clear();
+    fn strip_wording(&mut self) {
+        self.reason.clear();
     }
 }
 

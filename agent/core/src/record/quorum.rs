@@ -4,30 +4,31 @@ use core::fmt::Write as _;
 
 use serde::{Deserialize, Serialize};
 
-use super::{HostLife, Record, list};
+use super::{NamedIncarnation, Record, join_with_commas};
 
 /// The view changed: the hosts that this host can reach.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct View {
     /// The hosts in the view.
-    pub view: Vec<HostLife>,
+    pub view: Vec<NamedIncarnation>,
     /// The hosts that fell out of the view.
-    pub lost: Vec<Lost>,
+    pub lost: Vec<LostHost>,
 }
 
 /// A host that fell out of the view.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Lost {
+pub struct LostHost {
     /// The host.
-    pub who: HostLife,
+    #[serde(rename = "who")]
+    pub incarnation: NamedIncarnation,
     /// For how long this host had not heard it, in ms.
     pub silent_ms: u64,
 }
 
 impl Record for View {
     fn sentence(&self) -> String {
-        let mut sentence = format!("reachable: {}", list(&self.view));
-        for Lost { who, silent_ms } in &self.lost {
+        let mut sentence = format!("reachable: {}", join_with_commas(&self.view));
+        for LostHost { incarnation: who, silent_ms } in &self.lost {
             // Writing to a string never fails.
             let _ = write!(sentence, "; lost: {who} (unreachable for {silent_ms} ms)");
         }
@@ -35,7 +36,7 @@ impl Record for View {
     }
 
     fn hosts(&self) -> Vec<&str> {
-        let lost = self.lost.iter().map(|lost| &lost.who);
+        let lost = self.lost.iter().map(|lost| &lost.incarnation);
         lost.chain(&self.view).map(|who| who.host.as_str()).collect()
     }
 }
@@ -46,25 +47,32 @@ pub struct Quorum {
     /// Whether this host has a quorum.
     pub quorate: bool,
     /// The hosts that support this host's view.
-    pub votes: Vec<HostLife>,
+    pub votes: Vec<NamedIncarnation>,
     /// Whether the witness supports it.
-    pub witness: bool,
+    #[serde(rename = "witness")]
+    pub has_witness_vote: bool,
     /// The number of votes that are needed, and of how many members.
-    pub needed: String,
+    #[serde(rename = "needed")]
+    pub needed_votes_text: String,
     /// The number of members.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub counted: Option<usize>,
+    #[serde(rename = "counted")]
+    pub electorate_size: Option<usize>,
 }
 
 impl Record for Quorum {
     fn sentence(&self) -> String {
         let a_quorum = if self.quorate { "a quorum" } else { "NO quorum" };
-        let witness = if self.witness { " and the witness" } else { "" };
-        format!("this host has {a_quorum}; votes: {}{witness} ({})", list(&self.votes), self.needed)
+        let witness = if self.has_witness_vote { " and the witness" } else { "" };
+        format!(
+            "this host has {a_quorum}; votes: {}{witness} ({})",
+            join_with_commas(&self.votes),
+            self.needed_votes_text
+        )
     }
 
-    fn keep_decision(&mut self) {
-        self.counted = None;
+    fn strip_wording(&mut self) {
+        self.electorate_size = None;
     }
 }
 
@@ -80,7 +88,7 @@ impl Record for Witness {
         self.verdict.clone()
     }
 
-    fn keep_decision(&mut self) {
+    fn strip_wording(&mut self) {
         self.verdict.clear();
     }
 }
@@ -89,15 +97,16 @@ impl Record for Witness {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SelfFenced {
     /// The reason.
-    pub why: String,
+    #[serde(rename = "why")]
+    pub reason: String,
 }
 
 impl Record for SelfFenced {
     fn sentence(&self) -> String {
-        format!("this host killed its own workloads: {}", self.why)
+        format!("this host killed its own workloads: {}", self.reason)
     }
 
-    fn keep_decision(&mut self) {
-        self.why.clear();
+    fn strip_wording(&mut self) {
+        self.reason.clear();
     }
 }

@@ -29,11 +29,13 @@ pub enum FenceReason {
         within_ms: u64,
     },
     /// It can be reached, but not from every member.
-    NotLinked,
+    #[serde(rename = "not_linked")]
+    PartlyConnected,
     /// An operator ordered it.
     Operator {
         /// Who.
-        by: String,
+        #[serde(rename = "by")]
+        ordered_by: String,
         /// The operator's words.
         reason: String,
     },
@@ -45,11 +47,12 @@ pub enum FenceReason {
 /// The result of an order to a device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum DeviceAnswer {
+pub enum DeviceAnswerCode {
     /// The device took the order.
     Acknowledged,
     /// Refused: it was so already.
-    AlreadySo,
+    #[serde(rename = "already_so")]
+    AlreadyInState,
     /// It reads on.
     ReadsOn,
     /// It reads off.
@@ -57,7 +60,8 @@ pub enum DeviceAnswer {
     /// It reads neither on nor off.
     ReadsUnknown,
     /// The path to it works.
-    Works,
+    #[serde(rename = "works")]
+    PathWorks,
     /// It failed or did not answer.
     Failed,
     /// One of a later version.
@@ -65,15 +69,15 @@ pub enum DeviceAnswer {
     Other,
 }
 
-impl From<&Result<DeviceResponse, DeviceError>> for DeviceAnswer {
+impl From<&Result<DeviceResponse, DeviceError>> for DeviceAnswerCode {
     fn from(answer: &Result<DeviceResponse, DeviceError>) -> Self {
         match answer {
             Ok(DeviceResponse::Acknowledged) => Self::Acknowledged,
-            Ok(DeviceResponse::AlreadyInState) => Self::AlreadySo,
+            Ok(DeviceResponse::AlreadyInState) => Self::AlreadyInState,
             Ok(DeviceResponse::Reading(DeviceReading::On)) => Self::ReadsOn,
             Ok(DeviceResponse::Reading(DeviceReading::Off)) => Self::ReadsOff,
             Ok(DeviceResponse::Reading(DeviceReading::Unknown)) => Self::ReadsUnknown,
-            Ok(DeviceResponse::PathVerified(_)) => Self::Works,
+            Ok(DeviceResponse::PathVerified(_)) => Self::PathWorks,
             Err(_) => Self::Failed,
         }
     }
@@ -82,13 +86,15 @@ impl From<&Result<DeviceResponse, DeviceError>> for DeviceAnswer {
 /// The evidence of a proof.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "code", rename_all = "snake_case")]
-pub enum Basis {
+pub enum ProofBasis {
     /// These devices read off after an order.
-    Devices {
+    #[serde(rename = "devices")]
+    DevicesReadOff {
         /// By name.
         devices: Vec<String>,
         /// They read off before anything was ordered.
-        was_off: bool,
+        #[serde(rename = "was_off")]
+        was_already_off: bool,
     },
     /// The host said that it leaves.
     Left {
@@ -109,14 +115,17 @@ pub enum Basis {
     /// An operator stated it.
     Operator {
         /// Who.
-        by: String,
+        #[serde(rename = "by")]
+        stated_by: String,
         /// The statement.
         statement: String,
     },
     /// Another host holds the proof.
-    Told {
+    #[serde(rename = "told")]
+    ReportedByPeer {
         /// Which.
-        by: String,
+        #[serde(rename = "by")]
+        reported_by: String,
     },
     /// One of a later version.
     #[serde(other)]
@@ -130,7 +139,8 @@ pub enum FenceFailure {
     /// No device confirmed it.
     NotConfirmed,
     /// The time for it was over.
-    TimeOver,
+    #[serde(rename = "time_over")]
+    TimedOut,
     /// There is no device to use.
     NoDevice,
     /// One of a later version.
@@ -145,13 +155,17 @@ pub enum WithheldStep {
     /// The rest of a fence.
     Fence,
     /// An order to a device.
-    Order,
+    #[serde(rename = "order")]
+    DeviceOrder,
     /// The off: the device was only read.
-    Off,
+    #[serde(rename = "off")]
+    PowerOff,
     /// To take the host for dead or cut off.
-    Proof,
+    #[serde(rename = "proof")]
+    AcceptProof,
     /// To give the host its power back.
-    PowerBack,
+    #[serde(rename = "power_back")]
+    RestorePower,
     /// One of a later version.
     #[serde(other)]
     Other,
@@ -160,11 +174,13 @@ pub enum WithheldStep {
 /// Why it was not done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Hindrance {
+pub enum WithheldReason {
     /// The host is proven dead.
-    Dead,
+    #[serde(rename = "dead")]
+    AlreadyDead,
     /// The host is back.
-    Returned,
+    #[serde(rename = "returned")]
+    HostReturned,
     /// An operator has disarmed fencing.
     Disarmed,
     /// Fencing is in shadow mode.
@@ -184,11 +200,14 @@ pub enum Hindrance {
     /// The host was fenced too often.
     Quarantined,
     /// The host was off before anything was ordered.
-    WasOff,
+    #[serde(rename = "was_off")]
+    AlreadyOff,
     /// Each connected host may be about to lose its own power.
-    OffUnderWay,
+    #[serde(rename = "off_under_way")]
+    OwnPowerOffPending,
     /// The host may still return within `fence_delay`.
-    Delayed,
+    #[serde(rename = "delayed")]
+    WithinFenceDelay,
     /// One of a later version.
     #[serde(other)]
     Other,
@@ -205,15 +224,18 @@ pub(super) fn known<'de, D: Deserializer<'de>>(from: D) -> Result<Option<OrderKi
 /// Why an operator's order was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Refusal {
+pub enum RefusalCode {
     /// This host has no quorum.
     NoQuorum,
     /// The host can be reached: it is alive.
-    Reachable,
+    #[serde(rename = "reachable")]
+    HostReachable,
     /// The host is not counted.
-    NotCounted,
+    #[serde(rename = "not_counted")]
+    NotInElectorate,
     /// The order is about this host itself.
-    Itself,
+    #[serde(rename = "itself")]
+    TargetsLocalHost,
     /// No device fences the host.
     NoDevice,
     /// The statement or the signed order is not valid.
@@ -223,11 +245,14 @@ pub enum Refusal {
     /// The journal cannot be written.
     JournalFailed,
     /// A fence of the host is under way.
-    UnderWay,
+    #[serde(rename = "under_way")]
+    FenceInProgress,
     /// Another host has to be asked.
-    AskElsewhere,
+    #[serde(rename = "ask_elsewhere")]
+    AskAnotherHost,
     /// The host is still counted.
-    StillCounted,
+    #[serde(rename = "still_counted")]
+    StillInElectorate,
     /// The host has left and returns by itself.
     HasLeft,
     /// Fencing is in shadow mode.
@@ -241,9 +266,11 @@ pub enum Refusal {
     /// No other host can run the workload.
     NoOtherHost,
     /// It would last too long.
-    TooLong,
+    #[serde(rename = "too_long")]
+    DurationTooLong,
     /// The copies of the workload's data do not allow it.
-    Copy,
+    #[serde(rename = "copy")]
+    ReplicaState,
     /// One of a later version.
     #[serde(other)]
     Other,

@@ -4,7 +4,7 @@ use core::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::{HostLife, NamedWorkload, Record, THIS_HOST};
+use super::{NamedIncarnation, NamedWorkload, Record, THIS_HOST};
 
 /// The coordinator chose the host that is to run a workload.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -12,22 +12,24 @@ pub struct Placed {
     /// The workload.
     pub workload: NamedWorkload,
     /// The host.
-    pub on: HostLife,
+    #[serde(rename = "on")]
+    pub host: NamedIncarnation,
     /// The reason for this host and this time.
-    pub because: String,
+    #[serde(rename = "because")]
+    pub reason: String,
 }
 
 impl Record for Placed {
     fn sentence(&self) -> String {
-        format!("{} is to run on {}: {}", self.workload, self.on, self.because)
+        format!("{} is to run on {}: {}", self.workload, self.host, self.reason)
     }
 
     fn workload(&self) -> Option<&NamedWorkload> {
         Some(&self.workload)
     }
 
-    fn keep_decision(&mut self) {
-        self.because.clear();
+    fn strip_wording(&mut self) {
+        self.reason.clear();
     }
 }
 
@@ -40,10 +42,10 @@ pub struct Claimed {
 
 impl Record for Claimed {
     fn sentence(&self) -> String {
-        self.sentence_of(THIS_HOST)
+        self.sentence_with_writer(THIS_HOST)
     }
 
-    fn sentence_of(&self, writer: &str) -> String {
+    fn sentence_with_writer(&self, writer: &str) -> String {
         format!("{writer} announces that it will run {}", self.workload)
     }
 
@@ -58,24 +60,25 @@ pub struct ClaimDropped {
     /// The workload.
     pub workload: NamedWorkload,
     /// The reason.
-    pub why: String,
+    #[serde(rename = "why")]
+    pub reason: String,
 }
 
 impl Record for ClaimDropped {
     fn sentence(&self) -> String {
-        self.sentence_of(THIS_HOST)
+        self.sentence_with_writer(THIS_HOST)
     }
 
-    fn sentence_of(&self, writer: &str) -> String {
-        format!("{writer} will not run {}: {}", self.workload, self.why)
+    fn sentence_with_writer(&self, writer: &str) -> String {
+        format!("{writer} will not run {}: {}", self.workload, self.reason)
     }
 
     fn workload(&self) -> Option<&NamedWorkload> {
         Some(&self.workload)
     }
 
-    fn keep_decision(&mut self) {
-        self.why.clear();
+    fn strip_wording(&mut self) {
+        self.reason.clear();
     }
 }
 
@@ -85,14 +88,15 @@ pub struct StartIntended {
     /// The workload.
     pub workload: NamedWorkload,
     /// Why the start is safe: the hosts that do not run the workload, and the hosts that are proven dead (SAFE-1).
-    pub cleared_by: String,
+    #[serde(rename = "cleared_by")]
+    pub safety_evidence: String,
 }
 
 impl Record for StartIntended {
     fn sentence(&self) -> String {
         format!(
             "this host starts {}, because no other host runs it or can still damage its data: {}",
-            self.workload, self.cleared_by
+            self.workload, self.safety_evidence
         )
     }
 
@@ -100,8 +104,8 @@ impl Record for StartIntended {
         Some(&self.workload)
     }
 
-    fn keep_decision(&mut self) {
-        self.cleared_by.clear();
+    fn strip_wording(&mut self) {
+        self.safety_evidence.clear();
     }
 }
 
@@ -116,13 +120,15 @@ pub struct Workload {
     pub detail: String,
     /// The reason, if the state alone does not tell it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub reason: Option<WorkloadReason>,
+    pub reason: Option<WorkloadChangeReason>,
     /// Whether it leaves by a live migration.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub migrates: bool,
+    #[serde(rename = "migrates")]
+    pub is_live_migration: bool,
     /// If it has failed: how long before this record it was last seen to be well. The agent's shell adds this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub well_before_ms: Option<u64>,
+    #[serde(rename = "well_before_ms")]
+    pub last_healthy_ago_ms: Option<u64>,
 }
 
 impl Record for Workload {
@@ -136,9 +142,9 @@ impl Record for Workload {
         Some(&self.workload)
     }
 
-    fn keep_decision(&mut self) {
+    fn strip_wording(&mut self) {
         self.detail.clear();
-        (self.reason, self.migrates, self.well_before_ms) = (None, false, None);
+        (self.reason, self.is_live_migration, self.last_healthy_ago_ms) = (None, false, None);
     }
 }
 
@@ -173,23 +179,27 @@ impl fmt::Display for WorkloadState {
 /// Why a workload's state changed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "code", rename_all = "snake_case")]
-pub enum WorkloadReason {
+pub enum WorkloadChangeReason {
     /// An operator stopped it.
     Stopped,
     /// An operator moves it.
     Moved {
         /// Who.
-        by: String,
+        #[serde(rename = "by")]
+        ordered_by: String,
         /// The host that takes it, if the operator named one.
         #[serde(default, skip_serializing_if = "Option::is_none")]
-        to: Option<String>,
+        #[serde(rename = "to")]
+        target_host: Option<String>,
     },
     /// The host leaves.
     HostLeaves,
     /// The host cannot serve, or an operator drains it.
-    GivenAway {
+    #[serde(rename = "given_away")]
+    Evacuated {
         /// The problem of the host.
-        why: String,
+        #[serde(rename = "why")]
+        reason: String,
         /// Whether an operator drains the host.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         drained: bool,
@@ -200,72 +210,88 @@ pub enum WorkloadReason {
         count: u32,
     },
     /// It ran on the host before this agent process began.
-    Found,
+    #[serde(rename = "found")]
+    AlreadyRunning,
     /// It ran on the host before that was a member.
-    FoundTooEarly,
+    #[serde(rename = "found_too_early")]
+    RanBeforeAdmission,
     /// It came from another host, or was started by hand.
-    Arrived,
+    #[serde(rename = "arrived")]
+    FoundRunning,
     /// It could not be migrated, and is shut down instead.
-    NotMigrated,
+    #[serde(rename = "not_migrated")]
+    MigrationFailedStopping,
     /// Another host may have taken it by a migration whose end is not known, and it is killed here.
     MayHaveMigrated,
     /// It runs, and its checks have not succeeded yet.
-    NotAnswered,
+    #[serde(rename = "not_answered")]
+    ChecksPending,
     /// Its checks succeed.
-    Answers,
+    #[serde(rename = "answers")]
+    ChecksPass,
     /// A drill has killed it.
-    Killed {
+    #[serde(rename = "killed")]
+    KilledByDrill {
         /// The caller that gave the order.
-        by: String,
+        #[serde(rename = "by")]
+        ordered_by: String,
     },
     /// It could not be migrated, and goes on running.
-    NotMoved,
+    #[serde(rename = "not_moved")]
+    MigrationFailedStillRunning,
     /// Its guest has shut down from inside, and stays off.
-    ShutDown,
+    #[serde(rename = "shut_down")]
+    GuestShutDown,
     /// One of a later version.
     #[serde(other)]
     Other,
 }
 
 /// The words for a workload's record; what is only known there is added there.
-impl fmt::Display for WorkloadReason {
+impl fmt::Display for WorkloadChangeReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.write(THIS_HOST, f)
     }
 }
 
-impl WorkloadReason {
+impl WorkloadChangeReason {
     /// The words, with the name of the host that wrote the record.
     #[must_use]
-    pub fn on(&self, host: &str) -> String {
+    pub fn describe(&self, host: &str) -> String {
         fmt::from_fn(|f| self.write(host, f)).to_string()
     }
 
     fn write(&self, host: &str, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Stopped => f.write_str("an operator stopped the workload"),
-            Self::Moved { by, to } => {
+            Self::Moved { ordered_by: by, target_host: to } => {
                 let to = to.as_deref().unwrap_or("another host");
                 write!(f, "operator {by} moves the workload: {to} takes it over")
             }
             Self::HostLeaves => write!(f, "{host} leaves the cluster"),
-            Self::GivenAway { why, .. } => write!(f, "the workload moves to another host: {why}"),
+            Self::Evacuated { reason: why, .. } => write!(f, "the workload moves to another host: {why}"),
             Self::Failed { count } => write!(f, "failure {count}"),
-            Self::Found => f.write_str("the workload was already running when the agent started"),
-            Self::FoundTooEarly => {
+            Self::AlreadyRunning => f.write_str("the workload was already running when the agent started"),
+            Self::RanBeforeAdmission => {
                 write!(f, "the workload was running before {host} joined the cluster")
             }
-            Self::Arrived => write!(f, "the workload was found running on {host}"),
-            Self::NotMigrated => f.write_str("the workload could not be migrated, and is shut down instead"),
+            Self::FoundRunning => write!(f, "the workload was found running on {host}"),
+            Self::MigrationFailedStopping => {
+                f.write_str("the workload could not be migrated, and is shut down instead")
+            }
             Self::MayHaveMigrated => write!(
                 f,
                 "the workload is killed on {host}, because the other host may already run it after a live migration without a clear result",
             ),
-            Self::NotMoved => write!(f, "the workload could not be migrated, and goes on running on {host}"),
-            Self::ShutDown => f.write_str("the guest has shut down from inside, and stays off"),
-            Self::NotAnswered => f.write_str("the service has not answered its check yet"),
-            Self::Answers => f.write_str("the service answers its check"),
-            Self::Killed { by } => write!(f, "a drill kills the workload, by a command of {by}"),
+            Self::MigrationFailedStillRunning => {
+                write!(f, "the workload could not be migrated, and goes on running on {host}")
+            }
+            Self::GuestShutDown => f.write_str("the guest has shut down from inside, and stays off"),
+            Self::ChecksPending => f.write_str("the service has not answered its check yet"),
+            Self::ChecksPass => f.write_str("the service answers its check"),
+            Self::KilledByDrill { ordered_by: by } => {
+                write!(f, "a drill kills the workload, by a command of {by}")
+            }
             Self::Other => f.write_str("another reason"),
         }
     }

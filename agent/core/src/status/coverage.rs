@@ -5,8 +5,8 @@
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Concern, Fate, FenceObstacle, Obstacle, PredictedWorkload, Prediction, StartRefusal, Status, all_of,
-    one_of,
+    ClusterConcern, FenceObstacle, Forecast, StartRefusal, Status, TakeoverObstacle, WorkloadFate,
+    WorkloadForecast, join_with_and, join_with_or,
 };
 
 /// So many different reasons of one gap are told.
@@ -14,21 +14,22 @@ const REASONS_MAX: usize = 3;
 
 /// The last forecast of an agent.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Coverage {
+pub struct FailoverCoverage {
     /// The age of the forecast. `None`: there is none for the present members.
     pub age_ms: Option<u64>,
     /// Why the loss of some member is not covered.
-    pub gaps: Vec<Gap>,
+    pub gaps: Vec<CoverageGap>,
     /// The running workloads whose configuration rules a failover without an operator out.
-    pub limits: Vec<String>,
+    #[serde(rename = "limits")]
+    pub manual_failover_workloads: Vec<String>,
 }
 
 /// One reason why a loss is not covered.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Gap {
+pub struct CoverageGap {
     /// What is missing.
-    pub cause: GapCause,
-    /// The loss of each of these hosts is not covered. For [`GapCause::Unreported`], these are the hosts that do not report.
+    pub cause: CoverageGapCause,
+    /// The loss of each of these hosts is not covered. For [`CoverageGapCause::Unreported`], these are the hosts that do not report.
     pub hosts: Vec<String>,
     /// The workloads that would not run, if the cause concerns only some.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -40,35 +41,44 @@ pub struct Gap {
 /// What is missing for a failover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum GapCause {
+pub enum CoverageGapCause {
     /// The status of a member.
-    Unreported,
+    #[serde(rename = "unreported")]
+    MemberUnreported,
     /// A quorum of the hosts that stay.
-    Quorum,
+    #[serde(rename = "quorum")]
+    NoQuorum,
     /// A way to confirm that the host is off.
-    Proof,
+    #[serde(rename = "proof")]
+    NoFenceProof,
     /// A fence within the budget. This ends by itself.
-    Budget,
+    #[serde(rename = "budget")]
+    FenceBudgetSpent,
     /// Something that a member needs for a workload.
-    Workload,
+    #[serde(rename = "workload")]
+    WorkloadPrerequisite,
     /// One more member, or one with more room.
-    Room,
+    #[serde(rename = "room")]
+    NoCapacity,
     /// Anything else.
     #[serde(other)]
-    Cluster,
+    Other,
 }
 
-impl Coverage {
+impl FailoverCoverage {
     /// `predictions` has the crash of each member. `reports` has the status of this host first, then that of each member that has answered.
     #[must_use]
-    pub fn of(predictions: &[Prediction], reports: &[Status]) -> Self {
+    pub fn from_forecasts(predictions: &[Forecast], reports: &[Status]) -> Self {
         let mut coverage = Self { age_ms: Some(0), ..Self::default() };
         let Some(own) = reports.first().filter(|own| own.hosts.len() > 1) else {
             let workloads = predictions.iter().flat_map(|one| &one.workloads);
-            return Self { limits: workloads.map(|one| one.name.clone()).collect(), ..coverage };
+            return Self {
+                manual_failover_workloads: workloads.map(|one| one.name.clone()).collect(),
+                ..coverage
+            };
         };
         for host in own.view.iter().filter(|host| reports.iter().all(|report| report.host != **host)) {
-            coverage.add(GapCause::Unreported, host, None, None);
+            coverage.add(CoverageGapCause::MemberUnreported, host, None, None);
         }
         for prediction in predictions {
             coverage.add_loss(prediction, own, reports);
@@ -79,62 +89,84 @@ impl Coverage {
     /// Whether the loss of this member is known to be covered.
     #[must_use]
     pub fn covers(&self, host: &str) -> bool {
-        let spoils = |gap: &Gap| gap.cause == GapCause::Unreported || gap.hosts.iter().any(|one| one == host);
+        let spoils = |gap: &CoverageGap| {
+            gap.cause == CoverageGapCause::MemberUnreported || gap.hosts.iter().any(|one| one == host)
+        };
         self.age_ms.is_some() && !self.gaps.iter().any(spoils)
     }
 
-    fn add_loss(&mut self, prediction: &Prediction, own: &Status, reports: &[Status]) {
-        let Some(host) = prediction.hosts.first() else { return };
-        if !prediction.quorum.holds() {
-            self.add(GapCause::Quorum, host, None, Some(prediction.quorum_in_words()));
+    fn add_loss(&mut self, prediction: &Forecast, own: &Status, reports: &[Status]) {
+        let Some(host) = prediction.departing_hosts.first() else { return };
+        if !prediction.quorum.is_quorate() {
+            self.add(CoverageGapCause::NoQuorum, host, None, Some(prediction.describe_quorum()));
         }
-        for fence in prediction.fences.iter().filter(|fence| !fence.holds(prediction.departure)) {
-            let is_budget = fence.obstacle == Some(FenceObstacle::Budget);
-            let cause = if is_budget { GapCause::Budget } else { GapCause::Proof };
-            self.add(cause, host, None, Some(fence.in_words()));
+        for fence in prediction.fences.iter().filter(|fence| !fence.would_succeed(prediction.departure)) {
+            let is_budget = fence.obstacle == Some(FenceObstacle::BudgetSpent);
+            let cause =
+                if is_budget { CoverageGapCause::FenceBudgetSpent } else { CoverageGapCause::NoFenceProof };
+            self.add(cause, host, None, Some(fence.describe()));
         }
-        for workload in prediction.workloads.iter().filter(|workload| !workload.holds()) {
+        for workload in prediction.workloads.iter().filter(|workload| !workload.would_recover()) {
             match why_not_taken(workload, reports) {
                 Some((cause, why)) => self.add(cause, host, Some(&workload.name), Some(why)),
-                None => self.limits.push(workload.name.clone()),
+                None => self.manual_failover_workloads.push(workload.name.clone()),
             }
         }
         let has_two_copies = |name: &str| {
-            let copies = own.workload_named(name).and_then(|workload| workload.copies.as_ref());
-            copies.is_some_and(|copies| copies.hosts.len() <= 2)
+            let copies = own.workload_named(name).and_then(|workload| workload.replication.as_ref());
+            copies.is_some_and(|copies| copies.replicas.len() <= 2)
         };
-        for concern in prediction.concerns.iter().filter(|concern| concern.objects(prediction.departure)) {
+        for concern in prediction.concerns.iter().filter(|concern| concern.is_blocking(prediction.departure))
+        {
             match concern {
                 // The verdict tells what is down now.
-                Concern::Down(_) => {}
-                Concern::WritesWait(name) if has_two_copies(name) => {
-                    self.limits.extend((!self.limits.contains(name)).then(|| name.clone()));
+                ClusterConcern::WorkloadDown(_) => {}
+                ClusterConcern::WritesWouldBlock(name) if has_two_copies(name) => {
+                    self.manual_failover_workloads
+                        .extend((!self.manual_failover_workloads.contains(name)).then(|| name.clone()));
                 }
-                Concern::WritesWait(name) | Concern::NeedsDisk(name) => {
-                    self.add(GapCause::Room, host, Some(name), Some(prediction.concern_in_words(concern)));
+                ClusterConcern::WritesWouldBlock(name) | ClusterConcern::NeedsDepartingDisk(name) => {
+                    self.add(
+                        CoverageGapCause::NoCapacity,
+                        host,
+                        Some(name),
+                        Some(prediction.describe_concern(concern)),
+                    );
                 }
-                Concern::AlreadyOut(_)
-                | Concern::NotMember(_)
-                | Concern::Unconfirmed(_)
-                | Concern::Unsettled(_)
-                | Concern::ConfigurationsDiffer
-                | Concern::GraceTooShort
-                | Concern::LastCopy { .. }
-                | Concern::NoMargin { .. }
-                | Concern::CannotRejoin(_)
-                | Concern::Unreported(_) => {
-                    self.add(GapCause::Cluster, host, None, Some(prediction.concern_in_words(concern)));
+                ClusterConcern::AlreadyOut(_)
+                | ClusterConcern::NotMember(_)
+                | ClusterConcern::LostHostUnconfirmed(_)
+                | ClusterConcern::HostUnsettled(_)
+                | ClusterConcern::ConfigurationsDiffer
+                | ClusterConcern::GraceTooShort
+                | ClusterConcern::LastInSyncReplica { .. }
+                | ClusterConcern::NoQuorumMargin { .. }
+                | ClusterConcern::CannotRejoin(_)
+                | ClusterConcern::HostUnreported(_) => {
+                    self.add(CoverageGapCause::Other, host, None, Some(prediction.describe_concern(concern)));
                 }
             }
         }
     }
 
     /// Hosts share a gap by its cause, and workloads by their reason.
-    fn add(&mut self, cause: GapCause, host: &str, workload: Option<&String>, reason: Option<String>) {
-        let is_same =
-            |gap: &Gap| gap.cause == cause && (workload.is_none() || gap.reasons.first() == reason.as_ref());
+    fn add(
+        &mut self,
+        cause: CoverageGapCause,
+        host: &str,
+        workload: Option<&String>,
+        reason: Option<String>,
+    ) {
+        let is_same = |gap: &CoverageGap| {
+            gap.cause == cause && (workload.is_none() || gap.reasons.first() == reason.as_ref())
+        };
         let at = self.gaps.iter().position(is_same).unwrap_or_else(|| {
-            self.gaps.push(Gap { cause, hosts: Vec::new(), workloads: Vec::new(), reasons: Vec::new() });
+            self.gaps.push(CoverageGap {
+                cause,
+                hosts: Vec::new(),
+                workloads: Vec::new(),
+                reasons: Vec::new(),
+            });
             self.gaps.len() - 1
         });
         let Some(gap) = self.gaps.get_mut(at) else { return };
@@ -149,22 +181,22 @@ impl Coverage {
     }
 }
 
-impl std::fmt::Display for Gap {
+impl std::fmt::Display for CoverageGap {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (hosts, reasons) = (one_of(&self.hosts), self.reasons.join("; "));
+        let (hosts, reasons) = (join_with_or(&self.hosts), self.reasons.join("; "));
         match self.cause {
-            GapCause::Unreported => write!(
+            CoverageGapCause::MemberUnreported => write!(
                 f,
                 "no status arrives from {hosts}: a failover cannot be promised without it. Check that TCP reaches the agents on their `links`"
             ),
-            GapCause::Quorum => {
+            CoverageGapCause::NoQuorum => {
                 write!(f, "the loss of {hosts} is not covered: the quorum would be lost, because {reasons}")
             }
-            GapCause::Workload | GapCause::Room => {
-                let workloads = all_of(&self.workloads);
+            CoverageGapCause::WorkloadPrerequisite | CoverageGapCause::NoCapacity => {
+                let workloads = join_with_and(&self.workloads);
                 write!(f, "the loss of {hosts} is not covered: {workloads} may stay down, because {reasons}")
             }
-            GapCause::Proof | GapCause::Budget | GapCause::Cluster => {
+            CoverageGapCause::NoFenceProof | CoverageGapCause::FenceBudgetSpent | CoverageGapCause::Other => {
                 write!(f, "the loss of {hosts} is not covered: {reasons}")
             }
         }
@@ -172,36 +204,49 @@ impl std::fmt::Display for Gap {
 }
 
 /// `None`: the configuration wants it so, or the workload only follows another one.
-fn why_not_taken(workload: &PredictedWorkload, reports: &[Status]) -> Option<(GapCause, String)> {
-    let trouble = workload.trouble.as_ref()?;
+fn why_not_taken(workload: &WorkloadForecast, reports: &[Status]) -> Option<(CoverageGapCause, String)> {
+    let trouble = workload.problem.as_ref()?;
     match &workload.fate {
-        Fate::Starts | Fate::StartsWithLoss(_) | Fate::Waits(_) => None,
-        Fate::LacksMemory | Fate::Contested(_) => Some((GapCause::Room, trouble.clone())),
-        Fate::InDoubt(_) => Some((
-            GapCause::Workload,
+        WorkloadFate::Starts | WorkloadFate::StartsWithLoss(_) | WorkloadFate::WaitsForDependency(_) => None,
+        WorkloadFate::LacksMemory | WorkloadFate::AntiAffinityConflict(_) => {
+            Some((CoverageGapCause::NoCapacity, trouble.clone()))
+        }
+        WorkloadFate::StartMayFail(_) => Some((
+            CoverageGapCause::WorkloadPrerequisite,
             format!("{trouble}. If the workload works there all the same, a switchover ends this alarm"),
         )),
-        Fate::Stranded(obstacles) => {
-            let told = |(host, obstacle): &(String, Obstacle)| {
+        WorkloadFate::Stranded(obstacles) => {
+            let told = |(host, obstacle): &(String, TakeoverObstacle)| {
                 let report = reports.iter().find(|report| report.host == *host);
-                match report.and_then(|report| report.workload_named(&workload.name)?.lacks.as_ref()) {
+                match report
+                    .and_then(|report| report.workload_named(&workload.name)?.missing_prerequisite.as_ref())
+                {
                     Some(lacks) => format!("on {host}, {lacks}"),
-                    None => obstacle.in_words(host),
+                    None => obstacle.describe(host),
                 }
             };
-            let faults = || obstacles.iter().filter(|(_, obstacle)| !matches!(obstacle, Obstacle::KeptAt(_)));
+            let faults = || {
+                obstacles.iter().filter(|(_, obstacle)| !matches!(obstacle, TakeoverObstacle::KeptAtSite(_)))
+            };
             let lacks_room = faults().all(|(_, obstacle)| {
                 matches!(
                     obstacle,
-                    Obstacle::Maintenance
-                        | Obstacle::NotMember
-                        | Obstacle::AntiAffinity
-                        | Obstacle::Refuses(StartRefusal::Memory | StartRefusal::Leaving)
+                    TakeoverObstacle::Maintenance
+                        | TakeoverObstacle::NotMember
+                        | TakeoverObstacle::AntiAffinity
+                        | TakeoverObstacle::Refuses(StartRefusal::LacksMemory | StartRefusal::Leaving)
                 )
             });
             let why =
                 faults().take(REASONS_MAX).map(told).reduce(|first, next| format!("{first}, and {next}"))?;
-            Some((if lacks_room { GapCause::Room } else { GapCause::Workload }, why))
+            Some((
+                if lacks_room {
+                    CoverageGapCause::NoCapacity
+                } else {
+                    CoverageGapCause::WorkloadPrerequisite
+                },
+                why,
+            ))
         }
     }
 }

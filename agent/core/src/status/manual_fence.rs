@@ -4,14 +4,15 @@ use serde::{Deserialize, Serialize};
 
 /// The last `fence` or `unfence` of one host that the reporting agent has carried out.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ManualFence {
+pub struct ManualFenceStatus {
     /// How far it is.
     pub state: ManualFenceState,
     /// How long ago it was ordered.
     pub age_ms: u64,
     /// Of a fence that has ended: the answers of the devices that have failed.
     #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub setbacks: String,
+    #[serde(rename = "setbacks")]
+    pub device_failures: String,
 }
 
 crate::states! {
@@ -30,12 +31,12 @@ crate::states! {
         /// The fence has ended without a proof.
         GivenUp = "given_up",
         /// The host may return, and the agent has no device that powers it on.
-        Allowed = "allowed",
+        MayReturn = "allowed",
         /// The host is being powered on.
         PoweringOn = "powering_on",
         /// The power devices have read `on`.
         On = "on",
         /// A device has failed to power the host on. The agent tries again.
-        StaysOff = "stays_off",
+        PowerOnFailed = "stays_off",
     }
 }

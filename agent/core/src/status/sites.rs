@@ -14,7 +14,8 @@ pub struct SiteStatus {
     pub preferred: bool,
     /// Whether it would go on if the link between the sites broke now. Absent unless both sites have members, and in an earlier release.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub goes_on: Option<bool>,
+    #[serde(rename = "goes_on")]
+    pub survives_partition: Option<bool>,
     /// Its state.
     pub state: SiteState,
 }
@@ -26,9 +27,11 @@ pub enum SiteState {
     /// It has a member, and may run workloads.
     Up,
     /// It has a member, and an operator has drained all of its hosts.
-    Away,
+    #[serde(rename = "away")]
+    Drained,
     /// It has no member: its hosts are joining, have left, or are in maintenance.
-    Out,
+    #[serde(rename = "out")]
+    NoMembers,
     /// None of its hosts is heard.
     Unreachable,
 }
@@ -39,8 +42,8 @@ impl SiteState {
     pub fn name(self) -> &'static str {
         match self {
             Self::Up => "up",
-            Self::Away => "away",
-            Self::Out => "out",
+            Self::Drained => "away",
+            Self::NoMembers => "out",
             Self::Unreachable => "unreachable",
         }
     }
@@ -57,12 +60,12 @@ impl Status {
     #[must_use]
     pub fn lost_site(&self) -> Option<(ActiveAlarm<'_>, &str)> {
         let alarm = self.alarm(AlarmCode::SiteLost)?;
-        Some((alarm, alarm.about.site.as_deref()?))
+        Some((alarm, alarm.subject.site.as_deref()?))
     }
 
     /// Whether a workload that runs on this host has the address.
     #[must_use]
-    pub fn is_used_on(&self, address: &AddressStatus, host: &str) -> bool {
+    pub fn is_address_used_on(&self, address: &AddressStatus, host: &str) -> bool {
         address.site.is_none() || address.site.as_deref() == self.site_of(host)
     }
 
@@ -75,15 +78,15 @@ impl Status {
     pub fn workloads_at<'a>(&'a self, site: &'a str) -> impl Iterator<Item = &'a WorkloadStatus> {
         self.workloads
             .iter()
-            .filter(move |workload| workload.runs_on().and_then(|on| self.site_of(on)) == Some(site))
+            .filter(move |workload| workload.running_host().and_then(|on| self.site_of(on)) == Some(site))
     }
 }
 
 impl WorkloadStatus {
     /// Its name, and its home if that is not this site.
     #[must_use]
-    pub fn with_home_unless(&self, site: &str) -> String {
-        match self.home.as_deref().filter(|home| *home != site) {
+    pub fn name_with_foreign_home(&self, site: &str) -> String {
+        match self.home_site.as_deref().filter(|home| *home != site) {
             Some(home) => format!("{} (home: {home})", self.name),
             None => self.name.clone(),
         }

@@ -92,7 +92,7 @@ states! {
 impl HostState {
     /// Whether the host is known to run no workloads, and does not vote.
     #[must_use]
-    pub fn is_out(&self) -> bool {
+    pub fn is_out_of_cluster(&self) -> bool {
         matches!(self, Self::Dead | Self::Left | Self::Maintenance)
     }
 
@@ -127,7 +127,7 @@ states! {
 
 states! {
     /// The state of a workload on the reporting host.
-    pub LocalState {
+    pub LocalWorkloadState {
         /// It does not run on this host.
         Stopped = "stopped",
         /// This host has told the others that it is going to start it.
@@ -183,7 +183,7 @@ states! {
 
 states! {
     /// The state of one host's copy of a workload's data.
-    pub CopyRole {
+    pub ReplicaRole {
         /// It accepts the writes.
         Primary = "primary",
         /// It is consistent, and accepts no writes.
@@ -197,7 +197,7 @@ states! {
     }
 }
 
-impl CopyRole {
+impl ReplicaRole {
     /// Whether a workload could start with the copy, even if the copy lacks the newest writes.
     #[must_use]
     pub fn is_usable(&self) -> bool {
@@ -249,6 +249,6 @@ mod tests {
     fn a_state_of_a_later_release_keeps_its_word_and_proves_nothing() {
         let later = HostState::from("hibernating");
         assert_eq!(format!("{later:>12}"), " hibernating");
-        assert!(!later.is_out() && !CopyRole::from("witness").is_usable());
+        assert!(!later.is_out_of_cluster() && !ReplicaRole::from("witness").is_usable());
     }
 }

@@ -2,20 +2,20 @@
 
 use std::collections::BTreeMap;
 
-use super::{PeerCheckState, Status, WorkloadStatus, all_of};
+use super::{PeerCheckState, Status, WorkloadStatus, join_with_and};
 
 /// A note names this many workloads, and counts the others.
 const NAMED_MAX: usize = 5;
 
 impl Status {
     /// Adds what only another member knows: when it last ran each workload, and whether its workloads can be reached.
-    pub fn add_test_results_of(&mut self, there: &Self) {
+    pub fn merge_test_results_from(&mut self, there: &Self) {
         for theirs in &there.workloads {
             let Some(ours) = self.workloads.iter_mut().find(|ours| ours.name == theirs.name) else {
                 continue;
             };
             ours.last_runs.extend(theirs.last_runs.clone());
-            if ours.runs_on() == Some(&there.host) {
+            if ours.running_host() == Some(&there.host) {
                 ours.peer_check.clone_from(&theirs.peer_check);
             }
         }
@@ -39,7 +39,7 @@ impl Status {
 impl WorkloadStatus {
     /// The other hosts on which this running workload has never run.
     fn untried_hosts(&self) -> Vec<String> {
-        let Some(current) = self.runs_on() else { return Vec::new() };
+        let Some(current) = self.running_host() else { return Vec::new() };
         let untried = self.last_runs.iter().filter(|(host, last_run)| last_run.is_none() && *host != current);
         untried.map(|(host, _)| host.clone()).collect()
     }
@@ -48,7 +48,7 @@ impl WorkloadStatus {
     #[must_use]
     pub fn never_reached_note(&self) -> Option<String> {
         let check = self.peer_check.as_ref().filter(|check| check.state == PeerCheckState::NeverReached)?;
-        let (name, why) = (&self.name, check.why.as_deref()?);
+        let (name, why) = (&self.name, check.failure.as_deref()?);
         Some(format!(
             "{name} has never been reached from another host ({why}). Check that its clients reach it"
         ))
@@ -56,7 +56,7 @@ impl WorkloadStatus {
 }
 
 fn never_ran_note(workloads: &[String], hosts: &[String]) -> String {
-    let hosts = all_of(hosts);
+    let hosts = join_with_and(hosts);
     if let [name] = workloads {
         return format!(
             "{name} has never run on {hosts}. To test its failover, run `palisade workload trial {name}`"
@@ -68,7 +68,7 @@ fn never_ran_note(workloads: &[String], hosts: &[String]) -> String {
     }
     format!(
         "{} have never run on {hosts}. To test a failover, run `palisade workload trial NAME`",
-        all_of(&named)
+        join_with_and(&named)
     )
 }
 
@@ -80,7 +80,7 @@ mod tests {
     fn report(host: &str, last_runs: &[(&str, Option<u64>)]) -> Status {
         let workload = |(name, last_run): &(&str, Option<u64>)| WorkloadStatus {
             name: (*name).to_owned(),
-            on: vec!["a".to_owned()],
+            busy_hosts: vec!["a".to_owned()],
             last_runs: [(host.to_owned(), *last_run)].into(),
             ..WorkloadStatus::default()
         };
@@ -95,8 +95,8 @@ mod tests {
     fn only_a_host_that_has_reported_no_run_is_named() {
         let mut status = report("a", &[("db", None), ("web", Some(1)), ("wiki", Some(1))]);
         assert_eq!(status.untested_notes(), [""; 0]);
-        status.add_test_results_of(&report("b", &[("db", None), ("web", Some(1)), ("wiki", None)]));
-        status.add_test_results_of(&report("c", &[("web", None)]));
+        status.merge_test_results_from(&report("b", &[("db", None), ("web", Some(1)), ("wiki", None)]));
+        status.merge_test_results_from(&report("c", &[("web", None)]));
         assert_eq!(
             status.untested_notes(),
             [

@@ -1,10 +1,11 @@
 //! What operators want of hosts: drained ones, disarmed fencing.
 
 use palisade_core::action::{
-    Action, ExitKind, OrderRequest, RemoteOrder, RequestRefused, RunState, WorkloadAction, WorkloadReport,
+    EngineAction, ExitKind, OrderRequest, ReceivedRemoteOrder, RequestRefusedError, WorkloadAction,
+    WorkloadReport, WorkloadRunState,
 };
 use palisade_core::admin::AdminState;
-use palisade_core::persisted::{Saved, SavedState};
+use palisade_core::persisted::{PersistedState, StateFileContent};
 use palisade_core::record::Event;
 use palisade_ladder::{DeviceCommand, DeviceReading, DeviceResponse};
 use palisade_proto::message::{AdminOrders, HostMaintenance, MemberPresence};
@@ -22,15 +23,15 @@ fn b_and_c() -> [Incarnation; 2] {
 }
 
 /// a is a member that runs workload 0, and coordinates b and c.
-fn runs(change: impl Fn(&mut Saved)) -> Bench {
-    let mut saved = Saved::new(0);
-    (saved.admitted, saved.found) = (true, Some(ColdStartId { decider: life(9, 9), epoch: 1 }));
-    let me = Bench::start(cluster(3, ""), SavedState::Found(Box::new(saved.clone())), BEGIN).me();
+fn runs(change: impl Fn(&mut PersistedState)) -> Bench {
+    let mut saved = PersistedState::new(0);
+    (saved.admitted, saved.cold_start_id) = (true, Some(ColdStartId { decider: life(9, 9), epoch: 1 }));
+    let me = Bench::start(cluster(3, ""), StateFileContent::Found(Box::new(saved.clone())), BEGIN).me();
     saved.electorate = b_and_c().into_iter().chain([me]).collect();
     saved.claims = vec![WorkloadId(0)];
     change(&mut saved);
-    let mut bench = Bench::start_unseen(cluster(3, ""), SavedState::Found(Box::new(saved)), BEGIN);
-    bench.report(WorkloadReport::Seen(palisade_core::action::RunState::Running));
+    let mut bench = Bench::start_unseen(cluster(3, ""), StateFileContent::Found(Box::new(saved)), BEGIN);
+    bench.report(WorkloadReport::StateObserved(palisade_core::action::WorkloadRunState::Running));
     bench.engine.handle_unhealthy_probes(Vec::new(), Time(BEGIN));
     bench.live_new(2_500, &b_and_c(), |_| ());
     bench
@@ -54,13 +55,13 @@ impl Bench {
         }
     }
 
-    fn asks(&mut self, request: OrderRequest) -> Result<String, RequestRefused> {
+    fn asks(&mut self, request: OrderRequest) -> Result<String, RequestRefusedError> {
         let outcome = self.engine.handle_request(request, Time(self.now));
         self.drain();
         outcome
     }
 
-    pub(crate) fn drain_host(&mut self, host: u8, drain: bool) -> Result<String, RequestRefused> {
+    pub(crate) fn drain_host(&mut self, host: u8, drain: bool) -> Result<String, RequestRefusedError> {
         let host = HostId::new(host).unwrap();
         self.asks(OrderRequest::SetDrain {
             host,
@@ -70,7 +71,7 @@ impl Bench {
         })
     }
 
-    fn disarm(&mut self, disarmed: Duration) -> Result<String, RequestRefused> {
+    fn disarm(&mut self, disarmed: Duration) -> Result<String, RequestRefusedError> {
         self.asks(OrderRequest::SetDisarm {
             disarm_for: disarmed,
             reason: "a new switch".to_owned(),
@@ -82,7 +83,9 @@ impl Bench {
 #[test]
 fn a_drained_host_gives_its_workloads_away_and_stays_a_member() {
     let mut starts = runs(|_| ());
-    starts.report(WorkloadReport::Seen(RunState::Partly("part 2 has stopped".to_owned())));
+    starts.report(WorkloadReport::StateObserved(WorkloadRunState::PartlyRunning(
+        "part 2 has stopped".to_owned(),
+    )));
     assert_eq!(starts.acts, [(WorkloadId(0), WorkloadAction::Start)]);
     starts.drain_host(0, true).unwrap();
     starts.live_new(200, &b_and_c(), |_| ());
@@ -193,7 +196,7 @@ fn the_higher_version_holds_everywhere_and_is_told_on() {
     assert!(bench.told().admin_orders.disarmed_for.0 < 4_000);
     assert_eq!(bench.recorded(|event| matches!(event, Event::AdminChange { .. })), 1);
     assert_eq!(
-        (bench.saved.admin_state.version, bench.saved.admin_state.drained),
+        (bench.saved.admin_state.version, bench.saved.admin_state.drained_host_mask),
         (7, 1),
         "a restart of the agent knows it"
     );
@@ -202,8 +205,8 @@ fn the_higher_version_holds_everywhere_and_is_told_on() {
 /// After a boot the journal says what was ordered; a peer says for how much longer.
 #[test]
 fn a_new_boot_asks_a_peer_for_how_much_longer() {
-    let journal = |saved: &mut Saved| {
-        (saved.admin_state.version, saved.admin_state.disarm_unknown) = (3, true);
+    let journal = |saved: &mut PersistedState| {
+        (saved.admin_state.version, saved.admin_state.is_disarm_time_unknown) = (3, true);
     };
     let mut bench = runs(journal);
     assert_eq!(bench.told().admin_orders.disarmed_for, Duration(0));
@@ -240,16 +243,16 @@ fn what_cannot_be_told_to_all_or_for_ever_is_refused() {
     let mut bench = runs(|_| ());
     assert_eq!(
         bench.disarm(Duration::secs(25 * 3600)).unwrap_err(),
-        RequestRefused::TooLong { most: Duration::secs(86_400) }
+        RequestRefusedError::DurationTooLong { max: Duration::secs(86_400) }
     );
     bench.live_new(100, &b_and_c(), |word| word.max_wire_version = 2);
-    assert_eq!(bench.drain_host(1, true), Err(RequestRefused::OlderAgents));
+    assert_eq!(bench.drain_host(1, true), Err(RequestRefusedError::OlderAgentsPresent));
     bench.wait(2_000);
-    assert_eq!(bench.disarm(HOUR), Err(RequestRefused::NotQuorate));
+    assert_eq!(bench.disarm(HOUR), Err(RequestRefusedError::NotQuorate));
 }
 
 impl Bench {
-    fn maintain(&mut self, host: u8, length: Option<Duration>) -> Result<String, RequestRefused> {
+    fn maintain(&mut self, host: u8, length: Option<Duration>) -> Result<String, RequestRefusedError> {
         let host = HostId::new(host).unwrap();
         let (reason, by) = ("a new board".to_owned(), "root".to_owned());
         self.asks(OrderRequest::SetMaintenance { host, duration: length, reason, ordered_by: by })
@@ -281,7 +284,7 @@ fn a_host_in_maintenance_leaves_and_says_so_until_it_is_let_back() {
     bench.live_new(1_000, &b_and_c(), |word| word.admin_orders = maintained(0, HOUR));
     let told = bench.told().clone();
     assert_eq!(told.presence, MemberPresence::Left);
-    assert!(bench.saved.left && bench.exits().is_empty(), "the process stays");
+    assert!(bench.saved.has_left && bench.exits().is_empty(), "the process stays");
     bench.live_new(20_000, &b_and_c(), |word| word.admin_orders = maintained(0, HOUR));
     let said = bench.sent.iter().filter(|word| word.presence == MemberPresence::Left).count();
     assert!(said >= 100 && bench.told().seq > told.seq && bench.offs().is_empty(), "{said}");
@@ -289,20 +292,20 @@ fn a_host_in_maintenance_leaves_and_says_so_until_it_is_let_back() {
     assert_eq!(of_b, Some(life(1, 1)), "a cold start waits for its echo");
     assert!(bench.has_alarm("a is in maintenance: it runs no workloads"));
     bench.maintain(0, None).unwrap();
-    assert_eq!(bench.exits(), [ExitKind::Reborn]);
-    assert!(bench.saved.admin_state.maintenance.is_empty(), "else the next life is out at once");
+    assert_eq!(bench.exits(), [ExitKind::NewIncarnation]);
+    assert!(bench.saved.admin_state.maintenance_until.is_empty(), "else the next life is out at once");
 }
 
 /// A host that knows of its maintenance from the journal looks at its workloads, and is out without ever joining.
 #[test]
 fn a_new_life_in_maintenance_looks_first_and_joins_nobody() {
-    let mut saved = Saved::new(0);
-    saved.admin_state.maintenance.insert(HostId::new(0).unwrap(), Time(BEGIN + 3_600_000));
+    let mut saved = PersistedState::new(0);
+    saved.admin_state.maintenance_until.insert(HostId::new(0).unwrap(), Time(BEGIN + 3_600_000));
     saved.admin_state.version = 1;
-    let mut bench = Bench::start_unseen(cluster(3, ""), SavedState::Found(Box::new(saved)), BEGIN);
+    let mut bench = Bench::start_unseen(cluster(3, ""), StateFileContent::Found(Box::new(saved)), BEGIN);
     bench.wait(3_000);
     assert!(bench.sent.is_empty(), "SAFE-9: nothing is said before every workload was looked at");
-    bench.report(WorkloadReport::Seen(RunState::Running));
+    bench.report(WorkloadReport::StateObserved(WorkloadRunState::Running));
     assert_eq!(bench.acts, [(WorkloadId(0), WorkloadAction::Kill)]);
     bench.report(WorkloadReport::Stopped);
     bench.wait(30_000);
@@ -325,9 +328,10 @@ fn a_process_in_maintenance_ends_when_it_is_to() {
             false => bench.engine.handle_leave("stopped", Time(bench.now)),
         }
         bench.drain();
-        assert_eq!(bench.exits(), [ExitKind::Left]);
-        let again = Bench::start(cluster(3, ""), SavedState::Found(Box::new(bench.saved.clone())), bench.now);
-        assert!(again.me() != bench.me() && again.saved.admin_state.maintenance.len() == 1);
+        assert_eq!(bench.exits(), [ExitKind::LeftCluster]);
+        let again =
+            Bench::start(cluster(3, ""), StateFileContent::Found(Box::new(bench.saved.clone())), bench.now);
+        assert!(again.me() != bench.me() && again.saved.admin_state.maintenance_until.len() == 1);
     }
 }
 
@@ -344,7 +348,7 @@ fn nothing_fences_a_host_in_maintenance_or_takes_it_in() {
         }
     });
     bench.live_new(20_000, &b_and_c()[..1], |word| word.admin_orders = admin_orders.clone());
-    assert!(bench.is_dead(life(2, 1)) || !bench.engine.counted().contains(&life(2, 1)));
+    assert!(bench.is_dead(life(2, 1)) || !bench.engine.voters().contains(&life(2, 1)));
     let of_c = |bench: &Bench| bench.orders.iter().filter(|order| order.host.number() == 2).count();
     assert_eq!(of_c(&bench), 0);
     assert_eq!(
@@ -353,7 +357,7 @@ fn nothing_fences_a_host_in_maintenance_or_takes_it_in() {
             reason: "too soon".to_owned(),
             ordered_by: "root".to_owned(),
         }),
-        Err(RequestRefused::InMaintenance)
+        Err(RequestRefusedError::InMaintenance)
     );
     // An agent of c that has lost its journal wants to join.
     for maintenance in [true, false] {
@@ -368,7 +372,7 @@ fn nothing_fences_a_host_in_maintenance_or_takes_it_in() {
                 word.electorate = word.electorate.iter().filter(|who| *who != life(2, 2)).collect();
             }
         });
-        assert_eq!(bench.engine.counted().contains(&life(2, 2)), !maintenance);
+        assert_eq!(bench.engine.voters().contains(&life(2, 2)), !maintenance);
     }
 }
 
@@ -420,12 +424,12 @@ fn a_maintenance_that_lasts_too_long_is_told_and_goes_on() {
 fn an_older_agent_that_returns_does_not_keep_a_workload_unmanaged() {
     let mut bench = runs(|saved| {
         saved.admin_state.version = 1;
-        saved.admin_state.unmanaged.insert(WorkloadId(0), Time(BEGIN).after(HOUR));
-        saved.admin_state.maintenance.insert(life(2, 1).host, Time(BEGIN).after(HOUR));
+        saved.admin_state.unmanaged_until.insert(WorkloadId(0), Time(BEGIN).after(HOUR));
+        saved.admin_state.maintenance_until.insert(life(2, 1).host, Time(BEGIN).after(HOUR));
     });
     bench.live_new(500, &b_and_c(), |word| word.max_wire_version = UNMANAGED_VERSION - 1);
     assert_eq!(bench.told().admin_orders, AdminOrders::default());
-    assert_eq!(bench.maintain(2, None), Err(RequestRefused::OlderAgents));
+    assert_eq!(bench.maintain(2, None), Err(RequestRefusedError::OlderAgentsPresent));
 
     let (reason, by) = ("test".to_owned(), "root".to_owned());
     bench
@@ -440,21 +444,24 @@ fn an_older_agent_that_returns_does_not_keep_a_workload_unmanaged() {
 fn somebody_is_left_and_can_read_it() {
     let mut bench = runs(|_| ());
     let most = Duration::secs(31 * 86_400);
-    assert_eq!(bench.maintain(1, Some(Duration(most.0 + 1))), Err(RequestRefused::TooLong { most }));
+    assert_eq!(
+        bench.maintain(1, Some(Duration(most.0 + 1))),
+        Err(RequestRefusedError::DurationTooLong { max: most })
+    );
     bench.maintain(1, Some(HOUR)).unwrap();
     bench.maintain(2, Some(HOUR)).unwrap();
-    assert_eq!(bench.maintain(0, Some(HOUR)), Err(RequestRefused::LastHost));
+    assert_eq!(bench.maintain(0, Some(HOUR)), Err(RequestRefusedError::LastHost));
     bench.live_new(500, &b_and_c(), |word| word.max_wire_version = 3);
     assert_eq!(
         bench.told().admin_orders,
         AdminOrders::default(),
         "who cannot read all of it hears nothing of it"
     );
-    assert_eq!(bench.maintain(1, Some(HOUR)), Err(RequestRefused::OlderAgents));
+    assert_eq!(bench.maintain(1, Some(HOUR)), Err(RequestRefusedError::OlderAgentsPresent));
     // Nor is anything else taken that would be told to nobody.
-    assert_eq!(bench.drain_host(2, true), Err(RequestRefused::OlderAgents));
-    assert_eq!(bench.disarm(HOUR), Err(RequestRefused::OlderAgents));
-    assert_eq!(bench.maintain(1, None), Err(RequestRefused::OlderAgents));
+    assert_eq!(bench.drain_host(2, true), Err(RequestRefusedError::OlderAgentsPresent));
+    assert_eq!(bench.disarm(HOUR), Err(RequestRefusedError::OlderAgentsPresent));
+    assert_eq!(bench.maintain(1, None), Err(RequestRefusedError::OlderAgentsPresent));
     // And takes nothing away by a newer order of its own.
     bench.live_new(100, &b_and_c()[..1], |word| {
         word.max_wire_version = 3;
@@ -462,12 +469,14 @@ fn somebody_is_left_and_can_read_it() {
     });
     let admin_state = &bench.saved.admin_state;
     assert!(
-        admin_state.maintenance.len() == 2 && admin_state.drained == 4 && admin_state.version == 9,
+        admin_state.maintenance_until.len() == 2
+            && admin_state.drained_host_mask == 4
+            && admin_state.version == 9,
         "{admin_state:?}"
     );
     // Whoever has no quorum may still let a host back: it may be the one that is needed for it.
     bench.wait(3_000);
-    assert_eq!(bench.maintain(1, Some(HOUR)), Err(RequestRefused::NotQuorate));
+    assert_eq!(bench.maintain(1, Some(HOUR)), Err(RequestRefusedError::NotQuorate));
     assert!(bench.maintain(1, None).unwrap().contains("b is no longer in maintenance"));
     assert!(bench.maintain(1, None).unwrap().contains("b is not in maintenance"));
 }
@@ -496,7 +505,7 @@ fn an_order_tells_beforehand_what_it_takes_away() {
     };
     let mut bench = runs(|_| ());
     let losses = |bench: &Bench, request: &OrderRequest| {
-        bench.engine.losses(request, None, Time(bench.now)).join("\n")
+        bench.engine.protection_losses(request, None, Time(bench.now)).join("\n")
     };
     assert_eq!(losses(&bench, &drain(0)), "");
     // Of three hosts without a witness, one may fail.
@@ -509,7 +518,9 @@ fn an_order_tells_beforehand_what_it_takes_away() {
     );
     let fence = OrderRequest::Fence { host: host(2), reason: reason.clone(), ordered_by: by.clone() };
     assert!(losses(&bench, &fence).starts_with("until c is back, no other host may fail"));
-    assert!(bench.engine.losses_of_stop()[0].starts_with("until a is back, no other host may fail"));
+    assert!(
+        bench.engine.protection_losses_of_stop()[0].starts_with("until a is back, no other host may fail")
+    );
     assert!(losses(&bench, &disarm(HOUR)).starts_with("for 1 h, lost hosts are not fenced"));
     assert_eq!(losses(&bench, &disarm(Duration(0))), "");
     // The last host that can run it. The remote order has the same answer.
@@ -520,8 +531,12 @@ fn an_order_tells_beforehand_what_it_takes_away() {
     assert_eq!(losses(&bench, &drain(0)), stays);
     assert_eq!(losses(&bench, &drain(1)), "", "it is drained already");
     assert!(!losses(&bench, &maintain(0)).contains("w0"), "b takes back what no other host can run");
-    let order =
-        RemoteOrder { request: Ok(drain(0)), by: "eve".to_owned(), order: "drain a".to_owned(), text: None };
+    let order = ReceivedRemoteOrder {
+        request: Ok(drain(0)),
+        signed_by: "eve".to_owned(),
+        description: "drain a".to_owned(),
+        signed_text: None,
+    };
     let told = bench.engine.handle_remote_order(order, Time(bench.now)).unwrap();
     assert!(told.ends_with(&format!(". Warning: {stays}")), "{told}");
     bench.disarm(HOUR).unwrap();
@@ -539,10 +554,17 @@ fn a_journal_tells_the_next_boot() {
     bench.drain_host(2, true).unwrap();
     bench.maintain(1, Some(HOUR)).unwrap();
     let mut events = bench.done.iter().filter_map(|(_, action)| match action {
-        Action::Record { event, .. } if matches!(**event, Event::AdminChange { .. }) => Some(event),
+        EngineAction::Record { event, .. } if matches!(**event, Event::AdminChange { .. }) => Some(event),
         _ => None,
     });
-    let admin_state = AdminState::recorded(events.next_back().unwrap(), &bench.cluster, Time(5_000)).unwrap();
-    assert_eq!((admin_state.version, admin_state.drained, admin_state.disarm_unknown), (2, 4, true));
-    assert_eq!(admin_state.maintenance, [(HostId::new(1).unwrap(), Time(3_605_000))].into_iter().collect());
+    let admin_state =
+        AdminState::from_record(events.next_back().unwrap(), &bench.cluster, Time(5_000)).unwrap();
+    assert_eq!(
+        (admin_state.version, admin_state.drained_host_mask, admin_state.is_disarm_time_unknown),
+        (2, 4, true)
+    );
+    assert_eq!(
+        admin_state.maintenance_until,
+        [(HostId::new(1).unwrap(), Time(3_605_000))].into_iter().collect()
+    );
 }

@@ -1,6 +1,6 @@
 //! An unmanaged workload that an operator starts by hand after a reboot is left alone, and runs once when it is handed back.
 
-use palisade_core::action::{CopyReport, OrderRequest, RunState};
+use palisade_core::action::{OrderRequest, ReplicaReport, WorkloadRunState};
 use palisade_core::record::AlarmCode;
 use palisade_proto::replication::{ReplicaState, SyncSet};
 use palisade_proto::{Duration, WorkloadId};
@@ -45,7 +45,9 @@ fn joining_after_reboot() -> World {
     unmanage(&mut world);
     world.crash(A);
     world.boot(A);
-    world.until(5_000, "a hears a member", |world| world.ask(A, |engine, _| engine.unmanaged().contains(W0)));
+    world.until(5_000, "a hears a member", |world| {
+        world.ask(A, |engine, _| engine.unmanaged_workloads().contains(W0))
+    });
     world.run(500);
     assert!(!is_member(&world, A));
     world
@@ -59,7 +61,7 @@ fn member_after_reboot() -> World {
 
 fn start_and_look(world: &mut World, host: u8) {
     world.start_by_hand(host, W0);
-    world.sees(host, W0, RunState::Running);
+    world.sees(host, W0, WorkloadRunState::Running);
 }
 
 /// For two seconds, the workload runs on this host and on no other.
@@ -72,7 +74,9 @@ fn assert_stays_on(world: &mut World, host: u8) {
 
 #[test]
 pub(crate) fn a_workload_that_is_started_by_hand_after_a_reboot_is_left_alone() {
-    for seen in [RunState::Running, RunState::Partly("the address is missing".to_owned())] {
+    for seen in
+        [WorkloadRunState::Running, WorkloadRunState::PartlyRunning("the address is missing".to_owned())]
+    {
         let mut world = member_after_reboot();
         world.run(20_000);
         for host in [A, B, C] {
@@ -141,7 +145,7 @@ fn started_on_joining_host(is_seen: bool) -> World {
     world.until(5_000, "b has a quorum", |world| world.ask(B, |engine, now| engine.is_quorate(now)));
     world.start_by_hand(A, W0);
     if is_seen {
-        world.sees(A, W0, RunState::Running);
+        world.sees(A, W0, WorkloadRunState::Running);
     }
     world.run(100);
     assert!(!is_member(&world, A));
@@ -183,13 +187,17 @@ fn safe_13_an_adopted_workload_takes_over_its_replica() {
         parts = [ { drbd = \"r0\" }, { systemd = \"w0.service\" } ]\n";
     let mut world = World::new(&(config(3, 0) + workload), 3);
     world.copy_from(A, B);
-    let sync_set =
-        |world: &World| -> Option<SyncSet> { world.ask(A, |engine, _| engine.copies_in_force(W0).cloned()) };
+    let sync_set = |world: &World| -> Option<SyncSet> {
+        world.ask(A, |engine, _| engine.sync_set_in_force(W0).cloned())
+    };
     let before = sync_set(&world).unwrap();
     unmanage(&mut world);
     world.crash(A);
     world.boot(A);
-    world.report_all_copies(A, &CopyReport::Found { state: ReplicaState::Usable, sync_set: before.clone() });
+    world.report_all_copies(
+        A,
+        &ReplicaReport::FoundOnDisk { state: ReplicaState::Usable, sync_set: before.clone() },
+    );
     world.until(60_000, "all quorate", World::all_quorate);
     world.run(2_000);
     start_and_look(&mut world, A);

@@ -1,9 +1,9 @@
 //! Alarms say what is so: each begins when a person should look, with the reason and the way out, and ends when nobody needs to.
 
-use palisade_core::action::{OrderRequest, RunState, WorkloadReport};
-use palisade_core::persisted::{Saved, SavedState};
+use palisade_core::action::{OrderRequest, WorkloadReport, WorkloadRunState};
+use palisade_core::persisted::{PersistedState, StateFileContent};
 use palisade_core::record::{self, AlarmCode, Event};
-use palisade_core::status::{Since, Status};
+use palisade_core::status::{StateAges, Status};
 use palisade_ladder::{
     DeviceError, DeviceId, DeviceIdentity, DeviceReading, DeviceResponse, VerifiedFencePath,
 };
@@ -90,17 +90,17 @@ fn a_workload_that_waits_for_a_proof_is_one_alarm_with_its_reason() {
     ] {
         let extra = if case == "shadow" { "[fencing]\nmode = \"shadow\"\n" } else { "" };
         let cluster = parsed(&text(3, extra, &[0]).replace("[\"a\", \"b\"]", "[\"a\", \"b\", \"c\"]"));
-        let mut saved = Saved::new(0);
-        (saved.admitted, saved.found) = (true, Some(ColdStartId { decider: life(9, 9), epoch: 1 }));
-        let me = Bench::start(cluster.clone(), SavedState::Found(Box::new(saved.clone())), BEGIN).me();
+        let mut saved = PersistedState::new(0);
+        (saved.admitted, saved.cold_start_id) = (true, Some(ColdStartId { decider: life(9, 9), epoch: 1 }));
+        let me = Bench::start(cluster.clone(), StateFileContent::Found(Box::new(saved.clone())), BEGIN).me();
         saved.electorate = vec![me, b, c];
         if case.starts_with("budget") {
-            saved.fences = vec![(life(2, 9), Time(BEGIN))];
+            saved.fence_times = vec![(life(2, 9), Time(BEGIN))];
         }
-        let mut bench = Bench::start(cluster, SavedState::Found(Box::new(saved)), BEGIN);
+        let mut bench = Bench::start(cluster, StateFileContent::Found(Box::new(saved)), BEGIN);
         bench.live_while_b_runs_it(2_500, &[b, c], None);
         if case == "journal" {
-            bench.engine.handle_journal(Some("no space".to_owned()), Time(bench.now));
+            bench.engine.handle_journal_state(Some("no space".to_owned()), Time(bench.now));
         }
         if case == "disarmed" {
             let (reason, by) = ("a new switch".to_owned(), "root".to_owned());
@@ -119,25 +119,29 @@ fn a_workload_that_waits_for_a_proof_is_one_alarm_with_its_reason() {
         );
         let status = bench.status();
         assert!(bench.has_alarm(&alarm), "{case}: {:?}", status.alarms);
-        let about = status.alarm_codes.iter().filter(|alarm| alarm.about.workload.as_deref() == Some("w0"));
+        let about = status.alarm_codes.iter().filter(|alarm| alarm.subject.workload.as_deref() == Some("w0"));
         assert_eq!(about.map(|alarm| alarm.code).collect::<Vec<_>>(), [AlarmCode::RunsNowhere], "{case}");
         assert!(status.workloads[0].is_down(), "{case}");
         let says_confirm = reason.contains("palisade confirm");
         assert_eq!(bench.has_alarm("palisade confirm"), says_confirm, "{case}: {:?}", status.alarms);
         let (lost, waits) = (&status.hosts[1], &status.workloads[0]);
         assert_eq!(
-            (&waits.waits_for, &waits.can_run_on),
+            (&waits.awaits_fencing_of, &waits.takeover_candidates),
             (&vec!["b".into()], &Some(vec!["c".into()])),
             "{case}"
         );
-        assert_eq!(lost.unproven.as_deref().map(|why| why.starts_with(reason)), Some(true), "{case}");
-        assert_eq!(lost.watchdog_ms.is_some(), case == "watchdog");
+        assert_eq!(
+            lost.unconfirmed_reason.as_deref().map(|why| why.starts_with(reason)),
+            Some(true),
+            "{case}"
+        );
+        assert_eq!(lost.watchdog_proof_in_ms.is_some(), case == "watchdog");
         assert_eq!(lost.watchdog_bound_ms, (case == "watchdog").then_some(60_000));
         let budget_is_spent = case.starts_with("budget");
-        assert_eq!(lost.next_fence_ms > Some(500_000), budget_is_spent, "{case}: {lost:?}");
+        assert_eq!(lost.next_fence_in_ms > Some(500_000), budget_is_spent, "{case}: {lost:?}");
         assert_eq!(bench.began_and_ended(AlarmCode::RunsNowhere), (1, 0), "{case}");
 
-        bench.engine.handle_journal(None, Time(bench.now));
+        bench.engine.handle_journal_state(None, Time(bench.now));
         bench.drain();
         bench.confirm(1).unwrap();
         bench.live_while_b_runs_it(500, &[c], None);
@@ -169,7 +173,7 @@ fn a_fenced_host_that_does_not_return_is_an_alarm() {
             bench.answer(&order, response);
         }
         assert!(bench.is_dead(c) && bench.ons().len() == usize::from(expected));
-        let state = bench.engine.status(Time(bench.now)).host_named("c").unwrap().state_in_words().to_owned();
+        let state = bench.engine.status(Time(bench.now)).host_named("c").unwrap().describe_state().to_owned();
         assert_eq!(state, if expected { "rebooting" } else { "dead" });
         bench.now += 14 * MINUTE;
         bench.live(2_500, &[b]);
@@ -183,7 +187,7 @@ fn a_fenced_host_that_does_not_return_is_an_alarm() {
             expected
         );
         join(&mut bench, b, life(2, 2), 12_000);
-        assert!(bench.engine.counted().contains(&life(2, 2)) && !bench.has_alarm("c was fenced"));
+        assert!(bench.engine.voters().contains(&life(2, 2)) && !bench.has_alarm("c was fenced"));
         let begun = usize::from(expected);
         assert_eq!(bench.began_and_ended(AlarmCode::HostNotBack), (begun, begun));
     }
@@ -198,7 +202,7 @@ fn alarms_about_a_lost_host_end_when_it_is_back() {
     bench.live(1_300, &[b]);
     let (look, identity) = (*bench.orders.last().unwrap(), |name: &str| DeviceIdentity(name.to_owned()));
     let foreign = DeviceError::WrongIdentity { expected: identity("0a"), found: identity("0b") };
-    bench.engine.handle_device(look.id, Err(foreign), Time(bench.now));
+    bench.engine.handle_device_answer(look.id, Err(foreign), Time(bench.now));
     bench.live(30_000, &[b]);
     assert!(
         bench.has_alarm("fence device bmc-c is not used (the device belongs to another host"),
@@ -209,20 +213,20 @@ fn alarms_about_a_lost_host_end_when_it_is_back() {
     let proven = |reads| Ok(VerifiedFencePath { identity: identity("0a"), may_fence: true, reading: reads });
     let bmc_c = DeviceId(2);
     bench.live(2_500, &[b, c]);
-    bench.engine.handle_fence_path(bmc_c, proven(DeviceReading::On), Time(bench.now));
+    bench.engine.handle_fence_path_test(bmc_c, proven(DeviceReading::On), Time(bench.now));
     bench.report(WorkloadReport::Started);
     assert_eq!(bench.status().alarms, [""; 0]);
 
-    bench.engine.handle_journal(Some("no space".to_owned()), Time(bench.now));
+    bench.engine.handle_journal_state(Some("no space".to_owned()), Time(bench.now));
     bench.live(3_000, &[b]);
     assert!(bench.has_alarm("automatic fencing has stopped"));
     bench.live(2_500, &[b, c]);
-    bench.engine.handle_journal(None, Time(bench.now));
+    bench.engine.handle_journal_state(None, Time(bench.now));
     bench.live(100, &[b, c]);
     assert_eq!(bench.status().alarms, [""; 0]);
 
     // A device is tried only now and then: what it said of a member is over with that member.
-    bench.engine.handle_fence_path(bmc_c, proven(DeviceReading::Off), Time(bench.now));
+    bench.engine.handle_fence_path_test(bmc_c, proven(DeviceReading::Off), Time(bench.now));
     assert!(bench.has_alarm("fence device bmc-c reports c as off, but c is running"));
 
     // One that leaves takes its configuration along.
@@ -292,12 +296,12 @@ fn a_host_without_a_quorum_names_the_silent_hosts_that_may_run_a_workload() {
     let members = [life(1, 1), life(2, 1)];
     let mut bench = Bench::new(3, "", &members);
     bench.live(2_500, &members);
-    assert!(bench.status().workloads[0].may_run_on.is_empty());
+    assert!(bench.status().workloads[0].possibly_running_on.is_empty());
     bench.live(5_000, &[]);
     let status = bench.status();
     assert!(!status.quorate);
-    assert_eq!(status.workloads[0].may_run_on, ["b"], "c is not among its hosts");
-    assert!(status.workloads[0].waits_for.is_empty());
+    assert_eq!(status.workloads[0].possibly_running_on, ["b"], "c is not among its hosts");
+    assert!(status.workloads[0].awaits_fencing_of.is_empty());
 }
 
 /// A process that hung in the kernel may end after all.
@@ -314,7 +318,7 @@ fn a_workload_that_could_not_be_killed_and_has_ended_is_no_alarm() {
     bench.report(WorkloadReport::StopFailed("no end".to_owned()));
     bench.report(WorkloadReport::StopFailed("in the kernel".to_owned()));
     assert!(bench.has_alarm("workload w0 cannot be killed"));
-    bench.report(WorkloadReport::Seen(RunState::Stopped));
+    bench.report(WorkloadReport::StateObserved(WorkloadRunState::Stopped));
     assert!(!bench.has_alarm("cannot be killed"));
 }
 
@@ -326,7 +330,7 @@ fn an_alarm_about_the_witness_ends_with_its_place_in_the_configuration() {
     bench.live(35_000, &[b, c]);
     assert!(bench.has_alarm("the witness has not answered"));
     bench.cluster = parsed(&text(3, "", &[0]));
-    bench.engine.handle_cluster(bench.cluster.clone(), Time(bench.now)).unwrap();
+    bench.engine.handle_reload(bench.cluster.clone(), Time(bench.now)).unwrap();
     bench.live(2_500, &[b, c]);
     assert_eq!(bench.status().alarms, [""; 0]);
 }
@@ -338,11 +342,11 @@ fn a_witness_that_was_not_asked_owes_no_answer() {
     let mut bench = Bench::new(2, WITNESS, &[]);
     bench.wait(3_000);
     let witness = bench.status().witness;
-    assert_eq!((witness.proven_ms, witness.awaited_ms, bench.asks.len()), (None, None, 0));
+    assert_eq!((witness.answered_ago_ms, witness.unanswered_for_ms, bench.asks.len()), (None, None, 0));
     let mut bench = Bench::new(2, WITNESS, &[b]);
     bench.live(5_000, &[b]);
     let witness = bench.status().witness;
-    assert!(witness.awaited_ms.is_some() && !witness.is_silent(), "{witness:?}");
+    assert!(witness.unanswered_for_ms.is_some() && !witness.is_silent(), "{witness:?}");
     bench.live(30_000, &[b]);
     assert!(bench.status().witness.is_silent());
 }
@@ -358,11 +362,11 @@ fn a_host_with_alarms_says_so() {
         !bench.told().failed_probes.is_empty()
     };
     assert!(!told(&mut bench), "{:?}", bench.status().alarms);
-    bench.engine.handle_alarmed(true, Time(bench.now));
+    bench.engine.handle_external_alarms(true, Time(bench.now));
     assert!(told(&mut bench) && bench.status().hosts[0].needs_attention);
-    bench.engine.handle_alarmed(false, Time(bench.now));
+    bench.engine.handle_external_alarms(false, Time(bench.now));
     assert!(!told(&mut bench));
-    bench.engine.handle_journal(Some("no space".to_owned()), Time(bench.now));
+    bench.engine.handle_journal_state(Some("no space".to_owned()), Time(bench.now));
     assert!(told(&mut bench));
     // And hears it of others.
     let mut word = bench.word(b, bench.now * 1000 + 1, &[b, c]);
@@ -377,15 +381,15 @@ fn a_host_with_alarms_says_so() {
 fn alarms_drains_and_outages_tell_when_they_began() {
     let (b, c) = (life(1, 1), life(2, 1));
     let cluster = parsed(&text(3, "", &[0]).replace("[\"a\", \"b\"]", "[\"b\", \"c\"]"));
-    let mut saved = Saved::new(0);
-    (saved.admitted, saved.found) = (true, Some(ColdStartId { decider: life(9, 9), epoch: 1 }));
-    let me = Bench::start(cluster.clone(), SavedState::Found(Box::new(saved.clone())), BEGIN).me();
+    let mut saved = PersistedState::new(0);
+    (saved.admitted, saved.cold_start_id) = (true, Some(ColdStartId { decider: life(9, 9), epoch: 1 }));
+    let me = Bench::start(cluster.clone(), StateFileContent::Found(Box::new(saved.clone())), BEGIN).me();
     saved.electorate = vec![me, b, c];
-    let mut bench = Bench::start(cluster, SavedState::Found(Box::new(saved)), BEGIN);
-    let mut since = Since::default();
-    let look = |bench: &Bench, since: &mut Since| {
+    let mut bench = Bench::start(cluster, StateFileContent::Found(Box::new(saved)), BEGIN);
+    let mut since = StateAges::default();
+    let look = |bench: &Bench, since: &mut StateAges| {
         let mut status = bench.status();
-        let changed = since.complete(&mut status, Time(bench.now));
+        let changed = since.update_status(&mut status, Time(bench.now));
         (status, changed)
     };
     bench.live_while_b_runs_it(3_000, &[b, c], None);
@@ -399,17 +403,24 @@ fn alarms_drains_and_outages_tell_when_they_began() {
     let (status, changed) = look(&bench, &mut since);
     assert_eq!((status.workloads[0].down_for_ms, changed), (Some(4_000), true), "since b was last heard");
     assert_eq!(status.hosts[2].drained_for_ms, Some(9_000));
-    assert_eq!(status.alarm_codes[0].for_ms, Some(9_000), "{:?}", status.alarm_codes);
+    assert_eq!(status.alarm_codes[0].active_for_ms, Some(9_000), "{:?}", status.alarm_codes);
 
     let bytes = postcard::to_allocvec(&since).unwrap();
-    let mut again = postcard::from_bytes::<Since>(&bytes).unwrap().resumed(Time(bench.now));
+    let mut again = postcard::from_bytes::<StateAges>(&bytes).unwrap().resumed(Time(bench.now));
     let mut blank = Status { alarms: vec![], alarm_codes: vec![], ..status };
-    again.complete(&mut blank, Time(bench.now));
+    again.update_status(&mut blank, Time(bench.now));
     bench.live_while_b_runs_it(1_000, &[c], None);
     let (status, _) = look(&bench, &mut again);
-    assert_eq!((status.hosts[2].drained_for_ms, status.alarm_codes[0].for_ms), (Some(10_000), Some(10_000)));
+    assert_eq!(
+        (status.hosts[2].drained_for_ms, status.alarm_codes[0].active_for_ms),
+        (Some(10_000), Some(10_000))
+    );
 
-    let (status, _) = look(&bench, &mut Since::default());
-    assert_eq!((status.hosts[2].drained_for_ms, status.alarm_codes[0].for_ms), (None, None), "a newcomer");
+    let (status, _) = look(&bench, &mut StateAges::default());
+    assert_eq!(
+        (status.hosts[2].drained_for_ms, status.alarm_codes[0].active_for_ms),
+        (None, None),
+        "a newcomer"
+    );
     assert_eq!(status.workloads[0].down_for_ms, Some(5_000));
 }

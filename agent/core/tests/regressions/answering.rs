@@ -1,7 +1,7 @@
 //! A workload that runs and does not answer its check.
 
-use palisade_core::action::{Answering, WorkloadAction, WorkloadReport};
-use palisade_core::record::{self, Event, WorkloadReason, WorkloadState};
+use palisade_core::action::{ServiceHealth, WorkloadAction, WorkloadReport};
+use palisade_core::record::{self, Event, WorkloadChangeReason, WorkloadState};
 use palisade_proto::message::{Placement, VoteGrant};
 use palisade_proto::wire::HEARTBEAT_VERSION;
 use palisade_proto::{Time, WorkloadId};
@@ -9,7 +9,7 @@ use palisade_proto::{Time, WorkloadId};
 use crate::common::{Bench, life};
 
 const W: WorkloadId = WorkloadId(0);
-const RESTART: (WorkloadId, WorkloadAction) = (W, WorkloadAction::Restart { from: 1 });
+const RESTART: (WorkloadId, WorkloadAction) = (W, WorkloadAction::Restart { first_part: 1 });
 
 /// Host a runs the workload, which answers.
 fn running() -> Bench {
@@ -22,7 +22,7 @@ fn running() -> Bench {
 
 fn started(bench: &mut Bench) {
     bench.report(WorkloadReport::Started);
-    bench.report(WorkloadReport::Answering(Answering::Yes));
+    bench.report(WorkloadReport::ServiceHealthChanged(ServiceHealth::Healthy));
     lives(bench, 500);
 }
 
@@ -51,7 +51,11 @@ fn lives_beside(bench: &mut Bench, ms: u64, version: u8) {
 
 fn hangs(bench: &mut Bench, answered: bool) {
     let why = "the http check failed: no answer".to_owned();
-    bench.report(WorkloadReport::Answering(Answering::Hangs { from: 1, why, answered }));
+    bench.report(WorkloadReport::ServiceHealthChanged(ServiceHealth::Unresponsive {
+        first_part_to_restart: 1,
+        reason: why,
+        has_answered: answered,
+    }));
 }
 
 fn elsewhere(bench: &Bench) -> bool {
@@ -76,7 +80,10 @@ fn a_service_that_hangs_starts_again_in_place_and_the_third_time_elsewhere() {
     lives(&mut bench, 500);
     assert!(elsewhere(&bench));
     let answers = |event: &Event| {
-        matches!(event, Event::Workload(record::Workload { reason: Some(WorkloadReason::Answers), .. }))
+        matches!(
+            event,
+            Event::Workload(record::Workload { reason: Some(WorkloadChangeReason::ChecksPass), .. })
+        )
     };
     assert_eq!(bench.recorded(answers), 3, "for the time that it took");
 }
@@ -116,14 +123,14 @@ fn a_service_that_answers_on_no_host_stays_and_is_tried_again() {
     hangs(&mut bench, false);
     lives_alone(&mut bench, 610_000);
     assert!(bench.acts.len() == 1 && bench.has_alarm(alarm), "each time after twice as long");
-    bench.report(WorkloadReport::Answering(Answering::Yes));
+    bench.report(WorkloadReport::ServiceHealthChanged(ServiceHealth::Healthy));
     assert!(!bench.has_alarm(alarm));
     // One that has answered since its start is worth a start, however often it hangs.
     for time in 2..=5 {
         hangs(&mut bench, true);
         assert_eq!(bench.acts, vec![RESTART; time]);
         bench.report(WorkloadReport::Started);
-        bench.report(WorkloadReport::Answering(Answering::Yes));
+        bench.report(WorkloadReport::ServiceHealthChanged(ServiceHealth::Healthy));
         lives_alone(&mut bench, 500);
     }
 }

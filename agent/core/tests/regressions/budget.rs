@@ -1,7 +1,7 @@
 //! The fence budget and the quarantine of flapping hosts (SAFE-8).
 
-use palisade_core::action::{Action, OrderRequest, RequestRefused, WorkloadReport};
-use palisade_core::persisted::SavedState;
+use palisade_core::action::{EngineAction, OrderRequest, RequestRefusedError, WorkloadReport};
+use palisade_core::persisted::StateFileContent;
 use palisade_core::record::{AlarmCode, Event};
 use palisade_ladder::{DeviceCommand, DeviceReading, DeviceResponse};
 use palisade_proto::Time;
@@ -136,7 +136,7 @@ fn an_operator_fences_whom_the_budget_spares() {
     let members = [life(1, 1), life(2, 1), life(3, 1), life(4, 1)];
     let mut bench = Bench::new(5, "[fencing]\nbudget = 1\n", &members);
     // The workload would not wait if it ran on this host.
-    bench.report(WorkloadReport::Lacks(Some("the program is missing".to_owned())));
+    bench.report(WorkloadReport::PartNotInstalled(Some("the program is missing".to_owned())));
     bench.live(2_500, &members);
     bench.live(1_500, &members[..2]);
     let looks: Vec<_> = bench.orders.iter().rev().take(2).copied().collect();
@@ -161,7 +161,7 @@ fn an_operator_fences_whom_the_budget_spares() {
     let look = *bench.orders.last().unwrap();
     assert!(cut(&mut bench, &look));
     let again = bench.engine.handle_request(request(), Time(bench.now));
-    assert!(matches!(again, Err(RequestRefused::UnderWay)), "{again:?}");
+    assert!(matches!(again, Err(RequestRefusedError::FenceUnderWay)), "{again:?}");
 }
 
 /// An off that was acknowledged has cut, whoever proves the death in the end.
@@ -181,7 +181,7 @@ fn a_fence_that_cut_is_counted_although_another_proof_came_first() {
     bench.hear(word);
     bench.live(300, &[b]);
     assert!(bench.is_dead(c));
-    let counted: Vec<_> = bench.saved.fences.iter().map(|(who, _)| *who).collect();
+    let counted: Vec<_> = bench.saved.fence_times.iter().map(|(who, _)| *who).collect();
     assert_eq!(counted, [c]);
 }
 
@@ -202,17 +202,19 @@ pub(crate) fn safe_8_a_fence_counts_although_its_agent_has_crashed() {
         bench.answer(&look, DeviceResponse::Reading(reads));
         assert_eq!(bench.offs(), [2]);
 
-        let is_off =
-            |action: &Action| matches!(action, Action::Device(order) if order.command == DeviceCommand::Off);
+        let is_off = |action: &EngineAction| matches!(action, EngineAction::SendDeviceOrder(order) if order.command == DeviceCommand::Off);
         let before = bench.done.iter().map(|(_, action)| action).take_while(|action| !is_off(action));
         let saved = before.filter_map(|action| match action {
-            Action::Save(saved) => Some(saved.clone()),
+            EngineAction::SaveState(saved) => Some(saved.clone()),
             _ => None,
         });
-        let mut bench =
-            Bench::start(bench.cluster.clone(), SavedState::Found(saved.last().unwrap()), bench.now + 100);
+        let mut bench = Bench::start(
+            bench.cluster.clone(),
+            StateFileContent::Found(saved.last().unwrap()),
+            bench.now + 100,
+        );
         bench.live(500, &[b]);
-        let counted: Vec<_> = bench.saved.fences.iter().map(|(who, _)| *who).collect();
+        let counted: Vec<_> = bench.saved.fence_times.iter().map(|(who, _)| *who).collect();
         assert_eq!(counted, counts, "the host read {reads:?} before the off");
     }
 }
@@ -235,7 +237,7 @@ fn fences_are_forgotten_when_their_window_is_over() {
         bench.hear(word);
         assert!(bench.is_dead(dead));
         bench.wait(20);
-        let kept: Vec<_> = bench.saved.fences.iter().map(|(who, _)| *who).collect();
+        let kept: Vec<_> = bench.saved.fence_times.iter().map(|(who, _)| *who).collect();
         assert_eq!(kept, [dead]);
         bench.now += 601_000;
         bench.wait(10);
@@ -260,11 +262,11 @@ fn a_leave_does_not_forget_the_fences_of_this_boot() {
     bench.drain();
     bench.report(WorkloadReport::Stopped);
     bench.wait(1_000);
-    assert!(bench.saved.left);
-    let saved = SavedState::Found(Box::new(bench.saved.clone()));
+    assert!(bench.saved.has_left);
+    let saved = StateFileContent::Found(Box::new(bench.saved.clone()));
     let again = Bench::start(bench.cluster.clone(), saved, bench.now + 100);
     assert_ne!(again.me(), bench.me(), "a new life");
-    let counted: Vec<_> = again.saved.fences.iter().map(|(who, _)| *who).collect();
+    let counted: Vec<_> = again.saved.fence_times.iter().map(|(who, _)| *who).collect();
     assert_eq!(counted, [c]);
 }
 
@@ -314,7 +316,7 @@ fn a_host_that_is_fenced_again_and_again_is_kept_out_until_an_operator_says_so()
         let again = life(2, 3);
         let ons =
             |bench: &Bench| bench.orders.iter().filter(|order| order.command == DeviceCommand::On).count();
-        assert_eq!(bench.engine.counted().contains(&again), !quarantined, "after {after}");
+        assert_eq!(bench.engine.voters().contains(&again), !quarantined, "after {after}");
         assert_eq!(bench.has_alarm("c is quarantined"), quarantined);
         // The power of a quarantined host stays off.
         assert_eq!(ons(&bench), if quarantined { 1 } else { 2 });
@@ -329,10 +331,10 @@ fn a_host_that_is_fenced_again_and_again_is_kept_out_until_an_operator_says_so()
         bench.drain();
         assert_eq!(ons(&bench), 2);
         join(&mut bench, b, again, 12_000);
-        assert!(bench.engine.counted().contains(&again));
+        assert!(bench.engine.voters().contains(&again));
         assert_eq!(
             bench.recorded(
-                |event| matches!(event, Event::AlarmCleared(palisade_core::record::AlarmCleared { what, .. }) if what.contains("quarantined"))
+                |event| matches!(event, Event::AlarmCleared(palisade_core::record::AlarmCleared { message: what, .. }) if what.contains("quarantined"))
             ),
             1
         );
@@ -349,7 +351,7 @@ fn a_quarantine_does_not_end_by_itself() {
     bench.now += 7_200_000;
     bench.live(3_000, &[b]);
     join(&mut bench, b, life(2, 3), 15_000);
-    assert!(!bench.engine.counted().contains(&life(2, 3)) && bench.has_alarm("c is quarantined"));
+    assert!(!bench.engine.voters().contains(&life(2, 3)) && bench.has_alarm("c is quarantined"));
 }
 
 /// A leave and the next life of the same boot forget no quarantine.
@@ -360,9 +362,9 @@ fn a_quarantine_outlasts_a_leave_of_who_holds_it() {
     fenced_again_and_again(&mut bench, b, 2);
     assert!(bench.saved.quarantined == [c.host]);
     let mut saved = bench.saved.clone();
-    saved.left = true;
+    saved.has_left = true;
     let cluster = std::sync::Arc::clone(&bench.cluster);
-    let mut again = Bench::start(cluster, SavedState::Found(Box::new(saved)), bench.now + 601_000);
+    let mut again = Bench::start(cluster, StateFileContent::Found(Box::new(saved)), bench.now + 601_000);
     again.wait(400);
     for _ in 0..2 {
         let mut word = again.word(b, again.now * 1000, &[b]);
@@ -372,7 +374,7 @@ fn a_quarantine_outlasts_a_leave_of_who_holds_it() {
     }
     assert!(again.engine.admitted());
     join(&mut again, b, life(2, 3), 25_000);
-    assert!(!again.engine.counted().contains(&life(2, 3)));
+    assert!(!again.engine.voters().contains(&life(2, 3)));
 }
 
 /// A cut in vain of a host that lives on keeps it out of nothing, a month later neither.
@@ -395,5 +397,5 @@ fn nobody_is_quarantined_while_it_stands() {
     bench.hear(word);
     bench.live(1_500, &[b]);
     join(&mut bench, b, life(2, 2), 15_000);
-    assert!(bench.engine.counted().contains(&life(2, 2)));
+    assert!(bench.engine.voters().contains(&life(2, 2)));
 }

@@ -1,7 +1,7 @@
 //! Cold start: readings, consent, an operator's word, a reload in the middle.
 
-use palisade_core::action::{DeviceOrder, RunState, WorkloadAction, WorkloadReport};
-use palisade_core::persisted::SavedState;
+use palisade_core::action::{DeviceOrder, WorkloadAction, WorkloadReport, WorkloadRunState};
+use palisade_core::persisted::StateFileContent;
 use palisade_core::record::{self, Event};
 use palisade_ladder::{DeviceCommand, DeviceReading, DeviceResponse};
 use palisade_proto::message::{IncarnationSet, WitnessVerdict};
@@ -14,7 +14,7 @@ fn pass(bench: &mut Bench, ms: u64, locked: &[Incarnation], power: Option<Device
     for _ in 0..ms / 100 {
         bench.wait(100);
         for from in locked {
-            let word = unadmitted_host(bench, *from, bench.engine.lock());
+            let word = unadmitted_host(bench, *from, bench.engine.cold_start_lock());
             bench.hear(word);
         }
         if let Some(power) = power {
@@ -46,7 +46,7 @@ fn cold_asks(bench: &Bench) -> Vec<WitnessRequest> {
 /// host had come back with its old file.
 #[test]
 fn a_host_alone_founds_by_itself_or_by_the_word_of_the_witness() {
-    let alone = |extra| Bench::start(cluster_of(1, extra, &[]), SavedState::Absent, BEGIN);
+    let alone = |extra| Bench::start(cluster_of(1, extra, &[]), StateFileContent::Absent, BEGIN);
     let mut bench = alone("");
     bench.wait(3_000);
     assert!(bench.engine.is_quorate(Time(bench.now)));
@@ -96,7 +96,7 @@ fn a_host_that_speaks_takes_back_an_operators_word() {
 #[test]
 fn an_operators_word_goes_to_the_decider_and_its_alarm_ends() {
     let (a, b, c) = (life(0, 1), life(1, 1), life(2, 1));
-    let mut bench = Bench::start_on(1, cluster_of(3, "", &[]), SavedState::Absent, BEGIN);
+    let mut bench = Bench::start_on(1, cluster_of(3, "", &[]), StateFileContent::Absent, BEGIN);
     bench.wait(300);
     let on_a = Some(palisade_proto::ColdStartId { decider: a, epoch: 1 });
     for _ in 0..20 {
@@ -104,7 +104,7 @@ fn an_operators_word_goes_to_the_decider_and_its_alarm_ends() {
         let word = unadmitted_host(&bench, a, on_a);
         bench.hear(word);
     }
-    assert_eq!(bench.engine.lock(), on_a);
+    assert_eq!(bench.engine.cold_start_lock(), on_a);
     let refused = bench.confirm(2).unwrap_err();
     assert!(refused.to_string().contains("run the command on a"), "{refused}");
 
@@ -128,8 +128,8 @@ fn a_lock_on_an_id_of_before_holds_nobody_back() {
         if !own {
             decider.id.0 = [9; 8];
         }
-        saved.lock = Some(palisade_proto::ColdStartId { decider, epoch: 5 });
-        let mut bench = Bench::start(cluster_of(3, "", &[]), SavedState::Found(Box::new(saved)), BEGIN);
+        saved.cold_start_lock = Some(palisade_proto::ColdStartId { decider, epoch: 5 });
+        let mut bench = Bench::start(cluster_of(3, "", &[]), StateFileContent::Found(Box::new(saved)), BEGIN);
         bench.wait(400);
         for from in [b, c] {
             let word = bench.word(from, bench.now * 1000, &[b, c]);
@@ -172,7 +172,7 @@ fn ce27_an_operators_word_without_a_quorum_waits_for_the_witness() {
                     for ask in bench.asks.split_off(asked.min(bench.asks.len())) {
                         let Some(verdict) = verdict else { continue };
                         let answer = consents(bench, &ask, verdict);
-                        bench.engine.handle_answer(&answer, Time(bench.now));
+                        bench.engine.handle_witness_answer(&answer, Time(bench.now));
                         bench.drain();
                     }
                     asked = bench.asks.len();
@@ -195,7 +195,7 @@ fn ce27_an_operators_word_without_a_quorum_waits_for_the_witness() {
             if most.is_some() {
                 // A member that got its quorum from the witness still waits until b has killed its workloads.
                 run(&mut bench, verdict, 10_000);
-                assert!(!bench.engine.counted().contains(&b), "{case}");
+                assert!(!bench.engine.voters().contains(&b), "{case}");
             }
             assert_eq!(bench.has_alarm(waits), most.is_none(), "{case}");
         }
@@ -249,7 +249,7 @@ fn a_silent_host_is_looked_at_before_its_power_is_cut() {
     // c is heard and does not lock: nobody's silence is asked about on its account, nor d's.
     for _ in 0..650 {
         bench.wait(100);
-        let word = unadmitted(&bench, bench.engine.lock());
+        let word = unadmitted(&bench, bench.engine.cold_start_lock());
         assert_eq!(word.from, b);
         bench.hear(word);
         let word = unadmitted_host(&bench, c, None);
@@ -268,7 +268,7 @@ fn a_reading_from_before_the_point_counts_for_nothing() {
     let b = life(1, 1);
     let mut bench = Bench::new(3, "", &[]);
     bench.wait(3_000);
-    let mut word = unadmitted_host(&bench, b, bench.engine.lock());
+    let mut word = unadmitted_host(&bench, b, bench.engine.cold_start_lock());
     bench.hear(word.clone());
     let before = *bench.orders.last().expect("c is read");
     // b goes and comes back at once: another point.
@@ -303,7 +303,7 @@ fn a_reload_forgets_readings_under_way() {
     pass(&mut bench, 3_000, &[b], None);
     let before = *bench.orders.last().expect("c is read");
     let same = bench.cluster.clone();
-    bench.engine.handle_cluster(same, Time(bench.now)).unwrap();
+    bench.engine.handle_reload(same, Time(bench.now)).unwrap();
     bench.drain();
     pass(&mut bench, 1_500, &[b], None);
     let after = *bench.orders.last().unwrap();
@@ -335,18 +335,18 @@ fn a_reload_forgets_orders_under_way() {
     consented(&mut bench, 1);
     // Nobody will ever answer that off.
     let same = bench.cluster.clone();
-    bench.engine.handle_cluster(same, Time(bench.now)).unwrap();
+    bench.engine.handle_reload(same, Time(bench.now)).unwrap();
     bench.drain();
     consented(&mut bench, 2);
 }
 
 fn joining(workloads: &[u8]) -> Bench {
-    Bench::start_unseen(cluster_of(3, "", workloads), SavedState::Absent, BEGIN)
+    Bench::start_unseen(cluster_of(3, "", workloads), StateFileContent::Absent, BEGIN)
 }
 
 fn reload(bench: &mut Bench, workloads: &[u8]) {
     let new = cluster_of(3, "", workloads);
-    bench.engine.handle_cluster(new.clone(), Time(bench.now)).unwrap();
+    bench.engine.handle_reload(new.clone(), Time(bench.now)).unwrap();
     bench.cluster = new;
     bench.drain();
 }
@@ -359,17 +359,25 @@ fn a_reload_while_joining_looks_at_what_is_new_and_waits_for_nothing_that_is_gon
     reload(&mut bench, &[1]);
     bench.wait(1_000);
     assert!(bench.sent.is_empty(), "workload 1 may run");
-    bench.engine.handle_workload(WorkloadId(1), WorkloadReport::Seen(RunState::Stopped), Time(bench.now));
+    bench.engine.handle_workload_report(
+        WorkloadId(1),
+        WorkloadReport::StateObserved(WorkloadRunState::Stopped),
+        Time(bench.now),
+    );
     bench.drain();
     bench.wait(1_000);
     assert!(!bench.sent.is_empty(), "workload 0 is gone");
     // What was added after every other one had been looked at.
     let mut bench = joining(&[0]);
-    bench.report(WorkloadReport::Seen(RunState::Stopped));
+    bench.report(WorkloadReport::StateObserved(WorkloadRunState::Stopped));
     reload(&mut bench, &[0, 1]);
     bench.wait(1_000);
     assert!(bench.sent.is_empty());
-    bench.engine.handle_workload(WorkloadId(1), WorkloadReport::Seen(RunState::Running), Time(bench.now));
+    bench.engine.handle_workload_report(
+        WorkloadId(1),
+        WorkloadReport::StateObserved(WorkloadRunState::Running),
+        Time(bench.now),
+    );
     bench.drain();
     assert_eq!(bench.acts, [(WorkloadId(1), WorkloadAction::Kill)]);
 }
@@ -398,12 +406,13 @@ fn a_clone_is_one_alarm_until_it_is_gone() {
     }
     let about_clone = |what: &str| what.contains("another machine");
     assert_eq!(
-        bench
-            .recorded(|event| matches!(event, Event::Alarm(record::Alarm { what, .. }) if about_clone(what))),
+        bench.recorded(
+            |event| matches!(event, Event::Alarm(record::Alarm { message: what, .. }) if about_clone(what))
+        ),
         1
     );
     assert_eq!(
-        bench.recorded(|event| matches!(event, Event::AlarmCleared(record::AlarmCleared { what, .. }) if about_clone(what))),
+        bench.recorded(|event| matches!(event, Event::AlarmCleared(record::AlarmCleared { message: what, .. }) if about_clone(what))),
         0
     );
     bench.live(31_000, &[b, c]);
@@ -433,7 +442,7 @@ fn a_disarmed_cold_start_switches_nobody_off() {
     for disarmed in [false, true] {
         let mut bench = Bench::new(3, &soon(), &[]);
         pass(&mut bench, 1_000, &[b], Some(DeviceReading::On));
-        let mut word = unadmitted_host(&bench, b, bench.engine.lock());
+        let mut word = unadmitted_host(&bench, b, bench.engine.cold_start_lock());
         let length = palisade_proto::Duration::secs(if disarmed { 120 } else { 0 });
         word.seq += 1;
         word.max_wire_version = 3;
@@ -454,7 +463,7 @@ fn a_cold_start_switches_off_nobody_in_maintenance() {
     for maintenance in [false, true] {
         let mut bench = Bench::new(3, &soon(), &[]);
         pass(&mut bench, 1_000, &[b], Some(DeviceReading::On));
-        let mut word = unadmitted_host(&bench, b, bench.engine.lock());
+        let mut word = unadmitted_host(&bench, b, bench.engine.cold_start_lock());
         let left = palisade_proto::Duration::secs(3600);
         let c = palisade_proto::message::HostMaintenance { host: life(2, 1).host, remaining: left };
         (word.seq, word.max_wire_version, word.admin_orders.version) = (word.seq + 1, 4, 1);

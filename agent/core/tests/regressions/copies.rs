@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use palisade_core::action::{
-    Action, CopyOrder, CopyReport, OrderRequest, RunState, WorkloadAction, WorkloadReport,
+    EngineAction, OrderRequest, ReplicaOrder, ReplicaReport, WorkloadAction, WorkloadReport, WorkloadRunState,
 };
-use palisade_core::persisted::{Saved, SavedState};
+use palisade_core::persisted::{PersistedState, StateFileContent};
 use palisade_core::record::Event;
 use palisade_proto::message::{HealthClass, MemberPresence, VoteGrant};
 use palisade_proto::replication::{
@@ -27,14 +27,14 @@ fn bench(extra: &str, admitted: bool) -> Bench {
 fn bench_of(parts: &str, admitted: bool) -> Bench {
     let shop = format!("[[workload]]\nid = 0\nname = \"shop\"\nhosts = [\"a\", \"b\"]\n{parts}");
     let cluster = parsed(&(text(3, "", &[]) + &shop));
-    let mut saved = Saved::new(0);
-    let me = Bench::start(Arc::clone(&cluster), SavedState::Found(Box::new(saved.clone())), BEGIN).me();
+    let mut saved = PersistedState::new(0);
+    let me = Bench::start(Arc::clone(&cluster), StateFileContent::Found(Box::new(saved.clone())), BEGIN).me();
     saved.admitted = admitted;
     if admitted {
-        saved.found = Some(ColdStartId { decider: life(9, 9), epoch: 1 });
+        saved.cold_start_id = Some(ColdStartId { decider: life(9, 9), epoch: 1 });
         saved.electorate = vec![me, life(1, 1), life(2, 1)];
     }
-    Bench::start(cluster, SavedState::Found(Box::new(saved)), BEGIN)
+    Bench::start(cluster, StateFileContent::Found(Box::new(saved)), BEGIN)
 }
 
 fn sync_set(term: u64, version: u64, by: Incarnation, complete: &[Incarnation]) -> SyncSet {
@@ -42,13 +42,13 @@ fn sync_set(term: u64, version: u64, by: Incarnation, complete: &[Incarnation]) 
     SyncSet { term, version, written_by: Some(by), complete_replicas: complete, ..SyncSet::default() }
 }
 
-fn report(bench: &mut Bench, report: CopyReport) {
-    bench.engine.handle_copy(SHOP, report, Time(bench.now));
+fn report(bench: &mut Bench, report: ReplicaReport) {
+    bench.engine.handle_replica_report(SHOP, report, Time(bench.now));
     bench.drain();
 }
 
 fn found(bench: &mut Bench, sync_set: &SyncSet) {
-    report(bench, CopyReport::Found { state: ReplicaState::Usable, sync_set: sync_set.clone() });
+    report(bench, ReplicaReport::FoundOnDisk { state: ReplicaState::Usable, sync_set: sync_set.clone() });
 }
 
 /// Host b tells this sync set for a while, and runs the workload under it or not. Host c has no copy.
@@ -109,14 +109,13 @@ fn told(bench: &Bench) -> SyncSet {
     bench.told().replica_notices.first().expect("a notice").sync_set.clone()
 }
 
-fn orders(bench: &Bench, is_wanted: fn(&CopyOrder) -> bool) -> usize {
-    let wanted =
-        |(_, action): &&(u64, Action)| matches!(action, Action::Copy { order, .. } if is_wanted(order));
+fn orders(bench: &Bench, is_wanted: fn(&ReplicaOrder) -> bool) -> usize {
+    let wanted = |(_, action): &&(u64, EngineAction)| matches!(action, EngineAction::Replica { order, .. } if is_wanted(order));
     bench.done.iter().filter(wanted).count()
 }
 
 fn stores(bench: &Bench) -> usize {
-    orders(bench, |order| matches!(order, CopyOrder::Store(_)))
+    orders(bench, |order| matches!(order, ReplicaOrder::StoreSyncSet(_)))
 }
 
 fn starts(bench: &Bench) -> bool {
@@ -188,18 +187,18 @@ pub(crate) fn safe_13_an_open_copy_is_closed_before_it_is_left_out() {
     let (b, c) = (life(1, 1), life(2, 1));
     let (both, alone) = (sync_set(3, 7, b, &[bench.me(), b]), sync_set(3, 8, b, &[b]));
     let tell = |bench: &mut Bench, report| {
-        bench.engine.handle_workload(SHOP, report, Time(bench.now));
+        bench.engine.handle_workload_report(SHOP, report, Time(bench.now));
         bench.drain();
     };
     found(&mut bench, &both);
     live(&mut bench, 2_500, &both, true);
-    tell(&mut bench, WorkloadReport::Seen(RunState::Stopped));
+    tell(&mut bench, WorkloadReport::StateObserved(WorkloadRunState::Stopped));
     let invites = ReplicaNotice { migration: ReplicaMigration::InvitesTarget, ..notice(&both, true) };
     live_with(&mut bench, 500, &[b, c], Some(&invites));
-    assert_eq!(orders(&bench, |order| *order == CopyOrder::Open), 1);
+    assert_eq!(orders(&bench, |order| *order == ReplicaOrder::OpenForMigration), 1);
     live(&mut bench, 500, &alone, true);
     assert_eq!(told(&bench), both);
-    tell(&mut bench, WorkloadReport::Seen(RunState::Stopped));
+    tell(&mut bench, WorkloadReport::StateObserved(WorkloadRunState::Stopped));
     live(&mut bench, 200, &alone, true);
     assert_eq!((bench.acts.last(), told(&bench)), (Some(&(SHOP, WorkloadAction::Kill)), both));
     tell(&mut bench, WorkloadReport::Stopped);
@@ -207,8 +206,8 @@ pub(crate) fn safe_13_an_open_copy_is_closed_before_it_is_left_out() {
     assert_eq!(told(&bench), alone);
     // The kill has not closed the copy.
     bench.acts.clear();
-    report(&mut bench, CopyReport::Opened);
-    tell(&mut bench, WorkloadReport::Seen(RunState::Stopped));
+    report(&mut bench, ReplicaReport::OpenForMigration);
+    tell(&mut bench, WorkloadReport::StateObserved(WorkloadRunState::Stopped));
     live(&mut bench, 200, &alone, true);
     assert_eq!(bench.acts.last(), Some(&(SHOP, WorkloadAction::Kill)));
 }
@@ -223,48 +222,50 @@ pub(crate) fn safe_13_a_primary_goes_on_without_a_copy_and_counts_it_again_step_
     live(&mut bench, 3000, &before, false);
     let both = told(&bench);
     live(&mut bench, 200, &both, false);
-    report(&mut bench, CopyReport::Stored(both.clone()));
+    report(&mut bench, ReplicaReport::SyncSetStored(both.clone()));
     assert!(!starts(&bench), "the data program does not wait for b yet");
     let (hosts, number) = waits_for(&bench);
     assert_eq!(hosts, [b.host]);
-    report(&mut bench, CopyReport::Waits(number));
+    report(&mut bench, ReplicaReport::WaitOrderConfirmed(number));
     live(&mut bench, 100, &both, false);
     assert!(starts(&bench));
     bench.report(WorkloadReport::Started);
 
     // The copy hangs.
     let stored = stores(&bench);
-    report(&mut bench, CopyReport::Lags(b.host));
+    report(&mut bench, ReplicaReport::StandbyLagging(b.host));
     live(&mut bench, 200, &both, false);
     let alone = told(&bench);
     assert_eq!((alone.term, alone.version, alone.complete_replicas.len()), (both.term, both.version + 1, 1));
     assert_eq!((stores(&bench), waits_for(&bench)), (stored, (hosts, number)), "b does not know it yet");
     live(&mut bench, 200, &alone, false);
     assert_eq!((stores(&bench), waits_for(&bench).1), (stored + 1, number), "it is not on the disk yet");
-    report(&mut bench, CopyReport::Stored(alone.clone()));
+    report(&mut bench, ReplicaReport::SyncSetStored(alone.clone()));
     let (hosts, number) = waits_for(&bench);
     assert_eq!(hosts, []);
-    report(&mut bench, CopyReport::Waits(number));
+    report(&mut bench, ReplicaReport::WaitOrderConfirmed(number));
 
     // It follows again.
-    report(&mut bench, CopyReport::Follows(b.host));
+    report(&mut bench, ReplicaReport::StandbyConnected(b.host));
     live(&mut bench, 200, &alone, false);
     let (hosts, number) = waits_for(&bench);
-    let questions = |bench: &Bench| orders(bench, |order| matches!(order, CopyOrder::CatchUp { .. }));
+    let questions = |bench: &Bench| orders(bench, |order| matches!(order, ReplicaOrder::AwaitCatchUp { .. }));
     assert_eq!((hosts, questions(&bench)), (vec![b.host], 0), "writes do not wait for b yet");
-    report(&mut bench, CopyReport::Waits(number));
+    report(&mut bench, ReplicaReport::WaitOrderConfirmed(number));
     live(&mut bench, 100, &alone, false);
     assert_eq!((questions(&bench), stores(&bench)), (1, stored + 1), "b may lack earlier writes");
-    let question = |(_, action): &(u64, Action)| match action {
-        Action::Copy { order: CopyOrder::CatchUp { order, .. }, .. } => Some(*order),
+    let question = |(_, action): &(u64, EngineAction)| match action {
+        EngineAction::Replica { order: ReplicaOrder::AwaitCatchUp { order_number: order, .. }, .. } => {
+            Some(*order)
+        }
         _ => None,
     };
     let order = bench.done.iter().find_map(question).unwrap();
-    report(&mut bench, CopyReport::CaughtUp { host: b.host, order });
+    report(&mut bench, ReplicaReport::CaughtUp { host: b.host, order_number: order });
     live(&mut bench, 100, &alone, false);
     assert_eq!((stores(&bench), told(&bench)), (stored + 2, alone.clone()), "b learns it only from the disk");
     let again = sync_set(alone.term, alone.version + 1, me, &both.complete_replicas);
-    report(&mut bench, CopyReport::Stored(again.clone()));
+    report(&mut bench, ReplicaReport::SyncSetStored(again.clone()));
     live(&mut bench, 100, &alone, false);
     assert_eq!(told(&bench), again);
 }
@@ -272,7 +273,9 @@ pub(crate) fn safe_13_a_primary_goes_on_without_a_copy_and_counts_it_again_step_
 /// The last order about the copies that the data program waits for.
 fn waits_for(bench: &Bench) -> (Vec<HostId>, u64) {
     let last = bench.done.iter().rev().find_map(|(_, action)| match action {
-        Action::Copy { order: CopyOrder::WaitFor { hosts, order }, .. } => Some((hosts.clone(), *order)),
+        EngineAction::Replica {
+            order: ReplicaOrder::WaitForStandbys { hosts, order_number: order }, ..
+        } => Some((hosts.clone(), *order)),
         _ => None,
     });
     last.expect("an order to wait")
@@ -290,7 +293,7 @@ pub(crate) fn safe_13_a_restarted_agent_knows_that_its_copy_was_left_out() {
     assert_eq!(told(&bench), without);
     assert_eq!(stores(&bench), 0, "only a primary writes beside its copy");
 
-    let saved = SavedState::Found(Box::new(bench.saved.clone()));
+    let saved = StateFileContent::Found(Box::new(bench.saved.clone()));
     let mut bench = Bench::start(Arc::clone(&bench.cluster), saved, bench.now);
     found(&mut bench, &before);
     bench.wait(3000);
@@ -354,7 +357,7 @@ pub(crate) fn safe_13_the_configuration_accepts_the_loss_of_the_last_writes_only
         let alone = SyncSet { successors: SuccessorSet(successors), ..sync_set(3, 1, b, &[b]) };
         found(&mut bench, &sync_set(2, 0, b, &[b]));
         live(&mut bench, 500, &alone, true);
-        report(&mut bench, CopyReport::Behind { ms: behind });
+        report(&mut bench, ReplicaReport::LagMeasured { lag_ms: behind });
         live(&mut bench, 500, &alone, true);
         assert_eq!(told(&bench), alone, "b lives");
         bench.wait(3000);
@@ -364,8 +367,8 @@ pub(crate) fn safe_13_the_configuration_accepts_the_loss_of_the_last_writes_only
         assert_eq!((told(&bench).term, losses), if may_start { (4, 1) } else { (3, 0) }, "{behind} ms");
         // The copy was 10 s behind 3.5 s before the proof.
         let is_told = |event: &Event| {
-            matches!(event, Event::DataLoss(loss) if loss.kept_on == ["b"]
-                && loss.from_ago_ms.is_some_and(|from| from - loss.until_ago_ms == 13_500))
+            matches!(event, Event::DataLoss(loss) if loss.in_sync_hosts == ["b"]
+                && loss.loss_start_ago_ms.is_some_and(|from| from - loss.loss_end_ago_ms == 13_500))
         };
         assert_eq!(bench.recorded(is_told), usize::from(may_start));
     }
@@ -377,8 +380,8 @@ pub(crate) fn safe_13_a_host_that_has_booted_alone_accepts_no_loss() {
     let shop = "[[workload]]\nid = 0\nname = \"shop\"\nhosts = [\"a\", \"b\"]\npostgres = \"15/main\"\nmax_loss = \"1min\"\n";
     let (mut world, b) = (World::new(&(config(2, 0) + shop), 1), life(1, 1));
     let sync_set = SyncSet { successors: SuccessorSet(0b11), ..sync_set(3, 1, b, &[b]) };
-    world.report_all_copies(0, &CopyReport::Found { state: ReplicaState::Usable, sync_set });
-    world.report_all_copies(0, &CopyReport::Behind { ms: 1_000 });
+    world.report_all_copies(0, &ReplicaReport::FoundOnDisk { state: ReplicaState::Usable, sync_set });
+    world.report_all_copies(0, &ReplicaReport::LagMeasured { lag_ms: 1_000 });
     world.until(10_000, "a is quorate", World::all_quorate);
     world.run(2_000);
     assert_eq!(world.runs_on(0), None, "{}", world.story());
@@ -389,11 +392,11 @@ pub(crate) fn safe_13_a_host_that_has_booted_alone_accepts_no_loss() {
 pub(crate) fn safe_13_a_successor_is_removed_only_when_it_is_heard() {
     let before = bench("max_loss = \"1min\"\n", true);
     let (me, b) = (before.me(), life(1, 1));
-    let saved = SavedState::Found(Box::new(before.saved.clone()));
+    let saved = StateFileContent::Found(Box::new(before.saved.clone()));
     let mut bench = Bench::start_unseen(Arc::clone(&before.cluster), saved, before.now);
     let with_c = SyncSet { successors: SuccessorSet(0b111), ..sync_set(3, 1, me, &[me]) };
     found(&mut bench, &with_c);
-    bench.report(WorkloadReport::Seen(RunState::Running));
+    bench.report(WorkloadReport::StateObserved(WorkloadRunState::Running));
     live_with(&mut bench, 1500, &[b], Some(&notice(&with_c, false)));
     let without_c = told(&bench);
     assert_eq!(without_c.successors, SuccessorSet(0b11));
@@ -452,9 +455,9 @@ pub(crate) fn safe_13_a_copy_that_counts_is_not_made_anew() {
     let both = sync_set(3, 0, b, &[me, b]);
     found(&mut bench, &both);
     live(&mut bench, 500, &both, true);
-    report(&mut bench, CopyReport::CannotFollow);
+    report(&mut bench, ReplicaReport::CannotFollow);
     let reinitialises =
-        |bench: &Bench| orders(bench, |order| matches!(order, CopyOrder::Reinitialise { .. }));
+        |bench: &Bench| orders(bench, |order| matches!(order, ReplicaOrder::Reinitialise { .. }));
     live(&mut bench, 500, &both, true);
     assert_eq!(reinitialises(&bench), 0);
     live(&mut bench, 500, &sync_set(3, 1, b, &[b]), true);
@@ -500,7 +503,7 @@ fn without_copies_a_heartbeat_is_that_of_the_release_before() {
     copied.live(3000, &[b, life(2, 1)]);
     assert_eq!((copied.told().max_wire_version, copied.told().replica_notices.len()), (HEARTBEAT_VERSION, 0));
     assert!(!starts(&copied));
-    copied.report(WorkloadReport::Seen(RunState::Stopped));
+    copied.report(WorkloadReport::StateObserved(WorkloadRunState::Stopped));
 }
 
 #[test]
@@ -512,18 +515,18 @@ fn a_standby_says_what_would_hold_up_its_takeover() {
     for _ in 0..3 {
         let both = told(&bench);
         live(&mut bench, 200, &both, false);
-        report(&mut bench, CopyReport::Stored(both.clone()));
+        report(&mut bench, ReplicaReport::SyncSetStored(both.clone()));
         let (_, number) = waits_for(&bench);
-        report(&mut bench, CopyReport::Waits(number));
+        report(&mut bench, ReplicaReport::WaitOrderConfirmed(number));
         bench.report(WorkloadReport::StartFailed("it recovers from a crash".to_owned()));
         live(&mut bench, 1000, &both, false);
     }
     let own = |bench: &Bench| {
-        let copies = bench.engine.status(Time(bench.now)).workloads[0].copies.clone().unwrap();
-        (copies.hosts[0].takeover_ms, copies.hosts[0].cannot_take_over.is_some())
+        let copies = bench.engine.status(Time(bench.now)).workloads[0].replication.clone().unwrap();
+        (copies.replicas[0].max_takeover_ms, copies.replicas[0].takeover_obstacle.is_some())
     };
     assert_eq!(own(&bench), (Some(9000), false), "the host rests for 10 s after the third failure");
-    bench.engine.handle_journal(Some("the disk is full".to_owned()), Time(bench.now));
+    bench.engine.handle_journal_state(Some("the disk is full".to_owned()), Time(bench.now));
     assert!(own(&bench).1);
 }
 
@@ -536,10 +539,14 @@ pub(crate) fn safe_13_the_copy_of_a_workload_that_has_run_twice_follows_nobody()
     live(&mut bench, 3000, &before, false);
     let proposed = told(&bench);
     live(&mut bench, 200, &proposed, false);
-    report(&mut bench, CopyReport::Stored(proposed.clone()));
+    report(&mut bench, ReplicaReport::SyncSetStored(proposed.clone()));
     for (_, action) in bench.done.clone() {
-        if let Action::Copy { order: CopyOrder::WaitFor { order, .. }, .. } = action {
-            report(&mut bench, CopyReport::Waits(order));
+        if let EngineAction::Replica {
+            order: ReplicaOrder::WaitForStandbys { order_number: order, .. },
+            ..
+        } = action
+        {
+            report(&mut bench, ReplicaReport::WaitOrderConfirmed(order));
         }
     }
     live(&mut bench, 200, &proposed, false);
@@ -556,7 +563,7 @@ pub(crate) fn safe_13_the_copy_of_a_workload_that_has_run_twice_follows_nobody()
     bench.report(WorkloadReport::Stopped);
     bench.wait(100);
     let stored = bench.done.iter().rev().find_map(|(_, action)| match action {
-        Action::Copy { order: CopyOrder::Store(sync_set), .. } => Some(sync_set.clone()),
+        EngineAction::Replica { order: ReplicaOrder::StoreSyncSet(sync_set), .. } => Some(sync_set.clone()),
         _ => None,
     });
 
@@ -566,7 +573,9 @@ pub(crate) fn safe_13_the_copy_of_a_workload_that_has_run_twice_follows_nobody()
     assert_eq!(
         orders(&bench, |order| matches!(
             order,
-            CopyOrder::Follow(_) | CopyOrder::Reinitialise { .. } | CopyOrder::Store(_)
+            ReplicaOrder::FollowPrimary(_)
+                | ReplicaOrder::Reinitialise { .. }
+                | ReplicaOrder::StoreSyncSet(_)
         )),
         0
     );
@@ -587,7 +596,10 @@ fn safe_13_a_split_brain_that_a_reboot_has_ended_is_found_by_the_sync_sets() {
         1
     );
     assert_eq!(
-        orders(&bench, |order| matches!(order, CopyOrder::Store(sync_set) if sync_set.is_disputed())),
+        orders(
+            &bench,
+            |order| matches!(order, ReplicaOrder::StoreSyncSet(sync_set) if sync_set.is_disputed())
+        ),
         1
     );
 }
@@ -601,9 +613,9 @@ fn safe_13_a_disk_whose_host_has_rebooted_starts_only_if_the_other_host_has_too(
         found(&mut bench, &both);
         live(&mut bench, 3000, &both, false);
         let first = bench.done.iter().find_map(|(_, action)| {
-            let Action::Record { event, .. } = action else { return None };
+            let EngineAction::Record { event, .. } = action else { return None };
             let Event::Placed(placed) = &**event else { return None };
-            Some(placed.on.host.as_str())
+            Some(placed.host.host.as_str())
         });
         assert_eq!(first, Some(expected));
     }
@@ -617,12 +629,12 @@ fn a_takeover_is_said_to_wait_while_the_agent_of_the_primary_restarts() {
     live(&mut bench, 3000, &both, true);
     let wait_ms = |bench: &Bench| {
         bench.engine.status(Time(bench.now)).workloads[0]
-            .copies
+            .replication
             .as_ref()
             .unwrap()
-            .of("a")
+            .replica_on("a")
             .unwrap()
-            .takeover_ms
+            .max_takeover_ms
     };
     assert_eq!(wait_ms(&bench), None);
     let mut word = bench.word(b, bench.now * 1000 + 1, &[]);

@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use common::{BEGIN, Bench, WITNESS, answer_readings, cluster, life, unadmitted};
 use palisade_core::action::{WorkloadAction, WorkloadReport};
-use palisade_core::persisted::{Saved, SavedState};
+use palisade_core::persisted::{PersistedState, StateFileContent};
 use palisade_ladder::{DeviceReading, DeviceResponse};
 use palisade_proto::message::{HeartbeatEcho, MemberPresence, Placement, VoteGrant};
 use palisade_proto::{ColdStartId, Duration, Time, WitnessRequestKind, WorkloadId};
@@ -61,7 +61,11 @@ fn ce05_a_slow_answer_is_about_the_life_that_was_fenced() {
     bench.live(1_500, &[b]);
     // Look first, then off: the victim is c, in the life that was counted then.
     let look = *bench.orders.last().expect("a look");
-    bench.engine.handle_device(look.id, Ok(DeviceResponse::Reading(DeviceReading::On)), Time(bench.now));
+    bench.engine.handle_device_answer(
+        look.id,
+        Ok(DeviceResponse::Reading(DeviceReading::On)),
+        Time(bench.now),
+    );
     bench.drain();
     assert_eq!(bench.offs(), [2]);
     let off = *bench.orders.last().unwrap();
@@ -71,10 +75,10 @@ fn ce05_a_slow_answer_is_about_the_life_that_was_fenced() {
     word.presence = MemberPresence::Joining;
     bench.hear(word);
     assert!(bench.is_dead(c) && !bench.is_dead(reborn));
-    bench.engine.handle_device(off.id, Ok(DeviceResponse::Acknowledged), Time(bench.now));
+    bench.engine.handle_device_answer(off.id, Ok(DeviceResponse::Acknowledged), Time(bench.now));
     bench.drain();
     for order in bench.orders.clone() {
-        bench.engine.handle_device(
+        bench.engine.handle_device_answer(
             order.id,
             Ok(DeviceResponse::Reading(DeviceReading::Off)),
             Time(bench.now),
@@ -123,14 +127,14 @@ fn ce07_an_agent_restart_forgets_neither_electorate_nor_deaths() {
     parting.presence = MemberPresence::Left;
     bench.hear(parting);
     bench.wait(20);
-    assert!(bench.is_dead(c) && bench.engine.counted().contains(&c));
+    assert!(bench.is_dead(c) && bench.engine.voters().contains(&c));
     let again = Bench::start(
         Arc::clone(&bench.cluster),
-        SavedState::Found(Box::new(bench.saved.clone())),
+        StateFileContent::Found(Box::new(bench.saved.clone())),
         bench.now + 100,
     );
     assert_eq!(again.engine.me(), bench.me());
-    assert!(again.is_dead(c) && again.engine.counted() == bench.engine.counted() && again.engine.admitted());
+    assert!(again.is_dead(c) && again.engine.voters() == bench.engine.voters() && again.engine.admitted());
 }
 
 #[test]
@@ -163,20 +167,20 @@ fn ce09_no_cold_start_beside_a_host_that_may_live() {
     {
         for _ in 0..100 {
             bench.wait(100);
-            let word = unadmitted(&bench, bench.engine.lock());
+            let word = unadmitted(&bench, bench.engine.cold_start_lock());
             bench.hear(word);
             answer_readings(&mut bench, power);
         }
         assert_eq!(bench.engine.admitted(), admitted, "c reads {power:?}");
     }
-    assert_eq!(bench.engine.counted().len(), 2);
+    assert_eq!(bench.engine.voters().len(), 2);
 }
 
 #[test]
 fn ce10_a_commit_waits_until_every_locked_host_has_confirmed() {
     let mut bench = Bench::new(2, WITNESS, &[]);
     bench.wait(700);
-    let lock = bench.engine.lock();
+    let lock = bench.engine.cold_start_lock();
     assert!(lock.is_some());
     // It locks, but has not heard what was said since.
     let mut word = unadmitted(&bench, lock);
@@ -197,9 +201,9 @@ fn ce11_a_locked_host_follows_its_lock_alone() {
     // b and c are the members of a dead lineage that counted this host; d (host 3) decides a cold start.
     let (b, c) = (life(1, 1), life(2, 1));
     let lock = ColdStartId { decider: b, epoch: 50 };
-    let mut saved = Saved::new(0);
-    saved.lock = Some(lock);
-    let mut bench = Bench::start(cluster(4, ""), SavedState::Found(Box::new(saved)), BEGIN);
+    let mut saved = PersistedState::new(0);
+    saved.cold_start_lock = Some(lock);
+    let mut bench = Bench::start(cluster(4, ""), StateFileContent::Found(Box::new(saved)), BEGIN);
     bench.wait(400);
     // Another lineage's members count it: they are not what it is locked on.
     for from in [c, life(3, 1)] {
@@ -207,23 +211,23 @@ fn ce11_a_locked_host_follows_its_lock_alone() {
         word.electorate = [c, life(3, 1), bench.me()].into_iter().collect();
         bench.hear(word);
     }
-    assert!(!bench.engine.admitted() && bench.engine.lock() == Some(lock));
+    assert!(!bench.engine.admitted() && bench.engine.cold_start_lock() == Some(lock));
     // A packet from before the epoch releases nothing.
     let mut stale = unadmitted(&bench, None);
     stale.seq = 49;
     bench.hear(stale);
-    assert_eq!(bench.engine.lock(), Some(lock), "a stale packet");
+    assert_eq!(bench.engine.cold_start_lock(), Some(lock), "a stale packet");
     // Mere silence releases nothing; a reading of on neither.
     for _ in 0..50 {
         bench.wait(100);
         answer_readings(&mut bench, DeviceReading::On);
     }
-    assert_eq!(bench.engine.lock(), Some(lock), "silence");
+    assert_eq!(bench.engine.cold_start_lock(), Some(lock), "silence");
     for _ in 0..30 {
         bench.wait(100);
         answer_readings(&mut bench, DeviceReading::Off);
     }
-    assert_ne!(bench.engine.lock(), Some(lock), "silent and off");
+    assert_ne!(bench.engine.cold_start_lock(), Some(lock), "silent and off");
 }
 
 #[test]
@@ -296,7 +300,7 @@ fn ce15_left_ends_one_life_and_that_life_grants_nothing() {
     let mut delayed = bench.word(old, bench.now * 1000, &[]);
     delayed.presence = MemberPresence::Left;
     bench.live(2_000, &[new, c]);
-    bench.engine.handle_workload(WorkloadId(0), WorkloadReport::Started, Time(bench.now));
+    bench.engine.handle_workload_report(WorkloadId(0), WorkloadReport::Started, Time(bench.now));
     bench.hear(delayed);
     assert!(!bench.is_dead(new), "another life's word");
     // Our own leave: said only after it is written, and nothing is granted from then on.
@@ -305,15 +309,15 @@ fn ce15_left_ends_one_life_and_that_life_grants_nothing() {
     assert_eq!(bench.acts.last(), Some(&(WorkloadId(0), WorkloadAction::Stop)));
     bench.wait(300);
     assert!(
-        !bench.saved.left && bench.sent.last().unwrap().presence == MemberPresence::Admitted,
+        !bench.saved.has_left && bench.sent.last().unwrap().presence == MemberPresence::Admitted,
         "its workload still runs"
     );
-    bench.engine.handle_workload(WorkloadId(0), WorkloadReport::Stopped, Time(bench.now));
+    bench.engine.handle_workload_report(WorkloadId(0), WorkloadReport::Stopped, Time(bench.now));
     bench.drain();
-    assert!(bench.saved.left);
+    assert!(bench.saved.has_left);
     let parting = bench.sent.last().unwrap();
     assert!(parting.presence == MemberPresence::Left && parting.grants.is_empty() && parting.view.is_empty());
-    assert_eq!(bench.engine.leases().count(), 0);
+    assert_eq!(bench.engine.granted_leases().count(), 0);
 }
 
 #[test]

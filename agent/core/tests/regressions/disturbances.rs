@@ -1,7 +1,9 @@
 //! PROTOCOL, "Brief disturbances": what is done about silence, and what is not.
 
-use palisade_core::action::{Action, Answering, OrderRequest, RunState, WorkloadAction, WorkloadReport};
-use palisade_core::persisted::SavedState;
+use palisade_core::action::{
+    EngineAction, OrderRequest, ServiceHealth, WorkloadAction, WorkloadReport, WorkloadRunState,
+};
+use palisade_core::persisted::StateFileContent;
 use palisade_core::record::{AlarmCode, Event};
 use palisade_ladder::{DeviceReading, DeviceResponse};
 use palisade_proto::message::WitnessVerdict;
@@ -23,7 +25,7 @@ fn running(tables: &str) -> Bench {
     pass(&mut bench, 3_000, &peers());
     bench.report(WorkloadReport::Started);
     if tables.contains(WATCHDOG) {
-        bench.engine.handle_watchdog(Ok(()), Time(bench.now));
+        bench.engine.handle_watchdog_armed(Ok(()), Time(bench.now));
     }
     pass(&mut bench, 500, &peers());
     assert_eq!(bench.acts, [(W0, WorkloadAction::Start)]);
@@ -40,7 +42,7 @@ fn stands(bench: &Bench, code: AlarmCode) -> bool {
 }
 
 /// When such an action was last taken.
-fn last(bench: &Bench, is_meant: fn(&Action) -> bool) -> Option<u64> {
+fn last(bench: &Bench, is_meant: fn(&EngineAction) -> bool) -> Option<u64> {
     bench.done.iter().rev().find(|(_, action)| is_meant(action)).map(|(at, _)| *at)
 }
 
@@ -59,7 +61,9 @@ fn ce62_a_host_that_returns_in_time_leaves_one_record_and_its_workload_is_not_pl
     live(&mut bench, 3_000, &[b, c], DeviceReading::On, runs_on_b);
     bench.done.clear();
     live(&mut bench, 10_000, &[c], DeviceReading::On, runs_on_b);
-    assert!(bench.engine.status(Time(bench.now)).hosts[1].spared_ms.is_some_and(|ms| ms < 1_100));
+    assert!(
+        bench.engine.status(Time(bench.now)).hosts[1].fence_delay_remaining_ms.is_some_and(|ms| ms < 1_100)
+    );
     live(&mut bench, 2_000, &[b, c], DeviceReading::On, runs_on_b);
     let is_of_view = |event: &Event| matches!(event, Event::View { .. } | Event::Quorum { .. });
     assert_eq!(bench.recorded(|event| !is_of_view(event)), 1, "{:?}", bench.done);
@@ -103,16 +107,18 @@ pub(crate) fn ce63_a_link_that_flaps_raises_an_alarm_and_ends_in_a_fence() {
 pub(crate) fn ce64_a_check_has_time_to_recover_from_a_disturbance() {
     let mut bench = running(DELAY);
     pass(&mut bench, 300_000, &[]);
-    bench.report(WorkloadReport::Seen(RunState::Partly("its address is gone".to_owned())));
-    bench.report(WorkloadReport::Answering(Answering::Hangs {
-        from: 0,
-        why: "no route".to_owned(),
-        answered: true,
+    bench.report(WorkloadReport::StateObserved(WorkloadRunState::PartlyRunning(
+        "its address is gone".to_owned(),
+    )));
+    bench.report(WorkloadReport::ServiceHealthChanged(ServiceHealth::Unresponsive {
+        first_part_to_restart: 0,
+        reason: "no route".to_owned(),
+        has_answered: true,
     }));
     pass(&mut bench, 25_000, &peers());
     assert_eq!(bench.acts, []);
     pass(&mut bench, 6_000, &peers());
-    assert_eq!(bench.acts, [(W0, WorkloadAction::Restart { from: 0 })]);
+    assert_eq!(bench.acts, [(W0, WorkloadAction::Restart { first_part: 0 })]);
 }
 
 #[test]
@@ -120,13 +126,14 @@ pub(crate) fn ce65_the_watchdog_is_fed_without_a_quorum_as_long_as_all_members_h
     for (is_heard, fed_for) in [(true, 58_000..61_100), (false, 0..1_100)] {
         let mut bench = running(WATCHDOG);
         let delayed = crate::common::cluster(3, &format!("{DELAY}{WATCHDOG}"));
-        bench.engine.handle_cluster(delayed, Time(bench.now)).unwrap();
+        bench.engine.handle_reload(delayed, Time(bench.now)).unwrap();
         pass(&mut bench, 3_000, &peers()[..if is_heard { 2 } else { 1 }]);
         assert_eq!(bench.told().watchdog_bound, Duration::ms(32_300 + 60_600));
         let lost = bench.now;
         pass(&mut bench, 100_000, &[]);
-        let fed = last(&bench, |action| matches!(action, Action::FeedWatchdog)).unwrap().saturating_sub(lost);
-        let killed = last(&bench, |action| matches!(action, Action::Workload { .. })).unwrap() - lost;
+        let fed =
+            last(&bench, |action| matches!(action, EngineAction::FeedWatchdog)).unwrap().saturating_sub(lost);
+        let killed = last(&bench, |action| matches!(action, EngineAction::Workload { .. })).unwrap() - lost;
         assert!(fed_for.contains(&fed) && killed.abs_diff(fed_for.end + 3_000) < 300, "{fed} {killed}");
     }
 }
@@ -137,8 +144,11 @@ pub(crate) fn ce65_a_bound_from_before_this_process_proves_nothing() {
     for is_delayed in [false, true] {
         let before = running(WATCHDOG);
         let mut old = before.word(c, 1, &[b]);
-        let mut bench =
-            Bench::start(before.cluster.clone(), SavedState::Found(Box::new(before.saved)), before.now + 100);
+        let mut bench = Bench::start(
+            before.cluster.clone(),
+            StateFileContent::Found(Box::new(before.saved)),
+            before.now + 100,
+        );
         bench.wait(1_500);
         old.watchdog_bound = Duration::secs(20);
         if !is_delayed {
@@ -154,8 +164,9 @@ pub(crate) fn ce65_a_bound_from_before_this_process_proves_nothing() {
 #[test]
 fn ce66_a_watchdog_is_stopped_only_when_all_members_have_heard_that_it_proves_nothing() {
     let mut bench = running(WATCHDOG);
-    let is_stopped = |bench: &Bench| last(bench, |action| matches!(action, Action::DisarmWatchdog)).is_some();
-    let awaited = |bench: &Bench| bench.engine.status(Time(bench.now)).disarm_awaits;
+    let is_stopped =
+        |bench: &Bench| last(bench, |action| matches!(action, EngineAction::DisarmWatchdog)).is_some();
+    let awaited = |bench: &Bench| bench.engine.status(Time(bench.now)).disarm_unacknowledged_by;
     assert!(order(&mut bench, |reason, by| OrderRequest::SetDisarm {
         disarm_for: Duration::secs(100),
         reason,
@@ -172,21 +183,23 @@ fn ce66_a_watchdog_is_stopped_only_when_all_members_have_heard_that_it_proves_no
     pass(&mut bench, 90_000, &[]);
     bench.done.clear();
     pass(&mut bench, 10_000, &peers());
-    assert!(bench.acts.is_empty() && last(&bench, |action| matches!(action, Action::ArmWatchdog)).is_some());
+    assert!(
+        bench.acts.is_empty() && last(&bench, |action| matches!(action, EngineAction::ArmWatchdog)).is_some()
+    );
 }
 
 #[test]
 pub(crate) fn ce67_a_host_leaves_instead_of_being_reset_once_its_writes_have_ended() {
     let mut bench = running(WATCHDOG);
     pass(&mut bench, 4_500, &[]);
-    let asked = |bench: &Bench| last(bench, |action| matches!(action, Action::Flush(_)));
+    let asked = |bench: &Bench| last(bench, |action| matches!(action, EngineAction::FlushDisks(_)));
     assert_eq!((bench.acts.as_slice(), asked(&bench)), ([(W0, WorkloadAction::Kill)].as_slice(), None));
     bench.report(WorkloadReport::Stopped);
     pass(&mut bench, 3_500, &[]);
     for (ended, leaves) in [(0, false), (asked(&bench).unwrap(), true)] {
         bench.engine.handle_flushed(Time(ended), Time(bench.now));
         bench.drain();
-        assert_eq!(last(&bench, |action| matches!(action, Action::DisarmWatchdog)).is_some(), leaves);
+        assert_eq!(last(&bench, |action| matches!(action, EngineAction::DisarmWatchdog)).is_some(), leaves);
     }
 }
 
@@ -213,7 +226,7 @@ pub(crate) fn ce68_a_confirmation_that_the_witness_has_refuted_never_counts() {
                     request_seq: ask.seq,
                     verdict,
                 };
-                bench.engine.handle_answer(&answer, Time(bench.now));
+                bench.engine.handle_witness_answer(&answer, Time(bench.now));
             }
             bench.drain();
             std::mem::take(&mut bench.orders)
@@ -236,12 +249,12 @@ pub(crate) fn an_unmanaged_workload_is_left_alone_until_it_is_managed_again() {
         }
     };
     assert!(order(&mut bench, unmanage(Some(Duration::secs(10)))));
-    bench.report(WorkloadReport::Answering(Answering::Hangs {
-        from: 0,
-        why: "stopped".to_owned(),
-        answered: true,
+    bench.report(WorkloadReport::ServiceHealthChanged(ServiceHealth::Unresponsive {
+        first_part_to_restart: 0,
+        reason: "stopped".to_owned(),
+        has_answered: true,
     }));
-    bench.report(WorkloadReport::Seen(RunState::Stopped));
+    bench.report(WorkloadReport::StateObserved(WorkloadRunState::Stopped));
     assert!(!order(&mut bench, |reason, by| OrderRequest::Move {
         workload: W0,
         target_host: None,
@@ -270,7 +283,7 @@ pub(crate) fn an_unmanaged_workload_is_left_alone_until_it_is_managed_again() {
             && bench.told().admin_orders.unmanaged.len() == 1
     );
     assert!(order(&mut bench, unmanage(None)));
-    bench.report(WorkloadReport::Seen(RunState::Stopped));
+    bench.report(WorkloadReport::StateObserved(WorkloadRunState::Stopped));
     pass(&mut bench, 2_000, &peers());
     assert!(bench.acts == [(W0, WorkloadAction::Start)] && !stands(&bench, AlarmCode::UnmanagedOverdue));
 }
@@ -290,6 +303,6 @@ fn a_stopped_workload_waits_for_the_lost_host_that_ran_it() {
             reason,
             ordered_by: by
         }));
-        assert_eq!(bench.engine.status(Time(bench.now)).workloads[0].waits_for, waits_for);
+        assert_eq!(bench.engine.status(Time(bench.now)).workloads[0].awaits_fencing_of, waits_for);
     }
 }

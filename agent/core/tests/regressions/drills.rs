@@ -1,15 +1,15 @@
 //! The engine's part in a drill.
 
-use palisade_core::action::{OrderRequest, RequestRefused, WorkloadAction, WorkloadReport};
-use palisade_core::persisted::SavedState;
-use palisade_core::status::Departure;
+use palisade_core::action::{OrderRequest, RequestRefusedError, WorkloadAction, WorkloadReport};
+use palisade_core::persisted::StateFileContent;
+use palisade_core::status::DepartureKind;
 use palisade_ladder::{DeviceReading, DeviceResponse};
 use palisade_proto::{Duration, HostId, Time, WorkloadId};
 
 use crate::budget::join;
 use crate::common::{Bench, life};
 
-fn order(bench: &mut Bench, request: OrderRequest) -> Result<String, RequestRefused> {
+fn order(bench: &mut Bench, request: OrderRequest) -> Result<String, RequestRefusedError> {
     let outcome = bench.engine.handle_request(request, Time(bench.now));
     bench.drain();
     outcome
@@ -52,11 +52,11 @@ pub(crate) fn safe_8_a_drill_counts_neither_in_the_budget_nor_towards_a_quaranti
     for number in 1..=2 {
         order(&mut bench, exempt(2, 300)).unwrap();
         assert!(is_fenced(&mut bench, number), "drill {number}");
-        assert_eq!(bench.saved.fences, []);
+        assert_eq!(bench.saved.fence_times, []);
     }
     // The exemption is still there, but for the life before.
     assert!(is_fenced(&mut bench, 3));
-    assert_eq!(bench.saved.fences.len(), 1);
+    assert_eq!(bench.saved.fence_times.len(), 1);
     assert!(!bench.has_alarm("quarantined"));
     order(&mut bench, exempt(2, 300)).unwrap();
     assert!(is_fenced(&mut bench, 4), "a drill needs no budget");
@@ -68,15 +68,18 @@ fn safe_8_an_exemption_ends_by_itself_and_outlives_a_restart_until_then() {
     let (b, c) = (life(1, 1), life(2, 1));
     let mut bench = Bench::new(3, "", &[b, c]);
     bench.live(2_500, &[b, c]);
-    assert!(matches!(order(&mut bench, exempt(2, 601)), Err(RequestRefused::TooLong { .. })));
+    assert!(matches!(order(&mut bench, exempt(2, 601)), Err(RequestRefusedError::DurationTooLong { .. })));
     order(&mut bench, exempt(2, 5)).unwrap();
-    let mut bench =
-        Bench::start(bench.cluster.clone(), SavedState::Found(bench.saved.clone().into()), bench.now + 100);
+    let mut bench = Bench::start(
+        bench.cluster.clone(),
+        StateFileContent::Found(bench.saved.clone().into()),
+        bench.now + 100,
+    );
     bench.live(2_500, &[b, c]);
-    assert_eq!(bench.engine.status(Time(bench.now)).exempt.unwrap().host, "c");
+    assert_eq!(bench.engine.status(Time(bench.now)).budget_exemption.unwrap().host, "c");
     bench.live(2_500, &[b, c]);
     assert!(is_fenced(&mut bench, 1));
-    assert_eq!(bench.saved.fences.len(), 1);
+    assert_eq!(bench.saved.fence_times.len(), 1);
 }
 
 #[test]
@@ -95,7 +98,7 @@ fn only_a_workload_that_runs_here_is_killed_and_a_prediction_changes_nothing() {
     assert_eq!(bench.acts.last(), Some(&(WorkloadId(0), WorkloadAction::Kill)));
 
     let (before, actions) = (bench.engine.status(Time(bench.now)), bench.done.len());
-    assert!(bench.engine.predict(&[b.host], Departure::Crash, &[], Time(bench.now)).quorum.holds());
+    assert!(bench.engine.forecast(&[b.host], DepartureKind::Crash, &[], Time(bench.now)).quorum.is_quorate());
     bench.drain();
     assert_eq!((bench.engine.status(Time(bench.now)), bench.done.len()), (before, actions));
 }

@@ -1,7 +1,7 @@
 //! Orders that another host has to carry out.
 
 use palisade_core::action::OrderRequest;
-use palisade_core::persisted::{Saved, SavedState};
+use palisade_core::persisted::{PersistedState, StateFileContent};
 use palisade_proto::{ColdStartId, Duration, HostId, Time, WorkloadId};
 
 use crate::common::{BEGIN, Bench, cluster, life};
@@ -30,10 +30,11 @@ fn an_order_goes_to_the_host_that_can_carry_it_out() {
 
     // c is a member, and a coordinates.
     let members = [life(0, 1), life(1, 1)];
-    let mut saved = Saved::new(0);
-    (saved.admitted, saved.found) = (true, Some(ColdStartId { decider: life(9, 9), epoch: 1 }));
-    let start =
-        |saved: &Saved| Bench::start_on(2, cluster(3, ""), SavedState::Found(Box::new(saved.clone())), BEGIN);
+    let mut saved = PersistedState::new(0);
+    (saved.admitted, saved.cold_start_id) = (true, Some(ColdStartId { decider: life(9, 9), epoch: 1 }));
+    let start = |saved: &PersistedState| {
+        Bench::start_on(2, cluster(3, ""), StateFileContent::Found(Box::new(saved.clone())), BEGIN)
+    };
     saved.electorate = members.into_iter().chain([start(&saved).me()]).collect();
     let mut bench = start(&saved);
     bench.live(2_500, &members);

@@ -1,7 +1,7 @@
 //! Who is fenced and who is not yet, and orders that the disk holds up.
 
-use palisade_core::action::{OrderRequest, RequestRefused, VerifiedStatement};
-use palisade_core::record::{self, Event, Hindrance};
+use palisade_core::action::{OrderRequest, RequestRefusedError, VerifiedStatement};
+use palisade_core::record::{self, Event, WithheldReason};
 use palisade_ladder::{DeviceCommand, DeviceReading, DeviceResponse};
 use palisade_proto::Time;
 use palisade_proto::message::{IncarnationSet, MemberPresence};
@@ -23,12 +23,12 @@ fn safe_2_an_off_under_way_stands_only_as_long_as_the_quorum() {
     assert_eq!(off.command, DeviceCommand::Off);
     assert!(off.send_until.is_some() && off.send_until == bench.engine.quorum_until());
     bench.live(500, &[b]);
-    assert!(bench.engine.order_stands_until(off.id) > off.send_until, "renewed with the quorum");
+    assert!(bench.engine.order_valid_until(off.id) > off.send_until, "renewed with the quorum");
     bench.wait(1_500);
-    assert_eq!(bench.engine.order_stands_until(off.id), None);
+    assert_eq!(bench.engine.order_valid_until(off.id), None);
     bench.live(1_500, &[b]);
     assert!(bench.engine.is_quorate(Time(bench.now)));
-    assert_eq!(bench.engine.order_stands_until(off.id), None, "the next quorum is another order's");
+    assert_eq!(bench.engine.order_valid_until(off.id), None, "the next quorum is another order's");
 }
 
 /// An intent that reaches the disk after its order's deadline concerns nobody any more, least of all the order in flight by then.
@@ -112,7 +112,7 @@ fn an_unsigned_word_counts_only_where_no_operator_is_named() {
         let outcome = bench.confirm_with(2, statement);
         assert_eq!((outcome.is_ok(), bench.is_dead(c)), (counts, counts), "{outcome:?}");
         let recorded = bench.recorded(|event| {
-            matches!(event, Event::Operator(record::Operator { asked, statement, .. })
+            matches!(event, Event::Operator(record::Operator { order_description: asked, statement, .. })
                 if statement.is_some() == stated && asked.contains("checked: the cords are out") == stated)
         });
         assert_eq!(recorded, 1);
@@ -128,14 +128,14 @@ fn in_shadow_mode_a_fence_is_told_and_not_sent() {
     bench.live(5_000, &[b]);
     assert!(bench.orders.is_empty() && !bench.is_dead(c));
     let told = |event: &Event| {
-        matches!(event, Event::Withheld(record::Withheld { what, reason: Some(Hindrance::ShadowMode), about, .. })
+        matches!(event, Event::Withheld(record::Withheld { action: what, reason: Some(WithheldReason::ShadowMode), subject: about, .. })
         if what == "sending `off` to bmc-c (level 1)" && about.host.as_deref() == Some("c"))
     };
     assert_eq!(bench.recorded(told), 1);
     assert!(bench.has_alarm("shadow mode"));
     let request =
         OrderRequest::Fence { host: c.host, reason: "test".to_owned(), ordered_by: "root".to_owned() };
-    assert_eq!(bench.engine.handle_request(request, Time(bench.now)), Err(RequestRefused::Shadow));
+    assert_eq!(bench.engine.handle_request(request, Time(bench.now)), Err(RequestRefusedError::ShadowMode));
 }
 
 fn decided(bench: &Bench) -> usize {

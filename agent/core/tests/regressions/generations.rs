@@ -1,7 +1,7 @@
 //! Older data never undoes a setup, a restore or an accepted loss (PROTOCOL, "Generations").
 
-use palisade_core::action::{CopyReport, OrderRequest, RequestRefused};
-use palisade_core::record::{AlarmCode, CopyChange};
+use palisade_core::action::{OrderRequest, ReplicaReport, RequestRefusedError};
+use palisade_core::record::{AlarmCode, ReplicaChange};
 use palisade_proto::replication::{ReplicaNotice, ReplicaState, SyncSet};
 
 use crate::common::life;
@@ -11,10 +11,10 @@ const FIRST: u64 = 1 << 32;
 
 impl Shop {
     fn is_primary(&self) -> bool {
-        self.copies().hosts[0].is_primary()
+        self.copies().replicas[0].is_primary()
     }
 
-    fn begin_generation(&mut self) -> Result<String, RequestRefused> {
+    fn begin_generation(&mut self) -> Result<String, RequestRefusedError> {
         self.order(|reason, by| OrderRequest::NewGeneration {
             workload: SHOP,
             host: None,
@@ -45,21 +45,26 @@ fn safe_13_a_restore_is_stored_when_the_standby_knows_that_it_is_superseded() {
     shop.begin_generation().unwrap();
     shop.live(1_000, Some(&notice(before.clone(), ReplicaState::Usable, false)));
     let copies = shop.copies();
-    assert_eq!((copies.unaware_of_generation, copies.hosts[0].generation), (vec!["b".to_owned()], None));
+    assert_eq!(
+        (copies.unaware_of_generation, copies.replicas[0].data_generation),
+        (vec!["b".to_owned()], None)
+    );
     assert_eq!(shop.reported().complete_replicas.as_slice(), [shop.0.me()]);
 
     shop.follow(1_000);
     let copies = shop.copies();
     assert!(
-        copies.generation.is_some() && copies.unaware_of_generation.is_empty() && !copies.hosts[1].complete
+        copies.data_generation.is_some()
+            && copies.unaware_of_generation.is_empty()
+            && !copies.replicas[1].is_in_sync
     );
-    assert_eq!(copies.hosts[0].generation, copies.generation);
-    assert_eq!(shop.changes().last(), Some(&(CopyChange::NewGeneration, "a".to_owned())));
+    assert_eq!(copies.replicas[0].data_generation, copies.data_generation);
+    assert_eq!(shop.changes().last(), Some(&(ReplicaChange::NewGeneration, "a".to_owned())));
 
     // A rollback brings the previous file back together with the previous data.
-    shop.report(CopyReport::Found { state: ReplicaState::Usable, sync_set: before });
+    shop.report(ReplicaReport::FoundOnDisk { state: ReplicaState::Usable, sync_set: before });
     shop.follow(200);
-    assert_eq!(shop.copies().hosts[0].generation, copies.generation);
+    assert_eq!(shop.copies().replicas[0].data_generation, copies.data_generation);
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Who is counted, and what a newcomer or a member makes of what it hears.
 
-use palisade_core::persisted::{Saved, SavedState};
+use palisade_core::persisted::{PersistedState, StateFileContent};
 use palisade_core::record::Event;
 use palisade_ladder::DeviceReading;
 use palisade_proto::message::{HeartbeatEcho, IncarnationSet, MemberPresence};
@@ -15,13 +15,13 @@ fn a_locked_host_is_not_admitted_into_a_lineage_it_was_joining() {
     let (b, c, d) = (life(1, 1), life(2, 1), life(3, 1));
     let dead_lineage = ColdStartId { decider: c, epoch: 7 };
     let me = Bench::new(4, "", &[]).me();
-    let mut saved = Saved::new(0);
-    saved.found = Some(dead_lineage);
+    let mut saved = PersistedState::new(0);
+    saved.cold_start_id = Some(dead_lineage);
     saved.electorate = vec![me, c, d];
     let delayed_words = |lock: Option<ColdStartId>| {
         let mut saved = saved.clone();
-        saved.lock = lock;
-        let mut bench = Bench::start(cluster(4, ""), SavedState::Found(Box::new(saved)), BEGIN);
+        saved.cold_start_lock = lock;
+        let mut bench = Bench::start(cluster(4, ""), StateFileContent::Found(Box::new(saved)), BEGIN);
         bench.wait(400);
         for from in [c, d] {
             let mut word = bench.word(from, bench.now * 1000, &[c, d]);
@@ -34,7 +34,7 @@ fn a_locked_host_is_not_admitted_into_a_lineage_it_was_joining() {
     assert!(delayed_words(None).engine.admitted());
     let lock = Some(ColdStartId { decider: b, epoch: 50 });
     let bench = delayed_words(lock);
-    assert!(!bench.engine.admitted() && bench.engine.lock() == lock);
+    assert!(!bench.engine.admitted() && bench.engine.cold_start_lock() == lock);
 }
 
 /// I0: a host that another lineage counts does not follow the delayed word of a dead one, only that of a host that has heard it
@@ -45,10 +45,10 @@ fn a_counted_newcomer_turns_to_another_lineage_only_on_a_fresh_word() {
     let (b, c) = (life(1, 1), life(2, 1));
     let me = Bench::new(3, "", &[]).me();
     let (dead, newer) = (ColdStartId { decider: b, epoch: 7 }, ColdStartId { decider: c, epoch: 9 });
-    let mut saved = Saved::new(0);
-    saved.found = Some(newer);
+    let mut saved = PersistedState::new(0);
+    saved.cold_start_id = Some(newer);
     saved.electorate = vec![me, life(1, 2), c];
-    let mut bench = Bench::start(cluster(3, ""), SavedState::Found(Box::new(saved)), BEGIN);
+    let mut bench = Bench::start(cluster(3, ""), StateFileContent::Found(Box::new(saved)), BEGIN);
     bench.wait(400);
     let begun = bench.sent.first().unwrap().seq;
     let word = |bench: &Bench, echoed: Option<u64>| {
@@ -65,12 +65,12 @@ fn a_counted_newcomer_turns_to_another_lineage_only_on_a_fresh_word() {
         bench.wait(50);
         bench.hear(word(&bench, echoed));
         bench.wait(50);
-        assert_eq!((bench.engine.found(), bench.engine.admitted()), (Some(newer), false));
+        assert_eq!((bench.engine.cold_start_id(), bench.engine.admitted()), (Some(newer), false));
     }
     let answer = word(&bench, Some(bench.last_seq()));
     bench.hear(answer);
     bench.wait(50);
-    assert_eq!((bench.engine.found(), bench.engine.admitted()), (Some(dead), true));
+    assert_eq!((bench.engine.cold_start_id(), bench.engine.admitted()), (Some(dead), true));
 }
 
 /// Counterexample 26 of PROTOCOL: d dies just before this host is admitted. b knows, and c still counts d's vote. If this host did not
@@ -92,14 +92,14 @@ fn ce26_a_newcomer_counts_the_dead_whose_votes_may_still_count() {
     hear(&mut bench, vec![b, c, d]);
     let learned = bench.now;
     while bench.now < learned + 1000 {
-        assert!(bench.is_dead(d) && bench.engine.counted().contains(&d) && !bench.engine.admitted());
+        assert!(bench.is_dead(d) && bench.engine.voters().contains(&d) && !bench.engine.admitted());
         bench.wait(50);
         hear(&mut bench, vec![b, c, d]);
     }
     // b forgets it a little earlier than this host, c much later: neither brings it back.
     bench.wait(50);
     hear(&mut bench, vec![b, c]);
-    assert!(bench.engine.admitted() && !bench.engine.counted().contains(&d));
+    assert!(bench.engine.admitted() && !bench.engine.voters().contains(&d));
 }
 
 /// PROTOCOL, "Growing": "not admitted within `join_timeout`" counts from when a member was counted, not from when the process
@@ -110,19 +110,19 @@ fn a_member_has_its_join_timeout_from_when_it_was_counted() {
     let mut bench = Bench::new(3, "", &[]);
     for _ in 0..300 {
         bench.wait(50);
-        let word = unadmitted_host(&bench, b, bench.engine.lock());
+        let word = unadmitted_host(&bench, b, bench.engine.cold_start_lock());
         bench.hear(word);
         answer_readings(&mut bench, DeviceReading::On);
     }
     while !bench.engine.admitted() {
         bench.wait(50);
         for from in [b, c] {
-            let word = unadmitted_host(&bench, from, bench.engine.lock());
+            let word = unadmitted_host(&bench, from, bench.engine.cold_start_lock());
             bench.hear(word);
         }
     }
     // b follows at once, and with it there is a quorum; of c only words from before come in for a while.
-    let lock = bench.engine.found();
+    let lock = bench.engine.cold_start_id();
     for _ in 0..100 {
         bench.live(50, &[b]);
         let mut word = unadmitted_host(&bench, c, lock);
@@ -155,7 +155,7 @@ fn each_fresh_word_proves_the_other_lives_of_its_host_dead() {
     let mut word = bench.word(b, bench.now * 1000, &[b]);
     word.electorate = [bench.me(), b, old].into_iter().collect();
     bench.hear(word);
-    assert!(bench.engine.counted().contains(&old) && !bench.is_dead(old));
+    assert!(bench.engine.voters().contains(&old) && !bench.is_dead(old));
     bench.wait(250);
     // A packet that may be from before the old one was counted proves nothing.
     let mut word = joins(&bench);
@@ -191,7 +191,7 @@ fn a_host_that_is_bound_by_a_lock_is_not_counted() {
         }
     };
     run(&mut bench, 20_000, &[c, d]);
-    assert_eq!(bench.engine.counted().len(), 2, "bound by c, which is there");
+    assert_eq!(bench.engine.voters().len(), 2, "bound by c, which is there");
     run(&mut bench, 3_000, &[d]);
-    assert!(bench.engine.counted().contains(&d), "c is gone: whoever counts d lets it go on");
+    assert!(bench.engine.voters().contains(&d), "c is gone: whoever counts d lets it go on");
 }

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use palisade_core::action::{Action, OrderRequest, RunState, WorkloadAction, WorkloadReport};
+use palisade_core::action::{EngineAction, OrderRequest, WorkloadAction, WorkloadReport, WorkloadRunState};
 use palisade_core::config::{Cluster, ProbeId};
 use palisade_core::health::{ProbeVerdict, UnhealthyProbe};
-use palisade_core::persisted::{Saved, SavedState};
+use palisade_core::persisted::{PersistedState, StateFileContent};
 use palisade_core::record::{self, Event};
 use palisade_proto::message::HealthClass;
 use palisade_proto::{ColdStartId, Heartbeat, Time, WorkloadId};
@@ -36,16 +36,16 @@ fn runs(extra: &str) -> Bench {
     runs_from(cluster(extra), |_| ())
 }
 
-fn runs_from(cluster: Arc<Cluster>, change: impl Fn(&mut Saved)) -> Bench {
+fn runs_from(cluster: Arc<Cluster>, change: impl Fn(&mut PersistedState)) -> Bench {
     let (b, c) = (life(1, 1), life(2, 1));
-    let mut saved = Saved::new(0);
-    (saved.admitted, saved.found) = (true, Some(ColdStartId { decider: life(9, 9), epoch: 1 }));
-    let me = Bench::start(Arc::clone(&cluster), SavedState::Found(Box::new(saved.clone())), BEGIN).me();
+    let mut saved = PersistedState::new(0);
+    (saved.admitted, saved.cold_start_id) = (true, Some(ColdStartId { decider: life(9, 9), epoch: 1 }));
+    let me = Bench::start(Arc::clone(&cluster), StateFileContent::Found(Box::new(saved.clone())), BEGIN).me();
     saved.electorate = vec![me, b, c];
     saved.claims = vec![WorkloadId(0)];
     change(&mut saved);
-    let mut bench = Bench::start_unseen(cluster, SavedState::Found(Box::new(saved)), BEGIN);
-    bench.report(WorkloadReport::Seen(palisade_core::action::RunState::Running));
+    let mut bench = Bench::start_unseen(cluster, StateFileContent::Found(Box::new(saved)), BEGIN);
+    bench.report(WorkloadReport::StateObserved(palisade_core::action::WorkloadRunState::Running));
     bench.unhealthy(&[]);
     bench.live_with(2_500, &[]);
     assert!(bench.engine.is_quorate(Time(bench.now)) && bench.acts.is_empty());
@@ -57,9 +57,9 @@ impl Bench {
         let unhealthy = |(name, verdict, last): &(&str, ProbeVerdict, ProbeVerdict)| UnhealthyProbe {
             probe: ProbeId::from_name(name),
             verdict: *verdict,
-            last: *last,
-            looked: true,
-            why: "no answer".to_owned(),
+            last_sample_verdict: *last,
+            has_sample: true,
+            reason: "no answer".to_owned(),
         };
         self.engine.handle_unhealthy_probes(unhealthy_probes.iter().map(unhealthy).collect(), Time(self.now));
         self.drain();
@@ -96,7 +96,7 @@ impl Bench {
     }
 
     fn reboots(&self) -> bool {
-        self.done.iter().any(|(_, action)| matches!(action, Action::Reboot { .. }))
+        self.done.iter().any(|(_, action)| matches!(action, EngineAction::Reboot { .. }))
     }
 }
 
@@ -228,7 +228,7 @@ fn a_failure_that_is_seen_no_more_moves_nothing() {
 #[test]
 fn who_has_not_looked_yet_ails() {
     let (b, c) = (life(1, 1), life(2, 1));
-    let mut bench = Bench::start(cluster(""), SavedState::Absent, BEGIN);
+    let mut bench = Bench::start(cluster(""), StateFileContent::Absent, BEGIN);
     bench.wait(400);
     bench.live_with(400, &[]);
     assert_eq!(bench.told().failed_probes.len(), 3, "what leads to nothing is not told");
@@ -276,7 +276,7 @@ fn safe_8_a_verdict_that_came_quickly_waits_for_the_others() {
 fn safe_5_a_host_fences_itself_although_its_journal_is_lost() {
     let mut bench = runs("");
     bench.disk_hangs = true;
-    bench.engine.handle_journal(Some("no answer".to_owned()), Time(bench.now));
+    bench.engine.handle_journal_state(Some("no answer".to_owned()), Time(bench.now));
     bench.drain();
     bench.fails("core");
     bench.live_with(HOLD_MS + 50, &[]);
@@ -287,7 +287,7 @@ fn safe_5_a_host_fences_itself_although_its_journal_is_lost() {
 #[test]
 fn safe_8_a_host_fences_itself_within_the_budget_alone() {
     let window = "[fencing]\nbudget_window = \"60s\"\n";
-    let mut bench = runs_from(cluster(window), |saved| saved.fences = vec![(life(1, 9), Time(BEGIN))]);
+    let mut bench = runs_from(cluster(window), |saved| saved.fence_times = vec![(life(1, 9), Time(BEGIN))]);
     bench.fails("core");
     bench.live_with(3_000, &[]);
     assert!(
@@ -441,16 +441,16 @@ fn what_stays_and_ends_by_itself_is_started_again() {
         bench.live_changed(3_000, fails);
         assert!(bench.acts.is_empty() && bench.has_alarm("workload w0 should leave a"));
         for n in 1..=2 {
-            bench.report(WorkloadReport::Seen(palisade_core::action::RunState::Stopped));
+            bench.report(WorkloadReport::StateObserved(palisade_core::action::WorkloadRunState::Stopped));
             bench.live_changed(500, fails);
             assert_eq!(bench.acts, vec![(WorkloadId(0), WorkloadAction::Start); n], "drained: {drained}");
             bench.report(WorkloadReport::Started);
-            let placed = |event: &Event| matches!(event, Event::Placed(record::Placed { because, .. }) if because.contains("ran there before"));
+            let placed = |event: &Event| matches!(event, Event::Placed(record::Placed { reason: because, .. }) if because.contains("ran there before"));
             assert_eq!(bench.recorded(placed), n, "said once each time");
         }
         assert!(bench.has_alarm("workload w0 should leave a"));
         // b can take it now; what has ended meanwhile is not begun here again.
-        bench.report(WorkloadReport::Seen(palisade_core::action::RunState::Stopped));
+        bench.report(WorkloadReport::StateObserved(palisade_core::action::WorkloadRunState::Stopped));
         bench.live_with(500, &[]);
         assert_eq!(bench.acts.len(), 2);
         assert!(
@@ -524,9 +524,11 @@ fn a_host_that_cannot_stop_what_it_gives_away_fences_itself() {
 #[test]
 fn a_host_that_cannot_end_a_failed_start_fences_itself() {
     let mut bench = runs("");
-    bench.report(WorkloadReport::Seen(RunState::Partly("part 2 has stopped".to_owned())));
+    bench.report(WorkloadReport::StateObserved(WorkloadRunState::PartlyRunning(
+        "part 2 has stopped".to_owned(),
+    )));
     assert_eq!(bench.acts, [(WorkloadId(0), WorkloadAction::Start)]);
-    bench.report(WorkloadReport::Seen(RunState::Unknown("in the kernel".to_owned())));
+    bench.report(WorkloadReport::StateObserved(WorkloadRunState::Unknown("in the kernel".to_owned())));
     bench.fails("gate");
     bench.live_with(HOLD_MS + 50, &[]);
     assert!(bench.reboots());
@@ -553,8 +555,13 @@ fn a_report_is_a_report() {
     assert_eq!(bench.recorded(|event| matches!(event, Event::Probe { .. })), 1);
     // The reason may become another one while the verdict stands.
     let (verdict, why) = (ProbeVerdict::Failed, "no route".to_owned());
-    let unhealthy =
-        UnhealthyProbe { probe: ProbeId::from_name("rack"), verdict, last: verdict, looked: true, why };
+    let unhealthy = UnhealthyProbe {
+        probe: ProbeId::from_name("rack"),
+        verdict,
+        last_sample_verdict: verdict,
+        has_sample: true,
+        reason: why,
+    };
     bench.engine.handle_unhealthy_probes(vec![unhealthy], Time(bench.now));
     assert!(bench.has_alarm("probe rack has failed on a: no route") && !bench.has_alarm("no answer"));
 }
@@ -607,7 +614,7 @@ fn a_reload_forgets_probes_that_are_gone() {
         ("gate", ProbeVerdict::Degraded, ProbeVerdict::Degraded),
     ]);
     let without = parsed(&text(3, "[[storage]]\nname = \"other\"\npath = \"/x\"\n", &[0]));
-    bench.engine.handle_cluster(without, Time(bench.now)).unwrap();
+    bench.engine.handle_reload(without, Time(bench.now)).unwrap();
     bench.drain();
     bench.live_with(200, &[]);
     assert_eq!(bench.engine.status(Time(bench.now)).unhealthy_probes, []);

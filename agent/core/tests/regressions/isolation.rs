@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use palisade_core::action::{DeviceOrder, StorageHealth, WorkloadAction, WorkloadReport};
 use palisade_core::config::Cluster;
-use palisade_core::persisted::{Saved, SavedState};
+use palisade_core::persisted::{PersistedState, StateFileContent};
 use palisade_core::record::{self, Event};
 use palisade_ladder::{
     DeviceCommand, DeviceError, DeviceId, DeviceIdentity, DeviceReading, DeviceResponse, VerifiedFencePath,
@@ -50,15 +50,15 @@ fn lost(san: &str) -> Bench {
 
 fn lost_with(cluster: Arc<Cluster>) -> Bench {
     let (b, c) = (life(1, 1), life(2, 1));
-    let mut saved = Saved::new(0);
-    (saved.admitted, saved.found) = (true, Some(ColdStartId { decider: life(9, 9), epoch: 1 }));
-    let me = Bench::start(Arc::clone(&cluster), SavedState::Found(Box::new(saved.clone())), BEGIN).me();
+    let mut saved = PersistedState::new(0);
+    (saved.admitted, saved.cold_start_id) = (true, Some(ColdStartId { decider: life(9, 9), epoch: 1 }));
+    let me = Bench::start(Arc::clone(&cluster), StateFileContent::Found(Box::new(saved.clone())), BEGIN).me();
     saved.electorate = vec![me, b, c];
-    let mut bench = Bench::start(cluster, SavedState::Found(Box::new(saved)), BEGIN);
-    (0..2).for_each(|at| bench.engine.handle_storage(at, StorageHealth::Healthy, Time(bench.now)));
+    let mut bench = Bench::start(cluster, StateFileContent::Found(Box::new(saved)), BEGIN);
+    (0..2).for_each(|at| bench.engine.handle_storage_health(at, StorageHealth::Healthy, Time(bench.now)));
     (1..3).for_each(|id| {
-        let report = WorkloadReport::Seen(palisade_core::action::RunState::Stopped);
-        bench.engine.handle_workload(WorkloadId(id), report, Time(bench.now));
+        let report = WorkloadReport::StateObserved(palisade_core::action::WorkloadRunState::Stopped);
+        bench.engine.handle_workload_report(WorkloadId(id), report, Time(bench.now));
     });
     bench.drain();
     bench.live_busy(2_500, b, c);
@@ -91,7 +91,7 @@ impl Bench {
             told = self.orders.len();
             for order in orders.iter().filter(|order| order.device == BMC) {
                 let gone = Err(DeviceError::Unreachable { error: "no route".to_owned() });
-                self.engine.handle_device(order.id, gone, Time(self.now));
+                self.engine.handle_device_answer(order.id, gone, Time(self.now));
                 self.drain();
             }
             self.live(50, members);
@@ -127,13 +127,13 @@ fn storage_is_taken_when_power_cannot_be_and_frees_what_lies_there_alone() {
     assert!(!bench.is_cut(c) && bench.acts.is_empty(), "ordered is not done");
     bench.san_reads(DeviceCommand::Off, DeviceReading::Off);
     bench.bmc_is_gone(1_500, &[b]);
-    assert!(bench.is_cut(c) && bench.saved.cut == [c] && !bench.is_dead(c), "isolation is not death");
+    assert!(bench.is_cut(c) && bench.saved.isolated == [c] && !bench.is_dead(c), "isolation is not death");
     assert_eq!(
         bench.acts,
         [(WorkloadId(0), WorkloadAction::Start)],
         "w1 has another disk, w2 says nothing of its own"
     );
-    let cleared = |event: &Event| matches!(event, Event::StartIntended(record::StartIntended { cleared_by, .. }) if cleared_by.contains("isolated: c"));
+    let cleared = |event: &Event| matches!(event, Event::StartIntended(record::StartIntended { safety_evidence: cleared_by, .. }) if cleared_by.contains("isolated: c"));
     assert_eq!(bench.recorded(cleared), 1);
     assert_eq!(bench.state_of(2), "isolated");
     assert!(bench.has_alarm("c cannot be fenced"), "its power is still to be proven off");
@@ -141,7 +141,7 @@ fn storage_is_taken_when_power_cannot_be_and_frees_what_lies_there_alone() {
     for (reads, alarms) in [(DeviceReading::On, true), (DeviceReading::Off, false)] {
         let proven =
             VerifiedFencePath { identity: DeviceIdentity("san".to_owned()), may_fence: true, reading: reads };
-        bench.engine.handle_fence_path(SAN, Ok(proven), Time(bench.now));
+        bench.engine.handle_fence_path_test(SAN, Ok(proven), Time(bench.now));
         assert_eq!(bench.has_alarm("fence device san-c does not isolate c any more"), alarms);
     }
     // It thaws and is in the view again: nobody opens anything for that life.
@@ -165,7 +165,7 @@ fn storage_is_taken_when_power_cannot_be_and_frees_what_lies_there_alone() {
     let mut reads_open = false;
     for _ in 0..1_200 {
         join(&mut bench, 50);
-        assert!(reads_open || !bench.engine.counted().contains(&again), "not before its paths read open");
+        assert!(reads_open || !bench.engine.voters().contains(&again), "not before its paths read open");
         while let Some(order) = bench.orders.get(answered).copied() {
             answered += 1;
             if order.device == SAN {
@@ -182,7 +182,7 @@ fn storage_is_taken_when_power_cannot_be_and_frees_what_lies_there_alone() {
             }
         }
     }
-    assert!(bench.is_dead(c) && bench.engine.counted().contains(&again) && !bench.is_cut(c));
+    assert!(bench.is_dead(c) && bench.engine.voters().contains(&again) && !bench.is_cut(c));
 }
 
 #[test]
@@ -240,10 +240,10 @@ fn a_life_that_hears_that_it_is_cut_off_ends_and_others_are_cut_only_by_the_same
 #[test]
 fn a_cold_start_reads_power_devices_alone() {
     let cluster = cluster("level = 1");
-    let mut bench = Bench::start(cluster, SavedState::Absent, BEGIN);
+    let mut bench = Bench::start(cluster, StateFileContent::Absent, BEGIN);
     (1..3).for_each(|id| {
-        let report = WorkloadReport::Seen(palisade_core::action::RunState::Stopped);
-        bench.engine.handle_workload(WorkloadId(id), report, Time(bench.now));
+        let report = WorkloadReport::StateObserved(palisade_core::action::WorkloadRunState::Stopped);
+        bench.engine.handle_workload_report(WorkloadId(id), report, Time(bench.now));
     });
     bench.drain();
     bench.wait(8_000);
@@ -266,7 +266,7 @@ fn a_reload_does_not_widen_what_was_cut() {
          options = { plug = 4 }\nproof = \"storage_revoked\"\nstorage = [\"local\"]\nlevel = 2\nrace = true",
     );
     bench.cluster = Arc::clone(&wider);
-    bench.engine.handle_cluster(wider, Time(bench.now)).unwrap();
+    bench.engine.handle_reload(wider, Time(bench.now)).unwrap();
     bench.drain();
     bench.live(3_000, &[b]);
     assert_eq!(
@@ -286,11 +286,11 @@ fn alone(host: &str) -> Bench {
          options = {{ plug = 3 }}\nproof = \"network_cut\"\nlevel = 2\n[[workload]]"
     );
     let cluster = parsed(&text(3, "", &[0]).replacen("[[workload]]", &net, 1));
-    let mut saved = Saved::new(0);
-    (saved.admitted, saved.found) = (true, Some(ColdStartId { decider: life(9, 9), epoch: 1 }));
-    let me = Bench::start(Arc::clone(&cluster), SavedState::Found(Box::new(saved.clone())), BEGIN).me();
+    let mut saved = PersistedState::new(0);
+    (saved.admitted, saved.cold_start_id) = (true, Some(ColdStartId { decider: life(9, 9), epoch: 1 }));
+    let me = Bench::start(Arc::clone(&cluster), StateFileContent::Found(Box::new(saved.clone())), BEGIN).me();
     saved.electorate = vec![me];
-    Bench::start(cluster, SavedState::Found(Box::new(saved)), BEGIN)
+    Bench::start(cluster, StateFileContent::Found(Box::new(saved)), BEGIN)
 }
 
 /// These want to be taken in; `answer` sees each new order.
@@ -317,10 +317,10 @@ fn a_device_that_does_not_answer_keeps_nobody_else_out() {
     let mut bench = alone("b");
     joining(&mut bench, 60_000, &[b, c], |bench, order| {
         let gone = Err(DeviceError::Unreachable { error: "no route".to_owned() });
-        bench.engine.handle_device(order.id, gone, Time(bench.now));
+        bench.engine.handle_device_answer(order.id, gone, Time(bench.now));
         bench.drain();
     });
-    assert!(bench.engine.counted().contains(&c) && !bench.engine.counted().contains(&b));
+    assert!(bench.engine.voters().contains(&c) && !bench.engine.voters().contains(&b));
 }
 
 /// "no open of unknown outcome may be outstanding then": also not one of an earlier try.
@@ -341,12 +341,12 @@ fn an_opening_that_was_never_answered_is_awaited_before_its_host_is_taken_in() {
                 if on { DeviceResponse::Acknowledged } else { DeviceResponse::Reading(DeviceReading::On) },
             );
         }
-        if bench.engine.counted().contains(&c) {
+        if bench.engine.voters().contains(&c) {
             counted = counted.or(Some(bench.now));
         }
     });
     joining(&mut bench, 100, &[c], |_, _| {});
-    assert!(bench.engine.counted().contains(&c));
+    assert!(bench.engine.voters().contains(&c));
     let (first_on, counted) = (first_on.unwrap(), counted.unwrap_or(bench.now));
     // Its deadline is 9 s, and three of them more may pass until it executes.
     assert!(counted >= first_on + 36_000, "{} ms", counted - first_on);
@@ -359,12 +359,12 @@ fn a_restarted_coordinator_isolates_whom_it_counts() {
     let bench = lost("level = 2");
     let mut again = Bench::start(
         cluster("level = 2"),
-        SavedState::Found(Box::new(bench.saved.clone())),
+        StateFileContent::Found(Box::new(bench.saved.clone())),
         bench.now + 1_000,
     );
     (1..3).for_each(|id| {
-        let report = WorkloadReport::Seen(palisade_core::action::RunState::Stopped);
-        again.engine.handle_workload(WorkloadId(id), report, Time(again.now));
+        let report = WorkloadReport::StateObserved(palisade_core::action::WorkloadRunState::Stopped);
+        again.engine.handle_workload_report(WorkloadId(id), report, Time(again.now));
     });
     again.drain();
     again.bmc_is_gone(20_000, &[b]);
@@ -387,7 +387,7 @@ fn alarms_about_a_life_end_with_it() {
     }
     assert!(bench.is_dead(c));
     (0..3).for_each(|id| {
-        bench.engine.handle_workload(WorkloadId(id), WorkloadReport::Started, Time(bench.now))
+        bench.engine.handle_workload_report(WorkloadId(id), WorkloadReport::Started, Time(bench.now))
     });
     let alarms = bench.engine.status(Time(bench.now)).alarms;
     assert!(alarms.is_empty(), "{alarms:?}");
@@ -411,19 +411,19 @@ fn a_cut_life_is_told_after_a_restart_and_after_a_reload() {
         let mut bench = lost("level = 2\nrace = true");
         bench.san_reads(DeviceCommand::Off, DeviceReading::Off);
         bench.bmc_is_gone(1_500, &[b]);
-        assert!(bench.is_cut(c) && bench.saved.cut == [c]);
+        assert!(bench.is_cut(c) && bench.saved.isolated == [c]);
         let mut after = if reload {
             let other = cluster("level = 3\nrace = true");
             bench.cluster = Arc::clone(&other);
-            bench.engine.handle_cluster(other, Time(bench.now)).unwrap();
+            bench.engine.handle_reload(other, Time(bench.now)).unwrap();
             bench.drain();
             bench
         } else {
-            let saved = SavedState::Found(Box::new(bench.saved.clone()));
+            let saved = StateFileContent::Found(Box::new(bench.saved.clone()));
             let mut again = Bench::start(cluster("level = 2\nrace = true"), saved, bench.now + 1_000);
             (1..3).for_each(|id| {
-                let report = WorkloadReport::Seen(palisade_core::action::RunState::Stopped);
-                again.engine.handle_workload(WorkloadId(id), report, Time(again.now));
+                let report = WorkloadReport::StateObserved(palisade_core::action::WorkloadRunState::Stopped);
+                again.engine.handle_workload_report(WorkloadId(id), report, Time(again.now));
             });
             again.drain();
             again
@@ -462,7 +462,7 @@ fn a_workload_of_a_host_that_was_cut_before_a_reload_is_no_split_brain() {
         bench.bmc_is_gone(1_500, &[b]);
         bench.report(WorkloadReport::Started);
         bench.cluster = cluster("level = 3\nrace = true");
-        bench.engine.handle_cluster(Arc::clone(&bench.cluster), Time(bench.now)).unwrap();
+        bench.engine.handle_reload(Arc::clone(&bench.cluster), Time(bench.now)).unwrap();
         live(&mut bench, 2_000, &members, DeviceReading::On, |word| {
             if word.from == c {
                 runs_too(word);
@@ -482,13 +482,20 @@ fn a_life_that_is_shunned_by_the_host_of_its_workload_ends() {
                [[workload]]";
     let text = text(3, "", &[0]).replacen("[[workload]]", san, 1);
     let cluster = parsed(&text.replacen("name = \"w0\"\n", "name = \"w0\"\nstorage = [\"lun\"]\n", 1));
-    let start = |saved| Bench::start_unseen(Arc::clone(&cluster), SavedState::Found(Box::new(saved)), BEGIN);
+    let start =
+        |saved| Bench::start_unseen(Arc::clone(&cluster), StateFileContent::Found(Box::new(saved)), BEGIN);
     for receives in [true, false] {
-        let electorate = vec![start(Saved::new(0)).me(), b, c];
+        let electorate = vec![start(PersistedState::new(0)).me(), b, c];
         let (found, claims) = (Some(ColdStartId { decider: life(9, 9), epoch: 5 }), vec![WorkloadId(0)]);
-        let mut bench = start(Saved { admitted: true, found, electorate, claims, ..Saved::new(0) });
-        bench.engine.handle_storage(0, StorageHealth::Healthy, Time(bench.now));
-        bench.report(WorkloadReport::Seen(palisade_core::action::RunState::Running));
+        let mut bench = start(PersistedState {
+            admitted: true,
+            cold_start_id: found,
+            electorate,
+            claims,
+            ..PersistedState::new(0)
+        });
+        bench.engine.handle_storage_health(0, StorageHealth::Healthy, Time(bench.now));
+        bench.report(WorkloadReport::StateObserved(palisade_core::action::WorkloadRunState::Running));
         live(&mut bench, 2_500, &[b, c], DeviceReading::On, |_| ());
         // As the lower host, it has decided to keep the workload.
         live(&mut bench, 300, &[b, c], DeviceReading::On, |word| {
@@ -556,7 +563,8 @@ fn a_later_cut_of_the_same_life_counts_anew() {
         }
     }
     assert!(bench.is_dead(c));
-    let counted: Vec<_> = bench.saved.fences.iter().map(|(who, at)| (*who, at.0 > BEGIN + 600_000)).collect();
+    let counted: Vec<_> =
+        bench.saved.fence_times.iter().map(|(who, at)| (*who, at.0 > BEGIN + 600_000)).collect();
     assert_eq!(counted, [(c, true)]);
 }
 
@@ -587,19 +595,19 @@ const OWN: DeviceId = DeviceId(4);
 #[test]
 fn a_life_opens_its_own_paths_before_it_is_taken_in_and_never_again() {
     let (b, c) = (life(1, 1), life(2, 1));
-    let mut bench = Bench::start(reserved(), SavedState::Absent, BEGIN);
+    let mut bench = Bench::start(reserved(), StateFileContent::Absent, BEGIN);
     bench.drain();
     bench.live(300, &[]);
     assert_eq!(bench.last(OWN), None, "what an earlier life has left may still run, and write");
     (0..3).for_each(|id| {
-        let report = WorkloadReport::Seen(palisade_core::action::RunState::Stopped);
-        bench.engine.handle_workload(WorkloadId(id), report, Time(bench.now));
+        let report = WorkloadReport::StateObserved(palisade_core::action::WorkloadRunState::Stopped);
+        bench.engine.handle_workload_report(WorkloadId(id), report, Time(bench.now));
     });
     bench.live(300, &[]);
     let order = bench.last(OWN).unwrap();
     assert_eq!(order.command, DeviceCommand::On);
     assert!(order.send_until.is_some_and(|until| until > order.deadline), "it needs nobody's leave");
-    assert_eq!(bench.engine.order_whom(order.id), Some(bench.me()), "for this very life");
+    assert_eq!(bench.engine.order_target(order.id), Some(bench.me()), "for this very life");
     // Until then it is nobody's candidate, and joins nobody.
     bench.live(3_000, &[b, c]);
     assert!(!bench.engine.admitted());
@@ -618,10 +626,10 @@ fn a_life_opens_its_own_paths_before_it_is_taken_in_and_never_again() {
         bench.orders.iter().filter(|order| order.device == OWN && order.command == DeviceCommand::On).count();
     assert_eq!(opened, again);
     // An agent that restarts in an admitted life does not either.
-    let mut saved = Saved::new(0);
-    (saved.admitted, saved.found) = (true, Some(ColdStartId { decider: life(9, 9), epoch: 1 }));
+    let mut saved = PersistedState::new(0);
+    (saved.admitted, saved.cold_start_id) = (true, Some(ColdStartId { decider: life(9, 9), epoch: 1 }));
     saved.electorate = vec![bench.me(), b, c];
-    let mut restarted = Bench::start(reserved(), SavedState::Found(Box::new(saved)), BEGIN);
+    let mut restarted = Bench::start(reserved(), StateFileContent::Found(Box::new(saved)), BEGIN);
     restarted.live(2_000, &[b, c]);
     assert_eq!(restarted.last(OWN), None);
 }
@@ -636,14 +644,14 @@ fn keys_are_taken_only_from_a_life_that_said_that_it_was_admitted() {
     assert_eq!(look.command, DeviceCommand::Read);
     bench.answer(&look, DeviceResponse::Reading(DeviceReading::On));
     let order = bench.last(SAN).unwrap();
-    assert_eq!((order.command, bench.engine.order_whom(order.id)), (DeviceCommand::Off, Some(life(2, 1))));
+    assert_eq!((order.command, bench.engine.order_target(order.id)), (DeviceCommand::Off, Some(life(2, 1))));
     bench.san_reads(DeviceCommand::Off, DeviceReading::Off);
     assert!(bench.is_cut(life(2, 1)));
     // This process has heard c never: it may still be registering.
-    let mut saved = Saved::new(0);
-    (saved.admitted, saved.found) = (true, Some(ColdStartId { decider: life(9, 9), epoch: 1 }));
+    let mut saved = PersistedState::new(0);
+    (saved.admitted, saved.cold_start_id) = (true, Some(ColdStartId { decider: life(9, 9), epoch: 1 }));
     saved.electorate = vec![bench.me(), b, life(2, 1)];
-    let mut deaf = Bench::start(reserved(), SavedState::Found(Box::new(saved)), BEGIN);
+    let mut deaf = Bench::start(reserved(), StateFileContent::Found(Box::new(saved)), BEGIN);
     deaf.live(2_000, &[b]);
     deaf.bmc_is_gone(30_000, &[b]);
     assert!(deaf.last(BMC).is_some(), "its power is tried");
@@ -653,18 +661,18 @@ fn keys_are_taken_only_from_a_life_that_said_that_it_was_admitted() {
 /// a, with reservations, in a cluster with b and c.
 fn member_with_reservations() -> Bench {
     let (b, c) = (life(1, 1), life(2, 1));
-    let mut saved = Saved::new(0);
-    (saved.admitted, saved.found) = (true, Some(ColdStartId { decider: life(9, 9), epoch: 1 }));
-    let me = Bench::start(reserved(), SavedState::Found(Box::new(saved.clone())), BEGIN).me();
+    let mut saved = PersistedState::new(0);
+    (saved.admitted, saved.cold_start_id) = (true, Some(ColdStartId { decider: life(9, 9), epoch: 1 }));
+    let me = Bench::start(reserved(), StateFileContent::Found(Box::new(saved.clone())), BEGIN).me();
     saved.electorate = vec![me, b, c];
-    let mut bench = Bench::start(reserved(), SavedState::Found(Box::new(saved)), BEGIN);
+    let mut bench = Bench::start(reserved(), StateFileContent::Found(Box::new(saved)), BEGIN);
     bench.live(2_500, &[b, c]);
     bench
 }
 
 /// The test of a's own device fails: how many orders that device has got since the start.
 fn own_test_fails(bench: &mut Bench, failure: DeviceError) -> usize {
-    bench.engine.handle_fence_path(OWN, Err(failure), Time(bench.now));
+    bench.engine.handle_fence_path_test(OWN, Err(failure), Time(bench.now));
     bench.drain();
     bench.orders.iter().filter(|order| order.device == OWN && order.command == DeviceCommand::On).count()
 }
@@ -680,7 +688,7 @@ fn a_member_makes_a_lost_reservation_again_and_only_a_test_ends_the_alarm() {
     assert_eq!(own_test_fails(&mut bench, DeviceError::NoAnswer { waited_ms: 1 }), 0);
     assert_eq!(own_test_fails(&mut bench, not_reserved()), 1);
     assert_eq!(bench.recorded(|event| matches!(event, Event::OrderIntended(_))), 1, "SAFE-5");
-    assert_eq!(bench.engine.writers(), [bench.me(), b, c]);
+    assert_eq!(bench.engine.allowed_writers(), [bench.me(), b, c]);
     let order = bench.last(OWN).unwrap();
     bench.answer(&order, DeviceResponse::Acknowledged);
     assert!(bench.has_alarm("the disk is not reserved"));
@@ -696,7 +704,7 @@ fn safe_1_a_host_without_a_quorum_does_not_register_again() {
     let order = bench.last(OWN).unwrap();
     assert!(order.send_until.is_some_and(|until| until.0 < bench.now + 5_000), "{order:?}");
     bench.wait(5_000);
-    assert_eq!(bench.engine.order_stands_until(order.id), None);
+    assert_eq!(bench.engine.order_valid_until(order.id), None);
     let mut bench = member_with_reservations();
     bench.wait(2_000);
     assert_eq!(own_test_fails(&mut bench, not_reserved()), 0);
@@ -705,17 +713,17 @@ fn safe_1_a_host_without_a_quorum_does_not_register_again() {
 #[test]
 fn a_reservation_waits_for_a_host_that_joins_and_not_for_one_that_is_isolated() {
     let (b, c, again) = (life(1, 1), life(2, 1), life(2, 2));
-    assert_eq!(Bench::start(reserved(), SavedState::Absent, BEGIN).engine.writers(), []);
+    assert_eq!(Bench::start(reserved(), StateFileContent::Absent, BEGIN).engine.allowed_writers(), []);
     let mut bench = member_with_reservations();
     let mut word = bench.word(b, bench.now * 1000 + 1, &[b, c]);
     word.isolated = [c].into_iter().collect();
     bench.hear(word);
-    assert_eq!(bench.engine.writers(), [bench.me(), b]);
+    assert_eq!(bench.engine.allowed_writers(), [bench.me(), b]);
     bench.live(50, &[b]);
     let mut word = bench.word(again, bench.now * 1000 + 1, &[]);
     word.presence = MemberPresence::Joining;
     bench.hear(word);
-    assert_eq!(bench.engine.writers(), [bench.me(), b, again]);
+    assert_eq!(bench.engine.allowed_writers(), [bench.me(), b, again]);
 }
 
 #[test]

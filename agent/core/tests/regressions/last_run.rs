@@ -1,7 +1,7 @@
 //! A workload starts again where it last ran, although a lost host cannot be fenced.
 
-use palisade_core::action::{OrderRequest, RunState, WorkloadAction, WorkloadReport};
-use palisade_core::guest::{Condition, GuestReport};
+use palisade_core::action::{OrderRequest, WorkloadAction, WorkloadReport, WorkloadRunState};
+use palisade_core::guest::{GuestCondition, GuestReport};
 use palisade_core::record::AlarmCode;
 use palisade_ladder::DeviceReading;
 use palisade_proto::message::Placement;
@@ -28,7 +28,7 @@ fn pass(bench: &mut Bench, ms: u64, members: &[Incarnation]) {
 }
 
 fn report(bench: &mut Bench, id: WorkloadId, report: WorkloadReport) {
-    bench.engine.handle_workload(id, report, Time(bench.now));
+    bench.engine.handle_workload_report(id, report, Time(bench.now));
     bench.drain();
 }
 
@@ -64,7 +64,7 @@ fn has_started(bench: &Bench, id: WorkloadId) -> bool {
 /// The hosts that the status says the workload waits for. The alarm must agree with them.
 fn waits_for(bench: &Bench) -> Vec<String> {
     let status = bench.engine.status(Time(bench.now));
-    let hosts = status.workloads[0].waits_for.clone();
+    let hosts = status.workloads[0].awaits_fencing_of.clone();
     let has_alarm = status.active_alarms().any(|alarm| alarm.code == AlarmCode::RunsNowhere);
     assert_eq!(has_alarm, !hosts.is_empty(), "{hosts:?}");
     hosts
@@ -113,7 +113,7 @@ pub(crate) fn safe_1_a_stray_that_was_killed_waits_for_the_lost_host() {
     let mut bench = running_on_a();
     stop(&mut bench);
     pass(&mut bench, LOSS_MS, &[host_c()]);
-    bench.report(WorkloadReport::Seen(RunState::Running));
+    bench.report(WorkloadReport::StateObserved(WorkloadRunState::Running));
     assert!(bench.acts.contains(&(W0, WorkloadAction::Kill)));
     bench.report(WorkloadReport::Stopped);
     desire(&mut bench, W0, true);
@@ -134,8 +134,8 @@ pub(crate) fn safe_1_a_guest_that_was_migrated_away_waits_for_the_lost_host() {
     bench.acts.clear();
 
     // The agent on b is gone, but its libvirt still takes the guest.
-    report(&mut bench, VM, WorkloadReport::Guest(GuestReport::Condition(Condition::MigratedAway)));
-    report(&mut bench, VM, WorkloadReport::Seen(RunState::Stopped));
+    report(&mut bench, VM, WorkloadReport::Guest(GuestReport::Condition(GuestCondition::MigratedAway)));
+    report(&mut bench, VM, WorkloadReport::StateObserved(WorkloadRunState::Stopped));
     pass(&mut bench, 20_000, &[host_c()]);
     desire(&mut bench, VM, true);
     pass(&mut bench, 2_000, &[host_c()]);

@@ -1,7 +1,7 @@
 //! The last words of a life and of a process.
 
-use palisade_core::action::{Action, ExitKind, RunState, WorkloadAction, WorkloadReport};
-use palisade_core::persisted::SavedState;
+use palisade_core::action::{EngineAction, ExitKind, WorkloadAction, WorkloadReport, WorkloadRunState};
+use palisade_core::persisted::StateFileContent;
 use palisade_ladder::{DeviceReading, DeviceResponse};
 use palisade_proto::WorkloadId;
 use palisade_proto::message::{IncarnationSet, MemberPresence, VoteGrant};
@@ -22,19 +22,19 @@ fn hear_busily(bench: &mut Bench, ms: u64) {
 }
 
 fn nothing_follows_the_exit(bench: &Bench) -> bool {
-    matches!(bench.done.last(), Some((_, Action::Exit(_))))
+    matches!(bench.done.last(), Some((_, EngineAction::Exit(_))))
 }
 
 /// SAFE-9: `left` vouches that nothing runs. A life that has not looked ends without a word.
 #[test]
 fn a_life_that_has_not_looked_at_its_workloads_leaves_without_a_word() {
-    let mut bench = Bench::start_unseen(cluster(3, ""), SavedState::Absent, BEGIN);
+    let mut bench = Bench::start_unseen(cluster(3, ""), StateFileContent::Absent, BEGIN);
     bench.wait(500);
     bench.engine.handle_leave("test", palisade_proto::Time(bench.now));
     bench.drain();
     bench.wait(500);
-    assert!(bench.sent.is_empty() && bench.saved.left);
-    assert_eq!(bench.exits(), [ExitKind::Left]);
+    assert!(bench.sent.is_empty() && bench.saved.has_left);
+    assert_eq!(bench.exits(), [ExitKind::LeftCluster]);
     // One that has looked, and has been heard, says it.
     let mut bench = Bench::new(3, "", &[]);
     bench.wait(500);
@@ -58,7 +58,7 @@ fn a_restart_says_away_at_most_three_times_and_nothing_else() {
     assert!(words.iter().all(|word| {
         word.presence == MemberPresence::AgentRestarting && word.view.is_empty() && word.grants.is_empty()
     }));
-    assert_eq!(bench.exits(), [ExitKind::Restart]);
+    assert_eq!(bench.exits(), [ExitKind::AgentRestart]);
     assert!(nothing_follows_the_exit(&bench));
 }
 
@@ -80,7 +80,7 @@ fn a_restart_waits_for_the_disk_as_a_member() {
         bench.live(if answers { 100 } else { 2_500 }, &[b, c]);
         assert_eq!(
             (bench.told().presence, bench.exits()),
-            (MemberPresence::AgentRestarting, vec![ExitKind::Restart])
+            (MemberPresence::AgentRestarting, vec![ExitKind::AgentRestart])
         );
     }
 }
@@ -97,7 +97,7 @@ fn nothing_is_sent_after_the_last_left() {
     let words = &bench.sent[before..];
     assert!((2..=5).contains(&words.len()), "at once and a few times more: {}", words.len());
     assert!(words.iter().all(|word| word.presence == MemberPresence::Left && word.grants.is_empty()));
-    assert_eq!(bench.exits(), [ExitKind::Left]);
+    assert_eq!(bench.exits(), [ExitKind::LeftCluster]);
     assert!(nothing_follows_the_exit(&bench));
 }
 
@@ -132,7 +132,7 @@ fn a_life_that_is_over_neither_speaks_nor_grants_nor_fences() {
     assert!(bench.lease_of(b).is_none(), "the last lease has run out, and none followed");
     bench.report(WorkloadReport::Stopped);
     bench.wait(1_000);
-    assert!(bench.saved.left && bench.exits() == [ExitKind::Reborn]);
+    assert!(bench.saved.has_left && bench.exits() == [ExitKind::NewIncarnation]);
 }
 
 /// A life that was proven dead before it was admitted could wait for ever: nobody takes in the dead.
@@ -144,7 +144,7 @@ fn an_unadmitted_life_that_is_named_dead_ends() {
     word.electorate = [life(1, 1), life(2, 1)].into_iter().collect::<IncarnationSet>();
     bench.hear(word);
     bench.wait(1_000);
-    assert!(bench.saved.left && bench.exits() == [ExitKind::Reborn]);
+    assert!(bench.saved.has_left && bench.exits() == [ExitKind::NewIncarnation]);
 }
 
 /// A look may have begun before the start that is now being ended: only the driver's own word ends a stop.
@@ -157,17 +157,17 @@ fn a_look_does_not_end_a_stop() {
     bench.report(WorkloadReport::Started);
     bench.engine.handle_leave("test", palisade_proto::Time(bench.now));
     bench.drain();
-    bench.report(WorkloadReport::Seen(RunState::Stopped));
+    bench.report(WorkloadReport::StateObserved(WorkloadRunState::Stopped));
     bench.live(500, &[b, c]);
-    assert!(!bench.saved.left && bench.sent.last().unwrap().busy_workloads.contains(WorkloadId(0)));
+    assert!(!bench.saved.has_left && bench.sent.last().unwrap().busy_workloads.contains(WorkloadId(0)));
     // A stop that failed becomes a kill, and a kill that failed is over once a look finds nothing.
     bench.report(WorkloadReport::StopFailed("it hangs".to_owned()));
     assert_eq!(bench.acts.last(), Some(&(WorkloadId(0), WorkloadAction::Kill)));
-    bench.report(WorkloadReport::Seen(RunState::Stopped));
-    assert!(!bench.saved.left);
+    bench.report(WorkloadReport::StateObserved(WorkloadRunState::Stopped));
+    assert!(!bench.saved.has_left);
     bench.report(WorkloadReport::StopFailed("it hangs".to_owned()));
-    bench.report(WorkloadReport::Seen(RunState::Stopped));
-    assert!(bench.saved.left);
+    bench.report(WorkloadReport::StateObserved(WorkloadRunState::Stopped));
+    assert!(bench.saved.has_left);
 }
 
 /// I4: a host that restarts its agent before it is a member says so by hearing nobody. It is not counted then, and whoever has
@@ -196,11 +196,11 @@ fn a_restart_before_the_admission_costs_no_power() {
     joins(&mut bench, 9_000);
     restarts(&mut bench);
     bench.live(2_500, &[b]);
-    assert_eq!((bench.engine.counted().len(), bench.looks(2)), (2, 0));
+    assert_eq!((bench.engine.voters().len(), bench.looks(2)), (2, 0));
     // After that, and in time again.
     let mut bench = Bench::new(3, "", &[b]);
     joins(&mut bench, 12_000);
-    assert!(bench.engine.counted().contains(&c));
+    assert!(bench.engine.voters().contains(&c));
     restarts(&mut bench);
     bench.live(3_000, &[b]);
     assert_eq!(bench.looks(2), 0);
@@ -247,6 +247,6 @@ fn an_off_that_waited_for_the_disk_does_not_go_out_with_the_last_word() {
         bench.waiting.reverse();
         bench.release_disk();
         assert_eq!((bench.offs().is_empty(), bench.acts.is_empty()), (leaves, leaves));
-        assert_eq!(bench.saved.left, leaves);
+        assert_eq!(bench.saved.has_left, leaves);
     }
 }

@@ -1,7 +1,7 @@
 //! A guest leaves a host that alone has lost its storage, and nothing is killed otherwise.
 
-use palisade_core::action::{Action, Answering, RunState, WorkloadAction, WorkloadReport};
-use palisade_core::guest::{GuestReading, GuestReport, Impact, StorageFault};
+use palisade_core::action::{EngineAction, ServiceHealth, WorkloadAction, WorkloadReport, WorkloadRunState};
+use palisade_core::guest::{GuestReading, GuestReport, StorageFault, StorageFaultImpact};
 use palisade_core::record::AlarmCode;
 use palisade_proto::message::VoteGrant;
 use palisade_proto::wire::{HEARTBEAT_VERSION, POWER_OFFS_VERSION};
@@ -52,16 +52,16 @@ impl Host {
     }
 
     fn report(&mut self, id: WorkloadId, report: WorkloadReport) {
-        self.bench.engine.handle_workload(id, report, Time(self.bench.now));
+        self.bench.engine.handle_workload_report(id, report, Time(self.bench.now));
         self.bench.drain();
     }
 
     fn reads(&mut self, id: WorkloadId, reading: GuestReading) {
-        self.report(id, WorkloadReport::Guest(GuestReport::Read(reading)));
+        self.report(id, WorkloadReport::Guest(GuestReport::Reading(reading)));
     }
 
     fn has_rebooted(&self) -> bool {
-        self.bench.done.iter().any(|(_, action)| matches!(action, Action::Reboot { .. }))
+        self.bench.done.iter().any(|(_, action)| matches!(action, EngineAction::Reboot { .. }))
     }
 
     fn alarms(&self) -> Vec<AlarmCode> {
@@ -76,16 +76,24 @@ impl Host {
     }
 }
 
-fn lost(impact: Impact) -> GuestReading {
-    let storage =
-        StorageFault { name: "/srv/vm".to_owned(), why: "it fails".to_owned(), impact, bystander: None };
-    GuestReading { obstacle: Some("it fails".to_owned()), storage: Some(storage), ..GuestReading::default() }
+fn lost(impact: StorageFaultImpact) -> GuestReading {
+    let storage = StorageFault {
+        name: "/srv/vm".to_owned(),
+        reason: "it fails".to_owned(),
+        impact,
+        unprotected_guest: None,
+    };
+    GuestReading {
+        start_obstacle: Some("it fails".to_owned()),
+        storage_fault: Some(storage),
+        ..GuestReading::default()
+    }
 }
 
 #[test]
 fn a_guest_whose_disk_fails_on_this_host_alone_is_killed_and_refused() {
     let mut host = Host::new();
-    host.reads(ERP, lost(Impact::Fails));
+    host.reads(ERP, lost(StorageFaultImpact::IoFails));
     assert_eq!(host.live(19), []);
     assert_eq!(host.live(2), [(ERP, WorkloadAction::Kill)]);
     host.report(ERP, WorkloadReport::Stopped);
@@ -96,12 +104,12 @@ fn a_guest_whose_disk_fails_on_this_host_alone_is_killed_and_refused() {
 #[test]
 fn nothing_is_killed_for_a_storage_that_stalls_returns_or_is_lost_everywhere() {
     for (impact, b_refuses, b_speaks) in [
-        (Impact::Missing, vec![], HEARTBEAT_VERSION),
-        (Impact::NoStart, vec![], HEARTBEAT_VERSION),
-        (Impact::Stalls, vec![], HEARTBEAT_VERSION),
-        (Impact::Fails, vec![ERP, MAIL], HEARTBEAT_VERSION),
-        (Impact::Hangs, vec![ERP, MAIL], HEARTBEAT_VERSION),
-        (Impact::Fails, vec![], POWER_OFFS_VERSION),
+        (StorageFaultImpact::FileMissing, vec![], HEARTBEAT_VERSION),
+        (StorageFaultImpact::PreventsStart, vec![], HEARTBEAT_VERSION),
+        (StorageFaultImpact::IoStalled, vec![], HEARTBEAT_VERSION),
+        (StorageFaultImpact::IoFails, vec![ERP, MAIL], HEARTBEAT_VERSION),
+        (StorageFaultImpact::IoHangs, vec![ERP, MAIL], HEARTBEAT_VERSION),
+        (StorageFaultImpact::IoFails, vec![], POWER_OFFS_VERSION),
     ] {
         let mut host = Host { b_refuses, b_speaks, ..Host::new() };
         [ERP, MAIL].into_iter().for_each(|id| host.reads(id, lost(impact)));
@@ -118,10 +126,14 @@ fn nothing_is_killed_for_a_storage_that_stalls_returns_or_is_lost_everywhere() {
 #[test]
 fn a_guest_without_its_storage_is_not_restarted_for_its_check() {
     let mut host = Host::new();
-    host.reads(ERP, lost(Impact::Stalls));
+    host.reads(ERP, lost(StorageFaultImpact::IoStalled));
     host.report(
         ERP,
-        WorkloadReport::Answering(Answering::Hangs { from: 0, why: "silent".to_owned(), answered: true }),
+        WorkloadReport::ServiceHealthChanged(ServiceHealth::Unresponsive {
+            first_part_to_restart: 0,
+            reason: "silent".to_owned(),
+            has_answered: true,
+        }),
     );
     assert_eq!(host.live(100), []);
     host.reads(ERP, GuestReading::default());
@@ -132,14 +144,14 @@ fn a_guest_without_its_storage_is_not_restarted_for_its_check() {
 #[test]
 fn the_missing_disk_of_one_guest_is_its_own_alarm() {
     let mut host = Host::new();
-    host.reads(ERP, lost(Impact::Missing));
+    host.reads(ERP, lost(StorageFaultImpact::FileMissing));
     assert_eq!(host.alarms(), [AlarmCode::GuestCannotStart]);
 }
 
 #[test]
 fn safe_1_a_host_whose_storage_hangs_gives_the_rest_away_and_reboots() {
     let mut host = Host::new();
-    host.reads(ERP, lost(Impact::Hangs));
+    host.reads(ERP, lost(StorageFaultImpact::IoHangs));
     assert_eq!(host.live(14), []);
     assert_eq!(host.live(2), [(SERVICE, WorkloadAction::Stop), (MAIL, WorkloadAction::Stop)]);
     host.report(SERVICE, WorkloadReport::Stopped);
@@ -156,8 +168,8 @@ fn no_reboot_ends_what_no_other_host_would_run() {
         (vec![MAIL], None, "no other host can run mail"),
         (vec![], Some("lab".to_owned()), "the unprotected guest lab"),
     ] {
-        let (mut host, mut reading) = (Host { b_refuses, ..Host::new() }, lost(Impact::Hangs));
-        reading.storage.as_mut().unwrap().bystander = bystander;
+        let (mut host, mut reading) = (Host { b_refuses, ..Host::new() }, lost(StorageFaultImpact::IoHangs));
+        reading.storage_fault.as_mut().unwrap().unprotected_guest = bystander;
         host.reads(ERP, reading);
         assert!(host.live(200).is_empty() && !host.has_rebooted() && host.bench.has_alarm(words), "{words}");
     }
@@ -166,9 +178,9 @@ fn no_reboot_ends_what_no_other_host_would_run() {
 #[test]
 fn safe_1_a_killed_guest_that_leaves_writes_behind_stays_claimed_until_the_reboot() {
     let mut host = Host::new();
-    host.reads(ERP, lost(Impact::Fails));
+    host.reads(ERP, lost(StorageFaultImpact::IoFails));
     assert_eq!(host.live(21), [(ERP, WorkloadAction::Kill)]);
-    host.reads(ERP, lost(Impact::NoStart));
+    host.reads(ERP, lost(StorageFaultImpact::PreventsStart));
     host.report(ERP, WorkloadReport::StopFailed("writes are left".to_owned()));
     assert_eq!(host.live(19), []);
     assert_eq!(host.live(2), [(SERVICE, WorkloadAction::Stop), (MAIL, WorkloadAction::Stop)]);
@@ -179,12 +191,16 @@ fn safe_1_a_killed_guest_that_leaves_writes_behind_stays_claimed_until_the_reboo
 #[test]
 fn a_lock_is_waited_for_without_a_failure() {
     let mut host = Host { b_refuses: vec![ERP], ..Host::new() };
-    host.report(ERP, WorkloadReport::Seen(RunState::Stopped));
+    host.report(ERP, WorkloadReport::StateObserved(WorkloadRunState::Stopped));
     for _ in 0..4 {
         assert_eq!(host.live(1), [(ERP, WorkloadAction::Start)]);
         host.reads(
             ERP,
-            GuestReading { obstacle: Some("locked".to_owned()), is_locked: true, ..GuestReading::default() },
+            GuestReading {
+                start_obstacle: Some("locked".to_owned()),
+                is_disk_locked_elsewhere: true,
+                ..GuestReading::default()
+            },
         );
         host.report(ERP, WorkloadReport::StartFailed("locked".to_owned()));
         assert_eq!((host.live(30), host.alarms()), (vec![], vec![AlarmCode::GuestCannotStart]));

@@ -41,7 +41,7 @@ mod mutants;
 mod neighbours;
 mod orders_under_way;
 mod outside;
-mod owed_power;
+mod owed_power_on;
 mod packets;
 mod parts;
 mod peer_checks;

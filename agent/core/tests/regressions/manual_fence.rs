@@ -83,7 +83,7 @@ fn a_fence_that_ends_without_a_reading_does_not_say_off() {
 #[test]
 fn an_unfence_says_on_only_after_a_reading() {
     for (power, result) in
-        [(DeviceReading::On, ManualFenceState::On), (DeviceReading::Off, ManualFenceState::StaysOff)]
+        [(DeviceReading::On, ManualFenceState::On), (DeviceReading::Off, ManualFenceState::PowerOnFailed)]
     {
         let (b, c) = (life(1, 1), life(2, 1));
         let mut bench = Bench::new(3, "", &[b, c]);
@@ -121,6 +121,6 @@ fn the_fence_of_a_host_that_has_left_has_a_result_of_its_own() {
             bench.live(60_000, &[b]);
         }
         let fence = bench.engine.status(Time(bench.now)).hosts[2].manual_fence.clone().unwrap();
-        assert_eq!((fence.state, fence.setbacks.contains("bmc-c")), (result, !answers));
+        assert_eq!((fence.state, fence.device_failures.contains("bmc-c")), (result, !answers));
     }
 }

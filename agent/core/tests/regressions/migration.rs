@@ -1,7 +1,7 @@
 //! Live migration: a guest runs on where it arrived, and nobody starts it a second time meanwhile.
 
-use palisade_core::action::{OrderRequest, RunState, WorkloadAction, WorkloadReport};
-use palisade_core::guest::{Condition, GuestReport};
+use palisade_core::action::{OrderRequest, WorkloadAction, WorkloadReport, WorkloadRunState};
+use palisade_core::guest::{GuestCondition, GuestReport};
 use palisade_proto::message::{Placement, VoteGrant};
 use palisade_proto::{Heartbeat, HostId, Time, WorkloadId};
 
@@ -37,8 +37,8 @@ fn live_beside(bench: &mut Bench, ms: u64, b_says: impl Fn(&mut Heartbeat)) {
     }
 }
 
-fn sees(bench: &mut Bench, seen: RunState) {
-    bench.engine.handle_workload(VM, WorkloadReport::Seen(seen), Time(bench.now));
+fn sees(bench: &mut Bench, seen: WorkloadRunState) {
+    bench.engine.handle_workload_report(VM, WorkloadReport::StateObserved(seen), Time(bench.now));
     bench.drain();
 }
 
@@ -49,21 +49,21 @@ fn asked(bench: &mut Bench) -> Vec<WorkloadAction> {
 fn bench() -> Bench {
     let mut bench = Bench::new(3, GUEST, &[life(1, 1), life(2, 1)]);
     live(&mut bench, 2_500, true);
-    sees(&mut bench, RunState::Stopped);
+    sees(&mut bench, WorkloadRunState::Stopped);
     assert_eq!(asked(&mut bench), []);
     bench
 }
 
 #[test]
 fn a_guest_that_stays_off_is_adopted_in_each_phase_of_a_start_by_hand() {
-    for seen in [RunState::Paused, RunState::Running] {
+    for seen in [WorkloadRunState::Paused, WorkloadRunState::Running] {
         let guest = GUEST.replace("xml = \"/srv/vm.xml\", migrate = true", "on_shutdown = \"stay_off\"");
         let mut bench = Bench::new(3, &guest, &[life(1, 1), life(2, 1)]);
         live(&mut bench, 2_500, false);
         assert_eq!(asked(&mut bench), [WorkloadAction::Start]);
-        let shut_down = WorkloadReport::Guest(GuestReport::Condition(Condition::ShutDown));
+        let shut_down = WorkloadReport::Guest(GuestReport::Condition(GuestCondition::ShutDown));
         for report in [WorkloadReport::Started, shut_down, WorkloadReport::Stopped] {
-            bench.engine.handle_workload(VM, report, Time(bench.now));
+            bench.engine.handle_workload_report(VM, report, Time(bench.now));
             bench.drain();
         }
         live(&mut bench, 500, false);
@@ -80,7 +80,7 @@ fn a_stopped_guest_goes_on_after_a_start_by_hand_that_began_like_an_arrival() {
     let guest = GUEST.replace("xml = \"/srv/vm.xml\", ", "");
     let mut bench = Bench::new(3, &guest, &[life(1, 1), life(2, 1)]);
     let report = |bench: &mut Bench, report| {
-        bench.engine.handle_workload(VM, report, Time(bench.now));
+        bench.engine.handle_workload_report(VM, report, Time(bench.now));
         live(bench, 500, false);
     };
     live(&mut bench, 2_500, false);
@@ -94,11 +94,12 @@ fn a_stopped_guest_goes_on_after_a_start_by_hand_that_began_like_an_arrival() {
     bench.engine.handle_request(stop, Time(bench.now)).unwrap();
     report(&mut bench, WorkloadReport::Stopped);
     assert_eq!(asked(&mut bench), [WorkloadAction::Start, WorkloadAction::Stop]);
-    for (condition, seen) in
-        [(Condition::Arrived, RunState::Paused), (Condition::Ordinary, RunState::Running)]
-    {
+    for (condition, seen) in [
+        (GuestCondition::Arrived, WorkloadRunState::Paused),
+        (GuestCondition::Ordinary, WorkloadRunState::Running),
+    ] {
         report(&mut bench, WorkloadReport::Guest(GuestReport::Condition(condition)));
-        report(&mut bench, WorkloadReport::Seen(seen));
+        report(&mut bench, WorkloadReport::StateObserved(seen));
     }
     assert_eq!(asked(&mut bench), []);
     assert!(bench.told().is_running(VM));
@@ -110,18 +111,18 @@ fn safe_1_a_guest_that_is_gone_elsewhere_is_looked_for_here_and_adopted() {
         let mut bench = bench();
         if arrives {
             // Its memory is copied.
-            sees(&mut bench, RunState::Paused);
+            sees(&mut bench, WorkloadRunState::Paused);
             live(&mut bench, 30_000, true);
-            sees(&mut bench, RunState::Paused);
+            sees(&mut bench, WorkloadRunState::Paused);
         }
         assert_eq!(asked(&mut bench), []);
         live(&mut bench, 500, false);
-        assert_eq!(asked(&mut bench), [WorkloadAction::Look]);
+        assert_eq!(asked(&mut bench), [WorkloadAction::PollState]);
         assert!(
             bench.told().busy_workloads.contains(VM) && !bench.told().is_running(VM),
             "nobody starts it before that"
         );
-        sees(&mut bench, if arrives { RunState::Running } else { RunState::Stopped });
+        sees(&mut bench, if arrives { WorkloadRunState::Running } else { WorkloadRunState::Stopped });
         live(&mut bench, 500, false);
         assert_eq!(asked(&mut bench), if arrives { vec![] } else { vec![WorkloadAction::Start] });
         assert_eq!(bench.told().is_running(VM), arrives);
@@ -134,7 +135,7 @@ fn safe_1_a_guest_that_is_gone_elsewhere_is_looked_for_here_and_adopted() {
 fn safe_1_a_guest_that_two_hosts_run_is_ended_where_it_came_later() {
     for gone in [true, false] {
         let mut bench = bench();
-        sees(&mut bench, RunState::Running);
+        sees(&mut bench, WorkloadRunState::Running);
         live(&mut bench, 3_000, true);
         assert_eq!(asked(&mut bench), []);
         live(&mut bench, 5_000, !gone);
@@ -154,10 +155,10 @@ fn a_guest_that_moves_to_and_fro_is_no_failure() {
     let mut bench = bench();
     for _ in 0..4 {
         live(&mut bench, 300, false);
-        sees(&mut bench, RunState::Running);
+        sees(&mut bench, WorkloadRunState::Running);
         live(&mut bench, 300, false);
         assert!(bench.told().is_running(VM));
-        sees(&mut bench, RunState::Stopped);
+        sees(&mut bench, WorkloadRunState::Stopped);
         live(&mut bench, 300, true);
         assert!(!bench.told().busy_workloads.contains(VM) && !bench.told().refused_workloads.contains(VM));
     }
@@ -166,7 +167,7 @@ fn a_guest_that_moves_to_and_fro_is_no_failure() {
 
 #[test]
 pub(crate) fn safe_1_a_guest_that_was_not_migrated_is_killed_if_the_other_host_may_run_it() {
-    let no_route = || WorkloadReport::NotMigrated("no route".to_owned());
+    let no_route = || WorkloadReport::MigrationFailed("no route".to_owned());
     let lost = || WorkloadReport::MayHaveMigrated("the connection was lost".to_owned());
     for (report, b_runs, ends) in [
         (no_route(), false, None),
@@ -175,7 +176,7 @@ pub(crate) fn safe_1_a_guest_that_was_not_migrated_is_killed_if_the_other_host_m
     ] {
         let mut bench = bench();
         live(&mut bench, 300, false);
-        sees(&mut bench, RunState::Running);
+        sees(&mut bench, WorkloadRunState::Running);
         live(&mut bench, 300, false);
         asked(&mut bench);
         let host = HostId::new(0).unwrap();
@@ -189,9 +190,9 @@ pub(crate) fn safe_1_a_guest_that_was_not_migrated_is_killed_if_the_other_host_m
         bench.drain();
         live(&mut bench, 300, false);
         let to = HostId::new(1).unwrap();
-        assert_eq!(asked(&mut bench), [WorkloadAction::Migrate { to }]);
+        assert_eq!(asked(&mut bench), [WorkloadAction::Migrate { destination: to }]);
         live(&mut bench, 300, b_runs);
-        bench.engine.handle_workload(VM, report, Time(bench.now));
+        bench.engine.handle_workload_report(VM, report, Time(bench.now));
         bench.drain();
         assert_eq!(asked(&mut bench), Vec::from_iter(ends));
         assert_eq!(bench.has_alarm("guest vm stays on a"), ends.is_none());
@@ -203,7 +204,7 @@ pub(crate) fn safe_1_a_guest_that_was_not_migrated_is_killed_if_the_other_host_m
 fn safe_1_a_host_that_has_moved_a_guest_away_does_not_start_it_before_the_other_host_has_looked() {
     let mut bench = bench();
     live(&mut bench, 300, false);
-    sees(&mut bench, RunState::Running);
+    sees(&mut bench, WorkloadRunState::Running);
     live(&mut bench, 300, false);
     asked(&mut bench);
     let (to, by) = (HostId::new(1).unwrap(), "root".to_owned());
@@ -221,8 +222,8 @@ fn safe_1_a_host_that_has_moved_a_guest_away_does_not_start_it_before_the_other_
     });
     assert_eq!(asked(&mut bench), []);
     live(&mut bench, 300, false);
-    assert_eq!(asked(&mut bench), [WorkloadAction::Migrate { to }]);
-    bench.engine.handle_workload(VM, WorkloadReport::Stopped, Time(bench.now));
+    assert_eq!(asked(&mut bench), [WorkloadAction::Migrate { destination: to }]);
+    bench.engine.handle_workload_report(VM, WorkloadReport::Stopped, Time(bench.now));
     bench.drain();
     live(&mut bench, 1_000, false);
     assert!(bench.told().busy_workloads.contains(VM));

@@ -2,9 +2,11 @@
 
 use std::sync::Arc;
 
-use palisade_core::action::{OrderRequest, RequestRefused, RunState, WorkloadAction, WorkloadReport};
+use palisade_core::action::{
+    OrderRequest, RequestRefusedError, WorkloadAction, WorkloadReport, WorkloadRunState,
+};
 use palisade_core::config::Cluster;
-use palisade_core::persisted::{Saved, SavedState};
+use palisade_core::persisted::{PersistedState, StateFileContent};
 use palisade_proto::message::{HealthClass, Placement, VoteGrant};
 use palisade_proto::{ColdStartId, Heartbeat, HostId, Incarnation, Time, WorkloadId};
 
@@ -42,16 +44,17 @@ fn runs(cluster: &Arc<Cluster>, claims: &[WorkloadId]) -> Bench {
 
 /// a runs these workloads, and coordinates b and c, which say so much more.
 fn runs_beside(cluster: &Arc<Cluster>, claims: &[WorkloadId], change: impl Fn(&mut Heartbeat)) -> Bench {
-    let mut saved = Saved::new(0);
-    (saved.admitted, saved.found) = (true, Some(ColdStartId { decider: life(9, 9), epoch: 1 }));
-    let me = Bench::start_unseen(cluster.clone(), SavedState::Found(Box::new(saved.clone())), BEGIN).me();
+    let mut saved = PersistedState::new(0);
+    (saved.admitted, saved.cold_start_id) = (true, Some(ColdStartId { decider: life(9, 9), epoch: 1 }));
+    let me =
+        Bench::start_unseen(cluster.clone(), StateFileContent::Found(Box::new(saved.clone())), BEGIN).me();
     saved.electorate = b_and_c().into_iter().chain([me]).collect();
     saved.claims = claims.to_vec();
-    let mut bench = Bench::start_unseen(cluster.clone(), SavedState::Found(Box::new(saved)), BEGIN);
+    let mut bench = Bench::start_unseen(cluster.clone(), StateFileContent::Found(Box::new(saved)), BEGIN);
     for workload in &cluster.workloads {
         let id = workload.id;
-        let seen = if claims.contains(&id) { RunState::Running } else { RunState::Stopped };
-        bench.engine.handle_workload(id, WorkloadReport::Seen(seen), Time(BEGIN));
+        let seen = if claims.contains(&id) { WorkloadRunState::Running } else { WorkloadRunState::Stopped };
+        bench.engine.handle_workload_report(id, WorkloadReport::StateObserved(seen), Time(BEGIN));
     }
     bench.drain();
     bench.engine.handle_unhealthy_probes(Vec::new(), Time(BEGIN));
@@ -60,7 +63,7 @@ fn runs_beside(cluster: &Arc<Cluster>, claims: &[WorkloadId], change: impl Fn(&m
 }
 
 impl Bench {
-    fn moves(&mut self, to: Option<u8>) -> Result<String, RequestRefused> {
+    fn moves(&mut self, to: Option<u8>) -> Result<String, RequestRefusedError> {
         let to = to.map(|host| HostId::new(host).unwrap());
         let (reason, by) = ("a new board".to_owned(), "root".to_owned());
         let outcome = self.engine.handle_request(
@@ -178,12 +181,16 @@ fn a_coordinator_follows_only_the_request_of_the_host_that_gives_a_workload_away
 fn nothing_is_stopped_that_nobody_can_take() {
     let mut bench = runs_beside(&anywhere(), &[], busy_on(1));
     let on = "b".to_owned();
-    assert_eq!(bench.moves(None), Err(RequestRefused::NotHere { on }), "it is moved from where it runs");
+    assert_eq!(
+        bench.moves(None),
+        Err(RequestRefusedError::RunsOnOtherHost { host: on }),
+        "it is moved from where it runs"
+    );
     assert_eq!(bench.executing_host(), Some(life(1, 1).host), "and so b gets the order");
     let mut bench = runs(&anywhere(), &[W]);
     assert_eq!(bench.executing_host(), None);
     let not_moved = |bench: &mut Bench, to: Option<u8>, why: &str| {
-        assert_eq!(bench.moves(to), Err(RequestRefused::NoDestination { why: why.to_owned() }));
+        assert_eq!(bench.moves(to), Err(RequestRefusedError::NoDestination { reason: why.to_owned() }));
     };
     not_moved(&mut bench, Some(0), "workload db already runs on a");
     let refuses = |host: u8| {
@@ -210,7 +217,7 @@ fn nothing_is_stopped_that_nobody_can_take() {
     let two = cluster("", "[[workload]]\nid = 0\nname = \"db\"\nhosts = [\"a\", \"b\"]\nCOMMAND");
     not_moved(&mut runs(&two, &[W]), Some(2), "the configuration does not list c in `hosts` of workload db");
     bench.wait(3_000);
-    assert_eq!(bench.moves(None), Err(RequestRefused::NotQuorate));
+    assert_eq!(bench.moves(None), Err(RequestRefusedError::NotQuorate));
     assert!(bench.acts.iter().all(|(_, act)| *act != WorkloadAction::Stop), "{:?}", bench.acts);
 }
 
@@ -265,7 +272,7 @@ fn what_nobody_could_take_is_told_before_it_happens() {
                 word.busy_workloads.insert(WorkloadId(2));
             }
         });
-        bench.engine.status(Time(bench.now)).stranded
+        bench.engine.status(Time(bench.now)).stranded_workloads
     };
     // web needs b; db then has c. What may run on a alone strands nobody's plans.
     assert_eq!(stranded("", 1), Vec::<String>::new());

@@ -6,7 +6,7 @@ use palisade_proto::mutant::{Mutant, break_rule};
 
 use crate::{
     adoption, budget, copies, disturbances, drills, generations, last_run, migration, neighbours,
-    orders_under_way as offs, outside, owed_power, power, power_down, quorum, readings, restarts, sites,
+    orders_under_way as offs, outside, owed_power_on, power, power_down, quorum, readings, restarts, sites,
     split_brain, standby_timeout, voters, without_quorum,
 };
 
@@ -125,12 +125,14 @@ fn a_broken_rule_fails_its_test() {
             Mutant::CopyLossUntold => {
                 copies::safe_13_the_configuration_accepts_the_loss_of_the_last_writes_only
             }
-            Mutant::OwedOnlyByProof => owed_power::ce69_a_host_that_leaves_before_it_goes_off_is_powered_on,
-            Mutant::OwedUnwritten => {
-                owed_power::ce69_the_power_is_still_owed_after_a_restart_of_the_agent_or_the_host
+            Mutant::OwedOnlyByProof => {
+                owed_power_on::ce69_a_host_that_leaves_before_it_goes_off_is_powered_on
             }
-            Mutant::OwedUntold => owed_power::ce69_the_other_members_take_over_what_a_dead_one_owed,
-            Mutant::ReadingsNeedQuorum => owed_power::ce71_the_readings_after_an_order_need_no_quorum,
+            Mutant::OwedUnwritten => {
+                owed_power_on::ce69_the_power_is_still_owed_after_a_restart_of_the_agent_or_the_host
+            }
+            Mutant::OwedUntold => owed_power_on::ce69_the_other_members_take_over_what_a_dead_one_owed,
+            Mutant::ReadingsNeedQuorum => owed_power_on::ce71_the_readings_after_an_order_need_no_quorum,
             Mutant::VotersUnasked | Mutant::VotesUndated => {
                 voters::ce70_a_witness_that_has_voted_for_no_other_host_ends_the_wait
             }

@@ -1,7 +1,7 @@
 //! By which MAC addresses the hosts answer in the networks of workloads' addresses.
 
-use palisade_core::action::{RunState, WorkloadReport};
-use palisade_core::persisted::SavedState;
+use palisade_core::action::{WorkloadReport, WorkloadRunState};
+use palisade_core::persisted::StateFileContent;
 use palisade_proto::message::{MemberPresence, NeighbourInfo};
 use palisade_proto::wire::{FENCE_AGES_VERSION, HEARTBEAT_VERSION};
 use palisade_proto::{Time, WorkloadId, WorkloadSet};
@@ -35,7 +35,7 @@ pub(crate) fn the_mac_addresses_of_a_dead_host_are_remembered() {
     assert_eq!(known(&bench), [("b".to_owned(), neighbour(2, &[0]))]);
 
     let restarted = |bench: &Bench| {
-        let saved = SavedState::Found(Box::new(bench.saved.clone()));
+        let saved = StateFileContent::Found(Box::new(bench.saved.clone()));
         Bench::start(bench.cluster.clone(), saved, bench.now)
     };
     let mut bench = restarted(&bench);
@@ -44,7 +44,7 @@ pub(crate) fn the_mac_addresses_of_a_dead_host_are_remembered() {
     bench.confirm(1).unwrap();
     assert!(bench.is_dead(b));
     assert_eq!(known(&bench), [("b".to_owned(), neighbour(2, &[]))], "a host that is off has no address");
-    bench.saved.left = true;
+    bench.saved.has_left = true;
     assert_eq!(known(&restarted(&bench)).len(), 1, "this host joins anew");
 }
 
@@ -72,13 +72,13 @@ fn a_host_that_has_left_keeps_the_addresses_that_are_its_own() {
 fn mac_addresses_are_told_now_and_then_and_to_no_older_agent() {
     let b = life(1, 1);
     let mut bench = Bench::new(2, "", &[b]);
-    bench.report(WorkloadReport::Seen(RunState::Stopped));
+    bench.report(WorkloadReport::StateObserved(WorkloadRunState::Stopped));
     // Another host may be about to take the address that somebody has added here.
     for (holds, at_once) in [(&[][..], false), (&[0], true), (&[], true)] {
         while bench.last_seq() % 8 != 1 {
             bench.wait(50);
         }
-        bench.engine.handle_neighbour(neighbour(1, holds), Time(bench.now));
+        bench.engine.handle_own_neighbour_info(neighbour(1, holds), Time(bench.now));
         bench.drain();
         bench.wait(10);
         assert_eq!(bench.told().neighbour_info == neighbour(1, holds), at_once, "{holds:?}");

@@ -1,7 +1,7 @@
 //! BMCs that need seconds to switch, or read `off` for a moment (PROTOCOL, "Power" and counterexamples 55 to 58).
 
 use palisade_core::action::{ExitKind, WorkloadAction, WorkloadReport};
-use palisade_core::persisted::SavedState;
+use palisade_core::persisted::StateFileContent;
 use palisade_core::status::HostState;
 use palisade_ladder::{DeviceCommand, DeviceReading, DeviceResponse};
 use palisade_proto::message::{MemberPresence, PendingPowerOffs, VoteGrant};
@@ -65,8 +65,11 @@ pub(crate) fn a_slow_bmc_gets_one_order_and_nobody_is_called() {
 #[test]
 pub(crate) fn ce57_an_order_is_told_until_it_cannot_take_effect_any_more_also_by_a_restarted_agent() {
     let (bench, b, c) = ordered_off();
-    let mut bench =
-        Bench::start(bench.cluster.clone(), SavedState::Found(Box::new(bench.saved.clone())), bench.now + 50);
+    let mut bench = Bench::start(
+        bench.cluster.clone(),
+        StateFileContent::Found(Box::new(bench.saved.clone())),
+        bench.now + 50,
+    );
     live(&mut bench, 1_000, &[b, c], DeviceReading::On, |_| ());
     assert!(bench.told().pending_power_offs.is_expected(c.host));
     assert_eq!(bench.engine.status(Time(bench.now)).host_named("c").unwrap().state, HostState::Fencing);
@@ -102,7 +105,7 @@ pub(crate) fn ce57_a_host_that_is_told_kills_its_workloads_and_leaves() {
         "no new life while the order stands"
     );
     live(&mut bench, 2_000, &members, DeviceReading::On, |_| ());
-    assert_eq!(bench.exits(), [ExitKind::Reborn]);
+    assert_eq!(bench.exits(), [ExitKind::NewIncarnation]);
 }
 
 #[test]
@@ -120,7 +123,7 @@ pub(crate) fn ce57_a_host_that_is_about_to_lose_its_power_is_not_admitted() {
                 (HEARTBEAT_VERSION, [bench.me(), b, c].into_iter().collect());
             bench.hear(word);
         }
-        assert_eq!(bench.engine.counted().contains(&c), expected == 0);
+        assert_eq!(bench.engine.voters().contains(&c), expected == 0);
     }
 }
 
@@ -138,7 +141,7 @@ fn alone(bench: &mut Bench, ms: u64, verdict: WitnessVerdict, reads: DeviceReadi
                 request_seq: ask.seq,
                 verdict,
             };
-            bench.engine.handle_answer(&answer, Time(bench.now));
+            bench.engine.handle_witness_answer(&answer, Time(bench.now));
             bench.drain();
         }
     }
@@ -166,7 +169,7 @@ pub(crate) fn ce58_after_a_time_without_a_quorum_a_host_only_looks_until_an_orde
 fn booted() -> Bench {
     Bench::start(
         cluster(2, &format!("[timing]\ncold_off_wait = \"60s\"\n{WITNESS}")),
-        SavedState::Absent,
+        StateFileContent::Absent,
         BEGIN,
     )
 }
@@ -186,7 +189,7 @@ pub(crate) fn ce56_a_cold_start_needs_two_readings_the_witness_and_an_order() {
     assert!(bench.has_alarm("the witness hears a running cluster"));
     alone(&mut bench, 4_000, WitnessVerdict::Granted, DeviceReading::Off);
     assert!(bench.engine.admitted() && bench.offs() == [1]);
-    assert!(!bench.engine.counted().iter().any(|who| who.host == HostId::new(1).unwrap()));
+    assert!(!bench.engine.voters().iter().any(|who| who.host == HostId::new(1).unwrap()));
 }
 
 #[test]

@@ -1,8 +1,8 @@
 //! Workloads that go on running without the agent (PROTOCOL, "Workloads" and counterexamples 60 and 61).
 
-use palisade_core::action::{RunState, WorkloadAction, WorkloadReport};
-use palisade_core::guest::{Condition, GuestReport};
-use palisade_core::persisted::SavedState;
+use palisade_core::action::{WorkloadAction, WorkloadReport, WorkloadRunState};
+use palisade_core::guest::{GuestCondition, GuestReport};
+use palisade_core::persisted::StateFileContent;
 use palisade_ladder::DeviceReading;
 use palisade_proto::message::MemberPresence;
 use palisade_proto::{Heartbeat, Incarnation, Time, WorkloadId};
@@ -19,7 +19,7 @@ fn others() -> [Incarnation; 2] {
 }
 
 fn report(bench: &mut Bench, report: WorkloadReport) {
-    bench.engine.handle_workload(VM, report, Time(bench.now));
+    bench.engine.handle_workload_report(VM, report, Time(bench.now));
     bench.drain();
 }
 
@@ -39,7 +39,7 @@ pub(crate) fn ce60_a_removed_workload_stays_claimed_until_no_member_has_it() {
     for others_follow in [true, false] {
         let bench = running();
         let old = bench.cluster.digest();
-        let saved = palisade_core::persisted::SavedState::Found(Box::new(bench.saved.clone()));
+        let saved = palisade_core::persisted::StateFileContent::Found(Box::new(bench.saved.clone()));
         let mut bench = Bench::start(cluster_of(3, "", &[0]), saved, BEGIN + 3_000);
         let keeps_old = |word: &mut Heartbeat| word.config_digest = old;
         live(&mut bench, 3_000, &others(), DeviceReading::On, keeps_old);
@@ -85,9 +85,9 @@ pub(crate) fn ce61_a_guest_that_was_migrated_away_starts_nowhere_until_it_is_bac
     let mut bench = running();
     let sees = |bench: &mut Bench, condition, seen| {
         report(bench, WorkloadReport::Guest(GuestReport::Condition(condition)));
-        report(bench, WorkloadReport::Seen(seen));
+        report(bench, WorkloadReport::StateObserved(seen));
     };
-    sees(&mut bench, Condition::MigratedAway, RunState::Stopped);
+    sees(&mut bench, GuestCondition::MigratedAway, WorkloadRunState::Stopped);
     live(&mut bench, 10_000, &others(), DeviceReading::On, |_| ());
     assert!(bench.told().busy_workloads.contains(VM));
     live(&mut bench, 20_000, &others(), DeviceReading::On, |_| ());
@@ -95,10 +95,14 @@ pub(crate) fn ce61_a_guest_that_was_migrated_away_starts_nowhere_until_it_is_bac
         bench.told().desired_workloads.stopped.contains(VM)
             && bench.has_alarm("to a host outside the cluster")
     );
-    sees(&mut bench, Condition::Arrived, RunState::Running);
+    sees(&mut bench, GuestCondition::Arrived, WorkloadRunState::Running);
     live(&mut bench, 1_000, &others(), DeviceReading::On, |_| ());
     assert!(bench.told().is_running(VM) && !bench.has_alarm("outside the cluster"));
-    assert!(bench.acts.iter().all(|(id, act)| *id != VM || *act == WorkloadAction::Look), "{:?}", bench.acts);
+    assert!(
+        bench.acts.iter().all(|(id, act)| *id != VM || *act == WorkloadAction::PollState),
+        "{:?}",
+        bench.acts
+    );
 }
 
 /// Otherwise this host goes on reporting the guest, and the other host kills the only copy as a second one.
@@ -106,8 +110,8 @@ pub(crate) fn ce61_a_guest_that_was_migrated_away_starts_nowhere_until_it_is_bac
 fn a_host_that_is_not_meant_for_a_guest_looks_when_another_host_reports_it() {
     let mut bench = Bench::new(3, &GUEST.replace("\"a\", ", ""), &others());
     live(&mut bench, 2_500, &others(), DeviceReading::On, |_| ());
-    report(&mut bench, WorkloadReport::Guest(GuestReport::Condition(Condition::Arrived)));
-    report(&mut bench, WorkloadReport::Seen(RunState::Running));
+    report(&mut bench, WorkloadReport::Guest(GuestReport::Condition(GuestCondition::Arrived)));
+    report(&mut bench, WorkloadReport::StateObserved(WorkloadRunState::Running));
     live(&mut bench, 500, &others(), DeviceReading::On, |_| ());
     assert!(bench.told().is_running(VM));
     bench.acts.clear();
@@ -116,16 +120,16 @@ fn a_host_that_is_not_meant_for_a_guest_looks_when_another_host_reports_it() {
             word.busy_workloads.insert(VM);
         }
     });
-    assert_eq!(bench.acts, [(VM, WorkloadAction::Look)]);
+    assert_eq!(bench.acts, [(VM, WorkloadAction::PollState)]);
 }
 
 /// libvirt is slow after a power failure, and its log ends with the last migration.
 #[test]
 fn a_migration_before_the_boot_does_not_keep_a_guest_stopped() {
-    let mut bench = Bench::start_unseen(cluster_of(3, GUEST, &[]), SavedState::Absent, BEGIN);
-    report(&mut bench, WorkloadReport::Seen(RunState::Unknown("virsh is late".to_owned())));
+    let mut bench = Bench::start_unseen(cluster_of(3, GUEST, &[]), StateFileContent::Absent, BEGIN);
+    report(&mut bench, WorkloadReport::StateObserved(WorkloadRunState::Unknown("virsh is late".to_owned())));
     assert!(bench.acts.contains(&(VM, WorkloadAction::Kill)));
-    report(&mut bench, WorkloadReport::Guest(GuestReport::Condition(Condition::MigratedAway)));
+    report(&mut bench, WorkloadReport::Guest(GuestReport::Condition(GuestCondition::MigratedAway)));
     report(&mut bench, WorkloadReport::Stopped);
     bench.wait(1_000);
     assert!(!bench.told().busy_workloads.contains(VM));
@@ -152,7 +156,7 @@ fn ce61_a_stop_that_finds_the_guest_migrated_leaves_it_marked_unless_a_member_ru
         let mut bench = running();
         bench.engine.handle_leave("stopped", Time(bench.now));
         bench.drain();
-        report(&mut bench, WorkloadReport::Guest(GuestReport::Condition(Condition::MigratedAway)));
+        report(&mut bench, WorkloadReport::Guest(GuestReport::Condition(GuestCondition::MigratedAway)));
         report(&mut bench, WorkloadReport::Stopped);
         bench.report(WorkloadReport::Stopped);
         live(&mut bench, 5_000, &others(), DeviceReading::On, |_| ());

@@ -29,11 +29,11 @@ fn a_sleep_drops_all_grants_and_starts_a_silent_period() {
     let mut bench = Bench::new(3, "", &[b, c]);
     bench.live(2_000, &[b, c]);
     assert!(bench.engine.is_quorate(Time(bench.now)));
-    bench.engine.handle_slept(Time(bench.now));
+    bench.engine.handle_host_slept(Time(bench.now));
     assert!(!bench.engine.is_quorate(Time(bench.now)));
-    assert_eq!(bench.engine.leases().count(), 0);
+    assert_eq!(bench.engine.granted_leases().count(), 0);
     bench.live(500, &[b, c]);
-    assert!(bench.sent.last().unwrap().in_silent_period && bench.engine.leases().count() == 0);
+    assert!(bench.sent.last().unwrap().in_silent_period && bench.engine.granted_leases().count() == 0);
     bench.live(1_000, &[b, c]);
-    assert!(bench.engine.is_quorate(Time(bench.now)) && bench.engine.leases().count() > 0);
+    assert!(bench.engine.is_quorate(Time(bench.now)) && bench.engine.granted_leases().count() > 0);
 }

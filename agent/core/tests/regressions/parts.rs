@@ -1,6 +1,6 @@
 //! A workload of which a part ends while the others run.
 
-use palisade_core::action::{OrderRequest, RunState, WorkloadAction, WorkloadReport};
+use palisade_core::action::{OrderRequest, WorkloadAction, WorkloadReport, WorkloadRunState};
 use palisade_core::record::{self, Event, WorkloadState};
 use palisade_proto::message::Placement;
 use palisade_proto::{Time, WorkloadId};
@@ -24,8 +24,9 @@ fn lives(bench: &mut Bench, ms: u64) {
 }
 
 fn a_part_ends(bench: &mut Bench) {
-    bench
-        .report(WorkloadReport::Seen(RunState::Partly("part 2 (systemd db.service) has stopped".to_owned())));
+    bench.report(WorkloadReport::StateObserved(WorkloadRunState::PartlyRunning(
+        "part 2 (systemd db.service) has stopped".to_owned(),
+    )));
 }
 
 fn intents(bench: &Bench) -> usize {
@@ -46,8 +47,11 @@ fn a_part_that_ends_starts_again_in_place() {
             "it stays here, and does not serve"
         );
         let part = "part 2 (systemd db.service)".to_owned();
-        bench.report(WorkloadReport::Starting(part.clone()));
-        assert_eq!(bench.engine.status(Time(bench.now)).workloads.remove(0).part, Some(part.clone()));
+        bench.report(WorkloadReport::PartStarting(part.clone()));
+        assert_eq!(
+            bench.engine.status(Time(bench.now)).workloads.remove(0).starting_part,
+            Some(part.clone())
+        );
         let told = |event: &Event| matches!(event, Event::Workload(record::Workload { detail, .. }) if *detail == part);
         assert_eq!(bench.recorded(told), failure);
         bench.report(WorkloadReport::Started);
@@ -55,12 +59,12 @@ fn a_part_that_ends_starts_again_in_place() {
         assert!(bench.told().is_running(W) && bench.acts.len() == 1 + failure);
         let status = bench.engine.status(Time(bench.now)).workloads.remove(0);
         let expected = format!("part 2 (systemd db.service) has stopped (failure {failure})");
-        assert_eq!((status.last_failure, status.part), (Some(expected), None));
+        assert_eq!((status.last_failure, status.starting_part), (Some(expected), None));
     }
     a_part_ends(&mut bench);
     assert_eq!(bench.acts[3..], [(W, WorkloadAction::Stop)], "the other parts end as they want to");
     assert!(bench.has_alarm("workload w0 failed 3 times on a: part 2 (systemd db.service) has stopped."));
-    bench.report(WorkloadReport::Killed("part 1: exit status 1".to_owned()));
+    bench.report(WorkloadReport::KilledAfterFailedStop("part 1: exit status 1".to_owned()));
     let killed = bench.engine.status(Time(bench.now)).workloads.remove(0).last_failure.unwrap();
     assert!(killed.ends_with("could not be stopped: part 1: exit status 1"), "{killed}");
     lives(&mut bench, 500);
@@ -81,7 +85,7 @@ fn a_part_that_ends_starts_again_in_place() {
 #[test]
 fn safe_5_a_part_waits_for_the_disk_and_starts_only_where_a_start_is_allowed() {
     let fails = |bench: &mut Bench| {
-        bench.engine.handle_journal(Some("no space".to_owned()), Time(bench.now));
+        bench.engine.handle_journal_state(Some("no space".to_owned()), Time(bench.now));
         bench.drain();
     };
     let is_stopped = |bench: &mut Bench| {
@@ -117,9 +121,10 @@ fn safe_5_a_part_waits_for_the_disk_and_starts_only_where_a_start_is_allowed() {
 fn a_failed_start_that_cannot_be_ended_is_said_to_be_unknown() {
     let mut bench = running();
     a_part_ends(&mut bench);
-    bench
-        .report(WorkloadReport::Seen(RunState::Unknown("it has not been stopped completely yet".to_owned())));
-    assert_eq!(bench.engine.status(Time(bench.now)).workloads.remove(0).here.name(), "unknown");
+    bench.report(WorkloadReport::StateObserved(WorkloadRunState::Unknown(
+        "it has not been stopped completely yet".to_owned(),
+    )));
+    assert_eq!(bench.engine.status(Time(bench.now)).workloads.remove(0).local_state.name(), "unknown");
     lives(&mut bench, 500);
     assert!(bench.told().busy_workloads.contains(W), "SAFE-1");
 }
@@ -128,11 +133,11 @@ fn a_failed_start_that_cannot_be_ended_is_said_to_be_unknown() {
 fn a_start_that_is_killed_is_no_longer_said_to_start_a_part() {
     let mut bench = running();
     a_part_ends(&mut bench);
-    bench.report(WorkloadReport::Starting("part 2 (systemd db.service)".to_owned()));
+    bench.report(WorkloadReport::PartStarting("part 2 (systemd db.service)".to_owned()));
     bench.wait(5_000);
     assert_eq!(bench.acts[2..], [(W, WorkloadAction::Kill)]);
     let status = bench.engine.status(Time(bench.now)).workloads.remove(0);
-    assert_eq!((status.here.name(), status.part), ("stopping", None));
+    assert_eq!((status.local_state.name(), status.starting_part), ("stopping", None));
 }
 
 /// SAFE-1: the agent has not started it here.

@@ -1,6 +1,6 @@
 //! A workload that answers on its own host, and to which other hosts cannot connect.
 
-use palisade_core::action::{Answering, OrderRequest, PeerCheck, WorkloadAction, WorkloadReport};
+use palisade_core::action::{OrderRequest, PeerCheckResult, ServiceHealth, WorkloadAction, WorkloadReport};
 use palisade_proto::message::VoteGrant;
 use palisade_proto::wire::HEARTBEAT_VERSION;
 use palisade_proto::{HostId, Time, WorkloadId};
@@ -19,7 +19,7 @@ fn running() -> Bench {
     let mut bench = Bench::new(3, "", &[life(1, 1), life(2, 1)]);
     pass(&mut bench, 2_500, false);
     bench.report(WorkloadReport::Started);
-    bench.report(WorkloadReport::Answering(Answering::Yes));
+    bench.report(WorkloadReport::ServiceHealthChanged(ServiceHealth::Healthy));
     bench.acts.clear();
     bench
 }
@@ -41,30 +41,33 @@ fn pass(bench: &mut Bench, ms: u64, others_refuse: bool) {
 }
 
 /// Hosts b and c report these results each second.
-fn repeat(bench: &mut Bench, seconds: u64, [b, c]: &[PeerCheck; 2], others_refuse: bool) {
+fn repeat(bench: &mut Bench, seconds: u64, [b, c]: &[PeerCheckResult; 2], others_refuse: bool) {
     for _ in 0..seconds {
         pass(bench, 1_000, others_refuse);
         bench.report(WorkloadReport::PeerChecks(vec![(host(1), b.clone()), (host(2), c.clone())]));
     }
 }
 
-fn lost(just_before_on: Option<u8>) -> PeerCheck {
-    PeerCheck::Lost { why: "10.0.0.50:80: no answer".to_owned(), just_before_on: just_before_on.map(host) }
+fn lost(just_before_on: Option<u8>) -> PeerCheckResult {
+    PeerCheckResult::Lost {
+        error: "10.0.0.50:80: no answer".to_owned(),
+        last_reached_on: just_before_on.map(host),
+    }
 }
 
-fn never() -> PeerCheck {
-    PeerCheck::NeverReached("10.0.0.50:80: no route".to_owned())
+fn never() -> PeerCheckResult {
+    PeerCheckResult::NeverReached("10.0.0.50:80: no route".to_owned())
 }
 
 #[test]
 fn only_a_workload_that_the_same_peer_reached_on_the_previous_host_goes_back() {
     for (case, results, others_refuse, goes_back, has_alarm) in [
         ("another network", [never(), never()], false, false, false),
-        ("closed here", [PeerCheck::Reached, lost(Some(0))], false, false, true),
+        ("closed here", [PeerCheckResult::Reached, lost(Some(0))], false, false, true),
         ("closed long ago", [lost(None), lost(None)], false, false, true),
         ("moved from b", [never(), lost(Some(1))], false, true, false),
         ("only b can tell", [lost(Some(1)), never()], false, true, false),
-        ("b itself is at fault", [lost(Some(1)), PeerCheck::Reached], false, false, true),
+        ("b itself is at fault", [lost(Some(1)), PeerCheckResult::Reached], false, false, true),
         ("b cannot take it", [never(), lost(Some(1))], true, false, true),
     ] {
         let mut bench = running();
@@ -98,7 +101,7 @@ fn an_alarm_never_turns_into_a_move_and_ends_when_the_peer_connects() {
     repeat(&mut bench, 20, &[never(), lost(Some(1))], false);
     bench.report(WorkloadReport::PeerChecks(Vec::new()));
     assert!(bench.acts.is_empty() && bench.has_alarm(ALARM));
-    repeat(&mut bench, 1, &[never(), PeerCheck::Reached], false);
+    repeat(&mut bench, 1, &[never(), PeerCheckResult::Reached], false);
     assert!(!bench.has_alarm(ALARM));
 }
 
@@ -107,9 +110,10 @@ fn failures_do_not_count_while_the_workload_fails_its_own_check() {
     let mut bench = running();
     let results = [lost(Some(1)), lost(Some(1))];
     repeat(&mut bench, 5, &results, false);
-    bench.report(WorkloadReport::Answering(Answering::Fails("no answer".to_owned())));
+    bench
+        .report(WorkloadReport::ServiceHealthChanged(ServiceHealth::LastCheckFailed("no answer".to_owned())));
     repeat(&mut bench, 20, &results, false);
-    bench.report(WorkloadReport::Answering(Answering::Yes));
+    bench.report(WorkloadReport::ServiceHealthChanged(ServiceHealth::Healthy));
     repeat(&mut bench, 5, &results, false);
     assert!(bench.acts.is_empty() && !bench.has_alarm(ALARM));
 }

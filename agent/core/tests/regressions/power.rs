@@ -1,10 +1,10 @@
 //! Power that a fence has cut: to whom it comes back, and who stays off.
 
-use palisade_core::action::{OrderRequest, RequestRefused, WorkloadReport};
+use palisade_core::action::{OrderRequest, RequestRefusedError, WorkloadReport};
 use palisade_core::config::ProbeId;
 use palisade_core::health::{ProbeVerdict, UnhealthyProbe};
-use palisade_core::persisted::SavedState;
-use palisade_core::record::{self, Event, Hindrance};
+use palisade_core::persisted::StateFileContent;
+use palisade_core::record::{self, Event, WithheldReason};
 use palisade_ladder::{
     DeviceCommand, DeviceId, DeviceIdentity, DeviceReading, DeviceResponse, VerifiedFencePath,
 };
@@ -97,7 +97,7 @@ fn a_confirmation_ends_what_was_owed() {
     bench.answer(&look, DeviceResponse::Reading(DeviceReading::On));
     // The off is never answered, and c comes back by itself: it is owed its power.
     join(&mut bench, b, reborn, 45_000);
-    assert!(bench.engine.counted().contains(&reborn));
+    assert!(bench.engine.voters().contains(&reborn));
     bench.live(2_000, &[b]);
     let ons = |bench: &Bench| bench.orders.iter().filter(|order| order.command == DeviceCommand::On).count();
     let before = ons(&bench);
@@ -120,7 +120,7 @@ fn power_that_is_being_given_back_outlasts_a_reload() {
     assert!(bench.is_dead(c));
     let told = bench.orders.len();
     let same = std::sync::Arc::clone(&bench.cluster);
-    bench.engine.handle_cluster(same, Time(bench.now)).unwrap();
+    bench.engine.handle_reload(same, Time(bench.now)).unwrap();
     bench.drain();
     bench.live(30_000, &[b]);
     assert!(bench.orders[told..].iter().any(|order| order.command == DeviceCommand::On));
@@ -165,7 +165,7 @@ fn whoever_was_off_before_any_order_stays_off_until_an_operator_says_so() {
         let way_out = "`palisade unfence c`";
         assert_eq!(bench.has_alarm(way_out), told);
         let withheld = bench.recorded(|event| {
-            matches!(event, Event::Withheld(record::Withheld { what, why, reason: Some(Hindrance::WasOff), .. }) if what == "powering c on again" && why.contains(way_out))
+            matches!(event, Event::Withheld(record::Withheld { action: what, reason_text: why, reason: Some(WithheldReason::AlreadyOff), .. }) if what == "powering c on again" && why.contains(way_out))
         });
         assert_eq!(withheld, usize::from(told));
         if !told {
@@ -190,14 +190,14 @@ fn whoever_was_off_before_any_order_stays_off_until_an_operator_says_so() {
 fn power_that_a_lost_coordinator_may_have_cut_comes_back() {
     let (a, c, d, e) = (life(0, 1), life(2, 1), life(3, 1), life(4, 1));
     let cluster = crate::common::cluster(5, "[fencing]\nbudget = 4\n");
-    let mut saved = palisade_core::persisted::Saved::new(0);
-    (saved.admitted, saved.found) =
+    let mut saved = palisade_core::persisted::PersistedState::new(0);
+    (saved.admitted, saved.cold_start_id) =
         (true, Some(palisade_proto::ColdStartId { decider: life(9, 9), epoch: 1 }));
     let begin = crate::common::BEGIN;
-    let start = |saved: &palisade_core::persisted::Saved| {
-        let saved = SavedState::Found(Box::new(saved.clone()));
+    let start = |saved: &palisade_core::persisted::PersistedState| {
+        let saved = StateFileContent::Found(Box::new(saved.clone()));
         let mut bench = Bench::start_on(1, cluster.clone(), saved, begin);
-        bench.report(WorkloadReport::Seen(palisade_core::action::RunState::Stopped));
+        bench.report(WorkloadReport::StateObserved(palisade_core::action::WorkloadRunState::Stopped));
         bench
     };
     saved.electorate = vec![a, start(&saved).me(), c, d, e];
@@ -230,7 +230,7 @@ fn an_operator_powers_on_a_host_that_has_left() {
         outcome
     };
     bench.live(200, &[b]);
-    assert_eq!(unfence(&mut bench), Err(RequestRefused::HasLeft), "it still runs");
+    assert_eq!(unfence(&mut bench), Err(RequestRefusedError::HostIsLeaving), "it still runs");
     bench.live(2_000, &[b]);
     assert!(bench.is_dead(c) && bench.ons().is_empty());
     unfence(&mut bench).unwrap();
@@ -267,7 +267,7 @@ fn leaves(bench: &mut Bench, who: Incarnation) {
 fn reads(bench: &mut Bench, reads: DeviceReading) {
     let proven =
         VerifiedFencePath { identity: DeviceIdentity("0a".to_owned()), may_fence: true, reading: reads };
-    bench.engine.handle_fence_path(DeviceId(2), Ok(proven), Time(bench.now));
+    bench.engine.handle_fence_path_test(DeviceId(2), Ok(proven), Time(bench.now));
     bench.drain();
 }
 
@@ -285,8 +285,13 @@ pub(crate) fn hosts_that_a_power_failure_has_taken_come_back_if_the_configuratio
         let mut bench = Bench::new(3, &extra, &[b, c]);
         let ups = |bench: &mut Bench, why: &str| {
             let (probe, verdict) = (ProbeId::from_name("ups"), ProbeVerdict::Degraded);
-            let unhealthy =
-                UnhealthyProbe { probe, verdict, last: verdict, looked: true, why: why.to_owned() };
+            let unhealthy = UnhealthyProbe {
+                probe,
+                verdict,
+                last_sample_verdict: verdict,
+                has_sample: true,
+                reason: why.to_owned(),
+            };
             let unhealthy_probes = if why.is_empty() { vec![] } else { vec![unhealthy] };
             bench.engine.handle_unhealthy_probes(unhealthy_probes, Time(bench.now));
             bench.drain();

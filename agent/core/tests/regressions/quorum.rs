@@ -1,7 +1,7 @@
 //! Quorum, watchdog, grace.
 
-use palisade_core::action::{Action, RunState, WorkloadAction, WorkloadReport};
-use palisade_core::persisted::SavedState;
+use palisade_core::action::{EngineAction, WorkloadAction, WorkloadReport, WorkloadRunState};
+use palisade_core::persisted::StateFileContent;
 use palisade_ladder::{DeviceCommand, DeviceReading, DeviceResponse};
 use palisade_proto::message::IncarnationSet;
 use palisade_proto::{Duration, Incarnation, Time, WorkloadId};
@@ -10,20 +10,20 @@ use crate::common::{Bench, WATCHDOG, cluster, life};
 
 const BOUND: Duration = Duration::secs(32);
 
-fn watchdog_actions(bench: &Bench, wanted: fn(&Action) -> bool) -> usize {
+fn watchdog_actions(bench: &Bench, wanted: fn(&EngineAction) -> bool) -> usize {
     bench.done.iter().filter(|(_, action)| wanted(action)).count()
 }
 
 fn arms(bench: &Bench) -> usize {
-    watchdog_actions(bench, |action| matches!(action, Action::ArmWatchdog))
+    watchdog_actions(bench, |action| matches!(action, EngineAction::ArmWatchdog))
 }
 
 fn feeds(bench: &Bench) -> usize {
-    watchdog_actions(bench, |action| matches!(action, Action::FeedWatchdog))
+    watchdog_actions(bench, |action| matches!(action, EngineAction::FeedWatchdog))
 }
 
 fn disarms(bench: &Bench) -> usize {
-    watchdog_actions(bench, |action| matches!(action, Action::DisarmWatchdog))
+    watchdog_actions(bench, |action| matches!(action, EngineAction::DisarmWatchdog))
 }
 
 /// A word of `from` that links it with nobody: it is heard, and in no view.
@@ -58,7 +58,7 @@ pub(crate) fn the_short_bound_is_announced_only_for_a_shortened_watchdog() {
     let (b, c) = (life(1, 1), life(2, 1));
     let mut bench = Bench::new(3, WATCHDOG, &[b, c]);
     bench.live(2_500, &[b, c]);
-    bench.engine.handle_watchdog(Ok(()), Time(bench.now));
+    bench.engine.handle_watchdog_armed(Ok(()), Time(bench.now));
     let after_5_s = |bench: &mut Bench| {
         let before = feeds(bench);
         bench.live(5_000, &[b, c]);
@@ -130,7 +130,7 @@ fn a_leaving_host_feeds_its_watchdog_until_it_has_left() {
     let (b, c) = (life(1, 1), life(2, 1));
     let mut bench = Bench::new(3, WATCHDOG, &[b, c]);
     bench.live(2_500, &[b, c]);
-    bench.engine.handle_watchdog(Ok(()), Time(bench.now));
+    bench.engine.handle_watchdog_armed(Ok(()), Time(bench.now));
     bench.report(WorkloadReport::Started);
     bench.engine.handle_leave("test", Time(bench.now));
     bench.drain();
@@ -139,7 +139,7 @@ fn a_leaving_host_feeds_its_watchdog_until_it_has_left() {
     assert!(feeds(&bench) >= before + 10, "every quarter of 10 s while the workload stops");
     assert_eq!(disarms(&bench), 0);
     bench.report(WorkloadReport::Stopped);
-    assert!(disarms(&bench) == 1 && bench.saved.left);
+    assert!(disarms(&bench) == 1 && bench.saved.has_left);
 }
 
 #[test]
@@ -149,9 +149,9 @@ fn a_watchdog_that_failed_is_armed_again_after_a_rest() {
     bench.live(2_500, &[b, c]);
     let is_a_proof =
         |bench: &Bench| bench.engine.status(Time(bench.now)).hosts[0].watchdog_bound_ms.is_some();
-    bench.engine.handle_watchdog(Ok(()), Time(bench.now));
+    bench.engine.handle_watchdog_armed(Ok(()), Time(bench.now));
     assert!(is_a_proof(&bench));
-    bench.engine.handle_watchdog(Err("feed: input/output error".to_owned()), Time(bench.now));
+    bench.engine.handle_watchdog_armed(Err("feed: input/output error".to_owned()), Time(bench.now));
     assert!(!is_a_proof(&bench), "`palisade site check` would count on it");
     bench.drain();
     let before = arms(&bench);
@@ -168,12 +168,12 @@ fn a_leave_stops_a_watchdog_whose_feed_has_failed() {
     let mut bench = Bench::new(3, WATCHDOG, &[b, c]);
     bench.live(2_500, &[b, c]);
     bench.report(WorkloadReport::StartFailed("test".to_owned()));
-    bench.engine.handle_watchdog(Ok(()), Time(bench.now));
-    bench.engine.handle_watchdog(Err("feed: input/output error".to_owned()), Time(bench.now));
+    bench.engine.handle_watchdog_armed(Ok(()), Time(bench.now));
+    bench.engine.handle_watchdog_armed(Err("feed: input/output error".to_owned()), Time(bench.now));
     bench.engine.handle_leave("test", Time(bench.now));
     bench.drain();
     bench.wait(50);
-    assert!(disarms(&bench) == 1 && bench.saved.left);
+    assert!(disarms(&bench) == 1 && bench.saved.has_left);
 }
 
 /// Host a of three, whose watchdog is armed with the short time-out.
@@ -181,7 +181,7 @@ fn with_armed_watchdog() -> Bench {
     let (b, c) = (life(1, 1), life(2, 1));
     let mut bench = Bench::new(3, WATCHDOG, &[b, c]);
     bench.live(2_500, &[b, c]);
-    bench.engine.handle_watchdog(Ok(()), Time(bench.now));
+    bench.engine.handle_watchdog_armed(Ok(()), Time(bench.now));
     bench.engine.handle_watchdog_shortened(Duration::secs(3), Time(bench.now));
     bench.live(500, &[b, c]);
     assert!(bench.saved.watchdog_armed);
@@ -191,7 +191,7 @@ fn with_armed_watchdog() -> Bench {
 
 fn reload(bench: &mut Bench, tables: &str) {
     bench.cluster = cluster(3, tables);
-    bench.engine.handle_cluster(bench.cluster.clone(), Time(bench.now)).unwrap();
+    bench.engine.handle_reload(bench.cluster.clone(), Time(bench.now)).unwrap();
     bench.sent.clear();
     bench.drain();
 }
@@ -206,7 +206,7 @@ fn announces_no_bound(bench: &Bench) -> bool {
 fn a_watchdog_that_is_configured_no_more_is_stopped_once_all_have_heard_it_and_not_before() {
     let (b, c) = (life(1, 1), life(2, 1));
     let before = with_armed_watchdog();
-    let saved = SavedState::Found(Box::new(before.saved.clone()));
+    let saved = StateFileContent::Found(Box::new(before.saved.clone()));
     let mut bench = Bench::start(cluster(3, ""), saved, before.now + 50);
     bench.wait(1_500);
     assert!(disarms(&bench) == 0 && feeds(&bench) == 0 && bench.saved.watchdog_armed, "not quorate");
@@ -225,7 +225,7 @@ fn a_reload_adds_a_watchdog() {
     reload(&mut bench, WATCHDOG);
     bench.live(500, &[b, c]);
     assert!(arms(&bench) == 1 && announces_no_bound(&bench));
-    bench.engine.handle_watchdog(Ok(()), Time(bench.now));
+    bench.engine.handle_watchdog_armed(Ok(()), Time(bench.now));
     bench.live(500, &[b, c]);
     assert_eq!(bench.told().watchdog_bound.0, 32_300);
 }
@@ -239,7 +239,7 @@ fn safe_4_a_watchdog_gets_other_settings_only_when_all_members_have_heard_that_i
         reload(&mut bench, &WATCHDOG.replace("10s", "60s"));
         bench.live(500, &[b]);
         if restarts {
-            let saved = SavedState::Found(Box::new(bench.saved.clone()));
+            let saved = StateFileContent::Found(Box::new(bench.saved.clone()));
             bench = Bench::start(bench.cluster.clone(), saved, bench.now + 50);
         }
         bench.live(4_000, &[b]);
@@ -247,7 +247,7 @@ fn safe_4_a_watchdog_gets_other_settings_only_when_all_members_have_heard_that_i
         assert!(feeds(&bench) >= 8, "the device still has its short time-out");
         bench.live(2_500, &[b, c]);
         assert!(announces_no_bound(&bench) && (arms(&bench), disarms(&bench)) == (1, 1));
-        bench.engine.handle_watchdog(Ok(()), Time(bench.now));
+        bench.engine.handle_watchdog_armed(Ok(()), Time(bench.now));
         bench.live(500, &[b, c]);
         assert_eq!(bench.told().watchdog_bound.0, 183_800);
     }
@@ -279,9 +279,9 @@ fn a_crash_of_the_agent_does_not_begin_the_grace_anew() {
     bench.live(2_500, &[b, c]);
     bench.report(WorkloadReport::Started);
     let crashed = |bench: &Bench| {
-        let saved = SavedState::Found(Box::new(bench.saved.clone()));
+        let saved = StateFileContent::Found(Box::new(bench.saved.clone()));
         let mut again = Bench::start_unseen(bench.cluster.clone(), saved, bench.now + 50);
-        again.report(WorkloadReport::Seen(RunState::Running));
+        again.report(WorkloadReport::StateObserved(WorkloadRunState::Running));
         again
     };
     bench.live(500, &[b, c]);
@@ -317,7 +317,7 @@ fn an_unfed_watchdog_makes_no_tight_loop() {
     let (b, c) = (life(1, 1), life(2, 1));
     let mut bench = Bench::new(3, WATCHDOG, &[b, c]);
     bench.live(2_500, &[b, c]);
-    bench.engine.handle_watchdog(Ok(()), Time(bench.now));
+    bench.engine.handle_watchdog_armed(Ok(()), Time(bench.now));
     bench.drain();
     bench.live(5_000, &[b, c]);
     bench.wait(10_000);
@@ -363,12 +363,15 @@ pub(crate) fn a_host_that_runs_nothing_leaves_before_its_watchdog_resets_it() {
                     }
                 },
             );
-            bench.engine.handle_watchdog(Ok(()), Time(bench.now));
+            bench.engine.handle_watchdog_armed(Ok(()), Time(bench.now));
         }
         bench.report(if runs { WorkloadReport::Started } else { WorkloadReport::Stopped });
         bench.wait(5_000);
         bench.report(WorkloadReport::Stopped);
         bench.wait(2_600);
-        assert_eq!(bench.done.iter().any(|(_, action)| matches!(action, Action::DisarmWatchdog)), !runs);
+        assert_eq!(
+            bench.done.iter().any(|(_, action)| matches!(action, EngineAction::DisarmWatchdog)),
+            !runs
+        );
     }
 }

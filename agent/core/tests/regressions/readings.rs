@@ -1,7 +1,7 @@
 //! The engine uses what a power device reports, and no more than that (PROTOCOL, counterexamples 75 and 78).
 
 use palisade_core::action::OrderRequest;
-use palisade_core::persisted::SavedState;
+use palisade_core::persisted::StateFileContent;
 use palisade_core::record::AlarmCode;
 use palisade_ladder::{DeviceCommand, DeviceError, DeviceReading, DeviceResponse};
 use palisade_proto::{Incarnation, Time};
@@ -18,7 +18,7 @@ fn with_outlets(min_off_time: &str, is_member: bool) -> Bench {
             .replace("user = \"u\"", &format!("user = \"u\"\nmin_off_time = \"{min_off_time}\"")),
     );
     let members = if is_member { vec![life(1, 1), life(2, 1)] } else { Vec::new() };
-    Bench::start(cluster, SavedState::Found(Box::new(Bench::new(3, "", &members).saved)), BEGIN)
+    Bench::start(cluster, StateFileContent::Found(Box::new(Bench::new(3, "", &members).saved)), BEGIN)
 }
 
 /// Lets time pass while these members speak, and every command to a device fails in this way.
@@ -30,7 +30,7 @@ fn live_with_failing_devices(bench: &mut Bench, ms: u64, members: &[Incarnation]
             if Time(bench.now) < order.deadline {
                 bench.orders.push(order);
             } else {
-                bench.engine.handle_device(order.id, Err(failure.clone()), Time(bench.now));
+                bench.engine.handle_device_answer(order.id, Err(failure.clone()), Time(bench.now));
                 bench.drain();
             }
         }
@@ -122,7 +122,7 @@ pub(crate) fn an_order_that_was_never_sent_uses_no_budget() {
         assert_eq!(bench.offs(), [2]);
         bench.confirm(2).unwrap();
         bench.live(200, &[b]);
-        assert_eq!(bench.saved.fences.len(), fences, "{failure}");
+        assert_eq!(bench.saved.fence_times.len(), fences, "{failure}");
     }
 }
 

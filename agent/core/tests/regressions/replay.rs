@@ -14,12 +14,14 @@ use crate::common;
 use std::sync::Arc;
 
 use common::{Bench, life, text};
-use palisade_core::action::{OrderId, OrderRequest, RunState, StorageHealth, Ticket, WorkloadReport};
+use palisade_core::action::{
+    DeviceOrderId, JournalTicket, OrderRequest, StorageHealth, WorkloadReport, WorkloadRunState,
+};
 use palisade_core::config::{ConfigWithText, ProbeId, TimingOverride};
 use palisade_core::health::{self, UnhealthyProbe};
 use palisade_core::record::{self, Event};
-use palisade_core::replay::{ComparedDecision, Outcome, Step, otherwise, replay};
-use palisade_core::{Engine, Input};
+use palisade_core::replay::{ComparedDecision, RecordedStep, StepOutcome, replay, replay_what_if};
+use palisade_core::{Engine, EngineInput};
 use palisade_ladder::{
     DeviceError, DeviceId, DeviceIdentity, DeviceReading, DeviceResponse, VerifiedFencePath,
 };
@@ -31,7 +33,7 @@ struct Flight {
     bench: Bench,
     written: ConfigWithText,
     snapshot: Vec<u8>,
-    steps: Vec<Step>,
+    steps: Vec<RecordedStep>,
 }
 
 impl Flight {
@@ -46,10 +48,15 @@ impl Flight {
         Self { bench, written, snapshot, steps: Vec::new() }
     }
 
-    fn take(&mut self, input: Input) {
+    fn take(&mut self, input: EngineInput) {
         let at = Time(self.bench.now);
-        drop(self.bench.engine.take(input.clone(), at));
-        self.steps.push(Step { at, input, outcome: Outcome::of(&self.bench.engine), records_alone: false });
+        drop(self.bench.engine.handle_input(input.clone(), at));
+        self.steps.push(RecordedStep {
+            time: at,
+            input,
+            outcome: StepOutcome::from_engine(&self.bench.engine),
+            compares_records_only: false,
+        });
         self.bench.drain();
     }
 
@@ -61,13 +68,13 @@ impl Flight {
             if !waiting.is_empty() {
                 self.bench.now += 3;
             }
-            waiting.into_iter().for_each(|ticket| self.take(Input::Durable(ticket)));
-            let wake = self.bench.engine.wake().0;
+            waiting.into_iter().for_each(|ticket| self.take(EngineInput::RecordDurable(ticket)));
+            let wake = self.bench.engine.next_wakeup().0;
             if wake > end {
                 break;
             }
             self.bench.now = self.bench.now.max(wake);
-            self.take(Input::Tick);
+            self.take(EngineInput::Tick);
         }
         self.bench.now = self.bench.now.max(end);
     }
@@ -81,23 +88,23 @@ impl Flight {
                 word.grants = [VoteGrant { grantee: self.bench.me(), seq: self.bench.last_seq() }]
                     .into_iter()
                     .collect();
-                self.take(Input::Heartbeat(Arc::new(word)));
+                self.take(EngineInput::Heartbeat(Arc::new(word)));
             }
         }
     }
 
     fn engine(&self, written: &ConfigWithText) -> Engine {
         let engine: Engine = postcard::from_bytes(&self.snapshot).unwrap();
-        engine.configured(Arc::clone(written.cluster()))
+        engine.with_cluster(Arc::clone(written.cluster()))
     }
 
     fn with(&self, set: &str) -> Vec<ComparedDecision> {
         let set = [TimingOverride::parse(set).unwrap()];
         let would = self.engine(&self.written.with_overrides(&set).unwrap());
-        let told = otherwise(self.engine(&self.written), would, &set, self.steps.clone()).unwrap();
-        assert!(told.parting.is_none(), "{:?}", told.parting);
-        assert_eq!(told.inputs, self.steps.len() as u64);
-        told.lines
+        let told = replay_what_if(self.engine(&self.written), would, &set, self.steps.clone()).unwrap();
+        assert!(told.divergence.is_none(), "{:?}", told.divergence);
+        assert_eq!(told.input_count, self.steps.len() as u64);
+        told.decisions
     }
 }
 
@@ -113,10 +120,12 @@ fn silence(extra: &str) -> Flight {
 
 fn when(lines: &[ComparedDecision], otherwise: bool, kind: impl Fn(&Event) -> bool) -> Option<u64> {
     lines.iter().find_map(|line| match line {
-        ComparedDecision::Both(one) if kind(&one.event) => Some(one.at.0),
-        ComparedDecision::Recorded(one) if !otherwise && kind(&one.event) => Some(one.at.0),
-        ComparedDecision::Otherwise(one) if otherwise && kind(&one.event) => Some(one.at.0),
-        ComparedDecision::Both(_) | ComparedDecision::Recorded(_) | ComparedDecision::Otherwise(_) => None,
+        ComparedDecision::Both(one) if kind(&one.event) => Some(one.time.0),
+        ComparedDecision::OnlyRecorded(one) if !otherwise && kind(&one.event) => Some(one.time.0),
+        ComparedDecision::OnlyWhatIf(one) if otherwise && kind(&one.event) => Some(one.time.0),
+        ComparedDecision::Both(_) | ComparedDecision::OnlyRecorded(_) | ComparedDecision::OnlyWhatIf(_) => {
+            None
+        }
     })
 }
 
@@ -128,8 +137,8 @@ fn is_fence(event: &Event) -> bool {
 fn a_flight_fed_again_gives_the_same_decisions() {
     let flight = silence("");
     let replayed = replay(flight.engine(&flight.written), flight.steps.clone());
-    assert!(replayed.parting.is_none(), "{:?}", replayed.parting);
-    assert_eq!(replayed.inputs, flight.steps.len() as u64);
+    assert!(replayed.divergence.is_none(), "{:?}", replayed.divergence);
+    assert_eq!(replayed.input_count, flight.steps.len() as u64);
     assert!(replayed.decisions.iter().any(|decision| is_fence(&decision.event)));
     let recorded: Vec<&Event> = flight.steps.iter().flat_map(|step| &step.outcome.events).collect();
     assert!(replayed.decisions.iter().map(|decision| &decision.event).eq(recorded));
@@ -147,16 +156,16 @@ fn the_first_input_at_which_they_part_is_told() {
     other_word[decided].outcome.events.clear();
     // A recording of an earlier release is compared without its sentences, but not without its decisions.
     let mut other_victim = flight.steps.clone();
-    other_victim.iter_mut().for_each(|step| step.records_alone = true);
+    other_victim.iter_mut().for_each(|step| step.compares_records_only = true);
     for event in &mut other_victim[decided].outcome.events {
         if let Event::FenceDecided(record::FenceDecided { victim, .. }) = event {
             victim.host = "b".to_owned();
         }
     }
     for steps in [other_act, other_word, other_victim] {
-        let parting = replay(flight.engine(&flight.written), steps).parting.unwrap();
-        assert_eq!((parting.number, parting.at), (decided as u64 + 1, flight.steps[decided].at));
-        assert!(parting.decided.iter().any(is_fence) && !parting.actions.is_empty());
+        let parting = replay(flight.engine(&flight.written), steps).divergence.unwrap();
+        assert_eq!((parting.input_number, parting.time), (decided as u64 + 1, flight.steps[decided].time));
+        assert!(parting.replayed_events.iter().any(is_fence) && !parting.replayed_actions.is_empty());
     }
 }
 
@@ -166,11 +175,11 @@ fn alarms_alone_do_not_part_a_recording_of_an_earlier_release() {
     let flight = silence("");
     for records_alone in [false, true] {
         let mut steps = flight.steps.clone();
-        steps.iter_mut().for_each(|step| step.records_alone = records_alone);
+        steps.iter_mut().for_each(|step| step.compares_records_only = records_alone);
         let alarm =
-            Event::Alarm(record::Alarm { what: "of old".into(), code: None, about: Default::default() });
+            Event::Alarm(record::Alarm { message: "of old".into(), code: None, subject: Default::default() });
         steps[9].outcome.events.push(alarm);
-        assert_eq!(replay(flight.engine(&flight.written), steps).parting.is_none(), records_alone);
+        assert_eq!(replay(flight.engine(&flight.written), steps).divergence.is_none(), records_alone);
     }
 }
 
@@ -223,7 +232,7 @@ fn a_setting_that_is_none_is_refused_with_the_way_out() {
 }
 
 /// Every variant, once or more: a new one is to be added here, and at the end of the enum.
-fn every_input() -> Vec<Input> {
+fn every_input() -> Vec<EngineInput> {
     let flight = {
         let mut flight = Flight::begin("");
         flight.live(200, &[life(1, 1)]);
@@ -242,51 +251,54 @@ fn every_input() -> Vec<Input> {
         request_seq: 9,
         verdict: WitnessVerdict::Granted,
     };
-    let heartbeat = flight.steps.iter().find(|step| matches!(step.input, Input::Heartbeat(_))).unwrap();
+    let heartbeat = flight.steps.iter().find(|step| matches!(step.input, EngineInput::Heartbeat(_))).unwrap();
     let (reason, by) = ("seen".to_owned(), "root".to_owned());
     vec![
-        Input::Tick,
-        Input::Slept,
+        EngineInput::Tick,
+        EngineInput::HostSlept,
         heartbeat.input.clone(),
-        Input::Answer(answer),
-        Input::Durable(Ticket(7)),
-        Input::Journal(None),
-        Input::Journal(Some("no room".into())),
-        Input::Device(OrderId(4), Ok(DeviceResponse::Reading(DeviceReading::Off))),
-        Input::Device(OrderId(4), Err(DeviceError::NoAnswer { waited_ms: 5 })),
-        Input::FencePath(DeviceId(1), Ok(proven)),
-        Input::FencePath(DeviceId(1), Err(DeviceError::Cancelled)),
-        Input::Workload(WorkloadId(0), WorkloadReport::Seen(RunState::Unknown("hangs".into()))),
-        Input::Storage(0, StorageHealth::Failed("read-only".into())),
-        Input::Health(HealthClass::Degraded, 250),
-        Input::Unfit(vec!["autostart".into()]),
-        Input::UnhealthyProbes(vec![UnhealthyProbe {
+        EngineInput::WitnessAnswer(answer),
+        EngineInput::RecordDurable(JournalTicket(7)),
+        EngineInput::JournalState(None),
+        EngineInput::JournalState(Some("no room".into())),
+        EngineInput::DeviceAnswer(DeviceOrderId(4), Ok(DeviceResponse::Reading(DeviceReading::Off))),
+        EngineInput::DeviceAnswer(DeviceOrderId(4), Err(DeviceError::NoAnswer { waited_ms: 5 })),
+        EngineInput::FencePathTest(DeviceId(1), Ok(proven)),
+        EngineInput::FencePathTest(DeviceId(1), Err(DeviceError::Cancelled)),
+        EngineInput::WorkloadReport(
+            WorkloadId(0),
+            WorkloadReport::StateObserved(WorkloadRunState::Unknown("hangs".into())),
+        ),
+        EngineInput::StorageHealth(0, StorageHealth::Failed("read-only".into())),
+        EngineInput::Health(HealthClass::Degraded, 250),
+        EngineInput::MustNotBeArmed(vec!["autostart".into()]),
+        EngineInput::UnhealthyProbes(vec![UnhealthyProbe {
             probe: ProbeId(7),
             verdict: health::ProbeVerdict::Failed,
-            last: health::ProbeVerdict::Unknown,
-            looked: true,
-            why: "gone".into(),
+            last_sample_verdict: health::ProbeVerdict::Unknown,
+            has_sample: true,
+            reason: "gone".into(),
         }]),
-        Input::Watchdog(Err("busy".into())),
-        Input::Request(OrderRequest::Fence { host, reason: reason.clone(), ordered_by: by.clone() }),
-        Input::Request(OrderRequest::ConfirmDead {
+        EngineInput::WatchdogArmed(Err("busy".into())),
+        EngineInput::Request(OrderRequest::Fence { host, reason: reason.clone(), ordered_by: by.clone() }),
+        EngineInput::Request(OrderRequest::ConfirmDead {
             host,
             reason: reason.clone(),
             ordered_by: by.clone(),
             statement: Ok(None),
         }),
-        Input::Request(OrderRequest::SetDesiredState {
+        EngineInput::Request(OrderRequest::SetDesiredState {
             workload: WorkloadId(0),
             should_run: false,
             reason,
             ordered_by: by,
         }),
-        Input::Leave("the agent is stopped".into()),
-        Input::Restart,
-        Input::Cluster(flight.written),
-        Input::Links(host, 0b10),
-        Input::Alarmed(true),
-        Input::AboutToFail(true),
+        EngineInput::Leave("the agent is stopped".into()),
+        EngineInput::Restart,
+        EngineInput::ConfigReloaded(flight.written),
+        EngineInput::SilentLinks(host, 0b10),
+        EngineInput::ExternalAlarms(true),
+        EngineInput::AboutToFail(true),
     ]
 }
 
@@ -294,7 +306,7 @@ fn every_input() -> Vec<Input> {
 fn every_input_reads_back_as_it_was_written() {
     for input in every_input() {
         let bytes = postcard::to_allocvec(&input).unwrap();
-        assert_eq!(postcard::from_bytes::<Input>(&bytes).unwrap(), input);
+        assert_eq!(postcard::from_bytes::<EngineInput>(&bytes).unwrap(), input);
     }
 }
 
@@ -306,5 +318,5 @@ fn every_input_is_taken_the_same_way_twice() {
         flight.take(input);
     }
     let replayed = replay(flight.engine(&flight.written), flight.steps.clone());
-    assert!(replayed.parting.is_none(), "{:?}", replayed.parting);
+    assert!(replayed.divergence.is_none(), "{:?}", replayed.divergence);
 }

@@ -1,6 +1,6 @@
 //! A restart of an agent or a host loses nothing that a fence or a quorum needs (PROTOCOL, counterexamples 72 and 74).
 
-use palisade_core::persisted::SavedState;
+use palisade_core::persisted::StateFileContent;
 use palisade_ladder::DeviceReading;
 use palisade_proto::{Duration, Heartbeat, Time};
 
@@ -8,7 +8,11 @@ use crate::common::{BEGIN, Bench, WATCHDOG, life};
 use crate::orders_under_way::live;
 
 fn restarted(bench: &Bench) -> Bench {
-    Bench::start(bench.cluster.clone(), SavedState::Found(Box::new(bench.saved.clone())), bench.now + 50)
+    Bench::start(
+        bench.cluster.clone(),
+        StateFileContent::Found(Box::new(bench.saved.clone())),
+        bench.now + 50,
+    )
 }
 
 /// The BMC of c is lost with it.

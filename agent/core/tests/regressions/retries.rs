@@ -1,6 +1,6 @@
 //! Workloads that no host seems able to run: each has a way back without a person.
 
-use palisade_core::action::{Action, OrderRequest, WorkloadAction, WorkloadReport};
+use palisade_core::action::{EngineAction, OrderRequest, WorkloadAction, WorkloadReport};
 use palisade_proto::{Heartbeat, Incarnation, Time, WorkloadId};
 
 use crate::common::{Bench, life};
@@ -21,7 +21,7 @@ fn refuses(word: &mut Heartbeat) {
 impl Bench {
     fn starts(&self) -> Vec<u64> {
         let starts = self.done.iter().filter_map(|(at, action)| match action {
-            Action::Workload { act: WorkloadAction::Start, .. } => Some(*at),
+            EngineAction::Workload { action: WorkloadAction::Start, .. } => Some(*at),
             _ => None,
         });
         starts.collect()
@@ -41,7 +41,7 @@ impl Bench {
     }
 
     fn next_try_ms(&self) -> Option<u64> {
-        self.engine.status(Time(self.now)).workloads.remove(0).next_try_ms
+        self.engine.status(Time(self.now)).workloads.remove(0).retry_in_ms
     }
 }
 

@@ -1,11 +1,12 @@
 //! The engine of a host with a copy of the database `shop`, beside a fake keeper and two scripted members.
 
 use palisade_core::action::{
-    Action, CopyOrder, CopyReport, OrderRequest, RequestRefused, RunState, WorkloadAction, WorkloadReport,
+    EngineAction, OrderRequest, ReplicaOrder, ReplicaReport, RequestRefusedError, WorkloadAction,
+    WorkloadReport, WorkloadRunState,
 };
-use palisade_core::persisted::{Saved, SavedState};
-use palisade_core::record::{AlarmCode, CopyChange, Event};
-use palisade_core::status::CopiesStatus;
+use palisade_core::persisted::{PersistedState, StateFileContent};
+use palisade_core::record::{AlarmCode, Event, ReplicaChange};
+use palisade_core::status::ReplicationStatus;
 use palisade_proto::message::VoteGrant;
 use palisade_proto::replication::{ReplicaNotice, ReplicaState, SyncSet};
 use palisade_proto::wire::HEARTBEAT_VERSION;
@@ -54,15 +55,17 @@ impl Shop {
 
     pub(crate) fn of(workload: &str, sync_set: SyncSet) -> Self {
         let cluster = parsed(&(text(3, "", &[]) + workload));
-        let mut saved = Saved::new(0);
-        (saved.admitted, saved.found) = (true, Some(ColdStartId { decider: life(9, 9), epoch: 1 }));
-        let me = Bench::start_unseen(cluster.clone(), SavedState::Found(Box::new(saved.clone())), BEGIN).me();
+        let mut saved = PersistedState::new(0);
+        (saved.admitted, saved.cold_start_id) = (true, Some(ColdStartId { decider: life(9, 9), epoch: 1 }));
+        let me =
+            Bench::start_unseen(cluster.clone(), StateFileContent::Found(Box::new(saved.clone())), BEGIN)
+                .me();
         saved.electorate = [b(), c(), me].into_iter().collect();
-        let mut bench = Bench::start_unseen(cluster, SavedState::Found(Box::new(saved)), BEGIN);
-        bench.report(WorkloadReport::Seen(RunState::Stopped));
+        let mut bench = Bench::start_unseen(cluster, StateFileContent::Found(Box::new(saved)), BEGIN);
+        bench.report(WorkloadReport::StateObserved(WorkloadRunState::Stopped));
         bench.engine.handle_unhealthy_probes(Vec::new(), Time(BEGIN));
         let mut shop = Self(bench, Script::default());
-        shop.report(CopyReport::Found { state: ReplicaState::Usable, sync_set });
+        shop.report(ReplicaReport::FoundOnDisk { state: ReplicaState::Usable, sync_set });
         shop
     }
 
@@ -71,14 +74,14 @@ impl Shop {
         let mut shop = Self::of(workload, origin());
         shop.1.standby_timeout = standby_timeout;
         shop.follow(3_000);
-        shop.report(CopyReport::Follows(b().host));
+        shop.report(ReplicaReport::StandbyConnected(b().host));
         shop.follow(1_000);
-        assert!(shop.copies().has_second());
+        assert!(shop.copies().has_two_in_sync());
         shop
     }
 
-    pub(crate) fn report(&mut self, report: CopyReport) {
-        self.0.engine.handle_copy(SHOP, report, Time(self.0.now));
+    pub(crate) fn report(&mut self, report: ReplicaReport) {
+        self.0.engine.handle_replica_report(SHOP, report, Time(self.0.now));
         self.0.drain();
     }
 
@@ -108,24 +111,38 @@ impl Shop {
     }
 
     pub(crate) fn carry_out(&mut self) {
-        let is_order = |action: &Action| matches!(action, Action::Copy { .. } | Action::Workload { .. });
+        let is_order = |action: &EngineAction| {
+            matches!(action, EngineAction::Replica { .. } | EngineAction::Workload { .. })
+        };
         while let Some(at) = self.0.done.iter().position(|(_, action)| is_order(action)) {
             match self.0.done.remove(at).1 {
-                Action::Copy { order: CopyOrder::Store(sync_set), .. } => {
+                EngineAction::Replica { order: ReplicaOrder::StoreSyncSet(sync_set), .. } => {
                     if self.1.awaits_recovery {
-                        self.report(CopyReport::Replaced);
+                        self.report(ReplicaReport::DataReplaced);
                     }
-                    self.report(CopyReport::Stored(sync_set));
+                    self.report(ReplicaReport::SyncSetStored(sync_set));
                 }
-                Action::Copy { order: CopyOrder::WaitFor { order, .. }, .. } => {
-                    self.report(CopyReport::Waits(order));
+                EngineAction::Replica {
+                    order: ReplicaOrder::WaitForStandbys { order_number: order, .. },
+                    ..
+                } => {
+                    self.report(ReplicaReport::WaitOrderConfirmed(order));
                 }
-                Action::Workload { act: WorkloadAction::Start, .. } => self.0.report(WorkloadReport::Started),
-                Action::Workload { act: WorkloadAction::Stop, .. } => self.0.report(WorkloadReport::Stopped),
-                Action::Copy { order: CopyOrder::CatchUp { host, order }, .. } => {
-                    self.report(CopyReport::CaughtUp { host, order });
+                EngineAction::Workload { action: WorkloadAction::Start, .. } => {
+                    self.0.report(WorkloadReport::Started)
                 }
-                Action::Copy { order: CopyOrder::Rebuild, .. } => self.report(CopyReport::CannotFollow),
+                EngineAction::Workload { action: WorkloadAction::Stop, .. } => {
+                    self.0.report(WorkloadReport::Stopped)
+                }
+                EngineAction::Replica {
+                    order: ReplicaOrder::AwaitCatchUp { host, order_number: order },
+                    ..
+                } => {
+                    self.report(ReplicaReport::CaughtUp { host, order_number: order });
+                }
+                EngineAction::Replica { order: ReplicaOrder::Rebuild, .. } => {
+                    self.report(ReplicaReport::CannotFollow)
+                }
                 _ => {}
             }
         }
@@ -148,19 +165,19 @@ impl Shop {
         }
     }
 
-    pub(crate) fn copies(&self) -> CopiesStatus {
-        self.0.engine.status(Time(self.0.now)).workloads[0].copies.clone().unwrap()
+    pub(crate) fn copies(&self) -> ReplicationStatus {
+        self.0.engine.status(Time(self.0.now)).workloads[0].replication.clone().unwrap()
     }
 
     pub(crate) fn alarm(&self, code: AlarmCode) -> Option<String> {
         let status = self.0.engine.status(Time(self.0.now));
-        status.alarm(code).map(|alarm| alarm.what.to_owned())
+        status.alarm(code).map(|alarm| alarm.message.to_owned())
     }
 
-    pub(crate) fn changes(&self) -> Vec<(CopyChange, String)> {
+    pub(crate) fn changes(&self) -> Vec<(ReplicaChange, String)> {
         let events = self.0.done.iter().filter_map(|(_, action)| match action {
-            Action::Record { event, .. } => match &**event {
-                Event::Copies(copies) => Some((copies.change, copies.host.clone())),
+            EngineAction::Record { event, .. } => match &**event {
+                Event::Replicas(copies) => Some((copies.change, copies.host.clone())),
                 _ => None,
             },
             _ => None,
@@ -171,14 +188,14 @@ impl Shop {
     pub(crate) fn order(
         &mut self,
         order: impl FnOnce(String, String) -> OrderRequest,
-    ) -> Result<String, RequestRefused> {
+    ) -> Result<String, RequestRefusedError> {
         let request = order("the disk of b burnt".to_owned(), "root".to_owned());
         let told = self.0.engine.handle_request(request, Time(self.0.now));
         self.0.drain();
         told
     }
 
-    pub(crate) fn accept_loss(&mut self) -> Result<String, RequestRefused> {
+    pub(crate) fn accept_loss(&mut self) -> Result<String, RequestRefusedError> {
         self.order(|reason, by| OrderRequest::AcceptLoss {
             workload: SHOP,
             generation_nonce: 7,
@@ -187,7 +204,7 @@ impl Shop {
         })
     }
 
-    pub(crate) fn rebuild(&mut self, on: Option<u8>) -> Result<String, RequestRefused> {
+    pub(crate) fn rebuild(&mut self, on: Option<u8>) -> Result<String, RequestRefusedError> {
         let on = on.and_then(HostId::new);
         self.order(|reason, by| OrderRequest::RebuildReplica {
             workload: SHOP,

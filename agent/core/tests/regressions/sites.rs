@@ -65,7 +65,7 @@ pub(crate) fn rule_3_a_heartbeat_from_before_the_change_shows_no_agreement() {
         bench.hear(word);
     }
     bench.cluster = with_sites.into();
-    bench.engine.handle_cluster(bench.cluster.clone(), Time(bench.now)).unwrap();
+    bench.engine.handle_reload(bench.cluster.clone(), Time(bench.now)).unwrap();
     bench.wait(2_000);
     assert_eq!(bench.saved.former_sites.len(), 1);
     bench.live(1_500, &[b, c]);
@@ -88,7 +88,7 @@ pub(crate) fn rule_4_the_site_with_the_only_complete_copy_asks_first_and_all_hos
     {
         let world = with_database(settings);
         for host in 0..4 {
-            let told: Vec<_> = world.status(host).sites.iter().map(|site| site.goes_on).collect();
+            let told: Vec<_> = world.status(host).sites.iter().map(|site| site.survives_partition).collect();
             assert_eq!(told, goes_on.map(Some), "{settings} on {host}\n{}", world.story());
         }
     }
@@ -113,15 +113,17 @@ pub(crate) fn rule_8_a_site_that_stays_dark_has_one_alarm() {
     let status = world.status(0);
     let is_south =
         |name: &Option<String>| name.as_deref().is_some_and(|name| ["south", "c", "d"].contains(&name));
-    let alarms =
-        status.alarm_codes.iter().filter(|alarm| is_south(&alarm.about.site) || is_south(&alarm.about.host));
+    let alarms = status
+        .alarm_codes
+        .iter()
+        .filter(|alarm| is_south(&alarm.subject.site) || is_south(&alarm.subject.host));
     assert_eq!(
         alarms.map(|alarm| alarm.code).collect::<Vec<_>>(),
         [AlarmCode::SiteLost],
         "{:?}",
         status.alarms
     );
-    assert!(status.lost_site().unwrap().0.what.contains("`palisade confirm --site south "));
+    assert!(status.lost_site().unwrap().0.message.contains("`palisade confirm --site south "));
     assert_eq!(status.sites[1].state, SiteState::Unreachable);
 }
 

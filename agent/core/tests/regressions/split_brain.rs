@@ -1,7 +1,7 @@
 //! The last line of defence (PROTOCOL, "Split brain" and counterexample 59).
 
 use palisade_core::action::{WorkloadAction, WorkloadReport};
-use palisade_core::persisted::{Saved, SavedState};
+use palisade_core::persisted::{PersistedState, StateFileContent};
 use palisade_core::record::{AlarmCode, Event};
 use palisade_ladder::DeviceReading;
 use palisade_proto::wire::HEARTBEAT_VERSION;
@@ -14,11 +14,18 @@ const DB: WorkloadId = WorkloadId(0);
 
 /// A member that runs the workload, beside these others.
 fn running(host: u8, others: &[Incarnation]) -> Bench {
-    let start = |saved| Bench::start_on(host, cluster(3, ""), SavedState::Found(Box::new(saved)), BEGIN);
-    let electorate = others.iter().copied().chain([start(Saved::new(0)).me()]).collect();
+    let start =
+        |saved| Bench::start_on(host, cluster(3, ""), StateFileContent::Found(Box::new(saved)), BEGIN);
+    let electorate = others.iter().copied().chain([start(PersistedState::new(0)).me()]).collect();
     let found = Some(ColdStartId { decider: life(9, 9), epoch: 5 });
-    let mut bench = start(Saved { admitted: true, found, electorate, claims: vec![DB], ..Saved::new(0) });
-    bench.report(WorkloadReport::Seen(palisade_core::action::RunState::Running));
+    let mut bench = start(PersistedState {
+        admitted: true,
+        cold_start_id: found,
+        electorate,
+        claims: vec![DB],
+        ..PersistedState::new(0)
+    });
+    bench.report(WorkloadReport::StateObserved(palisade_core::action::WorkloadRunState::Running));
     live(&mut bench, 2_500, others, DeviceReading::On, |_| ());
     assert!(bench.told().is_running(DB));
     bench
@@ -30,7 +37,7 @@ pub(crate) fn runs_too(word: &mut Heartbeat) {
 
 pub(crate) fn outcome(bench: &Bench) -> (usize, bool) {
     let alarms = bench
-        .recorded(|event| matches!(event, Event::Alarm(alarm) if alarm.code == Some(AlarmCode::SplitBrain) && alarm.what.contains("w0 has run on")));
+        .recorded(|event| matches!(event, Event::Alarm(alarm) if alarm.code == Some(AlarmCode::SplitBrain) && alarm.message.contains("w0 has run on")));
     (alarms, bench.acts.contains(&(DB, WorkloadAction::Kill)))
 }
 

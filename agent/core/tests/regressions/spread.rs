@@ -1,6 +1,6 @@
 //! Workloads with `spread` go to the host with the most free memory.
 
-use palisade_core::status::Departure;
+use palisade_core::status::DepartureKind;
 use palisade_proto::message::{MEMORY_UNIT, VoteGrant};
 use palisade_proto::wire::HEARTBEAT_VERSION;
 use palisade_proto::{Time, WorkloadId};
@@ -50,7 +50,8 @@ fn placement_and_forecast_spread_guests_by_free_memory() {
         assert_eq!(placed, expected, "{setting} {memory:?}");
         let bench = cluster(setting, memory, true);
         let reports = [bench.engine.status(Time(bench.now))];
-        let forecast = bench.engine.predict(&[life(3, 1).host], Departure::Drain, &reports, Time(bench.now));
+        let forecast =
+            bench.engine.forecast(&[life(3, 1).host], DepartureKind::Drain, &reports, Time(bench.now));
         assert_eq!(
             forecast.workloads.iter().filter_map(|one| one.starts_on.clone()).collect::<String>(),
             expected

@@ -1,7 +1,7 @@
 //! A primary goes on without a silent standby, which then no longer takes over (PROTOCOL, "A standby that stays silent").
 
-use palisade_core::action::CopyReport;
-use palisade_core::record::{AlarmCode, CopyChange};
+use palisade_core::action::ReplicaReport;
+use palisade_core::record::{AlarmCode, ReplicaChange};
 use palisade_proto::Duration;
 use palisade_proto::replication::{ReplicaState, SyncSet};
 
@@ -13,7 +13,7 @@ fn workload(timeout: Option<&str>) -> String {
 }
 
 fn has_left_out_standby(shop: &Shop) -> bool {
-    shop.changes().contains(&(CopyChange::LeftOut, "b".to_owned()))
+    shop.changes().contains(&(ReplicaChange::RemovedFromSyncSet, "b".to_owned()))
 }
 
 #[test]
@@ -26,10 +26,10 @@ pub(crate) fn safe_13_a_primary_goes_on_only_without_a_standby_that_has_promised
         (None, Some(10), None),
     ] {
         let mut shop = Shop::with_standby(&workload(configured), promised.map(Duration::secs));
-        shop.report(CopyReport::Lags(b().host));
+        shop.report(ReplicaReport::StandbyLagging(b().host));
         shop.live(goes_on_after_ms.unwrap_or(30_000), None);
         assert!(!has_left_out_standby(&shop), "{configured:?} {promised:?}");
-        let alarm = shop.alarm(AlarmCode::CopyWaits).unwrap();
+        let alarm = shop.alarm(AlarmCode::WritesWaitForReplica).unwrap();
         assert_eq!(alarm.contains("standby_timeout"), goes_on_after_ms.is_some(), "{alarm}");
         shop.live(3_000, None);
         assert_eq!(has_left_out_standby(&shop), goes_on_after_ms.is_some(), "{configured:?} {promised:?}");
@@ -39,7 +39,7 @@ pub(crate) fn safe_13_a_primary_goes_on_only_without_a_standby_that_has_promised
 #[test]
 fn safe_13_a_primary_waits_anew_after_it_has_lost_its_quorum() {
     let mut shop = Shop::with_standby(&workload(Some("10s")), Some(Duration::secs(10)));
-    shop.report(CopyReport::Lags(b().host));
+    shop.report(ReplicaReport::StandbyLagging(b().host));
     shop.live(8_000, None);
     shop.0.wait(2_500);
     shop.live(8_000, None);
@@ -59,6 +59,6 @@ fn safe_13_a_standby_without_a_quorum_counts_again_only_when_it_has_heard_the_pr
         shop.live(2_000, None);
         shop.0.confirm(1).unwrap();
         shop.live(15_000, None);
-        assert_eq!(shop.copies().hosts[0].is_primary(), takes_over, "{silence_ms} {hears_primary}");
+        assert_eq!(shop.copies().replicas[0].is_primary(), takes_over, "{silence_ms} {hears_primary}");
     }
 }

@@ -1,7 +1,7 @@
 //! SAFE-10: what a healthy host loses if the time-outs do not fit together. Each relation that the configuration demands is one that a
 //! host here needs.
 
-use palisade_core::action::{Action, WorkloadAction, WorkloadReport};
+use palisade_core::action::{EngineAction, WorkloadAction, WorkloadReport};
 use palisade_proto::message::{MemberPresence, VoteGrant};
 use palisade_proto::{Incarnation, Time, WorkloadId};
 
@@ -31,7 +31,7 @@ fn survivor_kills(timing: &str, round_trip: u64) -> bool {
             && at + round_trip <= bench.now
         {
             answered += 1;
-            if let Action::Ask(ask) = action {
+            if let EngineAction::AskWitness(ask) = action {
                 bench.consent(&ask);
             }
         }
@@ -68,7 +68,7 @@ fn safe_10_times_that_harm_healthy_hosts_are_an_alarm() {
     assert!(bench.engine.is_quorate(Time(bench.now)));
     assert!(bench.has_alarm("unsafe setting: timing.suspect (5 s) must be less than"));
     let safe = cluster(2, WITNESS);
-    bench.engine.handle_cluster(safe, Time(bench.now)).unwrap();
+    bench.engine.handle_reload(safe, Time(bench.now)).unwrap();
     assert!(!bench.has_alarm("unsafe setting"));
 }
 

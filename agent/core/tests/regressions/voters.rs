@@ -1,7 +1,7 @@
 //! After a time without a quorum, the voters say whether another host can have had one (PROTOCOL, counterexample 70).
 
 use palisade_core::action::ExitKind;
-use palisade_core::persisted::SavedState;
+use palisade_core::persisted::StateFileContent;
 use palisade_ladder::DeviceReading;
 use palisade_proto::{Heartbeat, Time, WitnessAnswer, WitnessRequestKind, WitnessVerdict};
 
@@ -28,7 +28,7 @@ fn with_witness(bench: &mut Bench, ms: u64, voted: Option<u32>) {
                 request_seq: ask.seq,
                 verdict,
             };
-            bench.engine.handle_answer(&answer, Time(bench.now));
+            bench.engine.handle_witness_answer(&answer, Time(bench.now));
             bench.drain();
         }
     }
@@ -114,10 +114,13 @@ fn is_fenced_after_restart(echoes_restart: bool, is_heard_afterwards: bool, vote
     bench.drain();
     let speakers = if echoes_restart { vec![b] } else { Vec::new() };
     live(&mut bench, 250, &speakers, DeviceReading::On, |_| ());
-    assert_eq!(bench.exits(), [ExitKind::Restart]);
+    assert_eq!(bench.exits(), [ExitKind::AgentRestart]);
 
-    let mut bench =
-        Bench::start(bench.cluster.clone(), SavedState::Found(Box::new(bench.saved.clone())), bench.now);
+    let mut bench = Bench::start(
+        bench.cluster.clone(),
+        StateFileContent::Found(Box::new(bench.saved.clone())),
+        bench.now,
+    );
     if is_heard_afterwards {
         live(&mut bench, 50, &[b], DeviceReading::On, |_| ());
     }

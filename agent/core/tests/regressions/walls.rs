@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use palisade_core::action::{DeviceOrder, WorkloadReport};
 use palisade_core::config::Cluster;
-use palisade_core::persisted::{Saved, SavedState};
+use palisade_core::persisted::{PersistedState, StateFileContent};
 use palisade_ladder::{DeviceCommand, DeviceError, DeviceId, DeviceReading, DeviceResponse};
 use palisade_proto::message::{MemberPresence, VoteGrant};
 use palisade_proto::{ColdStartId, Incarnation, IncarnationSet, Time, WorkloadId};
@@ -25,9 +25,9 @@ fn text_of_cluster() -> String {
     text.replacen("hosts = [\"a\", \"b\"]", "hosts = [\"c\", \"a\"]\nproofs = [\"network_cut\"]", 1)
 }
 
-fn member() -> Saved {
-    let mut saved = Saved::new(0);
-    (saved.admitted, saved.found) = (true, Some(ColdStartId { decider: life(9, 9), epoch: 1 }));
+fn member() -> PersistedState {
+    let mut saved = PersistedState::new(0);
+    (saved.admitted, saved.cold_start_id) = (true, Some(ColdStartId { decider: life(9, 9), epoch: 1 }));
     saved
 }
 
@@ -39,9 +39,9 @@ fn lost() -> Bench {
 fn lost_of(cluster: &Arc<Cluster>) -> Bench {
     let (b, c) = (life(1, 1), life(2, 1));
     let mut saved = member();
-    let me = Bench::start(Arc::clone(cluster), SavedState::Found(Box::new(saved.clone())), BEGIN).me();
+    let me = Bench::start(Arc::clone(cluster), StateFileContent::Found(Box::new(saved.clone())), BEGIN).me();
     saved.electorate = vec![me, b, c];
-    let mut bench = Bench::start(Arc::clone(cluster), SavedState::Found(Box::new(saved)), BEGIN);
+    let mut bench = Bench::start(Arc::clone(cluster), StateFileContent::Found(Box::new(saved)), BEGIN);
     bench.wall_reads(DeviceReading::On);
     bench.live(2_500, &[b, c]);
     bench.live(1_300, &[b]);
@@ -100,7 +100,7 @@ fn safe_4_everybody_reads_back_what_it_keeps_out_after_the_order() {
     let mut bench = lost();
     assert!(bench.told().firewall_blocks.is_empty(), "b was last heard to read version 1 alone");
     let order = bench.wall_order().unwrap();
-    assert_eq!((order.command, bench.engine.order_whom(order.id)), (DeviceCommand::Off, Some(c)));
+    assert_eq!((order.command, bench.engine.order_target(order.id)), (DeviceCommand::Off, Some(c)));
     // SAFE-2: no longer than the quorum lasts.
     assert!(
         order
@@ -114,7 +114,7 @@ fn safe_4_everybody_reads_back_what_it_keeps_out_after_the_order() {
         bench.told().firewall_blocks.contains(c) && bench.told().verified_firewall_blocks.is_empty(),
         "ordered is not done"
     );
-    assert!(bench.saved.walls == [c], "a restart of the agent knows it");
+    assert!(bench.saved.firewall_blocks == [c], "a restart of the agent knows it");
     bench.wall_done(DeviceCommand::Off, DeviceReading::Off);
     bench.wait(20);
     assert!(bench.told().verified_firewall_blocks.contains(c));
@@ -183,9 +183,9 @@ fn a_wall_that_is_gone_is_put_up_again_while_its_life_goes_on() {
             bench.hear(word);
         }
     };
-    let counted = |bench: &Bench| bench.engine.counted().contains(&again);
+    let counted = |bench: &Bench| bench.engine.voters().contains(&again);
     join(&mut bench, &[c]);
-    assert!(bench.is_dead(c) || !bench.engine.counted().contains(&c));
+    assert!(bench.is_dead(c) || !bench.engine.voters().contains(&c));
     assert!(!counted(&bench), "b keeps it out, and so does this host");
     bench.wall_done(DeviceCommand::Read, DeviceReading::Off);
 }
@@ -196,25 +196,25 @@ fn a_new_process_keeps_the_walls_of_the_one_before_and_no_others() {
     let (b, c) = (life(1, 1), life(2, 1));
     let mut saved = member();
     saved.electorate = vec![life(0, 0), b, c];
-    let me = Bench::start(cluster(), SavedState::Found(Box::new(saved.clone())), BEGIN).me();
-    (saved.electorate, saved.walls) = (vec![me, b, c], vec![c]);
-    let mut kept = Bench::start(cluster(), SavedState::Found(Box::new(saved.clone())), BEGIN);
+    let me = Bench::start(cluster(), StateFileContent::Found(Box::new(saved.clone())), BEGIN).me();
+    (saved.electorate, saved.firewall_blocks) = (vec![me, b, c], vec![c]);
+    let mut kept = Bench::start(cluster(), StateFileContent::Found(Box::new(saved.clone())), BEGIN);
     kept.wall_reads(DeviceReading::Off);
     kept.wait(300);
     assert!(kept.told().verified_firewall_blocks.contains(c), "nobody is heard who could not read it");
     assert!(kept.orders.iter().all(|order| order.command != DeviceCommand::On));
-    saved.walls = Vec::new();
-    let mut other = Bench::start(cluster(), SavedState::Found(Box::new(saved)), BEGIN);
+    saved.firewall_blocks = Vec::new();
+    let mut other = Bench::start(cluster(), StateFileContent::Found(Box::new(saved)), BEGIN);
     other.wall_reads(DeviceReading::Off);
     assert_eq!(other.wall_order().unwrap().command, DeviceCommand::On);
-    assert!(other.saved.walls.is_empty());
+    assert!(other.saved.firewall_blocks.is_empty());
 }
 
 /// Whoever is not taken in yet does what the coordinator that it hears says, and undoes it only on its word.
 #[test]
 fn a_host_that_is_not_taken_in_yet_follows_the_coordinator_alone() {
     let (b, c) = (life(1, 1), life(2, 1));
-    let mut bench = Bench::start(cluster(), SavedState::Absent, BEGIN);
+    let mut bench = Bench::start(cluster(), StateFileContent::Absent, BEGIN);
     bench.wall_reads(DeviceReading::On);
     let say = |bench: &mut Bench, quorate: bool, walls: &[Incarnation], counted: &[Incarnation]| {
         for _ in 0..6 {
@@ -235,11 +235,14 @@ fn a_host_that_is_not_taken_in_yet_follows_the_coordinator_alone() {
     bench.wait(5_000);
     say(&mut bench, false, &[], &[b]);
     say(&mut bench, true, &[], &[b, c]);
-    assert!(bench.orders.iter().all(|order| order.command != DeviceCommand::On) && bench.saved.walls == [c]);
+    assert!(
+        bench.orders.iter().all(|order| order.command != DeviceCommand::On)
+            && bench.saved.firewall_blocks == [c]
+    );
     // Neither does it forget it in its next life.
     let mut saved = bench.saved.clone();
-    saved.left = true;
-    let mut next = Bench::start(cluster(), SavedState::Found(Box::new(saved)), BEGIN);
+    saved.has_left = true;
+    let mut next = Bench::start(cluster(), StateFileContent::Found(Box::new(saved)), BEGIN);
     next.wall_reads(DeviceReading::Off);
     next.wait(2_000);
     assert!(
@@ -279,9 +282,9 @@ fn safe_4_a_peer_with_another_configuration_keeps_out_somebody_else() {
 fn a_member_that_is_kept_out_begins_a_new_life() {
     let (b, c) = (life(1, 1), life(2, 1));
     let mut saved = member();
-    let me = Bench::start(cluster(), SavedState::Found(Box::new(saved.clone())), BEGIN).me();
+    let me = Bench::start(cluster(), StateFileContent::Found(Box::new(saved.clone())), BEGIN).me();
     saved.electorate = vec![me, b, c];
-    let mut bench = Bench::start(cluster(), SavedState::Found(Box::new(saved)), BEGIN);
+    let mut bench = Bench::start(cluster(), StateFileContent::Found(Box::new(saved)), BEGIN);
     bench.live(2_500, &[b, c]);
     let mut word = bench.word(b, bench.now * 1000 + 1, &[b, c]);
     (word.firewall_blocks, word.verified_firewall_blocks) = (names(&[me]), names(&[me]));
@@ -293,7 +296,7 @@ fn a_member_that_is_kept_out_begins_a_new_life() {
     word.view = names(&[me, b, c]);
     bench.hear(word);
     bench.live(500, &[b, c]);
-    assert_eq!(bench.exits(), [palisade_core::action::ExitKind::Reborn]);
+    assert_eq!(bench.exits(), [palisade_core::action::ExitKind::NewIncarnation]);
 }
 
 /// Shadow mode puts up nothing, and lets go of what stands once that life is over: else its host would be kept out for ever.
@@ -302,9 +305,9 @@ fn shadow_mode_puts_nothing_up_and_lets_go() {
     let (b, c) = (life(1, 1), life(2, 1));
     let shadow = text_of_cluster().replacen("[[host]]", "[fencing]\nmode = \"shadow\"\n[[host]]", 1);
     let mut saved = member();
-    let me = Bench::start(cluster(), SavedState::Found(Box::new(saved.clone())), BEGIN).me();
-    (saved.electorate, saved.walls) = (vec![me, b, c], vec![c]);
-    let mut bench = Bench::start(parsed(&shadow), SavedState::Found(Box::new(saved)), BEGIN);
+    let me = Bench::start(cluster(), StateFileContent::Found(Box::new(saved.clone())), BEGIN).me();
+    (saved.electorate, saved.firewall_blocks) = (vec![me, b, c], vec![c]);
+    let mut bench = Bench::start(parsed(&shadow), StateFileContent::Found(Box::new(saved)), BEGIN);
     bench.wall_reads(DeviceReading::On);
     bench.live(3_000, &[b]);
     assert!(bench.orders.iter().all(|order| order.command != DeviceCommand::Off), "flushed, and left so");
@@ -315,7 +318,7 @@ fn shadow_mode_puts_nothing_up_and_lets_go() {
     bench.live(200, &[b]);
     bench.wall_reads(DeviceReading::Off);
     bench.wall_done(DeviceCommand::On, DeviceReading::On);
-    assert!(bench.saved.walls.is_empty());
+    assert!(bench.saved.firewall_blocks.is_empty());
 }
 
 /// What does not help is tried less and less often: each try is on the record.
@@ -348,7 +351,7 @@ fn a_wall_that_cannot_be_put_up_is_an_alarm_and_no_proof() {
     let mut bench = lost();
     let order = bench.wall_order().unwrap();
     let failed = DeviceError::Refused { code: "exit status 127: nft: not found".to_owned() };
-    bench.engine.handle_device(order.id, Err(failed), Time(bench.now));
+    bench.engine.handle_device_answer(order.id, Err(failed), Time(bench.now));
     bench.live_walled(500, c);
     assert!(bench.has_alarm("this host cannot change its firewall rules for c: refused: exit status 127"));
     assert!(bench.told().isolated.is_empty() && !bench.told().verified_firewall_blocks.contains(c));

@@ -1,7 +1,7 @@
 //! What a host does after it has lost its quorum, and what the last member does to keep it (PROTOCOL, counterexamples 66, 76 and 77).
 
 use palisade_core::action::{OrderRequest, WorkloadAction, WorkloadReport};
-use palisade_core::persisted::SavedState;
+use palisade_core::persisted::StateFileContent;
 use palisade_ladder::{DeviceCommand, DeviceReading, DeviceResponse};
 use palisade_proto::{
     Duration, Incarnation, Time, WitnessAnswer, WitnessRequestKind, WitnessVerdict, WorkloadId,
@@ -19,7 +19,7 @@ fn running(tables: &str, members: &[Incarnation]) -> Bench {
     live(&mut bench, 3_000, members, DeviceReading::On, |_| ());
     bench.report(WorkloadReport::Started);
     if tables.contains(WATCHDOG) {
-        bench.engine.handle_watchdog(Ok(()), Time(bench.now));
+        bench.engine.handle_watchdog_armed(Ok(()), Time(bench.now));
     }
     live(&mut bench, 500, members, DeviceReading::On, |_| ());
     assert_eq!(std::mem::take(&mut bench.acts), [(WorkloadId(0), WorkloadAction::Start)]);
@@ -42,7 +42,7 @@ pub(crate) fn live_with_witness(bench: &mut Bench, ms: u64, verdict: WitnessVerd
                 request_seq: ask.seq,
                 verdict,
             };
-            bench.engine.handle_answer(&answer, Time(bench.now));
+            bench.engine.handle_witness_answer(&answer, Time(bench.now));
             bench.drain();
         }
     }
@@ -57,7 +57,7 @@ fn ce76_the_last_host_confirms_the_others_off_and_keeps_its_workload() {
         assert!(bench.engine.is_quorate(Time(bench.now)));
         assert_eq!(bench.offs().len(), members.len());
         assert!(bench.acts.is_empty() && bench.exits().is_empty() && bench.ons().is_empty());
-        assert!(bench.saved.fences.is_empty(), "a host that was off uses no budget");
+        assert!(bench.saved.fence_times.is_empty(), "a host that was off uses no budget");
     }
 }
 
@@ -105,7 +105,7 @@ pub(crate) fn ce76_a_host_that_may_have_been_isolated_joins_anew() {
 pub(crate) fn ce77_the_only_member_asks_for_the_vote_of_the_witness_and_does_not_need_it() {
     let mut bench = running(WITNESS, &[life(1, 1)]);
     live_with_witness(&mut bench, 8_000, WitnessVerdict::Granted);
-    assert_eq!(bench.engine.counted().len(), 1);
+    assert_eq!(bench.engine.voters().len(), 1);
     live(&mut bench, 1_000, &[], DeviceReading::Off, |_| ());
     assert!(
         bench.asks.iter().filter(|ask| matches!(ask.kind, WitnessRequestKind::QuorumVote { .. })).count()
@@ -138,7 +138,7 @@ pub(crate) fn ce66_grace_does_not_run_while_fencing_is_disarmed() {
         assert!(!has_killed(&bench), "{tables}");
 
         // The next agent process knows of the `disarm` too.
-        let saved = SavedState::Found(Box::new(bench.saved.clone()));
+        let saved = StateFileContent::Found(Box::new(bench.saved.clone()));
         let mut bench = Bench::start_unseen(bench.cluster.clone(), saved, bench.now);
         live(&mut bench, grace_secs.unwrap_or(200) * 1_000 - 1_500, &[], DeviceReading::On, |_| ());
         assert!(!has_killed(&bench), "{tables}");
@@ -154,7 +154,7 @@ fn hosts_that_were_off_stay_off_if_the_agent_restarts_before_the_proof() {
     while bench.offs().is_empty() {
         live(&mut bench, 50, &[], DeviceReading::Off, |_| ());
     }
-    let saved = SavedState::Found(Box::new(bench.saved.clone()));
+    let saved = StateFileContent::Found(Box::new(bench.saved.clone()));
     let mut bench = Bench::start(bench.cluster.clone(), saved, bench.now + 50);
     live(&mut bench, 70_000, &[], DeviceReading::Off, |_| ());
     assert!(members.iter().all(|member| bench.is_dead(*member)));

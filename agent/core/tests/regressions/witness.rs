@@ -1,6 +1,6 @@
 //! When the witness is asked.
 
-use palisade_core::action::Action;
+use palisade_core::action::EngineAction;
 use palisade_core::record::Event;
 use palisade_proto::message::HealthClass;
 use palisade_proto::{Time, WitnessRequestKind};
@@ -9,7 +9,9 @@ use crate::common::{Bench, WITNESS, life};
 
 fn asked_at(bench: &Bench, from: u64) -> Option<u64> {
     let mut asks = bench.done.iter().filter_map(|(at, action)| match action {
-        Action::Ask(ask) if matches!(ask.kind, WitnessRequestKind::QuorumVote { .. }) => Some(*at),
+        EngineAction::AskWitness(ask) if matches!(ask.kind, WitnessRequestKind::QuorumVote { .. }) => {
+            Some(*at)
+        }
         _ => None,
     });
     asks.find(|at| *at >= from)
@@ -17,7 +19,7 @@ fn asked_at(bench: &Bench, from: u64) -> Option<u64> {
 
 fn view_changed_at(bench: &Bench) -> u64 {
     let mut changes = bench.done.iter().filter_map(|(at, action)| match action {
-        Action::Record { event, .. } if matches!(**event, Event::View { .. }) => Some(*at),
+        EngineAction::Record { event, .. } if matches!(**event, Event::View { .. }) => Some(*at),
         _ => None,
     });
     changes.next_back().expect("a view")
@@ -50,7 +52,7 @@ fn an_unfit_half_hesitates() {
         let mut bench = Bench::new(2, WITNESS, &[b]);
         bench.live(2_500, &[b]);
         if unfit {
-            bench.engine.handle_unfit(vec!["an enabled unit".to_owned()], Time(bench.now));
+            bench.engine.handle_must_not_be_armed(vec!["an enabled unit".to_owned()], Time(bench.now));
         }
         bench.wait(1_100);
         let from = view_changed_at(&bench);

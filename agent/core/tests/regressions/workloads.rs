@@ -2,8 +2,10 @@
 
 use std::sync::Arc;
 
-use palisade_core::action::{Action, OrderRequest, RunState, StorageHealth, WorkloadAction, WorkloadReport};
-use palisade_core::persisted::{Saved, SavedState};
+use palisade_core::action::{
+    EngineAction, OrderRequest, StorageHealth, WorkloadAction, WorkloadReport, WorkloadRunState,
+};
+use palisade_core::persisted::{PersistedState, StateFileContent};
 use palisade_proto::message::{HealthClass, HeartbeatEcho, Placement, VoteGrant};
 use palisade_proto::{ColdStartId, Time, WorkloadId};
 
@@ -19,7 +21,7 @@ fn claimed(extra: &str) -> Bench {
     let (b, c) = (life(1, 1), life(2, 1));
     let mut bench = Bench::new(3, extra, &[b, c]);
     if !extra.is_empty() {
-        bench.engine.handle_storage(0, StorageHealth::Healthy, Time(bench.now));
+        bench.engine.handle_storage_health(0, StorageHealth::Healthy, Time(bench.now));
         bench.drain();
     }
     bench.wait(250);
@@ -50,9 +52,11 @@ fn stale_words(bench: &mut Bench, ms: u64) {
 #[test]
 fn a_claim_that_cannot_start_here_is_given_back() {
     let [journal, unfit, storage]: [fn(&mut Bench); 3] = [
-        |bench| bench.engine.handle_journal(Some("no space".to_owned()), Time(bench.now)),
-        |bench| bench.engine.handle_unfit(vec!["an enabled unit".to_owned()], Time(bench.now)),
-        |bench| bench.engine.handle_storage(0, StorageHealth::Failed("EIO".to_owned()), Time(bench.now)),
+        |bench| bench.engine.handle_journal_state(Some("no space".to_owned()), Time(bench.now)),
+        |bench| bench.engine.handle_must_not_be_armed(vec!["an enabled unit".to_owned()], Time(bench.now)),
+        |bench| {
+            bench.engine.handle_storage_health(0, StorageHealth::Failed("EIO".to_owned()), Time(bench.now))
+        },
     ];
     for (extra, id, fail) in [("", W, journal), ("", W, unfit), (STORAGE, WorkloadId(1), storage)] {
         let mut bench = claimed(extra);
@@ -78,7 +82,7 @@ fn a_start_that_waits_for_a_dead_disk_is_given_back() {
     bench.disk_hangs = true;
     bench.live(2_500, &[b, c]);
     assert!(bench.sent.last().unwrap().busy_workloads.contains(W) && bench.waiting.len() == 1);
-    bench.engine.handle_journal(Some("the disk has not answered".to_owned()), Time(bench.now));
+    bench.engine.handle_journal_state(Some("the disk has not answered".to_owned()), Time(bench.now));
     bench.drain();
     bench.live(100, &[b, c]);
     assert!(!bench.sent.last().unwrap().busy_workloads.contains(W));
@@ -102,7 +106,7 @@ fn failures_are_counted_within_a_window_and_forgotten_after_it_or_when_an_operat
         } else {
             bench.report(WorkloadReport::Started);
             bench.live(500, &[b, c]);
-            bench.report(WorkloadReport::Seen(RunState::Stopped));
+            bench.report(WorkloadReport::StateObserved(WorkloadRunState::Stopped));
         }
     }
     bench.live(3_000, &[b, c]);
@@ -167,7 +171,7 @@ fn a_workload_starts_once_those_before_it_run() {
     };
     let of_w = |bench: &Bench| {
         let w = bench.engine.status(Time(bench.now)).workloads.remove(0);
-        (w.is_down(), w.on, w.claimed_on)
+        (w.is_down(), w.busy_hosts, w.claimed_on)
     };
     let on_b = vec!["b".to_owned()];
     lives(&mut bench, false);
@@ -183,7 +187,7 @@ fn a_workload_starts_once_those_before_it_run() {
 fn a_workload_whose_state_cannot_be_told_is_not_started_here() {
     let (b, c) = (life(1, 1), life(2, 1));
     let mut bench = Bench::new(3, "", &[b, c]);
-    bench.report(WorkloadReport::Seen(RunState::Unknown(
+    bench.report(WorkloadReport::StateObserved(WorkloadRunState::Unknown(
         "its status program /srv/w cannot be run".to_owned(),
     )));
     bench.live(3_000, &[b, c]);
@@ -192,7 +196,7 @@ fn a_workload_whose_state_cannot_be_told_is_not_started_here() {
         bench.has_alarm("the state of workload w0 on a is unknown: its status program /srv/w cannot be run")
     );
     assert_eq!(bench.told().placements.first().map(|place| place.target), Some(b), "b may run it as well");
-    bench.report(WorkloadReport::Seen(RunState::Stopped));
+    bench.report(WorkloadReport::StateObserved(WorkloadRunState::Stopped));
     bench.live(500, &[b, c]);
     assert!(!bench.told().refused_workloads.contains(W) && !bench.has_alarm("is unknown"));
 }
@@ -203,15 +207,18 @@ fn safe_1_a_state_that_is_unknown_counts_however_many_alarms_there_are() {
     let (b, c) = (life(1, 1), life(2, 1));
     let all: Vec<u8> = (0..=255).collect();
     let cluster = cluster_of(3, "", &all);
-    let mut saved = Saved { admitted: true, ..Saved::new(0) };
-    saved.found = Some(ColdStartId { decider: life(9, 9), epoch: 1 });
-    let me = Bench::start(Arc::clone(&cluster), SavedState::Found(Box::new(saved.clone())), BEGIN).me();
+    let mut saved = PersistedState { admitted: true, ..PersistedState::new(0) };
+    saved.cold_start_id = Some(ColdStartId { decider: life(9, 9), epoch: 1 });
+    let me = Bench::start(Arc::clone(&cluster), StateFileContent::Found(Box::new(saved.clone())), BEGIN).me();
     saved.electorate = vec![me, b, c];
-    let mut bench = Bench::start(cluster, SavedState::Found(Box::new(saved)), BEGIN);
-    bench.report(WorkloadReport::Seen(RunState::Partly("an alarm of its own".to_owned())));
+    let mut bench = Bench::start(cluster, StateFileContent::Found(Box::new(saved)), BEGIN);
+    bench.report(WorkloadReport::StateObserved(WorkloadRunState::PartlyRunning(
+        "an alarm of its own".to_owned(),
+    )));
     for id in all {
-        let unknown = WorkloadReport::Seen(RunState::Unknown("libvirt does not answer".to_owned()));
-        bench.engine.handle_workload(WorkloadId(id), unknown, Time(bench.now));
+        let unknown =
+            WorkloadReport::StateObserved(WorkloadRunState::Unknown("libvirt does not answer".to_owned()));
+        bench.engine.handle_workload_report(WorkloadId(id), unknown, Time(bench.now));
     }
     bench.drain();
     bench.live(3_000, &[b, c]);
@@ -222,12 +229,12 @@ fn safe_1_a_state_that_is_unknown_counts_however_many_alarms_there_are() {
 /// PROTOCOL, "Acting": "claim = its next seq; in /run". A process that is killed right after the start must not have forgotten.
 #[test]
 fn a_claim_is_in_run_before_its_start() {
-    let mut saved = Saved::new(0);
-    (saved.admitted, saved.found) = (true, Some(ColdStartId { decider: life(9, 9), epoch: 1 }));
-    let me = Bench::start(cluster(2, ""), SavedState::Absent, BEGIN).me();
+    let mut saved = PersistedState::new(0);
+    (saved.admitted, saved.cold_start_id) = (true, Some(ColdStartId { decider: life(9, 9), epoch: 1 }));
+    let me = Bench::start(cluster(2, ""), StateFileContent::Absent, BEGIN).me();
     saved.electorate = vec![me];
     // Alone in E: its own heartbeat makes it quorate, and nobody's word is waited for.
-    let mut bench = Bench::start(cluster(2, ""), SavedState::Found(Box::new(saved)), BEGIN);
+    let mut bench = Bench::start(cluster(2, ""), StateFileContent::Found(Box::new(saved)), BEGIN);
     while !bench.engine.is_quorate(Time(bench.now)) {
         assert!(bench.now < BEGIN + 3_000);
         bench.wait(1);
@@ -238,9 +245,10 @@ fn a_claim_is_in_run_before_its_start() {
     bench.engine.handle_health(HealthClass::Healthy, Time(bench.now));
     bench.drain();
     assert_eq!(bench.acts, [(W, WorkloadAction::Start)]);
-    let start = bench.done.iter().position(|(_, action)| matches!(action, Action::Workload { .. })).unwrap();
+    let start =
+        bench.done.iter().position(|(_, action)| matches!(action, EngineAction::Workload { .. })).unwrap();
     let saved = bench.done[..start].iter().rev().find_map(|(_, action)| match action {
-        Action::Save(saved) => Some(saved),
+        EngineAction::SaveState(saved) => Some(saved),
         _ => None,
     });
     assert_eq!(saved.expect("saved").claims, [W]);
@@ -292,10 +300,13 @@ fn what_an_operator_stopped_stays_stopped_until_it_is_started() {
     bench.live(2_000, &[b, c]);
     assert_eq!(bench.acts.len(), 2, "not placed again");
     // Over a leave and the next life of the same boot, too.
-    assert!(bench.saved.stopped == [WorkloadId(0)] && bench.saved.desired_version == 1);
-    let left = Saved { left: true, ..bench.saved.clone() };
-    let mut next =
-        Bench::start(std::sync::Arc::clone(&bench.cluster), SavedState::Found(Box::new(left)), bench.now);
+    assert!(bench.saved.stopped_by_operator == [WorkloadId(0)] && bench.saved.desired_version == 1);
+    let left = PersistedState { has_left: true, ..bench.saved.clone() };
+    let mut next = Bench::start(
+        std::sync::Arc::clone(&bench.cluster),
+        StateFileContent::Found(Box::new(left)),
+        bench.now,
+    );
     next.wait(700);
     assert!(next.sent.last().unwrap().desired_workloads.stopped.contains(WorkloadId(0)));
     // A peer that knows less takes it over; then it is started again.

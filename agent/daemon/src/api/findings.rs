@@ -25,7 +25,7 @@ pub(super) async fn accept(body: &[u8], caller: &Caller, shared: &Shared) -> Res
     };
     let findings = items.into_iter().map(|item| item.finding).collect::<Vec<_>>().join(". ");
     let text = format!("{caller} accepted a finding ({}): {findings}", one_line(&reason, REQUEST_MAX));
-    let record = record::Job { note: "health".to_owned(), text, ..record::Job::default() };
+    let record = record::Job { note_name: "health".to_owned(), text, ..record::Job::default() };
     // The run loop has ended if this fails.
     drop(shared.requests.send(ApiRequest::Record(Box::new(record.into()))).await);
     let stored = shared.on_disk(Disk::State, TIMEOUT, move || parts.store_accepted()).await;

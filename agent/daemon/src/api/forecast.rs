@@ -7,7 +7,9 @@ use palisade_client::routes::STATUS;
 use palisade_client::verdict::{Judged, Verdict};
 use palisade_core::config::OrderKind;
 use palisade_core::config::order::SubjectKind;
-use palisade_core::status::{Concern, Departure, Prediction, Status, UnprotectedOn, Votes};
+use palisade_core::status::{
+    ClusterConcern, DepartureKind, Forecast, HostUnprotectedGuests, Status, VoteSufficiency,
+};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -25,10 +27,11 @@ const OUTSIDER_TIMEOUT: Duration = Duration::from_millis(1500);
 pub(super) async fn predict(
     host: Option<String>,
     site: Option<String>,
-    how: Option<Departure>,
+    how: Option<DepartureKind>,
     shared: &Shared,
 ) -> Result<Reply, Refusal> {
-    let departure = how.unwrap_or(if site.is_some() { Departure::Outage } else { Departure::Crash });
+    let departure =
+        how.unwrap_or(if site.is_some() { DepartureKind::PowerOutage } else { DepartureKind::Crash });
     let (question, reports) = (Question::These { host, site, departure }, reports(shared).await?);
     let (reply, answer) = oneshot::channel();
     let request = ApiRequest::Prediction { question, reports: reports.clone(), reply };
@@ -37,7 +40,10 @@ pub(super) async fn predict(
     match prediction {
         None => refuse("the agent's configuration has no such host or site"),
         // Such a client reads only the workloads, and would take an empty list for a yes.
-        Some(prediction) if how.is_none() && matches!(prediction.quorum.votes, Votes::UnknownOn(_)) => {
+        Some(prediction)
+            if how.is_none()
+                && matches!(prediction.quorum.votes, VoteSufficiency::AskedHostNotQuorate(_)) =>
+        {
             refuse("only a host that has a quorum can tell what the loss of a host leads to")
         }
         Some(prediction) => Ok(json(StatusCode::OK, &with_unprotected(prediction, reports, shared).await)),
@@ -45,12 +51,8 @@ pub(super) async fn predict(
 }
 
 /// A host in maintenance is not a member, and may still run guests when an operator asks before its reboot.
-async fn with_unprotected(
-    mut prediction: Prediction,
-    mut reports: Vec<Status>,
-    shared: &Shared,
-) -> Prediction {
-    if let ([Concern::AlreadyOut(host)], Departure::Leave) =
+async fn with_unprotected(mut prediction: Forecast, mut reports: Vec<Status>, shared: &Shared) -> Forecast {
+    if let ([ClusterConcern::AlreadyOut(host)], DepartureKind::Leave) =
         (prediction.concerns.as_slice(), prediction.departure)
         && !shared.peers.is_me(host)
     {
@@ -60,21 +62,21 @@ async fn with_unprotected(
     }
     let unprotected = |host: &String| {
         let report = reports.iter().find(|report| report.host == *host);
-        UnprotectedOn {
+        HostUnprotectedGuests {
             host: host.clone(),
             guests: report.and_then(|report| report.unprotected_on(host).guests),
         }
     };
-    prediction.unprotected = prediction.hosts.iter().map(unprotected).collect();
+    prediction.unprotected_guests = prediction.departing_hosts.iter().map(unprotected).collect();
     prediction
 }
 
 /// The warnings about the unprotected guests of the hosts that an order takes away.
 pub(super) fn unprotected_losses(verb: OrderKind, name: &str, reports: &[Status]) -> Vec<String> {
     let departure = if [OrderKind::Drain, OrderKind::SiteAway].contains(&verb) {
-        Departure::Drain
+        DepartureKind::Drain
     } else {
-        Departure::Leave
+        DepartureKind::Leave
     };
     let goes = |report: &&Status| match verb.subject_kind() == SubjectKind::Site {
         true => report.site_of(&report.host) == Some(name),
@@ -98,14 +100,14 @@ pub(super) async fn verdict(shared: &Shared) -> Result<Reply, Refusal> {
     renew(reports.clone(), shared).await?;
     let mut status = described_status(shared).await?;
     for there in &reports {
-        status.add_unprotected_of(there);
-        status.add_test_results_of(there);
+        status.merge_unprotected_from(there);
+        status.merge_test_results_from(there);
     }
     Ok(json(StatusCode::OK, &Judged { verdict: Verdict::of_members(&status, &reports), status }))
 }
 
 /// Has the run loop make the forecast of each crash, which its statuses carry from then on.
-pub(super) async fn renew(reports: Vec<Status>, shared: &Shared) -> Result<Vec<Prediction>, Refusal> {
+pub(super) async fn renew(reports: Vec<Status>, shared: &Shared) -> Result<Vec<Forecast>, Refusal> {
     shared.members.set(&reports);
     let (reply, answer) = oneshot::channel();
     ask(shared, ApiRequest::Prediction { question: Question::EachMember, reports, reply }, answer).await
@@ -150,7 +152,7 @@ pub(super) async fn reports(shared: &Shared) -> Result<Vec<Status>, Refusal> {
 
 #[cfg(test)]
 mod tests {
-    use palisade_core::status::{HostStatus, UnprotectedGuest, UnprotectedGuests};
+    use palisade_core::status::{HostStatus, UnprotectedGuest, UnprotectedGuestsReading};
 
     use super::*;
 
@@ -161,7 +163,7 @@ mod tests {
             let itself = HostStatus {
                 name: name.to_owned(),
                 site: Some(site.to_owned()),
-                unprotected_guests: Some(UnprotectedGuests::Running(guests)),
+                unprotected_guests: Some(UnprotectedGuestsReading::Running(guests)),
                 ..HostStatus::default()
             };
             Status { host: name.to_owned(), hosts: vec![itself], ..Status::default() }

@@ -8,7 +8,7 @@ use palisade_client::order::Wanted;
 use palisade_client::push::{PushAnswer, PushRequest, PushTask};
 use palisade_client::{Losses, MissingRequirements, RunningBackups};
 use palisade_core::config::order::SubjectKind;
-use palisade_core::record::{self, Refusal, Subject};
+use palisade_core::record::{self, AlarmSubject, RefusalCode};
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
@@ -32,10 +32,10 @@ pub(crate) async fn order(
     let Wanted { verb, name, reason, .. } = &wanted;
     let asked = format!("{} ({reason})", wanted.words());
     let named = |names| (verb.subject_kind() == names).then(|| name.clone());
-    let about = Subject {
+    let about = AlarmSubject {
         host: named(SubjectKind::Host),
         workload: named(SubjectKind::Workload),
-        ..Subject::default()
+        ..AlarmSubject::default()
     };
     let order = Some(*verb);
     let request = match (wanted.at.clone(), wanted.question) {
@@ -47,10 +47,18 @@ pub(crate) async fn order(
     let (told, refused) = match &outcome {
         Outcome::Accepted { message } => (message.clone(), None),
         Outcome::Refused { .. } | Outcome::UnknownHost { .. } => {
-            (format!("refused: {}", outcome.clone().message()), Some(Refusal::NotValid))
+            (format!("refused: {}", outcome.clone().message()), Some(RefusalCode::NotValid))
         }
     };
-    let record = record::Operator { by, asked, outcome: told, statement, order, refused, about };
+    let record = record::Operator {
+        ordered_by: by,
+        order_description: asked,
+        outcome: told,
+        statement,
+        order,
+        refusal: refused,
+        subject: about,
+    };
     // The run loop has ended if this fails.
     drop(requests.send(ApiRequest::Record(Box::new(record.into()))).await);
     outcome

@@ -6,7 +6,7 @@ use std::fmt::Display;
 use palisade_client::duration::decimal_seconds;
 use palisade_core::health::Anomaly;
 use palisade_core::status::{
-    AlarmStatus, CheckState, FencePathStatus, LocalState, NoteState, Status, WitnessStatus,
+    AlarmStatus, CheckState, FencePathStatus, LocalWorkloadState, NoteState, Status, WitnessStatus,
 };
 use serde::Serialize;
 
@@ -60,7 +60,7 @@ impl<'a> Global<'a> {
             quorum_margin: status.quorum_margin(),
             witness: &status.witness,
             fence_paths: &status.fence_paths,
-            not_armed: &status.not_armed,
+            not_armed: &status.not_armed_reasons,
             alarms: &status.alarms,
             alarm_codes: &status.alarm_codes,
             telemetry: Telemetry {
@@ -101,13 +101,13 @@ impl Capacity {
             metric: metric.to_owned(),
             value: anomaly.value,
             mean: anomaly.mean,
-            deviation: anomaly.deviation,
+            deviation: anomaly.std_deviation,
         };
         Self {
             schema: SCHEMA,
-            values: board.values().map(|(metric, value)| (metric.to_owned(), value)).collect(),
+            values: board.last_measurements().map(|(metric, value)| (metric.to_owned(), value)).collect(),
             anomalies: board.anomalies().map(unusual).collect(),
-            warnings: board.warnings().map(|(_, what)| what).collect(),
+            warnings: board.trend_warnings().map(|(_, what)| what).collect(),
         }
     }
 }
@@ -145,14 +145,17 @@ pub(super) fn prometheus(Judged { verdict: whole, status }: &Judged, health: &He
     let heard = status
         .hosts
         .iter()
-        .filter_map(|host| Some((labels(&[("host", &host.name)]), decimal_seconds(host.heard_ms?))));
+        .filter_map(|host| Some((labels(&[("host", &host.name)]), decimal_seconds(host.heard_ago_ms?))));
     text.gauge("host_heard_seconds", "Time since the last packet from a host.", heard);
     let workloads = status.workloads.iter();
     text.gauge(
         "workload_running",
         "Whether a workload runs on this host.",
         workloads.map(|workload| {
-            (labels(&[("workload", &workload.name)]), u8::from(workload.here == LocalState::Running))
+            (
+                labels(&[("workload", &workload.name)]),
+                u8::from(workload.local_state == LocalWorkloadState::Running),
+            )
         }),
     );
     text.gauge(
@@ -171,19 +174,24 @@ pub(super) fn prometheus(Judged { verdict: whole, status }: &Judged, health: &He
     verdict(&mut text, whole, status);
     copies(&mut text, status);
     jobs(&mut text, status);
-    let witness = status.witness.proven_ms.map(|age| ("", decimal_seconds(age)));
+    let witness = status.witness.answered_ago_ms.map(|age| ("", decimal_seconds(age)));
     text.gauge("witness_proven_seconds", "Time since the witness last answered.", witness);
     let paths = status.fence_paths.iter();
-    let proven = paths.clone().filter_map(|path| Some((path_labels(path), decimal_seconds(path.proven_ms?))));
+    let proven =
+        paths.clone().filter_map(|path| Some((path_labels(path), decimal_seconds(path.verified_ago_ms?))));
     text.gauge("fence_path_proven_seconds", "Time since a fence device last worked.", proven);
     let failed = paths.map(|path| (path_labels(path), u8::from(path.error.is_some())));
     text.gauge("fence_path_failed", "Whether the last check of a fence device failed.", failed);
     text.gauge(
         "not_armed",
         "Number of workloads that this host refuses because they would start without the agent.",
-        [("", status.not_armed.len())],
+        [("", status.not_armed_reasons.len())],
     );
-    text.gauge("journal_ok", "Whether the audit log can be written.", [("", u8::from(status.journal.ok))]);
+    text.gauge(
+        "journal_ok",
+        "Whether the audit log can be written.",
+        [("", u8::from(status.journal.is_writable))],
+    );
     text.gauge("alarms", "Active alarms.", [("", status.alarms.len())]);
     // Two links of one host may be closed: one series counts both.
     let mut coded: BTreeMap<String, usize> = BTreeMap::new();
@@ -217,7 +225,7 @@ pub(super) fn prometheus(Judged { verdict: whole, status }: &Judged, health: &He
     text.gauge(
         "disarmed_seconds",
         "Time until fencing resumes, after an operator has disarmed it.",
-        [("", decimal_seconds(status.disarmed_ms.unwrap_or(0)))],
+        [("", decimal_seconds(status.disarmed_remaining_ms.unwrap_or(0)))],
     );
     text.gauge(
         "host_drained",
@@ -225,7 +233,7 @@ pub(super) fn prometheus(Judged { verdict: whole, status }: &Judged, health: &He
         status.hosts.iter().map(|host| (labels(&[("host", &host.name)]), u8::from(host.drained))),
     );
     let maintained =
-        || status.hosts.iter().map(|host| (labels(&[("host", &host.name)]), host.maintenance_ms));
+        || status.hosts.iter().map(|host| (labels(&[("host", &host.name)]), host.maintenance_remaining_ms));
     text.gauge(
         "host_maintenance",
         "Whether a host is in maintenance.",
@@ -252,7 +260,7 @@ pub(super) fn prometheus(Judged { verdict: whole, status }: &Judged, health: &He
     text.gauge(
         "capacity",
         "Load and capacity of this host. Values are in percent or degrees Celsius, unless the label `metric` ends in another unit.",
-        board.values().map(|(metric, value)| (labels(&[("metric", metric)]), value)),
+        board.last_measurements().map(|(metric, value)| (labels(&[("metric", metric)]), value)),
     );
     text.gauge(
         "anomalies",
@@ -262,7 +270,7 @@ pub(super) fn prometheus(Judged { verdict: whole, status }: &Judged, health: &He
     text.gauge(
         "running_out",
         "Number of warnings in /metrics/capacity: disks and temperatures that will reach their limit within two days, and failing memory modules.",
-        [("", board.warnings().count())],
+        [("", board.trend_warnings().count())],
     );
     text.0
 }
@@ -302,7 +310,8 @@ fn verdict(text: &mut Text, whole: &Verdict, status: &Status) {
         "Whether a workload that should run does not, is paused, or does not answer. A host without a quorum leaves this out.",
         workloads.map(|workload| (labels(&[("workload", &workload.name)]), u8::from(is_down(&workload.name)))),
     );
-    let drill = status.notes.iter().filter(|head| head.is_complete_drill()).max_by_key(|head| head.drill());
+    let drill =
+        status.notes.iter().filter(|head| head.is_complete_drill()).max_by_key(|head| head.drill_number());
     let passed = drill.map(|head| ("", u8::from(head.state == NoteState::Passed)));
     text.gauge("drill_passed", "Whether the last complete drill has passed.", passed);
     let ended = drill.map(|head| ("", head.time_ms / 1000));
@@ -315,17 +324,18 @@ fn verdict(text: &mut Text, whole: &Verdict, status: &Status) {
 
 /// The copies of workloads' data.
 fn copies(text: &mut Text, status: &Status) {
-    let copied = || status.workloads.iter().filter_map(|one| Some((one.name.as_str(), one.copies.as_ref()?)));
+    let copied =
+        || status.workloads.iter().filter_map(|one| Some((one.name.as_str(), one.replication.as_ref()?)));
     let each = || {
         copied().flat_map(|(name, copies)| {
             let of = move |host: &str| labels(&[("workload", name), ("host", host)]);
-            copies.hosts.iter().map(move |copy| (of(&copy.host), copy))
+            copies.replicas.iter().map(move |copy| (of(&copy.host), copy))
         })
     };
     text.gauge(
         "copy_complete",
         "Whether the replica of a workload's data on a host has every acknowledged write.",
-        each().map(|(labels, copy)| (labels, u8::from(copy.complete))),
+        each().map(|(labels, copy)| (labels, u8::from(copy.is_in_sync))),
     );
     text.gauge(
         "copy_primary",
@@ -341,11 +351,11 @@ fn copies(text: &mut Text, status: &Status) {
         "copy_behind_seconds",
         "The time whose writes a replica may lack. 0: it has every acknowledged write.",
         each().filter_map(|(labels, copy)| {
-            let bounds = [copy.complete.then_some(0), copy.age_ms, copy.incomplete_for_ms];
+            let bounds = [copy.is_in_sync.then_some(0), copy.data_age_ms, copy.out_of_sync_for_ms];
             Some((labels, decimal_seconds(bounds.into_iter().flatten().min()?)))
         }),
     );
-    let own = || each().filter(|(_, copy)| copy.answered);
+    let own = || each().filter(|(_, copy)| copy.has_host_answered);
     text.gauge(
         "copy_replay_behind_bytes",
         "How much a standby has received, and not applied yet. Only its own host reports this.",
@@ -359,12 +369,12 @@ fn copies(text: &mut Text, status: &Status) {
     text.gauge(
         "copy_can_take_over",
         "Whether a standby has every acknowledged write, and could take over now. Only its own host reports this.",
-        own().filter(|(_, copy)| !copy.is_primary()).map(|(labels, copy)| (labels, u8::from(copy.takeover().succeeds()))),
+        own().filter(|(_, copy)| !copy.is_primary()).map(|(labels, copy)| (labels, u8::from(copy.takeover_readiness().would_succeed()))),
     );
     text.gauge(
         "copy_takeover_seconds",
         "How long a failover by a standby would take at most. Only its own host reports this.",
-        own().filter_map(|(labels, copy)| Some((labels, decimal_seconds(copy.takeover_ms?)))),
+        own().filter_map(|(labels, copy)| Some((labels, decimal_seconds(copy.max_takeover_ms?)))),
     );
     text.gauge(
         "copy_restart_pending",
@@ -374,9 +384,9 @@ fn copies(text: &mut Text, status: &Status) {
     text.gauge(
         "copy_single_seconds",
         "How long a workload's data has had no second complete replica. 0: it has one.",
-        copied().filter(|(_, copies)| copies.has_second() || copies.single_for_ms.is_some()).map(
+        copied().filter(|(_, copies)| copies.has_two_in_sync() || copies.no_redundancy_for_ms.is_some()).map(
             |(name, copies)| {
-                (labels(&[("workload", name)]), decimal_seconds(copies.single_for_ms.unwrap_or(0)))
+                (labels(&[("workload", name)]), decimal_seconds(copies.no_redundancy_for_ms.unwrap_or(0)))
             },
         ),
     );
@@ -448,18 +458,18 @@ impl Text {
 }
 
 fn path_labels(path: &FencePathStatus) -> String {
-    labels(&[("device", &path.device), ("fences", &path.fences)])
+    labels(&[("device", &path.device), ("fences", &path.fenced_host)])
 }
 
 fn alarm_labels(alarm: &AlarmStatus) -> String {
-    let about = &alarm.about;
+    let about = &alarm.subject;
     let subjects = [
         ("host", &about.host),
         ("workload", &about.workload),
         ("device", &about.device),
         ("probe", &about.probe),
         ("storage", &about.storage),
-        ("part", &about.part),
+        ("part", &about.host_part),
     ];
     let subjects = subjects.iter().filter_map(|(name, subject)| Some((*name, subject.as_deref()?)));
     let code = serde_json::to_value(alarm.code).unwrap_or_default();

@@ -45,7 +45,7 @@ use std::sync::Arc;
 
 use palisade_client::order::Wanted;
 use palisade_core::record::Event;
-use palisade_core::status::{Departure, Prediction, Status};
+use palisade_core::status::{DepartureKind, Forecast, Status};
 use palisade_proto::Time;
 use tokio::sync::oneshot;
 
@@ -64,7 +64,7 @@ pub(crate) const REQUESTS: usize = 16;
 #[derive(Debug)]
 pub(crate) enum Question {
     /// The host of this name goes, or all hosts of the site of this name.
-    These { host: Option<String>, site: Option<String>, departure: Departure },
+    These { host: Option<String>, site: Option<String>, departure: DepartureKind },
     /// Each member in turn crashes.
     EachMember,
 }
@@ -104,7 +104,7 @@ pub(crate) enum ApiRequest {
         /// The status of each member that has answered.
         reports: Vec<Status>,
         /// Where the answers go. There is none about a name that is not configured.
-        reply: oneshot::Sender<Vec<Prediction>>,
+        reply: oneshot::Sender<Vec<Forecast>>,
     },
     /// A record of `palisade-jobs`, or of an order that it has taken, for the journal.
     Record(Box<Event>),

@@ -5,7 +5,7 @@ use std::time::SystemTime;
 use hyper::StatusCode;
 use palisade_client::order::operators_needed;
 use palisade_client::tokens::{Role, Tokens};
-use palisade_client::{NEEDS_OPERATOR, RestorePoint, all_of};
+use palisade_client::{NEEDS_OPERATOR, RestorePoint, join_with_and};
 use palisade_core::config::OrderKind;
 
 use super::Caller;
@@ -74,10 +74,10 @@ pub(super) fn operators(
         let status = StatusCode::from_u16(NEEDS_OPERATOR).unwrap_or(StatusCode::FORBIDDEN);
         return Err(Refusal(
             status,
-            format!("`{}` needs two operators, and only {} has given it", verb.name, all_of(&names)),
+            format!("`{}` needs two operators, and only {} has given it", verb.name, join_with_and(&names)),
         ));
     }
-    Ok(all_of(&names))
+    Ok(join_with_and(&names))
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use palisade_client::order::{Wanted, one_line};
 use palisade_client::routes::ConfirmOptions;
 use palisade_client::{LOSSES, Losses, OrderBody};
 use palisade_core::config::OrderKind;
-use palisade_core::record::{Operator, Subject};
+use palisade_core::record::{AlarmSubject, Operator};
 use palisade_proto::Time;
 use serde::Deserialize;
 use tokio::sync::oneshot;
@@ -169,10 +169,10 @@ fn record_override(
 ) -> Result<(), Refusal> {
     let Some(outcome) = power.describe_override() else { return Ok(()) };
     let record = Operator {
-        by: by.to_string(),
-        asked: format!("pass the confirmation of {host} on to {executor}"),
+        ordered_by: by.to_string(),
+        order_description: format!("pass the confirmation of {host} on to {executor}"),
         outcome,
-        about: Subject { host: Some(host.to_owned()), ..Subject::default() },
+        subject: AlarmSubject { host: Some(host.to_owned()), ..AlarmSubject::default() },
         ..Operator::default()
     };
     let queued = shared.requests.try_send(ApiRequest::Record(Box::new(record.into())));

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use hyper::StatusCode;
 use palisade_client::time::now_ms;
-use palisade_core::action::{PeerCheck, WorkloadReport};
+use palisade_core::action::{PeerCheckResult, WorkloadReport};
 use palisade_core::config::{Cluster, PartKind};
 use palisade_core::status::{CheckState, PeerCheckState, Status, WorkloadStatus};
 use palisade_proto::HostId;
@@ -93,7 +93,7 @@ async fn run_round(shared: &Shared, reports: &mpsc::Sender<Report>) -> Option<Ro
         let results: Vec<_> =
             answers.iter().map(|(peer, attempts)| (*peer, summarise(&ports, attempts, &cluster))).collect();
         let has_alarm = workload.peer_check.as_ref().is_some_and(|check| check.state == PeerCheckState::Lost);
-        if !has_alarm && results.iter().any(|(_, result)| matches!(result, PeerCheck::Lost { .. })) {
+        if !has_alarm && results.iter().any(|(_, result)| matches!(result, PeerCheckResult::Lost { .. })) {
             round = Round::Unsettled;
         }
         reports.send(Report::Workload(id, WorkloadReport::PeerChecks(results))).await.ok()?;
@@ -146,23 +146,26 @@ fn note_own_ports(ports: &[SocketAddr], answers: &BTreeMap<HostId, Attempts>, me
 }
 
 /// One peer's result for a workload with these ports. A lost port outweighs a reached one, which outweighs one that was never reached.
-fn summarise(ports: &[SocketAddr], attempts: &Attempts, cluster: &Cluster) -> PeerCheck {
-    let mut result = PeerCheck::NeverReached("an address that its configuration lacks".to_owned());
+fn summarise(ports: &[SocketAddr], attempts: &Attempts, cluster: &Cluster) -> PeerCheckResult {
+    let mut result = PeerCheckResult::NeverReached("an address that its configuration lacks".to_owned());
     for port in ports {
         let (why, earlier) = match attempts.get(port) {
             None => continue,
             Some(Attempt::Connected) => {
-                result = PeerCheck::Reached;
+                result = PeerCheckResult::Reached;
                 continue;
             }
             Some(Attempt::Failed { error, earlier }) => (format!("{port}: {error}"), earlier),
         };
         match earlier {
-            Earlier::NeverReached if result == PeerCheck::Reached => {}
-            Earlier::NeverReached => result = PeerCheck::NeverReached(why),
-            Earlier::Reached => return PeerCheck::Lost { why, just_before_on: None },
+            Earlier::NeverReached if result == PeerCheckResult::Reached => {}
+            Earlier::NeverReached => result = PeerCheckResult::NeverReached(why),
+            Earlier::Reached => return PeerCheckResult::Lost { error: why, last_reached_on: None },
             Earlier::JustBeforeOn(host) => {
-                return PeerCheck::Lost { why, just_before_on: cluster.host_named(host).map(|host| host.id) };
+                return PeerCheckResult::Lost {
+                    error: why,
+                    last_reached_on: cluster.host_named(host).map(|host| host.id),
+                };
             }
         }
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use palisade_client::order::Wanted;
 use palisade_client::retry::refuses_only_for_failures;
 use palisade_core::config::OrderKind;
-use palisade_core::status::{LocalState, WorkloadStatus};
+use palisade_core::status::{LocalWorkloadState, WorkloadStatus};
 use palisade_proto::Time;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
@@ -33,9 +33,9 @@ pub(super) async fn before_move(
     let own = status(shared).await?;
     let is_target = |host: &String| *host != own.host && (wanted.to.is_empty() || *host == wanted.to);
     let is_blocked = |state: &WorkloadStatus| {
-        state.here == LocalState::Running
-            && state.is_wanted()
-            && state.can_run_on.as_ref().is_some_and(|hosts| !hosts.iter().any(is_target))
+        state.local_state == LocalWorkloadState::Running
+            && state.should_run()
+            && state.takeover_candidates.as_ref().is_some_and(|hosts| !hosts.iter().any(is_target))
     };
     if !own.workload_named(&wanted.name).is_some_and(is_blocked) {
         return Ok(None);
@@ -63,7 +63,9 @@ pub(super) async fn before_move(
         let now = status(shared).await?;
         let Some(state) = now.workload_named(&wanted.name) else { break };
         // A drained host gives the workload away as soon as another host accepts it.
-        if state.is_wanted() && matches!(state.here, LocalState::Stopping | LocalState::Stopped) {
+        if state.should_run()
+            && matches!(state.local_state, LocalWorkloadState::Stopping | LocalWorkloadState::Stopped)
+        {
             let message =
                 format!("workload {} leaves {}, and may run on {target} again", wanted.name, now.host);
             return Ok(Some(Outcome::Accepted { message }));

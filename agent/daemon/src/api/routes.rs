@@ -22,7 +22,7 @@ use palisade_client::routes::{
 };
 use palisade_client::{LACKS, LOSSES, OUTLOOK, PREDICTION, unprotected};
 use palisade_core::config::OrderKind;
-use palisade_core::status::{CheckState, Departure, LocalState, Status};
+use palisade_core::status::{CheckState, DepartureKind, LocalWorkloadState, Status};
 use palisade_journal::NAMES_MAX;
 use palisade_journal::incident::story::Story;
 use serde::{Deserialize, Serialize};
@@ -334,10 +334,10 @@ fn runs_here(name: &str, status: &Status) -> Result<Reply, Refusal> {
         .check
         .as_ref()
         .is_some_and(|check| matches!(check.state, CheckState::Waiting | CheckState::Hangs));
-    let (code, state) = match workload.here == LocalState::Running {
+    let (code, state) = match workload.local_state == LocalWorkloadState::Running {
         true if is_silent => (StatusCode::SERVICE_UNAVAILABLE, "does not answer"),
-        true => (StatusCode::OK, workload.here.name()),
-        false => (StatusCode::SERVICE_UNAVAILABLE, workload.here.name()),
+        true => (StatusCode::OK, workload.local_state.name()),
+        false => (StatusCode::SERVICE_UNAVAILABLE, workload.local_state.name()),
     };
     Ok(reply(code, "text/plain", format!("{state}\n").into_bytes()))
 }
@@ -375,7 +375,7 @@ fn ready(status: &Status) -> Reply {
     if !status.quorate {
         reasons.push("this host has no quorum");
     }
-    if !status.journal.ok {
+    if !status.journal.is_writable {
         reasons.push("the audit log cannot be written");
     }
     if reasons.is_empty() {
@@ -398,7 +398,7 @@ struct Query {
     /// The hosts, sites or workloads that are searched for.
     names: Vec<String>,
     /// How that host or site goes.
-    how: Option<Departure>,
+    how: Option<DepartureKind>,
     /// The number of the record before which the records end.
     before: Option<u64>,
     /// The number of the record with which the records begin.
@@ -419,7 +419,7 @@ impl Query {
                 Some(("host", name)) if is_name(name) => parsed.host = Some(name.to_owned()),
                 Some(("site", name)) if is_name(name) => parsed.site = Some(name.to_owned()),
                 Some(("how", name))
-                    if let Some(how) = Departure::ALL.into_iter().find(|how| how.name() == name) =>
+                    if let Some(how) = DepartureKind::ALL.into_iter().find(|how| how.name() == name) =>
                 {
                     parsed.how = Some(how);
                 }

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use http_body_util::Full;
 use hyper::body::Bytes;
 use hyper::{Method, Request, StatusCode};
-use palisade_core::record::{AlarmCode, Subject};
+use palisade_core::record::{AlarmCode, AlarmSubject};
 use palisade_core::status::Status;
 use proptest::prelude::*;
 use tokio::sync::mpsc;
@@ -353,7 +353,7 @@ fn safe_7_monitoring_over_tcp_reads_and_orders_nothing() {
 #[ignore = "needs prometheus"]
 fn promtool_finds_nothing_to_say_about_the_metrics() {
     let mut status = status();
-    let about = Subject { workload: Some("db".to_owned()), ..Subject::default() };
+    let about = AlarmSubject { workload: Some("db".to_owned()), ..AlarmSubject::default() };
     status.add_alarm_about(AlarmCode::RunsNowhere, about, "db runs nowhere".to_owned());
     status.add_alarm(AlarmCode::LinkClosed, "link 1".to_owned());
     status.add_alarm(AlarmCode::LinkClosed, "link 2".to_owned());

@@ -9,7 +9,7 @@ use hyper::{Request, StatusCode};
 use palisade_client::order::is_name;
 use palisade_client::order::waiting::{Act, Change, Held, WAITING, WaitingOrders, WaitingRequest};
 use palisade_client::tokens::Role;
-use palisade_client::{Outcome, all_of};
+use palisade_client::{Outcome, join_with_and};
 use palisade_os::sync::lock;
 
 use super::orders::{self, BODY_MAX};
@@ -89,7 +89,7 @@ pub(super) async fn change(
         Act::Approve => {
             let Held { wanted, by, .. } =
                 tell(at, &id, Change::Approved(token.name.clone(), role), shared).await?;
-            let by = Caller { uid: 0, operators: Some(all_of(&by).into()), ..caller };
+            let by = Caller { uid: 0, operators: Some(join_with_and(&by).into()), ..caller };
             let answer =
                 orders::carry_out(wanted.verb, wanted.body(), false, by, None, Default::default(), shared)
                     .await?;

@@ -39,15 +39,15 @@ pub(crate) fn read(
 
 #[cfg(test)]
 mod tests {
-    use palisade_core::record::{self, Event, HostLife, Lost};
+    use palisade_core::record::{self, Event, LostHost, NamedIncarnation};
     use serde_json::{Value, json};
 
     use super::*;
     use crate::journal::{Journal, Options};
     use crate::testing::{TempDir, run};
 
-    fn who(host: &str) -> HostLife {
-        HostLife { host: host.to_owned(), life: "0123456789abcdef".to_owned() }
+    fn who(host: &str) -> NamedIncarnation {
+        NamedIncarnation { host: host.to_owned(), life: "0123456789abcdef".to_owned() }
     }
 
     /// A real journal with these events.
@@ -74,7 +74,7 @@ mod tests {
             event(&Event::View(record::View { view: vec![who("a"), who("b")], lost: Vec::new() })),
             event(&Event::FenceDecided(record::FenceDecided {
                 victim: who("b"),
-                because: "not heard".into(),
+                reason_text: "not heard".into(),
                 reason: None,
             })),
             json!({ "kind": "after", "text": "in its aftermath" }),
@@ -103,18 +103,18 @@ mod tests {
             event(&Event::Quorum(record::Quorum {
                 quorate,
                 votes: Vec::new(),
-                witness: false,
-                needed,
-                counted: None,
+                has_witness_vote: false,
+                needed_votes_text: needed,
+                electorate_size: None,
             }))
         };
-        let lost = vec![Lost { who: who("b"), silent_ms: 1021 }];
+        let lost = vec![LostHost { incarnation: who("b"), silent_ms: 1021 }];
         let dir = journal(&[
             quorum(true),
             event(&Event::View(record::View { view: vec![who("a")], lost })),
             quorum(false),
             json!({ "kind": "started", "text": "nothing to do with it" }),
-            event(&Event::SelfFenced(record::SelfFenced { why: "no quorum".into() })),
+            event(&Event::SelfFenced(record::SelfFenced { reason: "no quorum".into() })),
             event(&Event::View(record::View { view: vec![who("a"), who("b")], lost: Vec::new() })),
             quorum(true),
         ]);

@@ -11,7 +11,7 @@ use std::time::Duration;
 use palisade_client::format::WORKLOAD_HISTORY;
 use palisade_client::time::now_ms;
 use palisade_core::config::Cluster;
-use palisade_core::status::{CheckState, LocalState, PeerCheckState, Status};
+use palisade_core::status::{CheckState, LocalWorkloadState, PeerCheckState, Status};
 use palisade_os::file::{self, Access, Survives};
 use palisade_os::sync::lock;
 use serde::{Deserialize, Serialize};
@@ -131,7 +131,7 @@ impl SharedHistory {
             let is_usable = workload.peer_check.as_ref().is_none_or(|check| {
                 matches!(check.state, PeerCheckState::Reached | PeerCheckState::NeverReached)
             });
-            if workload.here == LocalState::Running && answers && is_usable {
+            if workload.local_state == LocalWorkloadState::Running && answers && is_usable {
                 history.last_runs.insert(workload.name.clone(), now_ms());
             }
             if cluster.workload_named(&workload.name).is_some_and(|settings| settings.hosts.contains(&me.id))

@@ -40,7 +40,7 @@ fn me() -> Me {
 
 fn order(id: u64, device: u16, host: HostId) -> Work {
     Work::Order {
-        id: OrderId(id),
+        id: DeviceOrderId(id),
         device: DeviceId(device),
         host,
         command: DeviceCommand::Read,
@@ -58,7 +58,7 @@ fn each_order_is_answered_exactly_once_unless_cancelled() {
         let served = tokio::spawn(super::run(me(), known, inbox, outbox, Peers::default()));
         work.send(order(1, 0, host(1))).await.unwrap();
         work.send(order(2, 0, host(1))).await.unwrap();
-        work.send(Work::Cancel(OrderId(2))).await.unwrap();
+        work.send(Work::Cancel(DeviceOrderId(2))).await.unwrap();
         work.send(order(3, 9, host(1))).await.unwrap();
         // A reload has put another host's device in this place.
         work.send(order(4, 0, host(0))).await.unwrap();
@@ -66,7 +66,7 @@ fn each_order_is_answered_exactly_once_unless_cancelled() {
         let mut answered = BTreeMap::new();
         while !answered.contains_key(&5) {
             match replies.recv().await.unwrap() {
-                Reply::Answer(OrderId(id), result) => {
+                Reply::Answer(DeviceOrderId(id), result) => {
                     assert!(answered.insert(id, result).is_none(), "order {id} twice")
                 }
                 Reply::Path(..) => {}
@@ -94,7 +94,7 @@ fn an_order_is_not_sent_if_the_login_gets_no_answer() {
         let mut warrant = Warrant::from(Instant::now() + Duration::from_secs(1));
         warrant.send_deadline = Some(palisade_devices::SendDeadline::new(u64::MAX, || 0));
         let order = Work::Order {
-            id: OrderId(1),
+            id: DeviceOrderId(1),
             device: DeviceId(0),
             host: host(1),
             command: DeviceCommand::Off,

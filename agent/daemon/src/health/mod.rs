@@ -29,11 +29,11 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use palisade_client::inventory::{Usage, Used};
-use palisade_core::Input;
+use palisade_core::EngineInput;
 use palisade_core::action::StorageHealth;
 use palisade_core::config::job::JobStatus;
 use palisade_core::config::{Cluster, Probe, ProbeId, ProbeKind};
-use palisade_core::health::{Board, LevelReport, ProbeSample, ProbeVerdict};
+use palisade_core::health::{HealthLevelReport, HostProbes, ProbeSample, ProbeVerdict};
 use palisade_os::sync::lock;
 use palisade_proto::message::HealthClass;
 use palisade_proto::{HostId, Time};
@@ -66,13 +66,13 @@ pub(crate) type Jobs = BTreeMap<String, JobStatus>;
 /// The states of all probes and parts of this host.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Health {
-    board: Arc<Mutex<Board>>,
+    board: Arc<Mutex<HostProbes>>,
     pub(crate) parts: parts::Parts,
 }
 
 impl Health {
     /// Locks the states. The caller must drop the guard at once.
-    pub(crate) fn board(&self) -> MutexGuard<'_, Board> {
+    pub(crate) fn board(&self) -> MutexGuard<'_, HostProbes> {
         lock(&self.board)
     }
 
@@ -81,15 +81,15 @@ impl Health {
         let processor =
             std::fs::read_to_string("/proc/stat").ok().and_then(|stat| Used::of_processors(&stat));
         let (memory, board) = (capacity::memory(), self.board());
-        let values = board.values().map(|(name, value)| (name.to_owned(), value)).collect();
-        let probes = board.levels(Self::now()).into_iter().flat_map(|level| level.probes).collect();
+        let values = board.last_measurements().map(|(name, value)| (name.to_owned(), value)).collect();
+        let probes = board.level_reports(Self::now()).into_iter().flat_map(|level| level.probes).collect();
         drop(board);
         Usage { processor, memory, values, probes, parts: self.parts.findings().rows(Self::now()) }
     }
 
     /// The four levels, in which each check of the host's parts stands beside the probes.
-    pub(crate) fn levels(&self) -> Vec<LevelReport> {
-        let mut levels = self.board().levels(Self::now());
+    pub(crate) fn levels(&self) -> Vec<HealthLevelReport> {
+        let mut levels = self.board().level_reports(Self::now());
         for (of_check, mut report) in self.parts.findings().reports(Self::now()) {
             if levels.iter().flat_map(|level| &level.probes).any(|probe| probe.name == report.name) {
                 report.name += " (built-in)";
@@ -122,7 +122,7 @@ pub(crate) async fn run(
     health: Health,
     requests: mpsc::Sender<ApiRequest>,
     mut reloads: mpsc::Receiver<Arc<Cluster>>,
-    findings: mpsc::Sender<Input>,
+    findings: mpsc::Sender<EngineInput>,
     jobs: tokio::sync::watch::Sender<Jobs>,
 ) {
     let mut guards: BTreeMap<ProbeId, Guard> = BTreeMap::new();
@@ -139,7 +139,7 @@ pub(crate) async fn run(
         jobs.send_replace(Jobs::new());
         let host = cluster.host(me).map_or("", |host| &host.name).to_owned();
         health.parts.configure(host.clone(), cluster.host_checks.drains_failing_host);
-        let arranged = std::mem::take(&mut *health.board()).arranged(&cluster, me);
+        let arranged = std::mem::take(&mut *health.board()).reconfigured(&cluster, me);
         *health.board() = arranged;
         let (samples, mut sampled) = mpsc::channel(SAMPLES_MAX);
         // The tasks end when this is dropped. A measurement that is under way goes on to its end or its time-out.
@@ -157,7 +157,7 @@ pub(crate) async fn run(
         // The first state of each storage is always reported, because the engine may know another one from the previous configuration.
         let mut storages: Vec<Option<StorageHealth>> = vec![None; cluster.storages.len()];
         let unhealthy_probes = health.board().unhealthy_probes();
-        if findings.send(Input::UnhealthyProbes(unhealthy_probes)).await.is_err() {
+        if findings.send(EngineInput::UnhealthyProbes(unhealthy_probes)).await.is_err() {
             return;
         }
         loop {
@@ -177,7 +177,7 @@ pub(crate) async fn run(
                     let class = if alarms.borrow().is_empty() { HealthClass::Healthy } else { HealthClass::Degraded };
                     let repels = alarms.borrow().iter().any(|alarm| alarm.repels);
                     if std::mem::replace(&mut told, (class, repels)) != (class, repels) {
-                        for news in [Input::Health(class, 0), Input::AboutToFail(repels)] {
+                        for news in [EngineInput::Health(class, 0), EngineInput::AboutToFail(repels)] {
                             if findings.send(news).await.is_err() {
                                 return;
                             }
@@ -187,8 +187,8 @@ pub(crate) async fn run(
                 }
             };
             let mut news = Vec::new();
-            if health.board().take(id, &sample, Health::now()) {
-                news.push(Input::UnhealthyProbes(health.board().unhealthy_probes()));
+            if health.board().add_sample(id, &sample, Health::now()) {
+                news.push(EngineInput::UnhealthyProbes(health.board().unhealthy_probes()));
             }
             for job in sample.jobs() {
                 jobs.send_modify(|jobs| drop(jobs.insert(job.name.clone(), job.clone())));
@@ -200,7 +200,7 @@ pub(crate) async fn run(
             {
                 *slot = Some(now.clone());
                 // A configuration has at most 256 storages.
-                news.push(Input::Storage(u32::try_from(at).unwrap_or(u32::MAX), now));
+                news.push(EngineInput::StorageHealth(u32::try_from(at).unwrap_or(u32::MAX), now));
             }
             for news in news {
                 if findings.send(news).await.is_err() {
@@ -260,12 +260,13 @@ pub(crate) fn example() -> Health {
         [[probe]]\nname = \"page\"\nkind = \"http\"\nurl = \"http://127.0.0.1:8080/ready\"\n";
     let cluster = Cluster::parse(text, "example").unwrap();
     let health = Health::default();
-    let arranged = Board::default().arranged(&cluster, HostId::new(0).unwrap());
+    let arranged = HostProbes::default().reconfigured(&cluster, HostId::new(0).unwrap());
     *health.board() = arranged;
     for minute in 0..60u32 {
         let at = Time(u64::from(minute) * 60_000);
-        let take =
-            |name: &str, sample: &ProbeSample| health.board().take(ProbeId::from_name(name), sample, at);
+        let take = |name: &str, sample: &ProbeSample| {
+            health.board().add_sample(ProbeId::from_name(name), sample, at)
+        };
         let busy = if minute == 59 { 900 } else { 200 };
         take(
             "capacity",
@@ -317,7 +318,10 @@ mod tests {
             );
             let test = async move {
                 for _ in 0..3 {
-                    while !matches!(found.recv().await.unwrap(), Input::Storage(0, StorageHealth::Healthy)) {}
+                    while !matches!(
+                        found.recv().await.unwrap(),
+                        EngineInput::StorageHealth(0, StorageHealth::Healthy)
+                    ) {}
                     reload.send(cluster.clone()).await.unwrap();
                 }
             };

@@ -10,7 +10,7 @@ mod history;
 use std::path::{Path, PathBuf};
 
 use palisade_core::config::{Cluster, Part, PartKind, Workload};
-use palisade_core::status::{LocalState, Status};
+use palisade_core::status::{LocalWorkloadState, Status};
 use palisade_os::host;
 
 use configured::Configured;
@@ -112,11 +112,11 @@ impl StorageMount {
     pub(super) fn mounter_state(&self, status: &Status) -> MounterState {
         let mut state = MounterState::Stopped;
         for name in &self.possible_mounters {
-            let here = status.workload_named(name).map(|workload| &workload.here);
-            if here.is_none_or(|here| *here == LocalState::Unread) {
+            let here = status.workload_named(name).map(|workload| &workload.local_state);
+            if here.is_none_or(|here| *here == LocalWorkloadState::Unread) {
                 return MounterState::Unread;
             }
-            if here != Some(&LocalState::Stopped) {
+            if here != Some(&LocalWorkloadState::Stopped) {
                 state = MounterState::Active;
             }
         }

@@ -125,7 +125,12 @@ impl Taker {
     fn take(&self, result: CheckResult) {
         for measure in result.items.iter().flat_map(|item| &item.measures) {
             let critical = if let MeasureKind::Below(limit) = measure.kind { Some(limit) } else { None };
-            self.health.board().take_value(measure.metric.clone(), measure.value, critical, Health::now());
+            self.health.board().add_measurement(
+                measure.metric.clone(),
+                measure.value,
+                critical,
+                Health::now(),
+            );
         }
         let (parts, soon) = (self.health.parts.clone(), palisade_proto::Duration(self.round.every_ms / 2));
         let accepted = parts.findings().accepted().clone();

@@ -1,6 +1,6 @@
 //! SAFE-6: a segment for `palisade report`, whose configurations have only what is known to be harmless.
 
-use palisade_core::Input;
+use palisade_core::EngineInput;
 use palisade_core::config::{Cluster, RedactedConfig};
 
 use super::Segment;
@@ -13,9 +13,9 @@ pub fn without_withheld(bytes: Vec<u8>) -> Option<Vec<u8>> {
     let mut segment = Segment::parse(bytes.clone()).ok()?;
     let mut written = vec![segment.written().clone()];
     written.extend(
-        segment
-            .by_ref()
-            .filter_map(|step| if let Input::Cluster(new) = step.input { Some(new) } else { None }),
+        segment.by_ref().filter_map(|step| {
+            if let EngineInput::ConfigReloaded(new) = step.input { Some(new) } else { None }
+        }),
     );
     let mut texts = Vec::new();
     for (at, one) in written.iter().enumerate() {

@@ -1,6 +1,6 @@
 //! The content of the frames of a segment. The first is a [`Head`], every other one a [`Mark`].
 
-use palisade_core::replay::Digest;
+use palisade_core::replay::ActionDigest;
 use serde::{Deserialize, Serialize};
 
 /// The first bytes of a segment. Another layout of the frames gets another number.
@@ -58,7 +58,7 @@ pub(super) enum Mark {
         /// The input, in postcard.
         input: InputBytes,
         /// Of the actions that followed, if any did.
-        digest: Option<Digest>,
+        digest: Option<ActionDigest>,
         /// The records among them, as JSON (the journal's own form).
         events: Vec<String>,
     },

@@ -21,7 +21,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
-use palisade_core::replay::Outcome;
+use palisade_core::replay::StepOutcome;
 use palisade_os::sync::lock;
 use palisade_proto::Time;
 
@@ -98,7 +98,7 @@ enum Pending {
         peer: Option<u8>,
         /// The input, in postcard.
         input: Vec<u8>,
-        digest: Option<palisade_core::replay::Digest>,
+        digest: Option<palisade_core::replay::ActionDigest>,
         events: Vec<String>,
     },
 }
@@ -185,7 +185,7 @@ impl Recorder {
     }
 
     /// Notes an input, in postcard, and what came of it. Never waits.
-    fn note(&mut self, at: Time, peer: Option<u8>, input: Vec<u8>, outcome: &Outcome) {
+    fn note(&mut self, at: Time, peer: Option<u8>, input: Vec<u8>, outcome: &StepOutcome) {
         let events = outcome.events.iter().filter_map(|event| serde_json::to_string(event).ok()).collect();
         let step = Pending::Step { at_ms: at.0, peer, input, digest: outcome.digest, events };
         if self.whole && self.hand_over(step) {

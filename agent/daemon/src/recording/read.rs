@@ -9,8 +9,8 @@ use std::path::Path;
 
 use palisade_core::config::{ConfigError, ConfigWithText};
 use palisade_core::record::Event;
-use palisade_core::replay::{Outcome, Step};
-use palisade_core::{Engine, Input};
+use palisade_core::replay::{RecordedStep, StepOutcome};
+use palisade_core::{Engine, EngineInput};
 use palisade_proto::Time;
 
 use super::format::{InputBytes, MAGIC, Mark, patched};
@@ -198,7 +198,7 @@ impl Segment {
         if self.head.layout < grown::WITH_POWER_STATES {
             engine = engine.with_saved_power_states();
         }
-        Ok(engine.configured(self.as_recorded(written.clone()).cluster().clone()))
+        Ok(engine.with_cluster(self.as_recorded(written.clone()).cluster().clone()))
     }
 
     /// The configuration as the version that has made the recording understood it.
@@ -212,7 +212,7 @@ impl Segment {
         self.ending.clone().unwrap_or(Ending::Open)
     }
 
-    fn step(&mut self) -> Result<Step, Ending> {
+    fn step(&mut self) -> Result<RecordedStep, Ending> {
         let rest = self.bytes.get(self.at..).unwrap_or_default();
         let damaged = Ending::Damaged { at: self.at };
         let (body, length) = match frame::take(rest) {
@@ -232,26 +232,27 @@ impl Segment {
             InputBytes::Like { host, runs } => self.heard.get(&host).and_then(|old| patched(old, &runs)),
         };
         let bytes = bytes.ok_or_else(|| damaged.clone())?;
-        let mut input: Input = grown::from_bytes(&bytes, self.head.layout).map_err(|_| damaged.clone())?;
+        let mut input: EngineInput =
+            grown::from_bytes(&bytes, self.head.layout).map_err(|_| damaged.clone())?;
         let events: Result<Vec<Event>, _> = events.iter().map(|event| serde_json::from_str(event)).collect();
-        let outcome = Outcome { digest, events: events.map_err(|_| damaged)? };
-        if let Input::Cluster(written) = &mut input {
+        let outcome = StepOutcome { digest, events: events.map_err(|_| damaged)? };
+        if let EngineInput::ConfigReloaded(written) = &mut input {
             *written = self.as_recorded(written.clone());
         }
-        if let Input::Heartbeat(heartbeat) = &input {
+        if let EngineInput::Heartbeat(heartbeat) = &input {
             self.heard.insert(heartbeat.from.host.number(), bytes);
         }
         self.at += length;
         self.at_ms = self.at_ms.saturating_add(after_ms);
         let records_alone = self.head.layout < LAYOUT;
-        Ok(Step { at: Time(self.at_ms), input, outcome, records_alone })
+        Ok(RecordedStep { time: Time(self.at_ms), input, outcome, compares_records_only: records_alone })
     }
 }
 
 impl Iterator for Segment {
-    type Item = Step;
+    type Item = RecordedStep;
 
-    fn next(&mut self) -> Option<Step> {
+    fn next(&mut self) -> Option<RecordedStep> {
         if self.ending.is_some() {
             return None;
         }

@@ -2,10 +2,10 @@
 
 use std::ops::Deref;
 
-use palisade_core::action::Action;
+use palisade_core::action::EngineAction;
 use palisade_core::config::ConfigWithText;
-use palisade_core::replay::Outcome;
-use palisade_core::{Engine, Input};
+use palisade_core::replay::StepOutcome;
+use palisade_core::{Engine, EngineInput};
 use palisade_os::time::now_ms;
 use palisade_proto::{Time, wire};
 
@@ -35,20 +35,24 @@ impl Recorded {
     /// Hands one input to the engine, and to the recorder with what came of it. What is told to whoever asked.
     ///
     /// # Errors
-    /// Those of [`Engine::take`].
-    pub(crate) fn take(&mut self, input: Input, now: Time) -> Result<String, String> {
+    /// Those of [`Engine::handle_input`].
+    pub(crate) fn take(&mut self, input: EngineInput, now: Time) -> Result<String, String> {
         if self.recorder.wants_segment()
             && let Some(head) = self.head(now)
         {
             self.recorder.begin(&head);
         }
-        let peer =
-            if let Input::Heartbeat(heartbeat) = &input { Some(heartbeat.from.host.number()) } else { None };
+        let peer = if let EngineInput::Heartbeat(heartbeat) = &input {
+            Some(heartbeat.from.host.number())
+        } else {
+            None
+        };
         // An input is plain data and always serialises.
         let bytes = postcard::to_allocvec(&input).unwrap_or_default();
-        let written = if let Input::Cluster(written) = &input { Some(written.clone()) } else { None };
-        let told = self.engine.take(input, now);
-        self.recorder.note(now, peer, bytes, &Outcome::of(&self.engine));
+        let written =
+            if let EngineInput::ConfigReloaded(written) = &input { Some(written.clone()) } else { None };
+        let told = self.engine.handle_input(input, now);
+        self.recorder.note(now, peer, bytes, &StepOutcome::from_engine(&self.engine));
         if let (Some(written), Ok(_)) = (written, &told) {
             // A segment carries the configuration that it begins under.
             self.written = written;
@@ -58,7 +62,7 @@ impl Recorded {
     }
 
     /// See [`Engine::poll_action`].
-    pub(crate) fn poll_action(&mut self) -> Option<Action> {
+    pub(crate) fn poll_action(&mut self) -> Option<EngineAction> {
         self.engine.poll_action()
     }
 

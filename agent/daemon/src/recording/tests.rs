@@ -6,9 +6,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Condvar, Mutex};
 
-use palisade_core::action::CopyReport;
+use palisade_core::action::ReplicaReport;
 use palisade_core::record::Event;
-use palisade_core::replay::{Replayed, Step, replay};
+use palisade_core::replay::{RecordedStep, ReplayResult, replay};
 use palisade_journal::incident;
 use palisade_journal::testing::Journal;
 use palisade_proto::WorkloadId;
@@ -33,7 +33,7 @@ fn segments(dir: &Path) -> Vec<PathBuf> {
     list(&dir.join(DIR)).unwrap().into_iter().map(|(_, path)| path).collect()
 }
 
-fn fed(segment: &mut Segment) -> Replayed {
+fn fed(segment: &mut Segment) -> ReplayResult {
     let engine = segment.engine(segment.written()).unwrap();
     replay(engine, segment)
 }
@@ -44,8 +44,8 @@ fn replayed(dir: &Path) -> (u64, Vec<Event>, Vec<Ending>) {
     for path in segments(dir) {
         let mut segment = Segment::open(&path).unwrap();
         let replayed = fed(&mut segment);
-        assert!(replayed.parting.is_none(), "{}: {:?}", path.display(), replayed.parting);
-        inputs += replayed.inputs;
+        assert!(replayed.divergence.is_none(), "{}: {:?}", path.display(), replayed.divergence);
+        inputs += replayed.input_count;
         decided.extend(replayed.decisions.into_iter().map(|decision| decision.event));
         endings.push(segment.ending());
     }
@@ -98,14 +98,15 @@ fn golden_segments_replay_or_are_refused_by_their_layout() {
         let mut segment = Segment::open(&path).unwrap();
         let replayed = fed(&mut segment);
         assert_eq!(segment.head().is_from_earlier_release(), layout < LAYOUT);
-        assert!(layout < LAYOUT || replayed.parting.is_none(), "{:?}", replayed.parting);
+        assert!(layout < LAYOUT || replayed.divergence.is_none(), "{:?}", replayed.divergence);
 
         // The rules have changed since an earlier layout. Its decisions are repeated up to the first difference, and listed from there on.
         let steps: Vec<_> = Segment::open(&path).unwrap().collect();
-        let repeated = replayed.parting.as_ref().map_or(replayed.inputs, |parting| parting.number - 1);
+        let repeated =
+            replayed.divergence.as_ref().map_or(replayed.input_count, |parting| parting.input_number - 1);
         let not_repeated = &steps[usize::try_from(repeated).unwrap()..];
-        let recorded: Vec<_> = not_repeated.iter().flat_map(Step::recorded_decisions).collect();
-        let remaining = replayed.parting.map(|parting| parting.remaining).unwrap_or_default();
+        let recorded: Vec<_> = not_repeated.iter().flat_map(RecordedStep::recorded_decisions).collect();
+        let remaining = replayed.divergence.map(|parting| parting.remaining_decisions).unwrap_or_default();
         assert_eq!(remaining, recorded, "layout {layout}");
         assert!(
             replayed.decisions.iter().any(|one| matches!(one.event, Event::Quorum { .. })),
@@ -127,10 +128,11 @@ fn writes_a_golden_segment() {
     let complete = [life(0), life(1)].into_iter().collect();
     let sync_set =
         SyncSet { term: 3, written_by: Some(life(1)), complete_replicas: complete, ..SyncSet::default() };
-    for report in
-        [CopyReport::Found { state: ReplicaState::Partial, sync_set }, CopyReport::Behind { ms: 70 }]
-    {
-        flight.take(palisade_core::Input::Copy(WorkloadId(7), report));
+    for report in [
+        ReplicaReport::FoundOnDisk { state: ReplicaState::Partial, sync_set },
+        ReplicaReport::LagMeasured { lag_ms: 70 },
+    ] {
+        flight.take(palisade_core::EngineInput::ReplicaReport(WorkloadId(7), report));
     }
     flight.live(1_000, &[1, 2]);
     flight.live(1_500, &[1]);
@@ -182,8 +184,8 @@ fn a_changed_byte_is_noticed_and_nothing_after_it_is_fed() {
 #[test]
 fn what_was_recorded_otherwise_is_told() {
     let mut segment = Segment::parse(tampered(&short())).unwrap();
-    let parting = fed(&mut segment).parting.expect("they part");
-    assert_eq!(parting.recorded, parting.decided);
+    let parting = fed(&mut segment).divergence.expect("they part");
+    assert_eq!(parting.recorded_events, parting.replayed_events);
 }
 
 /// A disk that hangs while its gate is shut.
@@ -301,7 +303,7 @@ fn each_start_and_each_configuration_begins_a_segment_of_its_own() {
         flight.live(500, &[1, 2]);
         written(&shared);
         let other = palisade_core::config::ConfigWithText::parse(&text("# another\n"), "test").unwrap();
-        flight.take(palisade_core::Input::Cluster(other));
+        flight.take(palisade_core::EngineInput::ConfigReloaded(other));
         flight.live(500, &[1, 2]);
         flight.land();
     }
@@ -337,10 +339,10 @@ fn what_recording_a_step_costs() {
     let (cold, warm) = (engine(), engine());
     let steps: Vec<_> = segment.by_ref().collect();
     let per_step = |since: std::time::Instant| since.elapsed().as_nanos() / steps.len() as u128;
-    let run = |mut plain: palisade_core::Engine, steps: Vec<palisade_core::replay::Step>| {
+    let run = |mut plain: palisade_core::Engine, steps: Vec<palisade_core::replay::RecordedStep>| {
         let begun = std::time::Instant::now();
         for step in steps {
-            drop(plain.take(step.input, step.at));
+            drop(plain.handle_input(step.input, step.time));
             while plain.poll_action().is_some() {}
         }
         per_step(begun)
@@ -352,12 +354,12 @@ fn what_recording_a_step_costs() {
     let again = steps.clone();
     let begun = std::time::Instant::now();
     for step in again {
-        drop(recorded.take(step.input, step.at));
+        drop(recorded.take(step.input, step.time));
         while recorded.poll_action().is_some() {}
     }
     let both = per_step(begun);
     let begun = std::time::Instant::now();
-    let fed = fed(&mut Segment::open(path).unwrap()).inputs;
+    let fed = fed(&mut Segment::open(path).unwrap()).input_count;
     println!(
         "\nfigure: {fed} steps, {} bytes each; a step: {alone} ns alone, {both} ns recorded; a replayed one: {} ns",
         fs::metadata(path).unwrap().len() / fed,
@@ -386,7 +388,7 @@ fn the_first_releases_sentences_say_what_the_engine_decides() {
     let decided = replayed.decisions.iter().map(|decision| &decision.event).filter(|event| !is_alarm(event));
     let mut listed: Vec<_> = decided.map(codes).collect();
     assert!(listed.iter().any(|fields| fields.as_object().unwrap().len() > 1), "{listed:?}");
-    let remaining = replayed.parting.into_iter().flat_map(|parting| parting.remaining);
+    let remaining = replayed.divergence.into_iter().flat_map(|parting| parting.remaining_decisions);
     listed.extend(remaining.filter(|one| !is_alarm(&one.event)).map(|one| codes(&typed(one.event))));
     assert_eq!(said, listed);
     assert!(said.iter().filter(|fields| fields.as_object().unwrap().len() > 1).count() > 5);

@@ -77,7 +77,7 @@ pub(super) fn mark_rejected(text: &str) {
 /// Fails if a process of the same life cannot change from `before` to `new`.
 fn may_follow(new: &Cluster, before: &Cluster) -> Result<(), String> {
     new.check_reload_from(before)?;
-    left_behind().map_or(Ok(()), |saved| saved.allows(before, new))
+    left_behind().map_or(Ok(()), |saved| saved.check_config_change(before, new))
 }
 
 /// The copy on the disk, if it may take the place of `config`. A valid file without this machine means that the host was removed.

@@ -5,10 +5,10 @@ use std::time::{Duration, SystemTime};
 
 use palisade_client::copies::CopyDetails;
 use palisade_client::span;
-use palisade_core::Input;
-use palisade_core::action::CopyReport;
-use palisade_core::record::{AlarmCode, Subject};
-use palisade_core::status::{CopyStatus, KeeperStatus, Status};
+use palisade_core::EngineInput;
+use palisade_core::action::ReplicaReport;
+use palisade_core::record::{AlarmCode, AlarmSubject};
+use palisade_core::status::{KeeperStatus, ReplicaStatus, Status};
 use palisade_os::time::from_unix_ms;
 use palisade_proto::{Time, WorkloadId};
 use ring::rand::{SecureRandom as _, SystemRandom};
@@ -25,22 +25,22 @@ impl Agent {
         if self.cluster.workloads.iter().any(|reader| reader.reads_from_database == Some(id)) {
             let server = details.server.as_ref().filter(|_| details.cannot_take_over.is_none());
             let delay_ms = server.and_then(|server| server.replay_delay_ms);
-            self.tell(Input::Copy(id, CopyReport::Readable(delay_ms)), now);
+            self.tell(EngineInput::ReplicaReport(id, ReplicaReport::ReadableWithDelay(delay_ms)), now);
         }
         let problem = details.problem.clone();
         let before = self.copies.insert(id, (details, now)).and_then(|(before, _)| before.problem);
         if problem != before {
             // STYLE 3: the actions of the first input are taken before the engine gets this one.
-            self.own.push_back(Input::Copy(id, CopyReport::Problem(problem)).into());
+            self.own.push_back(EngineInput::ReplicaReport(id, ReplicaReport::Problem(problem)).into());
         }
     }
 
     pub(super) fn add_copy_details(&self, status: &mut Status, now: Time) {
         for workload in &mut status.workloads {
-            let Some(copies) = &mut workload.copies else { continue };
+            let Some(copies) = &mut workload.replication else { continue };
             let Some((details, at)) = self.copies.get(&WorkloadId(workload.id)) else { continue };
             let name = |host| self.cluster.host(host).map(|host| host.name.as_str());
-            for copy in &mut copies.hosts {
+            for copy in &mut copies.replicas {
                 let behind = details.behind.iter().find(|(host, _)| name(**host) == Some(&*copy.host));
                 copy.behind_bytes = behind.map(|(_, bytes)| *bytes);
                 if copy.host == status.host {
@@ -56,18 +56,18 @@ impl Agent {
         for workload in &status.workloads {
             let target =
                 self.cluster.workload(WorkloadId(workload.id)).and_then(|one| one.recovery_target.max_loss);
-            let Some((copies, target)) = workload.copies.as_ref().zip(target) else { continue };
-            if !copies.of(&status.host).is_some_and(CopyStatus::is_primary) {
+            let Some((copies, target)) = workload.replication.as_ref().zip(target) else { continue };
+            if !copies.replica_on(&status.host).is_some_and(ReplicaStatus::is_primary) {
                 continue;
             }
             let name = &workload.name;
-            for copy in &copies.hosts {
+            for copy in &copies.replicas {
                 let host = &copy.host;
                 if lacks_more_than(copy, self.since.incomplete_for_ms(name, host, now), target.0) {
-                    let about = Subject {
+                    let about = AlarmSubject {
                         host: Some(host.clone()),
                         workload: Some(name.clone()),
-                        ..Subject::default()
+                        ..AlarmSubject::default()
                     };
                     let what = format!(
                         "the replica of {name} on {host} is further behind than `target.loss` allows ({target}). `palisade replica list {name}` shows what it does"
@@ -78,20 +78,20 @@ impl Agent {
         }
         self.is_copy_behind = !alarms.is_empty();
         for (about, what) in alarms {
-            status.add_alarm_about(AlarmCode::CopyBehind, about, what);
+            status.add_alarm_about(AlarmCode::ReplicaBehind, about, what);
         }
     }
 }
 
 /// Adds what the program that keeps this host's copy has said `ago_ms` ago.
-fn describe(copy: &mut CopyStatus, details: &CopyDetails, ago_ms: u64) {
+fn describe(copy: &mut ReplicaStatus, details: &CopyDetails, ago_ms: u64) {
     let is_silent = details.server.is_some() && ago_ms > SILENT_MS;
     let silent =
         is_silent.then(|| format!("the keeper of the replica has not reported for {}", span(ago_ms)));
-    copy.answered = true;
-    copy.does = Some(details.does.clone()).filter(|does| !does.is_empty());
+    copy.has_host_answered = true;
+    copy.activity = Some(details.does.clone()).filter(|does| !does.is_empty());
     copy.newest_write_ms = details.newest_write_ms;
-    copy.kept_aside.clone_from(&details.kept_aside);
+    copy.set_aside_folders.clone_from(&details.kept_aside);
     copy.restart_pending.clone_from(&details.restart_pending);
     copy.notes.clone_from(&details.notes);
     copy.server.clone_from(&details.server);
@@ -99,19 +99,20 @@ fn describe(copy: &mut CopyStatus, details: &CopyDetails, ago_ms: u64) {
     if !copy.is_primary() {
         copy.replay_behind_bytes = details.replay_behind_bytes;
         // The engine has said what keeps the host itself from a start, and for how long.
-        copy.cannot_take_over =
-            silent.or_else(|| details.cannot_take_over.clone()).or(copy.cannot_take_over.take());
-        let delays = copy.takeover_ms.into_iter().chain(details.takeover_ms);
-        copy.takeover_ms = delays.reduce(u64::saturating_add).filter(|_| copy.cannot_take_over.is_none());
+        copy.takeover_obstacle =
+            silent.or_else(|| details.cannot_take_over.clone()).or(copy.takeover_obstacle.take());
+        let delays = copy.max_takeover_ms.into_iter().chain(details.takeover_ms);
+        copy.max_takeover_ms =
+            delays.reduce(u64::saturating_add).filter(|_| copy.takeover_obstacle.is_none());
     }
 }
 
 /// Whether a copy may lack the writes of a longer time than `target_ms`. `incomplete_for_ms` is `None` if the beginning is not known.
-fn lacks_more_than(copy: &CopyStatus, incomplete_for_ms: Option<u64>, target_ms: u64) -> bool {
-    let age_ms = copy.age_ms.map(|ms| ms.saturating_sub(AGE_PRECISION_MS));
+fn lacks_more_than(copy: &ReplicaStatus, incomplete_for_ms: Option<u64>, target_ms: u64) -> bool {
+    let age_ms = copy.data_age_ms.map(|ms| ms.saturating_sub(AGE_PRECISION_MS));
     // Each of the two is an upper bound.
     let lacks_ms = age_ms.into_iter().chain(incomplete_for_ms).min();
-    !copy.complete
+    !copy.is_in_sync
         && !copy.is_primary()
         && copy.behind_bytes != Some(0)
         && lacks_ms.is_none_or(|ms| ms > target_ms)
@@ -129,13 +130,13 @@ pub(super) fn new_loss() -> Result<u64, String> {
 /// The writes that are lost if the workload starts with this host's copy now, as exactly as this host knows.
 pub(super) fn lost_writes(status: &Status, id: WorkloadId, now: SystemTime) -> Vec<String> {
     let workload = status.workloads.iter().find(|workload| workload.id == id.0);
-    let Some((workload, copies)) = workload.and_then(|one| Some((one, one.copies.as_ref()?))) else {
+    let Some((workload, copies)) = workload.and_then(|one| Some((one, one.replication.as_ref()?))) else {
         return Vec::new();
     };
     let (name, here) = (&workload.name, &status.host);
-    let Some(own) = copies.of(here) else { return Vec::new() };
-    let others = || copies.hosts.iter().filter(|copy| copy.host != *here);
-    let newer: Vec<&str> = others().filter(|copy| copy.complete).map(|copy| &*copy.host).collect();
+    let Some(own) = copies.replica_on(here) else { return Vec::new() };
+    let others = || copies.replicas.iter().filter(|copy| copy.host != *here);
+    let newer: Vec<&str> = others().filter(|copy| copy.is_in_sync).map(|copy| &*copy.host).collect();
     // After a reboot, this host may not know which of the others is the newest.
     let newer = if newer.is_empty() { others().map(|copy| &*copy.host).collect() } else { newer };
     let whose = newer.join(" and ");
@@ -151,12 +152,12 @@ pub(super) fn lost_writes(status: &Status, id: WorkloadId, now: SystemTime) -> V
 }
 
 /// Until when the copy has every write.
-fn how_old(own: &CopyStatus, now: SystemTime) -> String {
+fn how_old(own: &ReplicaStatus, now: SystemTime) -> String {
     let here = &own.host;
     let utc = |time: SystemTime| humantime::format_rfc3339_seconds(time).to_string();
     let newest = own.newest_write_ms.map(from_unix_ms);
     let newest = newest.map(|time| format!("this replica has the writes until {}", utc(time)));
-    let began = own.incomplete_for_ms.and_then(|ms| Some((ms, now.checked_sub(Duration::from_millis(ms))?)));
+    let began = own.out_of_sync_for_ms.and_then(|ms| Some((ms, now.checked_sub(Duration::from_millis(ms))?)));
     let began = began
         .map(|(ms, time)| format!("this replica has not followed for {}, since {}", span(ms), utc(time)));
     match (newest, began) {
@@ -168,17 +169,17 @@ fn how_old(own: &CopyStatus, now: SystemTime) -> String {
 
 #[cfg(test)]
 mod tests {
-    use palisade_core::status::{CopiesStatus, WorkloadStatus};
+    use palisade_core::status::{ReplicationStatus, WorkloadStatus};
 
     use super::*;
 
     #[test]
     fn a_copy_misses_the_target_only_if_it_lacks_older_writes() {
-        let left_out = CopyStatus::default();
-        let aged = |ms| CopyStatus { age_ms: Some(ms), ..CopyStatus::default() };
+        let left_out = ReplicaStatus::default();
+        let aged = |ms| ReplicaStatus { data_age_ms: Some(ms), ..ReplicaStatus::default() };
         for (copy, incomplete_for_ms, misses) in [
-            (CopyStatus { complete: true, ..aged(60_000) }, None, false),
-            (CopyStatus { behind_bytes: Some(0), ..aged(60_000) }, None, false),
+            (ReplicaStatus { is_in_sync: true, ..aged(60_000) }, None, false),
+            (ReplicaStatus { behind_bytes: Some(0), ..aged(60_000) }, None, false),
             (left_out.clone(), Some(5000), false),
             (left_out.clone(), Some(5001), true),
             (left_out, None, true),
@@ -195,18 +196,26 @@ mod tests {
 
     #[test]
     fn safe_13_an_operator_reads_what_is_lost_before_it_is() {
-        let copy =
-            |host: &str, complete| CopyStatus { host: host.to_owned(), complete, ..CopyStatus::default() };
-        let told = |own: CopyStatus, other: CopyStatus| {
-            let copies = Some(CopiesStatus { hosts: vec![other, own], ..CopiesStatus::default() });
-            let workload =
-                WorkloadStatus { name: "shop".to_owned(), id: 1, copies, ..WorkloadStatus::default() };
+        let copy = |host: &str, complete| ReplicaStatus {
+            host: host.to_owned(),
+            is_in_sync: complete,
+            ..ReplicaStatus::default()
+        };
+        let told = |own: ReplicaStatus, other: ReplicaStatus| {
+            let copies =
+                Some(ReplicationStatus { replicas: vec![other, own], ..ReplicationStatus::default() });
+            let workload = WorkloadStatus {
+                name: "shop".to_owned(),
+                id: 1,
+                replication: copies,
+                ..WorkloadStatus::default()
+            };
             let status = Status { host: "b".to_owned(), workloads: vec![workload], ..Status::default() };
             lost_writes(&status, WorkloadId(1), from_unix_ms(1_796_000_000_000))
         };
-        let own = CopyStatus {
+        let own = ReplicaStatus {
             newest_write_ms: Some(1_795_999_276_000),
-            incomplete_for_ms: Some(720_000),
+            out_of_sync_for_ms: Some(720_000),
             ..copy("b", false)
         };
         assert_eq!(

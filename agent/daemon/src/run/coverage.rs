@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use palisade_core::status::{Coverage, Prediction, Status};
+use palisade_core::status::{FailoverCoverage, Forecast, Status};
 use palisade_proto::Time;
 
 use super::Agent;
 use crate::api::forecast_lasts;
 
 pub(super) struct LastForecast {
-    coverage: Coverage,
+    coverage: FailoverCoverage,
     premises: Premises,
     made: Time,
 }
@@ -27,9 +27,10 @@ impl Premises {
     fn of(status: &Status) -> Self {
         let mut in_sync = BTreeSet::new();
         for workload in &status.workloads {
-            let replicas = workload.copies.iter().flat_map(|copies| &copies.hosts);
-            in_sync
-                .extend(replicas.filter(|it| it.complete).map(|it| (workload.name.clone(), it.host.clone())));
+            let replicas = workload.replication.iter().flat_map(|copies| &copies.replicas);
+            in_sync.extend(
+                replicas.filter(|it| it.is_in_sync).map(|it| (workload.name.clone(), it.host.clone())),
+            );
         }
         Self { view: status.view.clone(), in_sync }
     }
@@ -42,11 +43,11 @@ impl Premises {
 
 impl Agent {
     /// What the crash of each member would lead to. `reports` begins with that of this host.
-    pub(super) fn renew_forecast(&mut self, reports: &[Status], now: Time) -> Vec<Prediction> {
-        let predictions = self.engine.predict_each(reports, now);
+    pub(super) fn renew_forecast(&mut self, reports: &[Status], now: Time) -> Vec<Forecast> {
+        let predictions = self.engine.forecast_each_crash(reports, now);
         let own = reports.first().filter(|own| own.quorate && self.engine.is_quorate(now));
         self.last_forecast = own.map(|own| LastForecast {
-            coverage: Coverage::of(&predictions, reports),
+            coverage: FailoverCoverage::from_forecasts(&predictions, reports),
             premises: Premises::of(own),
             made: now,
         });
@@ -58,7 +59,7 @@ impl Agent {
         for workload in &mut status.workloads {
             let doubts =
                 self.doubts.get(&palisade_proto::WorkloadId(workload.id)).cloned().unwrap_or_default();
-            (workload.doubt, workload.doubt_before_start) = (doubts.now, doubts.before_start);
+            (workload.start_warning, workload.warning_before_start) = (doubts.now, doubts.before_start);
         }
         self.addresses.traffic.exchange(&self.cluster, status);
         let counts = |last: &&LastForecast| {
@@ -66,25 +67,26 @@ impl Agent {
             last.premises.hold_in(status) && age < forecast_lasts(status.view.len())
         };
         let last = self.last_forecast.as_ref().filter(counts);
-        let aged =
-            |last: &LastForecast| Coverage { age_ms: Some(now.since(last.made).0), ..last.coverage.clone() };
+        let aged = |last: &LastForecast| FailoverCoverage {
+            age_ms: Some(now.since(last.made).0),
+            ..last.coverage.clone()
+        };
         status.coverage = Some(last.map(aged).unwrap_or_default());
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use palisade_core::status::{CopiesStatus, CopyStatus, WorkloadStatus};
+    use palisade_core::status::{ReplicaStatus, ReplicationStatus, WorkloadStatus};
 
     use super::*;
 
     #[test]
     fn a_forecast_ends_with_a_replica_that_it_has_counted_on() {
         let status = |is_in_sync| {
-            let hosts =
-                vec![CopyStatus { host: "b".to_owned(), complete: is_in_sync, ..CopyStatus::default() }];
-            let copies = Some(CopiesStatus { hosts, ..CopiesStatus::default() });
-            let workloads = vec![WorkloadStatus { copies, ..WorkloadStatus::default() }];
+            let hosts = vec![ReplicaStatus { host: "b".to_owned(), is_in_sync, ..ReplicaStatus::default() }];
+            let copies = Some(ReplicationStatus { replicas: hosts, ..ReplicationStatus::default() });
+            let workloads = vec![WorkloadStatus { replication: copies, ..WorkloadStatus::default() }];
             Status { quorate: true, workloads, ..Status::default() }
         };
         for (before, now, holds) in [(true, true, true), (true, false, false), (false, true, true)] {

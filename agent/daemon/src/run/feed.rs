@@ -4,11 +4,11 @@ use std::time::{Duration, SystemTime};
 
 use palisade_client::order::Wanted;
 use palisade_client::statement::{NAMESPACE, NO_LIFE, Refusal, Statement, signer};
-use palisade_core::action::{Answering, WorkloadReport};
 use palisade_core::action::{OrderRequest, VerifiedStatement as Word};
+use palisade_core::action::{ServiceHealth, WorkloadReport};
 use palisade_core::config::Host;
 use palisade_core::guest::GuestReport;
-use palisade_core::record::{self, AlarmCode, Subject};
+use palisade_core::record::{self, AlarmCode, AlarmSubject};
 use palisade_core::status::Status;
 use palisade_proto::{Time, WorkloadId};
 
@@ -39,23 +39,30 @@ impl Agent {
         let now = Time(now_us / 1000);
         match input {
             Input::Engine(input) => {
-                if let palisade_core::Input::Workload(id, report) = &input {
+                if let palisade_core::EngineInput::WorkloadReport(id, report) = &input {
                     tracing::debug!(workload = id.0, ?report, "workload");
-                    if let WorkloadReport::Killed(_) = report {
+                    if let WorkloadReport::KilledAfterFailedStop(_) = report {
                         self.killed.insert(*id, now);
                     }
-                    if matches!(report, WorkloadReport::Started | WorkloadReport::Answering(Answering::Yes)) {
+                    if matches!(
+                        report,
+                        WorkloadReport::Started
+                            | WorkloadReport::ServiceHealthChanged(ServiceHealth::Healthy)
+                    ) {
                         self.commands.started.notify_one();
                     }
                 }
-                let is_about_neighbours = matches!(&input, palisade_core::Input::Heartbeat(said) if !said.neighbour_info.macs.is_empty());
+                let is_about_neighbours = matches!(&input, palisade_core::EngineInput::Heartbeat(said) if !said.neighbour_info.macs.is_empty());
                 // `systemctl stop` cannot ask anybody.
-                if let palisade_core::Input::Leave(_) = &input {
-                    self.engine.losses_of_stop().iter().for_each(|loss| tracing::warn!("{loss}"));
+                if let palisade_core::EngineInput::Leave(_) = &input {
+                    self.engine.protection_losses_of_stop().iter().for_each(|loss| tracing::warn!("{loss}"));
                 }
                 let migrates = matches!(
                     input,
-                    palisade_core::Input::Workload(_, WorkloadReport::Guest(GuestReport::Migrating { .. }))
+                    palisade_core::EngineInput::WorkloadReport(
+                        _,
+                        WorkloadReport::Guest(GuestReport::Migrating { .. })
+                    )
                 );
                 if migrates && self.engine.is_leaving() {
                     systemd::extend_stop(AFTER_MIGRATION);
@@ -79,7 +86,7 @@ impl Agent {
     }
 
     /// Commands the engine an input that nobody waits for the answer to.
-    pub(super) fn tell(&mut self, input: palisade_core::Input, now: Time) {
+    pub(super) fn tell(&mut self, input: palisade_core::EngineInput, now: Time) {
         // Only requests and configurations are ever refused.
         drop(self.engine.take(input, now));
     }
@@ -98,7 +105,7 @@ impl Agent {
             }
             Asked::Restart => {
                 self.leaving = true;
-                self.tell(palisade_core::Input::Restart, now);
+                self.tell(palisade_core::EngineInput::Restart, now);
             }
             // Whoever sends a signal reads in the log what came of it.
             Asked::Reload => drop(self.begin_reload(super::reload::Cause::Asked)),
@@ -126,7 +133,7 @@ impl Agent {
                     if let OrderRequest::AcceptLoss { workload, .. } = request {
                         return copies::lost_writes(&self.status(now), workload, SystemTime::now());
                     }
-                    self.engine.losses(&request, Some(&reports), now)
+                    self.engine.protection_losses(&request, Some(&reports), now)
                 });
                 drop(reply.send(losses.unwrap_or_default()));
             }
@@ -149,7 +156,7 @@ impl Agent {
                     |one: &&Host| Some(&one.name) == host.as_ref() || (site.is_some() && one.site == site);
                 let lost: Vec<_> = self.cluster.hosts.iter().filter(is_lost).map(|one| one.id).collect();
                 let prediction =
-                    (!lost.is_empty()).then(|| self.engine.predict(&lost, departure, &reports, now));
+                    (!lost.is_empty()).then(|| self.engine.forecast(&lost, departure, &reports, now));
                 drop(reply.send(prediction.into_iter().collect()));
             }
             ApiRequest::Record(event) => self.record(None, event),
@@ -166,8 +173,13 @@ impl Agent {
                 let wanted = wanted.and_then(|wanted| in_time(given, Time(boottime_ms())).map(|()| wanted));
                 let request = wanted
                     .and_then(|wanted| wanted.request(&self.cluster, by.clone()).map_err(Outcome::message));
-                let order = palisade_core::action::RemoteOrder { request, by, order, text };
-                let outcome = self.outcome(palisade_core::Input::RemoteOrder(order), now);
+                let order = palisade_core::action::ReceivedRemoteOrder {
+                    request,
+                    signed_by: by,
+                    description: order,
+                    signed_text: text,
+                };
+                let outcome = self.outcome(palisade_core::EngineInput::RemoteOrder(order), now);
                 drop(reply.send(outcome));
             }
         }
@@ -219,10 +231,10 @@ impl Agent {
     }
 
     fn request(&mut self, request: OrderRequest, now: Time) -> Outcome {
-        self.outcome(palisade_core::Input::Request(request), now)
+        self.outcome(palisade_core::EngineInput::Request(request), now)
     }
 
-    fn outcome(&mut self, asked: palisade_core::Input, now: Time) -> Outcome {
+    fn outcome(&mut self, asked: palisade_core::EngineInput, now: Time) -> Outcome {
         match self.engine.take(asked, now) {
             Ok(message) => Outcome::Accepted { message },
             Err(message) => Outcome::refused(message),
@@ -235,15 +247,15 @@ impl Agent {
         status.version = Some(palisade_client::versions::VERSION.to_owned());
         self.own_alarms().into_iter().for_each(|(code, what)| status.add_alarm(code, what));
         for alarm in self.events.part_alarms.borrow().iter() {
-            let about = Subject {
+            let about = AlarmSubject {
                 host: Some(status.host.clone()),
-                part: Some(alarm.part.clone()),
-                ..Subject::default()
+                host_part: Some(alarm.part.clone()),
+                ..AlarmSubject::default()
             };
             status.add_alarm_about(alarm.code, about, alarm.what.clone());
         }
         for workload in &mut status.workloads {
-            workload.killed_ms = self.killed.get(&WorkloadId(workload.id)).map(|at| now.since(*at).0);
+            workload.killed_ago_ms = self.killed.get(&WorkloadId(workload.id)).map(|at| now.since(*at).0);
         }
         self.add_copy_details(&mut status, now);
         status.jobs = self.events.jobs.borrow().values().cloned().collect();
@@ -253,7 +265,7 @@ impl Agent {
         self.add_forecast(&mut status, now);
         self.since.complete(&mut status, now);
         // Each status counts, so that a program also learns the end of a state that only it has seen.
-        if self.announced.as_ref().is_none_or(|before| status.has_news_since(before)) {
+        if self.announced.as_ref().is_none_or(|before| status.has_changed_since(before)) {
             self.commands.news.notify_one();
             self.announced =
                 std::fs::File::create(palisade_client::news::FILE).is_ok().then(|| status.clone());
@@ -271,7 +283,7 @@ impl Agent {
             let trouble = trouble.map(|trouble| format!("no connection to the telemetry broker: {trouble}"));
             add(AlarmCode::TelemetryFailed, trouble.into_iter().chain(self.commands.spool.alarm()).collect());
         }
-        add(AlarmCode::TargetMissed, self.incidents.missed_targets(self.since_seen_us));
+        add(AlarmCode::RecoveryTargetMissed, self.incidents.missed_targets(self.since_seen_us));
         add(AlarmCode::PrivilegeMissing, self.missing.clone());
         add(AlarmCode::WorkloadNotInstalled, self.absent.clone());
         add(AlarmCode::ConfigurationRefused, self.config_watch.alarm().into_iter().collect());
@@ -293,7 +305,7 @@ impl Agent {
             || !self.own_alarms().is_empty();
         if alarmed != self.alarmed {
             self.alarmed = alarmed;
-            self.own.push_back(palisade_core::Input::Alarmed(alarmed).into());
+            self.own.push_back(palisade_core::EngineInput::ExternalAlarms(alarmed).into());
         }
     }
 
@@ -317,15 +329,15 @@ impl Agent {
         };
         if trouble != self.journal_trouble {
             self.journal_trouble.clone_from(&trouble);
-            self.own.push_back(palisade_core::Input::Journal(trouble).into());
+            self.own.push_back(palisade_core::EngineInput::JournalState(trouble).into());
         }
         if let Some(own) = self.addresses.neighbours.news(&self.cluster) {
-            self.own.push_back(palisade_core::Input::Neighbour(own).into());
+            self.own.push_back(palisade_core::EngineInput::OwnNeighbourInfo(own).into());
         }
         if let Some((peer, silent)) = self.links.news() {
-            self.own.push_back(palisade_core::Input::Links(peer, silent).into());
+            self.own.push_back(palisade_core::EngineInput::SilentLinks(peer, silent).into());
         }
-        let warm = self.engine.keeps_fences_warm();
+        let warm = self.engine.should_keep_device_sessions();
         if warm != self.warm && self.commands.devices.try_send(fences::Work::Interest(warm)).is_ok() {
             self.warm = warm;
         }

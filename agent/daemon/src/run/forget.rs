@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use palisade_core::persisted::Saved;
+use palisade_core::persisted::PersistedState;
 use palisade_os::config_file::accepted;
 use palisade_os::destroy::{Owner as _, Private};
 use palisade_os::file::at;
@@ -19,7 +19,7 @@ const CLUSTER_FILES: [&str; 5] = ["configuration", "since", "losses", "split-bra
 /// # Errors
 /// The reason why its workloads may still run, and the way out.
 pub fn check_has_left() -> Result<(), String> {
-    let has_left = |saved: &Saved| saved.left || (!saved.admitted && !saved.watchdog_armed);
+    let has_left = |saved: &PersistedState| saved.has_left || (!saved.admitted && !saved.watchdog_armed);
     let why = match load(&state_file()?) {
         Ok(saved) if saved.as_ref().is_none_or(has_left) => return Ok(()),
         Ok(_) => "the agent has ended without leaving the cluster".to_owned(),
@@ -38,7 +38,7 @@ pub fn check_has_left() -> Result<(), String> {
 pub fn forget_cluster() -> Result<(), String> {
     let file = state_file()?;
     if let Some(saved) = load(&file)? {
-        let empty = Saved { left: true, ..Saved::new(saved.life) };
+        let empty = PersistedState { has_left: true, ..PersistedState::new(saved.incarnation_number) };
         let content = serde_json::to_vec(&empty).map_err(at(Path::new(STATE_FILE)))?;
         file.save(&content).map_err(at(Path::new(STATE_FILE)))?;
     }
@@ -53,7 +53,7 @@ fn state_file() -> Result<StateFile, String> {
     Ok(StateFile::new(Path::new(STATE_FILE), &boot))
 }
 
-fn load(file: &StateFile) -> Result<Option<Saved>, String> {
+fn load(file: &StateFile) -> Result<Option<PersistedState>, String> {
     let content = file.load().map_err(|error| error.to_string())?;
     content.map(|content| serde_json::from_slice(&content).map_err(at(Path::new(STATE_FILE)))).transpose()
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use palisade_client::seconds;
 use palisade_core::config::Workload;
-use palisade_core::record::{self, Event, WorkloadReason, WorkloadState};
+use palisade_core::record::{self, Event, WorkloadChangeReason, WorkloadState};
 use palisade_core::status::{Status, WorkloadStatus};
 use palisade_proto::WorkloadId;
 
@@ -43,8 +43,9 @@ impl Incidents {
     /// Forgets the lost workloads that have recovered on another host, or that are no longer wanted.
     pub(super) fn look(&mut self, status: &Status) {
         self.lost.retain(|name, loss| {
-            let waits =
-                |one: &WorkloadStatus| one.is_wanted() && one.runs_on().is_none_or(|host| host == loss.host);
+            let waits = |one: &WorkloadStatus| {
+                one.should_run() && one.running_host().is_none_or(|host| host == loss.host)
+            };
             status.workload_named(name).is_some_and(waits)
         });
     }
@@ -90,7 +91,8 @@ impl Incidents {
                 for lost in lost {
                     counters.detection.see(lost.silent_ms.saturating_mul(1000));
                     let heard_us = now_us.saturating_sub(lost.silent_ms.saturating_mul(1000));
-                    self.silent.insert(lost.who.host.clone(), (heard_us, last_ran(&lost.who.host)));
+                    self.silent
+                        .insert(lost.incarnation.host.clone(), (heard_us, last_ran(&lost.incarnation.host)));
                 }
             }
             Event::Dead(record::Dead { victim, .. }) | Event::Isolated(record::Isolated { victim, .. }) => {
@@ -108,7 +110,9 @@ impl Incidents {
                 }
             }
             // It recovers with its first answer.
-            Event::Workload(record::Workload { reason: Some(WorkloadReason::NotAnswered), .. }) => {}
+            Event::Workload(record::Workload {
+                reason: Some(WorkloadChangeReason::ChecksPending), ..
+            }) => {}
             Event::Workload(record::Workload { workload, state, .. }) if *state == WorkloadState::Running => {
                 self.lost.remove(&workload.name);
                 let took_us = now_us.saturating_sub(self.starting.remove(&workload.id)?);
@@ -128,12 +132,12 @@ impl Incidents {
 
 #[cfg(test)]
 mod tests {
-    use palisade_core::record::{self, HostLife, Lost, NamedWorkload};
+    use palisade_core::record::{self, LostHost, NamedIncarnation, NamedWorkload};
 
     use super::*;
 
-    fn who(host: &str) -> HostLife {
-        HostLife { host: host.to_owned(), life: "00".to_owned() }
+    fn who(host: &str) -> NamedIncarnation {
+        NamedIncarnation { host: host.to_owned(), life: "00".to_owned() }
     }
 
     fn what() -> NamedWorkload {
@@ -143,21 +147,21 @@ mod tests {
     fn lost() -> Event {
         Event::View(record::View {
             view: vec![who("a")],
-            lost: vec![Lost { who: who("b"), silent_ms: 1020 }],
+            lost: vec![LostHost { incarnation: who("b"), silent_ms: 1020 }],
         })
     }
 
     fn dead() -> Event {
         Event::Dead(record::Dead {
             victim: who("b"),
-            proof: "power_off".to_owned(),
+            proof_kind: "power_off".to_owned(),
             evidence: String::new(),
             basis: None,
         })
     }
 
     fn intended() -> Event {
-        Event::StartIntended(record::StartIntended { workload: what(), cleared_by: String::new() })
+        Event::StartIntended(record::StartIntended { workload: what(), safety_evidence: String::new() })
     }
 
     fn state(state: WorkloadState) -> Event {
@@ -166,8 +170,8 @@ mod tests {
             state,
             detail: String::new(),
             reason: None,
-            migrates: false,
-            well_before_ms: None,
+            is_live_migration: false,
+            last_healthy_ago_ms: None,
         })
     }
 
@@ -197,11 +201,14 @@ mod tests {
                 state: WorkloadState::Running,
                 detail: String::new(),
                 reason: Some(reason),
-                migrates: false,
-                well_before_ms: None,
+                is_live_migration: false,
+                last_healthy_ago_ms: None,
             })
         };
-        let last = [(5500, running(WorkloadReason::NotAnswered)), (5900, running(WorkloadReason::Answers))];
+        let last = [
+            (5500, running(WorkloadChangeReason::ChecksPending)),
+            (5900, running(WorkloadChangeReason::ChecksPass)),
+        ];
         let records = [&records[..4], &last].concat();
         assert_eq!(seen(&records)[1], (1, 1_920_000));
     }
@@ -229,7 +236,7 @@ mod tests {
         assert_eq!(seen(&[&failed[..], &[(9000, state(WorkloadState::Running))]].concat())[1], (0, 0));
         // It has recovered before, or an operator has stopped it.
         let stopped =
-            Event::Desired(record::Desired { version: 1, stopped: vec![what()], by: String::new() });
+            Event::Desired(record::Desired { version: 1, stopped: vec![what()], ordered_by: String::new() });
         let planned = [(20_000, intended()), (20_001, state(WorkloadState::Running))];
         assert_eq!(
             seen(&[&failed[..3], &[(5500, state(WorkloadState::Running))], &planned].concat())[1],
@@ -265,7 +272,7 @@ mod tests {
             let db = WorkloadStatus {
                 name: what().name,
                 desired: "running".into(),
-                on,
+                busy_hosts: on,
                 ..WorkloadStatus::default()
             };
             incidents.look(&Status { workloads: vec![db], ..Status::default() });

@@ -3,7 +3,7 @@
 use std::io;
 
 use palisade_client::copies::CopyDetails;
-use palisade_core::action::Ticket;
+use palisade_core::action::JournalTicket;
 use palisade_proto::WorkloadId;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -17,7 +17,7 @@ use crate::workload::{Doubts, Report};
 /// One thing that happened.
 pub(super) enum Input {
     /// Something that the engine is told as it is.
-    Engine(palisade_core::Input),
+    Engine(palisade_core::EngineInput),
     /// Somebody asks on the local socket.
     Request(ApiRequest),
     /// A signal.
@@ -38,14 +38,14 @@ impl Input {
     /// The agent is to end, for a restart or for good.
     pub(super) fn stop(kind: StopKind) -> Self {
         Self::Engine(match kind {
-            StopKind::Stop => palisade_core::Input::Leave("the agent is stopped".to_owned()),
-            StopKind::Restart => palisade_core::Input::Restart,
+            StopKind::Stop => palisade_core::EngineInput::Leave("the agent is stopped".to_owned()),
+            StopKind::Restart => palisade_core::EngineInput::Restart,
         })
     }
 }
 
-impl From<palisade_core::Input> for Input {
-    fn from(input: palisade_core::Input) -> Self {
+impl From<palisade_core::EngineInput> for Input {
+    fn from(input: palisade_core::EngineInput) -> Self {
         Self::Engine(input)
     }
 }
@@ -93,13 +93,13 @@ impl Signals {
 impl Agent {
     /// The next input. Nothing is lost by not being chosen; every source is bounded where it is filled (SAFE-12).
     pub(super) async fn wait(&mut self) -> Input {
-        use palisade_core::Input as Engine;
+        use palisade_core::EngineInput as Engine;
 
         if let Some(own) = self.own.pop_front() {
             return own;
         }
         loop {
-            let (now_us, wake) = (self.clock.now_us(), self.engine.wake());
+            let (now_us, wake) = (self.clock.now_us(), self.engine.next_wakeup());
             if now_us / 1000 >= wake.0 {
                 self.counters.latest_tick_us.see(now_us.saturating_sub(wake.0.saturating_mul(1000)));
                 self.streak = 0;
@@ -116,17 +116,17 @@ impl Agent {
                 }
                 // Whether it is time is asked again at the top.
                 _ = self.alarm.ring() => continue,
-                Some(durable) = self.durable.recv() => Engine::Durable(Ticket(durable.token)).into(),
+                Some(durable) = self.durable.recv() => Engine::RecordDurable(JournalTicket(durable.token)).into(),
                 Some(reply) = self.events.devices.recv() => match reply {
-                    Reply::Answer(order, result) => Engine::Device(order, result).into(),
-                    Reply::Path(device, result) => Engine::FencePath(device, result).into(),
+                    Reply::Answer(order, result) => Engine::DeviceAnswer(order, result).into(),
+                    Reply::Path(device, result) => Engine::FencePathTest(device, result).into(),
                 },
                 // The actions that have waited for this follow in the next turn.
                 () = self.plan_steps.ended() => Engine::Tick.into(),
                 Some(heard) = self.events.answers.recv() => heard.into(),
                 Some(report) = self.events.workloads.recv() => match report {
-                    Report::Workload(id, report) => Engine::Workload(id, report).into(),
-                    Report::Copy(id, report) => Engine::Copy(id, report).into(),
+                    Report::Workload(id, report) => Engine::WorkloadReport(id, report).into(),
+                    Report::Copy(id, report) => Engine::ReplicaReport(id, report).into(),
                     Report::GuestMemory(bytes) => Engine::GuestMemory(bytes).into(),
                     Report::LastWell(id, time) => Input::LastWell(id, time),
                     Report::Doubts(id, doubts) => Input::Doubts(id, doubts),
@@ -137,7 +137,7 @@ impl Agent {
                 Some(told) = self.events.control.recv() => match told {
                     ControlReply::Stop(kind) => Input::stop(kind),
                     ControlReply::Setup(setup) => Input::Setup(setup),
-                    ControlReply::Flushed(asked) => Engine::Flushed(asked).into(),
+                    ControlReply::Flushed(asked) => Engine::DisksFlushed(asked).into(),
                 },
                 asked = self.signals.next() => Input::Signal(asked),
                 Some(request) = self.events.requests.recv() => Input::Request(request),

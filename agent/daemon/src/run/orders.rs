@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use palisade_core::action::OrderId;
+use palisade_core::action::DeviceOrderId;
 use palisade_devices::SendDeadline;
 use palisade_proto::Time;
 
@@ -12,12 +12,12 @@ use super::clock;
 
 #[derive(Debug, Default)]
 pub(super) struct Orders {
-    under_way: BTreeMap<OrderId, (SendDeadline, Time)>,
+    under_way: BTreeMap<DeviceOrderId, (SendDeadline, Time)>,
 }
 
 impl Orders {
     /// A power order is handed over that may be sent until `until`, and is given up at `deadline`.
-    pub(super) fn begin(&mut self, id: OrderId, until: Time, deadline: Time) -> SendDeadline {
+    pub(super) fn begin(&mut self, id: DeviceOrderId, until: Time, deadline: Time) -> SendDeadline {
         let send_deadline = SendDeadline::new(us(until.min(deadline)), clock::latest_us);
         self.under_way.insert(id, (send_deadline.clone(), deadline));
         send_deadline
@@ -25,7 +25,7 @@ impl Orders {
 
     /// After each input: what the engine says of each order now. One that has ended is never taken up again, whatever
     /// quorum this host has later.
-    pub(super) fn renew(&mut self, until: impl Fn(OrderId) -> Option<Time>) {
+    pub(super) fn renew(&mut self, until: impl Fn(DeviceOrderId) -> Option<Time>) {
         self.under_way.retain(|id, (send_deadline, deadline)| match until(*id) {
             Some(until) => {
                 send_deadline.set(us(until.min(*deadline)));
@@ -53,13 +53,14 @@ mod tests {
         let now = clock::latest_us() / 1000;
         let (past, soon, far) = (Time(now - 1), Time(now + 60_000), Time(now + 120_000));
         let mut orders = Orders::default();
-        let (kept, lost) = (orders.begin(OrderId(1), past, far), orders.begin(OrderId(2), soon, far));
+        let (kept, lost) =
+            (orders.begin(DeviceOrderId(1), past, far), orders.begin(DeviceOrderId(2), soon, far));
         assert!(!kept.holds() && lost.holds());
-        orders.renew(|id| (id == OrderId(1)).then_some(soon));
+        orders.renew(|id| (id == DeviceOrderId(1)).then_some(soon));
         assert!(kept.holds() && !lost.holds());
         orders.renew(|_| Some(far));
         assert!(kept.holds() && !lost.holds(), "standing that comes back is not the order's");
-        let late = orders.begin(OrderId(3), soon, past);
+        let late = orders.begin(DeviceOrderId(3), soon, past);
         orders.renew(|_| Some(far));
         assert!(!late.holds(), "standing is longer than the order's time");
     }

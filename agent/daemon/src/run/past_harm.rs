@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use palisade_core::record::{AlarmCode, Event, OrderKind, Subject};
+use palisade_core::record::{AlarmCode, AlarmSubject, Event, OrderKind};
 use palisade_core::status::Status;
 use palisade_proto::Time;
 
@@ -56,7 +56,7 @@ impl PastHarm {
             if let (Some(file), Ok(content)) = (&kind.file, serde_json::to_vec(&kind.all))
                 && let Err(error) = file.save(&content)
             {
-                tracing::warn!(%error, "cannot write to /run/palisade, so a restart of the agent ends the alarm {}", kind.code.key());
+                tracing::warn!(%error, "cannot write to /run/palisade, so a restart of the agent ends the alarm {}", kind.code.stored_key());
             }
         }
     }
@@ -80,7 +80,7 @@ impl PastHarm {
             let workload = (!workload.is_empty()).then(|| workload.clone());
             status.add_alarm_about(
                 code,
-                Subject { host: Some(status.host.clone()), workload, ..Subject::default() },
+                AlarmSubject { host: Some(status.host.clone()), workload, ..AlarmSubject::default() },
                 what,
             );
         }
@@ -90,7 +90,7 @@ impl PastHarm {
 /// Its code, its workload and its words. Lost writes are named by the wall clock, which the engine does not have.
 fn harm(event: &Event) -> Option<(AlarmCode, String, String)> {
     if let Event::DataLoss(loss) = event
-        && !loss.may_be_none
+        && !loss.may_be_lossless
     {
         let time = |ago_ms| {
             let time = SystemTime::now().checked_sub(Duration::from_millis(ago_ms));
@@ -99,9 +99,9 @@ fn harm(event: &Event) -> Option<(AlarmCode, String, String)> {
             )
             .to_string()
         };
-        return Some((AlarmCode::DataLost, loss.workload.name.clone(), loss.in_words(&time)));
+        return Some((AlarmCode::DataLost, loss.workload.name.clone(), loss.describe(&time)));
     }
     let Event::Alarm(alarm) = event else { return None };
     let code = alarm.code.filter(|code| *code == AlarmCode::SplitBrain)?;
-    Some((code, alarm.about.workload.clone().unwrap_or_default(), alarm.what.clone()))
+    Some((code, alarm.subject.workload.clone().unwrap_or_default(), alarm.message.clone()))
 }

@@ -12,7 +12,7 @@ use nix::unistd::Pid;
 use palisade_client::jobs::{JobFiles, plans_of_this_boot};
 use palisade_client::processes;
 use palisade_core::Engine;
-use palisade_core::action::Action;
+use palisade_core::action::EngineAction;
 use palisade_os::wait;
 use tokio::sync::oneshot;
 
@@ -39,7 +39,7 @@ pub(super) enum Phase {
 
 impl Phase {
     pub(super) fn of(engine: &Engine) -> Self {
-        match (engine.is_outside(), engine.has_fenced_itself()) {
+        match (engine.is_outside_cluster(), engine.has_fenced_itself()) {
             (true, _) => Self::Outside,
             (false, true) => Self::SelfFenced,
             (false, false) => Self::Member,
@@ -53,7 +53,7 @@ pub(super) struct PlanSteps {
     phase: Phase,
     /// Present until a reading in this phase has found no process.
     ending: Option<oneshot::Receiver<()>>,
-    held: Vec<Action>,
+    held: Vec<EngineAction>,
 }
 
 impl PlanSteps {
@@ -74,9 +74,9 @@ impl PlanSteps {
     }
 
     /// Returns the action, unless it has to wait.
-    pub(super) fn pass(&mut self, action: Action) -> Option<Action> {
-        let is_word = matches!(action, Action::Send(_) | Action::SayLeft(_));
-        if !self.is_holding() || !(is_word || matches!(action, Action::DisarmWatchdog)) {
+    pub(super) fn pass(&mut self, action: EngineAction) -> Option<EngineAction> {
+        let is_word = matches!(action, EngineAction::SendHeartbeat(_) | EngineAction::PublishLeft(_));
+        if !self.is_holding() || !(is_word || matches!(action, EngineAction::DisarmWatchdog)) {
             return Some(action);
         }
         // The engine disarms the watchdog once, when a life leaves.
@@ -87,7 +87,7 @@ impl PlanSteps {
     }
 
     /// The actions that need not wait any longer, in their order.
-    pub(super) fn released(&mut self) -> Vec<Action> {
+    pub(super) fn released(&mut self) -> Vec<EngineAction> {
         if self.is_holding() { Vec::new() } else { std::mem::take(&mut self.held) }
     }
 
@@ -166,19 +166,19 @@ mod tests {
         let mut steps = PlanSteps::default();
         let ((early, first), (gone, second)) = (oneshot::channel(), oneshot::channel());
         steps.enter_with(Phase::SelfFenced, || Some(first));
-        assert!(steps.pass(Action::SayLeft(0)).is_some(), "a member is never silenced");
+        assert!(steps.pass(EngineAction::PublishLeft(0)).is_some(), "a member is never silenced");
         early.send(()).unwrap();
         steps.ended().await;
 
         steps.enter_with(Phase::Outside, || Some(second));
-        assert!((1..100).all(|seq| steps.pass(Action::SayLeft(seq)).is_none()));
-        assert!(steps.pass(Action::DisarmWatchdog).is_none() && steps.released().is_empty());
-        assert!(steps.pass(Action::Exit(ExitKind::Left)).is_some());
+        assert!((1..100).all(|seq| steps.pass(EngineAction::PublishLeft(seq)).is_none()));
+        assert!(steps.pass(EngineAction::DisarmWatchdog).is_none() && steps.released().is_empty());
+        assert!(steps.pass(EngineAction::Exit(ExitKind::LeftCluster)).is_some());
         gone.send(()).unwrap();
         steps.ended().await;
         let released = steps.released();
-        assert!(matches!(released[..], [Action::SayLeft(1), .., Action::DisarmWatchdog]));
+        assert!(matches!(released[..], [EngineAction::PublishLeft(1), .., EngineAction::DisarmWatchdog]));
         assert_eq!(released.len(), HELD_MAX + 1);
-        assert!(steps.pass(Action::SayLeft(100)).is_some());
+        assert!(steps.pass(EngineAction::PublishLeft(100)).is_some());
     }
 }

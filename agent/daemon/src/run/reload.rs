@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use palisade_core::Input;
+use palisade_core::EngineInput;
 use palisade_core::record;
 use palisade_proto::Time;
 use tokio::sync::mpsc;
@@ -106,14 +106,15 @@ impl Agent {
             self.refuse(why);
             return Err(why.to_owned());
         };
-        if let Err(why) = self.engine.take(Input::Cluster(setup.written.clone()), now) {
+        if let Err(why) = self.engine.take(EngineInput::ConfigReloaded(setup.written.clone()), now) {
             self.config_watch.reject(&setup.written, &why);
             return Err(why);
         }
         self.accepted.keep(setup.written.clone());
         self.config_watch.accept(setup.written);
         devices.send(fences::Work::Reload(setup.devices));
-        workloads.send(workload::Work::Reload(setup.cluster.clone(), self.engine.running_here()));
+        workloads
+            .send(workload::Work::Reload(setup.cluster.clone(), self.engine.workloads_running_locally()));
         health.send(setup.cluster.clone());
         let me = setup.me;
         let peers = Membership { cluster: setup.cluster.clone(), me, keyring: setup.keyring.clone() };

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use palisade_core::status::{Since, Status};
+use palisade_core::status::{StateAges, Status};
 use palisade_proto::Time;
 
 use crate::state_file::StateFile;
@@ -13,7 +13,7 @@ const PATH: &str = "/run/palisade/since";
 
 /// The memory and its file.
 pub(super) struct SinceFile {
-    since: Since,
+    since: StateAges,
     file: Option<StateFile>,
 }
 
@@ -22,18 +22,18 @@ impl SinceFile {
     pub(super) fn open(now: Time) -> Self {
         let file = crate::identity::boot_id().ok().map(|boot| StateFile::new(Path::new(PATH), &boot));
         let content = file.as_ref().and_then(|file| file.load().ok().flatten());
-        let since = content.and_then(|content| serde_json::from_slice::<Since>(&content).ok());
+        let since = content.and_then(|content| serde_json::from_slice::<StateAges>(&content).ok());
         Self { since: since.map(|since| since.resumed(now)).unwrap_or_default(), file }
     }
 
-    /// See [`Since::incomplete_for_ms`].
+    /// See [`StateAges::incomplete_for_ms`].
     pub(super) fn incomplete_for_ms(&self, workload: &str, host: &str, now: Time) -> Option<u64> {
-        self.since.incomplete_for_ms(workload, host, now)
+        self.since.out_of_sync_for_ms(workload, host, now)
     }
 
     /// Writes the times into `status`.
     pub(super) fn complete(&mut self, status: &mut Status, now: Time) {
-        if self.since.complete(status, now)
+        if self.since.update_status(status, now)
             && let (Some(file), Ok(content)) = (&self.file, serde_json::to_vec(&self.since))
             && let Err(error) = file.save(&content)
         {

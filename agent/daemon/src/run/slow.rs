@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use palisade_broker::Session;
 use palisade_client::notes::NoteHead;
-use palisade_core::Input;
+use palisade_core::EngineInput;
 use palisade_core::config::Cluster;
 use palisade_devices::SendDeadline;
 use palisade_devices::scsi::Me;
@@ -67,13 +67,13 @@ pub(crate) struct Events {
     pub(crate) devices: mpsc::Receiver<fences::Reply>,
     pub(crate) workloads: mpsc::Receiver<workload::Report>,
     /// The results of the health probes.
-    pub(crate) health: mpsc::Receiver<Input>,
+    pub(crate) health: mpsc::Receiver<EngineInput>,
     pub(crate) jobs: tokio::sync::watch::Receiver<health::Jobs>,
     /// The alarms about this host's parts.
     pub(crate) part_alarms: tokio::sync::watch::Receiver<Vec<palisade_client::health::Alarm>>,
     /// The heads of the notes of `palisade-jobs`.
     pub(crate) notes: tokio::sync::watch::Receiver<Vec<NoteHead>>,
-    pub(crate) answers: mpsc::Receiver<Input>,
+    pub(crate) answers: mpsc::Receiver<EngineInput>,
     pub(crate) requests: mpsc::Receiver<ApiRequest>,
     pub(crate) control: mpsc::Receiver<ControlReply>,
     /// This thread puts a new one in as soon as it can.
@@ -290,7 +290,7 @@ struct Controller {
     config: PathBuf,
     me: Incarnation,
     way: Arc<Transport>,
-    answers: mpsc::Sender<Input>,
+    answers: mpsc::Sender<EngineInput>,
     counters: Arc<Counters>,
     health: Health,
     members: Members,

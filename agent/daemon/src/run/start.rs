@@ -10,8 +10,10 @@ use std::{fs, io};
 
 use palisade_core::admin::AdminState;
 use palisade_core::config::Cluster;
-use palisade_core::owed_power;
-use palisade_core::persisted::{Awakening, Birth, Saved, SavedState, awaken, life_name};
+use palisade_core::owed_power_on;
+use palisade_core::persisted::{
+    PersistedState, StartupDecision, StartupFacts, StateFileContent, decide_startup, incarnation_id,
+};
 use palisade_core::record::{self, Event};
 use palisade_journal::Line;
 use palisade_proto::{HostId, Time, WorkloadId};
@@ -38,8 +40,8 @@ const LIVES_MAX: u64 = 1024;
 
 /// Who begins, and with what.
 pub(super) struct Born {
-    pub(super) birth: Birth,
-    pub(super) awakening: Awakening,
+    pub(super) birth: StartupFacts,
+    pub(super) awakening: StartupDecision,
     pub(super) state_file: StateFile,
 }
 
@@ -56,7 +58,7 @@ pub(super) fn passed(name: &str) -> Option<OwnedFd> {
 }
 
 /// The state of an earlier process of this boot, if it can be read.
-pub(super) fn left_behind() -> Option<Saved> {
+pub(super) fn left_behind() -> Option<PersistedState> {
     let boot = identity::boot_id().ok()?;
     let content = StateFile::new(Path::new(STATE_FILE), &boot).load().ok()??;
     serde_json::from_slice(&content).ok()
@@ -69,30 +71,34 @@ pub(super) fn born(setup: &Setup) -> Result<Born, String> {
     let boot_bytes = bytes(&boot).ok_or_else(|| format!("boot id {boot} is not a UUID"))?;
     let state_file = StateFile::new(Path::new(STATE_FILE), &boot);
     let saved = match state_file.load() {
-        Ok(None) => SavedState::Absent,
-        Ok(Some(content)) => match serde_json::from_slice::<Saved>(&content) {
-            Ok(saved) => SavedState::Found(Box::new(saved)),
-            Err(error) => SavedState::Unreadable(format!("{STATE_FILE}: {error}")),
+        Ok(None) => StateFileContent::Absent,
+        Ok(Some(content)) => match serde_json::from_slice::<PersistedState>(&content) {
+            Ok(saved) => StateFileContent::Found(Box::new(saved)),
+            Err(error) => StateFileContent::Unreadable(format!("{STATE_FILE}: {error}")),
         },
-        Err(error) => SavedState::Unreadable(error.to_string()),
+        Err(error) => StateFileContent::Unreadable(error.to_string()),
     };
     // Only where the state is lost does the journal matter; reading it takes time.
     let journal_says_admitted = match &saved {
-        SavedState::Found(_) => false,
-        SavedState::Absent | SavedState::Unreadable(_) => was_admitted(Path::new(JOURNAL_DIR), boot_bytes)?,
+        StateFileContent::Found(_) => false,
+        StateFileContent::Absent | StateFileContent::Unreadable(_) => {
+            was_admitted(Path::new(JOURNAL_DIR), boot_bytes)?
+        }
     };
-    let birth = Birth {
+    let birth = StartupFacts {
         host: setup.me,
         boot_id: boot_bytes,
-        machine: setup.machine.bytes(),
+        machine_id: setup.machine.bytes(),
         first_seq: identity::boottime_us(),
-        saved,
-        journal_says_admitted,
+        state_file: saved,
+        was_admitted_this_boot: journal_says_admitted,
     };
-    let mut awakening = awaken(&birth);
-    if let (Awakening::Live { saved, .. }, SavedState::Absent) = (&mut awakening, &birth.saved) {
+    let mut awakening = decide_startup(&birth);
+    if let (StartupDecision::Proceed { state: saved, .. }, StateFileContent::Absent) =
+        (&mut awakening, &birth.state_file)
+    {
         // A new boot: what operators stopped before it stays stopped.
-        (saved.desired_version, saved.stopped) = last_desired(Path::new(JOURNAL_DIR))?;
+        (saved.desired_version, saved.stopped_by_operator) = last_desired(Path::new(JOURNAL_DIR))?;
         // And what they drained or keep out stays so.
         let now = Time(birth.first_seq / 1000);
         saved.admin_state = last_admin_state(Path::new(JOURNAL_DIR), &setup.cluster, now)?;
@@ -100,7 +106,8 @@ pub(super) fn born(setup: &Setup) -> Result<Born, String> {
         let owed = owed_power(Path::new(JOURNAL_DIR), &setup.cluster);
         let owed = owed
             .inspect_err(|error| tracing::warn!(%error, "cannot read the last fences from the audit log"));
-        saved.power_owed = owed_power::after_boot(&owed.unwrap_or_default(), &setup.cluster, now);
+        saved.owed_power_ons =
+            owed_power_on::owed_power_ons_after_boot(&owed.unwrap_or_default(), &setup.cluster, now);
     }
     Ok(Born { birth, awakening, state_file })
 }
@@ -134,7 +141,7 @@ fn last_desired(dir: &Path) -> Result<(u64, Vec<WorkloadId>), String> {
 /// The lasting orders of operators for hosts, from the last such record in the journal. Without a record, there are none.
 fn last_admin_state(dir: &Path, cluster: &Cluster, now: Time) -> Result<AdminState, String> {
     let event = last_orders(dir, "wished")?;
-    Ok(event.and_then(|event| AdminState::recorded(&event, cluster, now)).unwrap_or_default())
+    Ok(event.and_then(|event| AdminState::from_record(&event, cluster, now)).unwrap_or_default())
 }
 
 /// The hosts that an order of an earlier boot has powered off, and that the journal does not show with their power again.
@@ -148,7 +155,7 @@ fn owed_power(dir: &Path, cluster: &Cluster) -> io::Result<BTreeSet<HostId>> {
     palisade_journal::scan_raw(dir, *first, |bytes, _, n| {
         let line = serde_json::from_slice::<Line>(bytes);
         if let Ok(event) = line.and_then(|line| serde_json::from_value(line.event)) {
-            owed_power::note(&mut owed, &event, cluster);
+            owed_power_on::apply_record(&mut owed, &event, cluster);
         }
         if n >= *last && owed.is_empty() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     })?;
@@ -173,7 +180,7 @@ fn last_of_kind(dir: &Path, kind: &str) -> io::Result<Option<Line>> {
 }
 
 fn is_of_boot(life: &str, boot: [u8; 16]) -> bool {
-    (0..LIVES_MAX).any(|number| life_name(boot, number).to_string() == life)
+    (0..LIVES_MAX).any(|number| incarnation_id(boot, number).to_string() == life)
 }
 
 fn bytes(boot: &BootId) -> Option<[u8; 16]> {
@@ -198,8 +205,8 @@ mod tests {
     fn only_lives_of_this_boot_count_as_admitted_in_it() {
         let (this, other) = ([1; 16], [2; 16]);
         for life in [0, 1, 1000] {
-            assert!(is_of_boot(&life_name(this, life).to_string(), this));
-            assert!(!is_of_boot(&life_name(other, life).to_string(), this));
+            assert!(is_of_boot(&incarnation_id(this, life).to_string(), this));
+            assert!(!is_of_boot(&incarnation_id(other, life).to_string(), this));
         }
     }
 

@@ -7,9 +7,9 @@ use std::path::Path;
 
 use nix::sys::signal::{Signal, kill};
 use palisade_core::config::{self, Cluster};
-use palisade_core::persisted::Saved;
+use palisade_core::persisted::PersistedState;
 use palisade_core::record::AlarmCode;
-use palisade_core::{Engine, Input};
+use palisade_core::{Engine, EngineInput};
 use palisade_os::destroy::{Owner as _, Private};
 use palisade_proto::{Duration, Time};
 
@@ -64,7 +64,7 @@ impl WatchdogHandle {
         before: &Cluster,
         cluster: &Cluster,
         stored: Option<OwnedFd>,
-        saved: &mut Saved,
+        saved: &mut PersistedState,
     ) -> Result<Self, String> {
         let unusable = |error| format!("{}: {error}", deadline::FILE);
         let deadline = DeadlineFile::open(Path::new(deadline::FILE)).map_err(unusable)?;
@@ -151,17 +151,19 @@ impl WatchdogHandle {
     }
 
     /// The report to the engine about the descriptor of the previous process.
-    pub(super) fn adopted(&mut self) -> Option<Input> {
-        self.adopted.take().map(Input::Watchdog)
+    pub(super) fn adopted(&mut self) -> Option<EngineInput> {
+        self.adopted.take().map(EngineInput::WatchdogArmed)
     }
 
     /// Opens and first feeds it: the engine has checked the quorum a moment ago.
-    pub(super) fn arm(&mut self, engine: &Engine) -> Option<Input> {
+    pub(super) fn arm(&mut self, engine: &Engine) -> Option<EngineInput> {
         if self.configured != engine.cluster().watchdog {
             // The engine has had it stopped, and has forgotten its short time-out.
             self.disarm();
             if self.open.is_some() {
-                return Some(Input::Watchdog(Err("it cannot be stopped to change its settings".to_owned())));
+                return Some(EngineInput::WatchdogArmed(Err(
+                    "it cannot be stopped to change its settings".to_owned()
+                )));
             }
             self.configured.clone_from(&engine.cluster().watchdog);
             self.tested = Tested::Not;
@@ -171,12 +173,12 @@ impl WatchdogHandle {
         self.start(engine)
     }
 
-    fn start(&mut self, engine: &Engine) -> Option<Input> {
+    fn start(&mut self, engine: &Engine) -> Option<EngineInput> {
         let configured = self.configured.clone()?;
         if let Err(why) = self.may_prove(&configured).and_then(|()| forbid_sleep()) {
             // One that the process before us had armed would bite.
             self.disarm();
-            return Some(Input::Watchdog(Err(why)));
+            return Some(EngineInput::WatchdogArmed(Err(why)));
         }
         // SAFE-4: from now on, only the engine has it fed.
         self.refused_stop = None;
@@ -192,7 +194,7 @@ impl WatchdogHandle {
         if self.open.is_none() {
             allow_sleep();
         }
-        Some(Input::Watchdog(armed))
+        Some(EngineInput::WatchdogArmed(armed))
     }
 
     /// Opening the device starts it, so one that cannot be used is stopped again.
@@ -229,15 +231,17 @@ impl WatchdogHandle {
     }
 
     /// Feeds it: the engine has checked the quorum a moment ago.
-    pub(super) fn feed(&mut self, engine: &Engine) -> Option<Input> {
+    pub(super) fn feed(&mut self, engine: &Engine) -> Option<EngineInput> {
         let Some(open) = &self.open else { return self.start(engine) };
         let fed = match self.short {
             Some(_) => self.in_time(engine, || open.feed()).map(drop),
             None => open.feed().map_err(|error| error.to_string()).and_then(|()| self.shorten(engine)),
         };
         match fed {
-            Ok(()) => self.short.filter(|_| !engine.is_watchdog_shortened()).map(Input::WatchdogShortened),
-            Err(why) => Some(Input::Watchdog(Err(why))),
+            Ok(()) => {
+                self.short.filter(|_| !engine.is_watchdog_shortened()).map(EngineInput::WatchdogShortened)
+            }
+            Err(why) => Some(EngineInput::WatchdogArmed(Err(why))),
         }
     }
 

@@ -10,7 +10,9 @@
 use std::sync::Arc;
 
 use palisade_core::Engine;
-use palisade_core::persisted::{Awakening, Birth, Saved, SavedState, awaken};
+use palisade_core::persisted::{
+    PersistedState, StartupDecision, StartupFacts, StateFileContent, decide_startup,
+};
 use palisade_proto::fuzz::{FuzzInput, assert_printable};
 use palisade_proto::{HostId, Time};
 
@@ -52,29 +54,34 @@ pub fn state_file(bytes: &[u8]) {
     whole[at] ^= mode;
     assert!(file.content(&whole).is_err(), "byte {at} was changed");
     assert!(file.content(&whole[..at]).is_err(), "cut at {at}");
-    if let Ok(saved) = serde_json::from_slice::<Saved>(content) {
+    if let Ok(saved) = serde_json::from_slice::<PersistedState>(content) {
         let again = serde_json::to_vec(&saved).expect("the agent's saved state cannot be written again");
-        assert_eq!(serde_json::from_slice::<Saved>(&again).ok().as_ref(), Some(&saved));
+        assert_eq!(serde_json::from_slice::<PersistedState>(&again).ok().as_ref(), Some(&saved));
         live(&saved);
     }
 }
 
 /// Starts an engine from this state, as an agent would.
-fn live(saved: &Saved) {
+fn live(saved: &PersistedState) {
     let cluster = crate::fuzz::cluster();
     let host = HostId::new(0).unwrap();
-    let birth = Birth {
+    let birth = StartupFacts {
         host,
         boot_id: [7; 16],
-        machine: cluster.host(host).unwrap().machine_id.bytes(),
+        machine_id: cluster.host(host).unwrap().machine_id.bytes(),
         first_seq: BEGIN_MS * 1000,
-        saved: SavedState::Found(Box::new(saved.clone())),
-        journal_says_admitted: false,
+        state_file: StateFileContent::Found(Box::new(saved.clone())),
+        was_admitted_this_boot: false,
     };
-    let Awakening::Live { me, saved: found, resumed } = awaken(&birth) else {
+    let StartupDecision::Proceed { incarnation: me, state: found, is_resumed: resumed } =
+        decide_startup(&birth)
+    else {
         panic!("the agent reboots the host, although its saved state was read");
     };
-    assert!(resumed != saved.left && found.life == saved.life.saturating_add(u64::from(saved.left)));
+    assert!(
+        resumed != saved.has_left
+            && found.incarnation_number == saved.incarnation_number.saturating_add(u64::from(saved.has_left))
+    );
     let cluster = Arc::new(cluster.clone());
     let mut engine = Engine::new(cluster, &birth, me, *found, resumed, Time(BEGIN_MS));
     for _ in 0..TURNS {
@@ -83,7 +90,7 @@ fn live(saved: &Saved) {
             actions += 1;
             assert!(actions <= ACTIONS_MAX, "one input caused at least {actions} actions");
         }
-        let now = engine.wake();
+        let now = engine.next_wakeup();
         drop(engine.status(now));
         engine.handle_tick(now);
     }

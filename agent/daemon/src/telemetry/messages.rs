@@ -11,7 +11,7 @@ use std::time::SystemTime;
 
 use palisade_client::readiness::Readiness;
 use palisade_client::verdict::{Judged, Verdict};
-use palisade_core::health::{LevelReport, ProbeReport};
+use palisade_core::health::{HealthLevelReport, ProbeReport};
 use palisade_core::record::Event;
 use palisade_core::status::Status;
 use palisade_os::time::unix_ms;
@@ -157,17 +157,17 @@ struct LevelMessage<'a> {
     schema: u32,
     time_ms: u64,
     #[serde(flatten)]
-    level: &'a LevelReport,
+    level: &'a HealthLevelReport,
 }
 
 /// A level as it is told.
-pub(super) fn level(level: &LevelReport, time: SystemTime) -> Vec<u8> {
+pub(super) fn level(level: &HealthLevelReport, time: SystemTime) -> Vec<u8> {
     serde_json::to_vec(&LevelMessage { schema: SCHEMA, time_ms: unix_ms(time), level }).unwrap_or_default()
 }
 
 /// Whether two reports say the same, whenever they were sampled.
-pub(super) fn is_same(one: &LevelReport, other: &LevelReport) -> bool {
-    let said = |probe: &ProbeReport| (probe.name.clone(), probe.verdict, probe.why.clone(), probe.policy);
+pub(super) fn is_same(one: &HealthLevelReport, other: &HealthLevelReport) -> bool {
+    let said = |probe: &ProbeReport| (probe.name.clone(), probe.verdict, probe.reason.clone(), probe.policy);
     one.verdict == other.verdict && one.probes.iter().map(said).eq(other.probes.iter().map(said))
 }
 

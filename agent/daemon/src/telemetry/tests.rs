@@ -1,4 +1,4 @@
-use palisade_core::record::{self, Event, Subject};
+use palisade_core::record::{self, AlarmSubject, Event};
 use rumqttc::{Event as Mqtt, MqttOptions, Packet};
 
 use super::spool_index::Limits;
@@ -107,9 +107,9 @@ impl Central {
 
 fn event(n: u32) -> Box<Event> {
     Box::new(Event::Alarm(record::Alarm {
-        what: format!("number {n}"),
+        message: format!("number {n}"),
         code: None,
-        about: Subject::default(),
+        subject: AlarmSubject::default(),
     }))
 }
 
@@ -167,7 +167,7 @@ fn the_last_events_before_the_end_are_handed_over() {
                 tokio::task::yield_now().await;
             }
             agent.event(event(1));
-            agent.event(Box::new(Event::Left(record::Left { why: "stopped".to_owned() })));
+            agent.event(Box::new(Event::Left(record::Left { reason: "stopped".to_owned() })));
             agent.outlet.close(agent.tell.take().unwrap());
             let mut kinds = Vec::new();
             while kinds.len() < 2 {
@@ -256,9 +256,9 @@ fn what_finds_no_room_is_told_as_a_gap() {
 fn a_record_that_is_too_long_goes_without_its_body() {
     let teller = Teller { host: "a".to_owned(), life: "00000000000000aa".to_owned() };
     let long = Event::Alarm(record::Alarm {
-        what: "é".repeat(messages::EVENT_BYTES_MAX),
+        message: "é".repeat(messages::EVENT_BYTES_MAX),
         code: None,
-        about: Subject::default(),
+        subject: AlarmSubject::default(),
     });
     let said = teller.event(&teller.id(1), 1, SystemTime::UNIX_EPOCH, &long);
     assert!(said.len() < 8192, "{}", said.len());

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use palisade_client::Outcome;
 use palisade_client::order::Wanted;
 use palisade_core::config::OrderKind;
-use palisade_core::status::{Concern, PredictedQuorum, Prediction, Votes};
+use palisade_core::status::{ClusterConcern, Forecast, QuorumForecast, VoteSufficiency};
 pub use palisade_testing::status;
 use tokio::sync::mpsc;
 
@@ -14,18 +14,22 @@ use super::TempDir;
 use crate::api::{ApiRequest, Question, REQUESTS, Shared, bind, serve};
 
 /// Host b is dead, so nothing changes if it goes. There is no forecast about other hosts.
-fn predictions(question: Question) -> Vec<Prediction> {
+fn predictions(question: Question) -> Vec<Forecast> {
     let Question::These { host: Some(host), departure, .. } = question else { return Vec::new() };
-    let quorum =
-        PredictedQuorum { survivors: Vec::new(), votes: Votes::Unaffected, margin: 0, margin_before: 0 };
-    let prediction = Prediction {
-        hosts: vec![host.clone()],
+    let quorum = QuorumForecast {
+        survivors: Vec::new(),
+        votes: VoteSufficiency::Unaffected,
+        margin: 0,
+        margin_before: 0,
+    };
+    let prediction = Forecast {
+        departing_hosts: vec![host.clone()],
         departure,
         quorum,
         fences: Vec::new(),
         workloads: Vec::new(),
-        concerns: vec![Concern::AlreadyOut(host.clone())],
-        unprotected: Vec::new(),
+        concerns: vec![ClusterConcern::AlreadyOut(host.clone())],
+        unprotected_guests: Vec::new(),
     };
     (host == "b").then_some(prediction).into_iter().collect()
 }

@@ -3,11 +3,13 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use palisade_core::action::{Action, RunState, Ticket, WorkloadReport};
+use palisade_core::action::{EngineAction, JournalTicket, WorkloadReport, WorkloadRunState};
 use palisade_core::config::ConfigWithText;
-use palisade_core::persisted::{Awakening, Birth, Saved, SavedState, awaken, life_name};
+use palisade_core::persisted::{
+    PersistedState, StartupDecision, StartupFacts, StateFileContent, decide_startup, incarnation_id,
+};
 use palisade_core::record::Event;
-use palisade_core::{Engine, Input};
+use palisade_core::{Engine, EngineInput};
 use palisade_proto::message::{DesiredWorkloads, HealthClass, HeartbeatEcho, MemberPresence, VoteGrant};
 use palisade_proto::{
     ClockDrift, ColdStartId, Duration, Heartbeat, HostId, Incarnation, Time, WorkloadId, WorkloadSet,
@@ -37,7 +39,7 @@ pub fn text(extra: &str) -> String {
 
 /// A host in the one life that it has in these tests.
 pub fn life(host: u8) -> Incarnation {
-    Incarnation { host: HostId::new(host).unwrap(), id: life_name(BOOT, 0) }
+    Incarnation { host: HostId::new(host).unwrap(), id: incarnation_id(BOOT, 0) }
 }
 
 /// Host a, on its way.
@@ -51,7 +53,7 @@ pub struct Flight {
     pub inputs: u64,
     now: u64,
     seq: u64,
-    waiting: Vec<Ticket>,
+    waiting: Vec<JournalTicket>,
 }
 
 impl Flight {
@@ -63,19 +65,23 @@ impl Flight {
     pub(crate) fn begin(extra: &str, recorder: Recorder) -> Self {
         let written = ConfigWithText::parse(&text(extra), "test").unwrap();
         let cluster = written.cluster().clone();
-        let mut saved = Saved::new(0);
+        let mut saved = PersistedState::new(0);
         saved.admitted = true;
-        saved.found = Some(ColdStartId { decider: life(0), epoch: 1 });
+        saved.cold_start_id = Some(ColdStartId { decider: life(0), epoch: 1 });
         saved.electorate = (0..3).map(life).collect();
-        let birth = Birth {
+        let birth = StartupFacts {
             host: HostId::new(0).unwrap(),
             boot_id: BOOT,
-            machine: cluster.host(HostId::new(0).unwrap()).unwrap().machine_id.bytes(),
+            machine_id: cluster.host(HostId::new(0).unwrap()).unwrap().machine_id.bytes(),
             first_seq: BEGIN_MS * 1000,
-            saved: SavedState::Found(Box::new(saved)),
-            journal_says_admitted: false,
+            state_file: StateFileContent::Found(Box::new(saved)),
+            was_admitted_this_boot: false,
         };
-        let Awakening::Live { me, saved, resumed } = awaken(&birth) else { panic!("must reboot") };
+        let StartupDecision::Proceed { incarnation: me, state: saved, is_resumed: resumed } =
+            decide_startup(&birth)
+        else {
+            panic!("must reboot")
+        };
         let mut engine = Engine::new(cluster, &birth, me, *saved, resumed, Time(BEGIN_MS));
         while engine.poll_action().is_some() {}
         let mut flight = Self {
@@ -87,17 +93,20 @@ impl Flight {
             seq: BEGIN_MS * 1000,
             waiting: Vec::new(),
         };
-        flight.take(Input::Workload(WorkloadId(0), WorkloadReport::Seen(RunState::Stopped)));
+        flight.take(EngineInput::WorkloadReport(
+            WorkloadId(0),
+            WorkloadReport::StateObserved(WorkloadRunState::Stopped),
+        ));
         flight
     }
 
-    pub fn take(&mut self, input: Input) {
+    pub fn take(&mut self, input: EngineInput) {
         self.inputs += 1;
         drop(self.engine.take(input, Time(self.now)));
         while let Some(action) = self.engine.poll_action() {
-            if let Action::Send(heartbeat) = action {
+            if let EngineAction::SendHeartbeat(heartbeat) = action {
                 self.seq = heartbeat.seq;
-            } else if let Action::Record { ticket, event } = action {
+            } else if let EngineAction::Record { ticket, event } = action {
                 self.waiting.extend(ticket);
                 self.decided.push(*event);
                 self.decided_ms.push(self.now);
@@ -111,14 +120,14 @@ impl Flight {
         loop {
             for ticket in std::mem::take(&mut self.waiting) {
                 self.now += 3;
-                self.take(Input::Durable(ticket));
+                self.take(EngineInput::RecordDurable(ticket));
             }
-            let wake = self.engine.wake().0;
+            let wake = self.engine.next_wakeup().0;
             if wake > end {
                 break;
             }
             self.now = self.now.max(wake);
-            self.take(Input::Tick);
+            self.take(EngineInput::Tick);
         }
         self.now = self.now.max(end);
     }
@@ -129,7 +138,7 @@ impl Flight {
             self.wait(100);
             for host in speakers {
                 let word = self.word(life(*host));
-                self.take(Input::Heartbeat(Arc::new(word)));
+                self.take(EngineInput::Heartbeat(Arc::new(word)));
             }
         }
     }
@@ -145,7 +154,7 @@ impl Flight {
             presence: MemberPresence::Admitted,
             in_silent_period: false,
             quorate: true,
-            lineage: self.engine.found(),
+            lineage: self.engine.cold_start_id(),
             config_digest: self.engine.cluster().digest(),
             lease: Duration::secs(1),
             drift: ClockDrift { ppm: 10_000 },

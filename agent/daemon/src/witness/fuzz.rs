@@ -60,7 +60,7 @@ pub fn witness_answer(bytes: &[u8]) {
     }
     drop(talk);
     let mut came = Vec::new();
-    while let Ok(Input::Answer(answer)) = heard.try_recv() {
+    while let Ok(EngineInput::WitnessAnswer(answer)) = heard.try_recv() {
         came.push(answer);
     }
     expected.truncate(ANSWERS_MAX);

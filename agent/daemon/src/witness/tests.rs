@@ -116,11 +116,11 @@ fn asks_are_answered_again_after_the_broker_was_away() {
         let play = async {
             let mut seq = 0;
             // The first asks may go before the witness listens: asked until answered, as the engine does.
-            let mut answered = async |heard: &mut mpsc::Receiver<Input>| {
+            let mut answered = async |heard: &mut mpsc::Receiver<EngineInput>| {
                 let mut again = tokio::time::interval(Duration::from_millis(50));
                 loop {
                     tokio::select! {
-                        Some(Input::Answer(answer)) = heard.recv() => return answer,
+                        Some(EngineInput::WitnessAnswer(answer)) = heard.recv() => return answer,
                         _ = again.tick() => {
                             seq += 1;
                             drop(asks.try_send(ask(seq)));

@@ -270,8 +270,8 @@ pub(crate) fn describe(status: &mut Status, run_dir: &Path) {
         // An interface that cannot be read has nothing to tell.
         let is_here = interfaces::holding(address.ip).is_ok_and(|found| found.is_some());
         if let Some(mark) = Mark::read(run_dir, address.ip).filter(|_| is_here) {
-            address.held_ms = Some(now_ms.saturating_sub(mark.added_ms));
-            address.announced_ms = mark.announced_ms.map(|at| now_ms.saturating_sub(at));
+            address.held_for_ms = Some(now_ms.saturating_sub(mark.added_ms));
+            address.announced_ago_ms = mark.announced_ms.map(|at| now_ms.saturating_sub(at));
         }
     }
 }

@@ -135,7 +135,7 @@ impl AutostartSettings {
         if self.reported_unfit.get(&id) != reason.as_ref() {
             self.reported_unfit.remove(&id);
             self.reported_unfit.extend(reason.clone().map(|reason| (id, reason)));
-            reports.push(Report::Workload(id, WorkloadReport::Autostart(reason)));
+            reports.push(Report::Workload(id, WorkloadReport::AutostartReason(reason)));
         }
         let absent = self.absent();
         if self.are_known(cluster) && self.reported_absent != absent {

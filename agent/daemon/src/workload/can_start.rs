@@ -146,7 +146,7 @@ impl Answers {
         }
         let mut reports = Vec::new();
         if answer.lack() != before.lack() {
-            reports.push(Report::Workload(id, WorkloadReport::Lacks(answer.lack().cloned())));
+            reports.push(Report::Workload(id, WorkloadReport::PartNotInstalled(answer.lack().cloned())));
         }
         if doubts != told || is_new {
             reports.push(Report::Doubts(id, doubts.clone()));

@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use async_trait::async_trait;
 use link::{BEGIN_TIMEOUT, Keeper, Link};
 use palisade_client::copies::{CopyCommand, CopyHost, CopySettings, data, keeper_socket};
-use palisade_core::action::CopyOrder;
+use palisade_core::action::ReplicaOrder;
 use palisade_core::config::{Cluster, PartKind, Workload, part};
 use palisade_os::sync::lock;
 use palisade_os::{file, secret};
@@ -188,9 +188,9 @@ impl Copies {
     }
 
     /// Passes an order of the engine on.
-    pub(super) fn order(&self, workload: &Workload, run_dir: &Path, order: CopyOrder) {
+    pub(super) fn order(&self, workload: &Workload, run_dir: &Path, order: ReplicaOrder) {
         let Some(link) = socket_of(workload, run_dir).map(|socket| self.link(&socket)) else { return };
-        if order == CopyOrder::End { link.end() } else { link.order(order) }
+        if order == ReplicaOrder::StopReplicating { link.end() } else { link.order(order) }
     }
 }
 

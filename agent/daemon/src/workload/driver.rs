@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use palisade_core::config::with_part;
-use palisade_core::guest::Condition;
+use palisade_core::guest::GuestCondition;
 use palisade_os::sync::lock;
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinHandle;
@@ -235,7 +235,7 @@ pub(super) trait Drive: Any + Send + Sync {
         false
     }
     /// Of a guest: the reason for the state that was read last.
-    fn condition(&self) -> Option<Condition> {
+    fn condition(&self) -> Option<GuestCondition> {
         None
     }
     /// Lets a guest go on that its storage has paused.
@@ -408,7 +408,7 @@ impl Driver {
         self.0.is_open_for_guest()
     }
 
-    pub(super) fn condition(&self) -> Option<Condition> {
+    pub(super) fn condition(&self) -> Option<GuestCondition> {
         self.0.condition()
     }
 

@@ -11,9 +11,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use palisade_client::guests::{FromKeeper, has_arrived};
-use palisade_core::action::{CopyOrder, WorkloadAction};
+use palisade_core::action::{ReplicaOrder, WorkloadAction};
 use palisade_core::config::{Cluster, PartKind};
-use palisade_core::guest::Condition;
+use palisade_core::guest::GuestCondition;
 use palisade_proto::{HostId, MAX_WORKLOADS, WorkloadId, WorkloadSet};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::{JoinHandle, JoinSet};
@@ -58,7 +58,7 @@ pub(crate) enum Work {
     /// An order of the engine.
     Order(WorkloadId, WorkloadAction),
     /// An order of the engine about the copies of a workload's data.
-    Copy(WorkloadId, CopyOrder),
+    Copy(WorkloadId, ReplicaOrder),
     /// Another configuration, and the workloads that run on this host.
     Reload(Arc<Cluster>, WorkloadSet),
     /// What operators want left alone.
@@ -170,7 +170,7 @@ struct Entry {
     /// Whether the last look has found any of it.
     was_found: bool,
     /// The condition of its guest, as the engine knows it.
-    condition: Condition,
+    condition: GuestCondition,
     /// While it runs: the task that learns of the end of a part. It ends when this is dropped.
     watcher: JoinSet<()>,
 }
@@ -189,7 +189,7 @@ impl Entry {
             last_well: None,
             hangs: None,
             was_found: false,
-            condition: Condition::Ordinary,
+            condition: GuestCondition::Ordinary,
             watcher: JoinSet::new(),
         }
     }
@@ -330,7 +330,7 @@ impl Executor {
             WorkloadAction::Stop | WorkloadAction::Kill => entry.leftover = None,
             WorkloadAction::Start
             | WorkloadAction::Restart { .. }
-            | WorkloadAction::Look
+            | WorkloadAction::PollState
             | WorkloadAction::Resume
             | WorkloadAction::Migrate { .. } => {}
         }
@@ -338,7 +338,7 @@ impl Executor {
         None
     }
 
-    fn copy(&self, id: WorkloadId, order: CopyOrder) {
+    fn copy(&self, id: WorkloadId, order: ReplicaOrder) {
         let Some(workload) = self.cluster.workload(id) else { return };
         self.host.copies.order(workload, &self.host.options.run_dir, order);
     }
@@ -348,7 +348,7 @@ impl Executor {
             FromKeeper::Read(domain, reading) => {
                 let report = self.guests.take(&domain, reading);
                 for id in self.guests.no_longer_awaited() {
-                    self.begin_if_idle(id, Task::Order(WorkloadAction::Look));
+                    self.begin_if_idle(id, Task::Order(WorkloadAction::PollState));
                 }
                 report
             }
@@ -365,7 +365,7 @@ impl Executor {
     fn look_again(&mut self, id: WorkloadId) {
         let only_reads = |entry: &Entry| entry.task.as_ref().is_none_or(|running| running.task.only_reads());
         if self.entries.get(&id).is_some_and(|entry| entry.waiting.is_none() && only_reads(entry)) {
-            self.begin_or_wait(id, WorkloadAction::Look);
+            self.begin_or_wait(id, WorkloadAction::PollState);
         }
     }
 
@@ -384,8 +384,8 @@ impl Executor {
         let Some(entry) = self.entries.get_mut(&id) else { return };
         if !Task::Order(act).only_reads() {
             // The driver says this until the guest has run here again, and the engine would take it for a new migration.
-            if entry.condition != Condition::MigratedAway {
-                entry.condition = Condition::Ordinary;
+            if entry.condition != GuestCondition::MigratedAway {
+                entry.condition = GuestCondition::Ordinary;
             }
             self.checks.end(id);
             (entry.last_well, entry.watcher) = (None, JoinSet::new());
@@ -424,7 +424,7 @@ impl Executor {
 
     fn begin(&mut self, id: WorkloadId, task: Task) {
         let Some(entry) = self.entries.get_mut(&id) else { return };
-        let is_look = task == Task::Order(WorkloadAction::Look);
+        let is_look = task == Task::Order(WorkloadAction::PollState);
         let task = if is_look && entry.parts.has_removed() { Task::StopRemoved } else { task };
         self.tasks += 1;
         let number = self.tasks;
@@ -508,7 +508,7 @@ impl Executor {
             if has_leftover {
                 self.begin_or_wait(id, WorkloadAction::Kill);
             } else {
-                self.begin_if_idle(id, Task::Order(WorkloadAction::Look));
+                self.begin_if_idle(id, Task::Order(WorkloadAction::PollState));
             }
         }
     }

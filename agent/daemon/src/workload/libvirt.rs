@@ -13,7 +13,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use palisade_client::guests::{Start, Step, unwritten_file, waits_in_migration};
 use palisade_core::config::part;
-use palisade_core::guest::Condition;
+use palisade_core::guest::GuestCondition;
 use palisade_libvirt::{DomainRef, DomainState, LIST_ALL_ARGS, PauseReason, STATUS_FOLDER, SYSTEM_URI};
 use palisade_os::sync::lock;
 use tokio::sync::Mutex;
@@ -62,7 +62,7 @@ pub(super) struct Domain {
     host: Arc<Host>,
     limits: Limits,
     /// The reason for the state that was read last.
-    condition: std::sync::Mutex<Condition>,
+    condition: std::sync::Mutex<GuestCondition>,
     last_state: unchanged::LastState,
     journey: Mutex<Journey>,
     creation: Arc<Creation>,
@@ -80,7 +80,7 @@ impl Connect for part::Libvirt {
             settings: self.clone(),
             host: host.clone(),
             limits: of.limits(),
-            condition: std::sync::Mutex::new(Condition::Ordinary),
+            condition: std::sync::Mutex::new(GuestCondition::Ordinary),
             last_state: unchanged::LastState::default(),
             journey: Mutex::default(),
             creation: host.creation(&name),
@@ -113,7 +113,7 @@ impl Drive for Domain {
         *self.journey.lock().await = Journey::by_start(false);
         let runs = self.create(&start.ok_or_else(|| format!("{} has no definition", self.name()))?).await?;
         *self.journey.lock().await = Journey::by_start(true);
-        *lock(&self.condition) = Condition::Ordinary;
+        *lock(&self.condition) = GuestCondition::Ordinary;
         Ok(runs)
     }
 
@@ -201,7 +201,7 @@ impl Drive for Domain {
         if let Ok(state) = state {
             let migration = self.journey.lock().await.follow(&self.virsh, state).await;
             let condition = Some(self.condition_of(state).await)
-                .filter(|own| *own != Condition::Ordinary)
+                .filter(|own| *own != GuestCondition::Ordinary)
                 .unwrap_or(migration);
             *lock(&self.condition) = condition;
         }
@@ -265,7 +265,7 @@ impl Drive for Domain {
         self.migrate_to(to, progress).await
     }
 
-    fn condition(&self) -> Option<Condition> {
+    fn condition(&self) -> Option<GuestCondition> {
         Some(lock(&self.condition).clone())
     }
 
@@ -317,28 +317,28 @@ impl Domain {
             && matches!(folder.join(format!("{}.pid", self.name())).try_exists(), Ok(false))
     }
 
-    async fn condition_of(&self, state: DomainState) -> Condition {
+    async fn condition_of(&self, state: DomainState) -> GuestCondition {
         match state {
             DomainState::Paused(PauseReason::StorageFailed) => {
                 // Such as `vda: no space`.
                 let errors = self.virsh.order("domblkerror", &[], STATUS_TIMEOUT).await.unwrap_or_default();
                 let errors: Vec<&str> = errors.lines().filter(|line| line.contains(": ")).collect();
-                Condition::StorageFailed(if errors.is_empty() {
+                GuestCondition::StorageFailed(if errors.is_empty() {
                     "I/O error".to_owned()
                 } else {
                     errors.join(", ")
                 })
             }
-            DomainState::Paused(PauseReason::Manual) => Condition::PausedByHand,
-            DomainState::SuspendedToMemory => Condition::Asleep,
-            DomainState::ShutDownByGuest => Condition::ShutDown,
+            DomainState::Paused(PauseReason::Manual) => GuestCondition::PausedByHand,
+            DomainState::SuspendedToMemory => GuestCondition::SelfSuspended,
+            DomainState::ShutDownByGuest => GuestCondition::ShutDown,
             DomainState::Active
             | DomainState::Paused(PauseReason::WatchdogOrPanic | PauseReason::Transient)
             | DomainState::Off
             | DomainState::Saved
             | DomainState::MigratedAway
             | DomainState::Crashed
-            | DomainState::Other => Condition::Ordinary,
+            | DomainState::Other => GuestCondition::Ordinary,
         }
     }
 

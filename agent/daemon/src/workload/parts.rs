@@ -13,7 +13,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use palisade_core::config::PartKind;
-use palisade_core::guest::Condition;
+use palisade_core::guest::GuestCondition;
 
 use super::autostart::Autostart;
 use super::driver::{Driver, Host, Progress, Stops};
@@ -250,9 +250,9 @@ impl Parts {
     }
 
     /// The reason for the state of its guests, as it was read last.
-    pub(super) fn condition(&self) -> Option<Condition> {
+    pub(super) fn condition(&self) -> Option<GuestCondition> {
         let conditions = self.active().iter().filter_map(|part| part.driver.condition());
-        conditions.max_by_key(|condition| *condition != Condition::Ordinary)
+        conditions.max_by_key(|condition| *condition != GuestCondition::Ordinary)
     }
 
     pub(super) async fn resume(&self) {

@@ -30,7 +30,9 @@ impl Readings {
             let Some(id) = cluster.workload_named(&workload).map(|workload| workload.id) else { continue };
             let known = old.remove(&domain).filter(|(before, _)| *before == id);
             reports.extend(
-                known.is_none().then_some(Report::Workload(id, WorkloadReport::Guest(GuestReport::Unread))),
+                known
+                    .is_none()
+                    .then_some(Report::Workload(id, WorkloadReport::Guest(GuestReport::NotReadYet))),
             );
             self.each.insert(domain, known.unwrap_or((id, None)));
         }
@@ -73,14 +75,18 @@ impl Readings {
         last.replace(reading.clone()).is_none_or(|before| before != reading).then_some(())?;
         for (_, one) in self.each.values().filter(|(of, _)| *of == id) {
             let one = one.clone()?;
-            all.memory = all.memory.saturating_add(one.memory);
+            all.memory_bytes = all.memory_bytes.saturating_add(one.memory_bytes);
             all.has_lost_storage |= one.has_lost_storage;
-            (all.obstacle, all.differs, all.unsaved) =
-                (all.obstacle.or(one.obstacle), all.differs.or(one.differs), all.unsaved.or(one.unsaved));
-            all.places.extend(one.places);
-            all.is_locked |= one.is_locked;
-            all.storage = all.storage.into_iter().chain(one.storage).max_by_key(|fault| fault.impact);
+            (all.start_obstacle, all.difference_from_xml, all.not_saved_reason) = (
+                all.start_obstacle.or(one.start_obstacle),
+                all.difference_from_xml.or(one.difference_from_xml),
+                all.not_saved_reason.or(one.not_saved_reason),
+            );
+            all.state_locations.extend(one.state_locations);
+            all.is_disk_locked_elsewhere |= one.is_disk_locked_elsewhere;
+            all.storage_fault =
+                all.storage_fault.into_iter().chain(one.storage_fault).max_by_key(|fault| fault.impact);
         }
-        Some(Report::Workload(id, WorkloadReport::Guest(GuestReport::Read(all))))
+        Some(Report::Workload(id, WorkloadReport::Guest(GuestReport::Reading(all))))
     }
 }

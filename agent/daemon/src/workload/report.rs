@@ -1,7 +1,7 @@
 //! The reports about workloads, and how they follow from the state that was read after a task.
 
 use palisade_client::copies::CopyDetails;
-use palisade_core::action::{CopyReport, RunState, WorkloadAction, WorkloadReport};
+use palisade_core::action::{ReplicaReport, WorkloadAction, WorkloadReport, WorkloadRunState};
 use palisade_proto::WorkloadId;
 
 use super::{Doubts, Observed, TaskError};
@@ -14,7 +14,7 @@ pub(crate) enum Report {
     /// About one workload, for the engine.
     Workload(WorkloadId, WorkloadReport),
     /// About the copies of a workload's data, for the engine.
-    Copy(WorkloadId, CopyReport),
+    Copy(WorkloadId, ReplicaReport),
     /// About this host's copy of a workload's data, for people.
     Details(WorkloadId, Box<CopyDetails>),
     /// The bytes of memory that the guests of this host may use together, for the engine.
@@ -30,8 +30,10 @@ pub(crate) fn not_begun(act: WorkloadAction, why: String) -> WorkloadReport {
     match act {
         WorkloadAction::Start | WorkloadAction::Restart { .. } => WorkloadReport::StartFailed(why),
         WorkloadAction::Stop | WorkloadAction::Kill => WorkloadReport::StopFailed(why),
-        WorkloadAction::Migrate { .. } => WorkloadReport::NotMigrated(why),
-        WorkloadAction::Look | WorkloadAction::Resume => WorkloadReport::Seen(RunState::Unknown(why)),
+        WorkloadAction::Migrate { .. } => WorkloadReport::MigrationFailed(why),
+        WorkloadAction::PollState | WorkloadAction::Resume => {
+            WorkloadReport::StateObserved(WorkloadRunState::Unknown(why))
+        }
     }
 }
 
@@ -39,7 +41,7 @@ pub(crate) fn not_begun(act: WorkloadAction, why: String) -> WorkloadReport {
 pub(super) fn stopped(result: Result<Observed, TaskError>) -> WorkloadReport {
     match result {
         Ok(Observed::Stopped) => WorkloadReport::Stopped,
-        Err(TaskError { why, after: Observed::Stopped }) => WorkloadReport::Killed(why),
+        Err(TaskError { why, after: Observed::Stopped }) => WorkloadReport::KilledAfterFailedStop(why),
         Ok(
             after @ (Observed::Running
             | Observed::Paused
@@ -57,7 +59,7 @@ pub(super) fn migrated(result: Result<Observed, TaskError>) -> WorkloadReport {
     match result {
         Ok(Observed::Stopped) | Err(TaskError { after: Observed::Stopped, .. }) => WorkloadReport::Stopped,
         Err(TaskError { why, after: Observed::Running | Observed::Paused }) => {
-            WorkloadReport::NotMigrated(why)
+            WorkloadReport::MigrationFailed(why)
         }
         // SAFE-1: the other host may run it.
         Ok(after) => WorkloadReport::MayHaveMigrated(format!("after the migration, it was {after}")),

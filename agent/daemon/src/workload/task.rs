@@ -28,7 +28,7 @@ pub(super) enum Task {
 impl Task {
     /// Whether it starts and stops nothing, so that it may be interrupted at any time.
     pub(super) fn only_reads(self) -> bool {
-        matches!(self, Self::Order(WorkloadAction::Look | WorkloadAction::Resume) | Self::ReadAutostart)
+        matches!(self, Self::Order(WorkloadAction::PollState | WorkloadAction::Resume) | Self::ReadAutostart)
     }
 }
 
@@ -64,7 +64,7 @@ impl Precedence {
             | WorkloadAction::Stop
             | WorkloadAction::Migrate { .. }
             | WorkloadAction::Resume
-            | WorkloadAction::Look => Self::Waits,
+            | WorkloadAction::PollState => Self::Waits,
         }
     }
 }
@@ -102,7 +102,7 @@ pub(super) async fn carry_out(
     tell: &(impl Fn(WorkloadReport) + Sync),
     stops: Stops,
 ) -> Outcome {
-    let begins = &|part: &str| tell(WorkloadReport::Starting(part.to_owned()));
+    let begins = &|part: &str| tell(WorkloadReport::PartStarting(part.to_owned()));
     if matches!(task, Task::Order(WorkloadAction::Start | WorkloadAction::Restart { .. }))
         && let Err(error) = parts.require_mounts(cluster, id).await
     {
@@ -110,7 +110,7 @@ pub(super) async fn carry_out(
     }
     match task {
         Task::Order(WorkloadAction::Start) => Outcome::Started(parts.start(begins, stops).await),
-        Task::Order(WorkloadAction::Restart { from })
+        Task::Order(WorkloadAction::Restart { first_part: from })
             if parts.added().is_some_and(|added| added <= usize::from(from)) =>
         {
             match parts.start_added(begins, stops).await {
@@ -120,7 +120,7 @@ pub(super) async fn carry_out(
             }
         }
         Task::StopRemoved => Outcome::StoppedRemoved(parts.stop_removed().await),
-        Task::Order(WorkloadAction::Restart { from }) => {
+        Task::Order(WorkloadAction::Restart { first_part: from }) => {
             let limit = cluster.workload(id).and_then(|workload| workload.hung_stop_timeout(from.into()));
             let limit = limit.map(|limit| std::time::Duration::from_millis(limit.0));
             Outcome::Started(parts.restart(from.into(), limit, begins, stops).await)
@@ -135,9 +135,13 @@ pub(super) async fn carry_out(
         }
         Task::Order(WorkloadAction::Stop) => Outcome::Stopped(parts.stop().await),
         Task::Order(WorkloadAction::Kill) => Outcome::Killed(parts.kill().await),
-        Task::Order(WorkloadAction::Migrate { to }) => {
-            let progress =
-                |total, remaining| tell(WorkloadReport::Guest(GuestReport::Migrating { total, remaining }));
+        Task::Order(WorkloadAction::Migrate { destination: to }) => {
+            let progress = |total, remaining| {
+                tell(WorkloadReport::Guest(GuestReport::Migrating {
+                    total_bytes: total,
+                    remaining_bytes: remaining,
+                }))
+            };
             Outcome::Migrated(
                 parts.migrate(cluster.host(to).map_or("", |host| host.name.as_str()), &progress).await,
             )
@@ -146,7 +150,7 @@ pub(super) async fn carry_out(
             parts.resume().await;
             Outcome::Looked(parts.status().await)
         }
-        Task::Order(WorkloadAction::Look) => {
+        Task::Order(WorkloadAction::PollState) => {
             // The semaphore is never closed, so the permit always comes.
             let permit = looks.acquire().await;
             let mut look = pin!(parts.status());

@@ -6,9 +6,9 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use palisade_client::news::{self, News};
-use palisade_client::status::{LocalState, WorkloadStatus};
+use palisade_client::status::{LocalWorkloadState, WorkloadStatus};
 use palisade_client::{SOCKET, Status, routes};
-use palisade_core::guest::StatePlace;
+use palisade_core::guest::GuestStateLocation;
 use palisade_os::sync::lock;
 
 use super::guest::Message;
@@ -32,7 +32,7 @@ pub(super) struct Cluster {
     /// The workloads that are down, each with whether another host could start it.
     pub(super) down: BTreeMap<String, bool>,
     /// The places of states by their guests, each with whether its host runs the guest.
-    pub(super) places: BTreeMap<String, (bool, StatePlace)>,
+    pub(super) places: BTreeMap<String, (bool, GuestStateLocation)>,
 }
 
 fn status() -> Option<Status> {
@@ -41,10 +41,10 @@ fn status() -> Option<Status> {
 
 /// Whether the agent has accepted a workload as running on this host, and on no other.
 fn is_accepted(one: &WorkloadStatus) -> bool {
-    let runners = one.on.iter().filter(|host| !one.not_yet_on.contains(host));
-    matches!(one.here, LocalState::Running | LocalState::Paused)
+    let runners = one.busy_hosts.iter().filter(|host| !one.transitioning_hosts.contains(host));
+    matches!(one.local_state, LocalWorkloadState::Running | LocalWorkloadState::Paused)
         && runners.count() == 1
-        && one.waits_for.is_empty()
+        && one.awaits_fencing_of.is_empty()
 }
 
 /// Whether the agent says so now. It is asked only after it has said so in its news, because a status of many guests is long.
@@ -61,11 +61,12 @@ pub(super) fn follow(keeper: &Keeper) {
         if let Some(status) = status() {
             let guests = || status.workloads.iter().filter(|workload| workload.guest.is_some());
             let elsewhere: BTreeSet<String> = guests()
-                .filter(|one| one.on.iter().any(|host| *host != status.host))
+                .filter(|one| one.busy_hosts.iter().any(|host| *host != status.host))
                 .map(|one| one.name.clone())
                 .collect();
             let is_lacking = |one: &WorkloadStatus| {
-                one.guest.as_ref().is_some_and(|guest| guest.saved_in.is_empty()) && one.runs_on().is_some()
+                one.guest.as_ref().is_some_and(|guest| guest.state_locations.is_empty())
+                    && one.running_host().is_some()
             };
             let moved: BTreeSet<String> = &elsewhere ^ &lock(&keeper.cluster).elsewhere;
             lock(&keeper.cluster).elsewhere.clone_from(&elsewhere);
@@ -79,15 +80,16 @@ pub(super) fn follow(keeper: &Keeper) {
             if let Some(asked) = asked.filter(|_| !guests().any(is_lacking)) {
                 pause = pause.max(interval.saturating_sub(asked.elapsed()));
             }
-            let stopped = guests().filter(|one| !one.is_wanted()).map(|one| one.name.clone()).collect();
-            let has_other =
-                |one: &WorkloadStatus| one.can_run_on.iter().flatten().any(|host| *host != status.host);
+            let stopped = guests().filter(|one| !one.should_run()).map(|one| one.name.clone()).collect();
+            let has_other = |one: &WorkloadStatus| {
+                one.takeover_candidates.iter().flatten().any(|host| *host != status.host)
+            };
             let down = guests()
                 .filter(|one| one.is_down() && status.quorate)
                 .map(|one| (one.name.clone(), has_other(one)))
                 .collect();
             let running =
-                guests().filter(|one| one.runs_on().is_some()).map(|one| one.name.clone()).collect();
+                guests().filter(|one| one.running_host().is_some()).map(|one| one.name.clone()).collect();
             let now = Cluster { elsewhere, here, running, stopped, down, places: places.clone() };
             let before = std::mem::replace(&mut *lock(&keeper.cluster), now).places;
             for (domain, kept) in lock(&keeper.guests).iter_mut() {
@@ -100,13 +102,13 @@ pub(super) fn follow(keeper: &Keeper) {
     }
 }
 
-fn places_of_others(own: &Status) -> BTreeMap<String, (bool, StatePlace)> {
-    let mut places = BTreeMap::<String, (bool, StatePlace)>::new();
+fn places_of_others(own: &Status) -> BTreeMap<String, (bool, GuestStateLocation)> {
+    let mut places = BTreeMap::<String, (bool, GuestStateLocation)>::new();
     let others = own.view.iter().filter(|host| **host != own.host);
     for there in others.filter_map(|host| routes::status().at(host).send(Path::new(SOCKET)).ok()) {
         for workload in &there.workloads {
-            let runs_it = workload.runs_on() == Some(&there.host);
-            for place in workload.guest.iter().flat_map(|guest| &guest.saved_in) {
+            let runs_it = workload.running_host() == Some(&there.host);
+            for place in workload.guest.iter().flat_map(|guest| &guest.state_locations) {
                 if runs_it || !places.contains_key(&place.domain) {
                     places.insert(place.domain.clone(), (runs_it, place.clone()));
                 }

@@ -208,7 +208,7 @@ impl GuestThread {
         (self.awaits_lock, self.read_at) = (true, Instant::now());
         self.keeper.with(self.name(), |kept| {
             let reading = kept.reading.get_or_insert_default();
-            (reading.obstacle, reading.is_locked) = (Some(why.clone()), true);
+            (reading.start_obstacle, reading.is_disk_locked_elsewhere) = (Some(why.clone()), true);
         });
         self.keeper.publish(self.name());
         Err(why)
@@ -400,24 +400,34 @@ impl GuestThread {
     fn report(&mut self, found: Result<Option<Saved>, String>, trouble: Option<String>, keeps: bool) {
         let (custody, is_active) = (&self.custody, libvirt::is_active(self.name()));
         let state = found.as_ref().ok().and_then(|saved| Some(&saved.as_ref()?.state));
-        let mut reading =
-            GuestReading { places: custody.own.place().into_iter().collect(), ..GuestReading::default() };
-        (reading.unsaved, reading.obstacle) = if keeps { (trouble, None) } else { (None, trouble) };
+        let mut reading = GuestReading {
+            state_locations: custody.own.place().into_iter().collect(),
+            ..GuestReading::default()
+        };
+        (reading.not_saved_reason, reading.start_obstacle) =
+            if keeps { (trouble, None) } else { (None, trouble) };
         match found.as_ref().map_err(String::clone).and_then(|_| custody.next_definition(state)) {
             // An earlier part may mount the file or the state.
-            Err(_) if custody.guest.gets_disks_later && !(custody.travels() && reading.places.is_empty()) => {
-                reading.obstacle = None
+            Err(_)
+                if custody.guest.gets_disks_later
+                    && !(custody.travels() && reading.state_locations.is_empty()) =>
+            {
+                reading.start_obstacle = None
             }
-            Err(_) if custody.travels() && reading.places.is_empty() && self.begun.elapsed() < LEARN => {
+            Err(_)
+                if custody.travels()
+                    && reading.state_locations.is_empty()
+                    && self.begun.elapsed() < LEARN =>
+            {
                 self.read_at = Instant::now() + ARRIVAL_POLL;
                 return;
             }
             Err(why) => {
                 reading.has_lost_storage = custody.travels();
-                reading.obstacle = Some(why);
+                reading.start_obstacle = Some(why);
             }
             Ok(guest) => {
-                reading.memory = if guest.has_huge_pages {
+                reading.memory_bytes = if guest.has_huge_pages {
                     0
                 } else {
                     guest.memory_bytes.max(self.running.as_ref().map_or(0, |running| running.memory_bytes))
@@ -439,8 +449,9 @@ impl GuestThread {
                 let of_trial = self.trial.doubt(tried, &custody.guest.workload, &self.keeper);
                 let certain = obstacle.map(|obstacle| obstacle.why).or_else(other_disk).or_else(misplaced);
                 let lock = self.awaited_lock(&guest);
-                reading.is_locked = lock.is_some();
-                reading.obstacle = certain.or(lock).or(reading.obstacle).or_else(doubt).or(of_trial);
+                reading.is_disk_locked_elsewhere = lock.is_some();
+                reading.start_obstacle =
+                    certain.or(lock).or(reading.start_obstacle).or_else(doubt).or(of_trial);
                 let is_unshared = found.as_ref().is_ok_and(|saved| {
                     saved.as_ref().is_some_and(|saved| saved.folder == custody.own.unshared())
                 });
@@ -449,16 +460,17 @@ impl GuestThread {
                     && (custody.travels() || guest.has_uefi || guest.tpm_folder.is_some())
                 {
                     let why = "it has no image file beside which its state could lie. Write a shared directory as `state` into its table `libvirt`";
-                    reading.unsaved = Some(why.to_owned());
+                    reading.not_saved_reason = Some(why.to_owned());
                 }
             }
         }
-        reading.differs = self.differences().filter(|_| is_active);
-        let is_wrong = reading.obstacle.is_some() || reading.unsaved.is_some();
+        reading.difference_from_xml = self.differences().filter(|_| is_active);
+        let is_wrong = reading.start_obstacle.is_some() || reading.not_saved_reason.is_some();
         let rarer = u32::try_from(lock(&self.keeper.guests).len().div_ceil(READ_AT_ONCE)).unwrap_or(1);
         let interval = if is_wrong { RETRY_DELAY } else { READ_INTERVAL };
-        self.read_at = Instant::now() + if reading.is_locked { RETRY_DELAY } else { interval * rarer };
-        self.awaits_lock = reading.is_locked;
+        self.read_at =
+            Instant::now() + if reading.is_disk_locked_elsewhere { RETRY_DELAY } else { interval * rarer };
+        self.awaits_lock = reading.is_disk_locked_elsewhere;
         self.keeper.with(self.name(), |kept| (kept.reading, kept.is_held) = (Some(reading), keeps));
         self.keeper.publish(self.name());
     }

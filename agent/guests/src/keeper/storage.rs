@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use nix::sys::stat::{major, minor};
-use palisade_core::guest::{GuestReading, Impact, StorageFault};
+use palisade_core::guest::{GuestReading, StorageFault, StorageFaultImpact};
 use palisade_libvirt::definition::GuestDefinition;
 use palisade_os::file;
 
@@ -27,7 +27,7 @@ pub(super) fn add_fault(
     domain: &str,
     answers: &[(Used, Answer)],
     running: impl FnOnce() -> Option<GuestDefinition>,
-    most: impl Fn(&Place, &Answer) -> Impact,
+    most: impl Fn(&Place, &Answer) -> StorageFaultImpact,
 ) {
     let faults = answers.iter().filter(|(used, answer)| {
         // Without a CD, or with a missing file that is not needed yet, the guest has an obstacle of its own, or none.
@@ -43,15 +43,16 @@ pub(super) fn add_fault(
     else {
         return;
     };
-    if impact > Impact::Missing {
-        reading.obstacle = used.obstacle(domain, answer);
+    if impact > StorageFaultImpact::FileMissing {
+        reading.start_obstacle = used.obstacle(domain, answer);
     }
     let what = if matches!(used.place, Place::Remote(_)) { "a disk ".to_owned() } else { String::new() };
     let why = format!("{what}{} {}", used.place, answer.fault().unwrap_or_default());
-    reading.storage = Some(StorageFault { name: used.place.storage(), why, impact, bystander: None });
+    reading.storage_fault =
+        Some(StorageFault { name: used.place.storage(), reason: why, impact, unprotected_guest: None });
 }
 
-fn impact(used: &Used, answer: &Answer, running: Option<&GuestDefinition>) -> Impact {
+fn impact(used: &Used, answer: &Answer, running: Option<&GuestDefinition>) -> StorageFaultImpact {
     // A block job may have moved the disk away from its failing storage.
     let is_in_use = used.disk.as_ref().zip(running).is_some_and(|(disk, running)| {
         running.disks.iter().any(|own| {
@@ -60,21 +61,24 @@ fn impact(used: &Used, answer: &Answer, running: Option<&GuestDefinition>) -> Im
         })
     });
     let (stalls, hangs) = match &used.place {
-        Place::Remote(_) => (SERVER_STALLS, Impact::Fails),
+        Place::Remote(_) => (SERVER_STALLS, StorageFaultImpact::IoFails),
         Place::Path(path) if path.starts_with("/dev") => {
             // The kernel has already waited for each path, with multipath for `fast_io_fail_tmo`.
-            (if has_lost_all_paths(path) { Duration::ZERO } else { DEVICE_STALLS }, Impact::Hangs)
+            (
+                if has_lost_all_paths(path) { Duration::ZERO } else { DEVICE_STALLS },
+                StorageFaultImpact::IoHangs,
+            )
         }
-        Place::Path(_) | Place::State(_) => (FILE_STALLS, Impact::Hangs),
+        Place::Path(_) | Place::State(_) => (FILE_STALLS, StorageFaultImpact::IoHangs),
     };
     match answer {
-        Answer::Failed(_) | Answer::Silent(_) if !is_in_use => Impact::NoStart,
-        Answer::Failed(_) | Answer::Silent(_) if used.comes_later => Impact::Stalls,
-        Answer::Failed(_) => Impact::Fails,
-        Answer::Silent(silence) if *silence < stalls => Impact::Stalls,
+        Answer::Failed(_) | Answer::Silent(_) if !is_in_use => StorageFaultImpact::PreventsStart,
+        Answer::Failed(_) | Answer::Silent(_) if used.comes_later => StorageFaultImpact::IoStalled,
+        Answer::Failed(_) => StorageFaultImpact::IoFails,
+        Answer::Silent(silence) if *silence < stalls => StorageFaultImpact::IoStalled,
         Answer::Silent(_) => hangs,
         Answer::Missing | Answer::Read | Answer::Device(_) | Answer::State(_) | Answer::Unknown => {
-            Impact::Missing
+            StorageFaultImpact::FileMissing
         }
     }
 }
@@ -139,15 +143,15 @@ mod tests {
         for (source, runs_on, answer, expected) in [
             (file, Some(file), Answer::Read, None),
             (file, Some(file), Answer::Unknown, None),
-            (file, Some(file), Answer::Missing, Some(Impact::Missing)),
-            (file, None, failed(), Some(Impact::NoStart)),
-            (file, Some(device), silent(600), Some(Impact::NoStart)),
-            (file, Some(file), failed(), Some(Impact::Fails)),
-            (file, Some(file), silent(24), Some(Impact::Stalls)),
-            (file, Some(file), silent(25), Some(Impact::Hangs)),
-            (device, Some(device), silent(59), Some(Impact::Stalls)),
-            (device, Some(device), silent(60), Some(Impact::Hangs)),
-            (remote, Some(remote), silent(20), Some(Impact::Fails)),
+            (file, Some(file), Answer::Missing, Some(StorageFaultImpact::FileMissing)),
+            (file, None, failed(), Some(StorageFaultImpact::PreventsStart)),
+            (file, Some(device), silent(600), Some(StorageFaultImpact::PreventsStart)),
+            (file, Some(file), failed(), Some(StorageFaultImpact::IoFails)),
+            (file, Some(file), silent(24), Some(StorageFaultImpact::IoStalled)),
+            (file, Some(file), silent(25), Some(StorageFaultImpact::IoHangs)),
+            (device, Some(device), silent(59), Some(StorageFaultImpact::IoStalled)),
+            (device, Some(device), silent(60), Some(StorageFaultImpact::IoHangs)),
+            (remote, Some(remote), silent(20), Some(StorageFaultImpact::IoFails)),
         ] {
             let disk = guest(source).disks.remove(0);
             let place = disk
@@ -161,10 +165,10 @@ mod tests {
                 "erp",
                 &[(used, answer.clone())],
                 || runs_on.map(guest),
-                |_, _| Impact::Hangs,
+                |_, _| StorageFaultImpact::IoHangs,
             );
-            assert_eq!(reading.storage.map(|fault| fault.impact), expected, "{source}, {answer:?}");
-            assert_eq!(reading.obstacle.is_some(), expected > Some(Impact::Missing));
+            assert_eq!(reading.storage_fault.map(|fault| fault.impact), expected, "{source}, {answer:?}");
+            assert_eq!(reading.start_obstacle.is_some(), expected > Some(StorageFaultImpact::FileMissing));
         }
     }
 }

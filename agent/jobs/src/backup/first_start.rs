@@ -34,7 +34,7 @@ pub fn set(workload: &str, is_awaited: bool) -> Result<(), String> {
 /// Ends the wait for the workloads that run on this host, or are no longer configured.
 pub(super) fn end_for_running(status: &Status) {
     for name in status.notes.iter().filter_map(awaits_start) {
-        if status.workload_named(name).is_none_or(|workload| workload.runs_on() == Some(&status.host)) {
+        if status.workload_named(name).is_none_or(|workload| workload.running_host() == Some(&status.host)) {
             // The next look tries again.
             drop(set(name, false));
         }

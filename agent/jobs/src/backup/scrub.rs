@@ -36,9 +36,12 @@ pub(super) fn run(backup: &BackupHere, run: &Run<'_>) -> Result<Succeeded, Stopp
 /// For a job that runs on each host with a usable copy of this workload's data.
 pub(super) fn where_a_copy_is(name: &str, status: &Status) -> RunsHere {
     let workload = status.workloads.iter().find(|workload| workload.name == name);
-    match workload.and_then(|workload| workload.copies.as_ref()).map(|copies| copies.of(&status.host)) {
+    match workload
+        .and_then(|workload| workload.replication.as_ref())
+        .map(|copies| copies.replica_on(&status.host))
+    {
         None => RunsHere::Unknown,
-        Some(Some(own)) if own.complete && own.state.is_usable() => RunsHere::Yes,
+        Some(Some(own)) if own.is_in_sync && own.state.is_usable() => RunsHere::Yes,
         Some(_) => RunsHere::No(format!("this host has no complete replica of the data of {name}")),
     }
 }
@@ -97,7 +100,7 @@ fn proven_primary(workload: &str, job: &str) -> Result<String, String> {
         .workloads
         .into_iter()
         .find(|one| one.name == workload)
-        .and_then(|one| one.on.into_iter().next());
+        .and_then(|one| one.busy_hosts.into_iter().next());
     let primary = primary.ok_or("no host runs the workload")?;
     let there = crate::agent::status_at(&primary)?;
     match there

@@ -75,7 +75,7 @@ impl Swap {
         let status = is_asked.then(crate::agent::status).transpose()?;
         let workload =
             status.as_ref().zip(self.workload.as_ref()).and_then(|(all, name)| all.workload_named(name));
-        let is_running = workload.is_some_and(|workload| !workload.on.is_empty());
+        let is_running = workload.is_some_and(|workload| !workload.busy_hosts.is_empty());
         // A standby is not stopped for files that stay.
         let _held = if is_running || self.may_be_used(false) { None } else { self.hold()? };
         self.undo_unless(is_running)

@@ -95,7 +95,7 @@ pub(super) fn begin(questions: BTreeMap<usize, Question>, entrance: Option<Entra
 }
 
 fn passes_check(name: &str) -> Option<bool> {
-    let there = agent::status_at(agent::status().ok()?.workload_named(name)?.runs_on()?).ok()?;
+    let there = agent::status_at(agent::status().ok()?.workload_named(name)?.running_host()?).ok()?;
     Some(there.workload_named(name)?.check.as_ref()?.state == CheckState::Answers)
 }
 

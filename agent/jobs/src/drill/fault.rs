@@ -86,7 +86,7 @@ impl Job for Fault {
 
     /// SAFE-8: only the life whose fence the members do not count, and only for that time. A site that is cut off leaves without a fence.
     fn runs_here(&self, status: &Status) -> RunsHere {
-        match &status.exempt {
+        match &status.budget_exemption {
             _ if read(self.number).is_ok_and(|drill| drill.lives.contains_key(&status.host)) => RunsHere::Yes,
             Some(exempt) if exempt.incarnation == status.incarnation => RunsHere::Yes,
             Some(_) | None => RunsHere::No("the drill has no fault on this host".to_owned()),
@@ -160,8 +160,10 @@ impl Fault {
     fn objection(&self, drill: &Drill, status: &Status) -> Option<String> {
         let host = &status.host;
         let needed = SILENCE * 4 + fence_delay(&self.cluster);
-        let has_time =
-            status.exempt.as_ref().is_some_and(|exempt| Duration::from_millis(exempt.left_ms) > needed);
+        let has_time = status
+            .budget_exemption
+            .as_ref()
+            .is_some_and(|exempt| Duration::from_millis(exempt.remaining_ms) > needed);
         let is_meant = drill.stage == Stage::Fault && drill.incarnation.as_ref() == Some(&status.incarnation);
         match () {
             () if drill.has_fault_begun => {
@@ -209,7 +211,7 @@ impl Fault {
                 let is_silent = |name: &&String| {
                     status
                         .host_named(name)
-                        .and_then(|other| other.heard_ms)
+                        .and_then(|other| other.heard_ago_ms)
                         .is_some_and(|ms| Duration::from_millis(ms) > suspect * 3 / 5)
                 };
                 if let Some(other) = members.iter().filter(|name| *name != host).find(is_silent) {

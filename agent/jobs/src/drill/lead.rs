@@ -50,7 +50,10 @@ impl Job for Lead {
     }
 
     fn runs_here(&self, status: &Status) -> RunsHere {
-        notes::where_it_runs(status.newest_drill().filter(|head| head.drill() == Some(self.number)), status)
+        notes::where_it_runs(
+            status.newest_drill().filter(|head| head.drill_number() == Some(self.number)),
+            status,
+        )
     }
 
     fn begins(&self, _: bool) -> bool {
@@ -209,7 +212,7 @@ impl Lead {
             }
         }
         let is_away =
-            |site: &&str| status.sites.iter().any(|one| one.name == *site && one.state == SiteState::Away);
+            |site: &&str| status.sites.iter().any(|one| one.name == *site && one.state == SiteState::Drained);
         if let Some(site) = drill.fault.site().filter(|site| drill.has_fault_begun && is_away(site)) {
             agent::order(
                 OrderKind::SiteBack,

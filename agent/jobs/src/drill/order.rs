@@ -64,10 +64,10 @@ fn leader(status: &Status, fault: &Fault) -> String {
     let hit = fault.hosts(status);
     let takes_over = |host: &String| {
         let is_moved = |one: &&WorkloadStatus| {
-            fault.kind != DrillKind::Link && one.runs_on().is_some_and(|on| hit.contains(&on))
+            fault.kind != DrillKind::Link && one.running_host().is_some_and(|on| hit.contains(&on))
         };
         let next = |one: &WorkloadStatus| {
-            one.can_run_on.iter().flatten().find(|on| !hit.contains(&on.as_str())) == Some(host)
+            one.takeover_candidates.iter().flatten().find(|on| !hit.contains(&on.as_str())) == Some(host)
         };
         status.workloads.iter().filter(is_moved).filter(|one| next(one)).count()
     };
@@ -78,7 +78,7 @@ fn leader(status: &Status, fault: &Fault) -> String {
 fn new(status: &Status, fault: Fault, by: &str, reason: &str) -> Drill {
     let cut = status.hosts_at(&fault.about).filter(|_| fault.kind == DrillKind::SiteCut);
     Drill {
-        number: status.newest_drill().and_then(NoteHead::drill).unwrap_or(0).saturating_add(1),
+        number: status.newest_drill().and_then(NoteHead::drill_number).unwrap_or(0).saturating_add(1),
         by: one_line(by, 200),
         reason: reason.to_owned(),
         is_scheduled: false,
@@ -117,7 +117,7 @@ fn create(drill: Drill, status: &Status) -> Result<Drill, String> {
 pub(crate) fn stop(by: &str) -> Result<String, String> {
     let status = agent::status()?;
     if let Some(number) =
-        status.newest_drill().filter(|head| head.runs_on.is_some()).and_then(NoteHead::drill)
+        status.newest_drill().filter(|head| head.runs_on.is_some()).and_then(NoteHead::drill_number)
     {
         change(number, |drill, status| {
             // A drill that is ending already may have lost its program. This host then writes the report, and waits for nothing.
@@ -132,7 +132,7 @@ pub(crate) fn stop(by: &str) -> Result<String, String> {
         ));
     }
     let numbers: Vec<u32> =
-        status.notes.iter().filter(|head| head.alarm.is_some()).filter_map(NoteHead::drill).collect();
+        status.notes.iter().filter(|head| head.alarm.is_some()).filter_map(NoteHead::drill_number).collect();
     for number in &numbers {
         notes::change(&note(*number), Needs::Nothing, |drill: Option<Drill>, _| {
             Ok(Change::silent(Drill { is_dismissed: true, ..drill.ok_or("the drill is no longer known")? }))

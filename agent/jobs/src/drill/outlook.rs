@@ -6,7 +6,7 @@ use std::path::Path;
 use palisade_client::drills::{DrillKind, Fault};
 use palisade_client::forecast::{Going, predict};
 use palisade_client::routes::{self, AgentError};
-use palisade_client::status::{Departure, Prediction, SiteState, WorkloadStatus};
+use palisade_client::status::{DepartureKind, Forecast, SiteState, WorkloadStatus};
 use palisade_client::verdict::{Condition, Problem, Topic, Verdict, unmanaged};
 use palisade_client::{RunningBackups, SOCKET, Status, seconds};
 use palisade_core::config::{CHECK_PLANS_JOB, Cluster, ClusterProbe, Host, PowerAfterFence, ProbeKind};
@@ -106,10 +106,10 @@ pub(super) fn without_the_newest(
         unknown.extend(hosts.iter().flat_map(|host| agent::lacks_at(host, None)));
     }
     let going = match fault.kind {
-        DrillKind::Site => Some((Going::Site(&fault.about), Departure::Drain)),
-        DrillKind::SiteCut => Some((Going::Site(&fault.about), Departure::Outage)),
+        DrillKind::Site => Some((Going::Site(&fault.about), DepartureKind::Drain)),
+        DrillKind::SiteCut => Some((Going::Site(&fault.about), DepartureKind::PowerOutage)),
         DrillKind::Host | DrillKind::Link | DrillKind::Workload => {
-            hosts.first().map(|host| (Going::Host(host), Departure::Drill))
+            hosts.first().map(|host| (Going::Host(host), DepartureKind::Drill))
         }
     };
     let prediction = going.map(|(going, departure)| predict(Path::new(SOCKET), going, departure));
@@ -136,14 +136,14 @@ pub(super) fn is_within_hours(cluster: &Cluster) -> bool {
 
 impl Facts<'_> {
     /// `prediction` is about the host of the fault, or about the host that runs its workload.
-    fn outlook(&self, fault: &Fault, prediction: Option<&Prediction>) -> Outlook {
+    fn outlook(&self, fault: &Fault, prediction: Option<&Forecast>) -> Outlook {
         let mut outlook = Outlook { objections: self.anything_else(), ..Outlook::default() };
         let hosts = fault.hosts(self.status);
         let is_hit = |workload: &&WorkloadStatus| match fault.kind {
             DrillKind::Workload => workload.name == fault.about,
             DrillKind::Host | DrillKind::Link | DrillKind::Site | DrillKind::SiteCut => {
-                let fails_back = fault.site().is_some() && workload.home.as_deref() == fault.site();
-                fails_back || workload.on.iter().any(|host| hosts.contains(&host.as_str()))
+                let fails_back = fault.site().is_some() && workload.home_site.as_deref() == fault.site();
+                fails_back || workload.busy_hosts.iter().any(|host| hosts.contains(&host.as_str()))
             }
         };
         outlook.objections.extend(self.status.workloads.iter().filter(is_hit).filter_map(unmanaged));
@@ -165,12 +165,13 @@ impl Facts<'_> {
         if !self.is_within_hours {
             objections.push(format!("[drills] allows drills only from {}", self.cluster.drills.hours));
         }
-        let plans = self.status.notes.iter().filter(|head| head.plan().is_some() && head.runs_on.is_some());
+        let plans =
+            self.status.notes.iter().filter(|head| head.plan_name().is_some() && head.runs_on.is_some());
         objections.extend(plans.map(|head| head.summary.clone()));
         // These change nothing about a takeover, and the first two are the reason to repeat a drill.
         let codes = [
             AlarmCode::DrillFailed,
-            AlarmCode::TargetMissed,
+            AlarmCode::RecoveryTargetMissed,
             AlarmCode::PrivilegeMissing,
             AlarmCode::DataLost,
             AlarmCode::WatchdogUntested,
@@ -217,7 +218,7 @@ impl Facts<'_> {
             .then(|| format!("{} is not a member of the cluster", host.name))
     }
 
-    fn of_host(&self, host: &Host, prediction: Option<&Prediction>, outlook: &mut Outlook) {
+    fn of_host(&self, host: &Host, prediction: Option<&Forecast>, outlook: &mut Outlook) {
         let name = &host.name;
         outlook.objections.extend(self.not_a_member(host));
         if self.cluster.fencing.after_off != PowerAfterFence::On {
@@ -233,7 +234,7 @@ impl Facts<'_> {
         let Some(prediction) = prediction else { return };
         outlook.objections.extend(prediction.objections());
         outlook.effects.extend(prediction.unprotected_notes());
-        if prediction.quorum.holds()
+        if prediction.quorum.is_quorate()
             && prediction.quorum.margin < 1
             && !self.cluster.drills.allows_zero_margin
         {
@@ -248,11 +249,11 @@ impl Facts<'_> {
         }
     }
 
-    fn of_links(&self, host: &Host, prediction: Option<&Prediction>, outlook: &mut Outlook) {
+    fn of_links(&self, host: &Host, prediction: Option<&Forecast>, outlook: &mut Outlook) {
         let name = &host.name;
         outlook.objections.extend(self.not_a_member(host));
         // If a link turns out not to work, the host may be fenced.
-        outlook.objections.extend(prediction.and_then(Prediction::quorum_objection));
+        outlook.objections.extend(prediction.and_then(Forecast::quorum_objection));
         if host.link_addresses.len() < 2 {
             outlook.objections.push(format!(
                 "{name} has only one link, so it would be fenced. Run `palisade drill host {name}` instead"
@@ -263,26 +264,27 @@ impl Facts<'_> {
             .push(format!("each link of {name} loses its heartbeats in turn, and no workload is affected"));
     }
 
-    fn of_workload(&self, workload: &WorkloadStatus, prediction: Option<&Prediction>, outlook: &mut Outlook) {
+    fn of_workload(&self, workload: &WorkloadStatus, prediction: Option<&Forecast>, outlook: &mut Outlook) {
         let name = &workload.name;
-        match workload.runs_on() {
+        match workload.running_host() {
             Some(host) => outlook.effects.push(format!(
                 "workload {name} is killed on {host}, and starts again. {}",
                 self.measured(name)
             )),
             None => outlook.objections.push(format!("workload {name} is not running")),
         }
-        if prediction.is_some_and(|prediction| prediction.takes_last_copy_of(name)) {
+        if prediction.is_some_and(|prediction| prediction.loses_last_replica_of(name)) {
             outlook.objections.push(format!("workload {name} runs with the last in-sync replica"));
         }
     }
 
-    fn of_site(&self, fault: &Fault, prediction: Option<&Prediction>, outlook: &mut Outlook) {
+    fn of_site(&self, fault: &Fault, prediction: Option<&Forecast>, outlook: &mut Outlook) {
         let (name, is_cut) = (&fault.about, fault.kind == DrillKind::SiteCut);
         for site in self.status.sites.iter().filter(|site| site.state != SiteState::Up) {
             outlook.objections.push(format!("site {} is {}", site.name, site.state.name()));
         }
-        let goes_on = |status: &Status| status.sites.iter().find(|site| site.name == *name)?.goes_on;
+        let goes_on =
+            |status: &Status| status.sites.iter().find(|site| site.name == *name)?.survives_partition;
         if let Some(earlier) = self.members.iter().find(|member| goes_on(member).is_none()) {
             outlook
                 .objections
@@ -298,10 +300,10 @@ impl Facts<'_> {
         }
         let Some(prediction) = prediction else { return };
         // The hosts that are cut off say themselves that they have left, so no other proof is needed.
-        let departure = if is_cut { Departure::Drill } else { Departure::Drain };
+        let departure = if is_cut { DepartureKind::Drill } else { DepartureKind::Drain };
         outlook.objections.extend(prediction.quorum_objection());
         outlook.objections.extend(prediction.workload_objections());
-        outlook.objections.extend(prediction.concerns_in_words(|concern| concern.objects(departure)));
+        outlook.objections.extend(prediction.describe_concerns(|concern| concern.is_blocking(departure)));
         for workload in &prediction.workloads {
             let (what, how) = (&workload.name, if is_cut { "is killed, and starts on" } else { "moves to" });
             let effect = workload
@@ -328,7 +330,7 @@ impl Facts<'_> {
 #[cfg(test)]
 mod tests {
     use palisade_client::status::{
-        Concern, FencePathStatus, HostStatus, JournalStatus, NoteHead, PredictedQuorum, Votes,
+        ClusterConcern, FencePathStatus, HostStatus, JournalStatus, NoteHead, QuorumForecast, VoteSufficiency,
     };
 
     use super::*;
@@ -364,40 +366,42 @@ mod tests {
             workloads: vec![WorkloadStatus {
                 name: "db".into(),
                 desired: "running".into(),
-                on: vec!["b".into()],
+                busy_hosts: vec!["b".into()],
                 ..WorkloadStatus::default()
             }],
-            fence_paths: vec![FencePathStatus { proven_ms: Some(1), ..FencePathStatus::default() }],
-            journal: JournalStatus { ok: true, error: None },
+            fence_paths: vec![FencePathStatus { verified_ago_ms: Some(1), ..FencePathStatus::default() }],
+            journal: JournalStatus { is_writable: true, error: None },
             ..Status::default()
         }
     }
 
-    fn harmless() -> Prediction {
-        Prediction {
-            hosts: vec!["b".to_owned()],
-            departure: Departure::Drill,
-            quorum: PredictedQuorum {
+    fn harmless() -> Forecast {
+        Forecast {
+            departing_hosts: vec!["b".to_owned()],
+            departure: DepartureKind::Drill,
+            quorum: QuorumForecast {
                 survivors: Vec::new(),
-                votes: Votes::Enough,
+                votes: VoteSufficiency::Enough,
                 margin: 1,
                 margin_before: 2,
             },
             fences: Vec::new(),
             workloads: Vec::new(),
             concerns: Vec::new(),
-            unprotected: Vec::new(),
+            unprotected_guests: Vec::new(),
         }
     }
 
     #[test]
     fn a_drill_that_could_do_harm_is_refused_with_the_reason() {
-        type Spoil = fn(&mut Status, &mut Prediction);
+        type Spoil = fn(&mut Status, &mut Forecast);
         let nothing: Spoil = |_, _| {};
         let tight: Spoil = |_, prediction| prediction.quorum.margin = 0;
-        let too_few: Spoil = |_, prediction| prediction.quorum.votes = Votes::TooFew(2);
+        let too_few: Spoil = |_, prediction| prediction.quorum.votes = VoteSufficiency::TooFew(2);
         let behind: Spoil = |_, prediction| {
-            prediction.concerns.push(Concern::LastCopy { workload: "db".into(), is_lost: false })
+            prediction
+                .concerns
+                .push(ClusterConcern::LastInSyncReplica { workload: "db".into(), would_lose_writes: false })
         };
         let failed: Spoil = |status, _| status.add_alarm(AlarmCode::DrillFailed, "drill 1 has failed".into());
         let alarmed: Spoil = |status, _| status.add_alarm(AlarmCode::FencePathFailed, "no answer".into());
@@ -409,7 +413,7 @@ mod tests {
                 ..NoteHead::default()
             }]);
         };
-        let left_alone: Spoil = |status, _| status.workloads[0].unmanaged_ms = Some(1);
+        let left_alone: Spoil = |status, _| status.workloads[0].unmanaged_remaining_ms = Some(1);
         let small = "[drills]\nwithout_margin = true";
         let cases: &[(&str, Spoil, DrillKind, &str, Option<&str>)] = &[
             ("", nothing, DrillKind::Host, "b", None),

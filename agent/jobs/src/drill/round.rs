@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use palisade_client::drills::{Drill, DrillEvent, DrillKind, Measured, Writes, WritesStage};
 use palisade_client::status::WorkloadStatus;
-use palisade_client::{Status, all_of, seconds};
+use palisade_client::{Status, join_with_and, seconds};
 use palisade_core::config::{Cluster, Workload};
 use palisade_os::time::ms;
 
@@ -92,8 +92,9 @@ impl Round<'_> {
     fn watched<'s>(&'s self, before: &'s Status) -> (Vec<Watched<'s>>, Vec<Question>) {
         let (mut watched, mut all) = (Vec::new(), Vec::new());
         for workload in &self.cluster.workloads {
-            let is_watched =
-                |state: &&WorkloadStatus| state.runs_on().is_some() && state.unmanaged_ms.is_none();
+            let is_watched = |state: &&WorkloadStatus| {
+                state.running_host().is_some() && state.unmanaged_remaining_ms.is_none()
+            };
             let Some(state) = before.workload_named(&workload.name).filter(is_watched) else {
                 continue;
             };
@@ -118,11 +119,13 @@ impl Round<'_> {
 
     fn blow(&self, workload: &Workload, state: &WorkloadStatus, before: &Status) -> Blow {
         let (fault, hosts) = (&self.drill.fault, self.drill.fault.hosts(before));
-        let is_there = state.runs_on().is_some_and(|host| hosts.contains(&host));
-        let has_copy_there =
-            state.copies.as_ref().is_some_and(|copies| hosts.iter().any(|host| copies.of(host).is_some()));
+        let is_there = state.running_host().is_some_and(|host| hosts.contains(&host));
+        let has_copy_there = state
+            .replication
+            .as_ref()
+            .is_some_and(|copies| hosts.iter().any(|host| copies.replica_on(host).is_some()));
         match fault.kind {
-            _ if self.is_return && !is_there && state.home.as_ref() == Some(&fault.about) => Blow::Moved,
+            _ if self.is_return && !is_there && state.home_site.as_ref() == Some(&fault.about) => Blow::Moved,
             _ if self.is_return => Blow::Spared,
             DrillKind::Workload if workload.name == fault.about => Blow::Killed,
             DrillKind::Host | DrillKind::SiteCut if is_there => Blow::Killed,
@@ -175,7 +178,7 @@ impl Round<'_> {
         let wanted = wanted.map(|one| {
             let hosts = one.workload.hosts.iter().filter_map(|id| Some(&self.cluster.host(*id)?.name));
             let spared = hosts.filter(|host| before.view.contains(host) && !lost.contains(&host.as_str()));
-            let writes = match spared.max_by_key(|host| one.before.runs_on() != Some(host)) {
+            let writes = match spared.max_by_key(|host| one.before.running_host() != Some(host)) {
                 Some(host) => Writes { by: host.clone(), stage: WritesStage::Wanted },
                 None => Writes {
                     by: String::new(),
@@ -257,7 +260,7 @@ impl Round<'_> {
                 return Err(why.into());
             }
             if !noted.has_fault_begun && begun.elapsed() > LATE {
-                let hosts = all_of(&lost);
+                let hosts = join_with_and(&lost);
                 return Err(format!(
                     "the fault has not begun on {hosts}. See `journalctl -u palisade-jobs` there"
                 )
@@ -276,7 +279,7 @@ impl Round<'_> {
                 DrillKind::Site => now
                     .workloads
                     .iter()
-                    .flat_map(|one| &one.on)
+                    .flat_map(|one| &one.busy_hosts)
                     .all(|host| now.site_of(host) != drill.fault.site()),
                 DrillKind::SiteCut => are_lost,
             };
@@ -317,7 +320,7 @@ fn real_fault(before: &Status, now: &Status, lost: &[&str], watched: &[Watched<'
     };
     let is_spared = |one: &&Watched<'_>| {
         matches!(one.blow, Blow::Spared | Blow::LosesCopy)
-            && one.before.runs_on().is_none_or(|host| !lost.contains(&host))
+            && one.before.running_host().is_none_or(|host| !lost.contains(&host))
     };
     host.or_else(|| {
         watched
@@ -342,10 +345,13 @@ fn changes(last: &Status, now: &Status, drill: &Drill, lost: &[&str]) -> Vec<Dri
                 .then(|| format!("{host} is confirmed off")),
         );
     }
-    for (old, new) in
-        last.workloads.iter().zip(&now.workloads).filter(|(old, new)| old.runs_on() != new.runs_on())
+    for (old, new) in last
+        .workloads
+        .iter()
+        .zip(&now.workloads)
+        .filter(|(old, new)| old.running_host() != new.running_host())
     {
-        texts.extend(new.runs_on().map(|host| format!("{} runs on {host}", old.name)));
+        texts.extend(new.running_host().map(|host| format!("{} runs on {host}", old.name)));
     }
     texts.iter().map(|text| event(text)).collect()
 }

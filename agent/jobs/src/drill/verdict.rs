@@ -83,7 +83,7 @@ impl Watched<'_> {
 
     /// Why this host cannot ask the workload where it runs now. The workload itself may be sound.
     pub(super) fn out_of_reach(&self, now: &Status) -> Option<String> {
-        let site = now.site_of(now.workload_named(&self.workload.name)?.runs_on()?)?;
+        let site = now.site_of(now.workload_named(&self.workload.name)?.running_host()?)?;
         let is_there = |ip: &IpAddr| {
             self.workload
                 .addresses_at_all_sites()
@@ -105,12 +105,15 @@ impl Watched<'_> {
     }
 
     fn runs_on<'s>(&self, seen: &'s RoundObservation<'_>) -> Option<&'s str> {
-        seen.after.workload_named(&self.workload.name)?.runs_on()
+        seen.after.workload_named(&self.workload.name)?.running_host()
     }
 
     /// SAFE-13: a copy that had every acknowledged write has lost none. A planned move waits until the copy has them.
     fn was_complete(&self, seen: &RoundObservation<'_>) -> Option<bool> {
-        Some(self.before.copies.as_ref()?.of(self.runs_on(seen)?)?.complete || self.blow == Blow::Moved)
+        Some(
+            self.before.replication.as_ref()?.replica_on(self.runs_on(seen)?)?.is_in_sync
+                || self.blow == Blow::Moved,
+        )
     }
 
     fn failure(&self, seen: &RoundObservation<'_>, recovery_ms: Option<u64>) -> Option<String> {
@@ -231,7 +234,7 @@ mod tests {
         ] {
             let state = WorkloadStatus {
                 name: "web".to_owned(),
-                on: vec![runs_on.to_owned()],
+                busy_hosts: vec![runs_on.to_owned()],
                 ..WorkloadStatus::default()
             };
             let after = Status { host: "a".to_owned(), workloads: vec![state.clone()], ..Status::default() };

@@ -100,7 +100,7 @@ impl Writer {
         };
         let due = writes.into_iter().filter(|(name, writes)| match writes.stage {
             WritesStage::Wanted => {
-                status.workload_named(name).and_then(|state| state.runs_on()) == Some(&status.host)
+                status.workload_named(name).and_then(|state| state.running_host()) == Some(&status.host)
             }
             WritesStage::Prepared => writes.by == status.host,
             WritesStage::Writing
@@ -136,7 +136,7 @@ impl Writer {
         let primary = || {
             let status = agent::status().ok()?;
             let state = status.workload_named(name)?;
-            let host = state.claimed_on.first().map(String::as_str).or(state.runs_on())?;
+            let host = state.claimed_on.first().map(String::as_str).or(state.running_host())?;
             Some((host.to_owned(), host == status.host))
         };
         let psql = |(host, is_here): &(String, bool)| self.psql(database, host, *is_here);

@@ -176,9 +176,14 @@ fn next<T: Content>(
     let version = base.as_ref().map_or(0, |head| head.version).saturating_add(rise);
     // Rule 7: no change takes less than a millisecond, so this is above all versions that were made before.
     let version = version.max(if outranks_absent { time_ms.saturating_mul(WITH_QUORUM) } else { 0 });
-    let head =
-        NoteHead { name: name.to_owned(), version, by: status.host.clone(), time_ms, ..content.head() };
-    let record = record.map(|record| record::Job { note: name.to_owned(), ..record });
+    let head = NoteHead {
+        name: name.to_owned(),
+        version,
+        written_by: status.host.clone(),
+        time_ms,
+        ..content.head()
+    };
+    let record = record.map(|record| record::Job { note_name: name.to_owned(), ..record });
     Offer {
         write: NoteWrite { note: Note { head, content }, is_exclusive: true, record },
         base,
@@ -243,9 +248,9 @@ pub(crate) async fn catch_up<T>(hosts: &impl Hosts<T>, status: &Status) -> bool 
 
 /// Whether no process of a host can work on a note any more: it is proven dead, or has left the cluster.
 pub(crate) fn is_gone(host: &str, status: &Status) -> bool {
-    status
-        .host_named(host)
-        .is_none_or(|host| host.is_out() || matches!(host.state, HostState::Unheard | HostState::Joining))
+    status.host_named(host).is_none_or(|host| {
+        host.is_out_of_cluster() || matches!(host.state, HostState::Unheard | HostState::Joining)
+    })
 }
 
 /// Each member with its life.
@@ -267,7 +272,7 @@ pub(super) fn newer<T>(one: Option<Note<T>>, other: Option<Note<T>>) -> Option<N
 /// Two programs on one host can make versions with the same number. An agent of another release may drop other fields of a head.
 fn is_version(found: Option<&NoteHead>, head: &NoteHead) -> bool {
     found.is_some_and(|found| {
-        (found.version, &found.by, found.time_ms) == (head.version, &head.by, head.time_ms)
+        (found.version, &found.written_by, found.time_ms) == (head.version, &head.written_by, head.time_ms)
     })
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Problems that begin close together are one incident. The workloads that go down together for one cause are one of its problems.
 
-use palisade_client::all_of;
+use palisade_client::join_with_and;
 use palisade_client::notices::{Item, Notice, Notices, NotifyEvent};
 
 use crate::one_line;
@@ -70,7 +70,11 @@ fn down_in_words(names: &[String]) -> String {
     let mut named: Vec<String> = names.iter().take_while(fits).cloned().collect();
     named.extend((named.len() < names.len()).then(|| format!("{} more", names.len() - named.len())));
     let Some((first, others)) = named.split_first() else { return String::new() };
-    format!("{first} is down, and so {} {}", if names.len() == 2 { "is" } else { "are" }, all_of(others))
+    format!(
+        "{first} is down, and so {} {}",
+        if names.len() == 2 { "is" } else { "are" },
+        join_with_and(others)
+    )
 }
 
 /// The workloads that an open problem says are down.

@@ -14,8 +14,10 @@ const KEY: &str = "power-down ";
 
 /// The problem, while hosts shut down for a UPS.
 pub(super) fn observed(status: &Status) -> Option<Observation> {
-    let head =
-        status.notes.iter().find(|head| head.plan() == Some(POWER_DOWN_PLAN) && head.runs_on.is_some())?;
+    let head = status
+        .notes
+        .iter()
+        .find(|head| head.plan_name() == Some(POWER_DOWN_PLAN) && head.runs_on.is_some())?;
     let run = notes::read::<PlanRun>(&head.name).ok()??;
     let hosts: Vec<&str> = run.lives.keys().map(String::as_str).collect();
     let more = format!(

@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 
 use palisade_client::jobs::{JobFiles, JobStatus};
 use palisade_client::notices::{Item, NOTICES, Notices, NotifyEvent, notices_of};
-use palisade_client::status::{GapCause, HostHealth, HostState, NoteHead};
+use palisade_client::status::{CoverageGapCause, HostHealth, HostState, NoteHead};
 use palisade_client::verdict::{Problem, STARTS, Topic, Verdict};
 use palisade_client::{Status, routes};
 use palisade_core::config::{Cluster, NotifyChannel};
-use palisade_core::record::{AlarmCode, Basis, Event};
+use palisade_core::record::{AlarmCode, Event, ProofBasis};
 use palisade_os::time::ms;
 use serde::Deserialize;
 
@@ -172,7 +172,7 @@ impl Watch {
         self.next = line.n.saturating_add(1);
         let Ok(event) = Event::deserialize(&line.event) else { return };
         if let Event::Job(job) = &event
-            && let Some(host) = &job.host
+            && let Some(host) = &job.fault_host
         {
             _ = if job.report.is_some() {
                 self.drilled.remove(host)
@@ -184,7 +184,7 @@ impl Watch {
             .and_then(|time| time.elapsed().ok())
             .is_some_and(|age| age > RECENT);
         if let Event::Dead(dead) = &event
-            && !matches!(dead.basis, Some(Basis::Left { .. } | Basis::Told { .. }))
+            && !matches!(dead.basis, Some(ProofBasis::Left { .. } | ProofBasis::ReportedByPeer { .. }))
             && !self.drilled.remove(&dead.victim.host)
             && !is_old
         {
@@ -203,7 +203,8 @@ impl Watch {
 
 /// Whether the next outage changes this status. A host that needs attention already has no way to signal one more problem.
 fn shows_each_outage(status: &Status) -> bool {
-    let elsewhere = status.workloads.iter().flat_map(|one| &one.on).filter(|name| **name != status.host);
+    let elsewhere =
+        status.workloads.iter().flat_map(|one| &one.busy_hosts).filter(|name| **name != status.host);
     status.quorate && elsewhere.filter_map(|name| status.host_named(name)).all(|host| !host.needs_attention)
 }
 
@@ -248,7 +249,7 @@ fn seat(status: &Status) -> Seat {
     let mut heard = status
         .hosts
         .iter()
-        .filter(|host| host.name != status.host && host.heard_ms.is_some_and(|ms| ms < HEARD_MS));
+        .filter(|host| host.name != status.host && host.heard_ago_ms.is_some_and(|ms| ms < HEARD_MS));
     let senders = if status.quorate {
         let others = status.view.iter().filter(|name| status.coordinator.as_ref() != Some(name));
         status.coordinator.iter().chain(others).filter_map(id).collect()
@@ -281,11 +282,14 @@ fn problems(status: &Status, rank: usize) -> Vec<(Observation, u64)> {
     let others: Vec<Status> = others.filter_map(|name| agent::status_at(name).ok()).collect();
     // A guest that migrates is not down. Its own host reports a guest that is paused.
     let mut known = status.clone();
-    let mut hosts = status.hosts_with_news_of_guests();
-    hosts.retain(|host| status.workloads.iter().any(|one| one.not_yet_on.contains(host)));
-    hosts.iter().filter_map(|name| agent::status_at(name).ok()).for_each(|there| known.add_guests_of(&there));
-    let elsewhere = known.workloads.iter_mut().filter(|one| one.runs_on() != Some(&status.host));
-    elsewhere.filter_map(|one| one.guest.as_mut()).for_each(|guest| guest.paused = None);
+    let mut hosts = status.hosts_with_guest_details();
+    hosts.retain(|host| status.workloads.iter().any(|one| one.transitioning_hosts.contains(host)));
+    hosts
+        .iter()
+        .filter_map(|name| agent::status_at(name).ok())
+        .for_each(|there| known.merge_guests_from(&there));
+    let elsewhere = known.workloads.iter_mut().filter(|one| one.running_host() != Some(&status.host));
+    elsewhere.filter_map(|one| one.guest.as_mut()).for_each(|guest| guest.pause_reason = None);
     let of_cluster = Verdict::of_cluster(&known, |name| others.iter().any(|other| other.host == name));
     let verdicts =
         [(status, of_cluster)].into_iter().chain(others.iter().map(|other| (other, Verdict::of_host(other))));
@@ -308,14 +312,15 @@ fn problems(status: &Status, rank: usize) -> Vec<(Observation, u64)> {
 fn has_just_rebooted(status: &Status) -> bool {
     status.hosts.iter().any(|host| {
         host.state == HostState::Member
-            && status.former_lives.contains(&host.name)
+            && status.former_incarnations.contains(&host.name)
             && host.state_for_ms.is_some_and(|since| since < ms(UNDER_WAY))
     })
 }
 
 /// For so long, the lack of a quorum is not told: the cable of this host may be out for a time that the cluster bears.
 fn without_quorum(status: &Status) -> Duration {
-    let borne = status.bears.as_ref().map(|bears| Duration::from_millis(bears.cable_ms));
+    let borne =
+        status.outage_tolerance.as_ref().map(|bears| Duration::from_millis(bears.one_host_cut_off_ms));
     DOWN + borne.filter(|borne| *borne > DOWN).unwrap_or_default()
 }
 
@@ -366,8 +371,8 @@ fn seen(problem: &Problem, status: &Status) -> (Observation, Duration) {
         Topic::Down(names) => {
             let is_under_way = names.iter().filter_map(|name| status.workload_named(name)).all(|workload| {
                 workload.is_down()
-                    && workload.waits_for.is_empty()
-                    && !workload.on.is_empty()
+                    && workload.awaits_fencing_of.is_empty()
+                    && !workload.busy_hosts.is_empty()
                     && problem.why.is_none()
             });
             let hold = match () {
@@ -381,18 +386,19 @@ fn seen(problem: &Problem, status: &Status) -> (Observation, Duration) {
         }
         Topic::Alarm(code @ AlarmCode::PlanWaits, about) => {
             // Each question and each halt is a version of its own.
-            let key = note(*code, about.note.as_ref()).map(|head| format!("{} {}", head.name, head.version));
+            let key = note(*code, about.plan_or_drill.as_ref())
+                .map(|head| format!("{} {}", head.name, head.version));
             one(format!("waits {}", key.unwrap_or_default()), NotifyEvent::Plan, what, Duration::ZERO)
         }
         Topic::Alarm(code @ AlarmCode::DrillFailed, about) => one(
-            format!("failed {}", note(*code, about.note.as_ref()).map_or("", |head| &head.name)),
+            format!("failed {}", note(*code, about.plan_or_drill.as_ref()).map_or("", |head| &head.name)),
             NotifyEvent::Drill,
             what,
             Duration::ZERO,
         ),
         // Both hosts have this alarm.
         Topic::Alarm(code @ AlarmCode::SplitBrain, about) => one(
-            format!("{} {}", code.key(), about.workload.as_deref().unwrap_or_default()),
+            format!("{} {}", code.stored_key(), about.workload.as_deref().unwrap_or_default()),
             NotifyEvent::WorkloadOrQuorumDown,
             what,
             Duration::ZERO,
@@ -405,15 +411,15 @@ fn seen(problem: &Problem, status: &Status) -> (Observation, Duration) {
                 &about.device,
                 &about.probe,
                 &about.storage,
-                &about.part,
+                &about.host_part,
             ];
             let about: Vec<&str> = about.into_iter().flatten().map(String::as_str).collect();
-            let hold = if *code == AlarmCode::CopyMissing && has_just_rebooted(status) {
+            let hold = if *code == AlarmCode::ReplicaMissing && has_just_rebooted(status) {
                 UNDER_WAY
             } else {
                 ALARM_DELAY
             };
-            one(format!("{} {}", code.key(), about.join(" ")), NotifyEvent::Alarm, &of_host(), hold)
+            one(format!("{} {}", code.stored_key(), about.join(" ")), NotifyEvent::Alarm, &of_host(), hold)
         }
         // A server needs minutes to boot.
         Topic::Missing(name) => one(
@@ -433,7 +439,7 @@ fn seen(problem: &Problem, status: &Status) -> (Observation, Duration) {
         Topic::Uncovered(cause, workloads) => {
             let hold = match () {
                 // The budget is spent after each fence, which has been told.
-                () if *cause == GapCause::Budget || is_drill => UNDER_WAY * 3,
+                () if *cause == CoverageGapCause::FenceBudgetSpent || is_drill => UNDER_WAY * 3,
                 () if has_just_rebooted(status) => UNDER_WAY,
                 () => ALARM_DELAY,
             };
@@ -451,7 +457,7 @@ fn seen(problem: &Problem, status: &Status) -> (Observation, Duration) {
 
 #[cfg(test)]
 mod tests {
-    use palisade_core::record::Subject;
+    use palisade_core::record::AlarmSubject;
 
     use super::*;
 
@@ -465,7 +471,10 @@ mod tests {
                 host: "a".to_owned(),
                 quorate: true,
                 hosts: vec![host("a"), host("b")],
-                workloads: vec![WorkloadStatus { on: vec![on.to_owned()], ..WorkloadStatus::default() }],
+                workloads: vec![WorkloadStatus {
+                    busy_hosts: vec![on.to_owned()],
+                    ..WorkloadStatus::default()
+                }],
                 ..Status::default()
             };
             assert_eq!(shows_each_outage(&status), is_shown, "on {on}");
@@ -496,10 +505,10 @@ mod tests {
     fn a_split_brain_is_sent_at_once_and_once_for_both_hosts() {
         let [of_a, of_b] = ["a", "b"].map(|host| {
             let mut status = Status { host: host.to_owned(), quorate: true, ..Status::default() };
-            let about = Subject {
+            let about = AlarmSubject {
                 host: Some(host.to_owned()),
                 workload: Some("db".to_owned()),
-                ..Subject::default()
+                ..AlarmSubject::default()
             };
             status.add_alarm_about(AlarmCode::SplitBrain, about, "split brain".to_owned());
             let (seen, hold) = seen(Verdict::of(&status).problems.first().unwrap(), &status);

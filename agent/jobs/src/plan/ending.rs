@@ -40,14 +40,14 @@ impl EndPlans {
         let status = &self.status;
         let is_drained = |host: &str| {
             status.active_alarms().any(|alarm| {
-                alarm.code == AlarmCode::HostDrained && alarm.about.host.as_deref() == Some(host)
+                alarm.code == AlarmCode::HostDrained && alarm.subject.host.as_deref() == Some(host)
             })
         };
         let heads = status
             .notes
             .iter()
             .filter(|head| head.name == note && status.coordinator.as_ref() == Some(&status.host));
-        heads.flat_map(|head| &head.drains).filter(|host| !is_drained(host)).collect()
+        heads.flat_map(|head| &head.drained_hosts).filter(|host| !is_drained(host)).collect()
     }
 
     fn forget_drains(&self, note: &str) -> Result<(), String> {

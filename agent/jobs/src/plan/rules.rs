@@ -40,7 +40,7 @@ impl Order<'_> {
             state: StepState::Open,
             result: String::new(),
         };
-        let wanted = status.workloads.iter().filter(|workload| workload.is_wanted());
+        let wanted = status.workloads.iter().filter(|workload| workload.should_run());
         let run = PlanRun {
             plan: plan.name.clone(),
             number: last.map_or(1, |last| last.number.saturating_add(1)),
@@ -53,7 +53,9 @@ impl Order<'_> {
             undoes: false,
             steps: plan.steps.iter().map(open).collect(),
             ran_on: wanted
-                .map(|workload| (workload.name.clone(), workload.runs_on().unwrap_or_default().to_owned()))
+                .map(|workload| {
+                    (workload.name.clone(), workload.running_host().unwrap_or_default().to_owned())
+                })
                 .collect(),
             lives: BTreeMap::new(),
             members: members(status),

@@ -83,7 +83,7 @@ impl Steps<'_> {
         let running = status
             .workloads
             .iter()
-            .filter_map(|workload| Some((workload.name.clone(), workload.runs_on()?.to_owned())));
+            .filter_map(|workload| Some((workload.name.clone(), workload.running_host()?.to_owned())));
         plan.ran_on.extend(running);
         if *step == PlanStep::PowerOff {
             plan.lives = status
@@ -98,7 +98,7 @@ impl Steps<'_> {
     pub(super) fn host(&self, step: &PlanStep, status: &Status) -> Option<String> {
         let of_workload = |name: &str| {
             let state = status.workload_named(name)?;
-            let last_primary = state.copies.as_ref().and_then(|copies| copies.last_primary.as_deref());
+            let last_primary = state.replication.as_ref().and_then(|copies| copies.last_primary.as_deref());
             let last = self
                 .plan
                 .ran_on
@@ -106,8 +106,8 @@ impl Steps<'_> {
                 .map(String::as_str)
                 .filter(|host| status.view.iter().any(|member| member == host));
             // If that host is gone, the workload starts on the first member of its `hosts`.
-            let first = || state.can_run_on.as_ref()?.first().map(String::as_str);
-            state.runs_on().or(last_primary).or(last).or_else(first).map(str::to_owned)
+            let first = || state.takeover_candidates.as_ref()?.first().map(String::as_str);
+            state.running_host().or(last_primary).or(last).or_else(first).map(str::to_owned)
         };
         if let PlanStep::RunProgram(ProgramStep { host: on, on_host_of_workload: beside, .. }) = step {
             return on.clone().or_else(|| of_workload(beside.as_ref()?));

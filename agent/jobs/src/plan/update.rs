@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use palisade_client::effect::{Effect, Progress};
 use palisade_client::forecast::{Going, predict};
 use palisade_client::plans::{PlanRun, StepState};
-use palisade_client::status::Departure;
+use palisade_client::status::DepartureKind;
 use palisade_client::verdict::Reboot;
 use palisade_client::{SOCKET, Status, routes};
 use palisade_core::config::{Cluster, PartKind, RebootPolicy, UpdateStep};
@@ -164,7 +164,7 @@ impl Updating<'_> {
         let databases = cluster.workloads.iter().filter(|workload| {
             me.is_some_and(|me| workload.hosts.contains(&me))
                 && workload.parts.iter().any(|part| matches!(part.kind, PartKind::Postgres(_)))
-                && status.workload_named(&workload.name).is_some_and(|state| state.is_wanted())
+                && status.workload_named(&workload.name).is_some_and(|state| state.should_run())
         });
         for database in databases {
             let mut restart = crate::palisade()?;
@@ -191,10 +191,10 @@ fn against_leaving(cluster: &Cluster, host: &str, is_first: bool) -> Result<Vec<
     let status = agent::status()?;
     let members = status.view.iter().map(|host| agent::status_at(host)).collect::<Result<Vec<_>, _>>()?;
     let mut found = obstacles::of_cluster(host, &members, is_first);
-    let mut forecast = predict(Path::new(SOCKET), Going::Host(host), Departure::Leave);
+    let mut forecast = predict(Path::new(SOCKET), Going::Host(host), DepartureKind::Leave);
     // Only a reboot stops an unprotected guest.
     if let (Ok(forecast), RebootPolicy::Never) = (&mut forecast, cluster.update.reboot_policy) {
-        forecast.unprotected.clear();
+        forecast.unprotected_guests.clear();
     }
     found.extend(Reboot::of(host, forecast).against.into_iter().map(Obstacle::Fault));
     // A move or a reboot would end a backup.

@@ -1,7 +1,7 @@
 //! Certificates of several hosts held against one another: what one host alone could rewrite, it cannot rewrite in the others'
 //! journals.
 
-use palisade_core::record::{self, Basis, Event, HostLife};
+use palisade_core::record::{self, Event, NamedIncarnation, ProofBasis};
 use palisade_os::time::checked_since_epoch;
 
 use super::Shown;
@@ -25,7 +25,7 @@ pub enum Finding {
 
 struct Death {
     teller: String,
-    victim: HostLife,
+    victim: NamedIncarnation,
     proof: String,
     /// The member that holds the proof, where that is another: it says so in its heartbeats.
     told_by: Option<String>,
@@ -54,10 +54,13 @@ pub fn check(all: &[Shown]) -> Vec<Finding> {
 
 fn deaths(shown: &Shown) -> Vec<Death> {
     let one = |entry: &crate::Line| {
-        let Some(Event::Dead(record::Dead { victim, proof, basis, .. })) = incident::event(entry) else {
+        let Some(Event::Dead(record::Dead { victim, proof_kind: proof, basis, .. })) = incident::event(entry)
+        else {
             return None;
         };
-        let told_by = basis.and_then(|basis| if let Basis::Told { by } = basis { Some(by) } else { None });
+        let told_by = basis.and_then(|basis| {
+            if let ProofBasis::ReportedByPeer { reported_by: by } = basis { Some(by) } else { None }
+        });
         let since = checked_since_epoch(humantime::parse_rfc3339(&entry.time).ok()?)?;
         let ms = i128::try_from(since.as_millis()).ok()?;
         Some(Death { teller: entry.host.clone(), victim, proof, told_by, ms })

@@ -5,29 +5,32 @@ use std::time::{Duration, UNIX_EPOCH};
 use palisade_client::order::signed::{PURPOSE, Written};
 use palisade_client::statement::{NAMESPACE, Statement};
 use palisade_core::config::OrderKind;
-use palisade_core::record::{self, Event, HostLife, Lost, Subject};
+use palisade_core::record::{self, AlarmSubject, Event, LostHost, NamedIncarnation};
 use palisade_testing::{TempDir, keys};
 use proptest::prelude::*;
 
 use super::*;
 use crate::line::{Draft, encode};
 
-fn b() -> HostLife {
-    HostLife { host: "b".to_owned(), life: "0123456789abcdef".to_owned() }
+fn b() -> NamedIncarnation {
+    NamedIncarnation { host: "b".to_owned(), life: "0123456789abcdef".to_owned() }
 }
 
 fn events() -> Vec<Event> {
     let because = "not heard for 1030 ms".to_owned();
     let evidence = "bmc-b acknowledged the off and then read off".to_owned();
     vec![
-        Event::View(record::View { view: Vec::new(), lost: vec![Lost { who: b(), silent_ms: 1020 }] }),
-        Event::FenceDecided(record::FenceDecided { victim: b(), because, reason: None }),
-        Event::Alarm(record::Alarm {
-            what: "\u{fc}ber \"alles\"".to_owned(),
-            code: None,
-            about: Subject::default(),
+        Event::View(record::View {
+            view: Vec::new(),
+            lost: vec![LostHost { incarnation: b(), silent_ms: 1020 }],
         }),
-        Event::Dead(record::Dead { victim: b(), proof: "power_off".to_owned(), evidence, basis: None }),
+        Event::FenceDecided(record::FenceDecided { victim: b(), reason_text: because, reason: None }),
+        Event::Alarm(record::Alarm {
+            message: "\u{fc}ber \"alles\"".to_owned(),
+            code: None,
+            subject: AlarmSubject::default(),
+        }),
+        Event::Dead(record::Dead { victim: b(), proof_kind: "power_off".to_owned(), evidence, basis: None }),
     ]
 }
 
@@ -35,13 +38,13 @@ fn stated(text: &str) -> Event {
     let (by, asked) = ("root".to_owned(), "confirm that b is dead (x)".to_owned());
     let outcome = "b is taken for dead by your word".to_owned();
     Event::Operator(record::Operator {
-        by,
-        asked,
+        ordered_by: by,
+        order_description: asked,
         outcome,
         statement: Some(text.to_owned()),
         order: None,
-        refused: None,
-        about: Subject::default(),
+        refusal: None,
+        subject: AlarmSubject::default(),
     })
 }
 
@@ -264,10 +267,10 @@ fn a_remote_order_is_held_against_its_signatures() {
 
 #[test]
 fn hosts_that_heard_of_a_proof_are_held_against_the_one_that_had_it() {
-    let of = |host: &str, victim: HostLife, proof: &str, evidence: &str, ms: u64| {
+    let of = |host: &str, victim: NamedIncarnation, proof: &str, evidence: &str, ms: u64| {
         let time = humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(ms)).to_string();
         let (proof, evidence) = (proof.to_owned(), evidence.to_owned());
-        let event = Event::Dead(record::Dead { victim, proof, evidence, basis: None });
+        let event = Event::Dead(record::Dead { victim, proof_kind: proof, evidence, basis: None });
         let event = serde_json::to_value(event).unwrap();
         let entry = Line { n: 1, time, boot_ms: ms, host: host.to_owned(), life: "x".to_owned(), event };
         let head = Head {
@@ -283,7 +286,7 @@ fn hosts_that_heard_of_a_proof_are_held_against_the_one_that_had_it() {
         };
         Shown { head, entries: vec![entry], last_hash: LineHash::NONE, words: Vec::new() }
     };
-    let any_life = || HostLife { life: "0".repeat(16), ..b() };
+    let any_life = || NamedIncarnation { life: "0".repeat(16), ..b() };
     let proof = |victim| of("a", victim, "power_off", "bmc-b read off", 1_000_000);
     let word = |victim, ms| of("c", victim, "gossiped", "a holds the proof", ms);
     let (teller, prover, victim) = ("c".to_owned(), "a".to_owned(), "b".to_owned());

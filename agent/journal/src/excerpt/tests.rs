@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use palisade_core::record::{self, AlarmCode, Subject, WorkloadReason, WorkloadState};
+use palisade_core::record::{self, AlarmCode, AlarmSubject, WorkloadChangeReason, WorkloadState};
 use palisade_testing::TempDir;
 
 use super::*;
@@ -20,18 +20,18 @@ fn fenced(journal: Journal) -> Journal {
     journal.orders(5, "b", "bmc-b").proves(200, "b", "power_off", off).runs(900, "db")
 }
 
-fn about_b() -> Subject {
-    Subject { host: Some("b".to_owned()), ..Subject::default() }
+fn about_b() -> AlarmSubject {
+    AlarmSubject { host: Some("b".to_owned()), ..AlarmSubject::default() }
 }
 
 fn stays_off(journal: Journal) -> Journal {
     let (what, code) = ("b stays off".to_owned(), Some(AlarmCode::HostStaysOff));
-    journal.says(HOUR_MS, record::Alarm { what, code, about: about_b() })
+    journal.says(HOUR_MS, record::Alarm { message: what, code, subject: about_b() })
 }
 
 fn is_on_again(journal: Journal) -> Journal {
     let (what, code) = ("b stays off".to_owned(), Some(AlarmCode::HostStaysOff));
-    journal.says(1_000, record::AlarmCleared { what, code, about: about_b() })
+    journal.says(1_000, record::AlarmCleared { message: what, code, subject: about_b() })
 }
 
 fn drains(journal: Journal, hosts: &[&str]) -> Journal {
@@ -41,19 +41,26 @@ fn drains(journal: Journal, hosts: &[&str]) -> Journal {
         record::AdminChange {
             version: 1,
             drained,
-            disarmed_ms: 0,
-            by,
+            disarmed_remaining_ms: 0,
+            ordered_by: by,
             maintenance: Vec::new(),
             unmanaged: Vec::new(),
         },
     )
 }
 
-fn db(journal: Journal, state: WorkloadState, reason: WorkloadReason) -> Journal {
+fn db(journal: Journal, state: WorkloadState, reason: WorkloadChangeReason) -> Journal {
     let (workload, detail, reason) = (what("db"), String::new(), Some(reason));
     journal.says(
         HOUR_MS,
-        record::Workload { workload, state, detail, reason, migrates: false, well_before_ms: None },
+        record::Workload {
+            workload,
+            state,
+            detail,
+            reason,
+            is_live_migration: false,
+            last_healthy_ago_ms: None,
+        },
     )
 }
 
@@ -73,10 +80,11 @@ fn found(dir: &TempDir, name: Option<&str>) -> Story {
 /// The search compares bytes, so this test also fails if a record changes its JSON.
 #[test]
 fn each_kind_of_incident_is_found_behind_later_records() {
-    let given_away = WorkloadReason::GivenAway { why: "its disk has failed".to_owned(), drained: false };
-    let restarts = record::Started { me: who("a"), resumed: true };
-    let boots = record::Started { me: who("a"), resumed: false };
-    let failed = || db(three(), WorkloadState::Failed, WorkloadReason::Failed { count: 1 });
+    let given_away =
+        WorkloadChangeReason::Evacuated { reason: "its disk has failed".to_owned(), drained: false };
+    let restarts = record::Started { incarnation: who("a"), resumed: true };
+    let boots = record::Started { incarnation: who("a"), resumed: false };
+    let failed = || db(three(), WorkloadState::Failed, WorkloadChangeReason::Failed { count: 1 });
     let outage = || three().stands(HOUR_MS, false, &["a"], "1 of 3");
     let cases = [
         ("b", Cause::Fenced, stays_off(fenced(silent_b()))),
@@ -86,10 +94,14 @@ fn each_kind_of_incident_is_found_behind_later_records() {
         ("b", Cause::NotFenced, silent_b().idles(GAP).views(5_000, &["a", "b", "c"])),
         ("b", Cause::Drained, drains(drains(drains(three(), &["b"]).idles(GAP), &[]).idles(GAP), &["c"])),
         ("a", Cause::NoQuorum, outage().stands(9_000, true, &["a", "c"], "2 of 3")),
-        ("a", Cause::Left, three().says(HOUR_MS, record::Left { why: "it shuts down".to_owned() })),
+        ("a", Cause::Left, three().says(HOUR_MS, record::Left { reason: "it shuts down".to_owned() })),
         ("a", Cause::EndedUnsaid, three().in_life("a222222222222222").says(HOUR_MS, boots)),
         ("a", Cause::Drained, db(three(), WorkloadState::Stopping, given_away)),
-        ("db", Cause::WorkloadFailed, db(failed().idles(GAP), WorkloadState::Running, WorkloadReason::Found)),
+        (
+            "db",
+            Cause::WorkloadFailed,
+            db(failed().idles(GAP), WorkloadState::Running, WorkloadChangeReason::AlreadyRunning),
+        ),
     ];
     for (at, (name, cause, journal)) in cases.into_iter().enumerate() {
         // The oldest records are read in any case.

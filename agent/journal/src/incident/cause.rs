@@ -1,8 +1,8 @@
 //! The first line: what it was, in one sentence.
 
 use palisade_core::record::{
-    AdminChange, Alarm, AlarmCode, Basis, Dead, DeviceAnswer, Event, FenceDecided, Hindrance, Isolated,
-    Operator, OrderAnswered, OrderKind, Started, View, Withheld, WithheldStep,
+    AdminChange, Alarm, AlarmCode, Dead, DeviceAnswerCode, Event, FenceDecided, Isolated, Operator,
+    OrderAnswered, OrderKind, ProofBasis, Started, View, Withheld, WithheldReason, WithheldStep,
 };
 use serde::Serialize;
 
@@ -99,7 +99,7 @@ pub(super) fn of_host_alone(facts: &Facts<'_>) -> (Cause, String) {
 /// The gravest facts decide.
 fn happened(facts: &Facts<'_>) -> (Cause, String) {
     if let Some(reboot) = facts.reboot() {
-        return rebooted(facts, reboot.at, &reboot.why);
+        return rebooted(facts, reboot.at, &reboot.reason);
     }
     if let Some(told) = late_off(facts) {
         return told;
@@ -125,10 +125,10 @@ fn rebooted(facts: &Facts<'_>, at: &Moment, why: &str) -> (Cause, String) {
 
 /// The host was back before its BMC had carried out the order, and has left for that reason.
 fn late_off(facts: &Facts<'_>) -> Option<(Cause, String)> {
-    let death = facts.death().filter(|death| matches!(death.basis, Some(Basis::Left { .. })))?;
+    let death = facts.death().filter(|death| matches!(death.basis, Some(ProofBasis::Left { .. })))?;
     let decision = facts.decision().filter(|_| facts.ordered_off() && facts.failures().is_none())?;
     let is_off = |answer: &Fact<'_, OrderAnswered>| {
-        answer.code == Some(DeviceAnswer::ReadsOff) && answer.at.ms >= death.at.ms
+        answer.answer_code == Some(DeviceAnswerCode::ReadsOff) && answer.at.ms >= death.at.ms
     };
     let off = facts.each().find(is_off);
     let clauses = [
@@ -147,23 +147,29 @@ fn dead(facts: &Facts<'_>, death: &Fact<'_, Dead>) -> (Cause, String) {
     let (host, at) = (facts.host, death.at);
     let from = facts.last_reached_ms().unwrap_or(at.ms);
     let recovered = |from| recovery(facts, from, at.ms);
-    match death.basis.as_ref().unwrap_or(&Basis::Other) {
-        Basis::Devices { devices, was_off } => powered_off(facts, at, devices, *was_off),
-        Basis::Left { failed_probes } => left(facts, at, failed_probes),
-        Basis::Reborn => {
+    match death.basis.as_ref().unwrap_or(&ProofBasis::Other) {
+        ProofBasis::DevicesReadOff { devices, was_already_off: was_off } => {
+            powered_off(facts, at, devices, *was_off)
+        }
+        ProofBasis::Left { failed_probes } => left(facts, at, failed_probes),
+        ProofBasis::Reborn => {
             let cut = facts.isolation().map(|cut| words::cut_before(&cut));
             (Cause::Reborn, line(words::reborn(host, at), [tried(facts), cut, recovered(from)]))
         }
-        Basis::Operator { by, statement } => {
+        ProofBasis::Operator { stated_by: by, statement } => {
             let head = words::stated(host, at, by, statement);
             (Cause::Stated, line(head, [tried(facts), recovered(at.ms)]))
         }
-        Basis::Watchdog { silent_ms, bound_ms } => {
+        ProofBasis::Watchdog { silent_ms, bound_ms } => {
             let head = words::watchdog(host, at, *silent_ms, *bound_ms);
             (Cause::Watchdog, line(head, [tried(facts), recovered(from)]))
         }
-        Basis::Told { by } => (Cause::ToldDead, line(words::told_dead(host, at, by), [recovered(from)])),
-        Basis::Other => (Cause::ToldDead, line(words::dead(host, at, &death.evidence), [recovered(from)])),
+        ProofBasis::ReportedByPeer { reported_by: by } => {
+            (Cause::ToldDead, line(words::told_dead(host, at, by), [recovered(from)]))
+        }
+        ProofBasis::Other => {
+            (Cause::ToldDead, line(words::dead(host, at, &death.evidence), [recovered(from)]))
+        }
     }
 }
 
@@ -220,7 +226,7 @@ fn left(facts: &Facts<'_>, at: &Moment, failed_probes: &[String]) -> (Cause, Str
         || facts.each::<Operator>().any(|one| one.is_granted(OrderKind::MaintenanceOn));
     let failed_probes = (!failed_probes.is_empty()).then(|| not_healthy(failed_probes));
     let leave = facts.leave();
-    let why = leave.map(|leave| leave.record.why.as_str());
+    let why = leave.map(|leave| leave.record.reason.as_str());
     let why = why.or(maintenance.then_some(words::FOR_MAINTENANCE)).or(failed_probes.as_deref());
     // A workload that stopped early may run elsewhere before the host has left.
     let ordered =
@@ -235,14 +241,18 @@ fn left(facts: &Facts<'_>, at: &Moment, failed_probes: &[String]) -> (Cause, Str
 fn not_fenced(facts: &Facts<'_>, decision: &Fact<'_, FenceDecided>) -> (Cause, String) {
     let of_step = |step| facts.each::<Withheld>().rev().find(|held| held.step == Some(step));
     let stopped = of_step(WithheldStep::Fence);
-    let hinders =
-        [Hindrance::ShadowMode, Hindrance::Disarmed, Hindrance::BudgetSpent, Hindrance::OffUnderWay]
-            .map(Some);
+    let hinders = [
+        WithheldReason::ShadowMode,
+        WithheldReason::Disarmed,
+        WithheldReason::BudgetSpent,
+        WithheldReason::OwnPowerOffPending,
+    ]
+    .map(Some);
     let held = facts
         .each::<Withheld>()
         .rev()
-        .find(|held| held.step == Some(WithheldStep::Order) || hinders.contains(&held.reason));
-    let shadow = held.filter(|held| held.reason == Some(Hindrance::ShadowMode));
+        .find(|held| held.step == Some(WithheldStep::DeviceOrder) || hinders.contains(&held.reason));
+    let shadow = held.filter(|held| held.reason == Some(WithheldReason::ShadowMode));
     let said = || facts.answered_off().map(words::answer);
     let why = if let Some(held) = shadow {
         words::held(&held)
@@ -268,7 +278,7 @@ fn own_end(facts: &Facts<'_>) -> Option<(Cause, String)> {
     let host = facts.host;
     let quorum = |at: &Moment| words::quorum(facts.votes(host, at), &facts.had_lost(at));
     if let Some(end) = facts.self_fenced(host) {
-        return Some((Cause::SelfFenced, words::self_fenced(host, end.at, &end.why, &quorum(end.at))));
+        return Some((Cause::SelfFenced, words::self_fenced(host, end.at, &end.reason, &quorum(end.at))));
     }
     if let Some(leave) = facts.leave() {
         return Some(left(facts, leave.at, &[]));
@@ -289,7 +299,7 @@ fn lost(facts: &Facts<'_>) -> Option<(Cause, String)> {
     let writer = loss.at.writer();
     let seen = words::lost_by(loss.at, (loss.silent_ms >= SILENT_MS).then_some(loss.silent_ms));
     if let Some(alarm) = facts.alarm(AlarmCode::FencingSuspended) {
-        return Some((Cause::NotFenced, line(words::not_fenced(host, &alarm.what), [Some(seen)])));
+        return Some((Cause::NotFenced, line(words::not_fenced(host, &alarm.message), [Some(seen)])));
     }
     let mut later_views = facts.each::<View>().skip_while(|view| !std::ptr::eq(view.at, loss.at)).skip(1);
     let back =
@@ -312,7 +322,7 @@ fn lost(facts: &Facts<'_>) -> Option<(Cause, String)> {
 fn lesser(facts: &Facts<'_>) -> (Cause, String) {
     let host = facts.host;
     if let Some(request) = facts.each::<Operator>().next_back() {
-        return match request.refused {
+        return match request.refusal {
             Some(_) => (Cause::Refused, words::refused(host, &request)),
             None => (Cause::LetReturn, words::granted(&request)),
         };
@@ -356,7 +366,7 @@ fn kept_out(facts: &Facts<'_>) -> Option<(Cause, String)> {
 
 /// The fence that was tried before another proof came.
 fn tried(facts: &Facts<'_>) -> Option<String> {
-    if facts.each::<Withheld>().any(|held| held.reason == Some(Hindrance::ShadowMode)) {
+    if facts.each::<Withheld>().any(|held| held.reason == Some(WithheldReason::ShadowMode)) {
         return Some(words::shadow_mode());
     }
     facts.failures().map(|(count, last)| words::tried(count, last))
@@ -364,7 +374,7 @@ fn tried(facts: &Facts<'_>) -> Option<String> {
 
 /// The quarantine of the host after too many fences.
 fn quarantine(facts: &Facts<'_>, death: &Moment) -> Option<String> {
-    let kept_off = facts.each::<Withheld>().any(|held| held.reason == Some(Hindrance::Quarantined));
+    let kept_off = facts.each::<Withheld>().any(|held| held.reason == Some(WithheldReason::Quarantined));
     kept_off.then(|| words::quarantined(facts.let_return(death).as_ref()))
 }
 

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use palisade_core::record::{Admitted, Electorate, Founded, HostLife};
+use palisade_core::record::{Admitted, Electorate, Founded, NamedIncarnation};
 use palisade_os::time::checked_since_epoch;
 
 use super::Moment;
@@ -106,21 +106,21 @@ pub(super) fn align(journals: &mut [Vec<Moment>]) {
 
 /// What every member records at about the same time: that a host joined, or was removed.
 fn common(moment: &Moment) -> Vec<String> {
-    let joined = |who: &HostLife| format!("joined {}", who.life);
-    let members = |hosts: &[HostLife]| {
+    let joined = |who: &NamedIncarnation| format!("joined {}", who.life);
+    let members = |hosts: &[NamedIncarnation]| {
         let mut lives: Vec<&str> = hosts.iter().map(|who| who.life.as_str()).collect();
         lives.sort_unstable();
         format!("members {}", lives.join(" "))
     };
     let Some(event) = &moment.event else { return Vec::new() };
-    if let Some(Electorate { joined: new, removed, .. }) = event.of_kind() {
+    if let Some(Electorate { joined: new, removed, .. }) = event.as_kind() {
         let removed = removed.iter().map(|who| format!("removed {}", who.life));
         return new.iter().map(joined).chain(removed).collect();
     }
-    if let Some(Admitted { electorate }) = event.of_kind() {
+    if let Some(Admitted { electorate }) = event.as_kind() {
         return vec![members(electorate), format!("joined {}", moment.entry.life)];
     }
-    event.of_kind().map(|Founded { electorate }| members(electorate)).into_iter().collect()
+    event.as_kind().map(|Founded { electorate }| members(electorate)).into_iter().collect()
 }
 
 /// The wall clock at the boot clock's zero.

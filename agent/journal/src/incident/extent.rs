@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use palisade_core::record::{Event, OrderAnswered, OrderIntended, Quorum, Subject, View};
+use palisade_core::record::{AlarmSubject, Event, OrderAnswered, OrderIntended, Quorum, View};
 use palisade_core::with_record;
 
 use super::facts::OUTAGE_MS;
@@ -54,10 +54,12 @@ impl Incident {
                 return false;
             }
             let Some(Event::View(view)) = &moment.event else { continue };
-            let Some(lost) = view.lost.iter().find(|lost| lost.who.host == self.host) else { continue };
+            let Some(lost) = view.lost.iter().find(|lost| lost.incarnation.host == self.host) else {
+                continue;
+            };
             let later = moments.iter().skip(at).take_while(|later| later.ms - moment.ms <= AFTERMATH_MS);
-            let mut own =
-                later.filter(|later| later.writer() == self.host && later.entry.life == lost.who.life);
+            let mut own = later
+                .filter(|later| later.writer() == self.host && later.entry.life == lost.incarnation.life);
             let has_outlived = own.any(
                 |own| matches!(&own.event, Some(Event::Dead(dead)) if dead.victim.life == moment.entry.life),
             );
@@ -75,9 +77,9 @@ fn keeps_quorum_without(moments: &[Moment], host: &str, loss: &Moment) -> bool {
     let until = moments.partition_point(|moment| moment.ms <= loss.ms + SILENT_MS);
     let near = moments.iter().take(until).rev().take_while(|moment| loss.ms - moment.ms <= PRELUDE_MS);
     let mut own = near.filter(|moment| moment.writer() == host).filter_map(Moment::event);
-    own.clone().find_map(Event::of_kind::<Quorum>).is_some_and(|quorum| quorum.quorate)
+    own.clone().find_map(Event::as_kind::<Quorum>).is_some_and(|quorum| quorum.quorate)
         && own
-            .find_map(Event::of_kind::<View>)
+            .find_map(Event::as_kind::<View>)
             .is_some_and(|view| view.view.iter().all(|who| who.host != loss.writer()))
 }
 
@@ -260,7 +262,7 @@ impl Finder {
     }
 
     /// Whether something is about the host, or about a fence device of the host. `None`: it is about no host.
-    pub(super) fn is_about_host(&self, about: &Subject) -> Option<bool> {
+    pub(super) fn is_about_host(&self, about: &AlarmSubject) -> Option<bool> {
         host_of(about, &self.devices).map(|host| host == self.host)
     }
 
@@ -422,7 +424,7 @@ impl Finder {
 }
 
 /// The host that a record is about, if it is about one; `devices` tells which host each device fences.
-pub(super) fn host_of<'a>(about: &'a Subject, devices: &'a BTreeMap<String, String>) -> Option<&'a str> {
+pub(super) fn host_of<'a>(about: &'a AlarmSubject, devices: &'a BTreeMap<String, String>) -> Option<&'a str> {
     let fenced = || devices.get(about.device.as_ref()?).map(String::as_str);
     about.host.as_deref().or_else(fenced)
 }

@@ -34,7 +34,7 @@ impl<R> Deref for Fact<'_, R> {
 impl<'a, R: Record> Fact<'a, R> {
     /// `None`: the record is of another kind.
     pub(crate) fn of(at: &'a Moment) -> Option<Self> {
-        Some(Self { at, record: at.event.as_ref()?.of_kind()? })
+        Some(Self { at, record: at.event.as_ref()?.as_kind()? })
     }
 }
 
@@ -46,7 +46,7 @@ impl Fact<'_, FenceDecided> {
 
 impl Fact<'_, Operator> {
     pub(super) fn is_granted(&self, order: OrderKind) -> bool {
-        self.order == Some(order) && self.refused.is_none()
+        self.order == Some(order) && self.refusal.is_none()
     }
 }
 
@@ -60,8 +60,8 @@ impl Fact<'_, Alarm> {
     /// Whether a later record ends it. Its sentence counts only where no code is known: it may change meanwhile.
     pub(crate) fn ends_with(&self, later: &Moment) -> bool {
         let ends = |cleared: &AlarmCleared| match (cleared.code, self.code) {
-            (None, None) => cleared.what == self.what,
-            (cleared_code, code) => cleared_code == code && cleared.about == self.about,
+            (None, None) => cleared.message == self.message,
+            (cleared_code, code) => cleared_code == code && cleared.subject == self.subject,
         };
         // A new process raises its own alarms.
         let is_new_process = matches!(later.event, Some(Event::Started(_)));
@@ -124,7 +124,7 @@ impl<'a> HostOrder<'a> {
         let before = || all.iter().rev().filter(|moment| moment.ms <= at.ms);
         let order_of = |moment| {
             Fact::<Operator>::of(moment).filter(|order| {
-                order.about.includes(host, site) && (is_any(order, begins) || is_any(order, ends))
+                order.subject.includes_host(host, site) && (is_any(order, begins) || is_any(order, ends))
             })
         };
         if let Some(order) = before().find_map(order_of).filter(|order| is_any(order, begins)) {

@@ -9,9 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_core::health::ProbeVerdict;
 use palisade_core::record::{
-    AdminChange, Admitted, Alarm, AlarmCode, Basis, Dead, Electorate, Event, FenceDecided, FenceFailed,
-    FenceReason, Isolated, Left, Operator, OrderAnswered, OrderIntended, OrderKind, Probe, Quorum, Reboots,
-    Record, SelfFenced, Started, View, Workload, WorkloadReason,
+    AdminChange, Admitted, Alarm, AlarmCode, Dead, Electorate, Event, FenceDecided, FenceFailed, FenceReason,
+    Isolated, Left, Operator, OrderAnswered, OrderIntended, OrderKind, Probe, ProofBasis, Quorum, Reboots,
+    Record, SelfFenced, Started, View, Workload, WorkloadChangeReason,
 };
 use palisade_ladder::DeviceCommand;
 
@@ -112,7 +112,7 @@ impl<'a> Facts<'a> {
         let decided = self.decision().map(|decision| (decision.at.writer(), decision.at.ms));
         let losses = || {
             self.each::<View>().filter_map(|view| {
-                let lost = view.record.lost.iter().find(|lost| lost.who.host == self.host)?;
+                let lost = view.record.lost.iter().find(|lost| lost.incarnation.host == self.host)?;
                 Some(Loss { at: view.at, silent_ms: span_ms(lost.silent_ms) })
             })
         };
@@ -157,7 +157,7 @@ impl<'a> Facts<'a> {
 
     /// The proof of death: the record of the host that proved it, or else of one that was told.
     pub(super) fn death(&self) -> Option<Fact<'a, Dead>> {
-        let is_told = |dead: &Fact<'_, Dead>| matches!(dead.basis, Some(Basis::Told { .. }));
+        let is_told = |dead: &Fact<'_, Dead>| matches!(dead.basis, Some(ProofBasis::ReportedByPeer { .. }));
         self.deaths().find(|dead| !is_told(dead)).or(self.deaths().next())
     }
 
@@ -245,7 +245,9 @@ impl<'a> Facts<'a> {
             .record
             .reason
         {
-            Some(WorkloadReason::GivenAway { why, drained }) => Some((workload.at, why.as_str(), *drained)),
+            Some(WorkloadChangeReason::Evacuated { reason: why, drained }) => {
+                Some((workload.at, why.as_str(), *drained))
+            }
             _ => None,
         })
     }
@@ -253,7 +255,7 @@ impl<'a> Facts<'a> {
     /// The last probe of it that failed.
     pub(super) fn failed_probe(&self) -> Option<FailedProbe<'a>> {
         let is_failed = |probe: &Fact<'_, Probe>| self.own(probe.at) && probe.verdict == ProbeVerdict::Failed;
-        let Fact { at, record: Probe { probe, why, .. } } = self.each().rfind(is_failed)?;
+        let Fact { at, record: Probe { probe, reason: why, .. } } = self.each().rfind(is_failed)?;
         let later = self.all.iter().skip_while(|moment| !std::ptr::eq(*moment, at)).skip(1);
         let until = later.filter(|moment| self.own(moment)).find(|moment| match &moment.event {
             Some(Event::Probe(other)) => other.probe == *probe,
@@ -291,7 +293,7 @@ impl<'a> Facts<'a> {
     /// The first order after `from` that lets the host return, however long after the incident.
     pub(crate) fn let_return(&self, from: &Moment) -> Option<Fact<'a, Operator>> {
         let after = self.all.iter().filter(|moment| moment.ms >= from.ms).filter_map(Fact::<Operator>::of);
-        let mut orders = after.filter(|order| order.about.host.as_deref() == Some(self.host));
+        let mut orders = after.filter(|order| order.subject.host.as_deref() == Some(self.host));
         orders.find(|order| order.is_granted(OrderKind::Unfence))
     }
 
@@ -321,7 +323,7 @@ impl<'a> Facts<'a> {
         };
         let later = self.all.iter().skip_while(|moment| !std::ptr::eq(*moment, last)).skip(1);
         let alarms = later.take_while(|moment| !is_back(moment)).filter_map(Fact::<Alarm>::of);
-        let mut about = alarms.filter(|alarm| alarm.about.host.as_deref() == Some(self.host));
+        let mut about = alarms.filter(|alarm| alarm.subject.host.as_deref() == Some(self.host));
         about.find(|alarm| codes.contains(&alarm.code) && self.stands(alarm))
     }
 
@@ -332,7 +334,7 @@ impl<'a> Facts<'a> {
 
     /// The alarm that a whole site was unreachable: the host's own, or in the host's journal the other one.
     pub(super) fn lost_site(&self) -> Option<Fact<'a, Alarm>> {
-        let is_meant = |alarm: &Fact<'_, Alarm>| self.own(alarm.at) || alarm.about.site == self.site;
+        let is_meant = |alarm: &Fact<'_, Alarm>| self.own(alarm.at) || alarm.subject.site == self.site;
         self.each().filter(is_meant).find(|alarm| alarm.code == Some(AlarmCode::SiteLost))
     }
 
@@ -394,7 +396,7 @@ impl<'a> Facts<'a> {
         let waits = |name: &str| displaced.iter().any(|one| one.workload == name && one.runs.is_none());
         self.moments.retain(|moment| match &moment.event {
             _ if moment.ms <= end_ms => true,
-            Some(Event::Copies(copies)) if copies.host == self.host => true,
+            Some(Event::Replicas(copies)) if copies.host == self.host => true,
             Some(Event::DataLoss(_)) | None => true,
             Some(Event::Desired(_)) => false,
             Some(event) => event.workload().is_none_or(|workload| waits(&workload.name)),
@@ -410,7 +412,7 @@ impl<'a> Facts<'a> {
     pub(crate) fn had_lost(&self, until: &Moment) -> Vec<&'a str> {
         let views = self.each::<View>().filter(|view| self.own(view.at) && view.at.ms <= until.ms);
         let lost = views.flat_map(|view| &view.record.lost);
-        let mut lost: Vec<&str> = lost.map(|lost| lost.who.host.as_str()).collect();
+        let mut lost: Vec<&str> = lost.map(|lost| lost.incarnation.host.as_str()).collect();
         lost.sort_unstable();
         lost.dedup();
         lost
@@ -424,7 +426,7 @@ impl<'a> Before<'a> {
             let own = at.writer() == host;
             ran.note(at, event);
             match event {
-                Event::Alarm(alarm) if host_of(&alarm.about, &names.devices) == Some(host) => {
+                Event::Alarm(alarm) if host_of(&alarm.subject, &names.devices) == Some(host) => {
                     alarms.push(Fact { at, record: alarm });
                 }
                 Event::AlarmCleared(_) | Event::Started(_) => alarms.retain(|alarm| !alarm.ends_with(at)),

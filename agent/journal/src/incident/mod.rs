@@ -150,7 +150,7 @@ fn around(moments: &[Moment], at: usize, names: &Names) -> Option<Account> {
         return of_workload;
     }
     let mut hosts: Vec<&str> = moment.event.as_ref().map(|event| event.hosts()).unwrap_or_default();
-    hosts.extend(Fact::<Operator>::of(moment).and_then(|order| order.record.about.host.as_deref()));
+    hosts.extend(Fact::<Operator>::of(moment).and_then(|order| order.record.subject.host.as_deref()));
     hosts.push(&moment.entry.host);
     hosts.extend(names.hosts.iter().map(String::as_str));
     let of_it = hosts.iter().find_map(|host| {

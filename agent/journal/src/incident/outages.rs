@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_core::record::{
-    Alarm, AlarmCleared, AlarmCode, Dead, Event, Isolated, Workload, WorkloadReason, WorkloadState,
+    Alarm, AlarmCleared, AlarmCode, Dead, Event, Isolated, Workload, WorkloadChangeReason, WorkloadState,
 };
 use serde::Serialize;
 
@@ -106,7 +106,7 @@ impl<'a> Cluster<'a> {
         if let Event::View(view) = event {
             for lost in &view.lost {
                 self.lost_ms
-                    .entry(&lost.who.life)
+                    .entry(&lost.incarnation.life)
                     .or_insert(moment.ms.saturating_sub_unsigned(lost.silent_ms));
             }
             // Each member records the loss, and some of them after another view.
@@ -114,7 +114,7 @@ impl<'a> Cluster<'a> {
                 self.lost_ms.remove(who.life.as_str());
             }
         } else if let Event::Job(job) = event
-            && let Some(host) = &job.host
+            && let Some(host) = &job.fault_host
         {
             _ = if job.report.is_some() {
                 self.drilled.remove(host.as_str())
@@ -160,11 +160,11 @@ impl<'a> Cluster<'a> {
         if let Event::Workload(record) = event {
             self.workloads.entry(&record.workload.name).or_default().take(moment, record);
         } else if let Event::Placed(placed) = event
-            && self.first_ms.get(placed.on.host.as_str()).is_none_or(|first_ms| *first_ms > ms)
+            && self.first_ms.get(placed.host.host.as_str()).is_none_or(|first_ms| *first_ms > ms)
         {
             // Only the missing journal has the start.
             let one = self.workloads.entry(&placed.workload.name).or_default();
-            one.on = Some((&placed.on.host, &placed.on.life));
+            one.on = Some((&placed.host.host, &placed.host.life));
             one.up(ms);
         } else if let Event::Desired(desired) = event
             && desired.version > self.desired
@@ -174,10 +174,10 @@ impl<'a> Cluster<'a> {
             for (name, one) in &mut self.workloads {
                 one.is_stopped = stopped.contains(name);
                 if one.is_stopped && one.open().is_some() {
-                    one.turn(ms, true, WorkloadReason::Stopped.to_string());
+                    one.turn(ms, true, WorkloadChangeReason::Stopped.to_string());
                 }
             }
-        } else if let Event::Alarm(Alarm { code: Some(code), about, what }) = event
+        } else if let Event::Alarm(Alarm { code: Some(code), subject: about, message: what }) = event
             && let Some(one) = about.workload.as_deref().and_then(|name| self.workloads.get_mut(name))
             && matches!(code, AlarmCode::CheckFailed | AlarmCode::GuestPaused | AlarmCode::RunsNowhere)
             && !one.is_stopped
@@ -188,7 +188,7 @@ impl<'a> Cluster<'a> {
             }
         } else if let Event::AlarmCleared(AlarmCleared {
             code: Some(AlarmCode::CheckFailed | AlarmCode::GuestPaused),
-            about,
+            subject: about,
             ..
         }) = event
             && let Some(one) = about.workload.as_deref().and_then(|name| self.workloads.get_mut(name))
@@ -203,31 +203,35 @@ impl<'a> Followed<'a> {
     fn take(
         &mut self,
         moment: &'a Moment,
-        Workload { state, reason, migrates, well_before_ms, .. }: &Workload,
+        Workload { state, reason, is_live_migration: migrates, last_healthy_ago_ms: well_before_ms, .. }: &Workload,
     ) {
-        use WorkloadReason::{
-            GivenAway, HostLeaves, Killed, Moved, NotAnswered, NotMigrated, ShutDown, Stopped,
+        use WorkloadChangeReason::{
+            ChecksPending, Evacuated, GuestShutDown, HostLeaves, KilledByDrill, MigrationFailedStopping,
+            Moved, Stopped,
         };
         let (ms, host) = (moment.ms, moment.writer());
         let is_here = self.on.is_some_and(|(on, _)| on == host);
-        let why =
-            || reason.as_ref().map_or_else(|| format!("it was stopped on {host}"), |reason| reason.on(host));
+        let why = || {
+            reason
+                .as_ref()
+                .map_or_else(|| format!("it was stopped on {host}"), |reason| reason.describe(host))
+        };
         let planned = matches!(
             reason,
             Some(
                 Stopped
                     | Moved { .. }
                     | HostLeaves
-                    | GivenAway { drained: true, .. }
-                    | NotMigrated
-                    | Killed { .. }
-                    | ShutDown
+                    | Evacuated { drained: true, .. }
+                    | MigrationFailedStopping
+                    | KilledByDrill { .. }
+                    | GuestShutDown
             )
         );
         match state {
             WorkloadState::Running => {
                 (self.on, self.migrates) = (Some((host, moment.entry.life.as_str())), false);
-                if *reason != Some(NotAnswered) {
+                if *reason != Some(ChecksPending) {
                     self.up(ms);
                 }
             }

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use palisade_core::record::{Desired, Event, Placed, Started, Workload, WorkloadReason, WorkloadState};
+use palisade_core::record::{Desired, Event, Placed, Started, Workload, WorkloadChangeReason, WorkloadState};
 
 use super::Moment;
 
@@ -43,7 +43,7 @@ impl<'a> Places<'a> {
                 let nowhere = WorkloadPlace { on: "", since: at.ms, before: None };
                 self.0.extend(stopped.iter().map(|workload| (workload.name.as_str(), nowhere)));
             }
-            Event::Placed(Placed { workload, on, .. }) => self.put(&workload.name, &on.host, at.ms),
+            Event::Placed(Placed { workload, host: on, .. }) => self.put(&workload.name, &on.host, at.ms),
             Event::Workload(Workload { workload, state: WorkloadState::Running, .. }) => {
                 self.put(&workload.name, at.writer(), at.ms);
             }
@@ -73,11 +73,11 @@ impl<'a> Places<'a> {
 /// The workload that a record puts on a host, and since when it runs there; `None`: it is only to run there.
 pub(crate) fn placed<'a>(at: &'a Moment, event: &'a Event) -> Option<(&'a str, &'a str, Option<i64>)> {
     match event {
-        Event::Placed(Placed { workload, on, .. }) => Some((&workload.name, &on.host, None)),
+        Event::Placed(Placed { workload, host: on, .. }) => Some((&workload.name, &on.host, None)),
         // It ran there all the time.
-        Event::Workload(Workload { reason: Some(WorkloadReason::Found), .. }) => None,
+        Event::Workload(Workload { reason: Some(WorkloadChangeReason::AlreadyRunning), .. }) => None,
         // Its clients are served once it answers.
-        Event::Workload(Workload { workload, reason: Some(WorkloadReason::NotAnswered), .. }) => {
+        Event::Workload(Workload { workload, reason: Some(WorkloadChangeReason::ChecksPending), .. }) => {
             Some((&workload.name, at.writer(), None))
         }
         Event::Workload(Workload { workload, state: WorkloadState::Running, .. }) => {
@@ -89,7 +89,8 @@ pub(crate) fn placed<'a>(at: &'a Moment, event: &'a Event) -> Option<(&'a str, &
 
 /// The workload that has run on the record's writer, until an operator stopped or moved it there, or it failed.
 pub(super) fn ends_for_its_own_reason(event: &Event) -> Option<&str> {
-    let Workload { workload, reason, well_before_ms, .. } = event.of_kind()?;
-    let is_ordered = matches!(reason, Some(WorkloadReason::Stopped | WorkloadReason::Moved { .. }));
+    let Workload { workload, reason, last_healthy_ago_ms: well_before_ms, .. } = event.as_kind()?;
+    let is_ordered =
+        matches!(reason, Some(WorkloadChangeReason::Stopped | WorkloadChangeReason::Moved { .. }));
     (is_ordered || well_before_ms.is_some()).then_some(&workload.name)
 }

@@ -29,6 +29,6 @@ pub(super) trait InStory: Record {
 
     /// The record as one step of an incident of `host`, which stands in the journal of `writer`.
     fn step(&self, writer: &str, _host: &str) -> String {
-        self.sentence_of(writer)
+        self.sentence_with_writer(writer)
     }
 }

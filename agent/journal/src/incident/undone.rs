@@ -2,7 +2,7 @@
 
 use palisade_client::plain;
 use palisade_core::record::{
-    Alarm, AlarmCode, Basis, ClaimDropped, FenceFailed, Hindrance, Operator, Quorum, Withheld,
+    Alarm, AlarmCode, ClaimDropped, FenceFailed, Operator, ProofBasis, Quorum, Withheld, WithheldReason,
 };
 
 use super::fact::Fact;
@@ -26,7 +26,7 @@ pub(super) fn tell(facts: &Facts<'_>) -> Vec<String> {
             add(words::claim_dropped(&dropped));
         } else if let Some(held) = Fact::<Withheld>::of(moment) {
             add(words::withheld(&held));
-        } else if let Some(request) = Fact::<Operator>::of(moment).filter(|request| request.refused.is_some())
+        } else if let Some(request) = Fact::<Operator>::of(moment).filter(|request| request.refusal.is_some())
         {
             add(words::refused(&request));
         }
@@ -36,7 +36,9 @@ pub(super) fn tell(facts: &Facts<'_>) -> Vec<String> {
             add(words::alarm(&alarm));
         }
     }
-    if facts.death().is_some_and(|death| matches!(death.basis, Some(Basis::Devices { was_off: true, .. }))) {
+    if facts.death().is_some_and(|death| {
+        matches!(death.basis, Some(ProofBasis::DevicesReadOff { was_already_off: true, .. }))
+    }) {
         add(words::power_was_off());
     }
     if facts.isolation().is_some() && facts.death().is_none() {
@@ -49,7 +51,7 @@ pub(super) fn tell(facts: &Facts<'_>) -> Vec<String> {
             facts.each::<Quorum>().rfind(|quorum| quorum.at.writer() == loss.at.writer() && !quorum.quorate)
         // Each change of the view takes the quorum away for an instant, and a host that has waited for the return had one.
         && facts.settled_votes(quorum.at.writer(), loss.at.ms, quorum.at.ms).is_some_and(|votes| !votes.are_a_quorum())
-        && !facts.each::<Withheld>().any(|held| held.reason == Some(Hindrance::Returned))
+        && !facts.each::<Withheld>().any(|held| held.reason == Some(WithheldReason::HostReturned))
     {
         add(words::no_quorum(facts.host, &quorum));
     }

@@ -1,8 +1,8 @@
 //! Records of the first release have sentences and no codes. Here, and nowhere else, a sentence is read: what follows compares codes.
 
 use palisade_core::record::{
-    self, AlarmCode as Code, Basis, DeviceAnswer, Event, FenceFailure, FenceReason, Hindrance, OrderKind,
-    Refusal, Subject, WithheldStep, WorkloadReason,
+    self, AlarmCode as Code, AlarmSubject, DeviceAnswerCode, Event, FenceFailure, FenceReason, OrderKind,
+    ProofBasis, RefusalCode, WithheldReason, WithheldStep, WorkloadChangeReason,
 };
 use palisade_ladder::ProofKind;
 
@@ -50,8 +50,8 @@ const ALARMS: &[(&str, &str, Names, Code)] = &[
     ("fencing is in shadow mode", "", Names::Nothing, Code::FencingShadowed),
     ("workload ", " runs nowhere", Names::AnyWorkload, Code::RunsNowhere),
     ("workload ", " cannot be killed", Names::Workload, Code::WorkloadNotKilled),
-    ("workload ", " was started past the agent on ", Names::Workload, Code::StartedOutside),
-    ("workload ", " stays on ", Names::Workload, Code::WorkloadStays),
+    ("workload ", " was started past the agent on ", Names::Workload, Code::StartedOutsideAgent),
+    ("workload ", " stays on ", Names::Workload, Code::WorkloadCannotLeave),
     (
         "workload ",
         " ran here and is no longer in the configuration",
@@ -59,7 +59,7 @@ const ALARMS: &[(&str, &str, Names, Code)] = &[
         Code::WorkloadUnguarded,
     ),
     ("workload ", " failed ", Names::Workload, Code::WorkloadFailed),
-    ("", " runs with another ", Names::Host, Code::OtherConfiguration),
+    ("", " runs with another ", Names::Host, Code::ConfigurationMismatch),
     ("", " is not heard on link ", Names::Host, Code::LinkSilent),
     ("", " cannot be fenced (", Names::Host, Code::FenceFailed),
     ("", " cannot be isolated (", Names::Host, Code::IsolationFailed),
@@ -74,38 +74,38 @@ const ALARMS: &[(&str, &str, Names, Code)] = &[
     ("", " is no member", Names::Writer, Code::NotAdmitted),
     ("", " reads off, and ", Names::Device, Code::DeviceContradicts),
     ("", " keeps ", Names::Device, Code::DeviceContradicts),
-    ("", ", at which ", Names::AnyProbe, Code::CommonCause),
-    ("", " fails on ", Names::AnyProbe, Code::CommonCause),
+    ("", ", at which ", Names::AnyProbe, Code::CommonCauseFailure),
+    ("", " fails on ", Names::AnyProbe, Code::CommonCauseFailure),
     ("", " of ", Names::Probe, Code::ProbeFailed),
-    ("", ": ", Names::Device, Code::DeviceIdentity),
+    ("", ": ", Names::Device, Code::DeviceIdentityMismatch),
 ];
 
 /// The sentences about actions that were not done, in the same way.
 const NOT_DONE: &[(&str, &str, Names, WithheldStep)] = &[
-    ("giving ", " its power back", Names::Host, WithheldStep::PowerBack),
-    ("taking ", " for ", Names::Host, WithheldStep::Proof),
-    ("cutting the power of ", "", Names::Host, WithheldStep::Off),
-    ("cutting ", " from ", Names::Host, WithheldStep::Off),
+    ("giving ", " its power back", Names::Host, WithheldStep::RestorePower),
+    ("taking ", " for ", Names::Host, WithheldStep::AcceptProof),
+    ("cutting the power of ", "", Names::Host, WithheldStep::PowerOff),
+    ("cutting ", " from ", Names::Host, WithheldStep::PowerOff),
     ("the fence of ", " goes no further", Names::Host, WithheldStep::Fence),
-    ("sending off to ", " (level ", Names::Device, WithheldStep::Order),
-    ("sending the order to ", "", Names::Device, WithheldStep::Order),
+    ("sending off to ", " (level ", Names::Device, WithheldStep::DeviceOrder),
+    ("sending the order to ", "", Names::Device, WithheldStep::DeviceOrder),
 ];
 
 /// How the reason for that begins.
-const BECAUSE: &[(&str, Hindrance)] = &[
-    ("it is proven dead", Hindrance::Dead),
-    ("it is back in the view", Hindrance::Returned),
-    ("an operator has disarmed fencing", Hindrance::Disarmed),
-    ("fencing is in shadow mode", Hindrance::ShadowMode),
-    ("this host has lost its quorum", Hindrance::QuorumLost),
-    ("standing was lost", Hindrance::QuorumLost),
-    ("this host is not the coordinator", Hindrance::NotCoordinator),
-    ("the journal took longer", Hindrance::JournalSlow),
-    ("the fence budget is spent", Hindrance::BudgetSpent),
-    ("it is in maintenance", Hindrance::Maintenance),
-    ("it is quarantined", Hindrance::Quarantined),
-    ("it was off before anything was ordered", Hindrance::WasOff),
-    ("", Hindrance::NotConfirmed),
+const BECAUSE: &[(&str, WithheldReason)] = &[
+    ("it is proven dead", WithheldReason::AlreadyDead),
+    ("it is back in the view", WithheldReason::HostReturned),
+    ("an operator has disarmed fencing", WithheldReason::Disarmed),
+    ("fencing is in shadow mode", WithheldReason::ShadowMode),
+    ("this host has lost its quorum", WithheldReason::QuorumLost),
+    ("standing was lost", WithheldReason::QuorumLost),
+    ("this host is not the coordinator", WithheldReason::NotCoordinator),
+    ("the journal took longer", WithheldReason::JournalSlow),
+    ("the fence budget is spent", WithheldReason::BudgetSpent),
+    ("it is in maintenance", WithheldReason::Maintenance),
+    ("it is quarantined", WithheldReason::Quarantined),
+    ("it was off before anything was ordered", WithheldReason::AlreadyOff),
+    ("", WithheldReason::NotConfirmed),
 ];
 
 /// The sentences about operators' orders, with the subject of each.
@@ -137,33 +137,46 @@ const WITNESS: &str = "the witness ";
 #[expect(clippy::wildcard_enum_match_arm, reason = "events of later releases already have codes")]
 pub(crate) fn typed(mut event: Event, writer: &str) -> Event {
     // Up to release 0.3.0, only the sentence tells a live migration from a stop.
-    if let Event::Workload(record::Workload { detail, migrates, .. }) = &mut event {
+    if let Event::Workload(record::Workload { detail, is_live_migration: migrates, .. }) = &mut event {
         *migrates |= detail.contains(": the workload is migrated to ");
     }
     match &mut event {
-        Event::Alarm(record::Alarm { what, code: code @ None, about })
-        | Event::AlarmCleared(record::AlarmCleared { what, code: code @ None, about }) => {
+        Event::Alarm(record::Alarm { message: what, code: code @ None, subject: about })
+        | Event::AlarmCleared(record::AlarmCleared { message: what, code: code @ None, subject: about }) => {
             if let Some((found, subject)) = named(ALARMS, what, writer) {
                 (*code, *about) = (Some(found), subject);
             }
         }
-        Event::Quorum(record::Quorum { needed, counted: counted @ None, .. }) => *counted = votes(needed),
-        Event::FenceDecided(record::FenceDecided { because, reason: reason @ None, .. }) => {
+        Event::Quorum(record::Quorum {
+            needed_votes_text: needed, electorate_size: counted @ None, ..
+        }) => *counted = votes(needed),
+        Event::FenceDecided(record::FenceDecided { reason_text: because, reason: reason @ None, .. }) => {
             *reason = Some(fence_reason(because))
         }
-        Event::OrderAnswered(record::OrderAnswered { answer: said, code: code @ None, .. }) => {
+        Event::OrderAnswered(record::OrderAnswered { answer: said, answer_code: code @ None, .. }) => {
             *code = Some(answer(said))
         }
-        Event::Dead(record::Dead { proof, evidence, basis: basis @ None, .. })
-        | Event::Isolated(record::Isolated { proof, evidence, basis: basis @ None, .. }) => {
+        Event::Dead(record::Dead { proof_kind: proof, evidence, basis: basis @ None, .. })
+        | Event::Isolated(record::Isolated { proof_kind: proof, evidence, basis: basis @ None, .. }) => {
             *basis = Some(basis_of(proof, evidence))
         }
-        Event::FenceFailed(record::FenceFailed { why, code: code @ None, said, .. }) => {
+        Event::FenceFailed(record::FenceFailed {
+            reason: why,
+            reason_code: code @ None,
+            device_answers: said,
+            ..
+        }) => {
             if let Some((found, rest)) = fence_failure(why) {
                 (*code, *said) = (Some(found), rest.to_owned());
             }
         }
-        Event::Withheld(record::Withheld { what, why, step: step @ None, reason, about }) => {
+        Event::Withheld(record::Withheld {
+            action: what,
+            reason_text: why,
+            step: step @ None,
+            reason,
+            subject: about,
+        }) => {
             if let Some((found, subject)) = named(NOT_DONE, what, writer) {
                 (*step, *about) = (Some(found), subject);
             }
@@ -174,14 +187,21 @@ pub(crate) fn typed(mut event: Event, writer: &str) -> Event {
         }
         // Up to release 0.3.0, only the sentence tells a drain from a fault of the host.
         Event::Workload(record::Workload {
-            reason: Some(WorkloadReason::GivenAway { why, drained }),
+            reason: Some(WorkloadChangeReason::Evacuated { reason: why, drained }),
             ..
         }) => *drained |= why == DRAINED,
         Event::Witness(record::Witness { verdict }) if !verdict.starts_with(WITNESS) => {
             verdict.insert_str(0, WITNESS)
         }
         // A remote order that was not valid has no code either.
-        Event::Operator(record::Operator { asked, outcome, order: order @ None, refused, about, .. }) => {
+        Event::Operator(record::Operator {
+            order_description: asked,
+            outcome,
+            order: order @ None,
+            refusal: refused,
+            subject: about,
+            ..
+        }) => {
             let found = ORDERS.iter().find_map(|(begins, names, order)| {
                 let name = asked.strip_prefix(begins)?.split(' ').next()?;
                 Some((*order, subject(*names, name, writer)))
@@ -190,7 +210,7 @@ pub(crate) fn typed(mut event: Event, writer: &str) -> Event {
                 (*order, *about) = (Some(found), subject);
             }
             if outcome.starts_with("refused") {
-                refused.get_or_insert(Refusal::Other);
+                refused.get_or_insert(RefusalCode::Other);
             }
         }
         _ => {}
@@ -204,7 +224,11 @@ pub(super) fn person(by: &str) -> &str {
 }
 
 /// The first sentence that fits, and what it names.
-fn named<T: Copy>(sentences: &[(&str, &str, Names, T)], text: &str, writer: &str) -> Option<(T, Subject)> {
+fn named<T: Copy>(
+    sentences: &[(&str, &str, Names, T)],
+    text: &str,
+    writer: &str,
+) -> Option<(T, AlarmSubject)> {
     sentences.iter().find_map(|(before, after, names, code)| {
         let rest = text.strip_prefix(before)?;
         let name = if !after.is_empty() {
@@ -220,18 +244,18 @@ fn named<T: Copy>(sentences: &[(&str, &str, Names, T)], text: &str, writer: &str
     })
 }
 
-fn subject(names: Names, name: &str, writer: &str) -> Subject {
-    let (name, writer, nothing) = (Some(name.to_owned()), Some(writer.to_owned()), Subject::default());
+fn subject(names: Names, name: &str, writer: &str) -> AlarmSubject {
+    let (name, writer, nothing) = (Some(name.to_owned()), Some(writer.to_owned()), AlarmSubject::default());
     match names {
         Names::Nothing => nothing,
-        Names::Host => Subject { host: name, ..nothing },
-        Names::Writer => Subject { host: writer, ..nothing },
-        Names::Workload => Subject { host: writer, workload: name, ..nothing },
-        Names::AnyWorkload => Subject { workload: name, ..nothing },
-        Names::AnyProbe => Subject { probe: name, ..nothing },
-        Names::Device => Subject { device: name, ..nothing },
-        Names::Storage => Subject { host: writer, storage: name, ..nothing },
-        Names::Probe => Subject { host: writer, probe: name, ..nothing },
+        Names::Host => AlarmSubject { host: name, ..nothing },
+        Names::Writer => AlarmSubject { host: writer, ..nothing },
+        Names::Workload => AlarmSubject { host: writer, workload: name, ..nothing },
+        Names::AnyWorkload => AlarmSubject { workload: name, ..nothing },
+        Names::AnyProbe => AlarmSubject { probe: name, ..nothing },
+        Names::Device => AlarmSubject { device: name, ..nothing },
+        Names::Storage => AlarmSubject { host: writer, storage: name, ..nothing },
+        Names::Probe => AlarmSubject { host: writer, probe: name, ..nothing },
     }
 }
 
@@ -257,7 +281,7 @@ fn fence_reason(because: &str) -> FenceReason {
     if let Some(silent_ms) = after("not heard for ") {
         FenceReason::Unreachable { silent_ms }
     } else if let Some((by, reason)) = by_operator() {
-        FenceReason::Operator { by: by.to_owned(), reason: reason.to_owned() }
+        FenceReason::Operator { ordered_by: by.to_owned(), reason: reason.to_owned() }
     } else if let Some(within_ms) = after("it did not become a member within ") {
         FenceReason::NotAdmitted { within_ms }
     } else if let Some(within_ms) = after("it announced a restart and has not returned within ") {
@@ -265,71 +289,74 @@ fn fence_reason(because: &str) -> FenceReason {
     } else if because.starts_with("it is counted and this process has never heard it") {
         FenceReason::NeverReached
     } else if because.starts_with("it is heard, but not linked with every member") {
-        FenceReason::NotLinked
+        FenceReason::PartlyConnected
     } else {
         FenceReason::Other
     }
 }
 
-fn answer(said: &str) -> DeviceAnswer {
+fn answer(said: &str) -> DeviceAnswerCode {
     match said {
-        "acknowledged" => DeviceAnswer::Acknowledged,
-        "refused, it is so already" => DeviceAnswer::AlreadySo,
-        "reads on" => DeviceAnswer::ReadsOn,
-        "reads off" => DeviceAnswer::ReadsOff,
-        "reads neither on nor off" => DeviceAnswer::ReadsUnknown,
-        _ if said.starts_with("works, identity ") => DeviceAnswer::Works,
-        _ => DeviceAnswer::Failed,
+        "acknowledged" => DeviceAnswerCode::Acknowledged,
+        "refused, it is so already" => DeviceAnswerCode::AlreadyInState,
+        "reads on" => DeviceAnswerCode::ReadsOn,
+        "reads off" => DeviceAnswerCode::ReadsOff,
+        "reads neither on nor off" => DeviceAnswerCode::ReadsUnknown,
+        _ if said.starts_with("works, identity ") => DeviceAnswerCode::PathWorks,
+        _ => DeviceAnswerCode::Failed,
     }
 }
 
-fn basis_of(proof: &str, evidence: &str) -> Basis {
+fn basis_of(proof: &str, evidence: &str) -> ProofBasis {
     let of = |kind: ProofKind| proof == kind.name();
     let told = evidence
         .strip_prefix("the word of ")
         .and_then(|rest| rest.strip_suffix(", which holds the proof"))
         .or(evidence.strip_suffix(" holds the proof"));
     if let Some(by) = told {
-        Basis::Told { by: by.to_owned() }
+        ProofBasis::ReportedByPeer { reported_by: by.to_owned() }
     } else if of(ProofKind::PowerOff) || of(ProofKind::StorageRevoked) || of(ProofKind::NetworkCut) {
         let read = evidence.strip_suffix(" (it was off before)");
         let devices = read.unwrap_or(evidence).split(", ").filter_map(|device| device.split(' ').next());
-        Basis::Devices { devices: devices.map(str::to_owned).collect(), was_off: read.is_some() }
+        ProofBasis::DevicesReadOff {
+            devices: devices.map(str::to_owned).collect(),
+            was_already_off: read.is_some(),
+        }
     } else if of(ProofKind::Left) {
         let failed_probes =
             evidence.split_once("; not healthy there: ").map(|(_, failed_probes)| failed_probes.split(", "));
-        Basis::Left { failed_probes: failed_probes.into_iter().flatten().map(str::to_owned).collect() }
+        ProofBasis::Left { failed_probes: failed_probes.into_iter().flatten().map(str::to_owned).collect() }
     } else if of(ProofKind::NewIncarnation) {
-        Basis::Reborn
+        ProofBasis::Reborn
     } else if let Some((by, statement)) =
         evidence.strip_prefix("operator ").and_then(|word| word.split_once(" states: "))
     {
-        Basis::Operator { by: by.to_owned(), statement: statement.to_owned() }
+        ProofBasis::Operator { stated_by: by.to_owned(), statement: statement.to_owned() }
     } else {
-        watchdog(evidence).unwrap_or(Basis::Other)
+        watchdog(evidence).unwrap_or(ProofBasis::Other)
     }
 }
 
-fn watchdog(evidence: &str) -> Option<Basis> {
+fn watchdog(evidence: &str) -> Option<ProofBasis> {
     let (silent, bound) =
         evidence.strip_prefix("not in the view for ")?.split_once(", its watchdog's bound is ")?;
-    Some(Basis::Watchdog { silent_ms: length_ms(silent)?, bound_ms: length_ms(bound)? })
+    Some(ProofBasis::Watchdog { silent_ms: length_ms(silent)?, bound_ms: length_ms(bound)? })
 }
 
 /// Why, and what the devices said.
 fn fence_failure(why: &str) -> Option<(FenceFailure, &str)> {
     let reasons = [
         ("no level could prove", FenceFailure::NotConfirmed),
-        ("the order's deadline passed", FenceFailure::TimeOver),
+        ("the order's deadline passed", FenceFailure::TimedOut),
         ("there is no device to try", FenceFailure::NoDevice),
     ];
     let (begins, reason) = reasons.into_iter().find(|(begins, _)| why.starts_with(begins))?;
     Some((reason, why.strip_prefix(begins)?.trim_start_matches(": ")))
 }
 
-fn workload_reason(detail: &str) -> Option<WorkloadReason> {
+fn workload_reason(detail: &str) -> Option<WorkloadChangeReason> {
     if let Some(why) = detail.strip_prefix("this host gives it away: ") {
-        return Some(WorkloadReason::GivenAway { why: why.to_owned(), drained: why == DRAINED });
+        return Some(WorkloadChangeReason::Evacuated { reason: why.to_owned(), drained: why == DRAINED });
     }
-    (detail == "found running by a new agent process").then_some(WorkloadReason::Found)
+    (detail == "found running by a new agent process").then_some(WorkloadChangeReason::AlreadyRunning)
 }

@@ -13,7 +13,7 @@ use crate::view::{self, Part, View};
 pub(super) async fn host(State(app): Shared, Path(name): Path<String>, Query(which): Query<Which>) -> Answer {
     about(&app, &which, |view| {
         let (report, host) = view.host(&name)?;
-        let runs = report.status().workloads.iter().filter(|one| one.runs_on() == Some(&name));
+        let runs = report.status().workloads.iter().filter(|one| one.running_host() == Some(&name));
         let all = view.with_unprotected(report.status());
         let own = json!({ "host": present(view, all.host_named(&name)), "runs": present(view, runs.map(|one| &one.name).collect::<Vec<_>>()) });
         Ok(with_common(own, view, Part::Host(&name), actions::of_host(view, host), &app.source))

@@ -46,11 +46,11 @@ impl View<'_> {
         let mut past = self.cluster.history.digest.pasts.get(&workload.name).cloned().unwrap_or_default();
         let ago = |ms: Option<u64>| now_ms.saturating_sub_unsigned(ms.unwrap_or(0));
         let is_down = self.down.contains(&workload.name.as_str());
-        if is_down && !workload.waits_for.is_empty() {
-            let why = format!("host {} was lost", workload.waits_for.join(", "));
+        if is_down && !workload.awaits_fencing_of.is_empty() {
+            let why = format!("host {} was lost", workload.awaits_fencing_of.join(", "));
             down_since(&mut past.outages, ago(workload.down_for_ms), why);
         } else if let Some(last) =
-            past.outages.last_mut().filter(|_| !is_down && workload.runs_on().is_some())
+            past.outages.last_mut().filter(|_| !is_down && workload.running_host().is_some())
         {
             last.until_ms.get_or_insert(ago(workload.running_for_ms).max(last.from_ms));
         }

@@ -123,12 +123,12 @@ pub(crate) fn steps(app: &App, order: &Order) -> Vec<OrderStep> {
         lock(&app.clusters).all.get(&order.cluster).map(|one| one.records.after(order.before.records));
     let (verb, name) = (order.wanted.verb, order.wanted.name.as_str());
     let is_its_note = |note: &str| match verb.is_drill() {
-        true => note.starts_with(NoteHead::DRILL),
-        false => note.strip_prefix(NoteHead::PLAN) == Some(name),
+        true => note.starts_with(NoteHead::DRILL_PREFIX),
+        false => note.strip_prefix(NoteHead::PLAN_PREFIX) == Some(name),
     };
     let is_about = |event: &Event| {
         matches!(event, Event::Operator(record) if record.order == Some(verb))
-            || matches!(event, Event::Job(job) if verb.is_for_jobs() && is_its_note(&job.note))
+            || matches!(event, Event::Job(job) if verb.is_for_jobs() && is_its_note(&job.note_name))
             || event.hosts().contains(&name)
             || event.workload().is_some_and(|workload| workload.name == name)
     };
@@ -151,7 +151,7 @@ pub(crate) fn steps(app: &App, order: &Order) -> Vec<OrderStep> {
 }
 
 fn sentence(moment: &Moment) -> String {
-    match moment.event().and_then(Event::of_kind::<Dead>) {
+    match moment.event().and_then(Event::as_kind::<Dead>) {
         Some(Dead { victim, evidence, .. }) => format!("{} is out of the cluster: {evidence}", victim.host),
         None => moment.entry.sentence(),
     }

@@ -9,7 +9,9 @@ use palisade_client::order::Wanted;
 use palisade_client::plans::{PlanRun, RunState};
 use palisade_client::routes;
 use palisade_client::statement::SILENCE_IS_NO_PROOF;
-use palisade_client::status::{Departure, HostStatus, Prediction, Status, WorkloadStatus, all_of, one_of};
+use palisade_client::status::{
+    DepartureKind, Forecast, HostStatus, Status, WorkloadStatus, join_with_and, join_with_or,
+};
 use palisade_client::verdict::could_start_on;
 use palisade_core::config::OrderKind;
 use palisade_os::sync::lock;
@@ -104,18 +106,18 @@ pub(crate) async fn preview(
 }
 
 /// The hosts that an order takes away. A fence brings its proof at once, as if the host had left.
-fn departure(Wanted { verb, name, .. }: &Wanted) -> Option<(Going<'_>, Departure)> {
+fn departure(Wanted { verb, name, .. }: &Wanted) -> Option<(Going<'_>, DepartureKind)> {
     let all = [
-        (OrderKind::Drain, Going::Host(name), Departure::Drain),
-        (OrderKind::MaintenanceOn, Going::Host(name), Departure::Leave),
-        (OrderKind::Fence, Going::Host(name), Departure::Leave),
-        (OrderKind::SiteAway, Going::Site(name), Departure::Drain),
+        (OrderKind::Drain, Going::Host(name), DepartureKind::Drain),
+        (OrderKind::MaintenanceOn, Going::Host(name), DepartureKind::Leave),
+        (OrderKind::Fence, Going::Host(name), DepartureKind::Leave),
+        (OrderKind::SiteAway, Going::Site(name), DepartureKind::Drain),
     ];
     all.into_iter().find_map(|(known, going, how)| (known == *verb).then_some((going, how)))
 }
 
 impl Preview {
-    fn add_departure(&mut self, wanted: &Wanted, prediction: Option<&Prediction>, status: &Status) {
+    fn add_departure(&mut self, wanted: &Wanted, prediction: Option<&Forecast>, status: &Status) {
         if let Some(prediction) = prediction {
             for workload in &prediction.workloads {
                 let to = workload.starts_on.as_ref().and_then(|to| status.host_named(to));
@@ -125,13 +127,15 @@ impl Preview {
             }
             let findings = prediction.findings().into_iter();
             self.consequences
-                .extend(findings.map(|finding| format!("{}: {}", finding.about, finding.detail)));
+                .extend(findings.map(|finding| format!("{}: {}", finding.topic, finding.detail)));
             self.consequences
-                .extend(prediction.unprotected.iter().filter_map(|on| on.note(prediction.departure)));
+                .extend(prediction.unprotected_guests.iter().filter_map(|on| on.note(prediction.departure)));
         } else if departure(wanted).is_some() {
             // The broker has no forecast.
             let is_meant = |host: &String| *host == wanted.name || status.site_of(host) == Some(&wanted.name);
-            for workload in status.workloads.iter().filter(|workload| workload.on.iter().any(is_meant)) {
+            for workload in
+                status.workloads.iter().filter(|workload| workload.busy_hosts.iter().any(is_meant))
+            {
                 self.say(format!("workload {}: {}", workload.name, could_start(workload)));
             }
         }
@@ -146,7 +150,7 @@ impl Preview {
             (OrderKind::Confirm, _) => self.add_confirm(name, view, status),
             (OrderKind::Move | OrderKind::MoveOrRestart, Some(workload)) => self.add_move(wanted, workload, view),
             (OrderKind::Stop, Some(workload)) => {
-                let on = workload.runs_on().map(|host| format!(" on {host}")).unwrap_or_default();
+                let on = workload.running_host().map(|host| format!(" on {host}")).unwrap_or_default();
                 self.warnings.push(format!("This stops {name}{on}. It stays stopped, also after reboots, until an operator starts it."));
             }
             (OrderKind::Start, Some(workload)) => self.say(format!("workload {name}: {}", could_start(workload))),
@@ -192,13 +196,14 @@ impl Preview {
         for workload in status
             .workloads
             .iter()
-            .filter(|workload| workload.is_wanted() && workload.waits_for.contains(name))
+            .filter(|workload| workload.should_run() && workload.awaits_fencing_of.contains(name))
         {
-            let others: Vec<&String> = workload.waits_for.iter().filter(|other| *other != name).collect();
+            let others: Vec<&String> =
+                workload.awaits_fencing_of.iter().filter(|other| *other != name).collect();
             let fate = if others.is_empty() {
                 could_start(workload)
             } else {
-                format!("it still waits for {}", all_of(&others))
+                format!("it still waits for {}", join_with_and(&others))
             };
             self.say(format!("workload {}: {fate}", workload.name));
         }
@@ -218,7 +223,7 @@ impl Preview {
         workload: &WorkloadStatus,
         view: &View<'_>,
     ) {
-        let from = workload.runs_on().unwrap_or("no host");
+        let from = workload.running_host().unwrap_or("no host");
         let mut others = could_start_on(workload).unwrap_or_default();
         if others.is_empty() || !to.is_empty() {
             others.extend(view.hosts_to_retry(workload));
@@ -228,7 +233,7 @@ impl Preview {
             self.obstacle = Some(why.clone());
             return self.say(why);
         }
-        let to = if to.is_empty() { one_of(&others) } else { to.clone() };
+        let to = if to.is_empty() { join_with_or(&others) } else { to.clone() };
         if workload.guest.is_some() {
             let otherwise = if *verb == OrderKind::Move {
                 format!("it goes on running on {from}")
@@ -244,7 +249,7 @@ impl Preview {
                 "{name} stops on {from}, and starts on {to}. Its clients lose their connections"
             ));
         }
-        if workload.copies.is_some() {
+        if workload.replication.is_some() {
             self.say(format!("the replica on {to} is in sync before the switchover"));
         }
         let running = view
@@ -265,7 +270,7 @@ impl Preview {
         };
         self.say(format!("{}. {}", plan.headline(), plan.tested()));
         let paths: Vec<String> = plan.paths.iter().map(|path| path.display().to_string()).collect();
-        self.say(format!("The restore replaces {}.", all_of(&paths)));
+        self.say(format!("The restore replaces {}.", join_with_and(&paths)));
         self.say("The workload is stopped only when the data is ready. If it does not answer afterwards, the present data comes back.");
     }
 
@@ -304,7 +309,7 @@ fn could_start(workload: &WorkloadStatus) -> String {
     match could_start_on(workload) {
         None => "it is unknown which host can start it".to_owned(),
         Some(hosts) if hosts.is_empty() => "no other host can start it now".to_owned(),
-        Some(hosts) => format!("it can start on {}", one_of(&hosts)),
+        Some(hosts) => format!("it can start on {}", join_with_or(&hosts)),
     }
 }
 

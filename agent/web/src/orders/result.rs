@@ -95,10 +95,10 @@ impl Reading {
 /// The head of the note that an order for `palisade-jobs` changes, and its number.
 fn note<'a>(wanted: &Wanted, status: &'a Status) -> Option<(&'a NoteHead, u64)> {
     if wanted.verb.is_drill() {
-        return status.newest_drill().and_then(|head| Some((head, head.drill()?.into())));
+        return status.newest_drill().and_then(|head| Some((head, head.drill_number()?.into())));
     }
     let is_meant = |head: &&NoteHead| match wanted.verb.subject_kind() == SubjectKind::Plan {
-        true => head.plan() == Some(&wanted.name),
+        true => head.plan_name() == Some(&wanted.name),
         false => head.name == NOTICES,
     };
     status.notes.iter().find(is_meant).map(|head| (head, head.version))
@@ -109,7 +109,9 @@ impl Before {
         let Some(status) = view.report.map(|report| report.status()) else { return Self::default() };
         let place = match wanted.verb.subject_kind() == SubjectKind::Host {
             true => FenceOrder::life_of(status, &wanted.name),
-            false => status.workload_named(&wanted.name).and_then(|one| one.runs_on()).map(str::to_owned),
+            false => {
+                status.workload_named(&wanted.name).and_then(|one| one.running_host()).map(str::to_owned)
+            }
         };
         Self {
             place,
@@ -134,10 +136,13 @@ impl Before {
             effect.fence_order().and_then(|order| all.find(|one| order.is_known_to(one))).unwrap_or(status);
         if let Some((name, migration)) = effect.migrations(status).first() {
             let share = Share {
-                done_bytes: migration.total.saturating_sub(migration.remaining),
-                total_bytes: migration.total,
+                done_bytes: migration.total_bytes.saturating_sub(migration.remaining_bytes),
+                total_bytes: migration.total_bytes,
             };
-            return Some(Reading::working(format!("{name} migrates to {}", migration.to), Some(share)));
+            return Some(Reading::working(
+                format!("{name} migrates to {}", migration.target_host),
+                Some(share),
+            ));
         }
         if let Effect::Moved { left, .. } = &mut effect {
             *left = self.has_left;

@@ -4,7 +4,7 @@ use maud::{Markup, html};
 use palisade_client::duration::length;
 use palisade_client::inventory::Used;
 use palisade_client::status::{
-    CopyRole, HostHealth, HostState, HostStatus, SiteState, SiteStatus, Status, WorkloadStatus,
+    HostHealth, HostState, HostStatus, ReplicaRole, SiteState, SiteStatus, Status, WorkloadStatus,
 };
 use palisade_client::verdict::{Topic, could_start_on};
 use palisade_core::record::AlarmCode;
@@ -65,7 +65,7 @@ impl Cards<'_> {
             }
         });
         let is_troubled = |one: &WorkloadStatus| {
-            comes_to(one, name) || (one.runs_on() == Some(name) && self.view.outage(one).is_some())
+            comes_to(one, name) || (one.running_host() == Some(name) && self.view.outage(one).is_some())
         };
         protection::of_host(host).0 == State::Well
             && self.view.fresh(name).is_some()
@@ -77,7 +77,8 @@ impl Cards<'_> {
         let status = self.status;
         // Without a quorum no host is admitted, so a host that has started again is running but not in the view.
         let is_online = |host: &&HostStatus| {
-            status.view.contains(&host.name) || (!status.quorate && host.is_heard() && !host.is_out())
+            status.view.contains(&host.name)
+                || (!status.quorate && host.is_heard() && !host.is_out_of_cluster())
         };
         html! {
             @if !status.quorate { (label(State::Down, "no quorum")) " " }
@@ -93,8 +94,8 @@ impl Cards<'_> {
     fn site(&self, site: &SiteStatus) -> Markup {
         let weight = match site.state {
             SiteState::Up => State::Well,
-            SiteState::Away => State::Planned,
-            SiteState::Out => State::Alarm,
+            SiteState::Drained => State::Planned,
+            SiteState::NoMembers => State::Alarm,
             SiteState::Unreachable => State::Down,
         };
         html! { strong { "Site " (site.name) } " " (self.value(&label(weight, site.state.name()))) @if site.preferred { ", preferred" } }
@@ -102,8 +103,8 @@ impl Cards<'_> {
 
     fn witness(&self) -> Markup {
         let witness = &self.status.witness;
-        let state = match witness.proven_ms {
-            _ if witness.rejects => label(State::Alarm, "rejects this cluster"),
+        let state = match witness.answered_ago_ms {
+            _ if witness.rejects_cluster => label(State::Alarm, "rejects this cluster"),
             _ if witness.is_silent() => label(State::Alarm, "does not answer"),
             Some(ms) if ms > WITNESS_FRESH_MS => {
                 label(State::Unknown, &format!("answered {}", ago(Some(ms))))
@@ -123,9 +124,9 @@ impl Cards<'_> {
 
     fn host(&self, host: &HostStatus) -> Markup {
         let (state, mut words) = protection::of_host(host);
-        if let Some(ms) = host.heard_ms.filter(|_| is_unreachable(host) && !host.is_heard()) {
+        if let Some(ms) = host.heard_ago_ms.filter(|_| is_unreachable(host) && !host.is_heard()) {
             words += &format!(" for {}", length(ms));
-        } else if let Some(left) = host.maintenance_ms {
+        } else if let Some(left) = host.maintenance_remaining_ms {
             words += &if left == 0 { ", overdue".to_owned() } else { format!(", {} left", length(left)) };
         }
         let heading = html! {
@@ -148,7 +149,7 @@ impl Cards<'_> {
         let needs = |one: &WorkloadStatus| {
             one.guest
                 .as_ref()
-                .and_then(|guest| guest.memory)
+                .and_then(|guest| guest.memory_bytes)
                 .or_else(|| self.view.cluster.inventory.workloads.get(&one.name)?.memory)
         };
         let soon: u64 =
@@ -200,15 +201,17 @@ impl Cards<'_> {
         host: &HostStatus,
     ) -> Option<(&'static str, protection::Rated)> {
         let name = &host.name;
-        if workload.on.contains(name) && workload.unmanaged_ms.is_some() {
+        if workload.busy_hosts.contains(name) && workload.unmanaged_remaining_ms.is_some() {
             return Some(("runs", protection::rated(State::Planned, "unmanaged")));
         }
-        if workload.on.contains(name) && !workload.not_yet_on.contains(name) {
-            let address = workload.addresses.iter().find(|address| self.status.is_used_on(address, name));
+        if workload.busy_hosts.contains(name) && !workload.transitioning_hosts.contains(name) {
+            let address =
+                workload.addresses.iter().find(|address| self.status.is_address_used_on(address, name));
             let words =
-                match (workload.home.as_ref().filter(|home| Some(*home) != host.site.as_ref()), address) {
+                match (workload.home_site.as_ref().filter(|home| Some(*home) != host.site.as_ref()), address)
+                {
                     (Some(home), _) => format!("from site {home}"),
-                    (None, _) if workload.copies.is_some() => "primary".to_owned(),
+                    (None, _) if workload.replication.is_some() => "primary".to_owned(),
                     (None, Some(address)) => address.ip.to_string(),
                     (None, None) => "running".to_owned(),
                 };
@@ -216,23 +219,26 @@ impl Cards<'_> {
                 self.view.outage(workload).map_or(("runs", (State::Well, words)), |state| ("down", state)),
             );
         }
-        if workload.may_run_on.contains(name) {
+        if workload.possibly_running_on.contains(name) {
             return Some((class(State::Unknown), protection::rated(State::Unknown, "may still be running")));
         }
-        if is_unreachable(host) && workload.runs_on().is_none() && host.last_ran.contains(&workload.name) {
+        if is_unreachable(host)
+            && workload.running_host().is_none()
+            && host.last_workloads.contains(&workload.name)
+        {
             let (state, words) = self.view.outage(workload)?;
             return Some((class(state), (state, format!("{words}, perhaps still here"))));
         }
         if comes_to(workload, name) {
-            let words = if workload.waits_for.is_empty() { "starting" } else { "can start here" };
+            let words = if workload.awaits_fencing_of.is_empty() { "starting" } else { "can start here" };
             return Some(("comes", protection::rated(State::Well, words)));
         }
         let copy = workload
-            .copies
+            .replication
             .as_ref()?
-            .hosts
+            .replicas
             .iter()
-            .find(|copy| copy.host == *name && copy.state != CopyRole::Primary)?;
+            .find(|copy| copy.host == *name && copy.state != ReplicaRole::Primary)?;
         Some(("replica", protection::of_replica(copy)))
     }
 
@@ -240,12 +246,12 @@ impl Cards<'_> {
         let devices = self.view.fence_devices(host);
         // A host does not know the devices that only another site reaches.
         let may_have_device =
-            host.site.is_some() || self.status.fence_paths.iter().any(|path| path.fences == host.name);
-        let has_watchdog = host.watchdog_bound_ms.or(host.watchdog_ms).is_some();
+            host.site.is_some() || self.status.fence_paths.iter().any(|path| path.fenced_host == host.name);
+        let has_watchdog = host.watchdog_bound_ms.or(host.watchdog_proof_in_ms).is_some();
         html! {
             @for (at, (state, path)) in devices.iter().enumerate() { @if at > 0 { " · " } (path.device) " " (rating(state)) }
             @if devices.is_empty() { "fence device " @if may_have_device { (label(State::Unknown, "unknown")) } @else { (label(State::Alarm, "none")) } }
-            @if !host.is_out() {
+            @if !host.is_out_of_cluster() {
                 " · watchdog " @if has_watchdog { "armed" } @else { span.warn { "none" } }
                 @if let Some(links) = self.view.cluster.inventory.links.get(&host.name) {
                     " · "
@@ -261,12 +267,12 @@ impl Cards<'_> {
 /// Whether this host is the first one that could start a workload which is down.
 fn comes_to(workload: &WorkloadStatus, host: &String) -> bool {
     let is_first = || {
-        workload.is_wanted()
-            && !workload.waits_for.is_empty()
+        workload.should_run()
+            && !workload.awaits_fencing_of.is_empty()
             && could_start_on(workload).unwrap_or_default().first() == Some(host)
     };
     workload.is_down()
-        && workload.unmanaged_ms.is_none()
+        && workload.unmanaged_remaining_ms.is_none()
         && (workload.claimed_on.contains(host) || is_first())
 }
 

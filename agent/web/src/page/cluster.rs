@@ -65,7 +65,7 @@ fn content(visit: &Visit, view: &View<'_>, trouble: Option<&str>, orders: &Marku
         let is_awaited = status
             .iter()
             .flat_map(|status| &status.workloads)
-            .any(|one| one.is_down() && one.waits_for.contains(name));
+            .any(|one| one.is_down() && one.awaits_fencing_of.contains(name));
         is_awaited && view.needs_confirmation(name)
     });
     buttons.extend(is_unacknowledged.then(|| Action::new(OrderKind::Acknowledge, "", "Acknowledge")));
@@ -97,7 +97,7 @@ fn content(visit: &Visit, view: &View<'_>, trouble: Option<&str>, orders: &Marku
             @if let Some(status) = &status {
                 (Cards { visit, view, status }.all())
                 (protection::section(visit, view, status))
-                (unprotected::section(visit, view, &status.unprotected().collect::<Vec<_>>()))
+                (unprotected::section(visit, view, &status.unprotected_by_host().collect::<Vec<_>>()))
             }
             (alarms(visit, view, view.findings.iter().filter(|finding| finding.state != State::Down)))
             (notices)
@@ -115,7 +115,7 @@ fn last_failover<'a>(view: &View<'a>) -> Option<(&'a HostStatus, Option<&'a Inci
     incidents.retain(|one| one.account.workload.is_none());
     let newest = |host: &HostStatus| incidents.iter().copied().find(|one| one.account.host == host.name);
     let lost = status.hosts.iter().filter(|host| status.admitted && is_unreachable(host));
-    if let Some(host) = lost.min_by_key(|host| host.last_ran.is_empty()) {
+    if let Some(host) = lost.min_by_key(|host| host.last_workloads.is_empty()) {
         return Some((
             host,
             newest(host).filter(|one| one.account.life.is_none() || one.account.life == host.incarnation),
@@ -135,7 +135,7 @@ fn last_failover<'a>(view: &View<'a>) -> Option<(&'a HostStatus, Option<&'a Inci
             (
                 view.down
                     .iter()
-                    .any(|name| incident.concerns(name) || host.last_ran.iter().any(|ran| ran == name)),
+                    .any(|name| incident.concerns(name) || host.last_workloads.iter().any(|ran| ran == name)),
                 incident.last,
             )
         })
@@ -185,7 +185,8 @@ fn reason(view: &View<'_>) -> String {
     };
     let status = report.status();
     let is_awaited = |host: &&String| {
-        status.quorate && status.workloads.iter().any(|one| one.is_down() && one.waits_for.contains(host))
+        status.quorate
+            && status.workloads.iter().any(|one| one.is_down() && one.awaits_fencing_of.contains(host))
     };
     let awaited: Vec<&String> = status.hosts.iter().map(|host| &host.name).filter(is_awaited).collect();
     let Some(Finding { problem, .. }) = worst else { return outlook(status) };
@@ -281,9 +282,10 @@ fn under_way(visit: &Visit, view: &View<'_>) -> Markup {
         .filter(|head| head.runs_on.is_some() || head.alarm == Some(AlarmCode::PlanWaits))
         .peekable();
     let path = |head: &NoteHead| {
-        let (list, one) = head
-            .plan()
-            .map_or(("/drills", head.drill().unwrap_or(0).to_string()), |plan| ("/plans", plan.to_owned()));
+        let (list, one) =
+            head.plan_name().map_or(("/drills", head.drill_number().unwrap_or(0).to_string()), |plan| {
+                ("/plans", plan.to_owned())
+            });
         if visit.app.source.is_fleet() { list.to_owned() } else { format!("{list}/{one}") }
     };
     html! {

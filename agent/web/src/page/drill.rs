@@ -17,7 +17,7 @@ pub(super) async fn list(visit: Visit) -> Result<Response, Refusal> {
     live::respond(visit, live::SLOW, |visit| {
         visit.page(Tab::Drills, |view, _| {
             let drills: Vec<&Drill> = view.cluster.notes.drills.values().rev().collect();
-            let is_told = |head: &&palisade_client::notes::NoteHead| head.name == "schedule" || (head.drill().is_some() && drills.is_empty());
+            let is_told = |head: &&palisade_client::notes::NoteHead| head.name == "schedule" || (head.drill_number().is_some() && drills.is_empty());
             let main = html! {
                 section.verdict {
                     h1 { "Drills" }

@@ -46,7 +46,7 @@ fn five(status: &Status, host: &HostStatus, incident: Option<&Incident>) -> [Ste
             )
         }
     };
-    let fence = match (host.watchdog_ms, host.next_fence_ms) {
+    let fence = match (host.watchdog_proof_in_ms, host.next_fence_in_ms) {
         _ if host.state == HostState::Isolated => {
             (format!("{name} is isolated"), true, after(time_of(Phase::Isolated)))
         }
@@ -63,14 +63,15 @@ fn five(status: &Status, host: &HostStatus, incident: Option<&Incident>) -> [Ste
         (None, None) => (format!("Power off {name}"), false, "not confirmed yet".to_owned()),
     };
     let own = status.workloads.iter().filter(|one| {
-        let was_there = !is_back && (host.last_ran.contains(&one.name) || one.waits_for.contains(name));
-        one.is_wanted()
+        let was_there =
+            !is_back && (host.last_workloads.contains(&one.name) || one.awaits_fencing_of.contains(name));
+        one.should_run()
             && (was_there || incident.is_some_and(|incident| incident.account.moved.contains_key(&one.name)))
     });
     let failover_ms = incident.and_then(Incident::failover_ms);
     // After the host has rejoined, a workload that does not run may be failing back.
     let has_ended = is_back && failover_ms.is_some();
-    let is_back_too = has_ended || own.clone().all(|one| one.runs_on().is_some());
+    let is_back_too = has_ended || own.clone().all(|one| one.running_host().is_some());
     let start = match own.map(|one| &one.name).collect::<Vec<_>>().as_slice() {
         _ if !status.quorate => ("Start workloads".to_owned(), false, "unknown".to_owned()),
         [] => ("Start workloads".to_owned(), fence.1, "none ran there".to_owned()),

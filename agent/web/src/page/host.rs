@@ -69,7 +69,7 @@ fn facts(cards: &Cards<'_>, host: &HostStatus) -> Markup {
 fn devices(view: &View<'_>, host: &HostStatus) -> Markup {
     let rows = view.fence_devices(host).into_iter().map(|(state, path)| {
         let state = html! { (rating(&state)) " " (prose(path.error.as_deref().unwrap_or_default())) };
-        vec![text(&path.device), value(true, &state), text(ago(path.proven_ms))]
+        vec![text(&path.device), value(true, &state), text(ago(path.verified_ago_ms))]
     });
     titled(
         "Fence devices",
@@ -108,25 +108,26 @@ fn parts(view: &View<'_>, host: &str) -> Markup {
 }
 
 fn probes(view: &View<'_>, host: &str) -> Markup {
-    let row = |ProbeReport { name, verdict, why, policy, sampled_ms, .. }: &ProbeReport| {
-        let state = match verdict {
-            ProbeVerdict::Healthy => label(State::Well, "passes"),
-            ProbeVerdict::Degraded => label(State::Alarm, "warns"),
-            ProbeVerdict::Failed => label(State::Alarm, "fails"),
-            ProbeVerdict::Unknown => label(State::Unknown, "no result"),
+    let row =
+        |ProbeReport { name, verdict, reason: why, policy, sample_age_ms: sampled_ms, .. }: &ProbeReport| {
+            let state = match verdict {
+                ProbeVerdict::Healthy => label(State::Well, "passes"),
+                ProbeVerdict::Degraded => label(State::Alarm, "warns"),
+                ProbeVerdict::Failed => label(State::Alarm, "fails"),
+                ProbeVerdict::Unknown => label(State::Unknown, "no result"),
+            };
+            let consequence = match policy {
+                FailurePolicy::Report => "alarm",
+                FailurePolicy::Drain => "the host is drained",
+                FailurePolicy::SelfFence => "the host reboots",
+            };
+            vec![
+                text(name),
+                value(true, &html! { (state) " " (prose(why)) }),
+                text(consequence),
+                text(ago(*sampled_ms)),
+            ]
         };
-        let consequence = match policy {
-            FailurePolicy::Report => "alarm",
-            FailurePolicy::Drain => "the host is drained",
-            FailurePolicy::SelfFence => "the host reboots",
-        };
-        vec![
-            text(name),
-            value(true, &html! { (state) " " (prose(why)) }),
-            text(consequence),
-            text(ago(*sampled_ms)),
-        ]
-    };
     let probes = view.load(host).into_iter().flat_map(|load| &load.usage.probes);
     let rows: Vec<_> = probes.filter(|probe| summary::shows(probe)).map(row).collect();
     titled("Probes", &[("Probe", ""), ("State", ""), ("If it fails", ""), ("Checked", "")], &rows)

@@ -6,7 +6,7 @@ use axum::extract::Path;
 use axum::response::Response;
 use maud::{Markup, html};
 use palisade_client::duration::decimal_seconds;
-use palisade_client::{all_of, span};
+use palisade_client::{join_with_and, span};
 use palisade_journal::incident::{Account, Cause, Step};
 
 use super::parts::{capital, nothing, prose, some_of, table, text};
@@ -80,7 +80,12 @@ fn title(incident: &Incident) -> String {
     match (&incident.account.workload, &incident.order) {
         (_, Some(order)) if incident.planned => {
             // Its reason follows in parentheses.
-            capital(order.asked.split_once(" (").map_or(&order.asked, |(action, _)| action))
+            capital(
+                order
+                    .order_description
+                    .split_once(" (")
+                    .map_or(&order.order_description, |(action, _)| action),
+            )
         }
         (Some(workload), _) => format!("{workload} {what}"),
         (None, _) => format!("Host {} {what}", incident.account.host),
@@ -101,7 +106,7 @@ fn facts(incident: &Incident) -> [(&'static str, Option<Markup>); 4] {
         ("Began", incident.began.as_deref().map(date)),
         ("Moved", (!moves.is_empty()).then(|| text(moves.join("; ")))),
         ("Failover took", incident.failover_ms().map(|ms| text(span(ms.unsigned_abs())))),
-        ("Operator", incident.order.as_ref().map(|order| prose(&order.by))),
+        ("Operator", incident.order.as_ref().map(|order| prose(&order.ordered_by))),
     ]
 }
 
@@ -149,7 +154,7 @@ fn timeline(visit: &Visit, account: &Account) -> Markup {
     let rows: Vec<_> = account.steps.iter().map(row).collect();
     html! {
         section {
-            h2 { "Timeline " small { "in seconds, from the audit logs of " (all_of(&account.told_by)) ", whose clocks may differ" } }
+            h2 { "Timeline " small { "in seconds, from the audit logs of " (join_with_and(&account.told_by)) ", whose clocks may differ" } }
             ol.steps aria-label="Main steps" {
                 @for step in account.steps.iter().filter(|step| step.weight >= KEY_WEIGHT) { li { span { (decimal_seconds(step.at_ms)) } span { (sentence(step)) } } }
             }

@@ -4,7 +4,7 @@ use axum::extract::{Form, Path, Query};
 use axum::response::{IntoResponse, Redirect, Response};
 use maud::{Markup, html};
 use palisade_client::plans::{PlanRun, RunState};
-use palisade_client::{all_of, span};
+use palisade_client::{join_with_and, span};
 use palisade_core::config::OrderKind;
 use palisade_core::config::order::SubjectKind;
 use palisade_os::sync::lock;
@@ -70,9 +70,9 @@ pub(super) fn earlier(view: &View<'_>, part: Part<'_>, most: usize) -> Markup {
         .digest
         .orders
         .iter()
-        .filter(|(_, order)| part.has(&order.about.host, order.about.workload.as_ref()));
+        .filter(|(_, order)| part.has(&order.subject.host, order.subject.workload.as_ref()));
     let rows: Vec<_> = own.take(most).map(|(time, order)| {
-        vec![date(time), html! { (prose(&capital(&order.asked))) @if order.refused.is_some() { " " (label(State::Planned, "rejected")) } }, prose(&order.by)]
+        vec![date(time), html! { (prose(&capital(&order.order_description))) @if order.refusal.is_some() { " " (label(State::Planned, "rejected")) } }, prose(&order.ordered_by)]
     }).collect();
     html! {
         @if !rows.is_empty() {
@@ -250,5 +250,5 @@ fn stage(stage: Stage) -> Markup {
 
 fn origin(order: &Order) -> Markup {
     let time = humantime::format_rfc3339_seconds(order.time).to_string();
-    html! { "by " (all_of(&order.by)) " at " (date(&time)) }
+    html! { "by " (join_with_and(&order.by)) " at " (date(&time)) }
 }

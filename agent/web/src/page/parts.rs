@@ -84,7 +84,7 @@ pub(super) fn names(all: &[impl AsRef<str>], none: &str) -> String {
 pub(super) fn some_of(all: &[impl AsRef<str>]) -> String {
     match all.split_at_checked(NAMED_MAX) {
         Some((first, more @ [_, _, ..])) => format!("{} and {} more", names(first, ""), more.len()),
-        Some(_) | None => palisade_client::all_of(all),
+        Some(_) | None => palisade_client::join_with_and(all),
     }
 }
 

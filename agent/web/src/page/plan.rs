@@ -30,7 +30,7 @@ pub(super) async fn list(visit: Visit) -> Result<Response, Refusal> {
                 section.verdict {
                     h1 { "Plans" }
                     @if visit.app.source.is_fleet() {
-                        @for head in view.heads().iter().filter(|head| head.plan().is_some()) { p { (prose(&head.summary)) } }
+                        @for head in view.heads().iter().filter(|head| head.plan_name().is_some()) { p { (prose(&head.summary)) } }
                         p { (prose("For all plans, run `palisade plan list` on a host.")) }
                     }
                 }

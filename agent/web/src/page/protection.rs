@@ -27,8 +27,10 @@ pub(super) fn cells(
     workload: &WorkloadStatus,
     all: &[Backup<'_>],
 ) -> [(&'static str, Option<Rated>); 4] {
-    let failover = view.outage(workload).unwrap_or_else(|| match workload.can_run_on.as_deref() {
-        _ if workload.unmanaged_ms.is_some() => rated(State::Planned, "unmanaged, does not fail over"),
+    let failover = view.outage(workload).unwrap_or_else(|| match workload.takeover_candidates.as_deref() {
+        _ if workload.unmanaged_remaining_ms.is_some() => {
+            rated(State::Planned, "unmanaged, does not fail over")
+        }
         // The broker has no forecast.
         Some(hosts @ [_, ..]) if visit.app.source.is_fleet() => {
             rated(State::Well, format!("can also run on {}", some_of(hosts)))

@@ -1,7 +1,7 @@
 //! The VMs that run outside of any workload. The broker does not tell them.
 
 use maud::{Markup, html};
-use palisade_client::status::{UnprotectedGuests, UnprotectedOn};
+use palisade_client::status::{HostUnprotectedGuests, UnprotectedGuestsReading};
 use palisade_core::config::OrderKind;
 
 use super::Visit;
@@ -12,13 +12,13 @@ use crate::view::{State, View};
 /// The shipped plan that runs `palisade guest add --all`.
 const PLAN: &str = "protect-guests";
 
-pub(super) fn section(visit: &Visit, view: &View<'_>, hosts: &[UnprotectedOn]) -> Markup {
-    let row = |on: &UnprotectedOn, state: Markup, guests: String| {
+pub(super) fn section(visit: &Visit, view: &View<'_>, hosts: &[HostUnprotectedGuests]) -> Markup {
+    let row = |on: &HostUnprotectedGuests, state: Markup, guests: String| {
         vec![visit.host_link(&on.host), value(view.fresh(&on.host).is_some(), &state), html! { (guests) }]
     };
     let mut rows = Vec::new();
     for on in hosts {
-        if let Some(UnprotectedGuests::Unreadable(why)) = &on.guests {
+        if let Some(UnprotectedGuestsReading::Unreadable(why)) = &on.guests {
             rows.push(row(on, label(State::Unknown, "unknown"), why.clone()));
         }
         for (is_ignored, state, words) in

@@ -5,9 +5,9 @@ use axum::response::Response;
 use maud::{Markup, html};
 use palisade_client::backups::Listed;
 use palisade_client::duration::length;
-use palisade_client::status::{CopyRole, CopyStatus, WorkloadStatus};
+use palisade_client::status::{ReplicaRole, ReplicaStatus, WorkloadStatus};
 use palisade_client::verdict::spared_host;
-use palisade_client::{RestorePoint, all_of, copy_words, span};
+use palisade_client::{RestorePoint, copy_words, join_with_and, span};
 use palisade_core::config::OrderKind;
 use palisade_journal::incident::outages::Outage;
 
@@ -29,13 +29,13 @@ pub(super) async fn one(visit: Visit, Path(name): Path<String>) -> Result<Respon
     live::respond(visit, live::QUICK, move |visit| {
         visit.page(Tab::Part, |view, _| {
             let ((report, workload), part) = (view.workload(&name)?, Part::Workload(&name));
-            let state = match workload.runs_on() {
-                None if !workload.may_run_on.is_empty() => {
-                    (State::Unknown, format!("{name} may still be running on {}", palisade_client::status::one_of(&workload.may_run_on)))
+            let state = match workload.running_host() {
+                None if !workload.possibly_running_on.is_empty() => {
+                    (State::Unknown, format!("{name} may still be running on {}", palisade_client::status::join_with_or(&workload.possibly_running_on)))
                 }
                 _ if !report.status().quorate => (State::Unknown, format!("The state of {name} is unknown")),
                 _ if view.down.contains(&name.as_str()) => (State::Down, format!("{name} is down")),
-                _ if workload.unmanaged_ms.is_some() => (State::Planned, format!("{name} is unmanaged")),
+                _ if workload.unmanaged_remaining_ms.is_some() => (State::Planned, format!("{name} is unmanaged")),
                 None if let Some(host) = spared_host(report.status(), workload) => {
                     (State::Alarm, format!("{name} may still be running on {}, which is unreachable", host.name))
                 }
@@ -68,7 +68,7 @@ fn facts(visit: &Visit, view: &View<'_>, workload: &WorkloadStatus) -> Markup {
         (view.cluster.inventory.workloads.get(&workload.name), view.state != State::Unknown);
     let parts = inventory.into_iter().flat_map(|one| &one.parts).filter(|(kind, _)| kind != "address");
     // Only the host that a guest leaves knows of its migration.
-    let migration = workload.on.iter().find_map(|host| {
+    let migration = workload.busy_hosts.iter().find_map(|host| {
         view.fresh(host)?.status().workload_named(&workload.name)?.guest.as_ref()?.migration.as_ref()
     });
     html! {
@@ -78,12 +78,12 @@ fn facts(visit: &Visit, view: &View<'_>, workload: &WorkloadStatus) -> Markup {
                 @for (kind, name) in parts { dt { "Part" } dd { code { (kind) } " " (name) } }
                 @for address in &workload.addresses { dt { "Virtual IP" } dd { (address.ip) @if let Some(site) = &address.site { " at " (site) } } }
                 @if let Some(inventory) = inventory { dt { "Its hosts" } dd { (names(&inventory.hosts, "none")) } }
-                @if let Some(host) = workload.runs_on() {
+                @if let Some(host) = workload.running_host() {
                     dt { "Runs on" }
                     dd { (value(is_fresh, &html! { (visit.host_link(host)) @if let Some(ms) = workload.running_for_ms { ", for " (length(ms)) } })) }
                 }
                 @if let Some(one) = migration {
-                    dt { "Migrates to" } dd { (one.to) " " (share(Share { done_bytes: one.total.saturating_sub(one.remaining), total_bytes: one.total })) }
+                    dt { "Migrates to" } dd { (one.target_host) " " (share(Share { done_bytes: one.total_bytes.saturating_sub(one.remaining_bytes), total_bytes: one.total_bytes })) }
                 }
             }
         }
@@ -96,18 +96,18 @@ fn facts(visit: &Visit, view: &View<'_>, workload: &WorkloadStatus) -> Markup {
 
 fn replicas(visit: &Visit, view: &View<'_>, workload: &WorkloadStatus) -> Markup {
     let is_fresh = view.state != State::Unknown;
-    let row = |copy: &CopyStatus| {
+    let row = |copy: &ReplicaStatus| {
         vec![
             visit.host_link(&copy.host),
             value(
                 is_fresh,
-                &if copy.state == CopyRole::Primary { text("primary") } else { rating(&of_replica(copy)) },
+                &if copy.state == ReplicaRole::Primary { text("primary") } else { rating(&of_replica(copy)) },
             ),
             copy_words::behind(copy).map(|behind| value(is_fresh, &text(behind))).unwrap_or_default(),
             prose(&copy_words::remarks(&workload.name, copy).join(". ")),
         ]
     };
-    let rows: Vec<_> = workload.copies.iter().flat_map(|all| &all.hosts).map(row).collect();
+    let rows: Vec<_> = workload.replication.iter().flat_map(|all| &all.replicas).map(row).collect();
     titled("Replication", &[("Host", ""), ("State", ""), ("Lag", ""), ("Remarks", "")], &rows)
 }
 
@@ -167,7 +167,7 @@ fn history(view: &View<'_>, workload: &WorkloadStatus, unread: &[&str]) -> Marku
     listed.sort_by_key(|outage| std::cmp::Reverse(outage.from_ms));
     html! {
         @for days in PERIODS_DAYS { section.half { (chart::of(&past, days, now_ms)) } }
-        @if !unread.is_empty() { p { (label(State::Unknown, "incomplete")) " The audit log of " (all_of(unread)) " has not been read, so outages may be missing." } }
+        @if !unread.is_empty() { p { (label(State::Unknown, "incomplete")) " The audit log of " (join_with_and(unread)) " has not been read, so outages may be missing." } }
         @if !listed.is_empty() {
             section {
                 h2 { "Outages " small { "and the last planned interruptions" } }

@@ -112,7 +112,7 @@ pub(super) async fn read(socket: PathBuf, app: Arc<App>) {
 
 impl Asker {
     fn take_own(&self, status: Status, asked: Instant) {
-        let heard = status.hosts.iter().filter(|host| host.heard_ms.is_some_and(|ms| ms < HEARD_MS));
+        let heard = status.hosts.iter().filter(|host| host.heard_ago_ms.is_some_and(|ms| ms < HEARD_MS));
         {
             let mut own = lock(&self.own);
             own.heard = heard.map(|host| host.name.clone()).collect();
@@ -242,7 +242,7 @@ impl Asker {
         known.retain(|head| heads.contains(head));
         self.change_notes(|notes| {
             notes.plans = plans;
-            notes.drills.retain(|number, _| heads.iter().any(|head| head.drill() == Some(*number)));
+            notes.drills.retain(|number, _| heads.iter().any(|head| head.drill_number() == Some(*number)));
         });
         for head in heads.into_iter().rev() {
             if known.contains(&head) {
@@ -250,7 +250,7 @@ impl Asker {
             }
             let Note { content, .. } = self.get_at(None, routes::note::<Value>(&head.name)).await??;
             // A note of a later version of Palisade may not be readable.
-            self.change_notes(|notes| match (head.drill(), head.plan()) {
+            self.change_notes(|notes| match (head.drill_number(), head.plan_name()) {
                 (Some(number), _) => {
                     notes.drills.extend(from_value(content).ok().map(|drill| (number, drill)))
                 }

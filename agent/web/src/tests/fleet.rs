@@ -84,7 +84,7 @@ fn a_thousand_clusters_fit_into_a_small_page_and_the_worst_is_first() {
                 let name = format!("customer-site-{at:04}");
                 let mut status = Status { view: vec!["a".to_owned()], ..well(&name, "a") };
                 status.alarms.extend((at < alarms).then(|| "a long sentence ".repeat(50)));
-                status.workloads[0].on.retain(|_| at != 777);
+                status.workloads[0].busy_hosts.retain(|_| at != 777);
                 publish(&mut listener, &name, "a", &state_message(&status, 0), false);
             }
             let page = server.ask("GET /", &[&viewer], "").await.text;

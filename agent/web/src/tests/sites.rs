@@ -1,7 +1,7 @@
 //! The page of a cluster with two sites.
 
 use palisade_client::status::{AlarmStatus, SiteState, SiteStatus};
-use palisade_core::record::{AlarmCode, Subject};
+use palisade_core::record::{AlarmCode, AlarmSubject};
 
 use super::*;
 
@@ -13,7 +13,7 @@ fn south_is_lost() -> Status {
     let site = |name: &str, state| SiteStatus {
         name: name.to_owned(),
         preferred: name == "north",
-        goes_on: None,
+        survives_partition: None,
         state,
     };
     status.sites = vec![site("north", SiteState::Up), site("south", SiteState::Unreachable)];
@@ -21,12 +21,13 @@ fn south_is_lost() -> Status {
     status.hosts[0].site = Some("north".to_owned());
     for host in &mut status.hosts[1..] {
         (host.site, host.state) = (Some("south".to_owned()), "suspect".into());
-        host.unproven = Some("run `palisade confirm`".to_owned());
+        host.unconfirmed_reason = Some("run `palisade confirm`".to_owned());
     }
     let db = &mut status.workloads[0];
-    (db.on, db.waits_for, db.home) = (Vec::new(), vec!["b".to_owned()], Some("south".to_owned()));
-    let about = Subject { site: Some("south".to_owned()), ..Subject::default() };
-    status.alarm_codes.push(AlarmStatus { code: AlarmCode::SiteLost, about, for_ms: None });
+    (db.busy_hosts, db.awaits_fencing_of, db.home_site) =
+        (Vec::new(), vec!["b".to_owned()], Some("south".to_owned()));
+    let about = AlarmSubject { site: Some("south".to_owned()), ..AlarmSubject::default() };
+    status.alarm_codes.push(AlarmStatus { code: AlarmCode::SiteLost, subject: about, active_for_ms: None });
     status.alarms.push(ALARM.to_owned());
     status
 }
@@ -34,7 +35,8 @@ fn south_is_lost() -> Status {
 #[test]
 fn a_lost_site_is_told_once_and_not_host_by_host() {
     let mut taken_over = south_is_lost();
-    (taken_over.workloads[0].on, taken_over.workloads[0].waits_for) = (vec!["a".to_owned()], Vec::new());
+    (taken_over.workloads[0].busy_hosts, taken_over.workloads[0].awaits_fencing_of) =
+        (vec!["a".to_owned()], Vec::new());
     for (status, says) in [(south_is_lost(), "db is down"), (taken_over, "from site south")] {
         palisade_testing::run(async {
             let server = Server::with(status).await;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use palisade_client::Status;
 use palisade_client::status::{AlarmStatus, CheckStatus};
-use palisade_core::record::{AlarmCode, Subject};
+use palisade_core::record::{AlarmCode, AlarmSubject};
 
 use super::*;
 use crate::tests::well;
@@ -21,7 +21,7 @@ fn changed(host: &str, change: impl FnOnce(&mut Status)) -> Status {
 fn alarm(host: &str, code: AlarmCode) -> Status {
     changed(host, |status| {
         status.alarms.push(format!("{code:?}"));
-        status.alarm_codes.push(AlarmStatus { code, about: Subject::default(), for_ms: None });
+        status.alarm_codes.push(AlarmStatus { code, subject: AlarmSubject::default(), active_for_ms: None });
     })
 }
 
@@ -31,7 +31,8 @@ fn without_a(host: &str) -> Status {
         status.view.remove(0);
         status.coordinator = Some("b".to_owned());
         status.hosts[0].state = "fencing".into();
-        (status.workloads[0].on, status.workloads[0].waits_for) = (Vec::new(), vec!["a".to_owned()]);
+        (status.workloads[0].busy_hosts, status.workloads[0].awaits_fencing_of) =
+            (Vec::new(), vec!["a".to_owned()]);
     })
 }
 
@@ -45,10 +46,10 @@ fn without_quorum(host: &str, admitted: bool) -> Status {
 fn the_worst_part_decides_and_an_old_report_is_never_well() {
     let fine = |host, age| (well("edge", host), age);
     let hangs = changed("b", |status| {
-        status.workloads[0].check = Some(CheckStatus { state: "hangs".into(), why: None });
+        status.workloads[0].check = Some(CheckStatus { state: "hangs".into(), last_failure: None });
     });
     let attentive = changed("a", |status| status.hosts[1].needs_attention = true);
-    let late = changed("c", |status| status.workloads[0].on.clear());
+    let late = changed("c", |status| status.workloads[0].busy_hosts.clear());
     let cases: [(&str, Vec<Aged>, &str, &str); 12] = [
         ("all report", vec![fine("a", 24), fine("b", 0), fine("c", 9)], "All is well", "a"),
         ("all are silent", vec![fine("a", 31), fine("b", 30), fine("c", 99)], "Unknown", "b"),
@@ -137,10 +138,10 @@ fn an_operator_is_asked_to_confirm_only_a_silent_host_that_nothing_else_proves_o
         (AlarmCode::FencePathFailed, 20_000, None, false),
     ] {
         let mut status = without_a("b");
-        (status.hosts[0].heard_ms, status.hosts[0].watchdog_ms) = (Some(heard_ms), watchdog_ms);
+        (status.hosts[0].heard_ago_ms, status.hosts[0].watchdog_proof_in_ms) = (Some(heard_ms), watchdog_ms);
         status.add_alarm_about(
             code,
-            Subject { host: Some("a".to_owned()), ..Subject::default() },
+            AlarmSubject { host: Some("a".to_owned()), ..AlarmSubject::default() },
             String::new(),
         );
         let mut cluster = Cluster::default();

@@ -171,7 +171,7 @@ fn change(word: &mut Heartbeat, bench: &Bench, bytes: &mut FuzzInput<'_>) {
 fn founding(bench: &Bench, bytes: &mut FuzzInput<'_>) -> Option<ColdStartId> {
     match bytes.read_u8() % 4 {
         0 => None,
-        1 => bench.engine.lock(),
+        1 => bench.engine.cold_start_lock(),
         2 => Some(ColdStartId { decider: bench.engine.me(), epoch: bench.last_seq }),
         _ => Some(ColdStartId { decider: life(bytes), epoch: bytes.read_u16().into() }),
     }

@@ -1,6 +1,6 @@
 //! A database that each host copies, and its clients (PROTOCOL, "Copies"). Its program answers an order at once, and copies once a step.
 
-use palisade_core::action::{CopyOrder, CopyReport};
+use palisade_core::action::{ReplicaOrder, ReplicaReport};
 use palisade_proto::replication::{ReplicaState, SyncSet};
 use palisade_proto::{HostId, Incarnation, IncarnationId, WorkloadId};
 use serde::Serialize;
@@ -59,45 +59,52 @@ impl World {
     pub(super) fn look_at_copy(&mut self, host: usize) {
         self.tell_copies_again();
         if self.body.machines[host].is_open {
-            self.with_engine(host, |engine, now| engine.handle_copy(DATA, CopyReport::Opened, now));
+            self.with_engine(host, |engine, now| {
+                engine.handle_replica_report(DATA, ReplicaReport::OpenForMigration, now)
+            });
         }
         if let Some(copy) = self.body.copies.get_mut(host) {
             copy.asks_to_reinitialise = false;
-            let report = CopyReport::Found { state: copy.state, sync_set: copy.sync_set.clone() };
-            self.with_engine(host, |engine, now| engine.handle_copy(DATA, report, now));
+            let report = ReplicaReport::FoundOnDisk { state: copy.state, sync_set: copy.sync_set.clone() };
+            self.with_engine(host, |engine, now| engine.handle_replica_report(DATA, report, now));
         }
     }
 
-    pub(super) fn copy_order(&mut self, host: usize, order: CopyOrder) {
+    pub(super) fn copy_order(&mut self, host: usize, order: ReplicaOrder) {
         self.tell(|| format!("{}: copy: {order:?}", NAMES[host]));
         let Some(copy) = self.body.copies.get_mut(host) else { return };
         let report = match order {
-            CopyOrder::Store(sync_set) => {
+            ReplicaOrder::StoreSyncSet(sync_set) => {
                 copy.sync_set = sync_set.clone();
-                CopyReport::Stored(sync_set)
+                ReplicaReport::SyncSetStored(sync_set)
             }
-            CopyOrder::WaitFor { hosts, order } => {
+            ReplicaOrder::WaitForStandbys { hosts, order_number: order } => {
                 copy.waits_for = hosts;
                 self.body.machines[host].is_open = false;
-                CopyReport::Waits(order)
+                ReplicaReport::WaitOrderConfirmed(order)
             }
-            CopyOrder::CatchUp { host, order } => {
+            ReplicaOrder::AwaitCatchUp { host, order_number: order } => {
                 copy.catching_up = Some((host, copy.writes.len(), order));
                 return;
             }
-            CopyOrder::Follow(primary) => {
+            ReplicaOrder::FollowPrimary(primary) => {
                 copy.follows = Some(primary);
                 return;
             }
-            CopyOrder::Reinitialise { from, .. } if std::mem::take(&mut copy.asks_to_reinitialise) => {
+            ReplicaOrder::Reinitialise { primary: from, .. }
+                if std::mem::take(&mut copy.asks_to_reinitialise) =>
+            {
                 copy.follows = Some(from);
                 copy.state = ReplicaState::Partial;
                 copy.sync_set = SyncSet::default();
                 copy.writes.clear();
-                CopyReport::Found { state: copy.state, sync_set: copy.sync_set.clone() }
+                ReplicaReport::FoundOnDisk { state: copy.state, sync_set: copy.sync_set.clone() }
             }
-            CopyOrder::Open => return self.open_copy(host),
-            CopyOrder::Reinitialise { .. } | CopyOrder::Rebuild | CopyOrder::End | CopyOrder::Task(_) => {
+            ReplicaOrder::OpenForMigration => return self.open_copy(host),
+            ReplicaOrder::Reinitialise { .. }
+            | ReplicaOrder::Rebuild
+            | ReplicaOrder::StopReplicating
+            | ReplicaOrder::RunTask(_) => {
                 return;
             }
         };
@@ -137,7 +144,10 @@ impl World {
             && has(&host) >= position
         {
             self.body.copies[primary].catching_up = None;
-            self.queue.push_back(Input::Copy { to: primary, report: CopyReport::CaughtUp { host, order } });
+            self.queue.push_back(Input::Copy {
+                to: primary,
+                report: ReplicaReport::CaughtUp { host, order_number: order },
+            });
         }
         self.forget_common_writes();
         self.drain_queue();
@@ -164,15 +174,18 @@ impl World {
         } else if is_reached && is_told && copy.state == ReplicaState::Partial && !copy.asks_to_reinitialise {
             copy.writes = from;
             copy.state = ReplicaState::Usable;
-            report = Some(CopyReport::Found { state: copy.state, sync_set: copy.sync_set.clone() });
+            report = Some(ReplicaReport::FoundOnDisk { state: copy.state, sync_set: copy.sync_set.clone() });
         } else if is_reached && is_told && !copy.asks_to_reinitialise {
             copy.asks_to_reinitialise = true;
-            report = Some(CopyReport::CannotFollow);
+            report = Some(ReplicaReport::CannotFollow);
         }
         if copy.told != Some(follows) {
             copy.told = Some(follows);
-            let report =
-                if follows { CopyReport::Follows(id(standby)) } else { CopyReport::Lags(id(standby)) };
+            let report = if follows {
+                ReplicaReport::StandbyConnected(id(standby))
+            } else {
+                ReplicaReport::StandbyLagging(id(standby))
+            };
             self.queue.push_back(Input::Copy { to: primary, report });
         }
         self.queue.extend(report.map(|report| Input::Copy { to: standby, report }));
@@ -201,7 +214,7 @@ impl World {
             return Some(format!("the copy of {} is open", NAMES[host]));
         }
         let primary = (0..all).find(|host| self.body.machines[*host].runs.contains(&DATA))?;
-        let sync_set = self.engines[primary].as_ref().and_then(|engine| engine.copies_in_force(DATA));
+        let sync_set = self.engines[primary].as_ref().and_then(|engine| engine.sync_set_in_force(DATA));
         let complete = sync_set.map_or(0, |sync_set| sync_set.complete_replicas.len());
         (complete != all).then(|| format!("only {complete} of {all} copies count"))
     }

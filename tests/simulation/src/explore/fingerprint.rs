@@ -35,25 +35,39 @@ pub(super) fn first_seq(host: usize, process: u64) -> u64 {
 
 /// Fields that decide nothing in a scene, by type. The ages of votes only shorten a wait that no scene sits out.
 const LEFT_OUT: &[(&str, &[&str])] = &[
-    ("Engine", &["wake", "alarms", "clones", "next_ticket", "life", "digest", "machine"]),
-    ("Quorum", &["told_votes"]),
-    ("WitnessLink", &["pending", "answered", "verdict", "next_beacon", "refused_since"]),
-    ("LostHosts", &["fence_times", "before_boot", "expected_back"]),
-    ("Delays", &["returns", "disturbed_until"]),
-    ("Workloads", &["desired"]),
+    (
+        "Engine",
+        &[
+            "next_wakeup",
+            "alarms",
+            "duplicate_hosts",
+            "next_ticket",
+            "incarnation_number",
+            "config_digest",
+            "machine_id",
+        ],
+    ),
+    ("QuorumState", &["recorded_votes"]),
+    ("WitnessLink", &["pending_requests", "last_answer_at", "verdict", "next_beacon_at", "refused_since"]),
+    ("LostHosts", &["fence_times", "fences_before_boot", "expected_back_since"]),
+    ("FenceDelays", &["returns", "disturbed_until"]),
+    ("WorkloadTable", &["desired_state"]),
     // The program answers at once, so no order is open between two steps.
-    ("LocalCopy", &["last_order", "asked_to_wait", "waits"]),
-    ("OwnHealth", &["storages"]),
-    ("Watchdog", &["next_feed", "next_arm", "first_seq"]),
-    ("Fences", &["next_order", "paths", "recorded", "votes", "witness_voted"]),
-    ("OffsUnderWay", &["gap_start"]),
+    ("LocalReplica", &["last_order", "wait_order", "confirmed_wait_order"]),
+    ("LocalHealth", &["storages"]),
+    ("WatchdogState", &["next_feed_at", "next_arm_at", "first_seq"]),
+    (
+        "FencingState",
+        &["next_order_id", "path_tests", "recorded_readings", "vote_history", "witness_vote_report"],
+    ),
+    ("SavedPowerOffs", &["gap_start"]),
     ("QuorumGap", &["start", "voters"]),
     ("HostPower", &["last_reading"]),
     ("PendingPowerOffs", &["voted_ms"]),
-    ("Reads", &["rejected", "off_since"]),
-    ("Cold", &["consent_since", "asks_since"]),
-    ("Running", &["setbacks"]),
-    ("Saved", &["life", "fences", "fences_before_boot", "desired_version"]),
+    ("Reads", &["order_error", "off_since"]),
+    ("ColdStart", &["consent_since", "asking_witness_since"]),
+    ("RunningFence", &["last_failures"]),
+    ("PersistedState", &["life", "fences", "fences_before_boot", "desired_version"]),
     ("Arbiter", &["quiet_since", "lease", "drift", "votes"]),
     ("Heard", &["at"]),
     (
@@ -202,11 +216,13 @@ impl ser::SerializeStruct for Fields<'_, '_> {
         if self.left_out.contains(&key) {
             return Ok(());
         }
-        if self.name == "Support" {
+        if self.name == "ViewSupport" {
             self.writer.ask_ms = if key == "witness_asks" { WITNESS_ASK_MS } else { ASK_MS };
         }
-        let is_of_migration =
-            matches!((self.name, key), ("Migration", "sent_at") | ("LocalCopy", "invited_at"));
+        let is_of_migration = matches!(
+            (self.name, key),
+            ("LiveMigration", "sent_at") | ("LocalReplica", "migration_invited_at")
+        );
         self.writer.old_ms = if is_of_migration { MIGRATION_OLD_MS } else { OLD_MS };
         value.serialize(&mut *self.writer)?;
         self.writer.old_ms = OLD_MS;
@@ -347,7 +363,7 @@ impl<'w, 'a> ser::Serializer for &'w mut Writer<'a> {
     ) -> Result<(), Never> {
         self.kind = match name {
             "Time" => Kind::Time,
-            "OrderId" | "Ticket" => Kind::Counter,
+            "DeviceOrderId" | "JournalTicket" => Kind::Counter,
             "IncarnationId" => Kind::Life,
             _ => Kind::Plain,
         };

@@ -1,6 +1,6 @@
 //! The workload with copies as a guest that migrates live between two hosts (PROTOCOL, "Live migration with copies").
 
-use palisade_core::action::{CopyReport, OrderRequest, RunState, WorkloadReport};
+use palisade_core::action::{OrderRequest, ReplicaReport, WorkloadReport, WorkloadRunState};
 use palisade_proto::replication::ReplicaState;
 use serde::Serialize;
 
@@ -43,7 +43,7 @@ impl World {
         {
             self.body.copies[host].waits_for = vec![self.cluster.hosts[primary].id];
             self.body.machines[host].is_open = true;
-            self.queue.push_back(Input::Copy { to: host, report: CopyReport::Opened });
+            self.queue.push_back(Input::Copy { to: host, report: ReplicaReport::OpenForMigration });
         }
     }
 
@@ -69,7 +69,7 @@ impl World {
             self.tell_copies_again();
             WorkloadReport::Stopped
         } else {
-            WorkloadReport::NotMigrated("the other host does not take it".to_owned())
+            WorkloadReport::MigrationFailed("the other host does not take it".to_owned())
         };
         if is_watched {
             self.queue.push_back(Input::Done { to: from, id: DATA, report });
@@ -96,16 +96,16 @@ impl World {
     /// The agent's shell does not look at a guest while it works on it.
     pub(super) fn see_guest(&mut self, host: usize) {
         if !self.body.migration.is_some_and(|migration| migration.from == host && migration.is_watched) {
-            let report = WorkloadReport::Seen(self.guest_on(host));
+            let report = WorkloadReport::StateObserved(self.guest_on(host));
             self.queue.push_back(Input::Done { to: host, id: DATA, report });
         }
     }
 
-    pub(super) fn guest_on(&self, host: usize) -> RunState {
+    pub(super) fn guest_on(&self, host: usize) -> WorkloadRunState {
         match self.body.migration {
-            _ if self.runs_guest(host) => RunState::Running,
-            Some(migration) if migration.from != host && migration.is_awaited => RunState::Paused,
-            Some(_) | None => RunState::Stopped,
+            _ if self.runs_guest(host) => WorkloadRunState::Running,
+            Some(migration) if migration.from != host && migration.is_awaited => WorkloadRunState::Paused,
+            Some(_) | None => WorkloadRunState::Stopped,
         }
     }
 

@@ -1,7 +1,7 @@
 //! What is really so, and the invariants held against it (PROTOCOL, "Invariants").
 
 use palisade_core::action::DeviceOrder;
-use palisade_core::persisted::Saved;
+use palisade_core::persisted::PersistedState;
 use palisade_ladder::DeviceCommand;
 use palisade_proto::{Incarnation, Time, WitnessRequest, WitnessRequestKind, WorkloadId};
 use serde::Serialize;
@@ -40,16 +40,16 @@ impl World {
     }
 
     /// The incarnation of a host that can still do something, if any, and what it keeps.
-    fn living(&self, host: usize) -> Option<(Incarnation, &Saved)> {
+    fn living(&self, host: usize) -> Option<(Incarnation, &PersistedState)> {
         let machine = &self.body.machines[host];
-        let saved = machine.run_dir.as_ref().filter(|saved| machine.up && !saved.left)?;
+        let saved = machine.run_dir.as_ref().filter(|saved| machine.up && !saved.has_left)?;
         Some((machine.me?, saved))
     }
 
     /// Whether a living host counts that incarnation.
     fn counts(&self, host: usize, who: Incarnation) -> bool {
         match (&self.engines[host], self.living(host)) {
-            (Some(engine), _) => engine.counted().contains(&who),
+            (Some(engine), _) => engine.voters().contains(&who),
             (None, Some((_, saved))) => saved.electorate.contains(&who),
             (None, None) => false,
         }
@@ -78,8 +78,8 @@ impl World {
         members().find_map(|engine| {
             let votes = engine.votes().filter(|(_, until)| self.body.now < *until);
             votes.filter_map(|(of, _)| of).find_map(|of| {
-                let others = || members().filter(|other| other.found() == engine.found());
-                let other = others().find(|other| !other.counted().contains(&of))?;
+                let others = || members().filter(|other| other.cold_start_id() == engine.cold_start_id());
+                let other = others().find(|other| !other.voters().contains(&of))?;
                 let (by, of, me) = (name(engine.me()), name(of), name(other.me()));
                 Some(format!("S2: {by} counts the vote of {of}, whom {me} does not count"))
             })
@@ -94,7 +94,8 @@ impl World {
         for host in 0..self.hosts() {
             let Some(me) = living[host] else { continue };
             // P: a proof of death is never about a live incarnation.
-            let believer = self.engines.iter().flatten().find(|engine| engine.dead().any(|who| who == me));
+            let believer =
+                self.engines.iter().flatten().find(|engine| engine.dead_incarnations().any(|who| who == me));
             if let Some(believer) = believer {
                 broken = Some(format!(
                     "P: {} holds a proof that {} is dead, and it lives",
@@ -189,7 +190,7 @@ impl World {
             if !engine.is_quorate(self.body.now) {
                 return Some(format!("{} is not quorate", name(engine.me())));
             }
-            let (view, counted) = (engine.view().iter().copied(), engine.counted().iter().copied());
+            let (view, counted) = (engine.view().iter().copied(), engine.voters().iter().copied());
             if !view.clone().eq(all.iter().copied()) || !counted.clone().eq(all.iter().copied()) {
                 return Some(format!(
                     "{} stands with {} and counts {}",

@@ -7,9 +7,9 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use palisade_core::Engine;
-use palisade_core::action::{CopyReport, OrderId, Ticket, WorkloadReport};
+use palisade_core::action::{DeviceOrderId, JournalTicket, ReplicaReport, WorkloadReport};
 use palisade_core::config::{Cluster, Workload};
-use palisade_core::persisted::Saved;
+use palisade_core::persisted::PersistedState;
 use palisade_ladder::{DeviceCommand, DeviceError, DeviceResponse};
 use palisade_proto::{
     Arbiter, ClockDrift, Duration, Heartbeat, Incarnation, Time, WitnessAnswer, WitnessRequest,
@@ -40,10 +40,10 @@ pub(super) enum Input {
     Packet { to: usize, heartbeat: Arc<Heartbeat> },
     Ask(Arc<WitnessRequest>),
     Answer { to: usize, answer: WitnessAnswer },
-    Durable { to: usize, ticket: Ticket },
+    Durable { to: usize, ticket: JournalTicket },
     Done { to: usize, id: WorkloadId, report: WorkloadReport },
-    BmcSays { to: usize, order: OrderId, answer: Result<DeviceResponse, DeviceError> },
-    Copy { to: usize, report: CopyReport },
+    BmcSays { to: usize, order: DeviceOrderId, answer: Result<DeviceResponse, DeviceError> },
+    Copy { to: usize, report: ReplicaReport },
 }
 
 impl Input {
@@ -78,7 +78,7 @@ pub(super) enum Later {
     BmcBack(usize),
     SeeGuest(usize),
     MigrationEnds,
-    BmcActs { by: usize, order: OrderId, host: usize, command: DeviceCommand },
+    BmcActs { by: usize, order: DeviceOrderId, host: usize, command: DeviceCommand },
 }
 
 /// What becomes of what is sent on a way.
@@ -100,7 +100,7 @@ pub(super) struct Machine {
     pub(super) up: bool,
     pub(super) frozen: bool,
     pub(super) deferred: Vec<Input>,
-    pub(super) run_dir: Option<Saved>,
+    pub(super) run_dir: Option<PersistedState>,
     pub(super) journal_says_admitted: bool,
     pub(super) me: Option<Incarnation>,
     pub(super) runs: BTreeSet<WorkloadId>,
@@ -248,7 +248,7 @@ impl World {
         let pick_up = |bytes: &Option<Vec<u8>>| {
             bytes.as_ref().map(|bytes| {
                 let engine: Engine = postcard::from_bytes(bytes).expect("what was written is read");
-                engine.configured(Arc::clone(cluster))
+                engine.with_cluster(Arc::clone(cluster))
             })
         };
         self.engines = snapshot.engines.iter().map(pick_up).collect();
@@ -350,19 +350,19 @@ impl World {
                 }
                 Input::Ask(ask) => self.witness_hears(&ask),
                 Input::Answer { to, answer } => {
-                    self.with_engine(to, |engine, now| engine.handle_answer(&answer, now))
+                    self.with_engine(to, |engine, now| engine.handle_witness_answer(&answer, now))
                 }
                 Input::Durable { to, ticket } => {
-                    self.with_engine(to, |engine, now| engine.handle_durable(ticket, now))
+                    self.with_engine(to, |engine, now| engine.handle_record_durable(ticket, now))
                 }
                 Input::Done { to, id, report } => {
-                    self.with_engine(to, |engine, now| engine.handle_workload(id, report, now));
+                    self.with_engine(to, |engine, now| engine.handle_workload_report(id, report, now));
                 }
                 Input::Copy { to, report } => {
-                    self.with_engine(to, |engine, now| engine.handle_copy(DATA, report, now));
+                    self.with_engine(to, |engine, now| engine.handle_replica_report(DATA, report, now));
                 }
                 Input::BmcSays { to, order, answer } => {
-                    self.with_engine(to, |engine, now| engine.handle_device(order, answer, now));
+                    self.with_engine(to, |engine, now| engine.handle_device_answer(order, answer, now));
                 }
             }
         }

@@ -3,8 +3,8 @@
 
 use palisade_core::config::ProbeKind;
 use palisade_core::engine::Engine;
-use palisade_core::health::{Board, CapacitySample, ProbeSample};
-use palisade_core::record::{self, Event as Record, WorkloadReason};
+use palisade_core::health::{CapacitySample, HostProbes, ProbeSample};
+use palisade_core::record::{self, Event as Record, WorkloadChangeReason};
 use palisade_proto::HostId;
 
 use super::event::Event;
@@ -66,9 +66,9 @@ pub(super) fn ailing(rng: &mut Rng, setup: &Setup, begin: Micros, length: Micros
 }
 
 impl World {
-    pub(super) fn board(&self, host: usize) -> Option<Board> {
+    pub(super) fn board(&self, host: usize) -> Option<HostProbes> {
         let id = HostId::new(host as u8).expect("few hosts");
-        self.setup.probes.then(|| Board::default().arranged(&self.cluster, id))
+        self.setup.probes.then(|| HostProbes::default().reconfigured(&self.cluster, id))
     }
 
     /// The shell looks at everything once, and again later.
@@ -90,12 +90,12 @@ impl World {
                 ProbeKind::Storage(_) => ProbeSample::Refused("it is cut off".to_owned()),
                 ProbeKind::Capacity(_) => ProbeSample::Capacity(CapacitySample::default()),
                 ProbeKind::ClusterProbe(asked) => {
-                    ProbeSample::Cluster(running.engine.status(now).answer(*asked))
+                    ProbeSample::Cluster(running.engine.status(now).answer_probe(*asked))
                 }
                 ProbeKind::Clock(_) => ProbeSample::Clock { synchronised: true, max_error_us: 0 },
                 _ => ProbeSample::Answered { took_us: 1 },
             };
-            changed |= board.take(id, &sample, now);
+            changed |= board.add_sample(id, &sample, now);
         }
         // The first is told in any case: until then nobody may rely on this host.
         if changed || !std::mem::replace(&mut running.sampled, true) {
@@ -115,9 +115,9 @@ impl World {
     /// SAFE-8: "never a host because half or more of the hosts fail the same probe".
     pub(super) fn check_common_cause(&mut self, host: usize, event: &Record) {
         let why = match event {
-            Record::Reboots(record::Reboots { why }) => why,
+            Record::Reboots(record::Reboots { reason: why }) => why,
             Record::Workload(record::Workload {
-                reason: Some(WorkloadReason::GivenAway { why, .. }),
+                reason: Some(WorkloadChangeReason::Evacuated { reason: why, .. }),
                 ..
             }) => why,
             _ => return,

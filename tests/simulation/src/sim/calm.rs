@@ -59,10 +59,10 @@ impl World {
                     && machine.process.as_ref().is_some_and(|process| {
                         let (engine, now) = (&process.engine, machine.clock.time(self.now));
                         engine.is_quorate(now)
-                            && !engine.is_silent(now)
+                            && !engine.is_in_silent_period(now)
                             && !engine.is_leaving()
-                            && !engine.is_to_restart()
-                            && engine.admin_state().maintenance.is_empty()
+                            && !engine.is_restart_pending()
+                            && engine.admin_state().maintenance_until.is_empty()
                             && engine.view().len() == self.setup.hosts
                     })
             })

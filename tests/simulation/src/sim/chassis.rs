@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use palisade_core::owed_power;
+use palisade_core::owed_power_on;
 use palisade_core::record::Event as Record;
 use palisade_ladder::attempt::MAX_FALSE_OFF_DURATION;
 use palisade_ladder::{DeviceCommand, DeviceReading};
@@ -151,7 +151,7 @@ impl World {
         // The other site cannot prove that the host is off, and so admits no host that reaches its BMC.
         let waits_for_proof = |by: usize| {
             let process = self.machines[by].process.as_ref().filter(|_| is_admitted(by));
-            process.is_some_and(|it| it.engine.counted().iter().any(|who| who.host.index() == host))
+            process.is_some_and(|it| it.engine.voters().iter().any(|who| who.host.index() == host))
         };
         let is_out_of_reach = self.setup.sites.filter(|sites| sites.switch_own_power).is_some_and(|sites| {
             self.is_mended_since(ms(120_000))
@@ -171,7 +171,7 @@ impl World {
     /// What the next boot of this host will read in its journal.
     pub(super) fn note_owed_power(&mut self, host: usize, event: &Record) {
         let before = self.machines[host].journal_owes.clone();
-        owed_power::note(&mut self.machines[host].journal_owes, event, &self.cluster);
+        owed_power_on::apply_record(&mut self.machines[host].journal_owes, event, &self.cluster);
         if matches!(event, Record::View(_) | Record::Admitted(_)) {
             for back in &before - &self.machines[host].journal_owes {
                 self.machines[back.index()].was_back_at.insert(host);

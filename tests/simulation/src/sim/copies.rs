@@ -10,7 +10,7 @@ mod replication;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 pub use generations::Replacement;
-use palisade_core::action::{CopyOrder, CopyReport, OrderRequest};
+use palisade_core::action::{OrderRequest, ReplicaOrder, ReplicaReport};
 use palisade_core::record::AlarmCode;
 use palisade_proto::replication::{ReplicaState, SyncSet};
 use palisade_proto::{HostId, Incarnation, WorkloadId};
@@ -52,8 +52,8 @@ struct Copy {
     /// The boot in which a guest that arrives can open the standby.
     open_in: Option<u64>,
     /// On their way from the agent, and to it. Each is carried out after the one before.
-    orders: VecDeque<Sent<CopyOrder>>,
-    reports: VecDeque<Sent<CopyReport>>,
+    orders: VecDeque<Sent<ReplicaOrder>>,
+    reports: VecDeque<Sent<ReplicaReport>>,
 }
 
 #[derive(Debug)]
@@ -212,7 +212,7 @@ impl Database {
 }
 
 impl World {
-    /// A new agent numbers its orders from 1 again, so the program that keeps the copy forgets the old numbers (`Store::forget_numbers`).
+    /// A new agent numbers its orders from 1 again, so the program that keeps the copy forgets the old numbers (`StoreSyncSet::forget_numbers`).
     pub(super) fn forget_copy_orders(&mut self, host: usize) {
         let copy = self.database.as_mut().and_then(|database| database.copies.get_mut(host));
         if let Some((_, _, order)) = copy.and_then(|copy| copy.catching_up.as_mut()) {
@@ -225,16 +225,18 @@ impl World {
         let Some(copy) = self.database.as_ref().and_then(|database| database.copies.get(host)) else {
             return;
         };
-        let found = CopyReport::Found { state: copy.state, sync_set: copy.sync_set.clone() };
+        let found = ReplicaReport::FoundOnDisk { state: copy.state, sync_set: copy.sync_set.clone() };
         if self.setup.has_late_keepers && self.rng.chance(400) {
             return self.report_copy(host, found, ms(8000));
         }
-        for report in self.is_copy_open(host).then_some(CopyReport::Opened).into_iter().chain([found]) {
-            self.with_engine(host, |engine, now| engine.handle_copy(DATA, report, now));
+        for report in
+            self.is_copy_open(host).then_some(ReplicaReport::OpenForMigration).into_iter().chain([found])
+        {
+            self.with_engine(host, |engine, now| engine.handle_replica_report(DATA, report, now));
         }
     }
 
-    pub(super) fn copy_order(&mut self, host: usize, order: CopyOrder) {
+    pub(super) fn copy_order(&mut self, host: usize, order: ReplicaOrder) {
         self.trace(|| format!("{}: copy: {}", NAMES[host], in_words(&order)));
         self.note_generation_out_of_reach();
         self.count_timeouts(host, &order);
@@ -250,7 +252,7 @@ impl World {
     }
 
     /// The program that keeps the copy reports to the agent that runs now.
-    fn report_copy(&mut self, host: usize, report: CopyReport, longest: Micros) {
+    fn report_copy(&mut self, host: usize, report: ReplicaReport, longest: Micros) {
         let at = self.now + self.rng.range(50, longest);
         let boot = self.machines[host].boot;
         let Some(process) = self.machines[host].process.as_ref().map(|process| process.id) else { return };
@@ -271,12 +273,12 @@ impl World {
                 }
             } else if let Some((process, report)) = arrived(&mut copy.reports, boot, now) {
                 let report = match report {
-                    CopyReport::Behind { .. } => self.behind(host),
+                    ReplicaReport::LagMeasured { .. } => self.behind(host),
                     report => Some(report),
                 };
                 if let Some(report) = report.filter(|_| self.is_process(host, process)) {
                     self.note_what_disk_needs(host, &report);
-                    self.with_engine(host, |engine, now| engine.handle_copy(DATA, report, now));
+                    self.with_engine(host, |engine, now| engine.handle_replica_report(DATA, report, now));
                 }
             } else {
                 return;
@@ -284,10 +286,15 @@ impl World {
         }
     }
 
-    fn carry_out_copy_order(&mut self, host: usize, process: u64, order: CopyOrder) -> Option<CopyReport> {
+    fn carry_out_copy_order(
+        &mut self,
+        host: usize,
+        process: u64,
+        order: ReplicaOrder,
+    ) -> Option<ReplicaReport> {
         let is_alive = self.is_process(host, process);
         self.check_needed_copies(host, &order);
-        if order == CopyOrder::Open {
+        if order == ReplicaOrder::OpenForMigration {
             return self.open_copy(host);
         }
         let lives: Vec<Option<Incarnation>> =
@@ -296,8 +303,8 @@ impl World {
         let copy = database.copies.get_mut(host)?;
         match order {
             // The agent has ended before it could write.
-            CopyOrder::Store(_) if !is_alive => None,
-            CopyOrder::Store(sync_set) => {
+            ReplicaOrder::StoreSyncSet(_) if !is_alive => None,
+            ReplicaOrder::StoreSyncSet(sync_set) => {
                 let left_out = copy
                     .sync_set
                     .complete_replicas
@@ -306,29 +313,29 @@ impl World {
                 database.events.left_out +=
                     left_out.filter(|who| lives.contains(&Some(**who))).count() as u64;
                 copy.sync_set = sync_set.clone();
-                Some(CopyReport::Stored(sync_set))
+                Some(ReplicaReport::SyncSetStored(sync_set))
             }
-            CopyOrder::WaitFor { hosts, order } => {
+            ReplicaOrder::WaitForStandbys { hosts, order_number: order } => {
                 (copy.open_in, copy.is_given_up) = (None, false);
                 copy.waits_for = hosts.iter().map(|host| host.index()).collect();
-                Some(CopyReport::Waits(order))
+                Some(ReplicaReport::WaitOrderConfirmed(order))
             }
-            CopyOrder::Follow(primary) => {
+            ReplicaOrder::FollowPrimary(primary) => {
                 copy.follows = Some(primary.index());
                 None
             }
-            CopyOrder::End => {
+            ReplicaOrder::StopReplicating => {
                 copy.follows = None;
                 None
             }
-            CopyOrder::Rebuild => {
+            ReplicaOrder::Rebuild => {
                 copy.is_given_up = true;
                 None
             }
             // No operator wants that here.
-            CopyOrder::Task(_) | CopyOrder::Open => None,
-            CopyOrder::Reinitialise { .. } if !is_alive => None,
-            CopyOrder::Reinitialise { from: primary, .. } => {
+            ReplicaOrder::RunTask(_) | ReplicaOrder::OpenForMigration => None,
+            ReplicaOrder::Reinitialise { .. } if !is_alive => None,
+            ReplicaOrder::Reinitialise { primary, .. } => {
                 copy.follows = Some(primary.index());
                 if !std::mem::take(&mut copy.asks_to_reinitialise) {
                     return None;
@@ -339,9 +346,9 @@ impl World {
                 copy.remade_by = Some(process);
                 copy.writes.clear();
                 database.events.remade += 1;
-                Some(CopyReport::Found { state: copy.state, sync_set: copy.sync_set.clone() })
+                Some(ReplicaReport::FoundOnDisk { state: copy.state, sync_set: copy.sync_set.clone() })
             }
-            CopyOrder::CatchUp { host, order } => {
+            ReplicaOrder::AwaitCatchUp { host, order_number: order } => {
                 if is_alive {
                     copy.catching_up = Some((host.index(), copy.writes.len(), order));
                 }
@@ -426,7 +433,7 @@ impl World {
         let machine = &self.machines[host];
         let status =
             machine.process.as_ref().map(|process| process.engine.status(machine.clock.time(self.now)));
-        status.is_some_and(|status| status.alarm(AlarmCode::CopiesDiverged).is_some())
+        status.is_some_and(|status| status.alarm(AlarmCode::ReplicasDiverged).is_some())
     }
 
     /// Returns whether the agent has accepted the order.
@@ -486,7 +493,7 @@ impl World {
     pub(super) fn reload(&mut self, host: usize) {
         let cluster = std::sync::Arc::clone(&self.cluster);
         self.with_engine(host, |engine, now| {
-            engine.handle_cluster(cluster, now).expect("a configuration that every host takes");
+            engine.handle_reload(cluster, now).expect("a configuration that every host takes");
         });
     }
 
@@ -529,7 +536,7 @@ impl World {
             return Some(format!("the copy of {} is still open", NAMES[host]));
         }
         let process = self.machines[primary].process.as_ref();
-        let Some(sync_set) = process.and_then(|process| process.engine.copies_in_force(DATA)) else {
+        let Some(sync_set) = process.and_then(|process| process.engine.sync_set_in_force(DATA)) else {
             return Some("the register is not in force".to_owned());
         };
         // A workload that runs on a host that the configuration no longer names for it goes on there.
@@ -558,22 +565,26 @@ impl World {
     }
 }
 
-fn in_words(order: &CopyOrder) -> String {
+fn in_words(order: &ReplicaOrder) -> String {
     match order {
-        CopyOrder::Store(sync_set) => {
+        ReplicaOrder::StoreSyncSet(sync_set) => {
             let by = sync_set.written_by.map(super::world::name).unwrap_or_default();
             let complete = super::world::names(sync_set.complete_replicas.iter().copied());
             format!("store {}.{} by {by} {complete}", sync_set.term, sync_set.version)
         }
-        CopyOrder::WaitFor { hosts, .. } => {
+        ReplicaOrder::WaitForStandbys { hosts, .. } => {
             format!("wait for {:?}", hosts.iter().map(|host| NAMES[host.index()]).collect::<Vec<_>>())
         }
-        CopyOrder::Rebuild => "stop, so that the copy can be made anew".to_owned(),
-        CopyOrder::Task(task) => format!("{task:?}"),
-        CopyOrder::Open => "open".to_owned(),
-        CopyOrder::End => "end".to_owned(),
-        CopyOrder::Follow(host) => format!("follow {}", NAMES[host.index()]),
-        CopyOrder::Reinitialise { from: host, .. } => format!("make it anew from {}", NAMES[host.index()]),
-        CopyOrder::CatchUp { host, order } => format!("has {} caught up? ({order})", NAMES[host.index()]),
+        ReplicaOrder::Rebuild => "stop, so that the copy can be made anew".to_owned(),
+        ReplicaOrder::RunTask(task) => format!("{task:?}"),
+        ReplicaOrder::OpenForMigration => "open".to_owned(),
+        ReplicaOrder::StopReplicating => "end".to_owned(),
+        ReplicaOrder::FollowPrimary(host) => format!("follow {}", NAMES[host.index()]),
+        ReplicaOrder::Reinitialise { primary: host, .. } => {
+            format!("make it anew from {}", NAMES[host.index()])
+        }
+        ReplicaOrder::AwaitCatchUp { host, order_number: order } => {
+            format!("has {} caught up? ({order})", NAMES[host.index()])
+        }
     }
 }

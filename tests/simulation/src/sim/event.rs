@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::sync::Arc;
 
-use palisade_core::action::{DeviceOrder, OrderId, Ticket};
+use palisade_core::action::{DeviceOrder, DeviceOrderId, JournalTicket};
 use palisade_ladder::{DeviceError, DeviceResponse};
 use palisade_proto::{Heartbeat, Incarnation, WitnessAnswer, WitnessRequest, WorkloadId};
 
@@ -52,7 +52,7 @@ pub(super) enum Event {
     Durable {
         host: usize,
         process: u64,
-        ticket: Ticket,
+        ticket: JournalTicket,
     },
     /// A BMC carries a command out: the moment of truth.
     BmcActs {
@@ -72,7 +72,7 @@ pub(super) enum Event {
     BmcSays {
         to: usize,
         process: u64,
-        order: OrderId,
+        order: DeviceOrderId,
         answer: Result<DeviceResponse, DeviceError>,
     },
     WorkloadDone {

@@ -5,7 +5,7 @@
 //! - *Unknowable*: an earlier fault is one that no host can have noticed yet ([`World::noticed_after`]).
 //! - *Voided*: another fault is injected before the promise is kept, or a lost host was just joining.
 
-use palisade_core::status::{Departure, Fate, Prediction, Status, Votes};
+use palisade_core::status::{DepartureKind, Forecast, Status, VoteSufficiency, WorkloadFate};
 use palisade_proto::{HostId, Incarnation, WorkloadId};
 
 use super::event::Event;
@@ -70,7 +70,7 @@ pub(super) struct Comparison {
 
 #[derive(Debug)]
 struct Promise {
-    prediction: Prediction,
+    prediction: Forecast,
     due: Micros,
     lost: Vec<Incarnation>,
     survivors: Vec<Incarnation>,
@@ -145,13 +145,13 @@ impl World {
         self.machines.iter().filter(|machine| machine.journal_fails).any(|machine| {
             let engine = machine.process.as_ref().map(|process| &process.engine);
             engine.is_none_or(|engine| {
-                engine.is_to_restart() || engine.status(machine.clock.time(self.now)).journal.ok
+                engine.is_restart_pending() || engine.status(machine.clock.time(self.now)).journal.is_writable
             })
         })
     }
 
     /// The hosts of a [`Fault::Loss`] go.
-    pub(super) fn lose(&mut self, hosts: &[usize], departure: Departure, hangs: bool) {
+    pub(super) fn lose(&mut self, hosts: &[usize], departure: DepartureKind, hangs: bool) {
         self.comparison.is_last_loss = true;
         let can_order = |host: &usize| {
             let machine = &self.machines[*host];
@@ -161,18 +161,18 @@ impl World {
         };
         let on = (0..self.machines.len()).find(can_order).unwrap_or(0);
         match (departure, self.setup.sites, hosts) {
-            (Departure::Drain, Some(sites), [first, _, ..]) => {
+            (DepartureKind::Drain, Some(sites), [first, _, ..]) => {
                 self.operator_orders_site(on, sites.of(*first), true)
             }
-            (Departure::Drain, ..) => hosts.iter().for_each(|host| self.operator_drains(on, *host, true)),
-            (Departure::Leave, ..) => hosts.iter().for_each(|host| self.plan_leave(*host, None)),
-            (Departure::Crash | Departure::Drill, ..) if hangs => {
+            (DepartureKind::Drain, ..) => hosts.iter().for_each(|host| self.operator_drains(on, *host, true)),
+            (DepartureKind::Leave, ..) => hosts.iter().for_each(|host| self.plan_leave(*host, None)),
+            (DepartureKind::Crash | DepartureKind::Drill, ..) if hangs => {
                 hosts.iter().for_each(|host| self.freeze(*host, 2 * KEPT_WITHIN));
             }
-            (Departure::Crash | Departure::Drill, ..) => {
+            (DepartureKind::Crash | DepartureKind::Drill, ..) => {
                 hosts.iter().for_each(|host| self.lose_power(*host, None))
             }
-            (Departure::Outage, ..) => {
+            (DepartureKind::PowerOutage, ..) => {
                 for host in hosts {
                     self.machines[*host].bmc.mode = BmcMode::Dead;
                     self.machines[*host].path.mode = BmcMode::Dead;
@@ -182,23 +182,23 @@ impl World {
         }
     }
 
-    fn loss_in(&self, fault: &Fault) -> Option<(Vec<usize>, Departure)> {
+    fn loss_in(&self, fault: &Fault) -> Option<(Vec<usize>, DepartureKind)> {
         Some(match fault {
             Fault::Loss { hosts, departure, .. } => (hosts.clone(), *departure),
-            Fault::PowerLoss { host, .. } => (vec![*host], Departure::Crash),
+            Fault::PowerLoss { host, .. } => (vec![*host], DepartureKind::Crash),
             Fault::Leave { host, .. } | Fault::OperatorMaintains { host, begins: true, .. } => {
-                (vec![*host], Departure::Leave)
+                (vec![*host], DepartureKind::Leave)
             }
-            Fault::OperatorDrains { host, drain: true, .. } => (vec![*host], Departure::Drain),
+            Fault::OperatorDrains { host, drain: true, .. } => (vec![*host], DepartureKind::Drain),
             Fault::OperatorOrdersSite { site, away: true, .. } => {
-                (self.setup.sites?.hosts_at(*site, self.setup.hosts).collect(), Departure::Drain)
+                (self.setup.sites?.hosts_at(*site, self.setup.hosts).collect(), DepartureKind::Drain)
             }
             _ => return None,
         })
     }
 
     /// The first "yes" of a member, if there is one.
-    fn ask_members(&mut self, hosts: &[usize], departure: Departure) -> Option<Promise> {
+    fn ask_members(&mut self, hosts: &[usize], departure: DepartureKind) -> Option<Promise> {
         let ids: Vec<HostId> = hosts.iter().filter_map(|host| HostId::new(*host as u8)).collect();
         let agents = || {
             let awake = self.machines.iter().filter(|machine| !machine.frozen);
@@ -208,18 +208,18 @@ impl World {
         let reports: Vec<Status> = agents().map(|(engine, now)| with_keeper(engine.status(now))).collect();
         let members = agents().filter(|(engine, now)| engine.is_quorate(*now));
         let answers: Vec<_> =
-            members.map(|(engine, now)| (engine, engine.predict(&ids, departure, &reports, now))).collect();
+            members.map(|(engine, now)| (engine, engine.forecast(&ids, departure, &reports, now))).collect();
         // A host that is out already cannot be lost.
-        let yes = answers
-            .iter()
-            .find(|(_, prediction)| prediction.holds() && prediction.quorum.votes != Votes::Unaffected);
-        let is_disputed = yes.is_some() && answers.iter().any(|(_, prediction)| !prediction.holds());
+        let yes = answers.iter().find(|(_, prediction)| {
+            prediction.is_safe() && prediction.quorum.votes != VoteSufficiency::Unaffected
+        });
+        let is_disputed = yes.is_some() && answers.iter().any(|(_, prediction)| !prediction.is_safe());
         let promise = yes.map(|(engine, prediction)| {
-            let lost = engine.counted().iter().copied().filter(|who| ids.contains(&who.host)).collect();
+            let lost = engine.voters().iter().copied().filter(|who| ids.contains(&who.host)).collect();
             let survivors = engine.view().iter().copied().filter(|who| !ids.contains(&who.host)).collect();
             let stopped = |id: &WorkloadId| {
                 let saved = self.machines[engine.me().host.index()].run_dir.as_ref();
-                saved.is_some_and(|saved| saved.stopped.contains(id))
+                saved.is_some_and(|saved| saved.stopped_by_operator.contains(id))
             };
             let desired =
                 self.cluster.workloads.iter().map(|workload| workload.id).filter(|id| !stopped(id)).collect();
@@ -227,13 +227,13 @@ impl World {
             // change the health of hosts meanwhile.
             let names_hosts = (prediction.workloads.len() == 1
                 || (hosts.len() == 1 && !departure.is_planned()))
-                && engine.admin_state().drained == 0
+                && engine.admin_state().drained_host_mask == 0
                 && !self.setup.probes
                 // A workload that still stops may free a better host.
                 && self.machines.iter().all(|machine| !machine.runs.keys().any(stopped))
                 // A restarted agent may be the better host once it has read the state of its replicas.
                 && self.machines.iter().all(|machine| machine.process_gone == 0 || self.now > machine.process_gone + LOOK_MAX)
-                && prediction.workloads.iter().all(|workload| workload.fate == Fate::Starts)
+                && prediction.workloads.iter().all(|workload| workload.fate == WorkloadFate::Starts)
                 && engine.view().len() == reports.len()
                 && answers.iter().all(|(_, other)| other.workloads == prediction.workloads);
             Promise {
@@ -256,14 +256,14 @@ impl World {
     fn has_begun(&self, promise: &Promise) -> bool {
         let engines = || self.machines.iter().filter_map(|machine| Some(&machine.process.as_ref()?.engine));
         promise.lost.iter().all(|who| match promise.prediction.departure {
-            Departure::Drain => {
-                engines().any(|engine| engine.admin_state().drained >> who.host.index() & 1 == 1)
+            DepartureKind::Drain => {
+                engines().any(|engine| engine.admin_state().drained_host_mask >> who.host.index() & 1 == 1)
             }
-            Departure::Leave => engines().any(|engine| {
-                engine.admin_state().maintenance.contains_key(&who.host)
+            DepartureKind::Leave => engines().any(|engine| {
+                engine.admin_state().maintenance_until.contains_key(&who.host)
                     || (engine.me() == *who && engine.is_leaving())
             }),
-            Departure::Crash | Departure::Drill | Departure::Outage => true,
+            DepartureKind::Crash | DepartureKind::Drill | DepartureKind::PowerOutage => true,
         })
     }
 
@@ -294,16 +294,17 @@ impl World {
         let engines = self.machines.iter().filter_map(|machine| Some(&machine.process.as_ref()?.engine));
         let mut voters = engines
             .filter(|engine| promise.survivors.contains(&engine.me()))
-            .flat_map(|engine| engine.counted());
-        let is_lost =
-            |who: &Incarnation| promise.prediction.hosts.iter().any(|name| name == NAMES[who.host.index()]);
-        promise.prediction.departure == Departure::Outage
+            .flat_map(|engine| engine.voters());
+        let is_lost = |who: &Incarnation| {
+            promise.prediction.departing_hosts.iter().any(|name| name == NAMES[who.host.index()])
+        };
+        promise.prediction.departure == DepartureKind::PowerOutage
             && voters.any(|who| is_lost(who) && !promise.lost.contains(who))
     }
 
     /// The first part of a promise that has not come true so far.
     fn unkept(&self, promise: &Promise) -> Option<String> {
-        let is_drain = promise.prediction.departure == Departure::Drain;
+        let is_drain = promise.prediction.departure == DepartureKind::Drain;
         for who in &promise.survivors {
             let (machine, name) = (&self.machines[who.host.index()], NAMES[who.host.index()]);
             let engine =
@@ -312,7 +313,11 @@ impl World {
                 return Some(format!("{name} has no quorum in the life that it had"));
             };
             let is_proven = |lost: &Incarnation| {
-                !engine.counted().contains(lost) || engine.dead().chain(engine.cut()).any(|one| one == *lost)
+                !engine.voters().contains(lost)
+                    || engine
+                        .dead_incarnations()
+                        .chain(engine.isolated_incarnations())
+                        .any(|one| one == *lost)
             };
             if !is_drain && !promise.lost.iter().all(is_proven) {
                 return Some(format!("{name} has no proof"));
@@ -361,7 +366,9 @@ impl World {
 
 /// An agent adds to its status that the program which keeps its copy has answered.
 fn with_keeper(mut status: Status) -> Status {
-    let copies = status.workloads.iter_mut().filter_map(|workload| workload.copies.as_mut());
-    copies.flat_map(|copies| &mut copies.hosts).for_each(|copy| copy.answered = copy.host == status.host);
+    let copies = status.workloads.iter_mut().filter_map(|workload| workload.replication.as_mut());
+    copies
+        .flat_map(|copies| &mut copies.replicas)
+        .for_each(|copy| copy.has_host_answered = copy.host == status.host);
     status
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use palisade_core::action::{RunState, WorkloadReport};
+use palisade_core::action::{WorkloadReport, WorkloadRunState};
 use palisade_proto::WorkloadId;
 
 use super::event::Event;
@@ -101,7 +101,9 @@ impl World {
             && !is_busy
             && let Some(seen) = self.look_at(host, id)
         {
-            self.with_engine(host, |engine, now| engine.handle_workload(id, WorkloadReport::Seen(seen), now));
+            self.with_engine(host, |engine, now| {
+                engine.handle_workload_report(id, WorkloadReport::StateObserved(seen), now)
+            });
         }
     }
 
@@ -126,8 +128,9 @@ impl World {
         self.guests.disturb();
         self.see_soon(to, id, NOTICED_WITHIN_MS);
         if self.machines[from].boot == boot && !self.machines[from].runs.contains_key(&id) {
-            return self
-                .with_engine(from, |engine, now| engine.handle_workload(id, WorkloadReport::Stopped, now));
+            return self.with_engine(from, |engine, now| {
+                engine.handle_workload_report(id, WorkloadReport::Stopped, now)
+            });
         }
         // A kill has ended the migration, or the host is gone.
         let Some(run) = self.machines[from]
@@ -154,10 +157,10 @@ impl World {
             self.machines[to].runs.insert(id, Run { step: 0, ..run });
             WorkloadReport::Stopped
         } else {
-            WorkloadReport::NotMigrated("drawn".to_owned())
+            WorkloadReport::MigrationFailed("drawn".to_owned())
         };
         self.trace(|| format!("{}: the migration of w{id} to {} ends: {report:?}", NAMES[from], NAMES[to]));
-        self.with_engine(from, |engine, now| engine.handle_workload(id, report, now));
+        self.with_engine(from, |engine, now| engine.handle_workload_report(id, report, now));
     }
 
     /// The memory of a guest takes the same network as the heartbeats.
@@ -170,7 +173,7 @@ impl World {
     }
 
     /// What a look finds of a workload that a machine does not run.
-    pub(super) fn without_run(&self, host: usize, id: WorkloadId) -> RunState {
-        if self.is_arriving(host, id) { RunState::Paused } else { RunState::Stopped }
+    pub(super) fn without_run(&self, host: usize, id: WorkloadId) -> WorkloadRunState {
+        if self.is_arriving(host, id) { WorkloadRunState::Paused } else { WorkloadRunState::Stopped }
     }
 }

@@ -40,7 +40,7 @@ impl World {
         let same_view = *engine.view() == old.view;
         let news: Vec<Vote> =
             votes.iter().filter(|vote| !same_view || !old.votes.contains(vote)).copied().collect();
-        let same_voters = *engine.counted() == old.voters;
+        let same_voters = *engine.voters() == old.voters;
         let failure = self.clocks_keep_bound().then(|| {
             self.counted_twice(host, engine, &votes)
                 .or_else(|| self.vote_of_the_uncounted(host, engine, &news))
@@ -52,7 +52,7 @@ impl World {
             old.view = engine.view().clone();
         }
         if !same_voters {
-            old.voters = engine.counted().clone();
+            old.voters = engine.voters().clone();
         }
         self.truth.ever_counted.extend(&old.voters);
         self.truth.counted[host] = Counted { votes, ..old };
@@ -86,11 +86,12 @@ impl World {
     /// S2: "every E contains every voter whose vote anyone can still count": new votes in everybody's E.
     fn vote_of_the_uncounted(&self, host: usize, mine: &Engine, news: &[Vote]) -> Option<String> {
         for theirs in (0..self.machines.len()).filter(|other| *other != host) {
-            let Some(theirs) = self.admitted_engine(theirs).filter(|theirs| theirs.found() == mine.found())
+            let Some(theirs) =
+                self.admitted_engine(theirs).filter(|theirs| theirs.cold_start_id() == mine.cold_start_id())
             else {
                 continue;
             };
-            let uncounted = news.iter().filter_map(|vote| vote.of).find(|of| !theirs.counted().contains(of));
+            let uncounted = news.iter().filter_map(|vote| vote.of).find(|of| !theirs.voters().contains(of));
             if let Some(of) = uncounted {
                 return Some(uncounted_vote(host, of, theirs));
             }
@@ -101,11 +102,11 @@ impl World {
     /// S2 for a new E: it has everybody's votes.
     fn uncounts_a_vote(&self, host: usize, mine: &Engine) -> Option<String> {
         for by in (0..self.machines.len()).filter(|other| *other != host) {
-            if self.admitted_engine(by).is_none_or(|theirs| theirs.found() != mine.found()) {
+            if self.admitted_engine(by).is_none_or(|theirs| theirs.cold_start_id() != mine.cold_start_id()) {
                 continue;
             }
             let votes = self.running_votes(by).filter_map(|vote| vote.of);
-            if let Some(of) = votes.into_iter().find(|of| !mine.counted().contains(of)) {
+            if let Some(of) = votes.into_iter().find(|of| !mine.voters().contains(of)) {
                 return Some(uncounted_vote(by, of, mine));
             }
         }
@@ -120,8 +121,8 @@ impl World {
         mine: &Engine,
         before: &BTreeSet<Incarnation>,
     ) -> Option<String> {
-        let new = mine.counted().difference(&self.truth.ever_counted).find(|who| **who != mine.me())?;
-        let absent = before.iter().find(|who| mine.counted().contains(who) && !mine.view().contains(who))?;
+        let new = mine.voters().difference(&self.truth.ever_counted).find(|who| **who != mine.me())?;
+        let absent = before.iter().find(|who| mine.voters().contains(who) && !mine.view().contains(who))?;
         Some(format!(
             "Growth: {} counts {} though {} is not in its view",
             NAMES[host],
@@ -139,13 +140,13 @@ impl World {
                 let machine = &self.machines[of.host.index()];
                 let voter = self.admitted_engine(of.host.index()).filter(|voter| voter.me() == of)?;
                 // These have forgotten their leases, and grant nothing that could oppose them.
-                if voter.is_silent(machine.clock.time(self.now))
+                if voter.is_in_silent_period(machine.clock.time(self.now))
                     || voter.is_leaving()
-                    || voter.dead().any(|who| who == mine.me())
+                    || voter.dead_incarnations().any(|who| who == mine.me())
                 {
                     return None;
                 }
-                let lease = voter.leases().find(|(holder, ..)| *holder == mine.me());
+                let lease = voter.granted_leases().find(|(holder, ..)| *holder == mine.me());
                 lease.map(|(_, view, until)| (view, machine.clock.when(until)))
             }
         };

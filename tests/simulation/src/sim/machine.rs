@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use palisade_core::action::Ticket;
+use palisade_core::action::JournalTicket;
 use palisade_core::engine::Engine;
-use palisade_core::health::Board;
-use palisade_core::persisted::Saved;
+use palisade_core::health::HostProbes;
+use palisade_core::persisted::PersistedState;
 use palisade_ladder::DeviceCommand;
 use palisade_proto::{HostId, Incarnation, WorkloadId};
 
@@ -53,9 +53,9 @@ pub(super) struct Process {
     /// When it has last become a member. Its `grace` begins no earlier.
     pub(super) admitted_at: Option<Micros>,
     /// Intents that it has handed to its journal.
-    pub(super) intents: BTreeMap<Ticket, Intent>,
+    pub(super) intents: BTreeMap<JournalTicket, Intent>,
     /// What it makes of its probes, where there are any.
-    pub(super) board: Option<Board>,
+    pub(super) board: Option<HostProbes>,
     /// Whether its engine has heard of them.
     pub(super) sampled: bool,
     /// The intent whose record has just become durable, while the engine hears of it.
@@ -127,12 +127,12 @@ pub(super) struct Machine {
     pub(super) feeds_at_thaw: bool,
     /// What waits for a thaw.
     pub(super) deferred: VecDeque<Event>,
-    pub(super) run_dir: Option<Saved>,
+    pub(super) run_dir: Option<PersistedState>,
     /// The journal's last word on what operators want of hosts; it outlives a boot.
     pub(super) journal_admin_state: Option<palisade_core::record::Event>,
     pub(super) journal_says_admitted: bool,
     pub(super) journal_fails: bool,
-    pub(super) waiting_for_disk: Vec<Ticket>,
+    pub(super) waiting_for_disk: Vec<JournalTicket>,
     pub(super) starts_fail: bool,
     /// Its kernel does not let go of addresses.
     pub(super) keeps_addresses: bool,
@@ -235,8 +235,8 @@ impl Machine {
     }
 
     /// The truth about lives: the incarnation that can still do something, if any.
-    pub(super) fn living(&self) -> Option<(Incarnation, &Saved)> {
-        let saved = self.run_dir.as_ref().filter(|saved| self.up && !saved.left)?;
+    pub(super) fn living(&self) -> Option<(Incarnation, &PersistedState)> {
+        let saved = self.run_dir.as_ref().filter(|saved| self.up && !saved.has_left)?;
         Some((self.me?, saved))
     }
 

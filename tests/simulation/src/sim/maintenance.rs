@@ -59,7 +59,7 @@ impl World {
         for on in 0..self.machines.len() {
             let process = self.machines[on].process.as_ref();
             let kept_out: Vec<HostId> = process
-                .map(|process| process.engine.admin_state().maintenance.keys().copied().collect())
+                .map(|process| process.engine.admin_state().maintenance_until.keys().copied().collect())
                 .unwrap_or_default();
             kept_out.into_iter().for_each(|host| self.operator_maintains(on, host.index(), false));
         }
@@ -70,7 +70,7 @@ impl World {
     pub(super) fn check_maintenance(&mut self, by: usize, order: &DeviceOrder) {
         let Some(process) = &self.machines[by].process else { return };
         let engine = &process.engine;
-        let kept_out = engine.admin_state().maintenance.contains_key(&order.host);
+        let kept_out = engine.admin_state().maintenance_until.contains_key(&order.host);
         let wrong = match order.command {
             DeviceCommand::On => !self.is_path(order),
             DeviceCommand::Off => !engine.admitted() && !self.is_path(order),

@@ -1,7 +1,7 @@
 //! Workloads that are made of a program and an address: what a machine does with each part in place of the agent's drivers, and what goes
 //! wrong with one part alone. The address is the last part: it comes when the program runs, and goes before the program ends.
 
-use palisade_core::action::{Answering, RunState, StorageHealth, WorkloadReport};
+use palisade_core::action::{ServiceHealth, StorageHealth, WorkloadReport, WorkloadRunState};
 use palisade_proto::WorkloadId;
 
 use super::event::Event;
@@ -60,7 +60,7 @@ impl Run {
             // Tried again at the next look.
             Phase::Starting | Phase::Clearing => {
                 self.phase = Phase::Clearing;
-                WorkloadReport::Seen(RunState::Unknown(why))
+                WorkloadReport::StateObserved(WorkloadRunState::Unknown(why))
             }
             Phase::Running | Phase::Stopping | Phase::Killing => WorkloadReport::StopFailed(why),
         }
@@ -151,13 +151,17 @@ impl World {
     }
 
     /// What the checks of a workload say that hangs. Now and then it had not answered since its start.
-    pub(super) fn answering(&self, host: usize, id: WorkloadId) -> Option<Answering> {
+    pub(super) fn answering(&self, host: usize, id: WorkloadId) -> Option<ServiceHealth> {
         let run = self.machines[host].runs.get(&id).filter(|run| run.hangs)?;
-        Some(Answering::Hangs { from: 0, why: "no answer".to_owned(), answered: !run.step.is_multiple_of(3) })
+        Some(ServiceHealth::Unresponsive {
+            first_part_to_restart: 0,
+            reason: "no answer".to_owned(),
+            has_answered: !run.step.is_multiple_of(3),
+        })
     }
 
     /// What the agent's shell sees of a workload. It ends what a failed start has left, and tells the engine afterwards.
-    pub(super) fn look_at(&mut self, host: usize, id: WorkloadId) -> Option<RunState> {
+    pub(super) fn look_at(&mut self, host: usize, id: WorkloadId) -> Option<WorkloadRunState> {
         let Some(run) = self.machines[host].runs.get(&id).copied() else {
             return Some(self.without_run(host, id));
         };
@@ -165,11 +169,11 @@ impl World {
             return None;
         }
         if !self.is_partial(id, &run) {
-            return Some(RunState::Running);
+            return Some(WorkloadRunState::Running);
         }
         if run.phase != Phase::Clearing {
             self.trace(|| format!("{}: w{id} has lost a part", NAMES[host]));
-            return Some(RunState::Partly("a part has ended".to_owned()));
+            return Some(WorkloadRunState::PartlyRunning("a part has ended".to_owned()));
         }
         self.next_step += 1;
         let (step, boot, address) = (self.next_step, self.machines[host].boot, self.keeps_address(host, id));
@@ -185,7 +189,12 @@ impl World {
     pub(super) fn operator_opens_paths(&mut self) {
         let engine = |host: usize| self.machines[host].process.as_ref().map(|process| &process.engine);
         let hosts = 0..self.machines.len();
-        let is_cut = |who| hosts.clone().filter_map(engine).any(|engine| engine.cut().any(|cut| cut == who));
+        let is_cut = |who| {
+            hosts
+                .clone()
+                .filter_map(engine)
+                .any(|engine| engine.isolated_incarnations().any(|cut| cut == who))
+        };
         let is_shut_out = |host: &usize| {
             let member = engine(*host).filter(|engine| engine.admitted());
             !self.machines[*host].path_open && member.is_some_and(|member| !is_cut(member.me()))
@@ -211,7 +220,7 @@ impl World {
                 true => StorageHealth::Healthy,
                 false => StorageHealth::Failed("it is cut off".to_owned()),
             };
-            self.with_engine(host, |engine, now| engine.handle_storage(0, health, now));
+            self.with_engine(host, |engine, now| engine.handle_storage_health(0, health, now));
         }
     }
 }

@@ -59,7 +59,7 @@ impl World {
         let is_voter = |host: usize| {
             let mut engines =
                 self.machines.iter().filter_map(|machine| Some(&machine.process.as_ref()?.engine));
-            engines.any(|engine| engine.counted().iter().any(|who| who.host.index() == host))
+            engines.any(|engine| engine.voters().iter().any(|who| who.host.index() == host))
         };
         let hosts = (0..self.machines.len())
             .filter(|host| self.machines[*host].broken && self.can_be_read_off(*host));

@@ -15,7 +15,7 @@ impl World {
         self.feed_dog(host);
         let now = self.machines[host].clock.time(self.now);
         if let Some(process) = &mut self.machines[host].process {
-            process.engine.handle_watchdog(Ok(()), now);
+            process.engine.handle_watchdog_armed(Ok(()), now);
         }
     }
 

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use palisade_client::all_of;
+use palisade_client::join_with_and;
 use palisade_core::config::BackupTask;
 use palisade_jobs::backup::BackupHere;
 
@@ -83,6 +83,6 @@ fn save_guests(backups: &Backups, options: &Options) -> Ended {
     }
     match failed.as_slice() {
         [] => Ok(ExitCode::SUCCESS),
-        failed => Err(Failure::failed(format!("the backup of {} has failed", all_of(failed)))),
+        failed => Err(Failure::failed(format!("the backup of {} has failed", join_with_and(failed)))),
     }
 }

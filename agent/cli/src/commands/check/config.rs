@@ -11,7 +11,7 @@ use std::process::ExitCode;
 use clap::Args;
 use palisade_agent::identity;
 use palisade_agent::workload::{CanStart, Reading, address};
-use palisade_client::all_of;
+use palisade_client::join_with_and;
 use palisade_core::config::part::HandOverInstructions;
 use palisade_core::config::{Cluster, FailurePolicy, OnQuorumLoss, Part, PartKind, TimingProfile, Workload};
 use palisade_jobs::secrets::SecretFiles;
@@ -74,8 +74,8 @@ fn result(readings: &[Reading]) -> (String, u8) {
     let lacking = those(|answer| matches!(answer, CanStart::No(_)));
     let doubted = those(|answer| matches!(answer, CanStart::Unknown(_)));
     match (lacking.is_empty(), doubted.is_empty()) {
-        (false, _) => (format!(", but this host cannot start {}", all_of(&lacking)), CANNOT_START),
-        (true, false) => (format!(", but this host may be unable to start {}", all_of(&doubted)), 0),
+        (false, _) => (format!(", but this host cannot start {}", join_with_and(&lacking)), CANNOT_START),
+        (true, false) => (format!(", but this host may be unable to start {}", join_with_and(&doubted)), 0),
         (true, true) => (String::new(), 0),
     }
 }

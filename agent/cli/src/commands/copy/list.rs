@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use palisade_client::SOCKET;
-use palisade_client::status::CopiesStatus;
+use palisade_client::status::ReplicationStatus;
 use serde::Serialize;
 
 use crate::command::{Ended, Failure, print};
@@ -27,7 +27,7 @@ pub(crate) struct Options {
 struct Copied<'a> {
     workload: &'a str,
     #[serde(flatten)]
-    copies: &'a CopiesStatus,
+    copies: &'a ReplicationStatus,
 }
 
 pub(crate) fn run(options: &Options) -> Ended {
@@ -40,11 +40,11 @@ pub(crate) fn run(options: &Options) -> Ended {
         }
         status.workloads.retain(|workload| workload.name == *name);
     }
-    status.workloads.retain(|workload| workload.copies.is_some());
+    status.workloads.retain(|workload| workload.replication.is_some());
     ask_others(socket, &mut status);
     let text = if options.json {
         let copied = status.workloads.iter().filter_map(|workload| {
-            Some(Copied { workload: &workload.name, copies: workload.copies.as_ref()? })
+            Some(Copied { workload: &workload.name, copies: workload.replication.as_ref()? })
         });
         serde_json::to_string(&copied.collect::<Vec<_>>()).map_err(Failure::unreadable)?
     } else if status.workloads.is_empty() {

@@ -8,7 +8,7 @@ use clap::Args;
 use palisade_agent::identity;
 use palisade_client::SOCKET;
 use palisade_client::copies::data;
-use palisade_client::status::{CopyRole, Status};
+use palisade_client::status::{ReplicaRole, Status};
 use palisade_os::wait;
 
 use crate::command::{Ended, Failure, print};
@@ -41,25 +41,28 @@ pub(crate) fn run(options: &Options) -> Ended {
     let part = part
         .ok_or_else(|| Failure::failed(format!("the hosts do not replicate the data of workload {name}")))?;
     // Two first copies would be two different histories, and each of them could start.
-    let copies =
-        status.workloads.iter().find(|there| there.name == *name).and_then(|there| there.copies.as_ref());
+    let copies = status
+        .workloads
+        .iter()
+        .find(|there| there.name == *name)
+        .and_then(|there| there.replication.as_ref());
     let copies = copies.ok_or_else(|| {
         Failure::failed("the agent does not know these replicas yet. Run `palisade reload` first")
     })?;
-    for copy in &copies.hosts {
+    for copy in &copies.replicas {
         let why = match copy.state {
-            CopyRole::Primary | CopyRole::Standby => {
+            ReplicaRole::Primary | ReplicaRole::Standby => {
                 format!("{} already has a replica: see `palisade replica list {name}`", copy.host)
             }
-            CopyRole::Unknown | CopyRole::Other(_) => {
+            ReplicaRole::Unknown | ReplicaRole::Other(_) => {
                 format!("{} does not tell whether it already has a replica. Start its agent first", copy.host)
             }
-            CopyRole::Partial | CopyRole::Absent => continue,
+            ReplicaRole::Partial | ReplicaRole::Absent => continue,
         };
         return Err(Failure::failed(why));
     }
     palisade_copies::declare_origin(part.kind.name(), &data(&part.kind), me.id)?;
-    generation::await_origin(name, &me.name, copies.generation)?;
+    generation::await_origin(name, &me.name, copies.data_generation)?;
     print(&format!(
         "{} has the first copy of the data of {name}. The other hosts replicate it when the workload runs\n",
         me.name
@@ -69,8 +72,8 @@ pub(crate) fn run(options: &Options) -> Ended {
 
 /// Whether a connected host has not reported its replica yet.
 fn awaits_keeper(status: &Status, name: &str) -> bool {
-    let copies = status.workload_named(name).and_then(|workload| workload.copies.as_ref());
+    let copies = status.workload_named(name).and_then(|workload| workload.replication.as_ref());
     copies.is_some_and(|copies| {
-        copies.hosts.iter().any(|one| one.state == CopyRole::Unknown && status.view.contains(&one.host))
+        copies.replicas.iter().any(|one| one.state == ReplicaRole::Unknown && status.view.contains(&one.host))
     })
 }

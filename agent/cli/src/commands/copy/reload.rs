@@ -29,7 +29,7 @@ pub(crate) fn run(options: &Options) -> Ended {
         let reloaded =
             Servers::out_of_reach(copy).map_or_else(|| servers.reload(host), |why| Err(Failure::failed(why)));
         let errors = match reloaded {
-            Ok(server) => server.file_errors.into_iter().chain(server.task_error).collect(),
+            Ok(server) => server.config_file_errors.into_iter().chain(server.task_error).collect(),
             Err(failure) => vec![failure.message],
         };
         if errors.is_empty() {

@@ -115,8 +115,10 @@ fn database_of<'a>(cluster: &Cluster, workload: &'a Workload) -> Result<(&'a Par
 /// The host of the last primary. With `must_run`, it has to be the primary now.
 fn replica_on<'a>(replicas: &[&'a Host], name: &str, must_run: bool) -> Result<&'a Host, Failure> {
     let status = socket::status(Path::new(SOCKET))?;
-    let copies = status.workloads.iter().find(|one| one.name == name).and_then(|one| one.copies.as_ref());
-    let runs = |host: &&str| copies.and_then(|copies| copies.of(host)).is_some_and(|copy| copy.is_primary());
+    let copies =
+        status.workloads.iter().find(|one| one.name == name).and_then(|one| one.replication.as_ref());
+    let runs =
+        |host: &&str| copies.and_then(|copies| copies.replica_on(host)).is_some_and(|copy| copy.is_primary());
     let last =
         copies.and_then(|copies| copies.last_primary.as_deref()).filter(|host| !must_run || runs(host));
     let host = replicas.iter().copied().find(|host| Some(host.name.as_str()) == last);

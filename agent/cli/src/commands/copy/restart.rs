@@ -6,8 +6,8 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::Args;
-use palisade_client::status::{CopyRole, CopyStatus};
-use palisade_client::{SOCKET, all_of};
+use palisade_client::status::{ReplicaRole, ReplicaStatus};
+use palisade_client::{SOCKET, join_with_and};
 
 use super::servers::{Reading, Servers};
 use crate::command::{Ended, Failure, print};
@@ -85,16 +85,19 @@ fn plan(now: &Reading, in_place: bool) -> Result<Plan, String> {
     if let Some(why) = now.copies().into_iter().find_map(obstacle) {
         return Err(why);
     }
-    let standbys: Vec<&CopyStatus> = now.copies().into_iter().filter(|copy| !copy.is_primary()).collect();
+    let standbys: Vec<&ReplicaStatus> = now.copies().into_iter().filter(|copy| !copy.is_primary()).collect();
     let status = socket::status(Path::new(SOCKET)).map_err(|failure| failure.message)?;
-    let can_run = |copy: &&&CopyStatus| {
-        copy.complete && now.0.can_run_on.iter().flatten().any(|host| *host == copy.host)
+    let can_run = |copy: &&&ReplicaStatus| {
+        copy.is_in_sync && now.0.takeover_candidates.iter().flatten().any(|host| *host == copy.host)
     };
-    let is_near = |copy: &&&CopyStatus| status.site_of(&copy.host) == status.site_of(&primary.host);
-    let lowered = primary.server.as_ref().map(|server| server.lowered.as_slice()).unwrap_or_default();
+    let is_near = |copy: &&&ReplicaStatus| status.site_of(&copy.host) == status.site_of(&primary.host);
+    let lowered =
+        primary.server.as_ref().map(|server| server.lowered_settings.as_slice()).unwrap_or_default();
     let way = match standbys.iter().filter(can_run).find(is_near) {
         _ if in_place => Way::InPlace("of --in-place".to_owned()),
-        _ if !lowered.is_empty() => Way::InPlace(format!("a switchover cannot lower {}", all_of(lowered))),
+        _ if !lowered.is_empty() => {
+            Way::InPlace(format!("a switchover cannot lower {}", join_with_and(lowered)))
+        }
         Some(successor) => Way::Switchover(successor.host.clone()),
         None if status.sites.is_empty() => Way::InPlace("no other host can take over now".to_owned()),
         None => Way::InPlace("no other host at its site can take over now".to_owned()),
@@ -107,18 +110,21 @@ fn plan(now: &Reading, in_place: bool) -> Result<Plan, String> {
 }
 
 /// Why this copy must not be restarted, or could not confirm it.
-fn obstacle(copy: &CopyStatus) -> Option<String> {
+fn obstacle(copy: &ReplicaStatus) -> Option<String> {
     let host = &copy.host;
     let Some(server) = &copy.server else { return Servers::out_of_reach(copy) };
-    if !copy.is_primary() && copy.state != CopyRole::Standby {
+    if !copy.is_primary() && copy.state != ReplicaRole::Standby {
         return Some(format!(
             "the replica on {host} is not usable yet. `palisade replica list` shows what it does"
         ));
     }
-    if !server.file_errors.is_empty() {
-        return Some(format!("the configuration on {host} has errors: {}", server.file_errors.join(". ")));
+    if !server.config_file_errors.is_empty() {
+        return Some(format!(
+            "the configuration on {host} has errors: {}",
+            server.config_file_errors.join(". ")
+        ));
     }
-    let silent = server.silent_because.as_ref().filter(|_| copy.is_primary());
+    let silent = server.no_answer_reason.as_ref().filter(|_| copy.is_primary());
     silent.map(|why| format!("the primary on {host} does not answer: {why}"))
 }
 
@@ -154,5 +160,5 @@ impl Plan {
 }
 
 fn is_strict(now: &Reading) -> bool {
-    now.0.copies.as_ref().is_some_and(|copies| copies.synchronous_strict)
+    now.0.replication.as_ref().is_some_and(|copies| copies.synchronous_strict)
 }

@@ -9,7 +9,7 @@ use nix::sys::signal::{Signal, kill, killpg};
 use nix::unistd::Pid;
 use palisade_client::status::Status;
 use palisade_client::versions::{VERSION, in_words, outdated_keepers};
-use palisade_client::{SOCKET, all_of};
+use palisade_client::{SOCKET, join_with_and};
 use palisade_os::wait;
 
 use crate::command::{Ended, Failure, print};
@@ -47,7 +47,10 @@ pub(crate) fn run(_: &Options) -> Ended {
                 restarted.extend(outdated.workloads.iter().map(|&name| name.to_owned()));
             }
             let why = outdated.obstacle.as_deref().unwrap_or("no new keeper has reported");
-            remaining.push(format!("the keeper of {} has not restarted: {why}", all_of(&outdated.workloads)));
+            remaining.push(format!(
+                "the keeper of {} has not restarted: {why}",
+                join_with_and(&outdated.workloads)
+            ));
         }
         if remaining.is_empty() {
             restarted
@@ -68,7 +71,7 @@ pub(crate) fn run(_: &Options) -> Ended {
 /// A sentence for each copy on this host whose keeper has not told the agent about itself yet.
 fn unreported(status: &Status) -> Vec<String> {
     let silent = status.workloads.iter().filter(|workload| {
-        let own = workload.copies.as_ref().and_then(|copies| copies.of(&status.host));
+        let own = workload.replication.as_ref().and_then(|copies| copies.replica_on(&status.host));
         own.is_some_and(|copy| copy.keeper.is_none())
     });
     silent.map(|workload| format!("the keeper of {} has not reported", workload.name)).collect()

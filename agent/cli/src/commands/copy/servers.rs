@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use palisade_client::status::{CopyRole, CopyStatus, ServerStatus, WorkloadStatus};
+use palisade_client::status::{DatabaseServerStatus, ReplicaRole, ReplicaStatus, WorkloadStatus};
 use palisade_client::{OrderBody, SOCKET};
 use palisade_core::config::{OrderKind, Part, PartKind};
 use palisade_os::wait::{self, Poll, Unreached};
@@ -38,21 +38,22 @@ pub(super) struct Reading(pub(super) WorkloadStatus);
 
 impl Reading {
     /// The primary first.
-    pub(super) fn copies(&self) -> Vec<&CopyStatus> {
-        let mut copies: Vec<&CopyStatus> = self.0.copies.iter().flat_map(|copies| &copies.hosts).collect();
+    pub(super) fn copies(&self) -> Vec<&ReplicaStatus> {
+        let mut copies: Vec<&ReplicaStatus> =
+            self.0.replication.iter().flat_map(|copies| &copies.replicas).collect();
         copies.sort_by_key(|copy| !copy.is_primary());
         copies
     }
 
-    pub(super) fn copy(&self, host: &str) -> Option<&CopyStatus> {
-        self.0.copies.as_ref()?.of(host)
+    pub(super) fn copy(&self, host: &str) -> Option<&ReplicaStatus> {
+        self.0.replication.as_ref()?.replica_on(host)
     }
 
-    pub(super) fn server(&self, host: &str) -> Option<&ServerStatus> {
+    pub(super) fn server(&self, host: &str) -> Option<&DatabaseServerStatus> {
         self.copy(host)?.server.as_ref()
     }
 
-    pub(super) fn primary(&self) -> Option<&CopyStatus> {
+    pub(super) fn primary(&self) -> Option<&ReplicaStatus> {
         self.copies().into_iter().find(|copy| copy.is_primary())
     }
 }
@@ -74,16 +75,18 @@ impl Servers<'_> {
         let cluster = configuration(Path::new(CONFIG)).ok();
         let configured = cluster.as_ref().and_then(|cluster| cluster.workload_named(self.name));
         let is_database = |part: &Part| matches!(part.kind, PartKind::Postgres(_));
-        if first.0.copies.is_none()
+        if first.0.replication.is_none()
             || configured.is_some_and(|workload| !workload.parts.iter().any(is_database))
         {
             return Err(Failure::failed(format!("workload {} has no part `postgres`", self.name)));
         }
         self.until(READING_TIMEOUT, |now| {
             // The next reading may have begun before the change.
-            let is_old = |copy: &&CopyStatus| {
+            let is_old = |copy: &&ReplicaStatus| {
                 let numbers = first.server(&copy.host).zip(copy.server.as_ref());
-                numbers.is_some_and(|(first, now)| (first.reading..first.reading + 2).contains(&now.reading))
+                numbers.is_some_and(|(first, now)| {
+                    (first.reading_number..first.reading_number + 2).contains(&now.reading_number)
+                })
             };
             match now.copies().into_iter().find(is_old) {
                 Some(copy) => Poll::Pending(format!("{} has no new reading of PostgreSQL", copy.host)),
@@ -94,9 +97,9 @@ impl Servers<'_> {
     }
 
     /// Why no order can be given about this copy.
-    pub(super) fn out_of_reach(copy: &CopyStatus) -> Option<String> {
+    pub(super) fn out_of_reach(copy: &ReplicaStatus) -> Option<String> {
         let host = &copy.host;
-        match (copy.answered, &copy.server) {
+        match (copy.has_host_answered, &copy.server) {
             (false, _) => {
                 Some(format!("{host} does not report its replica. See `palisade status` on {host}"))
             }
@@ -124,7 +127,7 @@ impl Servers<'_> {
     }
 
     /// Has the server on `host` read its files. Returns the first reading after that.
-    pub(super) fn reload(&self, host: &str) -> Result<ServerStatus, Failure> {
+    pub(super) fn reload(&self, host: &str) -> Result<DatabaseServerStatus, Failure> {
         self.task(OrderKind::ReloadReplica, host, "its reload", READING_TIMEOUT)
     }
 
@@ -142,17 +145,19 @@ impl Servers<'_> {
         host: &str,
         what: &str,
         limit: Duration,
-    ) -> Result<ServerStatus, Failure> {
+    ) -> Result<DatabaseServerStatus, Failure> {
         let before = self.read()?.server(host).cloned();
         let before =
             before.ok_or_else(|| Failure::failed(format!("{host} does not report its replica any more")))?;
         self.order(verb, host)?;
         self.until(limit, |now| match now.server(host) {
-            Some(server) if server.reading < before.reading => Poll::Failed(format!(
+            Some(server) if server.reading_number < before.reading_number => Poll::Failed(format!(
                 "the program that keeps the replica on {host} has started again during {what}"
             )),
-            Some(server) if server.tasks_ended > before.tasks_ended => Poll::Done(server.clone()),
-            None if now.copy(host).is_none_or(|copy| copy.state == CopyRole::Unknown) => {
+            Some(server) if server.finished_task_count > before.finished_task_count => {
+                Poll::Done(server.clone())
+            }
+            None if now.copy(host).is_none_or(|copy| copy.state == ReplicaRole::Unknown) => {
                 Poll::Failed(format!("{host} was lost during {what}"))
             }
             Some(_) | None => Poll::Pending(format!("PostgreSQL on {host} has not ended {what}")),

@@ -42,7 +42,7 @@ pub(crate) fn run(options: &Options) -> Ended {
         .transpose()?
         .map_or(0, |length_ms| now_ms().saturating_sub(length_ms));
     let status = socket::status(Path::new(SOCKET))?;
-    let mut numbers: Vec<u32> = notes::heads()?.iter().filter_map(NoteHead::drill).collect();
+    let mut numbers: Vec<u32> = notes::heads()?.iter().filter_map(NoteHead::drill_number).collect();
     numbers.retain(|one| number.is_none_or(|number| number == *one));
     numbers.sort_unstable();
     let mut all: Vec<Drill> = Vec::new();

@@ -5,7 +5,9 @@ use std::process::ExitCode;
 
 use palisade_client::Status;
 use palisade_client::forecast::{Going, predict};
-use palisade_client::status::{Departure, FenceObstacle, PredictedWorkload, Prediction, Topic, Votes};
+use palisade_client::status::{
+    DepartureKind, FenceObstacle, FindingTopic, Forecast, VoteSufficiency, WorkloadForecast,
+};
 use palisade_core::config::{Cluster, Device, FencingMode, Host};
 use palisade_ladder::FenceEffect;
 
@@ -23,11 +25,11 @@ pub(super) fn run(socket: &Path, config: &Path, name: &str) -> Ended {
             config.display()
         ))
     })?;
-    print(&report(&cluster, &status, host, predict(socket, Going::Host(name), Departure::Crash)));
+    print(&report(&cluster, &status, host, predict(socket, Going::Host(name), DepartureKind::Crash)));
     Ok(ExitCode::SUCCESS)
 }
 
-fn report(cluster: &Cluster, status: &Status, host: &Host, prediction: Result<Prediction, String>) -> String {
+fn report(cluster: &Cluster, status: &Status, host: &Host, prediction: Result<Forecast, String>) -> String {
     let state = status
         .hosts
         .iter()
@@ -64,7 +66,7 @@ fn ladder(status: &Status, host: &Host, devices: &[&Device], is_out_of_reach: bo
         };
         let begins = begins(devices, device);
         let path = status.fence_paths.iter().find(|path| path.device == device.name);
-        let path = match path.map(|path| (path.proven_ms, path.error.as_deref())) {
+        let path = match path.map(|path| (path.verified_ago_ms, path.error.as_deref())) {
             _ if is_out_of_reach && device.effect == FenceEffect::Power => {
                 "NOT working: no other member is at its site".to_owned()
             }
@@ -94,30 +96,32 @@ fn begins(devices: &[&Device], device: &Device) -> &'static str {
 }
 
 /// The forecast, or why there is none.
-fn outcome(cluster: &Cluster, prediction: Result<Prediction, String>) -> String {
+fn outcome(cluster: &Cluster, prediction: Result<Forecast, String>) -> String {
     let prediction = match prediction {
         Ok(prediction) => prediction,
         Err(why) => return format!("Where the workloads of the host would start is unknown: {why}\n"),
     };
-    let findings =
-        prediction.findings().into_iter().filter(|finding| !matches!(finding.about, Topic::Workload(_)));
+    let findings = prediction
+        .findings()
+        .into_iter()
+        .filter(|finding| !matches!(finding.topic, FindingTopic::Workload(_)));
     let rows = findings.map(|finding| {
-        vec![finding.about.to_string(), if finding.holds { "yes" } else { "NO" }.to_owned(), finding.detail]
+        vec![finding.topic.to_string(), if finding.is_met { "yes" } else { "NO" }.to_owned(), finding.detail]
     });
     let conditions = format!("If the host were lost now:\n{}", table(&rows.collect::<Vec<_>>()));
-    if matches!(prediction.quorum.votes, Votes::UnknownOn(_)) {
+    if matches!(prediction.quorum.votes, VoteSufficiency::AskedHostNotQuorate(_)) {
         return conditions;
     }
     format!("{conditions}\n{}", workloads(cluster, prediction.workloads))
 }
 
-fn workloads(cluster: &Cluster, there: Vec<PredictedWorkload>) -> String {
+fn workloads(cluster: &Cluster, there: Vec<WorkloadForecast>) -> String {
     if there.is_empty() {
         return "No workload is known to be running on the host.\n".to_owned();
     }
     let mut rows =
         vec![["WORKLOAD", "STARTS ON", "PROOF NEEDED FOR THE START ELSEWHERE"].map(str::to_owned).to_vec()];
-    for PredictedWorkload { name, starts_on, trouble, .. } in there {
+    for WorkloadForecast { name, starts_on, problem: trouble, .. } in there {
         let on = starts_on.unwrap_or_else(|| "no host".to_owned())
             + &trouble.map(|why| format!(" ({why})")).unwrap_or_default();
         let isolation = cluster
@@ -206,7 +210,7 @@ unit = "log.service"
     fn it_tells_the_ladder_path_by_path_and_what_would_stop() {
         let cluster = Cluster::parse(CLUSTER, "test").unwrap();
         let host = |name: &str| cluster.host_named(name).unwrap();
-        let prediction = |workloads| -> Prediction {
+        let prediction = |workloads| -> Forecast {
             serde_json::from_value(serde_json::json!({
                 "hosts": ["b"], "departure": "crash", "fences": [], "workloads": workloads, "concerns": [],
                 "quorum": { "survivors": ["a"], "votes": { "too_few": 2 }, "margin": -1, "margin_before": 0 },

@@ -14,7 +14,7 @@ use palisade_client::guests::Guest;
 use palisade_client::status::Status;
 use palisade_client::versions::VERSION;
 use palisade_core::config::ConfigWithText;
-use palisade_core::guest::StatePlace;
+use palisade_core::guest::GuestStateLocation;
 use palisade_guests::adoption::{Candidate, Fitness};
 use palisade_os::wait;
 use plan::{Plan, SurveyedGuest};
@@ -174,7 +174,7 @@ fn vouch(hosts: &Hosts, file: &ConfigWithText, status: &Status, options: &Option
     };
     for guest in configured(file.cluster()).into_iter().filter(is_meant) {
         let name = &guest.workload;
-        let on = status.workload_named(name).and_then(|workload| workload.runs_on());
+        let on = status.workload_named(name).and_then(|workload| workload.running_host());
         let on = on.ok_or_else(|| Failure::failed(format!("{name} does not run. Start it, or run `palisade guest define {name}` on the host that has its disks")))?;
         print(&format!(
             "The other hosts will start {name} from the disks that they have under these paths.\n"
@@ -208,7 +208,7 @@ fn judge<'a>(
 }
 
 fn adopt(hosts: &Hosts, plan: &Plan<'_>, same_disks: &[PathBuf]) -> Result<(), Failure> {
-    let mut places: Vec<(&SurveyedGuest<'_>, StatePlace)> = Vec::new();
+    let mut places: Vec<(&SurveyedGuest<'_>, GuestStateLocation)> = Vec::new();
     for host in hosts.all() {
         let its = || plan.guests.iter().filter(|seen| seen.on == host);
         let guests: Vec<_> = its().map(|seen| seen.guest.clone()).collect();
@@ -255,8 +255,8 @@ struct Added<'a> {
 fn await_protection(guests: &[Added<'_>]) -> Ended {
     let is_protected = |status: &Status, seen: &Added<'_>| {
         status.workload_named(&seen.workload).is_some_and(|one| {
-            one.runs_on() == Some(&seen.on.name)
-                && (!seen.has_fit_host || one.can_run_on.iter().flatten().next().is_some())
+            one.running_host() == Some(&seen.on.name)
+                && (!seen.has_fit_host || one.takeover_candidates.iter().flatten().next().is_some())
         })
     };
     let read = || socket::status(Path::new(SOCKET));
@@ -266,15 +266,17 @@ fn await_protection(guests: &[Added<'_>]) -> Ended {
     let status = read()?;
     for workload in guests.iter().filter_map(|seen| status.workload_named(&seen.workload)) {
         let name = &workload.name;
-        print(&match (workload.runs_on(), workload.can_run_on.as_deref().unwrap_or_default()) {
-            (Some(host), []) => {
-                format!("{name} runs on {host}, but is NOT PROTECTED: no other host can start it now\n")
-            }
-            (Some(host), others) => {
-                format!("{name} runs on {host}, and can also run on {}\n", others.join(", "))
-            }
-            (None, _) => format!("no agent reports that {name} runs\n"),
-        });
+        print(
+            &match (workload.running_host(), workload.takeover_candidates.as_deref().unwrap_or_default()) {
+                (Some(host), []) => {
+                    format!("{name} runs on {host}, but is NOT PROTECTED: no other host can start it now\n")
+                }
+                (Some(host), others) => {
+                    format!("{name} runs on {host}, and can also run on {}\n", others.join(", "))
+                }
+                (None, _) => format!("no agent reports that {name} runs\n"),
+            },
+        );
     }
     match guests.iter().all(|seen| is_protected(&status, seen)) {
         true => Ok(ExitCode::SUCCESS),

@@ -32,9 +32,9 @@ pub(crate) fn run(options: &Options) -> Ended {
             xml.display()
         )));
     }
-    let may_run = status
-        .workload_named(name)
-        .is_none_or(|one| one.is_wanted() || !one.on.is_empty() || !one.waits_for.is_empty());
+    let may_run = status.workload_named(name).is_none_or(|one| {
+        one.should_run() || !one.busy_hosts.is_empty() || !one.awaits_fencing_of.is_empty()
+    });
     if may_run || !status.quorate {
         return Err(Failure::failed(format!(
             "workload {name} may be running. Run `palisade workload stop {name}` first"

@@ -48,8 +48,8 @@ pub(crate) fn run(options: &Options) -> Ended {
         .filter_map(|host| socket::status_at(socket, host).ok());
     let all: Vec<Status> = others.chain([status.clone()]).collect();
     for there in &all {
-        status.add_guests_of(there);
-        status.add_unprotected_of(there);
+        status.merge_guests_from(there);
+        status.merge_unprotected_from(there);
     }
     let guests = status.workloads.iter().filter(|workload| workload.guest.is_some());
     let guests: Vec<Listed<'_>> = guests.map(|workload| listed(workload, &all, &cluster)).collect();
@@ -69,21 +69,22 @@ fn listed<'a>(workload: &'a WorkloadStatus, all: &'a [Status], cluster: &Cluster
         .iter()
         .flat_map(|there| &there.jobs)
         .filter(|job| proofs.contains(&job.name) && job.last_restore_test.is_some());
-    let lacks =
-        |there: &'a Status| Some((there.host.as_str(), there.workload_named(name)?.lacks.as_deref()?));
+    let lacks = |there: &'a Status| {
+        Some((there.host.as_str(), there.workload_named(name)?.missing_prerequisite.as_deref()?))
+    };
     Listed {
         workload: name,
-        state: match workload.runs_on() {
-            Some(_) if guest.paused.is_some() => "paused",
+        state: match workload.running_host() {
+            Some(_) if guest.pause_reason.is_some() => "paused",
             _ if guest.migration.is_some() => "migrating",
             Some(_) => "running",
             None if !workload.claimed_on.is_empty() => "starting",
-            None if !workload.on.is_empty() => "stopping",
-            None if workload.is_wanted() => "down",
+            None if !workload.busy_hosts.is_empty() => "stopping",
+            None if workload.should_run() => "down",
             None => "stopped",
         },
-        runs_on: workload.runs_on(),
-        can_run_on: workload.can_run_on.as_deref(),
+        runs_on: workload.running_host(),
+        can_run_on: workload.takeover_candidates.as_deref(),
         lacks: all.iter().filter_map(lacks).collect(),
         has_backup: !proofs.is_empty(),
         proven_ms: jobs.filter_map(|job| job.last_success_ago_ms).min(),
@@ -116,18 +117,20 @@ fn in_words(guests: &[Listed<'_>], status: &Status) -> String {
         );
     }
     for guest in guests.iter().filter_map(|guest| status.workload_named(guest.workload)) {
-        if !guest.may_run_on.is_empty() {
-            let hosts = palisade_client::status::one_of(&guest.may_run_on);
+        if !guest.possibly_running_on.is_empty() {
+            let hosts = palisade_client::status::join_with_or(&guest.possibly_running_on);
             notes += &format!("{} may still be running on {hosts}: this host has no quorum\n", guest.name);
         }
     }
-    for on in status.unprotected() {
+    for on in status.unprotected_by_host() {
         for (is_ignored, target) in [(false, "NOT PROTECTED"), (true, "none, ignored")] {
             let row = |name| [name, "running", &on.host, target, "-"].map(str::to_owned).to_vec();
             rows.extend(on.names(is_ignored).into_iter().map(row));
         }
         let is_unknown = on.guests.is_none() && status.view.contains(&on.host);
-        notes.extend(on.warning(None).or(is_unknown.then(|| on.unreported())).map(|note| note + "\n"));
+        notes.extend(
+            on.warning(None).or(is_unknown.then(|| on.describe_unreported())).map(|note| note + "\n"),
+        );
     }
     match rows.len() {
         1 => {

@@ -117,7 +117,7 @@ pub(crate) fn run(options: &Options) -> Ended {
     membership::join(&hosts, host, name)?;
     refill.carry_out()?;
     if status.is_some_and(|status| {
-        status.hosts.iter().any(|host| host.name == name && host.maintenance_ms.is_some())
+        status.hosts.iter().any(|host| host.name == name && host.maintenance_remaining_ms.is_some())
     }) {
         print(&format!(
             "{name} is still in maintenance. To end the maintenance, run `palisade maintenance off {name}`\n"
@@ -156,7 +156,7 @@ fn obstacles(
         obstacles.push(format!("{name}: this machine is host {} of the cluster. Check that ssh reaches the right machine under this name", other.name));
     }
     let known = status.and_then(|status| status.hosts.iter().find(|host| host.name == *name));
-    if machine != Some(old.machine_id) && known.is_some_and(|host| !host.is_out()) {
+    if machine != Some(old.machine_id) && known.is_some_and(|host| !host.is_out_of_cluster()) {
         obstacles.push(format!(
             "the other hosts do not know yet that the old machine of {name} is off. Check that it has no power, and run `palisade confirm`. Then run the same command again"
         ));

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use clap::Args;
 use palisade_client::SOCKET;
 use palisade_client::forecast::{Going, predict};
-use palisade_client::status::Departure;
+use palisade_client::status::DepartureKind;
 use palisade_client::verdict::Reboot;
 use palisade_core::config::{OrderKind, PlanStep, RebootPolicy, UpdateStep, update_plan_name};
 use palisade_jobs::plan::against_update;
@@ -53,7 +53,7 @@ pub(super) fn run(options: &Options) -> Ended {
     let mut is_safe = true;
     for step in &plan.steps {
         let PlanStep::UpdateHost(host, UpdateStep::Check) = step else { continue };
-        let forecast = predict(Path::new(SOCKET), Going::Host(host), Departure::Leave);
+        let forecast = predict(Path::new(SOCKET), Going::Host(host), DepartureKind::Leave);
         let moves = forecast.iter().flat_map(|forecast| &forecast.workloads);
         let moves: Vec<String> = moves
             .filter_map(|one| Some(format!("{} moves to {}", one.name, one.starts_on.as_ref()?)))

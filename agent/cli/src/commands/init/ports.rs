@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use palisade_client::all_of;
+use palisade_client::join_with_and;
 
 use super::firewall::{Firewall, SURVEY};
 use crate::command::{Failure, print};
@@ -86,7 +86,7 @@ fn check(
         let ports: Vec<String> = ports.iter().map(|(port, protocol)| format!("{port}/{protocol}")).collect();
         print(&format!(
             "warning: {name} cannot be reached at port {}. Its firewall needs:\n  {command}\n",
-            all_of(&ports)
+            join_with_and(&ports)
         ));
         if !firewall.keeps_rules() {
             print("Also add these rules to the file that is loaded at boot, such as /etc/nftables.conf\n");

@@ -20,7 +20,9 @@ pub(crate) fn run(_: &Options) -> Ended {
     let heads = socket::status(Path::new(SOCKET)).ok().map(|status| status.notes);
     let mut rows = vec![["PLAN", "STEPS", "LAST RUN", "ABOUT"].map(str::to_owned).to_vec()];
     for plan in configuration(Path::new(CONFIG))?.all_plans() {
-        let last = match heads.as_ref().map(|heads| heads.iter().find(|head| head.plan() == Some(&plan.name)))
+        let last = match heads
+            .as_ref()
+            .map(|heads| heads.iter().find(|head| head.plan_name() == Some(&plan.name)))
         {
             None => "unknown".to_owned(),
             Some(None) => "never".to_owned(),

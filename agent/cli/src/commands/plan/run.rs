@@ -56,7 +56,7 @@ pub(crate) fn run(Options { name, reason, choice, yes, join, following }: &Optio
     }
     let is_running = || {
         socket::status(socket).is_ok_and(|status| {
-            status.notes.iter().any(|head| head.plan() == Some(name) && head.runs_on.is_some())
+            status.notes.iter().any(|head| head.plan_name() == Some(name) && head.runs_on.is_some())
         })
     };
     match plans::give(OrderKind::PlanRun, name, point, None, reason) {

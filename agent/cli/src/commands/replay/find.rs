@@ -79,7 +79,7 @@ fn of_journal(path: &Path) -> io::Result<Option<Found>> {
         if let Ok(mut event) = serde_json::from_value(line.event) {
             // The engine does not know this.
             if let Event::Workload(record) = &mut event {
-                record.well_before_ms = None;
+                record.last_healthy_ago_ms = None;
             }
             found.records.push(Record { n: line.n, life: line.life, event });
         }

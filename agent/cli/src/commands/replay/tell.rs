@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use palisade_agent::recording::{Ending, Head};
 use palisade_client::duration::decimal_seconds;
 use palisade_client::plain;
-use palisade_core::Input;
+use palisade_core::EngineInput;
 use palisade_core::config::TimingOverride;
 use palisade_core::record::Event;
-use palisade_core::replay::{self, Decision, Parting};
+use palisade_core::replay::{self, ReplayDivergence, TimedDecision};
 use palisade_journal::Line;
 use palisade_journal::incident::story::Story;
 use palisade_os::time::from_unix_ms;
@@ -36,13 +36,13 @@ pub(super) fn in_words(told: &SegmentResult, set: &[TimingOverride]) -> String {
             text.push_str(&format!(
                 "version {program} made this recording, and the rules have changed since. The remaining decisions are listed as recorded:\n"
             ));
-            text.push_str(&list_decisions(&told.head, &parting.remaining));
+            text.push_str(&list_decisions(&told.head, &parting.remaining_decisions));
         }
     }
     if let Some((n, decision)) = &told.not_in_journal {
         text.push_str(&format!(
             "the audit log does not contain the decision that should follow record {n}. That decision was made at {}: {}\n",
-            time(&told.head, decision.at),
+            time(&told.head, decision.time),
             words(&decision.event)
         ));
     }
@@ -55,7 +55,7 @@ pub(super) fn in_words(told: &SegmentResult, set: &[TimingOverride]) -> String {
 
 /// One segment, as one line of JSON.
 pub(super) fn as_json(told: &SegmentResult) -> String {
-    let decision = |decision: &Decision| json!({ "time": time(&told.head, decision.at), "at_ms": decision.at.0, "event": decision.event });
+    let decision = |decision: &TimedDecision| json!({ "time": time(&told.head, decision.time), "at_ms": decision.time.0, "event": decision.event });
     let mut value = json!({
         "segment": told.path,
         "host": told.head.host,
@@ -79,8 +79,8 @@ pub(super) fn as_json(told: &SegmentResult) -> String {
             for line in lines {
                 match line {
                     replay::ComparedDecision::Both(one) => both.push(decision(one)),
-                    replay::ComparedDecision::Recorded(one) => recorded.push(decision(one)),
-                    replay::ComparedDecision::Otherwise(one) => otherwise.push(decision(one)),
+                    replay::ComparedDecision::OnlyRecorded(one) => recorded.push(decision(one)),
+                    replay::ComparedDecision::OnlyWhatIf(one) => otherwise.push(decision(one)),
                 }
             }
             put("both", both.into());
@@ -89,7 +89,15 @@ pub(super) fn as_json(told: &SegmentResult) -> String {
         }
     }
     if let Some(parting) = &told.parting {
-        let Parting { at, number, input, recorded, decided, actions, remaining } = parting;
+        let ReplayDivergence {
+            time: at,
+            input_number: number,
+            input,
+            recorded_events: recorded,
+            replayed_events: decided,
+            replayed_actions: actions,
+            remaining_decisions: remaining,
+        } = parting;
         let parting = json!({
             "time": time(&told.head, *at), "at_ms": at.0, "number": number, "input": describe(input),
             "recorded": recorded, "decided": decided, "actions": actions,
@@ -117,16 +125,16 @@ pub(super) fn summary(inputs: u64, decisions: usize, earlier_versions: &BTreeSet
     )
 }
 
-fn list_decisions(head: &Head, decisions: &[Decision]) -> String {
+fn list_decisions(head: &Head, decisions: &[TimedDecision]) -> String {
     let entries = decisions.iter().map(|decision| entry(head, decision)).collect();
     render(&Story { entries, left_out: 0 })
 }
 
-fn entry(head: &Head, decision: &Decision) -> Line {
+fn entry(head: &Head, decision: &TimedDecision) -> Line {
     Line {
         n: 0,
-        time: time(head, decision.at),
-        boot_ms: decision.at.0,
+        time: time(head, decision.time),
+        boot_ms: decision.time.0,
         host: head.host.clone(),
         life: head.life.clone(),
         event: serde_json::to_value(&decision.event).unwrap_or_default(),
@@ -140,16 +148,16 @@ fn both(head: &Head, lines: &[replay::ComparedDecision], set: &[TimingOverride])
     for line in lines {
         let (sign, decision) = match line {
             replay::ComparedDecision::Both(decision) => (' ', decision),
-            replay::ComparedDecision::Recorded(decision) => {
+            replay::ComparedDecision::OnlyRecorded(decision) => {
                 only_recorded += 1;
                 ('-', decision)
             }
-            replay::ComparedDecision::Otherwise(decision) => {
+            replay::ComparedDecision::OnlyWhatIf(decision) => {
                 only_otherwise += 1;
                 ('+', decision)
             }
         };
-        let at = since(head, decision.at);
+        let at = since(head, decision.time);
         text.push_str(&format!("{sign} {at:>12}  {}\n", words(&decision.event)));
     }
     let settings: Vec<String> = set.iter().map(ToString::to_string).collect();
@@ -165,8 +173,16 @@ fn both(head: &Head, lines: &[replay::ComparedDecision], set: &[TimingOverride])
     text
 }
 
-fn parted(head: &Head, parting: &Parting) -> String {
-    let Parting { at, number, input, recorded, decided, actions, .. } = parting;
+fn parted(head: &Head, parting: &ReplayDivergence) -> String {
+    let ReplayDivergence {
+        time: at,
+        input_number: number,
+        input,
+        recorded_events: recorded,
+        replayed_events: decided,
+        replayed_actions: actions,
+        ..
+    } = parting;
     let mut text = format!(
         "FIRST DIFFERENCE from the recording at {} ({}), input {number}: {}\n",
         time(head, *at),
@@ -192,58 +208,71 @@ fn words(event: &Event) -> String {
 }
 
 /// An input in a few words, without what would act on a terminal.
-fn describe(input: &Input) -> String {
+fn describe(input: &EngineInput) -> String {
     let words = match input {
-        Input::Tick => "timer".to_owned(),
-        Input::Slept => "the host was suspended".to_owned(),
-        Input::Heartbeat(heartbeat) => {
+        EngineInput::Tick => "timer".to_owned(),
+        EngineInput::HostSlept => "the host was suspended".to_owned(),
+        EngineInput::Heartbeat(heartbeat) => {
             format!("heartbeat {} of host id {}", heartbeat.seq, heartbeat.from.host.number())
         }
-        Input::Answer(answer) => format!("answer of the witness to request {}", answer.request_seq),
-        Input::Left(who) => format!("word through the broker that host id {} has left", who.host.number()),
-        Input::Durable(ticket) => format!("audit log write {} is on the disk", ticket.0),
-        Input::Journal(None) => "the audit log can be written again".to_owned(),
-        Input::Journal(Some(error)) => format!("the audit log cannot be written: {error}"),
-        Input::Device(order, answer) => format!("answer of a device to order {}: {answer:?}", order.0),
-        Input::FencePath(device, result) => format!("check of device {}: {result:?}", device.0),
-        Input::Workload(id, report) => format!("workload {}: {report:?}", id.0),
-        Input::Storage(at, health) => format!("storage {at}: {health:?}"),
-        Input::Health(class, _) => format!("health of this host: {class:?}"),
-        Input::UnhealthyProbes(unhealthy_probes) => {
+        EngineInput::WitnessAnswer(answer) => {
+            format!("answer of the witness to request {}", answer.request_seq)
+        }
+        EngineInput::RelayedLeft(who) => {
+            format!("word through the broker that host id {} has left", who.host.number())
+        }
+        EngineInput::RecordDurable(ticket) => format!("audit log write {} is on the disk", ticket.0),
+        EngineInput::JournalState(None) => "the audit log can be written again".to_owned(),
+        EngineInput::JournalState(Some(error)) => format!("the audit log cannot be written: {error}"),
+        EngineInput::DeviceAnswer(order, answer) => {
+            format!("answer of a device to order {}: {answer:?}", order.0)
+        }
+        EngineInput::FencePathTest(device, result) => format!("check of device {}: {result:?}", device.0),
+        EngineInput::WorkloadReport(id, report) => format!("workload {}: {report:?}", id.0),
+        EngineInput::StorageHealth(at, health) => format!("storage {at}: {health:?}"),
+        EngineInput::Health(class, _) => format!("health of this host: {class:?}"),
+        EngineInput::UnhealthyProbes(unhealthy_probes) => {
             let unhealthy = |unhealthy: &palisade_core::health::UnhealthyProbe| {
-                format!("{:08x} {} (now {})", unhealthy.probe.0, unhealthy.verdict, unhealthy.last)
+                format!(
+                    "{:08x} {} (now {})",
+                    unhealthy.probe.0, unhealthy.verdict, unhealthy.last_sample_verdict
+                )
             };
             format!(
                 "failing probes of this host: {}",
                 unhealthy_probes.iter().map(unhealthy).collect::<Vec<_>>().join(", ")
             )
         }
-        Input::Unfit(reasons) => {
+        EngineInput::MustNotBeArmed(reasons) => {
             format!("reasons why this host must not join the cluster: {}", reasons.join("; "))
         }
-        Input::WatchdogShortened(timeout) => format!("watchdog: its time-out is {timeout}"),
-        Input::Watchdog(armed) => format!("watchdog: {armed:?}"),
-        Input::Request(request) => format!("operator's command: {request:?}"),
-        Input::RemoteOrder(order) => format!("signed command: {order:?}"),
-        Input::Links(peer, 0) => format!("no single link to host id {} has failed", peer.number()),
-        Input::Links(peer, silent) => {
+        EngineInput::WatchdogShortened(timeout) => format!("watchdog: its time-out is {timeout}"),
+        EngineInput::WatchdogArmed(armed) => format!("watchdog: {armed:?}"),
+        EngineInput::Request(request) => format!("operator's command: {request:?}"),
+        EngineInput::RemoteOrder(order) => format!("signed command: {order:?}"),
+        EngineInput::SilentLinks(peer, 0) => {
+            format!("no single link to host id {} has failed", peer.number())
+        }
+        EngineInput::SilentLinks(peer, silent) => {
             let links = (0..u32::BITS).filter(|link| silent >> link & 1 == 1);
             let links: Vec<String> = links.map(|link| (link + 1).to_string()).collect();
             format!("host id {} is unreachable on link {}", peer.number(), links.join(", "))
         }
-        Input::AboutToFail(true) => "a part shows that this host is about to fail".to_owned(),
-        Input::AboutToFail(false) => "this host is no longer about to fail".to_owned(),
-        Input::Alarmed(true) => "this agent raised an alarm".to_owned(),
-        Input::Alarmed(false) => "all alarms of this agent have cleared".to_owned(),
-        Input::Flushed(_) => "the writes of the killed workloads have ended".to_owned(),
-        Input::GuestMemory(bytes) => format!("memory for guests: {} MiB", bytes >> 20),
-        Input::Neighbour(own) => {
+        EngineInput::AboutToFail(true) => "a part shows that this host is about to fail".to_owned(),
+        EngineInput::AboutToFail(false) => "this host is no longer about to fail".to_owned(),
+        EngineInput::ExternalAlarms(true) => "this agent raised an alarm".to_owned(),
+        EngineInput::ExternalAlarms(false) => "all alarms of this agent have cleared".to_owned(),
+        EngineInput::DisksFlushed(_) => "the writes of the killed workloads have ended".to_owned(),
+        EngineInput::GuestMemory(bytes) => format!("memory for guests: {} MiB", bytes >> 20),
+        EngineInput::OwnNeighbourInfo(own) => {
             format!("this host has {} MAC addresses in the networks of workloads' addresses", own.macs.len())
         }
-        Input::Copy(id, report) => format!("the replica of the data of workload {}: {report:?}", id.0),
-        Input::Leave(why) => format!("the agent must leave the cluster: {why}"),
-        Input::Restart => "the agent is about to restart".to_owned(),
-        Input::Cluster(_) => "new configuration".to_owned(),
+        EngineInput::ReplicaReport(id, report) => {
+            format!("the replica of the data of workload {}: {report:?}", id.0)
+        }
+        EngineInput::Leave(why) => format!("the agent must leave the cluster: {why}"),
+        EngineInput::Restart => "the agent is about to restart".to_owned(),
+        EngineInput::ConfigReloaded(_) => "new configuration".to_owned(),
     };
     plain(&words)
 }

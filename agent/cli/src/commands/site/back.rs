@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use palisade_client::status::Status;
-use palisade_client::{SOCKET, all_of};
+use palisade_client::{SOCKET, join_with_and};
 use palisade_core::config::{Cluster, OrderKind, Workload};
 
 use crate::command::{Ended, Failure, print};
@@ -43,7 +43,7 @@ pub(crate) fn run(options: &Options) -> Ended {
     if !abroad.is_empty() {
         return Err(Failure::failed(format!(
             "not at home: {}. Correct the causes above, then run this command again",
-            all_of(&abroad)
+            join_with_and(&abroad)
         )));
     }
     print(&format!("no workload of site {site} runs at the other site\n"));
@@ -59,7 +59,7 @@ fn bring_home(cluster: &Cluster, workload: &Workload, options: &Options) -> Resu
         Waiting::default().until(Effect::Runs(name))?;
         status = socket::status(socket)?;
     }
-    let runs_on = status.workload_named(name).and_then(|workload| workload.runs_on());
+    let runs_on = status.workload_named(name).and_then(|workload| workload.running_host());
     let Some(from) = runs_on.filter(|host| status.site_of(host) != Some(site)) else { return Ok(()) };
     if let Some(why) = left_alone {
         return Err(Failure::failed(why));
@@ -76,7 +76,7 @@ fn bring_home(cluster: &Cluster, workload: &Workload, options: &Options) -> Resu
 /// The first of its hosts at its home that can run it now.
 fn host_at_home(cluster: &Cluster, workload: &Workload, status: &Status) -> Option<String> {
     let (home, able) =
-        (cluster.home_site(workload)?, status.workload_named(&workload.name)?.can_run_on.as_ref()?);
+        (cluster.home_site(workload)?, status.workload_named(&workload.name)?.takeover_candidates.as_ref()?);
     let hosts =
         workload.hosts.iter().filter(|host| home.contains(**host)).filter_map(|host| cluster.host(*host));
     hosts.map(|host| host.name.clone()).find(|host| able.contains(host))

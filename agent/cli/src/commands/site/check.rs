@@ -8,7 +8,7 @@ use clap::Args;
 use palisade_agent::run::in_force;
 use palisade_client::SOCKET;
 use palisade_client::forecast::{Going, predict};
-use palisade_client::status::{self, Departure};
+use palisade_client::status::{self, DepartureKind};
 use palisade_core::config::WitnessSharedFate;
 use serde::Serialize;
 
@@ -40,9 +40,12 @@ pub(crate) fn run(options: &Options) -> Ended {
     let (socket, name) = (Path::new(SOCKET), &options.site);
     let status = socket::status(socket)?;
     orders::known_site(&status, name)?;
-    let finding =
-        |status::Finding { about, holds, detail }| Finding { about: about.to_string(), holds, detail };
-    let mut findings: Vec<Finding> = match predict(socket, Going::Site(name), Departure::Outage) {
+    let finding = |status::ForecastFinding { topic: about, is_met: holds, detail }| Finding {
+        about: about.to_string(),
+        holds,
+        detail,
+    };
+    let mut findings: Vec<Finding> = match predict(socket, Going::Site(name), DepartureKind::PowerOutage) {
         Ok(prediction) => prediction.findings().into_iter().map(finding).collect(),
         Err(why) => {
             vec![Finding { about: "workloads".to_owned(), holds: false, detail: format!("unknown: {why}") }]

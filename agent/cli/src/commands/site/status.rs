@@ -29,10 +29,10 @@ pub(crate) fn run(options: &Options) -> Ended {
         return Ok(ExitCode::SUCCESS);
     }
     print(&format!("{}\n", lines(&status).trim_end()));
-    for site in status.sites.iter().filter(|site| site.goes_on == Some(true)) {
+    for site in status.sites.iter().filter(|site| site.survives_partition == Some(true)) {
         print(&format!("\nIf the link between the sites broke now, {} would go on.\n", site.name));
     }
-    let alarms = status.active_alarms().filter(|alarm| alarm.about.site.is_some());
-    alarms.for_each(|alarm| print(&format!("\nALARM: {}\n", alarm.what)));
+    let alarms = status.active_alarms().filter(|alarm| alarm.subject.site.is_some());
+    alarms.for_each(|alarm| print(&format!("\nALARM: {}\n", alarm.message)));
     Ok(ExitCode::SUCCESS)
 }

@@ -263,7 +263,7 @@ fn head(status: &Status) -> Vec<String> {
 }
 
 fn witness(witness: &WitnessStatus) -> String {
-    match (witness.configured, witness.proven_ms) {
+    match (witness.configured, witness.answered_ago_ms) {
         (false, _) => "no witness".to_owned(),
         (true, Some(age)) => format!("witness {} ago", span(age)),
         (true, None) if witness.is_silent() => "NO ANSWER from the witness".to_owned(),
@@ -310,7 +310,7 @@ fn rows(rows: &[Vec<String>]) -> Vec<String> {
 fn hosts(status: &Status) -> Vec<String> {
     let mut all = vec![["HOST", "STATE", "LAST SEEN", "HEALTH"].map(str::to_owned).to_vec()];
     all.extend(status.hosts.iter().map(|host| {
-        let heard = if host.name == status.host { "this host".to_owned() } else { ago(host.heard_ms) };
+        let heard = if host.name == status.host { "this host".to_owned() } else { ago(host.heard_ago_ms) };
         vec![
             host.name.clone(),
             status_report::state(host),
@@ -333,7 +333,7 @@ fn workloads(status: &Status) -> Vec<String> {
 fn paths(status: &Status) -> Vec<String> {
     let mut all = vec![["DEVICE", "FENCES", "LAST WORKED", "ERROR"].map(str::to_owned).to_vec()];
     let mut paths: Vec<_> = status.fence_paths.iter().collect();
-    paths.sort_by_key(|path| (path.error.is_none(), path.proven_ms.is_some()));
+    paths.sort_by_key(|path| (path.error.is_none(), path.verified_ago_ms.is_some()));
     all.extend(paths.into_iter().map(status_report::path));
     rows(&all)
 }

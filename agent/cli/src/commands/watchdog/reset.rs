@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use palisade_client::SOCKET;
 use palisade_client::forecast::{Going, predict};
-use palisade_client::status::Departure;
+use palisade_client::status::DepartureKind;
 use palisade_client::verdict::Reboot;
 use palisade_core::config::OrderKind;
 use palisade_os::systemd::systemctl_argv;
@@ -96,9 +96,10 @@ impl Reset<'_> {
         let name = &self.host.name;
         let mut is_shown = false;
         let read = || {
-            let against = Reboot::of(name, predict(Path::new(SOCKET), Going::Host(name), Departure::Leave))
-                .against
-                .join("; ");
+            let against =
+                Reboot::of(name, predict(Path::new(SOCKET), Going::Host(name), DepartureKind::Leave))
+                    .against
+                    .join("; ");
             if against.is_empty() {
                 return Poll::Done(());
             }

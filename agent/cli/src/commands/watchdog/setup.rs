@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::Args;
-use palisade_client::all_of;
+use palisade_client::join_with_and;
 use palisade_core::config::{Cluster, ConfigEditor, ConfigWithText, FencingMode, quote_toml};
 
 use super::reset::Reset;
@@ -110,7 +110,7 @@ fn with_watchdog(hosts: &Hosts, before: &ConfigWithText, never_paused: bool) -> 
             .collect();
         return Err(Failure::failed(format!(
             "the watchdog needs the same name on all hosts, but is {}. Keep the drivers of the other watchdogs from loading",
-            all_of(&each)
+            join_with_and(&each)
         )));
     };
     Ok(with_long_grace(appended(before.text(), &watchdog_table(device, never_paused))))

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use palisade_client::all_of;
+use palisade_client::join_with_and;
 
 use super::files::Folder;
 use crate::command::{Ended, Failure, print};
@@ -20,7 +20,7 @@ pub(crate) fn run(options: &Options) -> Ended {
     let mut all = folder.tokens()?;
     let Some(at) = all.tokens.iter().position(|token| token.name.eq_ignore_ascii_case(name)) else {
         let known: Vec<&str> = all.tokens.iter().map(|token| token.name.as_str()).collect();
-        return Err(Failure::usage(format!("there is no token `{name}`. Known: {}", all_of(&known))));
+        return Err(Failure::usage(format!("there is no token `{name}`. Known: {}", join_with_and(&known))));
     };
     all.tokens.remove(at);
     folder.write_tokens(&all)?;

@@ -78,7 +78,7 @@ pub(super) fn complete(
 fn hosts(socket: &Path) -> Vec<String> {
     // Without an agent, this host asks nobody, and tells what its own journal says.
     let Ok(status) = socket::status(socket) else { return Vec::new() };
-    let reached = status.hosts.iter().filter(|host| host.heard_ms.is_some_and(|ms| ms < HEARD_MS));
+    let reached = status.hosts.iter().filter(|host| host.heard_ago_ms.is_some_and(|ms| ms < HEARD_MS));
     let mut hosts: Vec<String> =
         reached.map(|host| host.name.clone()).filter(|name| *name != status.host).collect();
     hosts.sort_by_key(|name| Some(name) != status.coordinator.as_ref());

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use palisade_client::verdict::Judged;
-use palisade_client::{OrderBody, SOCKET, all_of};
+use palisade_client::{OrderBody, SOCKET, join_with_and};
 use palisade_core::config::{Cluster, OrderKind, PartKind, Workload};
 
 use crate::command::{Ended, Failure, print};
@@ -148,7 +148,7 @@ fn current_host(name: &str) -> Result<Option<String>, Failure> {
     if let Some(why) = palisade_client::verdict::unmanaged(workload) {
         return Err(Failure::failed(why));
     }
-    Ok(workload.runs_on().filter(|_| workload.is_wanted()).map(str::to_owned))
+    Ok(workload.running_host().filter(|_| workload.should_run()).map(str::to_owned))
 }
 
 /// The member on which a stopped workload has run last. `None` if a host is absent, because that host may have run it later.
@@ -183,7 +183,7 @@ fn consequences(workload: &Workload, new_owner: Option<&str>) -> String {
     if !addresses.is_empty() {
         text += &format!(
             "warning: no host will have {} any more. If clients or the service need a virtual IP, add it to the host's network configuration\n",
-            all_of(&addresses)
+            join_with_and(&addresses)
         );
     }
     text

@@ -42,10 +42,10 @@ pub(super) fn run(Options { on: Order { workload: name, reason }, yes }: &Option
         return Err(orders::unknown_name("workload", name, &names));
     };
     let start = format!("run `palisade workload start {name}`");
-    if !workload.is_wanted() {
+    if !workload.should_run() {
         return Err(Failure::failed(format!("workload {name} is stopped. To start it, {start}")));
     }
-    let host = workload.runs_on().ok_or_else(|| {
+    let host = workload.running_host().ok_or_else(|| {
         Failure::failed(format!("workload {name} is not known to run. To see why, run `palisade status`"))
     })?;
     let body = OrderBody::new(name, reason);
@@ -53,7 +53,7 @@ pub(super) fn run(Options { on: Order { workload: name, reason }, yes }: &Option
     // Replicated data keeps its primary.
     let away = home::away(&cluster, &status)
         .into_iter()
-        .find(|away| away.workload.name == *name && workload.copies.is_none());
+        .find(|away| away.workload.name == *name && workload.replication.is_none());
     warnings.extend(away.map(|away| {
         format!("workload {name} runs on {host}, and may start on {}, its preferred host", away.home)
     }));

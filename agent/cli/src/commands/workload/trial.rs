@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use palisade_client::effect::EFFECT_TIMEOUT;
 use palisade_client::status::{Status, WorkloadStatus};
-use palisade_client::{OrderBody, SOCKET, all_of, jobs, span};
+use palisade_client::{OrderBody, SOCKET, jobs, join_with_and, span};
 use palisade_core::config::{Cluster, ConfigWithText, OrderKind, PartKind, Workload};
 use palisade_os::wait;
 
@@ -61,7 +61,7 @@ pub(super) fn run(options: &Options) -> Ended {
     }
     print(&format!(
         "{name} will run on {} in turn, and end on {origin}. Each move interrupts its clients.\n",
-        all_of(&hosts)
+        join_with_and(&hosts)
     ));
     ask(options.yes)?;
     backups::wait_for_backups(name);
@@ -103,14 +103,14 @@ fn host_names(cluster: &Cluster, workload: &Workload) -> Vec<String> {
 pub(super) fn stale_data(places: &[String]) -> String {
     format!(
         "its data in {} would stay behind, so clients would get stale data from another host",
-        all_of(places)
+        join_with_and(places)
     )
 }
 
 /// Why a host takes no workloads now, as the end of a sentence about it.
 pub(super) fn why_unavailable(status: &Status, host: &str) -> Option<&'static str> {
     let state = status.host_named(host)?;
-    if state.maintenance_ms.is_some() {
+    if state.maintenance_remaining_ms.is_some() {
         Some("is in maintenance")
     } else if !status.view.contains(&state.name) {
         Some("is not connected")
@@ -128,7 +128,7 @@ pub(super) fn visit_hosts(name: &str, hosts: &[String], end: &str) -> Result<(),
     for host in others.chain([end]) {
         go_to(name, host).map_err(|failure| failed_on(name, host, failure))?;
     }
-    print(&format!("{name} has passed the trial on {}\n", all_of(hosts)));
+    print(&format!("{name} has passed the trial on {}\n", join_with_and(hosts)));
     if read_workload(name, end).is_some_and(|workload| workload.peer_check.is_none()) {
         print(&format!(
             "note: no other host has tried to connect to {name}, because it has no check at a virtual IP. A closed firewall port would go unnoticed\n"
@@ -145,11 +145,11 @@ fn go_to(name: &str, host: &str) -> Result<(), Failure> {
     if from == host {
         return Ok(());
     }
-    let has_replicas = status.workload_named(name).is_some_and(|workload| workload.copies.is_some());
+    let has_replicas = status.workload_named(name).is_some_and(|workload| workload.replication.is_some());
     // If the host does not become ready, the rejected move says why.
     wait::within(if has_replicas { REPLICA_READY_TIMEOUT } else { READY_TIMEOUT }, POLL_INTERVAL, || {
         read_workload(name, &from)
-            .is_some_and(|workload| workload.can_run_on.iter().flatten().any(|able| able == host))
+            .is_some_and(|workload| workload.takeover_candidates.iter().flatten().any(|able| able == host))
     });
     let moved = effect::moved(name, Some(host));
     let sent = Instant::now();
@@ -171,7 +171,9 @@ fn report_stop(name: &str, host: &str, sent: Instant, has_ended: &AtomicBool) {
     let has_left = || {
         let status = socket::status(Path::new(SOCKET));
         status.is_ok_and(|status| {
-            status.workload_named(name).is_some_and(|workload| workload.on.iter().all(|on| on != host))
+            status
+                .workload_named(name)
+                .is_some_and(|workload| workload.busy_hosts.iter().all(|on| on != host))
         })
     };
     wait::within(EFFECT_TIMEOUT, POLL_INTERVAL, || has_ended.load(Ordering::Relaxed) || has_left());
@@ -182,8 +184,9 @@ fn report_stop(name: &str, host: &str, sent: Instant, has_ended: &AtomicBool) {
 
 /// Adds the cause, which only the host that has failed knows.
 pub(super) fn failed_on(name: &str, host: &str, failure: Failure) -> Failure {
-    let cause = read_workload(name, host)
-        .and_then(|workload| workload.last_failure.or(workload.lacks).or(workload.doubt));
+    let cause = read_workload(name, host).and_then(|workload| {
+        workload.last_failure.or(workload.missing_prerequisite).or(workload.start_warning)
+    });
     let message =
         format!("{name} has failed the trial on {host}: {}", cause.as_ref().unwrap_or(&failure.message));
     Failure { message, ..failure }
@@ -201,7 +204,7 @@ fn current_host(status: &Status, name: &str) -> Result<String, Failure> {
     if let Some(why) = workload.and_then(palisade_client::verdict::unmanaged) {
         return Err(Failure::failed(why));
     }
-    let host = workload.and_then(WorkloadStatus::runs_on).map(str::to_owned);
+    let host = workload.and_then(WorkloadStatus::running_host).map(str::to_owned);
     host.ok_or_else(|| {
         Failure::failed(format!("{name} is not running. To see the cause, run `palisade why {name}`"))
     })

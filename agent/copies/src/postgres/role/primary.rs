@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use palisade_client::copies::CopySettings;
-use palisade_core::action::CopyReport;
-use palisade_core::status::{CopyStatus, WalPosition};
+use palisade_core::action::ReplicaReport;
+use palisade_core::status::{ReplicaStatus, WalPosition};
 use palisade_postgres::Lsn;
 use palisade_proto::HostId;
 
@@ -70,7 +70,7 @@ pub(in crate::postgres) struct PrimaryReading {
     /// `None`: the keeper has no session, or the server has not answered.
     pub(in crate::postgres) replication: Option<Replication>,
     /// The replicas of the other hosts, if they were asked.
-    pub(in crate::postgres) others: Vec<CopyStatus>,
+    pub(in crate::postgres) others: Vec<ReplicaStatus>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -93,8 +93,8 @@ pub(in crate::postgres) struct Replication {
 }
 
 /// Whether another host would do better than one with a full disk.
-pub(super) fn could_take_over(other: &CopyStatus) -> bool {
-    other.complete && other.takeover_ms.is_some() && other.cannot_take_over.is_none()
+pub(super) fn could_take_over(other: &ReplicaStatus) -> bool {
+    other.is_in_sync && other.max_takeover_ms.is_some() && other.takeover_obstacle.is_none()
 }
 
 impl Primary {
@@ -178,7 +178,7 @@ impl Primary {
         if is_known || hosts.is_empty() {
             self.test = None;
             self.waits_for = hosts;
-            return vec![self.configuration(), Step::Report(CopyReport::Waits(order))];
+            return vec![self.configuration(), Step::Report(ReplicaReport::WaitOrderConfirmed(order))];
         }
         self.test = Some(Test { hosts: hosts.clone(), order, is_proved: false });
         vec![Step::BeginGate(hosts)]
@@ -245,7 +245,7 @@ impl Primary {
             let has_it = |one: &Standby| one.host == host && one.is_streaming && one.flushed >= target;
             if self.is_proved && standbys.iter().any(has_it) {
                 self.catching_up = None;
-                steps.push(Step::Report(CopyReport::CaughtUp { host, order }));
+                steps.push(Step::Report(ReplicaReport::CaughtUp { host, order_number: order }));
             }
         }
         steps.extend(self.take_gate(&reading.gate));
@@ -305,9 +305,9 @@ impl Primary {
                 && follower.reported.replace(follows) != Some(follows)
             {
                 steps.push(Step::Report(if follows {
-                    CopyReport::Follows(host)
+                    ReplicaReport::StandbyConnected(host)
                 } else {
-                    CopyReport::Lags(host)
+                    ReplicaReport::StandbyLagging(host)
                 }));
             }
         }
@@ -329,7 +329,7 @@ impl Primary {
             gate::Progress::Passed => {
                 self.waits_for = test.hosts;
                 self.is_proved = true;
-                vec![Step::Report(CopyReport::Waits(test.order))]
+                vec![Step::Report(ReplicaReport::WaitOrderConfirmed(test.order))]
             }
             gate::Progress::Late(late, target) => {
                 // The agent asks for these standbys again when it hears that they follow. One that counts already stays, even if it is slow.
@@ -339,7 +339,7 @@ impl Primary {
                 for (host, follower) in self.followers.iter_mut().filter(|(host, _)| new.contains(host)) {
                     follower.must_reach = *target;
                     follower.reported = Some(false);
-                    steps.push(Step::Report(CopyReport::Lags(*host)));
+                    steps.push(Step::Report(ReplicaReport::StandbyLagging(*host)));
                 }
                 steps.push(self.configuration());
                 steps
@@ -348,7 +348,7 @@ impl Primary {
     }
 
     /// Commits do not wait for a previous primary that is still archiving. It counts again when it has caught up.
-    fn release_archiving(&mut self, others: &[CopyStatus], settings: &CopySettings) {
+    fn release_archiving(&mut self, others: &[ReplicaStatus], settings: &CopySettings) {
         let archives = |name: &str| {
             others
                 .iter()
@@ -466,7 +466,7 @@ mod tests {
             replica.role = Role::Primary(Primary::new(vec![standby], begun));
             let replication = Some(Replication {
                 end: Lsn(9),
-                first: WalPosition { system: String::new(), timeline: 1, lsn: 9 },
+                first: WalPosition { system_identifier: String::new(), timeline: 1, lsn: 9 },
                 senders: Vec::new(),
                 settings: found,
                 gate: gate::Progress::Waits,
@@ -475,7 +475,7 @@ mod tests {
             let steps =
                 [begun, begun + ARRIVAL * 2].map(|now| replica.next_as_primary(&reading, now)).concat();
             assert_eq!(
-                steps.contains(&Step::Report(CopyReport::Lags(standby))),
+                steps.contains(&Step::Report(ReplicaReport::StandbyLagging(standby))),
                 is_dropped,
                 "{:?}",
                 reading.health

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use palisade_core::action::CopyReport;
-use palisade_core::status::{CopyStatus, WalPosition};
+use palisade_core::action::ReplicaReport;
+use palisade_core::status::{ReplicaStatus, WalPosition};
 use palisade_proto::HostId;
 use palisade_proto::replication::ReplicaState;
 
@@ -63,7 +63,7 @@ pub(in crate::postgres) enum Phase {
 }
 
 pub(in crate::postgres) enum PromotionReading {
-    Others(Vec<CopyStatus>),
+    Others(Vec<ReplicaStatus>),
     Stopped {
         data: Data,
         now_ms: u64,
@@ -311,7 +311,8 @@ impl Replica {
         if let Some((host, order)) = self.orders.catch_up {
             primary.catch_up(host, order);
         }
-        let confirmed = self.orders.waits_order.map(|order| Step::Report(CopyReport::Waits(order)));
+        let confirmed =
+            self.orders.waits_order.map(|order| Step::Report(ReplicaReport::WaitOrderConfirmed(order)));
         self.role = Role::Primary(primary);
         self.recovery_deadline = None;
         [Step::MarkGivingWay(false)].into_iter().chain(confirmed).collect()

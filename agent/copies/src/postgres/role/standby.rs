@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use nix::unistd::Pid;
-use palisade_core::action::CopyReport;
+use palisade_core::action::ReplicaReport;
 use palisade_core::status::WalPosition;
 use palisade_postgres::Lsn;
 use palisade_proto::HostId;
@@ -206,7 +206,7 @@ impl Standby {
             return Vec::new();
         };
         self.link = Link::Outdated(host);
-        vec![Step::Report(CopyReport::CannotFollow)]
+        vec![Step::Report(ReplicaReport::CannotFollow)]
     }
 
     fn at_stopped(&mut self, file: &CopyFile, data: &Data, has_files: bool, now: Instant) -> Vec<Step> {
@@ -253,7 +253,8 @@ impl Standby {
         let replay = stream.replay;
         match self.link.connected().zip(replay.timeline) {
             Some((primary, timeline)) if replay.is_receiving => {
-                let position = WalPosition { system: stream.system.clone(), timeline, lsn: replay.end().0 };
+                let position =
+                    WalPosition { system_identifier: stream.system.clone(), timeline, lsn: replay.end().0 };
                 positions.see_primary(primary, position);
                 self.streamed_as = Some(stream.pid);
             }
@@ -332,7 +333,10 @@ impl Standby {
             (Ok(Lineage::Follows(timeline)), _) => {
                 let mut steps = Vec::from_iter(positions.source.is_none().then_some(Step::NoteUnarchived));
                 let (system, lsn) = (stream.system.clone(), stream.replay.replayed.0);
-                positions.begin_to_follow(primary, WalPosition { system, timeline: *timeline, lsn });
+                positions.begin_to_follow(
+                    primary,
+                    WalPosition { system_identifier: system, timeline: *timeline, lsn },
+                );
                 self.link = Link::Connected(primary);
                 // SAFE-13: the source is on the disk before its first commit arrives, because the host may fail before the next reading.
                 steps.extend([Step::SavePositions(Saving::AndWait), self.link.configuration()]);
@@ -435,7 +439,7 @@ impl Replica {
     pub(super) fn give_up_data(&mut self) -> Vec<Step> {
         let Role::Standby(standby) = &mut self.role else { return Vec::new() };
         standby.link = Link::GivenUp(standby.link.primary());
-        vec![Step::Stop, Step::Report(CopyReport::CannotFollow)]
+        vec![Step::Stop, Step::Report(ReplicaReport::CannotFollow)]
     }
 
     /// `keeps_old`: this host was the primary of an older generation.

@@ -10,9 +10,9 @@ use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Duration, HostId, Incarnation, Time};
 use serde::{Deserialize, Serialize};
 
-use super::Authority;
+use super::FenceAuthority;
 use crate::engine::Engine;
-use crate::record::{AlarmCode, Hindrance, WithheldStep};
+use crate::record::{AlarmCode, WithheldReason, WithheldStep};
 
 /// The losses of a host may add up to so many times `fence_delay`.
 const DELAYS_IN_ALL: u64 = 3;
@@ -27,7 +27,7 @@ const SUSPECTS_IN_AN_OUTAGE: u64 = 3;
 
 /// The members that are absent, or have been.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(super) struct Delays {
+pub(super) struct FenceDelays {
     absent: BTreeMap<Incarnation, Absence>,
     /// The sum of the earlier losses of each life, and when it last returned.
     used: BTreeMap<Incarnation, (Duration, Time)>,
@@ -63,8 +63,8 @@ struct Absence {
 
 impl Engine {
     /// Until when a lost host is not powered off or isolated. `None`: that time is over.
-    pub(super) fn delay_ends(&self, who: Incarnation) -> Option<Time> {
-        let (absence, timing) = (self.lost.delays.absent.get(&who)?, self.timing());
+    pub(super) fn fence_delay_end(&self, who: Incarnation) -> Option<Time> {
+        let (absence, timing) = (self.lost_hosts.fence_delays.absent.get(&who)?, self.timing());
         let left = Duration(timing.fence_delay.times(DELAYS_IN_ALL).0.saturating_sub(absence.used.0));
         let delay = match () {
             () if mutant::is_active(Mutant::DelayIgnored) => return None,
@@ -80,8 +80,12 @@ impl Engine {
         Some(absence.from.after(delay)).max(absence.renewed_until).filter(|end| self.now < *end)
     }
 
-    pub(super) fn has_silent_device(&self, who: Incarnation) -> bool {
-        self.lost.delays.absent.get(&who).is_some_and(|absence| !absence.silent_devices.is_empty())
+    pub(super) fn has_silent_fence_device(&self, who: Incarnation) -> bool {
+        self.lost_hosts
+            .fence_delays
+            .absent
+            .get(&who)
+            .is_some_and(|absence| !absence.silent_devices.is_empty())
     }
 
     /// A device that answers `on` after a silence has probably shared a switch with its host, whose port may be the next one to return.
@@ -92,7 +96,8 @@ impl Engine {
         reading: DeviceReading,
         asked: Time,
     ) {
-        let Some((who, absence)) = self.lost.delays.absent.iter_mut().find(|(who, _)| who.host == host)
+        let Some((who, absence)) =
+            self.lost_hosts.fence_delays.absent.iter_mut().find(|(who, _)| who.host == host)
         else {
             return;
         };
@@ -114,33 +119,41 @@ impl Engine {
 
     fn renew_delay(&mut self, who: Incarnation) {
         let fence = self.fences.running.get(&who);
-        let is_by_operator = fence.is_some_and(|fence| fence.authority != Authority::Coordinator);
+        let is_by_operator = fence.is_some_and(|fence| fence.authority != FenceAuthority::Coordinator);
         let is_being_isolated =
-            fence.and_then(|fence| fence.isolation.as_ref()).is_some_and(|it| it.may_have_cut());
+            fence.and_then(|fence| fence.isolation_fence.as_ref()).is_some_and(|it| it.may_have_cut());
         // In the last three cases, the host cannot return unharmed any more.
-        if is_by_operator || is_being_isolated || self.electorate.is_cut(who) || self.has_off_under_way(who) {
+        if is_by_operator
+            || is_being_isolated
+            || self.electorate.is_isolated(who)
+            || self.has_pending_power_off(who)
+        {
             return;
         }
         let until = self.now.after(self.timing().fence_delay);
-        if let Some(absence) = self.lost.delays.absent.get_mut(&who) {
+        if let Some(absence) = self.lost_hosts.fence_delays.absent.get_mut(&who) {
             absence.renewed_until = Some(until);
         }
         if self.is_fencing(who) {
-            self.abandon(who);
-            let what = format!("powering {} off", self.name(who.host));
+            self.abandon_fence(who);
+            let what = format!("powering {} off", self.host_name(who.host));
             let why = "its fence device answers again, so the host may be about to return too".to_owned();
-            self.withhold(who.host, (what, WithheldStep::Off), (why, Hindrance::Delayed));
+            self.record_withheld_step(
+                who.host,
+                (what, WithheldStep::PowerOff),
+                (why, WithheldReason::WithinFenceDelay),
+            );
         }
     }
 
     /// Until when a lost host is waited for, because nothing suggests that it is off.
-    pub(in crate::engine) fn awaited_until(&self, who: Incarnation) -> Option<Time> {
-        self.delay_ends(who).filter(|_| !self.fences.running.contains_key(&who))
+    pub(in crate::engine) fn return_awaited_until(&self, who: Incarnation) -> Option<Time> {
+        self.fence_delay_end(who).filter(|_| !self.fences.running.contains_key(&who))
     }
 
     /// Whether the fence of a lost host waits. Its power is read meanwhile, and one `off` begins a fence that only confirms it.
     pub(super) fn may_still_return(&mut self, who: Incarnation) -> bool {
-        if self.awaited_until(who).is_none() {
+        if self.return_awaited_until(who).is_none() {
             return false;
         }
         if !self.cluster.can_reach_power_devices(self.me.host, who.host)
@@ -148,44 +161,45 @@ impl Engine {
         {
             return true;
         }
-        let spoke = self.accepted(who.host).map_or(self.started, |last| last.at);
-        !(self.has_read_off(who.host, spoke, 1) || self.reads_off(who.host, spoke, 1))
+        let spoke = self.last_accepted(who.host).map_or(self.started_at, |last| last.received_at);
+        !(self.has_read_off(who.host, spoke, 1) || self.poll_power_off(who.host, spoke, 1))
     }
 
     /// Whether this host expects a lost quorum to return in time.
-    pub(in crate::engine) fn outlasts_disturbances(&self) -> bool {
+    pub(in crate::engine) fn expects_quorum_to_return(&self) -> bool {
         self.timing().fence_delay.0 > 0 || self.is_disarmed()
     }
 
     /// Whether the network may be the cause of a failed check or probe, so that a restart or a move would only do harm.
-    pub(in crate::engine) fn is_disturbed(&self) -> bool {
-        let recovers = self.lost.delays.disturbed_until.is_some_and(|until| self.now < until);
+    pub(in crate::engine) fn is_network_disturbed(&self) -> bool {
+        let recovers = self.lost_hosts.fence_delays.disturbed_until.is_some_and(|until| self.now < until);
         (recovers || self.is_disarmed()) && !mutant::is_active(Mutant::RemediesAtOnce)
     }
 
-    pub(super) fn run_delays(&mut self) {
+    pub(super) fn run_fence_delays(&mut self) {
         let delay = self.timing().fence_delay;
-        if delay.0 == 0 || !self.is_admitted() || self.is_parting() {
-            self.lost.delays.absent.clear();
+        if delay.0 == 0 || !self.is_admitted() || self.is_announcing_exit() {
+            self.lost_hosts.fence_delays.absent.clear();
             return self.tell_flapping();
         }
         let (now, electorate) = (self.now, &self.electorate);
-        self.lost.delays.absent.retain(|who, _| electorate.is_living(*who));
-        self.lost.delays.used.retain(|who, _| electorate.is_living(*who));
+        self.lost_hosts.fence_delays.absent.retain(|who, _| electorate.is_living_voter(*who));
+        self.lost_hosts.fence_delays.used.retain(|who, _| electorate.is_living_voter(*who));
         let is_absent = |who: &Incarnation| *who != self.me && !self.quorum.view().contains(who);
-        let has_changed = |who: &Incarnation| is_absent(who) != self.lost.delays.absent.contains_key(who);
-        for who in self.electorate.living().filter(has_changed).collect::<Vec<_>>() {
-            match self.lost.delays.absent.remove(&who) {
+        let has_changed =
+            |who: &Incarnation| is_absent(who) != self.lost_hosts.fence_delays.absent.contains_key(who);
+        for who in self.electorate.living_voters().filter(has_changed).collect::<Vec<_>>() {
+            match self.lost_hosts.fence_delays.absent.remove(&who) {
                 Some(absence) => self.note_return(who, absence),
                 None => self.note_absence(who),
             }
         }
         let (gap_since, is_quorate) =
-            (self.quorum.lost_since().filter(|_| self.is_in_gap()), self.is_quorate(now));
+            (self.quorum.lost_since().filter(|_| self.is_in_quorum_gap()), self.is_quorate(now));
         let is_outage = gap_since.is_some_and(|since| {
             now >= since.after(self.timing().suspect_after.times(SUSPECTS_IN_AN_OUTAGE))
         });
-        let delays = &mut self.lost.delays;
+        let delays = &mut self.lost_hosts.fence_delays;
         let ended_gap = std::mem::replace(&mut delays.gap_since, gap_since).filter(|_| gap_since.is_none());
         for absence in delays.absent.values_mut() {
             absence.follows_gap |= gap_since.is_some();
@@ -195,11 +209,12 @@ impl Engine {
                 absence.from = absence.from.after(now.since(since.max(absence.from)));
             }
         }
-        for (who, absence) in self.lost.delays.absent.clone() {
-            let end = self.delay_ends(who);
+        for (who, absence) in self.lost_hosts.fence_delays.absent.clone() {
+            let end = self.fence_delay_end(who);
             self.wake_at(end.unwrap_or(now));
             if absence.is_loss && (end.is_some() || gap_since.is_some()) {
-                self.lost.delays.disturbed_until = Some(now.after(delay.times(DELAYS_TO_RECOVER)));
+                self.lost_hosts.fence_delays.disturbed_until =
+                    Some(now.after(delay.times(DELAYS_TO_RECOVER)));
             }
         }
         self.tell_flapping();
@@ -208,7 +223,7 @@ impl Engine {
     fn note_absence(&mut self, who: Incarnation) {
         let lost = self.quorum.outside_since(who);
         let is_away = self.peers.get(who.host).is_some_and(|peer| peer.away_since.is_some());
-        let used = self.lost.delays.used.get(&who);
+        let used = self.lost_hosts.fence_delays.used.get(&who);
         let used =
             used.map_or(0, |(used, at)| used.0.saturating_sub(self.now.since(*at).0 / FORGIVEN_ONE_IN));
         let absence = Absence {
@@ -221,14 +236,14 @@ impl Engine {
             silent_devices: BTreeSet::new(),
             renewed_until: None,
         };
-        self.lost.delays.absent.insert(who, absence);
+        self.lost_hosts.fence_delays.absent.insert(who, absence);
     }
 
     fn note_return(&mut self, who: Incarnation, absence: Absence) {
         if !absence.is_loss {
             return;
         }
-        let returns = self.lost.delays.returns.entry(who.host).or_default();
+        let returns = self.lost_hosts.fence_delays.returns.entry(who.host).or_default();
         returns.push(self.now);
         returns.drain(..returns.len().saturating_sub(FLAPS.0));
         // In a gap, this host may have been the one that was cut off.
@@ -236,17 +251,24 @@ impl Engine {
             return;
         }
         let silent = Duration(self.now.since(absence.from).0.saturating_add(self.timing().suspect_after.0));
-        self.lost.delays.used.insert(who, (Duration(absence.used.0.saturating_add(silent.0)), self.now));
-        if !self.fences.running.contains_key(&who) && !self.expects_off(who.host) {
-            let what = format!("fencing {}", self.name(who.host));
+        self.lost_hosts
+            .fence_delays
+            .used
+            .insert(who, (Duration(absence.used.0.saturating_add(silent.0)), self.now));
+        if !self.fences.running.contains_key(&who) && !self.expects_power_off(who.host) {
+            let what = format!("fencing {}", self.host_name(who.host));
             let why = format!("the host is reachable again after {silent}");
-            self.withhold(who.host, (what, WithheldStep::Fence), (why, Hindrance::Returned));
+            self.record_withheld_step(
+                who.host,
+                (what, WithheldStep::Fence),
+                (why, WithheldReason::HostReturned),
+            );
         }
     }
 
     fn tell_flapping(&mut self) {
         let (now, (times, within)) = (self.now, FLAPS);
-        for (host, mut returns) in std::mem::take(&mut self.lost.delays.returns) {
+        for (host, mut returns) in std::mem::take(&mut self.lost_hosts.fence_delays.returns) {
             returns.retain(|at| now < at.after(within));
             let what = (returns.len() >= times && self.cluster.host(host).is_some()).then(|| {
                 format!(
@@ -256,7 +278,7 @@ impl Engine {
                 )
             });
             self.alarms.set(&mut self.actions, (host, AlarmCode::LinkFlaps), what);
-            self.lost.delays.returns.extend((!returns.is_empty()).then_some((host, returns)));
+            self.lost_hosts.fence_delays.returns.extend((!returns.is_empty()).then_some((host, returns)));
         }
     }
 
@@ -264,7 +286,7 @@ impl Engine {
         let links = self.cluster.host(host).into_iter().flat_map(|host| &host.link_addresses);
         format!(
             "{} ({})",
-            self.name(host),
+            self.host_name(host),
             links.map(|link| link.ip().to_string()).collect::<Vec<_>>().join(", ")
         )
     }

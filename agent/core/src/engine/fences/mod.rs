@@ -11,9 +11,9 @@ mod peer_firewall;
 mod power;
 mod reservations;
 mod restore;
-mod returning;
+mod returning_hosts;
 mod sites;
-mod unproven;
+mod unproven_hosts;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,185 +24,191 @@ use palisade_ladder::{
 use palisade_proto::{Duration, HostId, Incarnation, MAX_HOSTS, Seq, Time, VoteHistory};
 use serde::{Deserialize, Serialize};
 
-use crate::action::{OrderId, Ticket};
-use crate::persisted::{OwnOff, Saved};
+use crate::action::{DeviceOrderId, JournalTicket};
+use crate::persisted::{LocalPowerOff, PersistedState};
 use power::PowerStates;
 
-/// The rest after a try that failed to give something back; it doubles up to [`RESTORE_REST_MAX`].
+/// The rest after a try that failed to give something back; it doubles up to [`MAX_RESTORE_RETRY_DELAY`].
 const RESTORE_REST: Duration = Duration::secs(5);
-const RESTORE_REST_MAX: Duration = Duration::secs(60);
+const MAX_RESTORE_RETRY_DELAY: Duration = Duration::secs(60);
 
 /// After this time, a reading of a firewall is too old to count.
 const FIREWALL_STALE: Duration = Duration::secs(3);
 /// The pause before a failed change of a firewall is tried again; it doubles up to [`FIREWALL_REST_MAX`].
-const FIREWALL_REST: Duration = Duration::secs(1);
+const FIREWALL_RETRY_DELAY: Duration = Duration::secs(1);
 const FIREWALL_REST_MAX: Duration = Duration::secs(60);
 
 /// Everything under way with fence devices.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Fences {
-    running: BTreeMap<Incarnation, Running>,
-    restores: BTreeMap<(HostId, FenceEffect), Restore>,
+pub(crate) struct FencingState {
+    running: BTreeMap<Incarnation, RunningFence>,
+    restores: BTreeMap<(HostId, FenceEffect), PendingRestore>,
     /// Lives that are not counted yet whose paths read open, by an order that nothing of ours can undo any more.
-    opened: BTreeSet<Incarnation>,
+    unfenced_incarnations: BTreeSet<Incarnation>,
     /// Until when an order that was never answered may execute, of those that open or close the paths of a host.
-    unsettled: BTreeMap<(HostId, FenceEffect), Time>,
+    unanswered_orders_until: BTreeMap<(HostId, FenceEffect), Time>,
     /// Whose paths this host closed in a life that is dead, and has not opened since.
-    closed: BTreeSet<HostId>,
+    hosts_with_closed_paths: BTreeSet<HostId>,
     /// The state of this host's own firewall towards each other host.
-    walls: BTreeMap<HostId, PeerFirewall>,
+    peer_firewalls: BTreeMap<HostId, PeerFirewall>,
     /// The seq that whoever answers the last order about everybody's firewalls has heard.
-    wall_orders: BTreeMap<HostId, Seq>,
-    intended: BTreeMap<Ticket, Intended>,
-    flights: BTreeMap<OrderId, Flight>,
-    next_order: u64,
+    firewall_order_seqs: BTreeMap<HostId, Seq>,
+    orders_awaiting_journal: BTreeMap<JournalTicket, OrderAwaitingJournal>,
+    in_flight: BTreeMap<DeviceOrderId, InFlightOrder>,
+    next_order_id: u64,
     /// The last proof of each path, and what is wrong with it.
-    paths: BTreeMap<DeviceId, Path>,
+    path_tests: BTreeMap<DeviceId, Path>,
     /// The last reading of each device since its last order. The journal gets no repetitions.
     #[serde(default)]
-    recorded: BTreeMap<DeviceId, DeviceReading>,
+    recorded_readings: BTreeMap<DeviceId, DeviceReading>,
     /// The votes of this process for other hosts.
     #[serde(default)]
-    votes: VoteHistory<MAX_HOSTS>,
+    vote_history: VoteHistory<MAX_HOSTS>,
     /// The last question for the votes of the witness that was answered, when, and for how long they had named this host.
     #[serde(default)]
-    witness_voted: Option<(Seq, Time, Duration)>,
+    witness_vote_report: Option<(Seq, Time, Duration)>,
     #[serde(default)]
     power: PowerStates,
     /// Only for people, so recordings leave it out.
     #[serde(skip)]
-    manual: BTreeMap<HostId, manual::ManualOrder>,
+    manual_orders: BTreeMap<HostId, manual::ManualFenceOrder>,
 }
 
-impl Fences {
-    pub(crate) fn restore(saved: &Saved, now: Time) -> Self {
-        Self { power: PowerStates::restore(saved), votes: VoteHistory::new(now), ..Self::default() }
+impl FencingState {
+    pub(crate) fn restore(saved: &PersistedState, now: Time) -> Self {
+        Self { power: PowerStates::restore(saved), vote_history: VoteHistory::new(now), ..Self::default() }
     }
 
-    pub(super) fn restore_power_states(&mut self, saved: &Saved) {
+    pub(super) fn restore_power_states(&mut self, saved: &PersistedState) {
         self.power = PowerStates::restore(saved);
     }
 
     pub(crate) fn note_vote(&mut self, view: &[Incarnation], now: Time) {
-        self.votes.record(view, now);
+        self.vote_history.record(view, now);
     }
 
-    pub(crate) fn note_witness_voted(&mut self, ask: Seq, now: Time, voted: Duration) {
-        self.witness_voted = Some((ask, now, voted));
+    pub(crate) fn note_witness_votes(&mut self, ask: Seq, now: Time, voted: Duration) {
+        self.witness_vote_report = Some((ask, now, voted));
     }
 
     pub(super) fn power(&self) -> &PowerStates {
         &self.power
     }
 
-    pub(crate) fn path(&self, device: DeviceId) -> Option<&Path> {
-        self.paths.get(&device)
+    pub(crate) fn path_test(&self, device: DeviceId) -> Option<&Path> {
+        self.path_tests.get(&device)
     }
 }
 
 /// When a fence path was last proven, and how the last try ended.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Path {
-    pub(crate) proven: Option<Time>,
+    pub(crate) last_success_at: Option<Time>,
     pub(crate) error: Option<String>,
     /// Whether the host read on when the device was last asked.
     #[serde(default)]
-    pub(crate) read_on: bool,
+    pub(crate) has_read_on: bool,
     /// When the last try ended. Only for people: nothing is decided by it, and recordings leave it out.
     #[serde(skip)]
-    pub(crate) tested: Option<Time>,
+    pub(crate) tested_at: Option<Time>,
 }
 
 /// Who ordered a fence.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Authority {
+pub(crate) enum FenceAuthority {
     /// SAFE-2: the coordinator of a quorate view, or the member that switches the power for it.
     Coordinator,
     /// An operator at this quorate host.
     Operator,
     /// An operator, for a host that is not a member, and may hang in its shutdown or boot. No workload waits for this fence.
-    OperatorOfOutsider,
+    OperatorForNonMember,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-struct Running {
-    power: Fence,
+struct RunningFence {
+    power_fence: Fence,
     /// Its storage or its network; absent while power alone is tried, and where there is no such device.
-    isolation: Option<Fence>,
-    authority: Authority,
-    opening: FenceStartMode,
+    isolation_fence: Option<Fence>,
+    authority: FenceAuthority,
+    start_mode: FenceStartMode,
     /// The highest level of power that failed: what comes after it in the ladder may begin.
-    power_failed: Option<u8>,
+    failed_power_level: Option<u8>,
     /// The answers of the devices of the level that failed last.
-    setbacks: String,
+    last_failures: String,
 }
 
-impl Running {
-    fn chain(&mut self, effect: FenceEffect) -> Option<&mut Fence> {
+impl RunningFence {
+    fn fence_mut(&mut self, effect: FenceEffect) -> Option<&mut Fence> {
         match effect {
-            FenceEffect::Power => Some(&mut self.power),
-            FenceEffect::Storage | FenceEffect::Network => self.isolation.as_mut(),
+            FenceEffect::Power => Some(&mut self.power_fence),
+            FenceEffect::Storage | FenceEffect::Network => self.isolation_fence.as_mut(),
         }
     }
 }
 
 /// The purpose of an order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-enum Purpose {
+enum OrderPurpose {
     Fence(Incarnation),
     Restore(HostId, FenceEffect),
-    Cold(HostId),
+    ColdStart(HostId),
     /// To keep this life out by this host's own firewall, or to let its host through again.
     PeerFirewall(Incarnation),
 }
 
-impl Purpose {
+impl OrderPurpose {
     fn host(self) -> HostId {
         match self {
             Self::Fence(victim) | Self::PeerFirewall(victim) => victim.host,
-            Self::Restore(host, _) | Self::Cold(host) => host,
+            Self::Restore(host, _) | Self::ColdStart(host) => host,
         }
     }
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-struct Intended {
-    purpose: Purpose,
+struct OrderAwaitingJournal {
+    purpose: OrderPurpose,
     order: LadderOrder,
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-struct Flight {
-    purpose: Purpose,
+struct InFlightOrder {
+    purpose: OrderPurpose,
     device: DeviceId,
     command: DeviceCommand,
     attempt: u32,
-    sent: Time,
+    sent_at: Time,
     /// The order to power off that still stands if the device rejects this one.
     #[serde(default)]
-    earlier_off: Option<OwnOff>,
+    earlier_power_off: Option<LocalPowerOff>,
     /// The quorum under which it was given has ended. Its answer still counts.
     #[serde(default)]
-    is_void: bool,
+    has_outlived_quorum: bool,
 }
 
 /// Something that a host is to get back.
 #[derive(Debug, Serialize, Deserialize)]
-struct Restore {
+struct PendingRestore {
     /// For which life; for power, whichever comes.
-    whom: Incarnation,
+    incarnation: Incarnation,
     /// Absent while it rests after a try that failed.
-    fence: Option<Fence>,
-    again_at: Time,
-    rest: Duration,
+    running_attempt: Option<Fence>,
+    retry_at: Time,
+    retry_delay: Duration,
     /// The answer of the last device that failed to restore the host.
-    failed: Option<String>,
+    last_error: Option<String>,
 }
 
-impl Restore {
-    /// To begin at `again_at`.
+impl PendingRestore {
+    /// To begin at `retry_at`.
     fn new(whom: Incarnation, again_at: Time) -> Self {
-        Self { whom, fence: None, again_at, rest: RESTORE_REST, failed: None }
+        Self {
+            incarnation: whom,
+            running_attempt: None,
+            retry_at: again_at,
+            retry_delay: RESTORE_REST,
+            last_error: None,
+        }
     }
 }
 
@@ -210,61 +216,63 @@ impl Restore {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct PeerFirewall {
     /// The life that is kept out, or was; without a name while a new process looks what an earlier one has left.
-    against: Incarnation,
+    incarnation: Incarnation,
     /// Whether it is to be kept out. Else the wall goes, and then this.
-    wanted: bool,
+    should_block: bool,
     /// Read from the firewall after the last change.
-    reads: Option<DeviceReading>,
+    last_reading: Option<DeviceReading>,
     read_at: Time,
     /// When to do the next thing, or to look again.
-    due: Time,
+    due_at: Time,
     /// Before the next try, if this one does not help.
-    rest: Duration,
+    retry_delay: Duration,
     /// A switch was sent since it last read as it should.
-    switched: bool,
+    has_switched: bool,
     /// Until when an answer is awaited.
-    asked: Option<Time>,
+    answer_deadline: Option<Time>,
 }
 
 impl PeerFirewall {
     fn restored(against: Incarnation, now: Time) -> Self {
         let (reads, asked) = (None, None);
         Self {
-            against,
-            wanted: true,
-            reads,
+            incarnation: against,
+            should_block: true,
+            last_reading: reads,
             read_at: now,
-            due: now,
-            rest: FIREWALL_REST,
-            switched: false,
-            asked,
+            due_at: now,
+            retry_delay: FIREWALL_RETRY_DELAY,
+            has_switched: false,
+            answer_deadline: asked,
         }
     }
 
     /// Of a host that nothing is known about.
     fn unknown(host: HostId, now: Time) -> Self {
-        Self { wanted: false, ..Self::restored(Incarnation::new(host, [0; 8]), now) }
+        Self { should_block: false, ..Self::restored(Incarnation::new(host, [0; 8]), now) }
     }
 
     /// Whether it has a life to name.
-    fn is_named(&self) -> bool {
-        self.against.id.0 != [0; 8]
+    fn has_incarnation(&self) -> bool {
+        self.incarnation.id.0 != [0; 8]
     }
 
-    fn stands(&self, now: Time) -> bool {
-        self.wanted && self.reads == Some(DeviceReading::Off) && now < self.read_at.after(FIREWALL_STALE)
+    fn is_blocking(&self, now: Time) -> bool {
+        self.should_block
+            && self.last_reading == Some(DeviceReading::Off)
+            && now < self.read_at.after(FIREWALL_STALE)
     }
 
     /// Begins anew.
-    fn turn(&mut self, wanted: bool, now: Time) {
-        (self.wanted, self.reads, self.due, self.rest, self.switched) =
-            (wanted, None, now, FIREWALL_REST, false);
+    fn set_should_block(&mut self, wanted: bool, now: Time) {
+        (self.should_block, self.last_reading, self.due_at, self.retry_delay, self.has_switched) =
+            (wanted, None, now, FIREWALL_RETRY_DELAY, false);
     }
 
     /// The change has failed. The next attempts follow at growing intervals.
-    fn tire(&mut self, now: Time) {
-        self.due = now.after(self.rest);
-        self.rest = Duration(self.rest.0.saturating_mul(2).min(FIREWALL_REST_MAX.0));
+    fn back_off(&mut self, now: Time) {
+        self.due_at = now.after(self.retry_delay);
+        self.retry_delay = Duration(self.retry_delay.0.saturating_mul(2).min(FIREWALL_REST_MAX.0));
     }
 }
 
@@ -276,39 +284,39 @@ pub(crate) struct LostHosts {
     /// Hosts that were fenced too often: until one of their lives is counted again, or an operator lets them return.
     quarantined: BTreeSet<HostId>,
     /// Hosts that an operator lets return, until they are counted.
-    pardoned: BTreeSet<HostId>,
+    allowed_to_return: BTreeSet<HostId>,
     /// Since when only the fences of a host count towards a quarantine: since an operator let it return.
-    counts_from: BTreeMap<HostId, Time>,
+    fences_counted_from: BTreeMap<HostId, Time>,
     /// Lives outside the view that were lost without a word, and when each, or the witness after a silence, was first heard since. A life
     /// that is heard, and lacks the links of new processes alone, counts from when it was lost.
-    heard_again: BTreeMap<Incarnation, Option<Time>>,
+    heard_again_at: BTreeMap<Incarnation, Option<Time>>,
     /// The lives that a fence in shadow mode would have been for.
-    shadowed: BTreeSet<Incarnation>,
+    shadow_fenced: BTreeSet<Incarnation>,
     /// Since when this host has been the coordinator.
-    coordinates_since: Option<Time>,
+    coordinator_since: Option<Time>,
     /// Hosts that were fenced, have their power back as far as this host knows, and are not counted: since when.
     #[serde(default)]
-    expected_back: BTreeMap<HostId, Time>,
+    expected_back_since: BTreeMap<HostId, Time>,
     #[serde(default)]
-    delays: delay::Delays,
+    fence_delays: delay::FenceDelays,
     /// The boot clock has no time for a fence before the boot. It has the time zero in `fence_times`, and was so much earlier.
     #[serde(default)]
-    before_boot: BTreeMap<Incarnation, Duration>,
+    fences_before_boot: BTreeMap<Incarnation, Duration>,
 }
 
 impl LostHosts {
-    pub(crate) fn restore(saved: &Saved) -> Self {
+    pub(crate) fn restore(saved: &PersistedState) -> Self {
         Self {
-            fence_times: saved.fences.clone(),
+            fence_times: saved.fence_times.clone(),
             quarantined: saved.quarantined.iter().copied().collect(),
-            pardoned: BTreeSet::new(),
-            counts_from: BTreeMap::new(),
-            heard_again: BTreeMap::new(),
-            shadowed: BTreeSet::new(),
-            coordinates_since: None,
-            expected_back: BTreeMap::new(),
-            delays: delay::Delays::default(),
-            before_boot: saved.fences_before_boot.iter().copied().collect(),
+            allowed_to_return: BTreeSet::new(),
+            fences_counted_from: BTreeMap::new(),
+            heard_again_at: BTreeMap::new(),
+            shadow_fenced: BTreeSet::new(),
+            coordinator_since: None,
+            expected_back_since: BTreeMap::new(),
+            fence_delays: delay::FenceDelays::default(),
+            fences_before_boot: saved.fences_before_boot.iter().copied().collect(),
         }
     }
 
@@ -317,13 +325,13 @@ impl LostHosts {
     }
 
     pub(crate) fn fences_before_boot(&self) -> Vec<(Incarnation, Duration)> {
-        self.before_boot.iter().map(|(who, before)| (*who, *before)).collect()
+        self.fences_before_boot.iter().map(|(who, before)| (*who, *before)).collect()
     }
 
     /// Each fenced life, and how long ago its fence was.
-    pub(crate) fn fences_ago(&self, now: Time) -> impl Iterator<Item = (Incarnation, Duration)> {
+    pub(crate) fn fence_ages(&self, now: Time) -> impl Iterator<Item = (Incarnation, Duration)> {
         self.fence_times.iter().map(move |(who, time)| {
-            let before = self.before_boot.get(who).map_or(0, |before| before.0);
+            let before = self.fences_before_boot.get(who).map_or(0, |before| before.0);
             (*who, Duration(now.since(*time).0.saturating_add(before)))
         })
     }
@@ -333,14 +341,14 @@ impl LostHosts {
     }
 
     /// Notes whether this host is the coordinator.
-    pub(crate) fn coordinate(&mut self, coordinates: bool, now: Time) {
-        let since = self.coordinates_since.unwrap_or(now);
-        self.coordinates_since = coordinates.then_some(since);
+    pub(crate) fn set_coordinator(&mut self, coordinates: bool, now: Time) {
+        let since = self.coordinator_since.unwrap_or(now);
+        self.coordinator_since = coordinates.then_some(since);
     }
 }
 
 /// What the answer to a reading says about the power. A failure says nothing.
-pub(super) fn reading_of(answer: &Result<DeviceResponse, DeviceError>) -> DeviceReading {
+pub(super) fn reading_from_answer(answer: &Result<DeviceResponse, DeviceError>) -> DeviceReading {
     match answer {
         Ok(DeviceResponse::Reading(reading)) => *reading,
         Ok(

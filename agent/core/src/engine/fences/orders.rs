@@ -8,162 +8,186 @@ use palisade_proto::message::MemberPresence;
 use palisade_proto::mutant::Mutant;
 use palisade_proto::{HostId, Incarnation, Time, mutant};
 
-use super::outcomes::answer_in_words;
-use super::{Authority, Flight, Intended, Purpose, Running, reading_of};
-use crate::action::{Action, DeviceOrder, OrderId, Ticket};
+use super::outcomes::describe_answer;
+use super::{
+    FenceAuthority, InFlightOrder, OrderAwaitingJournal, OrderPurpose, RunningFence, reading_from_answer,
+};
+use crate::action::{DeviceOrder, DeviceOrderId, EngineAction, JournalTicket};
 use crate::config::FencingMode;
 use crate::engine::Engine;
-use crate::record::{self, AlarmCode, Hindrance, WithheldStep};
+use crate::record::{self, AlarmCode, WithheldReason, WithheldStep};
 
 impl Engine {
     /// SAFE-5: the intent is on the disk before a command that changes anything leaves. A reading changes nothing and waits
     /// for nothing.
-    pub(super) fn intend(&mut self, purpose: Purpose, order: LadderOrder) {
+    pub(super) fn record_order_intent(&mut self, purpose: OrderPurpose, order: LadderOrder) {
         match order.command {
             DeviceCommand::Off | DeviceCommand::On => {
                 let event = record::OrderIntended {
-                    victim: self.host_life(self.whom(purpose)),
+                    victim: self.named_incarnation(self.order_subject(purpose)),
                     device: self.device_name(order.device),
                     command: order.command,
                     attempt: order.attempt,
-                    owes_power: order.command == DeviceCommand::Off
-                        && self.effect_of(order.device) == FenceEffect::Power
-                        && self.would_cut_power(purpose),
+                    owes_power_on: order.command == DeviceCommand::Off
+                        && self.device_effect(order.device) == FenceEffect::Power
+                        && self.would_require_power_on(purpose),
                 };
                 let ticket = self.record_intent(event);
-                self.fences.intended.retain(|_, intended| {
+                self.fences.orders_awaiting_journal.retain(|_, intended| {
                     intended.purpose != purpose || intended.order.device != order.device
                 });
                 if mutant::is_active(Mutant::OrderUnintended) {
                     return self.send_order(purpose, order);
                 }
-                self.fences.intended.insert(ticket, Intended { purpose, order });
+                self.fences.orders_awaiting_journal.insert(ticket, OrderAwaitingJournal { purpose, order });
             }
             DeviceCommand::Read | DeviceCommand::VerifyPath => self.dispatch(purpose, order),
         }
     }
 
     /// Who stands in the records about an order.
-    pub(super) fn whom(&self, purpose: Purpose) -> Incarnation {
+    pub(super) fn order_subject(&self, purpose: OrderPurpose) -> Incarnation {
         match purpose {
-            Purpose::Fence(victim) | Purpose::PeerFirewall(victim) => victim,
-            Purpose::Restore(host, effect) => {
+            OrderPurpose::Fence(victim) | OrderPurpose::PeerFirewall(victim) => victim,
+            OrderPurpose::Restore(host, effect) => {
                 let restore = self.fences.restores.get(&(host, effect));
-                restore.map_or(Incarnation::new(host, [0; 8]), |restore| restore.whom)
+                restore.map_or(Incarnation::new(host, [0; 8]), |restore| restore.incarnation)
             }
-            Purpose::Cold(host) => {
-                let member = self.electorate.living().find(|who| who.host == host && self.is_admitted());
+            OrderPurpose::ColdStart(host) => {
+                let member =
+                    self.electorate.living_voters().find(|who| who.host == host && self.is_admitted());
                 member.unwrap_or(Incarnation::new(host, [0; 8]))
             }
         }
     }
 
     /// An intent is durable: check the quorum, send. True if the ticket was a fence's.
-    pub(in crate::engine) fn fence_durable(&mut self, ticket: Ticket) -> bool {
-        let Some(Intended { purpose, order }) = self.fences.intended.remove(&ticket) else { return false };
+    pub(in crate::engine) fn on_fence_intent_durable(&mut self, ticket: JournalTicket) -> bool {
+        let Some(OrderAwaitingJournal { purpose, order }) =
+            self.fences.orders_awaiting_journal.remove(&ticket)
+        else {
+            return false;
+        };
         self.send_order(purpose, order);
         true
     }
 
     /// SAFE-2: whether an order that switches may be sent now.
-    fn may_switch(&self, purpose: Purpose, device: DeviceId, command: DeviceCommand) -> bool {
+    fn may_switch(&self, purpose: OrderPurpose, device: DeviceId, command: DeviceCommand) -> bool {
         match (purpose, command) {
-            (Purpose::Fence(victim), DeviceCommand::Off) => {
-                let is_power = self.effect_of(device) == FenceEffect::Power;
+            (OrderPurpose::Fence(victim), DeviceCommand::Off) => {
+                let is_power = self.device_effect(device) == FenceEffect::Power;
                 let running = self
                     .fences
                     .running
                     .get(&victim)
-                    .filter(|running| is_power || !self.only_switches(running));
-                let is_harmless = |running: &&Running| {
+                    .filter(|running| is_power || !self.is_power_only_fence(running));
+                let is_harmless = |running: &&RunningFence| {
                     !is_power
-                        || running.authority != Authority::Coordinator
-                        || self.only_looks(victim)
-                        || self.one_stays_on()
+                        || running.authority != FenceAuthority::Coordinator
+                        || self.has_read_only_fence(victim)
+                        || self.will_one_host_stay_on()
                 };
-                running.filter(is_harmless).is_some_and(|running| self.is_wanted(victim, &running.authority))
+                running
+                    .filter(is_harmless)
+                    .is_some_and(|running| self.is_fence_wanted(victim, &running.authority))
             }
-            (Purpose::Fence(victim), DeviceCommand::On) => {
+            (OrderPurpose::Fence(victim), DeviceCommand::On) => {
                 self.fences.running.contains_key(&victim) && self.is_quorate(self.now)
             }
-            (Purpose::Restore(host, FenceEffect::Storage), DeviceCommand::On)
+            (OrderPurpose::Restore(host, FenceEffect::Storage), DeviceCommand::On)
                 if host == self.me.host && self.is_admitted() =>
             {
                 self.may_renew_reservation()
             }
-            (Purpose::Restore(host, effect), DeviceCommand::On) => self.may_restore(host, effect),
-            (Purpose::Cold(host), DeviceCommand::Off) => {
-                self.holds_consent(host) || self.may_confirm_off(host)
+            (OrderPurpose::Restore(host, effect), DeviceCommand::On) => self.may_restore(host, effect),
+            (OrderPurpose::ColdStart(host), DeviceCommand::Off) => {
+                self.has_consent_to_power_off(host) || self.may_confirm_off(host)
             }
-            (Purpose::PeerFirewall(who), command) => self.may_switch_wall(who, command),
-            (Purpose::Restore(..), DeviceCommand::Off)
-            | (Purpose::Cold(_), DeviceCommand::On)
+            (OrderPurpose::PeerFirewall(who), command) => self.may_switch_firewall(who, command),
+            (OrderPurpose::Restore(..), DeviceCommand::Off)
+            | (OrderPurpose::ColdStart(_), DeviceCommand::On)
             | (_, DeviceCommand::Read | DeviceCommand::VerifyPath) => false,
         }
     }
 
-    fn send_order(&mut self, purpose: Purpose, order: LadderOrder) {
+    fn send_order(&mut self, purpose: OrderPurpose, order: LadderOrder) {
         // SAFE-2: the quorum is checked immediately before each device command.
         let allowed = match purpose {
-            Purpose::Fence(victim) if mutant::is_active(Mutant::StaleQuorum) => {
+            OrderPurpose::Fence(victim) if mutant::is_active(Mutant::StaleQuorum) => {
                 self.fences.running.contains_key(&victim)
             }
-            Purpose::Fence(_) | Purpose::Restore(..) | Purpose::Cold(_) | Purpose::PeerFirewall(_) => {
-                self.may_switch(purpose, order.device, order.command)
-            }
+            OrderPurpose::Fence(_)
+            | OrderPurpose::Restore(..)
+            | OrderPurpose::ColdStart(_)
+            | OrderPurpose::PeerFirewall(_) => self.may_switch(purpose, order.device, order.command),
         };
         if allowed && self.now < order.deadline {
             return self.dispatch(purpose, order);
         }
-        if let Purpose::PeerFirewall(who) = purpose {
-            self.withdraw_wall(who);
+        if let OrderPurpose::PeerFirewall(who) = purpose {
+            self.withdraw_firewall_order(who);
         }
         let now = self.now;
         // Past its deadline the fence has counted it as unanswered, and may have another one in flight by now.
-        let chain = self.chain_of(purpose, order.device);
+        let chain = self.fence_mut(purpose, order.device);
         let Some(chain) = chain else { return };
         if now < order.deadline {
             chain.withdraw(order.device, now);
         }
         let (why, reason) = if allowed {
-            ("the audit log took too long to record the command", Hindrance::JournalSlow)
+            ("the audit log took too long to record the command", WithheldReason::JournalSlow)
         } else {
-            ("this host lost its quorum while the audit log was written", Hindrance::QuorumLost)
+            ("this host lost its quorum while the audit log was written", WithheldReason::QuorumLost)
         };
         let what = format!("sending the order to fence device {}", self.device_name(order.device));
-        self.withhold(purpose.host(), (what, WithheldStep::Order), (why.to_owned(), reason));
+        self.record_withheld_step(
+            purpose.host(),
+            (what, WithheldStep::DeviceOrder),
+            (why.to_owned(), reason),
+        );
     }
 
-    fn dispatch(&mut self, purpose: Purpose, order: LadderOrder) {
+    fn dispatch(&mut self, purpose: OrderPurpose, order: LadderOrder) {
         let cuts_power =
-            order.command == DeviceCommand::Off && self.effect_of(order.device) == FenceEffect::Power;
+            order.command == DeviceCommand::Off && self.device_effect(order.device) == FenceEffect::Power;
         let earlier_off = cuts_power.then(|| self.note_off_sent(purpose, order.device)).flatten();
-        if cuts_power || matches!((purpose, order.command), (Purpose::Fence(_), DeviceCommand::Off)) {
+        if cuts_power || matches!((purpose, order.command), (OrderPurpose::Fence(_), DeviceCommand::Off)) {
             // SAFE-8: the fence counts also if this process does not live to see its result.
-            self.save();
+            self.save_state();
         }
-        if self.is_wall(order.device) && !matches!(purpose, Purpose::PeerFirewall(_)) {
-            return self.order_walls(purpose, order);
+        if self.is_peer_firewall(order.device) && !matches!(purpose, OrderPurpose::PeerFirewall(_)) {
+            return self.order_all_firewalls(purpose, order);
         }
         let stands = self.stands_until(purpose, order.command);
         let id = self.send_to_device(purpose.host(), order.device, order.command, order.deadline, stands);
         let LadderOrder { device, command, attempt, .. } = order;
-        self.fences.flights.insert(
+        self.fences.in_flight.insert(
             id,
-            Flight { purpose, device, command, attempt, sent: self.now, earlier_off, is_void: false },
+            InFlightOrder {
+                purpose,
+                device,
+                command,
+                attempt,
+                sent_at: self.now,
+                earlier_power_off: earlier_off,
+                has_outlived_quorum: false,
+            },
         );
     }
 
-    pub(super) fn chain_of(
+    pub(super) fn fence_mut(
         &mut self,
-        purpose: Purpose,
+        purpose: OrderPurpose,
         device: DeviceId,
     ) -> Option<&mut palisade_ladder::Fence> {
-        let effect = self.effect_of(device);
+        let effect = self.device_effect(device);
         match purpose {
-            Purpose::Fence(victim) => self.fences.running.get_mut(&victim)?.chain(effect),
-            Purpose::Restore(host, effect) => self.fences.restores.get_mut(&(host, effect))?.fence.as_mut(),
-            Purpose::Cold(_) | Purpose::PeerFirewall(_) => None,
+            OrderPurpose::Fence(victim) => self.fences.running.get_mut(&victim)?.fence_mut(effect),
+            OrderPurpose::Restore(host, effect) => {
+                self.fences.restores.get_mut(&(host, effect))?.running_attempt.as_mut()
+            }
+            OrderPurpose::ColdStart(_) | OrderPurpose::PeerFirewall(_) => None,
         }
     }
 
@@ -174,47 +198,48 @@ impl Engine {
         command: DeviceCommand,
         deadline: Time,
         stands: Option<Time>,
-    ) -> OrderId {
-        self.fences.next_order += 1;
-        let id = OrderId(self.fences.next_order);
+    ) -> DeviceOrderId {
+        self.fences.next_order_id += 1;
+        let id = DeviceOrderId(self.fences.next_order_id);
         let send_until = match command {
             // SAFE-2: without a quorum it may not be sent at all.
             DeviceCommand::Off | DeviceCommand::On => Some(stands.unwrap_or(self.now)),
             DeviceCommand::Read | DeviceCommand::VerifyPath => None,
         };
         let order = DeviceOrder { id, device, host, command, deadline, send_until };
-        self.actions.push_back(Action::Device(order));
+        self.actions.push_back(EngineAction::SendDeviceOrder(order));
         id
     }
 
     /// PROTOCOL, "Sites", rule 12: a reading of a device that only the site of `neighbour` reaches.
-    pub(in crate::engine) fn read_through(
+    pub(in crate::engine) fn read_device_via(
         &mut self,
         neighbour: HostId,
         host: HostId,
         device: DeviceId,
         deadline: Time,
-    ) -> OrderId {
-        self.fences.next_order += 1;
-        let id = OrderId(self.fences.next_order);
+    ) -> DeviceOrderId {
+        self.fences.next_order_id += 1;
+        let id = DeviceOrderId(self.fences.next_order_id);
         let order =
             DeviceOrder { id, device, host, command: DeviceCommand::Read, deadline, send_until: None };
-        self.actions.push_back(Action::ReadThrough { neighbour, order });
+        self.actions.push_back(EngineAction::ReadDeviceVia { neighbour, order });
         id
     }
 
     /// SAFE-2: until when an order under way that switches may be put on the wire, as things are now; none if it may not any more.
     #[must_use]
-    pub fn order_stands_until(&self, id: OrderId) -> Option<Time> {
-        let flight = self.fences.flights.get(&id)?;
-        let stands = !flight.is_void && self.may_switch(flight.purpose, flight.device, flight.command);
+    pub fn order_valid_until(&self, id: DeviceOrderId) -> Option<Time> {
+        let flight = self.fences.in_flight.get(&id)?;
+        let stands =
+            !flight.has_outlived_quorum && self.may_switch(flight.purpose, flight.device, flight.command);
         stands.then(|| self.stands_until(flight.purpose, flight.command)).flatten()
     }
 
     /// Whether other hosts say that they are members, and so may write to the shared disks.
     #[must_use]
-    pub fn has_members_beside_us(&self) -> bool {
-        self.peers.all().filter_map(|peer| peer.accepted.as_ref()).any(|last| {
+    pub fn has_other_members(&self) -> bool {
+        self.peers.all().filter_map(|peer| peer.last_accepted.as_ref()).any(|last| {
             last.heartbeat.from.host != self.me.host
                 && matches!(
                     last.heartbeat.presence,
@@ -225,109 +250,116 @@ impl Engine {
 
     /// The life that an order under way is about.
     #[must_use]
-    pub fn order_whom(&self, id: OrderId) -> Option<Incarnation> {
-        self.fences.flights.get(&id).map(|flight| self.whom(flight.purpose))
+    pub fn order_target(&self, id: DeviceOrderId) -> Option<Incarnation> {
+        self.fences.in_flight.get(&id).map(|flight| self.order_subject(flight.purpose))
     }
 
     /// How far this host's right to switch reaches: its quorum, or in a cold start the witness's consent to an off. To open its own
     /// paths, before it is anybody's peer, it needs nobody: that lasts as long as the order.
-    fn stands_until(&self, purpose: Purpose, command: DeviceCommand) -> Option<Time> {
-        let opens_own = matches!(purpose, Purpose::Restore(host, FenceEffect::Storage | FenceEffect::Network)
-            if host == self.me.host && self.opens_itself(host) && !self.is_admitted());
-        if let Purpose::PeerFirewall(who) = purpose {
-            self.wall_stands_until(who, command)
+    fn stands_until(&self, purpose: OrderPurpose, command: DeviceCommand) -> Option<Time> {
+        let opens_own = matches!(purpose, OrderPurpose::Restore(host, FenceEffect::Storage | FenceEffect::Network)
+            if host == self.me.host && self.is_self_unfencing(host) && !self.is_admitted());
+        if let OrderPurpose::PeerFirewall(who) = purpose {
+            self.firewall_order_valid_until(who, command)
         } else if opens_own {
             Some(Time(u64::MAX))
-        } else if matches!(purpose, Purpose::Cold(host) if self.may_confirm_off(host))
-            || matches!(purpose, Purpose::Restore(host, FenceEffect::Power) if self.pays_without_quorum(host))
+        } else if matches!(purpose, OrderPurpose::ColdStart(host) if self.may_confirm_off(host))
+            || matches!(purpose, OrderPurpose::Restore(host, FenceEffect::Power) if self.may_power_on_without_quorum(host))
         {
             Some(self.now.after(self.timing().lease))
         } else if command == DeviceCommand::Off && !self.is_admitted() {
-            self.cold.consent_until()
+            self.cold_start.consent_until()
         } else {
-            self.quorum.until()
+            self.quorum.held_until()
         }
     }
 
     /// A device answered an order, or its deadline passed.
-    pub fn handle_device(&mut self, order: OrderId, answer: Result<DeviceResponse, DeviceError>, now: Time) {
-        self.begin(now);
-        if !self.take_cold_reading(order, &answer)
-            && let Some(flight) = self.fences.flights.remove(&order)
+    pub fn handle_device_answer(
+        &mut self,
+        order: DeviceOrderId,
+        answer: Result<DeviceResponse, DeviceError>,
+        now: Time,
+    ) {
+        self.begin_input(now);
+        if !self.apply_cold_start_reading(order, &answer)
+            && let Some(flight) = self.fences.in_flight.remove(&order)
         {
-            let Flight { purpose, device, command, attempt, sent, .. } = flight;
-            if command == DeviceCommand::Off && self.effect_of(device) == FenceEffect::Power {
+            let InFlightOrder { purpose, device, command, attempt, sent_at: sent, .. } = flight;
+            if command == DeviceCommand::Off && self.device_effect(device) == FenceEffect::Power {
                 self.note_off_answered(&flight, &answer);
             } else if command == DeviceCommand::Read {
-                self.note_reading(device, reading_of(&answer), sent);
+                self.note_reading(device, reading_from_answer(&answer), sent);
             }
             let event = record::OrderAnswered {
-                victim: self.host_life(self.whom(purpose)),
+                victim: self.named_incarnation(self.order_subject(purpose)),
                 device: self.device_name(device),
                 command,
-                answer: answer_in_words(&answer),
+                answer: describe_answer(&answer),
                 took_ms: self.now.since(sent).0,
-                code: Some((&answer).into()),
+                answer_code: Some((&answer).into()),
             };
             let told = match purpose {
-                Purpose::PeerFirewall(who) => self.take_wall_answer(who, command, &answer),
-                Purpose::Fence(_) | Purpose::Restore(..) | Purpose::Cold(_) => self.is_news(device, &answer),
+                OrderPurpose::PeerFirewall(who) => self.apply_firewall_answer(who, command, &answer),
+                OrderPurpose::Fence(_) | OrderPurpose::Restore(..) | OrderPurpose::ColdStart(_) => {
+                    self.is_news(device, &answer)
+                }
             };
             if told {
                 self.record(event);
             }
             let now = self.now;
-            if let (Purpose::Cold(host), DeviceCommand::Off) = (purpose, command) {
-                self.cold.take_order(host, device, &answer, now);
+            if let (OrderPurpose::ColdStart(host), DeviceCommand::Off) = (purpose, command) {
+                self.cold_start.apply_off_answer(host, device, &answer, now);
             }
-            if let Some(chain) = self.chain_of(purpose, device) {
+            if let Some(chain) = self.fence_mut(purpose, device) {
                 chain.handle_answer(device, command, attempt, answer, now);
             }
             // The proof is taken before anything else happens: what it releases should not wait for another input.
             self.drive_fences();
         }
-        self.settle();
+        self.run_state_machines();
     }
 
     /// Records a reading of `off` that was taken outside a fence. Such readings are too frequent to record each one.
     pub(in crate::engine) fn record_off_reading(&mut self, victim: Incarnation, device: DeviceId) {
         let answer = Ok(DeviceResponse::Reading(DeviceReading::Off));
         self.record(record::OrderAnswered {
-            victim: self.host_life(victim),
+            victim: self.named_incarnation(victim),
             device: self.device_name(device),
             command: DeviceCommand::Read,
-            answer: answer_in_words(&answer),
+            answer: describe_answer(&answer),
             took_ms: 0,
-            code: Some((&answer).into()),
+            answer_code: Some((&answer).into()),
         });
     }
 
     /// Whether an answer belongs in the journal. A slow BMC is read ten times a second.
     fn is_news(&mut self, device: DeviceId, answer: &Result<DeviceResponse, DeviceError>) -> bool {
         if let Ok(DeviceResponse::Reading(reads @ (DeviceReading::On | DeviceReading::Unknown))) = answer {
-            return self.fences.recorded.insert(device, *reads) != Some(*reads);
+            return self.fences.recorded_readings.insert(device, *reads) != Some(*reads);
         }
-        self.fences.recorded.remove(&device);
+        self.fences.recorded_readings.remove(&device);
         true
     }
 
     /// A fence path was tried without harm: it works, or why not.
-    pub fn handle_fence_path(
+    pub fn handle_fence_path_test(
         &mut self,
         device: DeviceId,
         result: Result<VerifiedFencePath, DeviceError>,
         now: Time,
     ) {
-        self.begin(now);
+        self.begin_input(now);
         if let Err(DeviceError::NotReserved { .. }) = result {
             self.renew_reservation(device);
         }
-        let path = self.fences.paths.entry(device).or_default();
-        path.tested = Some(self.now);
+        let path = self.fences.path_tests.entry(device).or_default();
+        path.tested_at = Some(self.now);
         let (error, reads) = match result {
             Ok(proven) if proven.may_fence => {
-                path.proven = Some(self.now);
-                path.read_on = proven.reading == DeviceReading::On;
+                path.last_success_at = Some(self.now);
+                path.has_read_on = proven.reading == DeviceReading::On;
                 (None, Some(proven.reading))
             }
             Ok(_) => (Some("the configured account lacks permission to fence hosts".to_owned()), None),
@@ -343,7 +375,7 @@ impl Engine {
         self.alarms.set(&mut self.actions, (device, AlarmCode::FencePathFailed), what);
         if reads.is_some() {
             // It has shown the configured identity.
-            self.alarms.clear(&mut self.actions, (device, AlarmCode::DeviceIdentity));
+            self.alarms.clear(&mut self.actions, (device, AlarmCode::DeviceIdentityMismatch));
         }
         if let Some(configured) = self.cluster.devices.get(usize::from(device.0))
             && configured.effect == FenceEffect::Power
@@ -356,22 +388,22 @@ impl Engine {
         }
         let what = reads.and_then(|reads| self.contradicts(device, reads));
         self.alarms.set(&mut self.actions, (device, AlarmCode::DeviceContradicts), what);
-        self.settle();
+        self.run_state_machines();
     }
 
     /// A device that reads off what a member of the view surely has is not that member's, or has kept it from an earlier life. One that
     /// reads on what it was proven to have taken was opened by somebody else: a restart of nftables flushes its rules.
     fn contradicts(&self, device: DeviceId, reads: DeviceReading) -> Option<String> {
         let (name, configured) = (self.device_name(device), self.cluster.devices.get(usize::from(device.0))?);
-        let host = self.name(configured.target_host);
-        let is_cut = |who| self.electorate.is_living(who) && self.electorate.is_cut(who);
+        let host = self.host_name(configured.target_host);
+        let is_cut = |who| self.electorate.is_living_voter(who) && self.electorate.is_isolated(who);
         if reads == DeviceReading::On
             && configured.effect != FenceEffect::Power
-            && self.electorate.of_host(configured.target_host).any(is_cut)
+            && self.electorate.incarnations_of(configured.target_host).any(is_cut)
         {
             return Some(format!(
                 "fence device {name} does not isolate {host} any more, so {host} may damage shared data. Power {host} off by hand, then run {}",
-                self.confirm_command(configured.target_host)
+                self.confirm_off_command(configured.target_host)
             ));
         }
         let member = self.quorum.view().iter().any(|who| who.host == configured.target_host);
@@ -391,31 +423,38 @@ impl Engine {
     }
 
     /// Whether a cold start may send this host an order at all.
-    pub(in crate::engine) fn may_order_cold(&self, host: HostId) -> bool {
+    pub(in crate::engine) fn may_send_cold_start_order(&self, host: HostId) -> bool {
         self.cluster.fencing.mode == FencingMode::Enforce
-            && self.health.journal_failing().is_none()
+            && self.health.journal_error().is_none()
             && !self.is_disarmed()
-            && !self.keeps_out(host)
+            && !self.is_kept_out_for_maintenance(host)
             && self.cluster.can_reach_power_devices(self.me.host, host)
     }
 
     /// Whether a cold start's order for this host waits for the journal or for its answer.
-    pub(in crate::engine) fn is_ordering_cold(&self, host: HostId) -> bool {
-        let purpose = Purpose::Cold(host);
-        self.fences.intended.values().any(|intended| intended.purpose == purpose)
-            || self.fences.flights.values().any(|flight| flight.purpose == purpose)
+    pub(in crate::engine) fn has_cold_start_order(&self, host: HostId) -> bool {
+        let purpose = OrderPurpose::ColdStart(host);
+        self.fences.orders_awaiting_journal.values().any(|intended| intended.purpose == purpose)
+            || self.fences.in_flight.values().any(|flight| flight.purpose == purpose)
     }
 
     /// A cold start's off: intent first.
-    pub(in crate::engine) fn cold_off(&mut self, host: HostId, is_meant: impl Fn(DeviceId) -> bool) {
-        let purpose = Purpose::Cold(host);
+    pub(in crate::engine) fn power_off_for_cold_start(
+        &mut self,
+        host: HostId,
+        is_meant: impl Fn(DeviceId) -> bool,
+    ) {
+        let purpose = OrderPurpose::ColdStart(host);
         let devices: Vec<(DeviceId, Time)> = self
-            .devices_of(host, FenceEffect::Power)
+            .reachable_fence_devices(host, FenceEffect::Power)
             .filter(|(id, _)| is_meant(*id))
             .map(|(id, device)| (id, self.now.after(device.power_timeout)))
             .collect();
         for (device, deadline) in devices {
-            self.intend(purpose, LadderOrder { device, command: DeviceCommand::Off, deadline, attempt: 1 });
+            self.record_order_intent(
+                purpose,
+                LadderOrder { device, command: DeviceCommand::Off, deadline, attempt: 1 },
+            );
         }
     }
 

@@ -6,23 +6,23 @@ use palisade_ladder::FenceEffect;
 use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Duration, HostId, Incarnation};
 
-use super::Forecast;
+use super::Forecaster;
 use crate::config::{Device, FencingMode, Workload};
 use crate::record::AlarmCode;
-use crate::status::{Departure, FenceObstacle, PredictedFence};
+use crate::status::{DepartureKind, FenceForecast, FenceObstacle};
 
-impl Forecast<'_> {
-    pub(super) fn fences(&self, orphans: &[&Workload]) -> Vec<PredictedFence> {
-        let silent = self.lives.iter().filter(|_| self.departure != Departure::Drain);
+impl Forecaster<'_> {
+    pub(super) fn forecast_fences(&self, orphans: &[&Workload]) -> Vec<FenceForecast> {
+        let silent = self.departing_incarnations.iter().filter(|_| self.departure != DepartureKind::Drain);
         silent.map(|who| self.fence(*who, orphans)).collect()
     }
 
     /// The longest time from the loss until all hosts are proven off.
-    pub(super) fn time_to_proof(&self, fences: &[PredictedFence]) -> Duration {
+    pub(super) fn time_to_proof(&self, fences: &[FenceForecast]) -> Duration {
         let (cluster, timing) = (&self.engine.cluster, self.engine.timing());
-        let takes = |(who, fence): (&Incarnation, &PredictedFence)| {
+        let takes = |(who, fence): (&Incarnation, &FenceForecast)| {
             if fence.obstacle.is_some() {
-                return fence.watchdog_ms.unwrap_or(0);
+                return fence.watchdog_bound_ms.unwrap_or(0);
             }
             // PROTOCOL, "Sites", rule 5.
             let is_spared = self
@@ -41,35 +41,36 @@ impl Forecast<'_> {
             let switching = working.iter().map(time_to_proof).max().unwrap_or(0);
             spared + switching + timing.order_deadline.0 * failing.len() as u64
         };
-        let sudden = self.lives.iter().zip(fences).filter(|_| !self.departure.is_planned());
+        let sudden = self.departing_incarnations.iter().zip(fences).filter(|_| !self.departure.is_planned());
         // The loss is noticed after `suspect`, and the quorum for the new view takes up to a lease.
         Duration(timing.suspect_after.0 + timing.lease.0 + sudden.map(takes).max().unwrap_or(0))
     }
 
-    fn fence(&self, who: Incarnation, orphans: &[&Workload]) -> PredictedFence {
+    fn fence(&self, who: Incarnation, orphans: &[&Workload]) -> FenceForecast {
         let engine = self.engine;
-        let by = engine.switcher_among(self.survivors.iter().copied(), who.host);
+        let by = engine.power_switcher_among(self.survivors.iter().copied(), who.host);
         let power =
             || engine.cluster.devices_of(who.host).filter(|device| device.effect == FenceEffect::Power);
         let obstacle = match by {
-            _ if self.departure == Departure::Outage => Some(FenceObstacle::Unpowered),
+            _ if self.departure == DepartureKind::PowerOutage => Some(FenceObstacle::DeviceLosesPower),
             _ if power().next().is_none() => Some(FenceObstacle::NoDevice),
             None => Some(FenceObstacle::OutOfReach),
             Some(by) => self.withheld_by(by).or_else(|| self.broken_ladder(by, who.host, FenceEffect::Power)),
         };
         let works = |device: &&Device| {
-            self.departure != Departure::Outage && by.is_some_and(|by| self.broken_path(by, device).is_none())
+            self.departure != DepartureKind::PowerOutage
+                && by.is_some_and(|by| self.broken_path(by, device).is_none())
         };
         let bound = match who == engine.me {
-            true => Some(engine.advertised_bound()),
+            true => Some(engine.advertised_watchdog_bound()),
             false => engine.heartbeat_of(who).map(|heartbeat| heartbeat.watchdog_bound),
         };
-        PredictedFence {
-            host: self.name(who.host),
-            by: by.map(|by| self.name(by.host)),
+        FenceForecast {
+            host: self.host_name(who.host),
+            fenced_by: by.map(|by| self.host_name(by.host)),
             devices: power().filter(works).map(|device| device.name.clone()).collect(),
             obstacle,
-            watchdog_ms: bound.map(|bound| bound.0).filter(|ms| *ms > 0),
+            watchdog_bound_ms: bound.map(|bound| bound.0).filter(|ms| *ms > 0),
             isolation_suffices: self.isolation_suffices(who.host, orphans),
         }
     }
@@ -77,17 +78,17 @@ impl Forecast<'_> {
     /// Why this member would send no order to any fence device.
     fn withheld_by(&self, by: Incarnation) -> Option<FenceObstacle> {
         let (engine, fencing) = (self.engine, &self.engine.cluster.fencing);
-        let recent = engine.lost.fences_ago(self.now).filter(|(_, ago)| *ago < fencing.budget_window);
+        let recent = engine.lost_hosts.fence_ages(self.now).filter(|(_, ago)| *ago < fencing.budget_window);
         let fenced: BTreeSet<Incarnation> =
-            recent.map(|(who, _)| who).chain(self.lives.iter().copied()).collect();
-        match self.report(by) {
-            _ if fencing.mode == FencingMode::Shadow => Some(FenceObstacle::Shadow),
+            recent.map(|(who, _)| who).chain(self.departing_incarnations.iter().copied()).collect();
+        match self.status_of(by) {
+            _ if fencing.mode == FencingMode::Shadow => Some(FenceObstacle::ShadowMode),
             _ if engine.is_disarmed() => Some(FenceObstacle::Disarmed),
-            _ if fenced.len() > fencing.budget as usize && self.departure != Departure::Drill => {
-                Some(FenceObstacle::Budget)
+            _ if fenced.len() > fencing.budget as usize && self.departure != DepartureKind::Drill => {
+                Some(FenceObstacle::BudgetSpent)
             }
-            None => Some(FenceObstacle::Unreported),
-            Some(report) => (!report.journal.ok).then_some(FenceObstacle::Journal),
+            None => Some(FenceObstacle::DevicesUnreported),
+            Some(report) => (!report.journal.is_writable).then_some(FenceObstacle::JournalFailed),
         }
     }
 
@@ -102,28 +103,32 @@ impl Forecast<'_> {
     }
 
     fn broken_path(&self, by: Incarnation, device: &Device) -> Option<FenceObstacle> {
-        let mut paths = self.reports.into_iter().flatten().flat_map(|report| &report.fence_paths);
+        let mut paths = self.member_statuses.into_iter().flatten().flat_map(|report| &report.fence_paths);
         if mutant::is_active(Mutant::ForecastAnyPath)
-            && paths.any(|path| path.device == device.name && path.is_sound())
+            && paths.any(|path| path.device == device.name && path.is_recently_verified())
         {
             return None;
         }
-        let Some(report) = self.report(by) else { return Some(FenceObstacle::Unreported) };
+        let Some(report) = self.status_of(by) else { return Some(FenceObstacle::DevicesUnreported) };
         let is_wrong = report.active_alarms().any(|alarm| {
-            [AlarmCode::DeviceContradicts, AlarmCode::DeviceIdentity].contains(&alarm.code)
-                && alarm.about.device.as_ref() == Some(&device.name)
+            [AlarmCode::DeviceContradicts, AlarmCode::DeviceIdentityMismatch].contains(&alarm.code)
+                && alarm.subject.device.as_ref() == Some(&device.name)
         });
         match report.fence_paths.iter().find(|path| path.device == device.name) {
-            Some(path) if is_wrong || path.error.is_some() => Some(FenceObstacle::Fails(device.name.clone())),
-            Some(path) if path.is_sound() => None,
-            Some(_) | None => Some(FenceObstacle::Untested(device.name.clone())),
+            Some(path) if is_wrong || path.error.is_some() => {
+                Some(FenceObstacle::DeviceFailedTest(device.name.clone()))
+            }
+            Some(path) if path.is_recently_verified() => None,
+            Some(_) | None => Some(FenceObstacle::DeviceUntested(device.name.clone())),
         }
     }
 
     /// PROTOCOL, "Isolation". Each host that stays may have to take part, as with firewalls.
     fn isolation_suffices(&self, host: HostId, orphans: &[&Workload]) -> bool {
         let engine = self.engine;
-        let Some(effect) = engine.isolation_of(host).filter(|_| self.departure != Departure::Outage) else {
+        let Some(effect) =
+            engine.isolation_effect(host).filter(|_| self.departure != DepartureKind::PowerOutage)
+        else {
             return false;
         };
         // A primary waits for the copy of an isolated host.
@@ -132,10 +137,10 @@ impl Forecast<'_> {
             self.withheld_by(*by).is_none() && self.broken_ladder(*by, host, effect).is_none()
         };
         // Another silent host would not block this one by its firewall.
-        self.lives.len() == 1
+        self.departing_incarnations.len() == 1
             && !self.survivors.is_empty()
             && self.survivors.iter().all(is_able)
-            && orphans.iter().all(|workload| engine.isolation_frees(host, workload.id))
+            && orphans.iter().all(|workload| engine.isolation_frees_workload(host, workload.id))
             && !engine.cluster.workloads.iter().any(has_copy)
     }
 }

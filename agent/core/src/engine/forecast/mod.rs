@@ -3,9 +3,9 @@
 //! It counts the heartbeats, and what each host that stays reports of itself in its status. So every member gives the same answer.
 //! Never: a change of the engine, or a "yes" that rests on a fact which no host has reported.
 
-mod copies;
 mod fences;
 mod quorum;
+mod replication;
 mod workloads;
 
 use palisade_proto::{HostId, Incarnation, Time};
@@ -14,96 +14,114 @@ use crate::config::Workload;
 use crate::engine::Engine;
 use crate::record::AlarmCode;
 use crate::status::{
-    Concern, Departure, PredictedQuorum, Prediction, StartRefusal, Status, Votes, WorkloadStatus,
+    ClusterConcern, DepartureKind, Forecast, QuorumForecast, StartRefusal, Status, VoteSufficiency,
+    WorkloadStatus,
 };
 
 /// The alarms of a host that would not be admitted after a reboot.
 const KEEP_OUT: [AlarmCode; 2] = [AlarmCode::ConfigurationRefused, AlarmCode::HostNotArmed];
 
 /// One question, with the facts for its answer.
-struct Forecast<'a> {
+struct Forecaster<'a> {
     engine: &'a Engine,
-    hosts: &'a [HostId],
-    departure: Departure,
+    departing_hosts: &'a [HostId],
+    departure: DepartureKind,
     /// The status of each member that has answered. `None`: no member was asked.
-    reports: Option<&'a [Status]>,
+    member_statuses: Option<&'a [Status]>,
     /// The members that stay, the coordinator first.
     survivors: Vec<Incarnation>,
     /// The lives of `hosts` that may run workloads.
-    lives: Vec<Incarnation>,
+    departing_incarnations: Vec<Incarnation>,
     now: Time,
 }
 
 impl Engine {
     /// What happens if these hosts go now. `reports` has the status of each member that has answered, and that of this host.
     #[must_use]
-    pub fn predict(
+    pub fn forecast(
         &self,
         hosts: &[HostId],
-        departure: Departure,
+        departure: DepartureKind,
         reports: &[Status],
         now: Time,
-    ) -> Prediction {
-        self.predict_from(hosts, departure, Some(reports), now)
+    ) -> Forecast {
+        self.forecast_from(hosts, departure, Some(reports), now)
     }
 
     /// What the crash of each member would lead to.
     #[must_use]
-    pub fn predict_each(&self, reports: &[Status], now: Time) -> Vec<Prediction> {
+    pub fn forecast_each_crash(&self, reports: &[Status], now: Time) -> Vec<Forecast> {
         self.quorum
             .view()
             .iter()
-            .map(|who| self.predict(&[who.host], Departure::Crash, reports, now))
+            .map(|who| self.forecast(&[who.host], DepartureKind::Crash, reports, now))
             .collect()
     }
 
     /// Without `reports`, only the heartbeats speak against a departure. Such an answer serves for warnings, and never as a "yes".
-    pub(in crate::engine) fn predict_from(
+    pub(in crate::engine) fn forecast_from(
         &self,
         hosts: &[HostId],
-        departure: Departure,
+        departure: DepartureKind,
         reports: Option<&[Status]>,
         now: Time,
-    ) -> Prediction {
+    ) -> Forecast {
         let goes = |who: &Incarnation| hosts.contains(&who.host);
         let survivors = self.quorum.view().iter().copied().filter(|who| !goes(who)).collect();
         let can_be_asked = |who: &Incarnation| !departure.is_planned() || self.quorum.view().contains(who);
-        let lives = self.electorate.living().filter(goes).filter(can_be_asked).collect();
-        Forecast { engine: self, hosts, departure, reports, survivors, lives, now }.answer()
+        let lives = self.electorate.living_voters().filter(goes).filter(can_be_asked).collect();
+        Forecaster {
+            engine: self,
+            departing_hosts: hosts,
+            departure,
+            member_statuses: reports,
+            survivors,
+            departing_incarnations: lives,
+            now,
+        }
+        .answer()
     }
 }
 
-impl Forecast<'_> {
-    fn answer(&self) -> Prediction {
+impl Forecaster<'_> {
+    fn answer(&self) -> Forecast {
         let engine = self.engine;
-        let out: Vec<HostId> = self.hosts.iter().copied().filter(|host| self.is_out(*host)).collect();
+        let out: Vec<HostId> =
+            self.departing_hosts.iter().copied().filter(|host| self.is_out(*host)).collect();
         let without_votes =
-            |votes| PredictedQuorum { survivors: Vec::new(), votes, margin: 0, margin_before: 0 };
-        let mut prediction = Prediction {
-            hosts: self.names(self.hosts.iter().copied()),
+            |votes| QuorumForecast { survivors: Vec::new(), votes, margin: 0, margin_before: 0 };
+        let mut prediction = Forecast {
+            departing_hosts: self.host_names(self.departing_hosts.iter().copied()),
             departure: self.departure,
-            quorum: without_votes(Votes::Unaffected),
+            quorum: without_votes(VoteSufficiency::Unaffected),
             fences: Vec::new(),
             workloads: Vec::new(),
-            concerns: self.names(out.iter().copied()).into_iter().map(Concern::AlreadyOut).collect(),
-            unprotected: Vec::new(),
+            concerns: self
+                .host_names(out.iter().copied())
+                .into_iter()
+                .map(ClusterConcern::AlreadyOut)
+                .collect(),
+            unprotected_guests: Vec::new(),
         };
-        if self.departure.is_planned() && out.len() == self.hosts.len() {
+        if self.departure.is_planned() && out.len() == self.departing_hosts.len() {
             return prediction;
         }
         if !engine.is_quorate(self.now) {
-            prediction.quorum = without_votes(Votes::UnknownOn(self.name(engine.me.host)));
+            prediction.quorum =
+                without_votes(VoteSufficiency::AskedHostNotQuorate(self.host_name(engine.me.host)));
             return prediction;
         }
-        let orphans = self.orphans();
-        prediction.quorum = self.quorum();
-        prediction.fences = self.fences(&orphans);
-        prediction.workloads = self.place(&orphans, self.time_to_proof(&prediction.fences));
+        let orphans = self.orphaned_workloads();
+        prediction.quorum = self.forecast_quorum();
+        prediction.fences = self.forecast_fences(&orphans);
+        prediction.workloads = self.place_orphans(&orphans, self.time_to_proof(&prediction.fences));
         prediction.concerns.extend(self.hosts_in_doubt(&out));
-        prediction.concerns.extend(self.outlasts_grace(&prediction.quorum).then_some(Concern::GraceTooShort));
+        prediction
+            .concerns
+            .extend(self.outlasts_grace(&prediction.quorum).then_some(ClusterConcern::GraceTooShort));
         prediction.concerns.extend(self.down(&orphans));
-        prediction.concerns.extend(self.copies_at_risk(&prediction.workloads));
-        if self.departure == Departure::Leave && !self.lives.is_empty() {
+        prediction.concerns.extend(self.replicas_at_risk(&prediction.workloads));
+        if self.departure == DepartureKind::Leave && !self.departing_incarnations.is_empty() {
             prediction.concerns.extend(self.last_margin(&prediction.quorum));
             prediction.concerns.extend(self.kept_out());
         }
@@ -111,27 +129,28 @@ impl Forecast<'_> {
     }
 
     /// The hosts whose state may change the outcome.
-    fn hosts_in_doubt(&self, out: &[HostId]) -> Vec<Concern> {
+    fn hosts_in_doubt(&self, out: &[HostId]) -> Vec<ClusterConcern> {
         let (engine, view) = (self.engine, self.engine.quorum.view());
         let is_member = |host: &HostId| view.iter().any(|who| who.host == *host);
         let absent = self
-            .hosts
+            .departing_hosts
             .iter()
             .filter(|host| self.departure.is_planned() && !is_member(host) && !out.contains(host));
-        let mut concerns: Vec<Concern> = absent.map(|host| Concern::NotMember(self.name(*host))).collect();
-        for who in engine.electorate.living().filter(|who| !self.hosts.contains(&who.host)) {
-            if engine.is_victim(who) {
-                concerns.push(Concern::Unconfirmed(self.name(who.host)));
+        let mut concerns: Vec<ClusterConcern> =
+            absent.map(|host| ClusterConcern::NotMember(self.host_name(*host))).collect();
+        for who in engine.electorate.living_voters().filter(|who| !self.departing_hosts.contains(&who.host)) {
+            if engine.needs_fencing(who) {
+                concerns.push(ClusterConcern::LostHostUnconfirmed(self.host_name(who.host)));
             } else if !view.contains(&who) || !self.is_steady(who) {
-                concerns.push(Concern::Unsettled(self.name(who.host)));
+                concerns.push(ClusterConcern::HostUnsettled(self.host_name(who.host)));
             }
         }
         if view
             .iter()
             .filter_map(|who| engine.heartbeat_of(*who))
-            .any(|heartbeat| heartbeat.config_digest != engine.digest)
+            .any(|heartbeat| heartbeat.config_digest != engine.config_digest)
         {
-            concerns.push(Concern::ConfigurationsDiffer);
+            concerns.push(ClusterConcern::ConfigurationsDiffer);
         }
         concerns
     }
@@ -142,71 +161,76 @@ impl Forecast<'_> {
         let is_connected = engine.heartbeat_of(who).is_some_and(|heartbeat| {
             heartbeat.quorate && self.survivors.iter().all(|other| heartbeat.view.contains(*other))
         });
-        let leaves = |workload: &Workload| self.refusals(who, workload).contains(&StartRefusal::Leaving);
+        let leaves =
+            |workload: &Workload| self.start_refusals(who, workload).contains(&StartRefusal::Leaving);
         (who == engine.me || is_connected)
             && !engine.is_in_maintenance(who.host)
             && !engine.cluster.workloads.first().is_some_and(leaves)
     }
 
-    fn down(&self, orphans: &[&Workload]) -> Vec<Concern> {
+    fn down(&self, orphans: &[&Workload]) -> Vec<ClusterConcern> {
         let is_silent = |workload: &Workload| {
-            let mut reports = self.reports.into_iter().flatten();
+            let mut reports = self.member_statuses.into_iter().flatten();
             self.departure.is_planned()
                 && reports.any(|report| {
-                    report.workload_named(&workload.name).is_some_and(WorkloadStatus::is_silent)
+                    report.workload_named(&workload.name).is_some_and(WorkloadStatus::is_unresponsive)
                 })
         };
         let is_down = |workload: &&Workload| {
-            let runs_nowhere = !self.engine.runs_somewhere(workload.id)
+            let runs_nowhere = !self.engine.is_running_somewhere(workload.id)
                 && orphans.iter().all(|orphan| orphan.id != workload.id);
-            self.is_desired(workload) && (runs_nowhere || is_silent(workload))
+            self.is_desired_running(workload) && (runs_nowhere || is_silent(workload))
         };
         let down = self.engine.cluster.workloads.iter().filter(is_down);
-        down.map(|workload| Concern::Down(workload.name.clone())).collect()
+        down.map(|workload| ClusterConcern::WorkloadDown(workload.name.clone())).collect()
     }
 
-    fn last_margin(&self, quorum: &PredictedQuorum) -> Option<Concern> {
-        let is_missing =
-            |host: &HostId| !self.hosts.contains(host) && self.survivors.iter().all(|who| who.host != *host);
+    fn last_margin(&self, quorum: &QuorumForecast) -> Option<ClusterConcern> {
+        let is_missing = |host: &HostId| {
+            !self.departing_hosts.contains(host) && self.survivors.iter().all(|who| who.host != *host)
+        };
         let missing = || self.engine.cluster.hosts.iter().map(|host| host.id).filter(is_missing);
-        (quorum.holds() && quorum.margin == 0).then(|| Concern::NoMargin {
-            missing: self.names(missing()),
-            in_maintenance: self.names(missing().filter(|host| self.engine.is_in_maintenance(*host))),
+        (quorum.is_quorate() && quorum.margin == 0).then(|| ClusterConcern::NoQuorumMargin {
+            missing_hosts: self.host_names(missing()),
+            in_maintenance: self.host_names(missing().filter(|host| self.engine.is_in_maintenance(*host))),
         })
     }
 
-    fn kept_out(&self) -> Vec<Concern> {
+    fn kept_out(&self) -> Vec<ClusterConcern> {
         let mut concerns = Vec::new();
-        for who in self.lives.iter().filter(|_| self.reports.is_some()) {
-            let Some(report) = self.report(*who) else {
-                concerns.push(Concern::Unreported(self.name(who.host)));
+        for who in self.departing_incarnations.iter().filter(|_| self.member_statuses.is_some()) {
+            let Some(report) = self.status_of(*who) else {
+                concerns.push(ClusterConcern::HostUnreported(self.host_name(who.host)));
                 continue;
             };
             let alarms = report.active_alarms().filter(|alarm| KEEP_OUT.contains(&alarm.code));
-            concerns.extend(alarms.map(|alarm| Concern::CannotRejoin(alarm.what.to_owned())));
+            concerns.extend(alarms.map(|alarm| ClusterConcern::CannotRejoin(alarm.message.to_owned())));
         }
         concerns
     }
 
     /// The status of exactly this life.
-    fn report(&self, who: Incarnation) -> Option<&Status> {
-        let (host, life) = (self.engine.name(who.host), who.id.to_string());
-        self.reports?.iter().find(|report| report.host == host && report.incarnation == life)
+    fn status_of(&self, who: Incarnation) -> Option<&Status> {
+        let (host, life) = (self.engine.host_name(who.host), who.id.to_string());
+        self.member_statuses?.iter().find(|report| report.host == host && report.incarnation == life)
     }
 
     fn is_out(&self, host: HostId) -> bool {
-        self.engine.cluster.host(host).is_some_and(|host| self.engine.host_status(host, self.now).is_out())
+        self.engine
+            .cluster
+            .host(host)
+            .is_some_and(|host| self.engine.host_status(host, self.now).is_out_of_cluster())
     }
 
-    fn is_desired(&self, workload: &Workload) -> bool {
-        !self.engine.workloads.desired().stopped.contains(workload.id)
+    fn is_desired_running(&self, workload: &Workload) -> bool {
+        !self.engine.workloads.desired_state().stopped.contains(workload.id)
     }
 
-    fn name(&self, host: HostId) -> String {
-        self.engine.name(host).to_owned()
+    fn host_name(&self, host: HostId) -> String {
+        self.engine.host_name(host).to_owned()
     }
 
-    fn names(&self, hosts: impl Iterator<Item = HostId>) -> Vec<String> {
-        hosts.map(|host| self.name(host)).collect()
+    fn host_names(&self, hosts: impl Iterator<Item = HostId>) -> Vec<String> {
+        hosts.map(|host| self.host_name(host)).collect()
     }
 }

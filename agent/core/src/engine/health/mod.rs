@@ -13,59 +13,59 @@ use serde::{Deserialize, Serialize};
 use crate::action::StorageHealth;
 use crate::config::{Cluster, ProbeId};
 use crate::health::UnhealthyProbe;
-use crate::persisted::Saved;
+use crate::persisted::PersistedState;
 
 /// The state of a probe that is not healthy, or was not healthy in its last sample.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct ProbeState {
     unhealthy: UnhealthyProbe,
     /// From when on a verdict of failure may be acted on.
-    due: Time,
+    actionable_at: Time,
 }
 
 /// The health of this host.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct OwnHealth {
+pub(crate) struct LocalHealth {
     storages: Vec<StorageHealth>,
     class: HealthClass,
     /// Recordings have this field.
     unused: u16,
     unhealthy_probes: BTreeMap<ProbeId, ProbeState>,
     /// Whether this process has heard of its own probes.
-    looked: bool,
+    has_probe_results: bool,
     /// The health in the last heartbeat of this host.
-    told: HealthClass,
+    advertised_class: HealthClass,
     /// The workloads that are to leave this host, and that no other host can take.
-    stays: WorkloadSet,
+    stuck_workloads: WorkloadSet,
     /// When this host was last not served in time.
-    stalled: Option<Time>,
-    unfit: Vec<String>,
-    journal_failing: Option<String>,
+    last_stall_at: Option<Time>,
+    must_not_arm_reasons: Vec<String>,
+    journal_error: Option<String>,
     /// The agent has alarms that this engine does not know.
     #[serde(default)]
-    alarmed: bool,
+    has_external_alarms: bool,
     /// Workloads that are not to run here, and that no other host runs or could take, with the time since when.
     #[serde(default)]
-    orphans: BTreeMap<WorkloadId, Time>,
+    orphaned_since: BTreeMap<WorkloadId, Time>,
     #[serde(default)]
     is_about_to_fail: bool,
 }
 
-impl OwnHealth {
-    pub(crate) fn new(cluster: &Cluster, saved: &Saved) -> Self {
+impl LocalHealth {
+    pub(crate) fn new(cluster: &Cluster, saved: &PersistedState) -> Self {
         Self {
             storages: cluster.storages.iter().map(|_| StorageHealth::Unknown).collect(),
             class: HealthClass::Healthy,
             unused: 0,
             unhealthy_probes: BTreeMap::new(),
-            looked: false,
-            told: HealthClass::Healthy,
-            stays: saved.stays.iter().copied().collect(),
-            stalled: None,
-            unfit: Vec::new(),
-            journal_failing: None,
-            alarmed: false,
-            orphans: BTreeMap::new(),
+            has_probe_results: false,
+            advertised_class: HealthClass::Healthy,
+            stuck_workloads: saved.stuck_workloads.iter().copied().collect(),
+            last_stall_at: None,
+            must_not_arm_reasons: Vec::new(),
+            journal_error: None,
+            has_external_alarms: false,
+            orphaned_since: BTreeMap::new(),
             is_about_to_fail: false,
         }
     }
@@ -75,28 +75,28 @@ impl OwnHealth {
     }
 
     /// The workloads that are to leave this host, and that no other host can take.
-    pub(crate) fn stays(&self) -> &WorkloadSet {
-        &self.stays
+    pub(crate) fn stuck_workloads(&self) -> &WorkloadSet {
+        &self.stuck_workloads
     }
 
     /// Why this host must not be armed; empty: it may be.
-    pub(crate) fn unfit(&self) -> &[String] {
-        &self.unfit
+    pub(crate) fn must_not_arm_reasons(&self) -> &[String] {
+        &self.must_not_arm_reasons
     }
 
     /// Why the journal takes no records, if it does not.
-    pub(crate) fn journal_failing(&self) -> Option<&String> {
-        self.journal_failing.as_ref()
+    pub(crate) fn journal_error(&self) -> Option<&String> {
+        self.journal_error.as_ref()
     }
 
     /// Whether this process has heard of its own probes.
-    pub(crate) fn has_looked(&self) -> bool {
-        self.looked
+    pub(crate) fn has_probe_results(&self) -> bool {
+        self.has_probe_results
     }
 
     /// Notes the health in a heartbeat of this host.
-    pub(crate) fn was_told(&mut self, class: HealthClass) {
-        self.told = class;
+    pub(crate) fn note_advertised(&mut self, class: HealthClass) {
+        self.advertised_class = class;
     }
 
     /// Keeps what is known of the storages that another configuration has as well.

@@ -25,8 +25,8 @@ const ABOUT_TO_FAIL: FailedProbeId = 1;
 impl Engine {
     /// Which of this host's probes are not plainly healthy: all of them, each time.
     pub fn handle_unhealthy_probes(&mut self, unhealthy_probes: Vec<UnhealthyProbe>, now: Time) {
-        self.begin(now);
-        let first = !self.health.looked;
+        self.begin_input(now);
+        let first = !self.health.has_probe_results;
         let known: Vec<(UnhealthyProbe, Probe)> = unhealthy_probes
             .into_iter()
             .filter_map(|unhealthy| Some((unhealthy.clone(), self.cluster.probe(unhealthy.probe)?.clone())))
@@ -43,7 +43,7 @@ impl Engine {
                 (self.health.unhealthy_probes.remove(&id), self.cluster.probe(id).cloned())
             {
                 self.turned(&probe, before.unhealthy.verdict, ProbeVerdict::Healthy, String::new());
-                self.alarms.clear(&mut self.actions, (probe.id, AlarmCode::CommonCause));
+                self.alarms.clear(&mut self.actions, (probe.id, AlarmCode::CommonCauseFailure));
             }
         }
         for (unhealthy, probe) in known {
@@ -51,12 +51,12 @@ impl Engine {
                 .health
                 .unhealthy_probes
                 .get(&unhealthy.probe)
-                .is_some_and(|before| before.unhealthy.looked);
+                .is_some_and(|before| before.unhealthy.has_sample);
             let before = self
                 .health
                 .unhealthy_probes
                 .get(&unhealthy.probe)
-                .map(|before| (before.unhealthy.verdict, before.due));
+                .map(|before| (before.unhealthy.verdict, before.actionable_at));
             let verdict = before.map_or(ProbeVerdict::Healthy, |(verdict, _)| verdict);
             let due = before.filter(|(verdict, _)| *verdict == unhealthy.verdict).map(|(_, due)| due);
             let due = due.unwrap_or_else(|| {
@@ -64,23 +64,23 @@ impl Engine {
             });
             self.health
                 .unhealthy_probes
-                .insert(unhealthy.probe, ProbeState { unhealthy: unhealthy.clone(), due });
-            if unhealthy.looked {
+                .insert(unhealthy.probe, ProbeState { unhealthy: unhealthy.clone(), actionable_at: due });
+            if unhealthy.has_sample {
                 let told = if told { verdict } else { ProbeVerdict::Healthy };
-                self.turned(&probe, told, unhealthy.verdict, unhealthy.why);
+                self.turned(&probe, told, unhealthy.verdict, unhealthy.reason);
             }
         }
-        self.health.looked = true;
-        self.dirty = true;
-        self.settle();
+        self.health.has_probe_results = true;
+        self.has_unsent_changes = true;
+        self.run_state_machines();
     }
 
     /// Forgets the probes and workloads that the new configuration does not have.
-    pub(in crate::engine) fn forget_probes(&mut self, new: &Cluster) {
+    pub(in crate::engine) fn forget_removed_probes(&mut self, new: &Cluster) {
         let ended: Vec<WorkloadId> =
-            self.health.stays.iter().filter(|id| new.workload(*id).is_none()).collect();
+            self.health.stuck_workloads.iter().filter(|id| new.workload(*id).is_none()).collect();
         for id in ended {
-            self.health.stays.remove(id);
+            self.health.stuck_workloads.remove(id);
         }
         self.health.unhealthy_probes.retain(|id, _| new.probe(*id).is_some());
     }
@@ -91,7 +91,7 @@ impl Engine {
         if matches!((from, to), (ProbeVerdict::Unknown, ProbeVerdict::Healthy)) {
             return self.alarms.clear(&mut self.actions, alarm);
         }
-        let (name, host) = (&probe.name, self.name(self.me.host));
+        let (name, host) = (&probe.name, self.host_name(self.me.host));
         let told = matches!(&probe.kind, ProbeKind::ClusterProbe(asked) if asked.has_engine_alarm());
         let what = match to {
             ProbeVerdict::Failed if told => None,
@@ -104,22 +104,22 @@ impl Engine {
         };
         // A verdict that stands may have another reason by now: its alarm tells that one.
         if from == to {
-            if let Some(what) = what.filter(|_| !why.is_empty() && self.alarms.stands(alarm)) {
-                self.alarms.raise_for(&mut self.actions, alarm, what);
+            if let Some(what) = what.filter(|_| !why.is_empty() && self.alarms.is_active(alarm)) {
+                self.alarms.raise(&mut self.actions, alarm, what);
             }
             return;
         }
         self.alarms.set(&mut self.actions, alarm, what);
         let (probe, level) = (probe.name.clone(), probe.level);
-        self.record(record::Probe { probe, level, verdict: to, why });
+        self.record(record::Probe { probe, level, verdict: to, reason: why });
     }
 
     /// The health that this host reports. A host that may not be armed, or that is to give its workloads away, cannot serve.
     pub(in crate::engine) fn own_health(&self) -> HealthClass {
-        if self.is_unfit() || self.whole_host_drains().is_some() {
+        if self.must_not_be_armed() || self.host_drain_reason().is_some() {
             return HealthClass::Failed;
         }
-        let stalled = self.health.stalled.is_some_and(|at| self.now < at.after(BLAME));
+        let stalled = self.health.last_stall_at.is_some_and(|at| self.now < at.after(BLAME));
         let failed_probes = self.unhealthy_probes().any(|(probe, unhealthy)| {
             unhealthy.verdict != ProbeVerdict::Healthy && probe.affects_host_health()
         });
@@ -137,15 +137,15 @@ impl Engine {
 
     /// Every input begins here. A host whose loop did not run for long was starved itself, so missed heartbeats may be its own fault.
     /// It blames itself before its peers, but only in its rank: no lease lasts longer for it.
-    pub(in crate::engine) fn notice_stall(&mut self) {
-        if self.now.since(self.wake).0 > self.timing().suspect_after.0 / 2 {
-            self.health.stalled = Some(self.now);
+    pub(in crate::engine) fn detect_stall(&mut self) {
+        if self.now.since(self.next_wakeup).0 > self.timing().suspect_after.0 / 2 {
+            self.health.last_stall_at = Some(self.now);
         }
     }
 
     /// The failures that the heartbeat names. Empty while a host is reachable whose version cannot read them.
     pub(in crate::engine) fn failed_probes_to_send(&self) -> Few<FailedProbeId, MAX_FAILED_PROBES> {
-        if self.speaks_to_older(PROBES_AND_ADMIN_VERSION) {
+        if self.hears_older_agent(PROBES_AND_ADMIN_VERSION) {
             return Few::new();
         }
         let mut ailing: Vec<(Reverse<FailurePolicy>, FailedProbeId)> = self
@@ -154,7 +154,7 @@ impl Engine {
             .iter()
             .filter(|probe| probe.runs_on(self.me.host) && probe.is_announced())
             .filter(|probe| {
-                !self.health.looked
+                !self.health.has_probe_results
                     || self
                         .health
                         .unhealthy_probes
@@ -193,12 +193,12 @@ impl Engine {
 
     /// Whether an operator should look at this host, because of a failure that the other hosts do not have.
     pub(in crate::engine) fn needs_attention(&self) -> bool {
-        self.health.alarmed || self.is_ailing() || self.alarms.any_of_own()
+        self.health.has_external_alarms || self.is_ailing() || self.alarms.has_host_specific_alarm()
     }
 
     /// Whether a host is reachable that cannot read this wire version.
-    pub(in crate::engine) fn speaks_to_older(&self, version: u8) -> bool {
-        self.heard().any(|accepted| accepted.heartbeat.max_wire_version < version)
+    pub(in crate::engine) fn hears_older_agent(&self, version: u8) -> bool {
+        self.heard_peers().any(|accepted| accepted.heartbeat.max_wire_version < version)
     }
 
     /// The probes that look at the same thing as this one, itself among them.
@@ -210,17 +210,17 @@ impl Engine {
     /// SAFE-8: "never a host because half or more of the hosts fail the same probe", or one of the same cause. Counted are the
     /// reachable hosts that run the probe, this one among them. One host alone shares no failure. Hosts report a first failure, but act only
     /// on a verdict: so a common failure shows on each host before one of them has a verdict.
-    pub(super) fn common(&self, probe: &Probe) -> Option<(usize, usize)> {
+    pub(super) fn common_failure_counts(&self, probe: &Probe) -> Option<(usize, usize)> {
         if mutant::is_active(Mutant::CommonCauseDrains) {
             return None;
         }
         let (mut looking, mut failing) = (1, 1);
-        for accepted in self.heard() {
+        for accepted in self.heard_peers() {
             let said = &accepted.heartbeat;
             if self.of_cause(probe).any(|other| other.runs_on(said.from.host)) {
                 looking += 1;
                 // A host with another configuration may not run this probe. A host whose list of failures is full may have left it out.
-                let untold = said.config_digest != self.digest || said.failed_probes.is_full();
+                let untold = said.config_digest != self.config_digest || said.failed_probes.is_full();
                 failing += usize::from(untold || said.failed_probes.contains(&probe.announced_id.0));
             }
         }
@@ -242,11 +242,12 @@ impl Engine {
         Duration(rest.saturating_add(self.timing().suspect_after.0))
     }
 
-    pub(super) fn tell_common_causes(&mut self) {
+    pub(super) fn report_common_causes(&mut self) {
         let cluster = std::sync::Arc::clone(&self.cluster);
         for probe in &cluster.probes {
             let Some(state) = self.health.unhealthy_probes.get(&probe.id) else { continue };
-            let shared = self.common(probe).filter(|_| state.unhealthy.verdict == ProbeVerdict::Failed);
+            let shared =
+                self.common_failure_counts(probe).filter(|_| state.unhealthy.verdict == ProbeVerdict::Failed);
             let what = shared.map(|(failing, looking)| {
                 let name = match probe.common_cause.as_deref() {
                     Some(cause) => format!("{} (cause: {cause})", probe.name),
@@ -254,7 +255,7 @@ impl Engine {
                 };
                 format!("probe {name} fails on {failing} of {looking} hosts, so no host moves its workloads. Check what these hosts share, such as a switch")
             });
-            self.alarms.set(&mut self.actions, (probe.id, AlarmCode::CommonCause), what);
+            self.alarms.set(&mut self.actions, (probe.id, AlarmCode::CommonCauseFailure), what);
         }
     }
 

@@ -4,12 +4,12 @@ use palisade_proto::message::MemberPresence;
 use palisade_proto::mutant::Mutant;
 use palisade_proto::{Duration, Time, WorkloadId, mutant};
 
-use super::Leaving;
-use super::yielding::RELAYED_WORDS;
-use crate::action::{Action, ExitKind, Ticket};
+use super::PendingExit;
+use super::yielding::LEFT_RELAY_SCHEDULE;
+use crate::action::{EngineAction, ExitKind, JournalTicket};
 use crate::engine::Engine;
-use crate::engine::workloads::echoes;
-use crate::record::{self, WorkloadReason};
+use crate::engine::workloads::echoes_seq;
+use crate::record::{self, WorkloadChangeReason};
 
 /// `left` is said "at once and a few times more": so often, so far apart.
 const LEFT_WORDS: (u8, Duration) = (4, Duration::ms(60));
@@ -22,21 +22,27 @@ const DISK_WAIT: Duration = Duration::secs(10);
 impl Engine {
     /// PROTOCOL, "Leaving and restarting": stops the workloads, says `left`, and ends this life.
     pub fn handle_leave(&mut self, why: &str, now: Time) {
-        self.begin(now);
-        match &mut self.departure.leaving {
-            Some(leaving) if self.departure.is_for_power_off => {
-                (leaving.how, leaving.stays) = (ExitKind::Left, false)
+        self.begin_input(now);
+        match &mut self.exit_state.pending_exit {
+            Some(leaving) if self.exit_state.is_for_power_off => {
+                (leaving.kind, leaving.process_keeps_running) = (ExitKind::LeftCluster, false)
             }
-            Some(leaving) => leaving.stays = false,
+            Some(leaving) => leaving.process_keeps_running = false,
             None => self.begin_to_leave(why, false),
         }
-        self.settle();
+        self.run_state_machines();
     }
 
     fn begin_to_leave(&mut self, why: &str, stays: bool) {
-        let (how, next) = (ExitKind::Left, self.now);
-        self.departure.leaving = Some(Leaving { how, why: why.to_owned(), said: 0, next, stays });
-        self.record(record::Left { why: why.to_owned() });
+        let (how, next) = (ExitKind::LeftCluster, self.now);
+        self.exit_state.pending_exit = Some(PendingExit {
+            kind: how,
+            reason: why.to_owned(),
+            announcements_sent: 0,
+            next_announcement_at: next,
+            process_keeps_running: stays,
+        });
+        self.record(record::Left { reason: why.to_owned() });
         if mutant::is_active(Mutant::LeftLifeGrants) {
             self.voter.clear();
         }
@@ -45,37 +51,43 @@ impl Engine {
     /// "Leave (shutdown, `systemctl stop`, maintenance) [...]: says `left` at once and a few times more (in maintenance: on every
     /// heartbeat)."
     pub(in crate::engine) fn leave_for_maintenance(&mut self) {
-        if self.departure.leaving.is_none() {
+        if self.exit_state.pending_exit.is_none() {
             self.begin_to_leave("an operator has put this host into maintenance", true);
         }
     }
 
     /// Ends a life that runs nothing. The next one joins the cluster.
     pub(in crate::engine) fn leave_and_rejoin(&mut self, why: &str) {
-        let (how, next) = (ExitKind::Reborn, self.now);
-        self.departure.leaving = Some(Leaving { how, why: why.to_owned(), said: 0, next, stays: false });
-        self.record(record::Left { why: why.to_owned() });
+        let (how, next) = (ExitKind::NewIncarnation, self.now);
+        self.exit_state.pending_exit = Some(PendingExit {
+            kind: how,
+            reason: why.to_owned(),
+            announcements_sent: 0,
+            next_announcement_at: next,
+            process_keeps_running: false,
+        });
+        self.record(record::Left { reason: why.to_owned() });
     }
 
     /// PROTOCOL, "Power": ends this life, and keeps the next one from beginning while the order can take effect.
     pub(in crate::engine) fn leave_for_power_off(&mut self) {
-        if self.departure.has_begun() {
+        if self.exit_state.has_begun() {
             return;
         }
-        self.end_this_life("another host has ordered this host off, and the command cannot be recalled");
-        self.departure.is_for_power_off = true;
-        self.departure.leaving.iter_mut().for_each(|leaving| leaving.stays = true);
+        self.end_incarnation("another host has ordered this host off, and the command cannot be recalled");
+        self.exit_state.is_for_power_off = true;
+        self.exit_state.pending_exit.iter_mut().for_each(|leaving| leaving.process_keeps_running = true);
     }
 
     /// It leaves, and its process does not wait for what it does not know.
-    pub(in crate::engine) fn leaves_for_good(&self) -> bool {
-        self.departure.leaving.as_ref().is_some_and(|leaving| !leaving.stays)
+    pub(in crate::engine) fn is_exiting_process(&self) -> bool {
+        self.exit_state.pending_exit.as_ref().is_some_and(|leaving| !leaving.process_keeps_running)
     }
 
     /// This life has left for maintenance, and its process goes on.
-    pub(in crate::engine) fn stays_out(&self) -> bool {
+    pub(in crate::engine) fn is_out_for_maintenance(&self) -> bool {
         self.membership.presence == MemberPresence::Left
-            && self.departure.leaving.as_ref().is_some_and(|leaving| leaving.stays)
+            && self.exit_state.pending_exit.as_ref().is_some_and(|leaving| leaving.process_keeps_running)
     }
 
     /// "Restart (upgrade [...]): x voids its grants and unanswered asks, says `away` one to three times with V empty, sends and
@@ -84,44 +96,50 @@ impl Engine {
     /// It begins once the disk has taken the record of it: a process that waits for its disk cannot end, and whoever said `away` and
     /// is not back in time is fenced. Whoever is not admitted yet says no `away`, and goes before its peers count it.
     pub fn handle_restart(&mut self, now: Time) {
-        self.begin(now);
-        if let Some(leaving) = &mut self.departure.leaving {
+        self.begin_input(now);
+        if let Some(leaving) = &mut self.exit_state.pending_exit {
             // For maintenance: its next life leaves by itself.
-            leaving.stays = false;
-        } else if self.departure.restarts.is_none() {
+            leaving.process_keeps_running = false;
+        } else if self.exit_state.pending_restart.is_none() {
             let ticket = self.record_intent(record::Away {});
             let wait = if self.is_admitted() { DISK_WAIT } else { Duration::ms(0) };
-            self.departure.restarts = Some((ticket, self.now.after(wait)));
+            self.exit_state.pending_restart = Some((ticket, self.now.after(wait)));
         }
-        self.settle();
+        self.run_state_machines();
     }
 
-    pub(in crate::engine) fn restart_durable(&mut self, ticket: Ticket) {
-        if let Some((waited_for, until)) = &mut self.departure.restarts
+    pub(in crate::engine) fn on_agent_restart_durable(&mut self, ticket: JournalTicket) {
+        if let Some((waited_for, until)) = &mut self.exit_state.pending_restart
             && *waited_for == ticket
         {
             *until = self.now;
         }
     }
 
-    pub(in crate::engine) fn run_restart(&mut self) {
-        let Some((_, until)) = self.departure.restarts else { return };
+    pub(in crate::engine) fn run_agent_restart(&mut self) {
+        let Some((_, until)) = self.exit_state.pending_restart else { return };
         if self.now < until {
             return self.wake_at(until);
         }
-        self.departure.restarts = None;
-        if self.departure.leaving.is_none() {
-            let (how, why, next) = (ExitKind::Restart, "restart".to_owned(), self.now);
-            self.departure.leaving = Some(Leaving { how, why, said: 0, next, stays: false });
+        self.exit_state.pending_restart = None;
+        if self.exit_state.pending_exit.is_none() {
+            let (how, why, next) = (ExitKind::AgentRestart, "restart".to_owned(), self.now);
+            self.exit_state.pending_exit = Some(PendingExit {
+                kind: how,
+                reason: why,
+                announcements_sent: 0,
+                next_announcement_at: next,
+                process_keeps_running: false,
+            });
             if !mutant::is_active(Mutant::AwayKeepsGrants) {
-                self.support.void();
+                self.view_support.void_all();
             }
             if self.is_admitted() {
-                if self.is_undisputed() && !mutant::is_active(Mutant::RestartAlwaysDoubts) {
-                    self.departure.awaited_echo = Some((self.now, self.next_seq));
+                if self.is_view_undisputed() && !mutant::is_active(Mutant::RestartAlwaysDoubts) {
+                    self.exit_state.awaited_echo = Some((self.now, self.next_seq));
                 }
-                self.begin_gap(self.quorum.lost_since().unwrap_or(self.now));
-                self.save();
+                self.begin_quorum_gap(self.quorum.lost_since().unwrap_or(self.now));
+                self.save_state();
                 self.membership.presence = MemberPresence::AgentRestarting;
                 self.quorum.leave_view();
             }
@@ -129,106 +147,114 @@ impl Engine {
     }
 
     /// Nothing is said any more but parting words.
-    pub(in crate::engine) fn is_parting(&self) -> bool {
-        self.departure.leaving.as_ref().is_some_and(|leaving| {
-            leaving.how == ExitKind::Restart || self.membership.presence == MemberPresence::Left
+    pub(in crate::engine) fn is_announcing_exit(&self) -> bool {
+        self.exit_state.pending_exit.as_ref().is_some_and(|leaving| {
+            leaving.kind == ExitKind::AgentRestart || self.membership.presence == MemberPresence::Left
         })
     }
 
     /// Nothing of its own holds this life back any more: its last word follows in this very turn, and nobody would read what an
     /// order of now came to.
     pub(in crate::engine) fn is_about_to_leave(&self) -> bool {
-        self.departure
-            .leaving
-            .as_ref()
-            .is_some_and(|leaving| leaving.how == ExitKind::Left && self.workloads.here().is_empty())
+        self.exit_state.pending_exit.as_ref().is_some_and(|leaving| {
+            leaving.kind == ExitKind::LeftCluster && self.workloads.local_phases().is_empty()
+        })
     }
 
     /// This life is over, and what it ran is being killed: it acts and votes no more.
-    pub(in crate::engine) fn is_ending(&self) -> bool {
-        self.departure.leaving.as_ref().is_some_and(|leaving| leaving.how == ExitKind::Reborn)
+    pub(in crate::engine) fn is_incarnation_ending(&self) -> bool {
+        self.exit_state.pending_exit.as_ref().is_some_and(|leaving| leaving.kind == ExitKind::NewIncarnation)
     }
 
     /// This life is dead in the eyes of its peers, or cut off from its storage: nothing of it may go on.
-    pub(in crate::engine) fn end_this_life(&mut self, why: &str) {
-        if self.is_ending() || self.membership.presence == MemberPresence::Left {
+    pub(in crate::engine) fn end_incarnation(&mut self, why: &str) {
+        if self.is_incarnation_ending() || self.membership.presence == MemberPresence::Left {
             return;
         }
-        let (how, next) = (ExitKind::Reborn, self.now);
-        self.departure.leaving = Some(Leaving { how, why: why.to_owned(), said: 0, next, stays: false });
-        self.kill_everything();
-        self.record(record::SelfFenced { why: why.to_owned() });
+        let (how, next) = (ExitKind::NewIncarnation, self.now);
+        self.exit_state.pending_exit = Some(PendingExit {
+            kind: how,
+            reason: why.to_owned(),
+            announcements_sent: 0,
+            next_announcement_at: next,
+            process_keeps_running: false,
+        });
+        self.kill_all_workloads();
+        self.record(record::SelfFenced { reason: why.to_owned() });
     }
 
     pub(in crate::engine) fn run_leave(&mut self) {
-        let Some(leaving) = self.departure.leaving.clone() else { return };
-        if leaving.stays && self.membership.presence == MemberPresence::Joining {
+        let Some(leaving) = self.exit_state.pending_exit.clone() else { return };
+        if leaving.process_keeps_running && self.membership.presence == MemberPresence::Joining {
             // It stays for long enough to look at its workloads and to listen.
-            if !self.workloads.unseen().is_empty() {
+            if !self.workloads.not_checked_yet().is_empty() {
                 return;
             }
-            if self.now < self.speech.next_send() {
-                return self.wake_at(self.speech.next_send());
+            if self.now < self.heartbeat_sender.next_send_at() {
+                return self.wake_at(self.heartbeat_sender.next_send_at());
             }
         }
         // SAFE-9: a life that has not looked at its workloads, or never spoke, ends without a word: `left` would vouch for what
         // it does not know.
-        let unheard = !self.workloads.unseen().is_empty()
-            || (self.speech.last_sent().is_none()
+        let unheard = !self.workloads.not_checked_yet().is_empty()
+            || (self.heartbeat_sender.last_sent_at().is_none()
                 && self.membership.presence == MemberPresence::Joining
-                && !leaving.stays);
-        if leaving.how != ExitKind::Restart && self.membership.presence != MemberPresence::Left {
-            let running: Vec<WorkloadId> = self.workloads.here().keys().copied().collect();
-            running.into_iter().for_each(|id| self.give_away(id, WorkloadReason::HostLeaves));
-            if self.awaits_arrivals() || self.awaits_migrated() || !self.workloads.here().is_empty() {
+                && !leaving.process_keeps_running);
+        if leaving.kind != ExitKind::AgentRestart && self.membership.presence != MemberPresence::Left {
+            let running: Vec<WorkloadId> = self.workloads.local_phases().keys().copied().collect();
+            running.into_iter().for_each(|id| self.evacuate_workload(id, WorkloadChangeReason::HostLeaves));
+            if self.must_wait_for_arriving_guests()
+                || self.awaits_migrated_guest()
+                || !self.workloads.local_phases().is_empty()
+            {
                 return;
             }
             self.stop_outside_workloads();
             // "... drops claims, grants and lock, writes `left`, stops its watchdog, then says `left`". That life never again
             // asks, grants, claims, locks or runs.
             self.membership.presence = MemberPresence::Left;
-            self.support.void();
+            self.view_support.void_all();
             self.voter.clear();
-            self.peers.known.values_mut().for_each(|peer| peer.granted = None);
-            self.cold.clear();
+            self.peers.by_host.values_mut().for_each(|peer| peer.last_grant = None);
+            self.cold_start.clear();
             self.quorum.leave_view();
-            self.workloads.forget_places();
-            self.save();
+            self.workloads.forget_placements();
+            self.save_state();
             // Whatever was last heard of it: a device whose feed has failed runs all the same.
             if self.cluster.watchdog.is_some() || self.watchdog.is_armed() {
                 self.disarm_watchdog();
             }
         }
         let kept_out = self.is_in_maintenance(self.me.host)
-            || (self.departure.is_for_power_off && self.expects_off(self.me.host));
-        let (words, gap) = match leaving.how {
-            ExitKind::Restart => AWAY_WORDS,
-            ExitKind::Reborn if self.is_heard_by_broker_alone() => RELAYED_WORDS,
-            ExitKind::Left | ExitKind::Reborn => LEFT_WORDS,
+            || (self.exit_state.is_for_power_off && self.expects_power_off(self.me.host));
+        let (words, gap) = match leaving.kind {
+            ExitKind::AgentRestart => AWAY_WORDS,
+            ExitKind::NewIncarnation if self.is_only_heard_via_broker() => LEFT_RELAY_SCHEDULE,
+            ExitKind::LeftCluster | ExitKind::NewIncarnation => LEFT_WORDS,
         };
-        while let Some(leaving) = self.departure.leaving.as_mut() {
-            if leaving.said >= words || unheard {
-                if leaving.stays && kept_out {
+        while let Some(leaving) = self.exit_state.pending_exit.as_mut() {
+            if leaving.announcements_sent >= words || unheard {
+                if leaving.process_keeps_running && kept_out {
                     return self.say_that_it_is_out();
                 }
                 // Maintenance is over: the next life is to come back.
-                let how = if leaving.stays { ExitKind::Reborn } else { leaving.how };
+                let how = if leaving.process_keeps_running { ExitKind::NewIncarnation } else { leaving.kind };
                 if self.awaits_echo_of_restart() {
                     return;
                 }
                 // Also what nothing was said after: the next process must not take up a maintenance that is over.
-                self.save();
-                self.exited = true;
-                self.actions.push_back(Action::Exit(how));
+                self.save_state();
+                self.has_exited = true;
+                self.actions.push_back(EngineAction::Exit(how));
                 return;
             }
-            if self.now < leaving.next {
-                let next = leaving.next;
+            if self.now < leaving.next_announcement_at {
+                let next = leaving.next_announcement_at;
                 return self.wake_at(next);
             }
-            leaving.said += 1;
-            leaving.next = self.now.after(gap);
-            self.say();
+            leaving.announcements_sent += 1;
+            leaving.next_announcement_at = self.now.after(gap);
+            self.send_heartbeat();
             if self.membership.presence == MemberPresence::Left {
                 self.relay_left();
             }
@@ -237,10 +263,10 @@ impl Engine {
 
     /// Waits up to one heartbeat interval for every member to echo the restart. That spares the next process the wait before a fence.
     fn awaits_echo_of_restart(&mut self) -> bool {
-        let Some((announced, seq)) = self.departure.awaited_echo else { return false };
+        let Some((announced, seq)) = self.exit_state.awaited_echo else { return false };
         let has_echoed =
-            |who| self.heartbeat_of(who).is_some_and(|heartbeat| echoes(heartbeat, self.me, seq));
-        if self.electorate.living().filter(|who| *who != self.me).all(has_echoed)
+            |who| self.heartbeat_of(who).is_some_and(|heartbeat| echoes_seq(heartbeat, self.me, seq));
+        if self.electorate.living_voters().filter(|who| *who != self.me).all(has_echoed)
             || mutant::is_active(Mutant::RestartUnheardHolds)
         {
             self.start_gap_after_restart_hold(announced);
@@ -252,9 +278,9 @@ impl Engine {
     }
 
     fn say_that_it_is_out(&mut self) {
-        if self.now >= self.speech.next_send() {
-            self.say();
+        if self.now >= self.heartbeat_sender.next_send_at() {
+            self.send_heartbeat();
         }
-        self.wake_at(self.speech.next_send());
+        self.wake_at(self.heartbeat_sender.next_send_at());
     }
 }

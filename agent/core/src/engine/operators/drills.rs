@@ -5,34 +5,34 @@
 use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Duration, HostId, Incarnation, Time, WorkloadId};
 
-use crate::action::RequestRefused;
+use crate::action::RequestRefusedError;
 use crate::engine::Engine;
-use crate::engine::workloads::LocalWorkload;
-use crate::record::{WorkloadReason, WorkloadState};
-use crate::status::Exempt;
+use crate::engine::workloads::WorkloadPhase;
+use crate::record::{WorkloadChangeReason, WorkloadState};
+use crate::status::BudgetExemption;
 
 /// The longest time for which a fence is not counted. A fence that takes longer has failed.
 const EXEMPT_MAX: Duration = Duration::secs(600);
 
 impl Engine {
     /// SAFE-8: one life at a time, and never for long, so that no order switches the budget off.
-    pub(super) fn exempt_by_hand(
+    pub(super) fn exempt_from_budget(
         &mut self,
         host: HostId,
         length: Duration,
-    ) -> Result<String, RequestRefused> {
-        let name = self.name(host).to_owned();
+    ) -> Result<String, RequestRefusedError> {
+        let name = self.host_name(host).to_owned();
         if length == Duration(0) {
-            self.admin.exempt.take_if(|(who, _)| who.host == host);
-            self.save();
+            self.operator_state.budget_exemption.take_if(|(who, _)| who.host == host);
+            self.save_state();
             return Ok(format!("fences of {name} count again"));
         }
         if !self.is_quorate(self.now) {
-            return Err(RequestRefused::NotQuorate);
+            return Err(RequestRefusedError::NotQuorate);
         }
-        self.may_record()?;
+        self.check_journal_writable()?;
         if length > EXEMPT_MAX {
-            return Err(RequestRefused::TooLong { most: EXEMPT_MAX });
+            return Err(RequestRefusedError::DurationTooLong { max: EXEMPT_MAX });
         }
         let who = self
             .quorum
@@ -40,40 +40,42 @@ impl Engine {
             .iter()
             .copied()
             .find(|who| who.host == host)
-            .ok_or(RequestRefused::NotCounted)?;
-        self.admin.exempt = Some((who, self.now.after(length)));
-        self.save();
+            .ok_or(RequestRefusedError::NotInElectorate)?;
+        self.operator_state.budget_exemption = Some((who, self.now.after(length)));
+        self.save_state();
         Ok(format!("for {length}, a fence of {name} counts neither in the budget nor towards a quarantine"))
     }
 
     /// Whether a fence of this life belongs to a drill.
-    pub(in crate::engine) fn is_exempt(&self, who: Incarnation) -> bool {
+    pub(in crate::engine) fn is_exempt_from_budget(&self, who: Incarnation) -> bool {
         let stands = |(exempt, until): (Incarnation, Time)| exempt == who && self.now < until;
-        self.admin.exempt.is_some_and(stands) && !mutant::is_active(Mutant::DrillCounts)
+        self.operator_state.budget_exemption.is_some_and(stands) && !mutant::is_active(Mutant::DrillCounts)
     }
 
-    pub(in crate::engine) fn exempt_status(&self, now: Time) -> Option<Exempt> {
-        let (who, until) = self.admin.exempt.filter(|(_, until)| now < *until)?;
-        Some(Exempt {
-            host: self.name(who.host).to_owned(),
+    pub(in crate::engine) fn budget_exemption_status(&self, now: Time) -> Option<BudgetExemption> {
+        let (who, until) = self.operator_state.budget_exemption.filter(|(_, until)| now < *until)?;
+        Some(BudgetExemption {
+            host: self.host_name(who.host).to_owned(),
             incarnation: who.id.to_string(),
-            left_ms: until.since(now).0,
+            remaining_ms: until.since(now).0,
         })
     }
 
-    pub(super) fn kill_by_hand(&mut self, id: WorkloadId, by: &str) -> Result<String, RequestRefused> {
+    pub(super) fn kill_by_hand(&mut self, id: WorkloadId, by: &str) -> Result<String, RequestRefusedError> {
         if !self.is_quorate(self.now) {
-            return Err(RequestRefused::NotQuorate);
+            return Err(RequestRefusedError::NotQuorate);
         }
-        self.may_record()?;
+        self.check_journal_writable()?;
         let name = self.named_workload(id);
-        if self.workloads.here().get(&id) != Some(&LocalWorkload::Running) {
-            return Err(RequestRefused::Statement(format!("workload {name} is not running on this host")));
+        if self.workloads.local_phases().get(&id) != Some(&WorkloadPhase::Running) {
+            return Err(RequestRefusedError::DeathStatementRejected(format!(
+                "workload {name} is not running on this host"
+            )));
         }
-        let why = WorkloadReason::Killed { by: by.to_owned() };
-        self.tell(id, WorkloadState::Stopping, why.to_string(), Some(why));
-        self.kill(id);
-        self.dirty = true;
+        let why = WorkloadChangeReason::KilledByDrill { ordered_by: by.to_owned() };
+        self.record_workload_state(id, WorkloadState::Stopping, why.to_string(), Some(why));
+        self.kill_workload(id);
+        self.has_unsent_changes = true;
         Ok(format!("workload {name} is killed, and starts again on one of its hosts"))
     }
 }

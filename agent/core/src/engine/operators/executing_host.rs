@@ -5,7 +5,7 @@ use palisade_proto::{HostId, Time};
 
 use crate::action::{OrderRequest, ReplicaTask};
 use crate::engine::Engine;
-use crate::engine::workloads::LocalWorkload;
+use crate::engine::workloads::WorkloadPhase;
 
 impl Engine {
     /// The host that has to carry out this order. `None`: this host decides about the order itself.
@@ -14,17 +14,17 @@ impl Engine {
         // Who decides about the start of the cluster is known before any host has a quorum.
         if let OrderRequest::ConfirmDead { host, .. } = request
             && !self.is_admitted()
-            && let Some(lock) = self.cold.lock()
+            && let Some(lock) = self.cold_start.lock()
         {
             let decider = lock.decider.host;
             return (decider != self.me.host && decider != *host).then_some(decider);
         }
         // The order is about the copy on one host, whether that host has a quorum or not.
         if let OrderRequest::AcceptLoss { workload, .. } = request {
-            return self.takes_loss(*workload);
+            return self.host_for_accepted_loss(*workload);
         }
         if let OrderRequest::RunReplicaTask { workload, task: ReplicaTask::Release, .. } = request {
-            return self.runs_on_another(*workload);
+            return self.other_host_running(*workload);
         }
         if let OrderRequest::RebuildReplica { host: on, .. }
         | OrderRequest::RunReplicaTask { host: on, .. }
@@ -45,13 +45,13 @@ impl Engine {
             OrderRequest::Fence { host, .. }
                 if !self.cluster.can_reach_power_devices(self.me.host, *host) =>
             {
-                self.switcher_of(*host).map(|who| who.host)
+                self.power_switcher_of(*host).map(|who| who.host)
             }
             // Only the coordinator ends a quarantine.
             OrderRequest::Unfence { host, .. }
-                if self.switcher_of(*host).is_some() && !self.is_quarantined(*host) =>
+                if self.power_switcher_of(*host).is_some() && !self.is_quarantined(*host) =>
             {
-                self.switcher_of(*host).map(|who| who.host).filter(|host| *host != self.me.host)
+                self.power_switcher_of(*host).map(|who| who.host).filter(|host| *host != self.me.host)
             }
             OrderRequest::Unfence { .. } if !self.is_coordinator(now) => {
                 self.quorum.view().first().map(|who| who.host).filter(|host| *host != self.me.host)
@@ -59,9 +59,9 @@ impl Engine {
             OrderRequest::Move { workload, .. }
             | OrderRequest::MoveOrRestart { workload, .. }
             | OrderRequest::Kill { workload, .. }
-                if self.workloads.here().get(workload) != Some(&LocalWorkload::Running) =>
+                if self.workloads.local_phases().get(workload) != Some(&WorkloadPhase::Running) =>
             {
-                self.runs_on_another(*workload)
+                self.other_host_running(*workload)
             }
             // A host does not have itself fenced by another one: only there, the operator sees what becomes of it.
             OrderRequest::Fence { .. }
@@ -88,7 +88,7 @@ impl Engine {
     /// A host that reports a quorum, for a host that has none. It is not the one that the order takes away.
     fn quorate_peer(&self, request: &OrderRequest) -> Option<HostId> {
         let (_, about, ..) = request.to_order();
-        let quorate = self.heard().filter(|accepted| accepted.heartbeat.quorate);
+        let quorate = self.heard_peers().filter(|accepted| accepted.heartbeat.quorate);
         quorate.map(|accepted| accepted.heartbeat.from.host).filter(|host| Some(*host) != about).min()
     }
 }

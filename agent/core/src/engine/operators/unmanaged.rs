@@ -7,9 +7,9 @@ use palisade_proto::message::MAX_UNMANAGED;
 use palisade_proto::wire::UNMANAGED_VERSION;
 use palisade_proto::{Duration, HostId, WorkloadId, WorkloadSet};
 
-use super::admin_orders::version_that_tells;
-use crate::action::RequestRefused;
-use crate::admin::MAINTENANCE_MAX;
+use super::admin_orders::min_wire_version;
+use crate::action::RequestRefusedError;
+use crate::admin::MAX_MAINTENANCE_DURATION;
 use crate::config::{PartKind, Workload};
 use crate::engine::Engine;
 use crate::record::AlarmCode;
@@ -17,12 +17,12 @@ use crate::record::AlarmCode;
 impl Engine {
     /// The workloads that no host checks, restarts or moves.
     #[must_use]
-    pub fn unmanaged(&self) -> WorkloadSet {
-        self.admin.admin_state.unmanaged.keys().copied().collect()
+    pub fn unmanaged_workloads(&self) -> WorkloadSet {
+        self.operator_state.admin_state.unmanaged_until.keys().copied().collect()
     }
 
     pub(in crate::engine) fn is_unmanaged(&self, id: WorkloadId) -> bool {
-        self.admin.admin_state.unmanaged.contains_key(&id)
+        self.operator_state.admin_state.unmanaged_until.contains_key(&id)
     }
 
     pub(super) fn unmanage_by_hand(
@@ -30,15 +30,15 @@ impl Engine {
         id: WorkloadId,
         length: Duration,
         by: &str,
-    ) -> Result<String, RequestRefused> {
-        self.may_change_admin_state(UNMANAGED_VERSION)?;
-        if length > MAINTENANCE_MAX {
-            return Err(RequestRefused::TooLong { most: MAINTENANCE_MAX });
+    ) -> Result<String, RequestRefusedError> {
+        self.check_admin_change(UNMANAGED_VERSION)?;
+        if length > MAX_MAINTENANCE_DURATION {
+            return Err(RequestRefusedError::DurationTooLong { max: MAX_MAINTENANCE_DURATION });
         }
         if let Some(why) = self.cluster.workload(id).and_then(|workload| self.why_managed(workload)) {
-            return Err(RequestRefused::Statement(why));
+            return Err(RequestRefusedError::DeathStatementRejected(why));
         }
-        self.admin.admin_state.unmanaged.insert(id, self.now.after(length));
+        self.operator_state.admin_state.unmanaged_until.insert(id, self.now.after(length));
         self.change_admin_state(format!("operator {by}"));
         let name = self.named_workload(id);
         Ok(format!(
@@ -56,25 +56,27 @@ impl Engine {
             () if has_kept_server => Some(format!(
                 "workload {name} has replicas, which are safe only while Palisade starts and stops its server. To update or restart it, use `palisade replica restart` or `palisade replica upgrade`"
             )),
-            () if !self.runs_somewhere(id) || self.workloads.desired().stopped.contains(id) => Some(format!(
-                "workload {name} does not run, so no host can keep it for you: first run `palisade workload start {name}`"
-            )),
-            () if self.admin.admin_state.unmanaged.len() >= MAX_UNMANAGED => Some(format!(
+            () if !self.is_running_somewhere(id) || self.workloads.desired_state().stopped.contains(id) => {
+                Some(format!(
+                    "workload {name} does not run, so no host can keep it for you: first run `palisade workload start {name}`"
+                ))
+            }
+            () if self.operator_state.admin_state.unmanaged_until.len() >= MAX_UNMANAGED => Some(format!(
                 "at most {MAX_UNMANAGED} workloads can be unmanaged at once: first run `palisade workload manage` for one of them"
             )),
             () => None,
         }
     }
 
-    pub(super) fn manage_by_hand(&mut self, id: WorkloadId, by: &str) -> Result<String, RequestRefused> {
+    pub(super) fn manage_by_hand(&mut self, id: WorkloadId, by: &str) -> Result<String, RequestRefusedError> {
         // Beside an older agent, this order is the only way to have the other orders told again.
-        let has_maintenance = !self.admin.admin_state.maintenance.is_empty();
-        self.may_change_admin_state(version_that_tells(false, has_maintenance))?;
-        if self.admin.admin_state.unmanaged.remove(&id).is_some() {
+        let has_maintenance = !self.operator_state.admin_state.maintenance_until.is_empty();
+        self.check_admin_change(min_wire_version(false, has_maintenance))?;
+        if self.operator_state.admin_state.unmanaged_until.remove(&id).is_some() {
             self.change_admin_state(format!("operator {by}"));
         }
         let name = self.named_workload(id);
-        Ok(match self.speaks_to_older(UNMANAGED_VERSION) && !self.unmanaged().is_empty() {
+        Ok(match self.hears_older_agent(UNMANAGED_VERSION) && !self.unmanaged_workloads().is_empty() {
             true => format!(
                 "workload {name} is managed again only on this host, because another host runs an older agent. To tell all hosts, manage the other unmanaged workloads here too"
             ),
@@ -83,31 +85,34 @@ impl Engine {
     }
 
     /// Refuses an order that would start, stop or move an unmanaged workload.
-    pub(super) fn refuse_unmanaged(&self, id: WorkloadId) -> Result<(), RequestRefused> {
+    pub(super) fn check_managed(&self, id: WorkloadId) -> Result<(), RequestRefusedError> {
         if !self.is_unmanaged(id) {
             return Ok(());
         }
         let name = self.named_workload(id);
-        Err(RequestRefused::Statement(format!(
+        Err(RequestRefusedError::DeathStatementRejected(format!(
             "workload {name} is unmanaged: first run `palisade workload manage {name}`"
         )))
     }
 
     /// Refuses an order for which a host would stop an unmanaged workload.
-    pub(super) fn refuse_unmanaged_on(&self, host: HostId) -> Result<(), RequestRefused> {
-        let is_there =
-            |id: &WorkloadId| self.electorate.living().any(|who| who.host == host && self.is_busy(who, *id));
-        self.unmanaged().iter().filter(is_there).try_for_each(|id| self.refuse_unmanaged(id))
+    pub(super) fn check_no_unmanaged_on(&self, host: HostId) -> Result<(), RequestRefusedError> {
+        let is_there = |id: &WorkloadId| {
+            self.electorate
+                .living_voters()
+                .any(|who| who.host == host && self.is_busy_with_workload(who, *id))
+        };
+        self.unmanaged_workloads().iter().filter(is_there).try_for_each(|id| self.check_managed(id))
     }
 
     pub(super) fn run_unmanaged(&mut self) {
         self.run_adoptions();
-        if self.admin.admin_state.unmanaged.is_empty() && !self.alarms.any() {
+        if self.operator_state.admin_state.unmanaged_until.is_empty() && !self.alarms.has_any() {
             return;
         }
         let cluster = std::sync::Arc::clone(&self.cluster);
         for Workload { id, name, .. } in &cluster.workloads {
-            let until = self.admin.admin_state.unmanaged.get(id).copied();
+            let until = self.operator_state.admin_state.unmanaged_until.get(id).copied();
             if let Some(until) = until {
                 self.wake_at(until);
                 self.forget_service(*id);
@@ -127,14 +132,16 @@ impl Engine {
 
     /// The id of a workload that no configuration has any more may soon belong to another one.
     fn forget_removed_unmanaged(&mut self) {
-        let Some(gone) = self.unmanaged().iter().find(|id| self.cluster.workload(*id).is_none()) else {
+        let Some(gone) = self.unmanaged_workloads().iter().find(|id| self.cluster.workload(*id).is_none())
+        else {
             return;
         };
         let agrees = |who| {
-            who == self.me || self.heartbeat_of(who).is_some_and(|said| said.config_digest == self.digest)
+            who == self.me
+                || self.heartbeat_of(who).is_some_and(|said| said.config_digest == self.config_digest)
         };
-        if self.is_coordinator(self.now) && self.electorate.living().all(agrees) {
-            self.admin.admin_state.unmanaged.remove(&gone);
+        if self.is_coordinator(self.now) && self.electorate.living_voters().all(agrees) {
+            self.operator_state.admin_state.unmanaged_until.remove(&gone);
             self.change_admin_state(
                 "the agent (an unmanaged workload was removed from the configuration)".to_owned(),
             );

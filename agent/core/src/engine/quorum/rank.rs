@@ -7,7 +7,7 @@ use std::cmp::Reverse;
 use palisade_proto::Incarnation;
 use palisade_proto::mutant::{self, Mutant};
 
-use super::view::weight;
+use super::view::health_weight;
 use crate::config::Workload;
 use crate::engine::Engine;
 
@@ -27,12 +27,15 @@ impl Engine {
         let runs_in = |workload: &Workload, group: &[Incarnation]| {
             group.iter().any(|who| {
                 workload.hosts.contains(&who.host)
-                    && self.kept_home(workload, who.host).is_none()
-                    && (!workload.is_replicated() || self.reports_complete_copy(*who, workload.id))
+                    && self.pinned_home_site(workload, who.host).is_none()
+                    && (!workload.is_replicated() || self.reports_replica_in_sync(*who, workload.id))
             })
         };
-        let wanted =
-            self.cluster.workloads.iter().filter(|one| !self.workloads.desired().stopped.contains(one.id));
+        let wanted = self
+            .cluster
+            .workloads
+            .iter()
+            .filter(|one| !self.workloads.desired_state().stopped.contains(one.id));
         wanted.filter(|workload| runs_in(workload, group) && !runs_in(workload, others)).collect()
     }
 
@@ -48,10 +51,10 @@ impl Engine {
             }
             lowest = lowest.min(who.host.number());
             if *who == self.me {
-                health += weight(self.own_health());
-                running += self.busy().len();
+                health += health_weight(self.own_health());
+                running += self.busy_workloads().len();
             } else if let Some(heartbeat) = self.heartbeat_of(*who) {
-                health += weight(heartbeat.health);
+                health += health_weight(heartbeat.health);
                 running += heartbeat.busy_workloads.len();
             }
         }

@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::{Cluster, SiteLayout};
 use crate::engine::Engine;
-use crate::engine::workloads::echoes;
-use crate::persisted::Saved;
+use crate::engine::workloads::echoes_seq;
+use crate::persisted::PersistedState;
 
 /// The most changes of the sites that may follow each other before the members agree (SAFE-12).
 const CHANGES_MAX: usize = 8;
@@ -26,7 +26,7 @@ pub(crate) struct SiteChange {
 
 impl SiteChange {
     /// A new process may have read another configuration than the one before it.
-    pub(crate) fn restore(cluster: &Cluster, saved: &Saved, first_seq: Seq) -> Self {
+    pub(crate) fn restore(cluster: &Cluster, saved: &PersistedState, first_seq: Seq) -> Self {
         let former = if mutant::is_active(Mutant::SiteChangeUnwritten) {
             Vec::new()
         } else {
@@ -37,7 +37,7 @@ impl SiteChange {
         change
     }
 
-    pub(crate) fn former(&self) -> &[SiteLayout] {
+    pub(crate) fn former_site_layouts(&self) -> &[SiteLayout] {
         &self.former
     }
 
@@ -52,14 +52,14 @@ impl SiteChange {
 
 impl Engine {
     /// How many votes are a quorum now.
-    pub(in crate::engine) fn needed(&self) -> QuorumThreshold {
-        let voters = || self.electorate.counted().iter().map(|who| who.host);
+    pub(in crate::engine) fn quorum_threshold(&self) -> QuorumThreshold {
+        let voters = || self.electorate.voters().iter().map(|who| who.host);
         let former = self.quorum.site_change.former.iter().map(|layout| layout.votes_needed(voters()));
         former.fold(self.cluster.votes_needed(voters()), QuorumThreshold::combine)
     }
 
     /// The last condition of a reload: it changes the engine if it succeeds.
-    pub(in crate::engine) fn take_sites(&mut self, new: &Cluster) -> Result<(), String> {
+    pub(in crate::engine) fn apply_site_change(&mut self, new: &Cluster) -> Result<(), String> {
         let (before, now) = (self.cluster.site_layout(), new.site_layout());
         let change = &mut self.quorum.site_change;
         if change.former.len() >= CHANGES_MAX && before.differs_from(now) {
@@ -76,20 +76,20 @@ impl Engine {
         // An older heartbeat may be from before its sender went back to the former sites.
         let agrees = |who: Incarnation| {
             self.heartbeat_of(who).is_some_and(|said| {
-                let is_fresh = echoes(said, self.me, self.quorum.site_change.from);
-                said.config_digest == self.digest
+                let is_fresh = echoes_seq(said, self.me, self.quorum.site_change.from);
+                said.config_digest == self.config_digest
                     && (is_fresh || mutant::is_active(Mutant::SiteChangeOldWord))
             })
         };
         let all_agree =
-            self.is_admitted() && self.electorate.living().filter(|who| *who != self.me).all(agrees);
+            self.is_admitted() && self.electorate.living_voters().filter(|who| *who != self.me).all(agrees);
         let (now, lease) = (self.now, self.timing().voter_lease());
         let change = &mut self.quorum.site_change;
         change.agreed_since = all_agree.then(|| change.agreed_since.unwrap_or(now));
         // A member may act for a lease on a quorum that it has counted in the former way.
         if change.agreed_since.is_some_and(|since| now >= since.after(lease)) {
             *change = SiteChange::default();
-            self.dirty = true;
+            self.has_unsent_changes = true;
         }
     }
 }

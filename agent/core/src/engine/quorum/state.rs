@@ -12,88 +12,94 @@ impl Engine {
     /// Whether this host has given up its workloads, because it has had no quorum for `grace`, or because this life is over.
     #[must_use]
     pub fn has_fenced_itself(&self) -> bool {
-        self.quorum.self_fenced || self.is_ending()
+        self.quorum.has_self_fenced || self.is_incarnation_ending()
     }
 
     /// Whether this life has left, or has not joined yet. Its heartbeats then tell the other hosts that nothing runs on this host.
     #[must_use]
-    pub fn is_outside(&self) -> bool {
+    pub fn is_outside_cluster(&self) -> bool {
         matches!(self.membership.presence(), MemberPresence::Left | MemberPresence::Joining)
     }
 
     /// Recounts the quorum after any change.
     pub(in crate::engine) fn refresh_quorum(&mut self) {
-        let tally = self.support.tally(self.electorate.counted(), self.needed(), self.now);
-        let until = if self.is_admitted() { tally.until } else { None };
-        match (self.quorum.until.is_some(), until.is_some()) {
+        let tally = self.view_support.tally(self.electorate.voters(), self.quorum_threshold(), self.now);
+        let until = if self.is_admitted() { tally.quorum_until } else { None };
+        match (self.quorum.held_until.is_some(), until.is_some()) {
             (false, true) => {
-                self.note_gap_end();
-                self.quorum.since.get_or_insert(self.now);
+                self.note_quorum_gap_end();
+                self.quorum.held_since.get_or_insert(self.now);
                 (self.quorum.lost_since, self.watchdog.feeds_until) = (None, None);
             }
             (true, false) => self.end_quorum(self.now),
             (true, true) | (false, false) => {}
         }
-        self.quorum.until = until;
+        self.quorum.held_until = until;
         if let Some(until) = until {
-            self.quorum.self_fenced = false;
+            self.quorum.has_self_fenced = false;
             self.wake_at(until);
         }
         let quorate = until.is_some();
-        let other_votes =
-            self.quorum.told_votes.1 != tally.witness || !self.quorum.told_votes.0.iter().eq(&tally.votes);
+        let other_votes = self.quorum.recorded_votes.1 != tally.has_witness_vote
+            || !self.quorum.recorded_votes.0.iter().eq(&tally.votes);
         if other_votes {
-            self.quorum.told_votes = (tally.votes.iter().copied().collect(), tally.witness);
+            self.quorum.recorded_votes = (tally.votes.iter().copied().collect(), tally.has_witness_vote);
         }
-        if quorate != self.quorum.told_quorate || (!quorate && self.is_admitted() && other_votes) {
-            self.dirty |= quorate != self.quorum.told_quorate;
-            self.quorum.told_quorate = quorate;
-            let votes = self.host_lives(&tally.votes);
-            let needed = format!("{} of {} votes", tally.votes.len(), tally.counted);
-            let counted = Some(tally.counted);
-            self.record(record::Quorum { quorate, votes, witness: tally.witness, needed, counted });
+        if quorate != self.quorum.recorded_quorate || (!quorate && self.is_admitted() && other_votes) {
+            self.has_unsent_changes |= quorate != self.quorum.recorded_quorate;
+            self.quorum.recorded_quorate = quorate;
+            let votes = self.named_incarnations(&tally.votes);
+            let needed = format!("{} of {} votes", tally.votes.len(), tally.electorate_size);
+            let counted = Some(tally.electorate_size);
+            self.record(record::Quorum {
+                quorate,
+                votes,
+                has_witness_vote: tally.has_witness_vote,
+                needed_votes_text: needed,
+                electorate_size: counted,
+            });
         }
-        self.prove_by_watchdog();
+        self.prove_deaths_by_watchdog();
     }
 
     /// The quorum ended at `at`.
     pub(in crate::engine) fn end_quorum(&mut self, at: Time) {
         // After a sleep, the quorum has ended before `at`.
-        let ended = self.quorum.until.take().map_or(at, |until| until.min(at));
-        let patience = Some(self.watchdog.patience).filter(|patience| patience.0 > 0);
+        let ended = self.quorum.held_until.take().map_or(at, |until| until.min(at));
+        let patience = Some(self.watchdog.quorum_loss_allowance).filter(|patience| patience.0 > 0);
         self.watchdog.feeds_until = patience.map(|patience| ended.after(patience));
         self.quorum.lost_since = Some(at);
         if !mutant::is_active(Mutant::WatchdogGapForgotten) {
-            self.quorum.since = None;
+            self.quorum.held_since = None;
         }
     }
 
     /// SAFE-3: a host that is not quorate kills its workloads within `grace`.
-    pub(in crate::engine) fn guard_quorum(&mut self) {
+    pub(in crate::engine) fn enforce_quorum_grace(&mut self) {
         self.track_disarm();
         let Some(lost) = self.quorum.lost_since else { return };
-        if self.quorum.self_fenced || !self.is_admitted() {
+        if self.quorum.has_self_fenced || !self.is_admitted() {
             return;
         }
         let Some(grace_start) = self.grace_start(lost) else { return };
-        let end = self.patience_ends(grace_start).after(self.timing().grace_after_last_feed());
+        let end = self.feeding_deadline(grace_start).after(self.timing().grace_after_last_feed());
         if self.now < end {
             return self.wake_at(end);
         }
-        self.quorum.self_fenced = true;
+        self.quorum.has_self_fenced = true;
         let why = format!("no quorum for {}", self.now.since(lost));
-        let had_workloads = self.kill_everything();
+        let had_workloads = self.kill_all_workloads();
         // An earlier process may have killed them.
-        self.quorum.may_write |= had_workloads || lost < self.started;
-        self.quorum.flush_asked = None;
+        self.quorum.may_have_pending_writes |= had_workloads || lost < self.started_at;
+        self.quorum.flush_requested_at = None;
         if had_workloads {
-            self.record(record::SelfFenced { why });
+            self.record(record::SelfFenced { reason: why });
         }
     }
 
     fn track_disarm(&mut self) {
         self.quorum.disarm_end = if self.has_acknowledged_disarm() {
-            self.admin.admin_state().disarmed_until
+            self.operator_state.admin_state().disarmed_until
         } else {
             // `palisade arm` ends it early.
             self.quorum.disarm_end.map(|end| end.min(self.now))
@@ -107,7 +113,7 @@ impl Engine {
         if is_set_to_keep || mutant::is_active(Mutant::LoserRunsOn) {
             return None;
         }
-        let disarm_end = self.quorum.disarm_end.filter(|end| *end > lost && !self.watchdog.armed);
+        let disarm_end = self.quorum.disarm_end.filter(|end| *end > lost && !self.watchdog.is_armed);
         match disarm_end {
             None => Some(lost),
             Some(_) if mutant::is_active(Mutant::DisarmedKills) => Some(lost),
@@ -121,7 +127,7 @@ impl Engine {
 
     /// Whether another host is the coordinator, or this host has lost its quorum for good: then this host ends the alarms that only a
     /// coordinator can judge. A change of the view costs the quorum for an instant, which ends no alarm.
-    pub(in crate::engine) fn leaves_alarms_to_another(&self) -> bool {
+    pub(in crate::engine) fn defers_coordinator_alarms(&self) -> bool {
         let lost = self
             .quorum
             .lost_since

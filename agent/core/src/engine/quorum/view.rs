@@ -6,44 +6,44 @@ use palisade_proto::message::{HealthClass, MemberPresence};
 use palisade_proto::{Heartbeat, Incarnation, MAX_HOSTS, Time};
 
 use crate::engine::Engine;
-use crate::record::{self, Lost};
-use crate::view::{Candidate, best_clique, bits};
+use crate::record::{self, LostHost};
+use crate::view::{ViewCandidate, best_clique, set_bit_positions};
 
 impl Engine {
     /// PROTOCOL, "Views": the best clique of links among admitted p in E\D with h in E(p).
     pub(in crate::engine) fn refresh_view(&mut self) {
         let candidates = if self.is_admitted() { self.candidates() } else { Vec::new() };
-        if candidates == self.quorum.candidates {
+        if candidates == self.quorum.view_candidates {
             return;
         }
         let view = match candidates.is_empty() {
             true => BTreeSet::new(),
             false => best_clique(self.me, &candidates).into_iter().collect(),
         };
-        self.quorum.candidates = candidates;
+        self.quorum.view_candidates = candidates;
         if view == self.quorum.view {
             return;
         }
         let grows = self.quorum.view.is_subset(&view);
-        self.support.view_changed(grows);
-        if !grows && self.quorum.until.is_some() {
+        self.view_support.note_view_change(grows);
+        if !grows && self.quorum.held_until.is_some() {
             // The quorum was counted for the previous view, so nothing may act on it until it is counted again.
             self.end_quorum(self.now);
         }
         let gone: Vec<Incarnation> = self.quorum.view.difference(&view).copied().collect();
         let lost = gone
             .iter()
-            .map(|who| Lost {
-                who: self.host_life(*who),
+            .map(|who| LostHost {
+                incarnation: self.named_incarnation(*who),
                 silent_ms: self
-                    .accepted(who.host)
+                    .last_accepted(who.host)
                     .filter(|last| last.heartbeat.from == *who)
-                    .map_or(0, |last| self.now.since(last.at).0),
+                    .map_or(0, |last| self.now.since(last.received_at).0),
             })
             .collect();
         for who in &view {
             // "The coordinator does not fence x until restart_hold [...] or until x is back in V": then the hold is over.
-            self.peers.is_back(who.host);
+            self.peers.end_restart_hold(who.host);
         }
         self.quorum.outside_since.retain(|who, _| !view.contains(who));
         for who in gone {
@@ -51,34 +51,37 @@ impl Engine {
         }
         self.quorum.view = view;
         self.quorum.view_since = self.now;
-        self.witness.next_ask = self.witness.next_ask.min(self.now.after(crate::engine::speech::MIN_GAP));
-        self.dirty = true;
-        self.grant_again();
+        self.witness.next_request_at = self
+            .witness
+            .next_request_at
+            .min(self.now.after(crate::engine::heartbeat::MIN_HEARTBEAT_INTERVAL));
+        self.has_unsent_changes = true;
+        self.reconsider_grants();
         if !self.quorum.view.is_empty() {
-            let view = self.host_lives(&self.quorum.view);
+            let view = self.named_incarnations(&self.quorum.view);
             self.record(record::View { view, lost });
         }
     }
 
     /// Whether this host keeps a life out of its view for a cut under another configuration. No heartbeat tells of such a cut, so this host
     /// reports that it does not hear the life. Otherwise the other hosts could keep both in their view, and never vote for this host's.
-    pub(in crate::engine) fn shuns_untold(&self, who: Incarnation) -> bool {
+    pub(in crate::engine) fn excludes_unannounced_isolation(&self, who: Incarnation) -> bool {
         self.is_admitted()
-            && self.electorate.is_cut(who)
-            && !self.electorate.is_cut_under(who, self.digest)
-            && self.quorum.candidates.iter().all(|candidate| candidate.who != who)
+            && self.electorate.is_isolated(who)
+            && !self.electorate.is_isolated_under(who, self.config_digest)
+            && self.quorum.view_candidates.iter().all(|candidate| candidate.incarnation != who)
     }
 
     /// This host and everybody who may stand in a view with it.
-    pub(super) fn candidates(&mut self) -> Vec<Candidate> {
+    pub(super) fn candidates(&mut self) -> Vec<ViewCandidate> {
         let (me, suspect) = (self.me, self.timing().suspect_after);
         let mut next_silence = None::<Time>;
         let mut members: Vec<&Heartbeat> = Vec::with_capacity(self.peers.all().len());
-        for accepted in self.heard() {
-            let (heartbeat, silence) = (&*accepted.heartbeat, accepted.at.after(suspect));
+        for accepted in self.heard_peers() {
+            let (heartbeat, silence) = (&*accepted.heartbeat, accepted.received_at.after(suspect));
             next_silence = Some(next_silence.map_or(silence, |earlier| earlier.min(silence)));
             if heartbeat.presence == MemberPresence::Admitted
-                && self.electorate.is_living(heartbeat.from)
+                && self.electorate.is_living_voter(heartbeat.from)
                 && heartbeat.electorate.contains(me)
             {
                 members.push(heartbeat);
@@ -87,23 +90,24 @@ impl Engine {
         // A life that was cut off ends when it is told so. Until then it counts with no other host. The same holds for a life that was cut off
         // under another configuration, if the others have a quorum without it, or if this host runs one of its workloads.
         let cut = &self.electorate;
-        let whole = |heartbeat: &&Heartbeat| !cut.is_cut(heartbeat.from);
-        let others_suffice =
-            members.iter().filter(|heartbeat| whole(heartbeat)).count() + 1 >= self.needed().without_witness;
-        let is_replaced =
-            |heartbeat: &Heartbeat| self.running_here().iter().any(|id| heartbeat.is_running(id));
+        let whole = |heartbeat: &&Heartbeat| !cut.is_isolated(heartbeat.from);
+        let others_suffice = members.iter().filter(|heartbeat| whole(heartbeat)).count() + 1
+            >= self.quorum_threshold().without_witness;
+        let is_replaced = |heartbeat: &Heartbeat| {
+            self.workloads_running_locally().iter().any(|id| heartbeat.is_running(id))
+        };
         members.retain(|heartbeat| {
-            !cut.is_cut_under(heartbeat.from, self.digest)
+            !cut.is_isolated_under(heartbeat.from, self.config_digest)
                 && (whole(heartbeat) || !(others_suffice || is_replaced(heartbeat)))
         });
         let health = members.iter().map(|heartbeat| (heartbeat.from, heartbeat.health));
         let links = links(me, &members);
         let candidates = health
             .chain([(me, self.own_health())])
-            .map(|(who, health)| Candidate {
-                who,
-                health: weight(health),
-                links: links.get(who.host.index()).copied().unwrap_or(0),
+            .map(|(who, health)| ViewCandidate {
+                incarnation: who,
+                health_weight: health_weight(health),
+                link_mask: links.get(who.host.index()).copied().unwrap_or(0),
             })
             .collect();
         if let Some(at) = next_silence {
@@ -114,7 +118,7 @@ impl Engine {
 }
 
 /// How much a health class weighs against a member.
-pub(super) fn weight(class: HealthClass) -> u32 {
+pub(super) fn health_weight(class: HealthClass) -> u32 {
     match class {
         HealthClass::Healthy => 0,
         HealthClass::Degraded => 1,
@@ -150,7 +154,7 @@ fn links(me: Incarnation, others: &[&Heartbeat]) -> [u32; MAX_HOSTS] {
     for (index, link) in links.iter_mut().enumerate() {
         let mutual = |other: &u32| hears.get(*other as usize).is_some_and(|theirs| theirs >> index & 1 == 1);
         let heard = hears.get(index).copied().unwrap_or(0);
-        *link = bits(heard).filter(mutual).fold(0, |mask, other| mask | 1 << other);
+        *link = set_bit_positions(heard).filter(mutual).fold(0, |mask, other| mask | 1 << other);
     }
     links
 }

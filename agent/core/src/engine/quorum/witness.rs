@@ -6,7 +6,7 @@ use palisade_proto::{
     Duration, Incarnation, Seq, Time, WitnessAnswer, WitnessRequest, WitnessRequestKind, mutant,
 };
 
-use crate::action::Action;
+use crate::action::EngineAction;
 use crate::engine::Engine;
 use crate::record;
 
@@ -17,26 +17,26 @@ const MAX_PENDING_ASKS: usize = 256;
 
 impl Engine {
     /// An authentic answer of the witness arrived.
-    pub fn handle_answer(&mut self, answer: &WitnessAnswer, now: Time) {
-        self.begin(now);
-        if answer.requester == self.me && !self.exited {
+    pub fn handle_witness_answer(&mut self, answer: &WitnessAnswer, now: Time) {
+        self.begin_input(now);
+        if answer.requester == self.me && !self.has_exited {
             self.take_answer(answer);
         }
-        self.settle();
+        self.run_state_machines();
     }
 
     fn take_answer(&mut self, answer: &WitnessAnswer) {
         // Only an answer to an ask of this process says that the witness is there now.
-        let Some(asked) = self.witness.pending.remove(&answer.request_seq) else { return };
-        self.witness.answered = self.witness.answered.max(Some(asked));
+        let Some(asked) = self.witness.pending_requests.remove(&answer.request_seq) else { return };
+        self.witness.last_answer_at = self.witness.last_answer_at.max(Some(asked));
         if let WitnessVerdict::NotExcludedForMs(ms) = answer.verdict {
-            return self.fences.note_witness_voted(answer.request_seq, self.now, Duration(ms.into()));
+            return self.fences.note_witness_votes(answer.request_seq, self.now, Duration(ms.into()));
         }
-        self.witness.rejects =
+        self.witness.is_rejecting =
             matches!(answer.verdict, WitnessVerdict::TimingMismatch | WitnessVerdict::CapacityExceeded);
-        let awaited = self.witness.awaited.take();
+        let awaited = self.witness.unanswered_since.take();
         if awaited.is_some_and(|since| self.now >= since.after(self.timing().suspect_after)) {
-            self.note_witness_again();
+            self.note_witness_returned();
         }
         let refused = self
             .witness
@@ -46,8 +46,8 @@ impl Engine {
             (answer.verdict == WitnessVerdict::ConflictingView).then(|| refused.unwrap_or(self.now));
         match answer.verdict {
             WitnessVerdict::Granted => {
-                self.support.witness_granted(answer.request_seq);
-                self.cold.consented(answer.request_seq, self.now);
+                self.view_support.note_witness_grant(answer.request_seq);
+                self.cold_start.note_witness_consent(answer.request_seq, self.now);
             }
             WitnessVerdict::BeaconNoted
             | WitnessVerdict::SilentPeriod
@@ -66,16 +66,19 @@ impl Engine {
     }
 
     pub(in crate::engine) fn ask_witness(&mut self) {
-        if self.cluster.witness.is_none() || self.speech.last_sent().is_none() || self.is_ending() {
+        if self.cluster.witness.is_none()
+            || self.heartbeat_sender.last_sent_at().is_none()
+            || self.is_incarnation_ending()
+        {
             return;
         }
-        if self.now >= self.witness.next_ask {
+        if self.now >= self.witness.next_request_at {
             self.ask_for_support();
         } else {
-            self.wake_at(self.witness.next_ask);
+            self.wake_at(self.witness.next_request_at);
         }
-        if self.is_quorate(self.now) && self.now >= self.witness.next_beacon {
-            self.witness.next_beacon = self.now.after(BEACON_INTERVAL);
+        if self.is_quorate(self.now) && self.now >= self.witness.next_beacon_at {
+            self.witness.next_beacon_at = self.now.after(BEACON_INTERVAL);
             self.ask(WitnessRequestKind::Beacon, IncarnationSet::new());
         }
     }
@@ -87,29 +90,30 @@ impl Engine {
                 self.ask(WitnessRequestKind::VoteHistoryQuery, IncarnationSet::new());
             }
             let view = self.quorum.view.iter().copied().collect();
-            let kind = WitnessRequestKind::QuorumVote { is_incumbent: self.support.is_incumbent(self.now) };
+            let kind =
+                WitnessRequestKind::QuorumVote { is_incumbent: self.view_support.is_incumbent(self.now) };
             let seq = self.ask(kind, view);
-            self.support.asked_witness(seq, self.now);
-        } else if let Some(present) = self.cold.ask().cloned() {
+            self.view_support.note_witness_request(seq, self.now);
+        } else if let Some(present) = self.cold_start.next_consent_request().cloned() {
             let seq = self.ask(WitnessRequestKind::ColdStartConsent, present.into_iter().collect());
             let until = self.now.after(self.timing().lease);
-            self.cold.asked_consent(seq, until);
+            self.cold_start.note_consent_request(seq, until);
         } else {
             return;
         }
-        self.witness.next_ask = self.now.after(self.timing().heartbeat_interval);
-        self.wake_at(self.witness.next_ask);
+        self.witness.next_request_at = self.now.after(self.timing().heartbeat_interval);
+        self.wake_at(self.witness.next_request_at);
     }
 
     pub(in crate::engine) fn ask(&mut self, kind: WitnessRequestKind, view: IncarnationSet) -> Seq {
-        let seq = self.take_seq();
-        while self.witness.pending.len() >= MAX_PENDING_ASKS {
-            self.witness.pending.pop_first();
+        let seq = self.allocate_seq();
+        while self.witness.pending_requests.len() >= MAX_PENDING_ASKS {
+            self.witness.pending_requests.pop_first();
         }
-        self.witness.pending.insert(seq, self.now);
-        self.witness.awaited.get_or_insert(self.now);
+        self.witness.pending_requests.insert(seq, self.now);
+        self.witness.unanswered_since.get_or_insert(self.now);
         let (lease, drift) = (self.timing().lease, self.timing().clock_drift);
-        self.actions.push_back(Action::Ask(Box::new(WitnessRequest {
+        self.actions.push_back(EngineAction::AskWitness(Box::new(WitnessRequest {
             from: self.me,
             seq,
             kind,
@@ -123,17 +127,17 @@ impl Engine {
     /// PROTOCOL, "Witness": the group that ranks lower waits before it first asks for a view, unless all others have announced a restart.
     fn may_ask_witness(&mut self) -> bool {
         // The only member needs no vote. It holds the witness's vote so that a host which was wrongly confirmed off cannot get it.
-        if self.electorate.living().all(|who| who == self.me)
+        if self.electorate.living_voters().all(|who| who == self.me)
             && !mutant::is_active(Mutant::SurvivorLeavesVote)
         {
             return true;
         }
         let can_vote = self.quorum.view.iter().filter(|who| self.can_vote(**who)).count();
-        if !self.needed().is_witness_decisive(can_vote) {
+        if !self.quorum_threshold().is_witness_decisive(can_vote) {
             return false;
         }
         let others: Vec<Incarnation> =
-            self.electorate.living().filter(|who| !self.quorum.view.contains(who)).collect();
+            self.electorate.living_voters().filter(|who| !self.quorum.view.contains(who)).collect();
         let away = |who: &Incarnation| self.peers.get(who.host).is_some_and(|peer| peer.away_since.is_some());
         if others.iter().all(away) {
             return true;
@@ -158,8 +162,9 @@ impl Engine {
     fn may_be_losing_a_site(&self) -> bool {
         let mut far =
             self.quorum.view.iter().filter(|who| self.cluster.are_at_different_sites(self.me.host, who.host));
-        far.any(|who| self.accepted(who.host).is_none_or(|last| last.at < self.quorum.view_since))
-            && !mutant::is_active(Mutant::SiteSpanAsksAtOnce)
+        far.any(|who| {
+            self.last_accepted(who.host).is_none_or(|last| last.received_at < self.quorum.view_since)
+        }) && !mutant::is_active(Mutant::SiteSpanAsksAtOnce)
     }
 
     fn can_vote(&self, who: Incarnation) -> bool {

@@ -11,11 +11,11 @@ use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Duration, Heartbeat, WorkloadId, WorkloadSet};
 use serde::{Deserialize, Serialize};
 
-use super::LocalWorkload;
-use crate::action::RunState;
+use super::WorkloadPhase;
+use crate::action::WorkloadRunState;
 use crate::engine::Engine;
-use crate::persisted::Saved;
-use crate::record::{AlarmCode, WorkloadReason, WorkloadState};
+use crate::persisted::PersistedState;
+use crate::record::{AlarmCode, WorkloadChangeReason, WorkloadState};
 
 /// The time that a joining host gets to kill a workload, after it has lost contact with the members.
 const KILL_TIME: Duration = Duration::secs(5);
@@ -29,9 +29,9 @@ pub(super) struct Adoptions {
 }
 
 impl Adoptions {
-    pub(super) fn restore(saved: &Saved) -> Self {
-        let unmanaged: WorkloadSet = saved.admin_state.unmanaged.keys().copied().collect();
-        let is_adopted = |id: &WorkloadId| unmanaged.contains(*id) && !saved.unsettled.contains(id);
+    pub(super) fn restore(saved: &PersistedState) -> Self {
+        let unmanaged: WorkloadSet = saved.admin_state.unmanaged_until.keys().copied().collect();
+        let is_adopted = |id: &WorkloadId| unmanaged.contains(*id) && !saved.unconfirmed_starts.contains(id);
         let workloads = saved.claims.iter().copied().filter(is_adopted).collect();
         Self { unmanaged, workloads }
     }
@@ -43,29 +43,29 @@ impl Adoptions {
 
 impl Engine {
     /// Adopts a workload that a look has found, if an operator may have started it. Returns whether the workload was adopted.
-    pub(super) fn adopt_started_by_hand(&mut self, id: WorkloadId, seen: &RunState) -> bool {
+    pub(super) fn adopt_started_by_hand(&mut self, id: WorkloadId, seen: &WorkloadRunState) -> bool {
         let is_found = match seen {
             // An operator may start the service without its virtual IP.
-            RunState::Running | RunState::Paused | RunState::Partly(_) => true,
-            RunState::Stopped | RunState::Unknown(_) => false,
+            WorkloadRunState::Running | WorkloadRunState::Paused | WorkloadRunState::PartlyRunning(_) => true,
+            WorkloadRunState::Stopped | WorkloadRunState::Unknown(_) => false,
         };
         if !is_found || !self.may_adopt(id) || mutant::is_active(Mutant::UnmanagedNotAdopted) {
             return false;
         }
-        self.workloads.here.insert(id, LocalWorkload::Running);
+        self.workloads.local_phases.insert(id, WorkloadPhase::Running);
         self.workloads.adoptions.workloads.insert(id);
-        self.dirty = true;
-        self.save();
-        self.alarms.clear(&mut self.actions, (id, AlarmCode::StartedOutside));
-        let reason = WorkloadReason::Arrived;
+        self.has_unsent_changes = true;
+        self.save_state();
+        self.alarms.clear(&mut self.actions, (id, AlarmCode::StartedOutsideAgent));
+        let reason = WorkloadChangeReason::FoundRunning;
         let detail = format!("{reason}, because it was started by hand while it was unmanaged");
-        self.tell(id, WorkloadState::Running, detail, Some(reason));
+        self.record_workload_state(id, WorkloadState::Running, detail, Some(reason));
         true
     }
 
     fn may_adopt(&self, id: WorkloadId) -> bool {
-        let state = self.workloads.here.get(&id).copied();
-        if !matches!(state, None | Some(LocalWorkload::Unseen)) || !self.can_keep_adopted(id) {
+        let state = self.workloads.local_phases.get(&id).copied();
+        if !matches!(state, None | Some(WorkloadPhase::NotCheckedYet)) || !self.can_keep_adopted(id) {
             return false;
         }
         // SAFE-13: a replica needs a takeover, which only a member with a quorum can carry out.
@@ -86,18 +86,18 @@ impl Engine {
     /// Whether this host is one of the workload's hosts, and is in a state in which a workload may run on it.
     fn can_keep_adopted(&self, id: WorkloadId) -> bool {
         self.cluster.workload(id).is_some_and(|workload| workload.hosts.contains(&self.me.host))
-            && !self.workloads.unseen.contains(id)
-            && !self.departure.has_begun()
+            && !self.workloads.not_checked_yet.contains(id)
+            && !self.exit_state.has_begun()
             && !self.quorum.has_killed_workloads()
     }
 
     /// The last heartbeats of the other hosts that may run this workload: living members, and hosts that are heard.
     fn others_last_heartbeats(&self, id: WorkloadId) -> impl Iterator<Item = &Heartbeat> {
-        let heartbeats = self.peers.all().filter_map(|peer| Some(&*peer.accepted.as_ref()?.heartbeat));
+        let heartbeats = self.peers.all().filter_map(|peer| Some(&*peer.last_accepted.as_ref()?.heartbeat));
         heartbeats.filter(move |said| {
-            let is_alive = self.electorate.is_living(said.from)
-                || (self.hears(said.from).is_some() && !self.electorate.is_dead(said.from));
-            is_alive && !self.is_harmless_to(said.from, id)
+            let is_alive = self.electorate.is_living_voter(said.from)
+                || (self.recent_heartbeat_of(said.from).is_some() && !self.electorate.is_dead(said.from));
+            is_alive && !self.is_isolated_from_workload(said.from, id)
         })
     }
 
@@ -110,22 +110,22 @@ impl Engine {
         let last_heard = self
             .peers
             .all()
-            .filter_map(|peer| peer.accepted.as_ref())
+            .filter_map(|peer| peer.last_accepted.as_ref())
             .filter(|last| {
                 matches!(last.heartbeat.presence, MemberPresence::Admitted | MemberPresence::AgentRestarting)
             })
-            .map(|last| last.at)
+            .map(|last| last.received_at)
             .max();
-        self.now < last_heard.unwrap_or(self.started).after(self.timing().grace_after_last_feed())
+        self.now < last_heard.unwrap_or(self.started_at).after(self.timing().grace_after_last_feed())
     }
 
     /// Looks for the workloads that were just handed back, and kills those that a joining host may no longer keep.
     pub(in crate::engine) fn run_adoptions(&mut self) {
         let adopted = self.workloads.adoptions.workloads;
         self.workloads.adoptions.workloads =
-            adopted.iter().filter(|id| self.workloads.here.contains_key(id)).collect();
+            adopted.iter().filter(|id| self.workloads.local_phases.contains_key(id)).collect();
 
-        let unmanaged = self.unmanaged();
+        let unmanaged = self.unmanaged_workloads();
         let unmanaged_before = std::mem::replace(&mut self.workloads.adoptions.unmanaged, unmanaged);
         for id in unmanaged_before.iter().filter(|id| !unmanaged.contains(*id)) {
             self.look_for_handed_back(id);
@@ -142,18 +142,19 @@ impl Engine {
 
     /// SAFE-1: this host answers no claim with "it does not run here" before it has looked.
     fn look_for_handed_back(&mut self, id: WorkloadId) {
-        let has_claim = !matches!(self.workloads.here.get(&id), None | Some(LocalWorkload::Unseen));
+        let has_claim =
+            !matches!(self.workloads.local_phases.get(&id), None | Some(WorkloadPhase::NotCheckedYet));
         if has_claim || self.runs_on_another_host(id) || !self.can_keep_adopted(id) {
             return;
         }
         if !mutant::is_active(Mutant::HandedBackUnseen) {
             self.workloads.adoptions.workloads.insert(id);
-            self.look_for(id);
+            self.check_for_guest(id);
         }
     }
 
     fn check_adopted_while_joining(&mut self, id: WorkloadId) {
-        if self.workloads.here.get(&id) != Some(&LocalWorkload::Running) {
+        if self.workloads.local_phases.get(&id) != Some(&WorkloadPhase::Running) {
             return;
         }
         let cause = if !self.is_unmanaged(id) {
@@ -165,24 +166,29 @@ impl Engine {
         } else {
             return;
         };
-        let reason = WorkloadReason::FoundTooEarly;
-        self.tell(id, WorkloadState::Stopping, format!("{reason}, and {cause}"), Some(reason));
-        self.kill(id);
-        self.dirty = true;
+        let reason = WorkloadChangeReason::RanBeforeAdmission;
+        self.record_workload_state(
+            id,
+            WorkloadState::Stopping,
+            format!("{reason}, and {cause}"),
+            Some(reason),
+        );
+        self.kill_workload(id);
+        self.has_unsent_changes = true;
     }
 
     /// Whether a joining host may keep this workload through its admission.
     pub(super) fn is_adopted_while_joining(&self, id: WorkloadId) -> bool {
         self.membership.presence() == MemberPresence::Joining
             && self.workloads.adoptions.contains(id)
-            && self.workloads.here.get(&id) == Some(&LocalWorkload::Running)
+            && self.workloads.local_phases.get(&id) == Some(&WorkloadPhase::Running)
     }
 
     /// SAFE-9: whether a joining host has to stay silent, because it has not looked at a workload or has not killed it yet. The host does
     /// speak about an adopted workload, because the members must hear that it is busy.
     pub(in crate::engine) fn may_have_stray_workloads(&self) -> bool {
-        !self.workloads.unseen.is_empty()
-            || self.workloads.here.keys().any(|id| !self.workloads.adoptions.contains(*id))
+        !self.workloads.not_checked_yet.is_empty()
+            || self.workloads.local_phases.keys().any(|id| !self.workloads.adoptions.contains(*id))
     }
 
     /// SAFE-1: whether a host that is still joining may run the workload. It reports that it is busy, or it has not heard yet that the
@@ -192,11 +198,11 @@ impl Engine {
             return false;
         }
         let silence_limit = self.timing().grace_after_last_feed().times(2);
-        self.peers.all().filter_map(|peer| peer.accepted.as_ref()).any(|last| {
+        self.peers.all().filter_map(|peer| peer.last_accepted.as_ref()).any(|last| {
             let said = &last.heartbeat;
             said.presence == MemberPresence::Joining
                 && !self.electorate.is_dead(said.from)
-                && self.now < last.at.after(silence_limit).after(KILL_TIME)
+                && self.now < last.received_at.after(silence_limit).after(KILL_TIME)
                 && (said.busy_workloads.contains(id)
                     || said.admin_orders.unmanaged.iter().any(|one| one.workload == id))
         })

@@ -11,27 +11,27 @@ use crate::record::AlarmCode;
 
 impl Engine {
     /// `reason` names the setting that starts the workload. `None`: only the agent starts it.
-    pub(super) fn take_autostart(&mut self, id: WorkloadId, reason: Option<String>) {
+    pub(super) fn set_autostart_reason(&mut self, id: WorkloadId, reason: Option<String>) {
         if self.cluster.workload(id).is_none() {
             return;
         }
-        let (workload, host) = (self.named_workload(id), self.name(self.me.host));
+        let (workload, host) = (self.named_workload(id), self.host_name(self.me.host));
         let alarm = reason.map(|reason| {
             format!("{host} does not start workload {workload} until this is repaired: {reason}")
         });
-        self.dirty |= alarm.is_some() != self.may_start_by_itself(id);
+        self.has_unsent_changes |= alarm.is_some() != self.may_start_by_itself(id);
         self.alarms.set(&mut self.actions, (id, AlarmCode::HostNotArmed), alarm);
     }
 
     pub(super) fn may_start_by_itself(&self, id: WorkloadId) -> bool {
-        self.alarms.stands((id, AlarmCode::HostNotArmed))
+        self.alarms.is_active((id, AlarmCode::HostNotArmed))
     }
 
     /// The reasons for `not_armed` in the status.
     pub(in crate::engine) fn autostart_reasons(&self) -> Vec<String> {
         let workloads = self.cluster.workloads.iter();
         let alarms =
-            workloads.filter_map(|workload| self.alarms.text((workload.id, AlarmCode::HostNotArmed)));
-        self.health.unfit().iter().chain(alarms).cloned().collect()
+            workloads.filter_map(|workload| self.alarms.message_of((workload.id, AlarmCode::HostNotArmed)));
+        self.health.must_not_arm_reasons().iter().chain(alarms).cloned().collect()
     }
 }

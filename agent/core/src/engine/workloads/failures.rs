@@ -9,7 +9,7 @@ use palisade_proto::{Duration, Time, WorkloadId, mutant};
 
 use crate::config::Workload;
 use crate::engine::Engine;
-use crate::record::{AlarmCode, WorkloadReason, WorkloadState};
+use crate::record::{AlarmCode, WorkloadChangeReason, WorkloadState};
 
 /// After so many failures within [`FAILURE_MEMORY`] another host is placed (ARCHITECTURE, "Workloads").
 pub(super) const MAX_FAILURES: u32 = 3;
@@ -28,7 +28,7 @@ impl Engine {
     }
 
     /// This failure is enough: another host is to run the workload.
-    pub(super) fn give_up(&mut self, id: WorkloadId, why: &str) {
+    pub(super) fn give_up_workload(&mut self, id: WorkloadId, why: &str) {
         self.fail(id, why, true);
     }
 
@@ -37,14 +37,14 @@ impl Engine {
         let count = failures.saturating_add(1);
         *failures = if is_enough { count.max(MAX_FAILURES) } else { count };
         *last = self.now;
-        self.workloads.retried.remove(id);
-        let reason = WorkloadReason::Failed { count };
+        self.workloads.retry_allowed.remove(id);
+        let reason = WorkloadChangeReason::Failed { count };
         let detail = format!("{why} ({reason})");
         self.workloads.last_failures.insert(id, detail.clone());
-        self.tell(id, WorkloadState::Failed, detail, Some(reason));
+        self.record_workload_state(id, WorkloadState::Failed, detail, Some(reason));
         if is_enough || count >= MAX_FAILURES {
             let (workload, host, rest) =
-                (self.named_workload(id), self.name(self.me.host), retry_rest(count));
+                (self.named_workload(id), self.host_name(self.me.host), retry_rest(count));
             let failed = match count {
                 1 => format!("workload {workload} failed on {host}, and does not start again there"),
                 _ => format!("workload {workload} failed {count} times on {host}"),
@@ -53,35 +53,35 @@ impl Engine {
                 "{failed}: {why}. If no other host can run the workload, {host} tries again {rest} after this \
                  failure. Repair the cause, then run `palisade workload start {workload}`"
             );
-            self.alarms.raise_for(&mut self.actions, (id, AlarmCode::WorkloadFailed), what);
+            self.alarms.raise(&mut self.actions, (id, AlarmCode::WorkloadFailed), what);
         }
     }
 
     /// Whether it failed so often that it is not started here now.
-    pub(in crate::engine) fn has_failed(&self, id: WorkloadId) -> bool {
+    pub(in crate::engine) fn has_failed_too_often(&self, id: WorkloadId) -> bool {
         self.workloads.failures.get(&id).is_some_and(|(count, _)| *count >= MAX_FAILURES)
-            && !self.workloads.retried.contains(id)
+            && !self.workloads.retry_allowed.contains(id)
     }
 
     /// Failures are counted within a window, also across successful starts: a workload that dies two seconds after each start has failed
     /// as well.
-    pub(in crate::engine) fn run_failures(&mut self) {
+    pub(in crate::engine) fn run_failure_backoff(&mut self) {
         let failures: Vec<(WorkloadId, Time)> =
             self.workloads.failures.iter().map(|(id, (_, last))| (*id, *last)).collect();
         for (id, last) in failures {
             let forgotten_at = last.after(FAILURE_MEMORY);
             if self.now >= forgotten_at && !self.runs_on_a_drained_host(id) {
-                self.forgive(id);
+                self.clear_failures(id);
                 continue;
             }
             self.wake_at(forgotten_at);
             let retried = self.may_retry(id);
-            if retried != self.workloads.retried.contains(id) {
-                self.dirty = true;
+            if retried != self.workloads.retry_allowed.contains(id) {
+                self.has_unsent_changes = true;
                 if retried {
-                    self.workloads.retried.insert(id);
+                    self.workloads.retry_allowed.insert(id);
                 } else {
-                    self.workloads.retried.remove(id);
+                    self.workloads.retry_allowed.remove(id);
                 }
             }
         }
@@ -90,11 +90,11 @@ impl Engine {
     /// Several hosts may find at once that none of the others can run it. So a host that may try again does not give that up because another
     /// one may as well: the coordinator chooses one of them.
     fn may_retry(&mut self, id: WorkloadId) -> bool {
-        let retried = self.workloads.retried.contains(id);
-        if self.workloads.here.contains_key(&id) {
+        let retried = self.workloads.retry_allowed.contains(id);
+        if self.workloads.local_phases.contains_key(&id) {
             return retried;
         }
-        if self.someone_busy(id) || mutant::is_active(Mutant::FailedStaysBarred) {
+        if self.is_any_host_busy(id) || mutant::is_active(Mutant::FailedStaysBarred) {
             return false;
         }
         let Some(at) = self.next_try(id) else { return retried };
@@ -112,14 +112,14 @@ impl Engine {
 
     /// For `status`: how long until this host tries again.
     pub(in crate::engine) fn next_try_in(&self, id: WorkloadId, now: Time) -> Option<Duration> {
-        let waits = self.has_failed(id) && !self.someone_busy(id);
+        let waits = self.has_failed_too_often(id) && !self.is_any_host_busy(id);
         let at = self.next_try(id).filter(|_| waits)?;
         Some(if now < at { at.since(now) } else { Duration(0) })
     }
 
     /// How long this host would still rest if all other hosts were lost now.
-    pub(super) fn remaining_rest(&self, id: WorkloadId) -> Option<Duration> {
-        let (count, last) = self.workloads.failures.get(&id).filter(|_| self.has_failed(id))?;
+    pub(super) fn remaining_backoff(&self, id: WorkloadId) -> Option<Duration> {
+        let (count, last) = self.workloads.failures.get(&id).filter(|_| self.has_failed_too_often(id))?;
         let end = last.after(retry_rest(*count));
         (self.now < end).then(|| end.since(self.now))
     }
@@ -139,9 +139,9 @@ impl Engine {
         })
     }
 
-    pub(super) fn forgive(&mut self, id: WorkloadId) {
-        self.dirty |= self.workloads.failures.remove(&id).is_some();
-        self.workloads.retried.remove(id);
+    pub(super) fn clear_failures(&mut self, id: WorkloadId) {
+        self.has_unsent_changes |= self.workloads.failures.remove(&id).is_some();
+        self.workloads.retry_allowed.remove(id);
         self.workloads.last_failures.remove(&id);
         self.alarms.clear(&mut self.actions, (id, AlarmCode::WorkloadFailed));
     }

@@ -8,14 +8,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use palisade_proto::{Duration, HostId, Incarnation, Time, WorkloadId, WorkloadSet};
 use serde::{Deserialize, Serialize};
 
-use super::LocalWorkload;
-use super::lost_storage::Loss;
-use super::migration::{Migration, NotMoved};
+use super::WorkloadPhase;
+use super::lost_storage::GuestStorageLoss;
+use super::migration::{FailedMove, LiveMigration};
 use crate::action::WorkloadAction;
 use crate::config::Workload;
 use crate::engine::Engine;
-use crate::guest::{Condition, GuestReading, GuestReport};
-use crate::record::{AlarmCode, WorkloadReason};
+use crate::guest::{GuestCondition, GuestReading, GuestReport};
+use crate::record::{AlarmCode, WorkloadChangeReason};
 use crate::status::{GuestStatus, MigrationStatus};
 
 /// So many guests start on a host at the same time. More would only wait for each other, and miss their time limits.
@@ -25,18 +25,18 @@ const RESUME_INTERVAL: Duration = Duration::secs(5);
 
 /// The guests that this host may run.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(super) struct Guests {
-    pub(super) each: BTreeMap<WorkloadId, Guest>,
+pub(super) struct LocalGuests {
+    pub(super) by_workload: BTreeMap<WorkloadId, Guest>,
     unread: WorkloadSet,
     /// The bytes that all guests together may use, as measured.
     memory: Option<u64>,
     /// The hosts that are busy with a guest which they have not run: they look for it, or are about to start it.
-    pub(super) not_run_by: BTreeSet<(HostId, WorkloadId)>,
+    pub(super) busy_without_running: BTreeSet<(HostId, WorkloadId)>,
     /// The hosts that are busy with a guest, and do not run it. Each may be sending the guest here.
-    pub(super) leaving: BTreeSet<(Incarnation, WorkloadId)>,
+    pub(super) possible_senders: BTreeSet<(Incarnation, WorkloadId)>,
     /// This host leaves, and waits until then for such guests.
-    pub(super) arrivals_until: Option<Time>,
-    pub(super) has_ended_arrivals: bool,
+    pub(super) awaits_arrivals_until: Option<Time>,
+    pub(super) has_stopped_awaiting_arrivals: bool,
     /// This host gives its workloads away, and then reboots, because a storage hangs.
     #[serde(default)]
     pub(super) is_evacuating: bool,
@@ -48,18 +48,18 @@ pub(super) struct Guest {
     pub(super) pause: Option<Pause>,
     /// A live migration brings it here, and it uses memory already.
     pub(super) is_arriving: bool,
-    pub(super) migration: Option<Migration>,
-    pub(super) not_moved: Option<NotMoved>,
+    pub(super) migration: Option<LiveMigration>,
+    pub(super) failed_move: Option<FailedMove>,
     /// By libvirt's word, its process here stems from a migration.
     #[serde(default)]
     pub(super) has_arrived: bool,
     #[serde(default)]
-    pub(super) loss: Loss,
+    pub(super) storage_loss: GuestStorageLoss,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Pause {
-    pub(super) cause: Condition,
+    pub(super) cause: GuestCondition,
     resume_at: Time,
     /// Recordings have this field.
     unused: Option<Time>,
@@ -68,29 +68,29 @@ pub(super) struct Pause {
 impl Engine {
     /// The memory that the guests of this host may use together was measured.
     pub fn handle_guest_memory(&mut self, bytes: u64, now: Time) {
-        self.begin(now);
-        let before = self.my_refusals();
+        self.begin_input(now);
+        let before = self.refused_workloads();
         self.workloads.guests.memory = Some(bytes);
-        self.dirty |= before != self.my_refusals();
-        self.settle();
+        self.has_unsent_changes |= before != self.refused_workloads();
+        self.run_state_machines();
     }
 
     pub(super) fn guest(&self, id: WorkloadId) -> Option<&Guest> {
-        self.workloads.guests.each.get(&id)
+        self.workloads.guests.by_workload.get(&id)
     }
 
     pub(super) fn guest_mut(&mut self, id: WorkloadId) -> &mut Guest {
-        self.workloads.guests.each.entry(id).or_default()
+        self.workloads.guests.by_workload.entry(id).or_default()
     }
 
-    pub(super) fn take_guest_report(&mut self, id: WorkloadId, report: GuestReport) {
+    pub(super) fn apply_guest_report(&mut self, id: WorkloadId, report: GuestReport) {
         let cluster = std::sync::Arc::clone(&self.cluster);
         let Some(workload) = cluster.workload(id) else { return };
         match report {
-            GuestReport::Unread => self.dirty |= self.workloads.guests.unread.insert(id),
-            GuestReport::Read(reading) => self.take_reading(id, reading),
-            GuestReport::Condition(Condition::ShutDown) => {
-                let ran = self.workloads.here.get(&id) == Some(&LocalWorkload::Running);
+            GuestReport::NotReadYet => self.has_unsent_changes |= self.workloads.guests.unread.insert(id),
+            GuestReport::Reading(reading) => self.take_reading(id, reading),
+            GuestReport::Condition(GuestCondition::ShutDown) => {
+                let ran = self.workloads.local_phases.get(&id) == Some(&WorkloadPhase::Running);
                 if ran
                     && !self.is_unmanaged(id)
                     && workload.guests().any(|guest| guest.stays_off_after_shutdown)
@@ -99,32 +99,34 @@ impl Engine {
                         "the agent, because {} has shut down and has `on_shutdown = \"stay_off\"`",
                         workload.name
                     );
-                    self.set_desired(id, false, by);
-                    self.stop(id, WorkloadReason::ShutDown);
+                    self.set_desired_state(id, false, by);
+                    self.stop_workload(id, WorkloadChangeReason::GuestShutDown);
                 }
             }
             GuestReport::Condition(
-                condition @ (Condition::Ordinary | Condition::MigratedAway | Condition::Arrived),
+                condition @ (GuestCondition::Ordinary
+                | GuestCondition::MigratedAway
+                | GuestCondition::Arrived),
             ) => {
                 let guest = self.guest_mut(id);
-                (guest.pause, guest.has_arrived) = (None, condition == Condition::Arrived);
-                if condition == Condition::MigratedAway {
-                    self.hold_migrated(id);
+                (guest.pause, guest.has_arrived) = (None, condition == GuestCondition::Arrived);
+                if condition == GuestCondition::MigratedAway {
+                    self.hold_migrated_guest(id);
                 }
             }
             GuestReport::Condition(
-                cause @ (Condition::StorageFailed(_)
-                | Condition::PausedByHand
-                | Condition::Asleep
-                | Condition::Saved),
+                cause @ (GuestCondition::StorageFailed(_)
+                | GuestCondition::PausedByHand
+                | GuestCondition::SelfSuspended
+                | GuestCondition::SavedToFile),
             ) => {
                 let (now, guest) = (self.now, self.guest_mut(id));
                 let resume_at = guest.pause.take().map_or(now, |pause| pause.resume_at);
                 guest.pause = Some(Pause { cause, resume_at, unused: None });
             }
-            GuestReport::Migrating { total, remaining } => {
+            GuestReport::Migrating { total_bytes: total, remaining_bytes: remaining } => {
                 if let Some(migration) = &mut self.guest_mut(id).migration {
-                    (migration.total, migration.remaining) = (total, remaining);
+                    (migration.total_bytes, migration.remaining_bytes) = (total, remaining);
                 }
             }
         }
@@ -132,21 +134,21 @@ impl Engine {
 
     fn take_reading(&mut self, id: WorkloadId, reading: GuestReading) {
         self.workloads.guests.unread.remove(id);
-        let concerns_others = reading.storage.is_some();
+        let concerns_others = reading.storage_fault.is_some();
         let before = std::mem::replace(&mut self.guest_mut(id).reading, reading);
-        let all = self.workloads.guests.each.keys().copied();
+        let all = self.workloads.guests.by_workload.keys().copied();
         let told: Vec<_> =
-            all.filter(|one| *one == id || concerns_others || before.storage.is_some()).collect();
+            all.filter(|one| *one == id || concerns_others || before.storage_fault.is_some()).collect();
         told.into_iter().for_each(|id| self.tell_reading(id));
-        self.dirty = true;
+        self.has_unsent_changes = true;
     }
 
     fn tell_reading(&mut self, id: WorkloadId) {
         let Some(reading) = self.guest(id).map(|guest| &guest.reading) else { return };
         let (name, host, is_own) =
-            (self.named_workload(id), self.name(self.me.host), self.shared_fault(id).is_none());
-        let obstacle = reading.obstacle.as_ref().filter(|_| is_own);
-        let unsaved = reading.unsaved.as_ref().filter(|_| is_own);
+            (self.named_workload(id), self.host_name(self.me.host), self.shared_storage_fault(id).is_none());
+        let obstacle = reading.start_obstacle.as_ref().filter(|_| is_own);
+        let unsaved = reading.not_saved_reason.as_ref().filter(|_| is_own);
         let alarms = [
             (
                 AlarmCode::GuestCannotStart,
@@ -154,7 +156,10 @@ impl Engine {
             ),
             (
                 AlarmCode::GuestDiffers,
-                reading.differs.as_ref().map(|how| format!("guest {name} differs from its XML file: {how}")),
+                reading
+                    .difference_from_xml
+                    .as_ref()
+                    .map(|how| format!("guest {name} differs from its XML file: {how}")),
             ),
             (
                 AlarmCode::GuestNotSaved,
@@ -167,10 +172,10 @@ impl Engine {
     /// Forgets the guests that this host no longer has to read.
     pub(super) fn retain_guests(&mut self, is_kept: impl Fn(WorkloadId) -> bool) {
         let gone: Vec<WorkloadId> =
-            self.workloads.guests.each.keys().copied().filter(|id| !is_kept(*id)).collect();
+            self.workloads.guests.by_workload.keys().copied().filter(|id| !is_kept(*id)).collect();
         for id in gone {
-            self.workloads.guests.each.remove(&id);
-            for code in AlarmCode::OF_GUESTS {
+            self.workloads.guests.by_workload.remove(&id);
+            for code in AlarmCode::GUEST_ALARMS {
                 self.alarms.clear(&mut self.actions, (id, code));
             }
         }
@@ -179,12 +184,12 @@ impl Engine {
     }
 
     /// Why this host could not start the guests of a workload.
-    pub(super) fn guest_obstacle(&self, id: WorkloadId) -> Option<&String> {
-        self.guest(id)?.reading.obstacle.as_ref()
+    pub(super) fn guest_start_obstacle(&self, id: WorkloadId) -> Option<&String> {
+        self.guest(id)?.reading.start_obstacle.as_ref()
     }
 
     /// A guest also waits for the reading of a more important one, whose memory it could take.
-    pub(super) fn awaits_reading(&self, workload: &Workload) -> bool {
+    pub(super) fn awaits_guest_reading(&self, workload: &Workload) -> bool {
         let comes_first = |id| {
             id == workload.id
                 || self.cluster.workload(id).is_some_and(|other| other.priority > workload.priority)
@@ -195,7 +200,8 @@ impl Engine {
 
     /// The memory that counts for the guests of a workload.
     pub(in crate::engine) fn memory_of_guest(&self, workload: &Workload) -> Option<u64> {
-        let read = || self.guest(workload.id).map(|guest| guest.reading.memory).filter(|bytes| *bytes > 0);
+        let read =
+            || self.guest(workload.id).map(|guest| guest.reading.memory_bytes).filter(|bytes| *bytes > 0);
         workload.memory_bytes.filter(|_| workload.has_guest()).or_else(read)
     }
 
@@ -206,7 +212,7 @@ impl Engine {
 
     /// The memory that is left for guests on a host beside `others`. `needs` gives the memory of a guest. The host's `memory` overrides what
     /// was `measured`, and only then do other kinds of workloads count, because the measurement includes them.
-    pub(in crate::engine) fn left_for_guests<'a>(
+    pub(in crate::engine) fn guest_memory_left_on<'a>(
         &self,
         host: HostId,
         measured: Option<u64>,
@@ -220,60 +226,62 @@ impl Engine {
     }
 
     fn uses_memory(&self, id: WorkloadId) -> bool {
-        self.workloads.here.get(&id).is_some_and(|here| *here != LocalWorkload::Unseen)
+        self.workloads.local_phases.get(&id).is_some_and(|here| *here != WorkloadPhase::NotCheckedYet)
             || self.guest(id).is_some_and(|guest| guest.is_arriving)
     }
 
     /// The memory that is left for further guests on this host.
-    pub(in crate::engine) fn memory_left(&self) -> Option<u64> {
+    pub(in crate::engine) fn guest_memory_left(&self) -> Option<u64> {
         let others = self.cluster.workloads.iter().filter(|other| self.uses_memory(other.id));
-        self.left_for_guests(self.me.host, self.memory_for_guests(), others, |one| self.memory_of_guest(one))
+        self.guest_memory_left_on(self.me.host, self.memory_for_guests(), others, |one| {
+            self.memory_of_guest(one)
+        })
     }
 
-    /// As [`Self::memory_left`]. `None` also for a workload that needs no further memory, which spares the sum.
-    pub(super) fn memory_left_for(&self, workload: &Workload) -> Option<u64> {
-        (workload.has_guest() && !self.uses_memory(workload.id)).then(|| self.memory_left())?
+    /// As [`Self::guest_memory_left`]. `None` also for a workload that needs no further memory, which spares the sum.
+    pub(super) fn guest_memory_left_for(&self, workload: &Workload) -> Option<u64> {
+        (workload.has_guest() && !self.uses_memory(workload.id)).then(|| self.guest_memory_left())?
     }
 
-    /// `left` is from [`Self::memory_left`].
+    /// `left` is from [`Self::guest_memory_left`].
     pub(super) fn lacks_memory(&self, workload: &Workload, left: Option<u64>) -> bool {
         !self.uses_memory(workload.id)
             && self.memory_of_guest(workload).zip(left).is_some_and(|(needed, left)| needed > left)
     }
 
     /// Whether the start of a claimed workload has to wait for the starts of other guests.
-    pub(super) fn waits_for_its_turn(&self, id: WorkloadId) -> bool {
+    pub(super) fn waits_for_other_guest_starts(&self, id: WorkloadId) -> bool {
         let is_guest = |id: WorkloadId| self.cluster.workload(id).is_some_and(Workload::has_guest);
-        let starting = self.workloads.here.iter().filter(|(other, here)| {
-            matches!(here, LocalWorkload::Intended(..) | LocalWorkload::Starting)
+        let starting = self.workloads.local_phases.iter().filter(|(other, here)| {
+            matches!(here, WorkloadPhase::AwaitingJournal(..) | WorkloadPhase::Starting)
                 && is_guest(**other)
-                && !self.is_unknown(**other)
+                && !self.is_run_state_unknown(**other)
         });
         is_guest(id) && starting.count() >= STARTS_AT_ONCE
     }
 
     pub(in crate::engine) fn run_guests(&mut self) {
         let cluster = std::sync::Arc::clone(&self.cluster);
-        let known: Vec<WorkloadId> = self.workloads.guests.each.keys().copied().collect();
+        let known: Vec<WorkloadId> = self.workloads.guests.by_workload.keys().copied().collect();
         self.run_lost_storage();
         let left = OnceCell::new();
         for workload in known.into_iter().filter_map(|id| cluster.workload(id)) {
             self.help_paused(workload);
             self.tell_about_memory(workload, &left);
-            self.follow_migration(workload);
+            self.track_migration(workload);
         }
     }
 
-    /// `left` gets [`Self::memory_left`] when a guest first needs it.
+    /// `left` gets [`Self::guest_memory_left`] when a guest first needs it.
     fn tell_about_memory(&mut self, workload: &Workload, left: &OnceCell<Option<u64>>) {
         let id = workload.id;
-        let waits = !self.workloads.desired.stopped.contains(id)
-            && !self.someone_busy(id)
+        let waits = !self.workloads.desired_state.stopped.contains(id)
+            && !self.is_any_host_busy(id)
             && self.is_quorate(self.now)
-            && self.lacks_memory(workload, *left.get_or_init(|| self.memory_left()))
-            && !self.has_elsewhere(workload);
+            && self.lacks_memory(workload, *left.get_or_init(|| self.guest_memory_left()))
+            && !self.has_destination(workload);
         let what = waits.then(|| {
-            let (name, host) = (&workload.name, self.name(self.me.host));
+            let (name, host) = (&workload.name, self.host_name(self.me.host));
             format!(
                 "guest {name} waits for memory: {host} has too little left for its {} MiB. Stop a less important guest. To overcommit memory, write `memory` for the host or the workload",
                 self.memory_of_guest(workload).unwrap_or(0) >> 20
@@ -288,25 +296,25 @@ impl Engine {
             .guest(id)?
             .pause
             .as_ref()
-            .filter(|_| self.workloads.here.get(&id) == Some(&LocalWorkload::Running))?;
+            .filter(|_| self.workloads.local_phases.get(&id) == Some(&WorkloadPhase::Running))?;
         let domain = self.cluster.workload(id)?.guests().next()?.shell_quoted_domain();
         Some(match &pause.cause {
-            Condition::StorageFailed(error) => {
+            GuestCondition::StorageFailed(error) => {
                 format!(
                     "its storage has failed ({error}). The guest goes on by itself when the storage works and has room again"
                 )
             }
-            Condition::Asleep => {
+            GuestCondition::SelfSuspended => {
                 format!("its system has suspended itself. To wake it, run `virsh dompmwakeup {domain}`")
             }
-            Condition::Saved => format!(
+            GuestCondition::SavedToFile => format!(
                 "a person has saved its memory. To let it go on, run `virsh start {domain}`, or `virsh restore` after `virsh save`"
             ),
-            Condition::PausedByHand
-            | Condition::Ordinary
-            | Condition::ShutDown
-            | Condition::MigratedAway
-            | Condition::Arrived => {
+            GuestCondition::PausedByHand
+            | GuestCondition::Ordinary
+            | GuestCondition::ShutDown
+            | GuestCondition::MigratedAway
+            | GuestCondition::Arrived => {
                 format!("a person or a program has paused it. To let it go on, run `virsh resume {domain}`")
             }
         })
@@ -314,37 +322,37 @@ impl Engine {
 
     fn help_paused(&mut self, workload: &Workload) {
         let (id, now) = (workload.id, self.now);
-        let what = self
-            .why_paused(id)
-            .map(|why| format!("guest {} is paused on {}: {why}", workload.name, self.name(self.me.host)));
+        let what = self.why_paused(id).map(|why| {
+            format!("guest {} is paused on {}: {why}", workload.name, self.host_name(self.me.host))
+        });
         // SAFE-3: a host without a quorum lets nothing go on.
         let may_act = what.is_some() && self.is_quorate(now) && !self.is_unmanaged(id);
-        let what = what.filter(|_| self.lost_disk(id).is_none());
+        let what = what.filter(|_| self.storage_fault(id).is_none());
         self.alarms.set(&mut self.actions, (id, AlarmCode::GuestPaused), what);
         if !may_act {
             return;
         }
         let pause = self.guest_mut(id).pause.as_mut().filter(|pause| now >= pause.resume_at);
-        if let Some(pause) = pause.filter(|pause| matches!(pause.cause, Condition::StorageFailed(_))) {
+        if let Some(pause) = pause.filter(|pause| matches!(pause.cause, GuestCondition::StorageFailed(_))) {
             pause.resume_at = now.after(RESUME_INTERVAL);
-            self.act(id, WorkloadAction::Resume);
+            self.push_workload_action(id, WorkloadAction::Resume);
         }
     }
 
     pub(in crate::engine) fn guest_status(&self, workload: &Workload) -> Option<GuestStatus> {
         let guest = self.guest(workload.id);
         let migration = guest.and_then(|guest| guest.migration.as_ref()).map(|one| MigrationStatus {
-            to: self.name(one.to).to_owned(),
-            total: one.total,
-            remaining: one.remaining,
+            target_host: self.host_name(one.destination).to_owned(),
+            total_bytes: one.total_bytes,
+            remaining_bytes: one.remaining_bytes,
         });
         workload.has_guest().then(|| GuestStatus {
-            memory: self.memory_of_guest(workload),
-            paused: self.why_paused(workload.id),
-            lost_storage: self.lost_disk(workload.id).map(|fault| fault.name.clone()),
+            memory_bytes: self.memory_of_guest(workload),
+            pause_reason: self.why_paused(workload.id),
+            lost_storage: self.storage_fault(workload.id).map(|fault| fault.name.clone()),
             migration,
-            not_moved: guest.and_then(|guest| Some(guest.not_moved.as_ref()?.why.clone())),
-            saved_in: guest.map(|guest| guest.reading.places.clone()).unwrap_or_default(),
+            move_failure: guest.and_then(|guest| Some(guest.failed_move.as_ref()?.reason.clone())),
+            state_locations: guest.map(|guest| guest.reading.state_locations.clone()).unwrap_or_default(),
         })
     }
 }

@@ -12,7 +12,7 @@ use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Incarnation, Time, WorkloadId};
 use serde::{Deserialize, Serialize};
 
-use super::LocalWorkload;
+use super::WorkloadPhase;
 use crate::config::Workload;
 use crate::engine::Engine;
 
@@ -33,7 +33,7 @@ impl LastRuns {
 impl Engine {
     /// Notes where each workload runs now, and forgets what was noted before the present quorum began.
     pub(super) fn track_last_runs(&mut self) {
-        let quorum_since = self.quorum.since();
+        let quorum_since = self.quorum.held_since();
         let mut hosts = std::mem::take(&mut self.workloads.last_runs.hosts);
         if quorum_since != self.workloads.last_runs.quorum_since
             && !mutant::is_active(Mutant::LastRunOutlivesQuorum)
@@ -41,7 +41,7 @@ impl Engine {
             hosts.clear();
         }
         if quorum_since.is_some() {
-            for (id, state) in &self.workloads.here {
+            for (id, state) in &self.workloads.local_phases {
                 if runs_under_claim(*state) {
                     hosts.insert(*id, self.me);
                 }
@@ -59,41 +59,43 @@ impl Engine {
     /// A live migration starts a guest on another host without a claim, and so without a quorum there.
     fn may_have_migrated_away(&self, id: WorkloadId) -> bool {
         let is_migrating = self.guest(id).is_some_and(|guest| guest.migration.is_some());
-        (is_migrating || self.holds(id)) && !mutant::is_active(Mutant::LastRunOutlivesMigration)
+        (is_migrating || self.is_outside_control(id)) && !mutant::is_active(Mutant::LastRunOutlivesMigration)
     }
 
     fn last_ran_on(&self, id: WorkloadId) -> Option<Incarnation> {
         let last_runs = &self.workloads.last_runs;
-        if last_runs.quorum_since != self.quorum.since() {
+        if last_runs.quorum_since != self.quorum.held_since() {
             return None;
         }
         last_runs.hosts.get(&id).copied()
     }
 
     /// SAFE-1: whether this host may start the workload without an answer from this member.
-    pub(super) fn may_restart_without(&self, member: Incarnation, id: WorkloadId) -> bool {
+    pub(super) fn may_restart_without_member(&self, member: Incarnation, id: WorkloadId) -> bool {
         self.last_ran_on(id) == Some(self.me) && self.is_absent_and_idle(member, id)
     }
 
     /// Whether a member is outside the view, and has neither a claim to the workload nor a replica of its data.
     fn is_absent_and_idle(&self, member: Incarnation, id: WorkloadId) -> bool {
         // This host may have answered that claim already, and the member would use the answer as soon as it has a quorum again.
-        let has_claim = self.is_busy(member, id) && !mutant::is_active(Mutant::LastRunIgnoresClaim);
-        !self.quorum.view().contains(&member) && !has_claim && !self.may_have_copy(member, id)
+        let has_claim =
+            self.is_busy_with_workload(member, id) && !mutant::is_active(Mutant::LastRunIgnoresClaim);
+        !self.quorum.view().contains(&member) && !has_claim && !self.may_have_replica(member, id)
     }
 
     /// The only member that can start the workload while other members are absent. `None` if no member is absent, or if the workload has to
     /// wait for them.
-    pub(super) fn restart_host(&self, workload: &Workload) -> Option<Incarnation> {
+    pub(super) fn sole_restart_host(&self, workload: &Workload) -> Option<Incarnation> {
         let id = workload.id;
         let host = self.last_ran_on(id)?;
-        let is_awaited =
-            |member: &Incarnation| !self.quorum.view().contains(member) && !self.is_harmless_to(*member, id);
-        let mut absent = self.electorate.living().filter(is_awaited).peekable();
+        let is_awaited = |member: &Incarnation| {
+            !self.quorum.view().contains(member) && !self.is_isolated_from_workload(*member, id)
+        };
+        let mut absent = self.electorate.living_voters().filter(is_awaited).peekable();
         absent.peek()?;
         // A host that has claimed the workload waits for the absent members, and keeps it from starting elsewhere.
         let is_claimed_elsewhere =
-            self.quorum.view().iter().any(|who| *who != host && self.is_busy(*who, id));
+            self.quorum.view().iter().any(|who| *who != host && self.is_busy_with_workload(*who, id));
         if !is_claimed_elsewhere
             && absent.all(|member| self.is_absent_and_idle(member, id))
             && self.could_run(workload, host)
@@ -106,15 +108,19 @@ impl Engine {
 
     /// Whether the workload needs no proof that the absent members are off.
     pub(super) fn can_restart_without_proof(&self, id: WorkloadId) -> bool {
-        self.cluster.workload(id).is_some_and(|workload| self.restart_host(workload).is_some())
+        self.cluster.workload(id).is_some_and(|workload| self.sole_restart_host(workload).is_some())
     }
 }
 
 /// A kill does not count, because the agent also kills workloads that it has never claimed.
-fn runs_under_claim(state: LocalWorkload) -> bool {
+fn runs_under_claim(state: WorkloadPhase) -> bool {
     match state {
-        LocalWorkload::Starting | LocalWorkload::Running | LocalWorkload::Broken(_) => true,
-        LocalWorkload::Stopping { kill, .. } => !kill || mutant::is_active(Mutant::LastRunCountsStray),
-        LocalWorkload::Unseen | LocalWorkload::Claimed(_) | LocalWorkload::Intended(..) => false,
+        WorkloadPhase::Starting | WorkloadPhase::Running | WorkloadPhase::PartRestartPending(_) => true,
+        WorkloadPhase::Stopping { is_kill: kill, .. } => {
+            !kill || mutant::is_active(Mutant::LastRunCountsStray)
+        }
+        WorkloadPhase::NotCheckedYet | WorkloadPhase::Claimed(_) | WorkloadPhase::AwaitingJournal(..) => {
+            false
+        }
     }
 }

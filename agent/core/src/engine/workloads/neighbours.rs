@@ -13,23 +13,23 @@ use palisade_proto::{Heartbeat, HostId, Seq, Time, WorkloadSet, mutant};
 use serde::{Deserialize, Serialize};
 
 use crate::engine::Engine;
-use crate::engine::speech::NOW_AND_THEN;
-use crate::persisted::Saved;
+use crate::engine::heartbeat::OCCASIONAL_FIELDS_PERIOD;
+use crate::persisted::PersistedState;
 
 /// So many heartbeats in a row tell what has changed: one may be lost.
 const SAID_AT_ONCE: Seq = 2;
 
 /// The last word of each host, also of hosts that are off.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(super) struct Neighbours {
+pub(super) struct NeighbourTable {
     own: NeighbourInfo,
     /// The first heartbeat that tells which addresses it holds.
     own_from: Seq,
     others: BTreeMap<HostId, NeighbourInfo>,
 }
 
-impl Neighbours {
-    pub(super) fn restore(saved: &Saved) -> Self {
+impl NeighbourTable {
+    pub(super) fn restore(saved: &PersistedState) -> Self {
         Self {
             own: NeighbourInfo::default(),
             own_from: 0,
@@ -40,15 +40,15 @@ impl Neighbours {
 
 impl Engine {
     /// How this host looks to other machines now.
-    pub fn handle_neighbour(&mut self, own: NeighbourInfo, now: Time) {
-        self.begin(now);
+    pub fn handle_own_neighbour_info(&mut self, own: NeighbourInfo, now: Time) {
+        self.begin_input(now);
         let known = &mut self.workloads.neighbours;
         if own.conflicting_addresses != known.own.conflicting_addresses {
             known.own_from = self.next_seq;
-            self.dirty = true;
+            self.has_unsent_changes = true;
         }
         known.own = own;
-        self.settle();
+        self.run_state_machines();
     }
 
     /// Every other configured host that has said how it looks: its name, its MAC addresses, and the workloads whose address it has for
@@ -59,7 +59,7 @@ impl Engine {
         self.workloads.neighbours.others.iter().filter_map(|(host, said)| {
             let name = self.cluster.host(*host).map(|host| host.name.as_str())?;
             // A host that is heard is on, also one that has booted and is not a member yet.
-            let is_heard = self.heard().any(|accepted| accepted.heartbeat.from.host == *host);
+            let is_heard = self.heard_peers().any(|accepted| accepted.heartbeat.from.host == *host);
             let is_off = !is_heard && self.is_off(*host);
             let may_answer = !is_off && !is_heard && !self.has_left(*host);
             if may_answer && !mutant::is_active(Mutant::SilentHasNoAddress) {
@@ -72,10 +72,11 @@ impl Engine {
 
     /// A host that has left may still be on.
     fn is_off(&self, host: HostId) -> bool {
-        !self.has_left(host) && !self.electorate.of_host(host).any(|who| self.electorate.is_living(who))
+        !self.has_left(host)
+            && !self.electorate.incarnations_of(host).any(|who| self.electorate.is_living_voter(who))
     }
 
-    pub(in crate::engine) fn hear_neighbour(&mut self, said: &Heartbeat) {
+    pub(in crate::engine) fn learn_neighbour_info(&mut self, said: &Heartbeat) {
         if !said.neighbour_info.macs.is_empty() {
             self.workloads.neighbours.others.insert(said.from.host, said.neighbour_info.clone());
         }
@@ -83,10 +84,11 @@ impl Engine {
 
     /// At once when the addresses have changed that this host holds, since others may be about to take one of them. Otherwise now and then, so
     /// that a host that cannot read it, and is not heard yet, misses one heartbeat of several.
-    pub(in crate::engine) fn told_neighbour(&self, seq: Seq) -> NeighbourInfo {
-        let Neighbours { own, own_from, .. } = &self.workloads.neighbours;
-        let is_due = seq.is_multiple_of(NOW_AND_THEN) || seq < own_from.saturating_add(SAID_AT_ONCE);
-        if is_due && !self.speaks_to_older(MACS_VERSION) { own.clone() } else { NeighbourInfo::default() }
+    pub(in crate::engine) fn advertised_neighbour_info(&self, seq: Seq) -> NeighbourInfo {
+        let NeighbourTable { own, own_from, .. } = &self.workloads.neighbours;
+        let is_due =
+            seq.is_multiple_of(OCCASIONAL_FIELDS_PERIOD) || seq < own_from.saturating_add(SAID_AT_ONCE);
+        if is_due && !self.hears_older_agent(MACS_VERSION) { own.clone() } else { NeighbourInfo::default() }
     }
 
     pub(in crate::engine) fn saved_neighbours(&self) -> Vec<(HostId, NeighbourInfo)> {

@@ -9,12 +9,12 @@ use crate::engine::Engine;
 
 impl Engine {
     /// Why this host cannot take the workload, as far as this one knows.
-    pub(super) fn obstacle(&self, workload: &Workload, host: HostId) -> String {
-        let (name, what) = (self.name(host), &workload.name);
+    pub(super) fn describe_obstacle(&self, workload: &Workload, host: HostId) -> String {
+        let (name, what) = (self.host_name(host), &workload.name);
         if !workload.hosts.contains(&host) {
             return format!("the configuration does not list {name} in `hosts` of workload {what}");
         }
-        if let Some(kept) = self.why_kept_home(workload, host) {
+        if let Some(kept) = self.describe_site_pinning(workload, host) {
             return kept;
         }
         if self.is_in_maintenance(host) {
@@ -23,10 +23,10 @@ impl Engine {
         let Some(on) = self.quorum.view().iter().copied().find(|who| who.host == host) else {
             return format!("{name} is not connected");
         };
-        if self.is_busy(on, workload.id) {
+        if self.is_busy_with_workload(on, workload.id) {
             return format!("workload {what} already runs on {name}");
         }
-        if self.electorate.is_cut(on) {
+        if self.electorate.is_isolated(on) {
             return format!("{name} is isolated");
         }
         if self.is_drained(host) {
@@ -37,10 +37,10 @@ impl Engine {
         if health.is_none_or(|health| health == HealthClass::Failed) {
             return format!("a health probe fails on {name}: see `palisade status` on {name}");
         }
-        if self.has_neighbour(workload, on) {
+        if self.has_anti_affinity_conflict(workload, on) {
             return format!("{name} runs another workload with the same `anti_affinity`");
         }
-        if let Some(earlier) = self.waits_for(workload) {
+        if let Some(earlier) = self.unmet_dependency(workload) {
             return format!(
                 "workload {what} starts after {}, which is not running",
                 self.named_workload(earlier)
@@ -51,12 +51,12 @@ impl Engine {
     }
 
     /// Why no other host can take the workload from this one.
-    pub(super) fn obstacles_elsewhere(&self, workload: &Workload) -> String {
+    pub(super) fn describe_obstacles_elsewhere(&self, workload: &Workload) -> String {
         let others: Vec<String> = workload
             .hosts
             .iter()
             .filter(|host| **host != self.me.host)
-            .map(|host| self.obstacle(workload, *host))
+            .map(|host| self.describe_obstacle(workload, *host))
             .collect();
         if others.is_empty() {
             return format!("the configuration lists no other host in `hosts` of workload {}", workload.name);
@@ -65,17 +65,17 @@ impl Engine {
     }
 
     /// Why no host runs a workload that is to be moved.
-    pub(super) fn not_running(&self, workload: &Workload) -> String {
+    pub(super) fn not_running_reason(&self, workload: &Workload) -> String {
         let (id, name) = (workload.id, &workload.name);
-        if self.workloads.desired.stopped.contains(id) {
+        if self.workloads.desired_state.stopped.contains(id) {
             return format!(
                 "an operator has stopped workload {name}. To start it, run `palisade workload start {name}`"
             );
         }
-        match self.quorum.view().iter().find(|who| self.is_busy(**who, id)) {
+        match self.quorum.view().iter().find(|who| self.is_busy_with_workload(**who, id)) {
             Some(who) => format!(
                 "workload {name} is just starting or stopping on {}. Repeat the command afterwards",
-                self.name(who.host)
+                self.host_name(who.host)
             ),
             None => format!("workload {name} runs nowhere: see `palisade status`"),
         }

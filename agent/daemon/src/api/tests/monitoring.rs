@@ -20,13 +20,13 @@ fn read(name: &str) -> String {
 fn series() -> BTreeSet<String> {
     let path = FencePathStatus {
         device: "bmc-b".into(),
-        fences: "b".into(),
-        proven_ms: Some(1),
-        tested_ms: Some(1),
+        fenced_host: "b".into(),
+        verified_ago_ms: Some(1),
+        tested_ago_ms: Some(1),
         error: None,
     };
     let drill = NoteHead { name: "drill-1".into(), state: "passed".into(), ..NoteHead::default() };
-    let coverage = Some(palisade_core::status::Coverage::default());
+    let coverage = Some(palisade_core::status::FailoverCoverage::default());
     let mut status = Status { fence_paths: vec![path], notes: vec![drill], coverage, ..status() };
     status.add_alarm(AlarmCode::LinkClosed, "link 1".to_owned());
     let text = super::super::metrics::prometheus(

@@ -172,9 +172,9 @@ impl Known {
 
 fn long_event(n: u64) -> Box<Event> {
     Box::new(Event::Alarm(record::Alarm {
-        what: format!("number {n} {}", "x".repeat(TEXT_BYTES)),
+        message: format!("number {n} {}", "x".repeat(TEXT_BYTES)),
         code: None,
-        about: Subject::default(),
+        subject: AlarmSubject::default(),
     }))
 }
 

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::UNIX_EPOCH;
 
 use palisade_core::config::ProbeLevel;
-use palisade_core::record::{self, AlarmCode, HostLife, Lost};
+use palisade_core::record::{self, AlarmCode, LostHost, NamedIncarnation};
 use palisade_core::status::{AlarmStatus, FencePathStatus};
 use palisade_os::time::unix_ms;
 
@@ -36,13 +36,16 @@ fn is_example(name: &str, written: &[u8]) {
 fn status() -> Status {
     let proven = |device: &str, fences: &str, proven_ms, error: Option<&str>| FencePathStatus {
         device: device.to_owned(),
-        fences: fences.to_owned(),
-        proven_ms,
-        tested_ms: Some(4200),
+        fenced_host: fences.to_owned(),
+        verified_ago_ms: proven_ms,
+        tested_ago_ms: Some(4200),
         error: error.map(str::to_owned),
     };
-    let about =
-        Subject { host: Some("c".to_owned()), device: Some("bmc-c".to_owned()), ..Subject::default() };
+    let about = AlarmSubject {
+        host: Some("c".to_owned()),
+        device: Some("bmc-c".to_owned()),
+        ..AlarmSubject::default()
+    };
     Status {
         fence_paths: vec![
             proven("bmc-b", "b", Some(4200), None),
@@ -51,7 +54,11 @@ fn status() -> Status {
         alarms: vec![
             "fence device bmc-c does not work: no answer. For a hint, run `palisade check fences`".to_owned(),
         ],
-        alarm_codes: vec![AlarmStatus { code: AlarmCode::FencePathFailed, about, for_ms: Some(305_000) }],
+        alarm_codes: vec![AlarmStatus {
+            code: AlarmCode::FencePathFailed,
+            subject: about,
+            active_for_ms: Some(305_000),
+        }],
         ..crate::testing::agent::status()
     }
 }
@@ -60,10 +67,10 @@ fn status() -> Status {
 fn the_examples_are_what_is_written() {
     let teller = Teller { host: "a".to_owned(), life: "0123456789abcdef".to_owned() };
     let at = UNIX_EPOCH + Duration::from_millis(1_796_000_000_123);
-    let who = |host: &str, life: &str| HostLife { host: host.to_owned(), life: life.to_owned() };
+    let who = |host: &str, life: &str| NamedIncarnation { host: host.to_owned(), life: life.to_owned() };
     let lost = Event::View(record::View {
         view: vec![who("a", "0123456789abcdef"), who("c", "00112233445566aa")],
-        lost: vec![Lost { who: who("b", "fedcba9876543210"), silent_ms: 1020 }],
+        lost: vec![LostHost { incarnation: who("b", "fedcba9876543210"), silent_ms: 1020 }],
     });
     is_example("event.json", &teller.event(&teller.id(81_234_567), 81_234_567, at, &lost));
     let gap =
@@ -80,7 +87,7 @@ fn the_examples_are_what_is_written() {
     };
     is_example("order.json", &serde_json::to_vec(&answer).unwrap());
     let health = crate::health::example();
-    let levels = health.board().levels(palisade_proto::Time(60 * 60_000));
+    let levels = health.board().level_reports(palisade_proto::Time(60 * 60_000));
     let l2 = levels.iter().find(|level| level.level == ProbeLevel::Readiness).unwrap();
     is_example("health.json", &messages::level(l2, at));
     is_example("capacity.json", &crate::api::capacity_example(&health));

@@ -78,13 +78,13 @@ fn an_address_is_taken_announced_and_given_up() {
                 assert_eq!(own.status().await, Observed::Stopped);
                 assert!(own.start().await.is_ok());
                 assert_eq!(own.status().await, Observed::Running);
-                assert!(described(&dir, text).held_ms.is_some());
+                assert!(described(&dir, text).held_for_ms.is_some());
                 while ip(&format!("-n {neighbour} neigh show {text}")).contains("02:00:00:00:00:99") {
                     tokio::task::yield_now().await;
                 }
-                assert!(described(&dir, text).announced_ms.is_some());
+                assert!(described(&dir, text).announced_ago_ms.is_some());
                 own.kill().await.unwrap();
-                assert_eq!(described(&dir, text).held_ms, None);
+                assert_eq!(described(&dir, text).held_for_ms, None);
                 own.stop().await.unwrap();
                 assert_eq!(own.status().await, Observed::Stopped);
             }
@@ -95,7 +95,8 @@ fn an_address_is_taken_announced_and_given_up() {
 /// The address in `palisade status`.
 fn described(dir: &TempDir, text: &str) -> AddressStatus {
     let mut status = crate::testing::agent::status();
-    let address = AddressStatus { ip: text.parse().unwrap(), site: None, held_ms: None, announced_ms: None };
+    let address =
+        AddressStatus { ip: text.parse().unwrap(), site: None, held_for_ms: None, announced_ago_ms: None };
     status.workloads[0].addresses = vec![address];
     describe(&mut status, dir.path());
     status.workloads[0].addresses.remove(0)
@@ -404,7 +405,7 @@ fn what_a_switch_says_of_a_host_that_does_not_have_the_address_is_no_obstacle() 
                 assert!(why.starts_with("host c, with the MAC address "));
                 neighbours.set(vec![OtherHost { has: vec![], is_off: prefix == 24, ..host }]);
                 assert!(own.start().await.is_ok());
-                while described(&dir, text).announced_ms.is_none() {
+                while described(&dir, text).announced_ago_ms.is_none() {
                     tokio::task::yield_now().await;
                 }
                 assert!(own.host.options.addresses.troubles.alarms().is_empty());

@@ -76,8 +76,9 @@ impl Traffic {
                         "the interface {} gets no answer from the virtual IP {} on {holder}. Check the VLAN of the switch port",
                         silence.interface, address.ip
                     );
-                    let doubts: Vec<String> = reported.doubt.take().into_iter().chain([doubt]).collect();
-                    reported.doubt = Some(doubts.join("; "));
+                    let doubts: Vec<String> =
+                        reported.start_warning.take().into_iter().chain([doubt]).collect();
+                    reported.start_warning = Some(doubts.join("; "));
                 }
             }
         }
@@ -112,13 +113,13 @@ impl Traffic {
 
 /// The other host that runs the workload, if it is reachable and at the same site. Only such a host has to answer for the virtual IP.
 fn holder_nearby(status: &Status, workload: &WorkloadStatus) -> Option<String> {
-    let holder = status.host_named(workload.runs_on()?)?;
+    let holder = status.host_named(workload.running_host()?)?;
     let own = status.host_named(&status.host)?;
     let must_answer = holder.name != own.name
         && holder.site == own.site
         && status.view.contains(&holder.name)
-        && workload.not_yet_on.is_empty()
-        && workload.unmanaged_ms.is_none();
+        && workload.transitioning_hosts.is_empty()
+        && workload.unmanaged_remaining_ms.is_none();
     must_answer.then(|| holder.name.clone())
 }
 

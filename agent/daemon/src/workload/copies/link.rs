@@ -8,7 +8,7 @@ use std::time::Duration;
 use palisade_client::copies::{
     CopyCommand, CopyDetails, CopyMessage, CopySettings, SIGN_OF_LIFE, SIGN_OF_LIFE_INTERVAL, supervisor_lock,
 };
-use palisade_core::action::{CopyOrder, CopyReport, ReplicaTask};
+use palisade_core::action::{ReplicaOrder, ReplicaReport, ReplicaTask};
 use palisade_os::sync::lock;
 use palisade_proto::WorkloadId;
 use palisade_proto::replication::{ReplicaState, SyncSet};
@@ -167,13 +167,13 @@ impl Link {
         tokio::spawn(async move {
             // If nothing listens on the socket, the program has already ended.
             let Ok(stream) = UnixStream::connect(&socket).await else { return };
-            if let Err(error) = send(&stream, &CopyCommand::Order(CopyOrder::End)).await {
+            if let Err(error) = send(&stream, &CopyCommand::Order(ReplicaOrder::StopReplicating)).await {
                 tracing::warn!(socket = %socket.display(), %error, "cannot end the keeper of a replica");
             }
         });
     }
 
-    pub(super) fn order(&self, order: CopyOrder) {
+    pub(super) fn order(&self, order: ReplicaOrder) {
         self.state().orders.give(&order);
         self.send(CopyCommand::Order(order));
     }
@@ -222,13 +222,13 @@ impl Link {
         let ended = || {
             let state = self.state();
             let server = state.details.server.as_ref().filter(|_| !state.hangs)?;
-            (server.started_ms.is_some() && server.replay_delay_ms.is_none())
-                .then_some((state.details.pid, server.tasks_ended))
+            (server.started_at_ms.is_some() && server.replay_delay_ms.is_none())
+                .then_some((state.details.pid, server.finished_task_count))
         };
         for _ in 0..CHECKPOINTS_MAX {
             let Some(before) = ended() else { return };
             let begun = tokio::time::Instant::now();
-            self.order(CopyOrder::Task(ReplicaTask::Checkpoint));
+            self.order(ReplicaOrder::RunTask(ReplicaTask::Checkpoint));
             while ended() == Some(before) {
                 tokio::time::sleep(CHECKPOINT_POLL).await;
             }
@@ -273,7 +273,7 @@ impl Link {
                         if let Some(Keeper::Own(_, Some(file))) = &keeper
                             && file.try_exists().is_ok_and(|exists| !exists)
                         {
-                            let absent = CopyReport::Found {
+                            let absent = ReplicaReport::FoundOnDisk {
                                 state: ReplicaState::Absent,
                                 sync_set: SyncSet::default(),
                             };

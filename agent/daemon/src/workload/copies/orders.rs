@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use palisade_client::copies::{CopyCommand, CopyMessage};
-use palisade_core::action::{CopyOrder, CopyReport};
+use palisade_core::action::{ReplicaOrder, ReplicaReport};
 
 /// What the agent has told one keeper.
 #[derive(Debug)]
@@ -14,7 +14,7 @@ pub(super) struct Orders {
     /// The keeper may still make the data accept writes, until a command with this number or a later one has succeeded.
     may_promote_until: Option<u64>,
     /// The last order of each kind that the keeper has not carried out yet, as far as the agent knows.
-    open: Vec<CopyOrder>,
+    open: Vec<ReplicaOrder>,
 }
 
 impl Orders {
@@ -29,31 +29,34 @@ impl Orders {
     }
 
     /// Notes an order of the engine, before it is queued.
-    pub(super) fn give(&mut self, order: &CopyOrder) {
+    pub(super) fn give(&mut self, order: &ReplicaOrder) {
         match order {
             // A restart of the server must not be repeated.
-            CopyOrder::Task(_) => return,
-            CopyOrder::Open => self.may_promote_until = Some(self.next_number),
-            CopyOrder::Store(_)
-            | CopyOrder::WaitFor { .. }
-            | CopyOrder::Follow(_)
-            | CopyOrder::Reinitialise { .. }
-            | CopyOrder::CatchUp { .. }
-            | CopyOrder::Rebuild
-            | CopyOrder::End => {}
+            ReplicaOrder::RunTask(_) => return,
+            ReplicaOrder::OpenForMigration => self.may_promote_until = Some(self.next_number),
+            ReplicaOrder::StoreSyncSet(_)
+            | ReplicaOrder::WaitForStandbys { .. }
+            | ReplicaOrder::FollowPrimary(_)
+            | ReplicaOrder::Reinitialise { .. }
+            | ReplicaOrder::AwaitCatchUp { .. }
+            | ReplicaOrder::Rebuild
+            | ReplicaOrder::StopReplicating => {}
         }
         let kind = std::mem::discriminant(order);
         // A host that waits for other copies follows none any more. SAFE-13: a standby must never get an earlier `WaitFor` without hosts again.
-        let is_over = |open: &CopyOrder| {
+        let is_over = |open: &ReplicaOrder| {
             matches!(
                 (open, order),
-                (CopyOrder::Follow(_), CopyOrder::WaitFor { .. })
-                    | (CopyOrder::WaitFor { .. }, CopyOrder::Follow(_) | CopyOrder::Open)
+                (ReplicaOrder::FollowPrimary(_), ReplicaOrder::WaitForStandbys { .. })
+                    | (
+                        ReplicaOrder::WaitForStandbys { .. },
+                        ReplicaOrder::FollowPrimary(_) | ReplicaOrder::OpenForMigration
+                    )
             )
         };
         self.open.retain(|open| std::mem::discriminant(open) != kind && !is_over(open));
         // A kill may have closed the copy before the keeper starts again.
-        self.open.extend((*order != CopyOrder::Open).then(|| order.clone()));
+        self.open.extend((*order != ReplicaOrder::OpenForMigration).then(|| order.clone()));
     }
 
     /// Gives a promotion or a demotion its number, before it is queued.
@@ -76,7 +79,7 @@ impl Orders {
     pub(super) fn on_connecting(&self, queued: impl IntoIterator<Item = CopyCommand>) -> Vec<CopyCommand> {
         // SAFE-13: after the open orders, one that they have replaced would set the keeper back.
         let is_replaced = |command: &CopyCommand| {
-            matches!(command, CopyCommand::Order(order @ (CopyOrder::Store(_) | CopyOrder::WaitFor { .. } | CopyOrder::Follow(_)))
+            matches!(command, CopyCommand::Order(order @ (ReplicaOrder::StoreSyncSet(_) | ReplicaOrder::WaitForStandbys { .. } | ReplicaOrder::FollowPrimary(_)))
                 if !self.open.contains(order))
         };
         let repeated = self.open.iter().cloned().map(CopyCommand::Order);
@@ -122,16 +125,25 @@ impl Orders {
     }
 }
 
-fn stays_open(open: &CopyOrder, report: &CopyReport) -> bool {
+fn stays_open(open: &ReplicaOrder, report: &ReplicaReport) -> bool {
     match (open, report) {
-        (CopyOrder::Store(sync_set), CopyReport::Stored(stored)) => sync_set != stored,
-        (CopyOrder::CatchUp { order, .. }, CopyReport::CaughtUp { order: done, .. }) => order != done,
-        (CopyOrder::Rebuild, report) => *report != CopyReport::CannotFollow,
+        (ReplicaOrder::StoreSyncSet(sync_set), ReplicaReport::SyncSetStored(stored)) => sync_set != stored,
+        (
+            ReplicaOrder::AwaitCatchUp { order_number: order, .. },
+            ReplicaReport::CaughtUp { order_number: done, .. },
+        ) => order != done,
+        (ReplicaOrder::Rebuild, report) => *report != ReplicaReport::CannotFollow,
         // The keeper reports that the copy has to be made anew, and the engine orders it again.
-        (CopyOrder::Reinitialise { .. } | CopyOrder::End | CopyOrder::Task(_) | CopyOrder::Open, _) => false,
+        (
+            ReplicaOrder::Reinitialise { .. }
+            | ReplicaOrder::StopReplicating
+            | ReplicaOrder::RunTask(_)
+            | ReplicaOrder::OpenForMigration,
+            _,
+        ) => false,
         // These orders say how things are to be from now on.
-        (CopyOrder::WaitFor { .. } | CopyOrder::Follow(_), _) => true,
-        (CopyOrder::Store(_) | CopyOrder::CatchUp { .. }, _) => true,
+        (ReplicaOrder::WaitForStandbys { .. } | ReplicaOrder::FollowPrimary(_), _) => true,
+        (ReplicaOrder::StoreSyncSet(_) | ReplicaOrder::AwaitCatchUp { .. }, _) => true,
     }
 }
 
@@ -154,14 +166,14 @@ mod tests {
         is_connected: bool,
         /// The commands that are waited for, and the engine's last orders.
         waiting: Vec<u64>,
-        wanted_role: Option<CopyOrder>,
+        wanted_role: Option<ReplicaOrder>,
         wanted_version: u64,
-        role: Option<CopyOrder>,
+        role: Option<ReplicaOrder>,
         stored_version: u64,
     }
 
     impl History {
-        fn give(&mut self, orders: &mut Orders, order: CopyOrder) {
+        fn give(&mut self, orders: &mut Orders, order: ReplicaOrder) {
             orders.give(&order);
             self.queue.push_back(CopyCommand::Order(order));
         }
@@ -170,8 +182,8 @@ mod tests {
             match step {
                 0 | 1 => {
                     let order = [
-                        CopyOrder::WaitFor { hosts: Vec::new(), order: 0 },
-                        CopyOrder::Follow(HostId::new(1).unwrap()),
+                        ReplicaOrder::WaitForStandbys { hosts: Vec::new(), order_number: 0 },
+                        ReplicaOrder::FollowPrimary(HostId::new(1).unwrap()),
                     ];
                     let order = order[usize::from(step)].clone();
                     self.wanted_role = Some(order.clone());
@@ -181,7 +193,10 @@ mod tests {
                     self.wanted_version += 1;
                     self.give(
                         orders,
-                        CopyOrder::Store(SyncSet { version: self.wanted_version, ..SyncSet::default() }),
+                        ReplicaOrder::StoreSyncSet(SyncSet {
+                            version: self.wanted_version,
+                            ..SyncSet::default()
+                        }),
                     );
                 }
                 // A start or a stop ends the one before.
@@ -200,7 +215,7 @@ mod tests {
                     self.is_connected = true;
                     self.queue = orders.on_connecting(std::mem::take(&mut self.queue)).into();
                     let is_other_role = |command: &CopyCommand| {
-                        matches!(command, CopyCommand::Order(role @ (CopyOrder::WaitFor { .. } | CopyOrder::Follow(_)))
+                        matches!(command, CopyCommand::Order(role @ (ReplicaOrder::WaitForStandbys { .. } | ReplicaOrder::FollowPrimary(_)))
                             if Some(role) != self.wanted_role.as_ref())
                     };
                     assert!(!self.queue.iter().any(is_other_role), "{:?}", self.queue);
@@ -232,9 +247,9 @@ mod tests {
                 Some(CopyCommand::Promote(number) | CopyCommand::Demote(number)) => {
                     self.to_agent.push_back(CopyMessage::Done(number, Ok(())));
                 }
-                Some(CopyCommand::Order(CopyOrder::Store(sync_set))) => {
+                Some(CopyCommand::Order(ReplicaOrder::StoreSyncSet(sync_set))) => {
                     self.stored_version = sync_set.version;
-                    self.to_agent.push_back(CopyMessage::Report(CopyReport::Stored(sync_set)));
+                    self.to_agent.push_back(CopyMessage::Report(ReplicaReport::SyncSetStored(sync_set)));
                 }
                 Some(CopyCommand::Order(role)) => self.role = Some(role),
                 Some(CopyCommand::Configure(_) | CopyCommand::Others(_)) | None => {}

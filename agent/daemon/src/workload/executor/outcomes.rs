@@ -1,7 +1,7 @@
 //! What the executor reports when a task with a workload has ended.
 
-use palisade_core::action::{Answering, RunState, WorkloadAction, WorkloadReport};
-use palisade_core::guest::{Condition, GuestReport};
+use palisade_core::action::{ServiceHealth, WorkloadAction, WorkloadReport, WorkloadRunState};
+use palisade_core::guest::{GuestCondition, GuestReport};
 use palisade_proto::WorkloadId;
 
 use super::{Ended, Executor};
@@ -24,7 +24,7 @@ impl Executor {
         }
         let waiting = entry.waiting.take();
         if matches!(outcome, Outcome::Started(Ok(_))) {
-            entry.condition = Condition::Ordinary;
+            entry.condition = GuestCondition::Ordinary;
         }
         let has_stopped = matches!(outcome, Outcome::Stopped(_) | Outcome::Killed(_));
         match &outcome {
@@ -63,7 +63,7 @@ impl Executor {
             Outcome::Started(result) => self.started(id, result).into_iter().collect(),
             Outcome::NotAdded(why) => {
                 self.begin_checks(id, false);
-                vec![Report::Workload(id, WorkloadReport::NotAdded(why))]
+                vec![Report::Workload(id, WorkloadReport::AddedPartsFailed(why))]
             }
             // The next look reports.
             Outcome::StoppedRemoved(Ok(())) => Vec::new(),
@@ -112,30 +112,32 @@ impl Executor {
         let condition = entry.parts.condition()?;
         let before = std::mem::replace(&mut entry.condition, condition.clone());
         let is_news = match condition {
-            Condition::Ordinary | Condition::ShutDown | Condition::MigratedAway | Condition::Arrived => {
-                condition != before
-            }
-            Condition::StorageFailed(_) | Condition::PausedByHand | Condition::Asleep | Condition::Saved => {
-                true
-            }
+            GuestCondition::Ordinary
+            | GuestCondition::ShutDown
+            | GuestCondition::MigratedAway
+            | GuestCondition::Arrived => condition != before,
+            GuestCondition::StorageFailed(_)
+            | GuestCondition::PausedByHand
+            | GuestCondition::SelfSuspended
+            | GuestCondition::SavedToFile => true,
         };
         is_news.then_some(Report::Workload(id, WorkloadReport::Guest(GuestReport::Condition(condition))))
     }
 
     /// SAFE-1: a guest that reads as stopped after an order may have been migrated away just before it.
     fn migration(&mut self, id: WorkloadId) -> Option<Report> {
-        let has_left = self.entries.get(&id)?.parts.condition() == Some(Condition::MigratedAway);
+        let has_left = self.entries.get(&id)?.parts.condition() == Some(GuestCondition::MigratedAway);
         has_left.then(|| self.condition(id)).flatten()
     }
 
     fn looked(&mut self, id: WorkloadId, found: Observed) -> Option<Report> {
         let seen = match found {
-            Observed::Running => RunState::Running,
-            Observed::Paused => RunState::Paused,
+            Observed::Running => WorkloadRunState::Running,
+            Observed::Paused => WorkloadRunState::Paused,
             Observed::Stopped if self.guests.is_awaited(id) => return None,
-            Observed::Stopped => RunState::Stopped,
-            Observed::Partly { what } => RunState::Partly(what),
-            Observed::Left { what } if self.checks.is_suspended(id) => RunState::Partly(what),
+            Observed::Stopped => WorkloadRunState::Stopped,
+            Observed::Partly { what } => WorkloadRunState::PartlyRunning(what),
+            Observed::Left { what } if self.checks.is_suspended(id) => WorkloadRunState::PartlyRunning(what),
             // The workload has ended only when the rest is cleared away, too.
             Observed::Left { what } => {
                 tracing::warn!(
@@ -147,27 +149,29 @@ impl Executor {
                 return None;
             }
             Observed::Missing { what } => {
-                RunState::Unknown(format!("cannot run the workload's status program {what}"))
+                WorkloadRunState::Unknown(format!("cannot run the workload's status program {what}"))
             }
-            Observed::Unknown { why } => RunState::Unknown(why),
+            Observed::Unknown { why } => WorkloadRunState::Unknown(why),
         };
         let may_run_here = self.cluster.workload(id)?.hosts.contains(&self.me);
         match &seen {
-            RunState::Running => self.begin_checks(id, false),
-            RunState::Unknown(_) => {}
+            WorkloadRunState::Running => self.begin_checks(id, false),
+            WorkloadRunState::Unknown(_) => {}
             // A paused workload cannot answer, and one that has ended is dealt with as such.
-            RunState::Paused | RunState::Partly(_) | RunState::Stopped => {
+            WorkloadRunState::Paused | WorkloadRunState::PartlyRunning(_) | WorkloadRunState::Stopped => {
                 self.checks.end(id);
                 self.entries.get_mut(&id)?.watcher = tokio::task::JoinSet::new();
             }
         }
-        if may_run_here || !matches!(seen, RunState::Unknown(_)) {
+        if may_run_here || !matches!(seen, WorkloadRunState::Unknown(_)) {
             let entry = self.entries.get_mut(&id)?;
-            (entry.was_read, entry.was_found) = (true, seen != RunState::Stopped);
+            (entry.was_read, entry.was_found) = (true, seen != WorkloadRunState::Stopped);
         }
-        let added = self.entries.get(&id)?.parts.added_due().filter(|_| seen == RunState::Running);
-        let added = added.and_then(|from| Some(WorkloadReport::Added { from: u8::try_from(from).ok()? }));
-        Some(Report::Workload(id, added.unwrap_or(WorkloadReport::Seen(seen))))
+        let added = self.entries.get(&id)?.parts.added_due().filter(|_| seen == WorkloadRunState::Running);
+        let added = added.and_then(|from| {
+            Some(WorkloadReport::AddedPartsNotRunning { first_part: u8::try_from(from).ok()? })
+        });
+        Some(Report::Workload(id, added.unwrap_or(WorkloadReport::StateObserved(seen))))
     }
 
     fn started(&mut self, id: WorkloadId, result: Result<Observed, TaskError>) -> Option<Report> {
@@ -207,7 +211,7 @@ impl Executor {
             return report;
         };
         match (leftover.take(), report) {
-            (Some(why), WorkloadReport::Stopped | WorkloadReport::Killed(_)) => {
+            (Some(why), WorkloadReport::Stopped | WorkloadReport::KilledAfterFailedStop(_)) => {
                 WorkloadReport::StartFailed(why)
             }
             // It is killed again at the next look.
@@ -215,7 +219,7 @@ impl Executor {
                 let unknown =
                     format!("the workload failed to start ({why}), and has not been stopped completely yet");
                 *leftover = Some(why);
-                WorkloadReport::Seen(RunState::Unknown(unknown))
+                WorkloadReport::StateObserved(WorkloadRunState::Unknown(unknown))
             }
             (None, report) => report,
         }
@@ -241,9 +245,9 @@ impl Executor {
     pub(super) fn before(&self, report: &Report) -> Option<Report> {
         let Report::Workload(
             id,
-            WorkloadReport::Seen(RunState::Stopped | RunState::Partly(_))
+            WorkloadReport::StateObserved(WorkloadRunState::Stopped | WorkloadRunState::PartlyRunning(_))
             | WorkloadReport::StartFailed(_)
-            | WorkloadReport::Answering(Answering::Hangs { .. }),
+            | WorkloadReport::ServiceHealthChanged(ServiceHealth::Unresponsive { .. }),
         ) = report
         else {
             return None;
@@ -259,12 +263,16 @@ impl Executor {
         }
         let answering = answering?;
         if let Some(entry) = self.entries.get_mut(&checked.id) {
-            entry.hangs = if let Answering::Hangs { from, .. } = answering { Some(from) } else { None };
+            entry.hangs = if let ServiceHealth::Unresponsive { first_part_to_restart: from, .. } = answering {
+                Some(from)
+            } else {
+                None
+            };
         }
-        if matches!(answering, Answering::Fails(_)) {
+        if matches!(answering, ServiceHealth::LastCheckFailed(_)) {
             // The process of the workload may have ended.
-            self.begin_if_idle(checked.id, Task::Order(WorkloadAction::Look));
+            self.begin_if_idle(checked.id, Task::Order(WorkloadAction::PollState));
         }
-        Some(Report::Workload(checked.id, WorkloadReport::Answering(answering)))
+        Some(Report::Workload(checked.id, WorkloadReport::ServiceHealthChanged(answering)))
     }
 }

@@ -3,8 +3,8 @@
 use std::fs;
 use std::sync::Mutex;
 
-use palisade_core::action::{RunState, WorkloadReport};
-use palisade_core::guest::{Condition, GuestReport};
+use palisade_core::action::{WorkloadReport, WorkloadRunState};
+use palisade_core::guest::{GuestCondition, GuestReport};
 
 use super::super::Autostart;
 use super::super::driver::{Drive, StartError};
@@ -131,7 +131,7 @@ fn a_look_that_a_kill_interrupts_reports_nothing() {
     run(async {
         let mut test = Test::of(&bench, SERVICE).idle().await;
         test.executor.look();
-        assert_eq!(test.task(), Some(Task::Order(WorkloadAction::Look)));
+        assert_eq!(test.task(), Some(Task::Order(WorkloadAction::PollState)));
         test.order(WorkloadAction::Kill);
         assert_eq!(test.all().await, [WorkloadReport::Stopped]);
         // Also if the look has just ended.
@@ -188,9 +188,9 @@ fn a_look_that_is_ordered_does_not_report_what_an_earlier_one_has_seen() {
         test.executor.look();
         bench.line_in("1/looking").await;
         fs::write(path("runs"), "").unwrap();
-        test.order(WorkloadAction::Look);
+        test.order(WorkloadAction::PollState);
         palisade_testing::remove_file(path("hang")).unwrap();
-        assert_eq!(test.all().await, [WorkloadReport::Seen(RunState::Running)]);
+        assert_eq!(test.all().await, [WorkloadReport::StateObserved(WorkloadRunState::Running)]);
     });
 }
 
@@ -220,11 +220,11 @@ fn a_start_has_failed_when_nothing_is_left_of_it() {
     run(async {
         let mut test = Test::of(&bench, remote).idle().await;
         test.order(WorkloadAction::Start);
-        test.order(WorkloadAction::Restart { from: 0 });
+        test.order(WorkloadAction::Restart { first_part: 0 });
         let reports = test.all().await;
         assert_eq!(bench.read("1/starts"), "x", "the second one does not begin");
         assert!(
-            matches!(&reports[..], [WorkloadReport::Seen(RunState::Unknown(why))] if why.contains("has not been stopped completely")),
+            matches!(&reports[..], [WorkloadReport::StateObserved(WorkloadRunState::Unknown(why))] if why.contains("has not been stopped completely")),
             "{reports:?}"
         );
         // Nor does a later one, which fails together with the first.
@@ -233,7 +233,7 @@ fn a_start_has_failed_when_nothing_is_left_of_it() {
         fs::write(&works, "").unwrap();
         test.executor.look();
         assert_eq!(test.task(), Some(Task::Order(WorkloadAction::Kill)));
-        test.order(WorkloadAction::Restart { from: 0 });
+        test.order(WorkloadAction::Restart { first_part: 0 });
         let reports = test.all().await;
         assert!(
             matches!(&reports[..], [WorkloadReport::StartFailed(why)] if why.contains("exit status 1")),
@@ -267,7 +267,7 @@ fn safe_9_an_autostart_setting_is_read_again_if_a_kill_has_interrupted_that() {
         assert_eq!(test.task(), Some(Task::ReadAutostart));
         // `palisade push` reports the setting a few seconds after a reload, also if the agent was just looking at the workload.
         test.all().await;
-        test.order(WorkloadAction::Look);
+        test.order(WorkloadAction::PollState);
         test.executor.reload(test.executor.cluster.clone(), &WorkloadSet::EMPTY);
         test.step().await;
         assert_eq!(test.task(), Some(Task::ReadAutostart));
@@ -295,7 +295,7 @@ fn a_look_at_the_parts_of_an_earlier_configuration_reports_nothing() {
             .reload(cluster(&[format!("parts = [ {{ {disk} }}, {{ {db} }} ]")]), &WorkloadSet::EMPTY);
         fs::write(&go, "").unwrap();
         let what = "part 1 (command) has stopped".to_owned();
-        assert_eq!(test.all().await, [WorkloadReport::Seen(RunState::Partly(what))]);
+        assert_eq!(test.all().await, [WorkloadReport::StateObserved(WorkloadRunState::PartlyRunning(what))]);
     });
 }
 
@@ -311,7 +311,7 @@ fn each_part_is_reported_when_it_begins_to_start() {
         for part in ["part 1 (command)", "part 2 (command)"] {
             let begun = test.begun.recv().await.unwrap();
             assert!(
-                matches!(&begun, Report::Workload(W, WorkloadReport::Starting(name)) if name == part),
+                matches!(&begun, Report::Workload(W, WorkloadReport::PartStarting(name)) if name == part),
                 "{begun:?}"
             );
         }
@@ -384,24 +384,24 @@ fn a_reload_adds_and_removes_parts_while_the_first_one_goes_on() {
         let pid = bench.read("db/pid");
 
         test.executor.reload(with_parts(&[&db, &web, &broken]), &running);
-        assert_eq!(test.all().await, [WorkloadReport::Added { from: 1 }]);
-        test.order(WorkloadAction::Restart { from: 1 });
+        assert_eq!(test.all().await, [WorkloadReport::AddedPartsNotRunning { first_part: 1 }]);
+        test.order(WorkloadAction::Restart { first_part: 1 });
         assert!(
-            matches!(&test.all().await[..], [WorkloadReport::NotAdded(why)] if why.starts_with("part 3"))
+            matches!(&test.all().await[..], [WorkloadReport::AddedPartsFailed(why)] if why.starts_with("part 3"))
         );
         assert!(bench.dir.path().join("web/oom").exists() && !bench.dir.path().join("web/pid").exists());
         test.executor.look();
-        assert_eq!(test.all().await, [WorkloadReport::Seen(RunState::Running)]);
+        assert_eq!(test.all().await, [WorkloadReport::StateObserved(WorkloadRunState::Running)]);
 
         test.executor.reload(with_parts(&[&db, &web]), &running);
-        assert_eq!(test.all().await, [WorkloadReport::Added { from: 1 }]);
-        test.order(WorkloadAction::Restart { from: 1 });
+        assert_eq!(test.all().await, [WorkloadReport::AddedPartsNotRunning { first_part: 1 }]);
+        test.order(WorkloadAction::Restart { first_part: 1 });
         assert_eq!(test.all().await, [WorkloadReport::Started]);
         let web_pid = bench.read("web/pid");
         assert!(alive(&web_pid));
 
         test.executor.reload(with_parts(&[&db]), &running);
-        assert_eq!(test.all().await, [WorkloadReport::Seen(RunState::Running)]);
+        assert_eq!(test.all().await, [WorkloadReport::StateObserved(WorkloadRunState::Running)]);
         assert!(!alive(&web_pid) && alive(&pid) && bench.read("db/pid") == pid);
     });
 }
@@ -448,8 +448,8 @@ impl Drive for Restless {
     async fn autostart(&self) -> Autostart {
         Autostart::Off
     }
-    fn condition(&self) -> Option<Condition> {
-        Some(Condition::MigratedAway)
+    fn condition(&self) -> Option<GuestCondition> {
+        Some(GuestCondition::MigratedAway)
     }
 }
 
@@ -465,10 +465,10 @@ fn safe_1_each_migration_is_reported_and_only_once() {
             Arc::new(Parts::new(&entry.spec, &bench.host()).driven_by(Restless(can_start.clone()).into()));
         let mut migrations = async |orders: &[WorkloadAction]| {
             orders.iter().for_each(|order| test.order(*order));
-            let migrated = WorkloadReport::Guest(GuestReport::Condition(Condition::MigratedAway));
+            let migrated = WorkloadReport::Guest(GuestReport::Condition(GuestCondition::MigratedAway));
             test.all().await.iter().filter(|report| **report == migrated).count()
         };
-        assert_eq!(migrations(&[WorkloadAction::Look]).await, 1);
+        assert_eq!(migrations(&[WorkloadAction::PollState]).await, 1);
         assert_eq!(
             migrations(&[WorkloadAction::Start, WorkloadAction::Stop]).await,
             0,

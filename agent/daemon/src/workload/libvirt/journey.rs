@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use nix::time::{ClockId, clock_gettime};
 use palisade_client::guests::has_arrived;
-use palisade_core::guest::Condition;
+use palisade_core::guest::GuestCondition;
 use palisade_libvirt::{DomainState, PauseReason, SYSTEM_URI, has_migrated};
 
 use super::super::STATUS_TIMEOUT;
@@ -45,12 +45,12 @@ impl Journey {
     }
 
     /// Takes the state of each look.
-    pub(super) async fn follow(&mut self, virsh: &Virsh, state: DomainState) -> Condition {
+    pub(super) async fn follow(&mut self, virsh: &Virsh, state: DomainState) -> GuestCondition {
         let has_process = !state.is_off();
         // libvirt says `starting up` at the beginning of a migration too. The reason is known when the guest runs.
         if self.had_process == Some(false) && state == DomainState::Paused(PauseReason::Transient) {
             self.is_by_migration = false;
-            return Condition::Arrived;
+            return GuestCondition::Arrived;
         }
         let logged = (!has_process && self.had_process != Some(false)).then(|| logged_end(virsh)).flatten();
         let has_left = logged == Some(DomainState::MigratedAway);
@@ -81,10 +81,10 @@ impl Journey {
             is_given_up: false,
         };
         match (is_by_migration, has_process) {
-            (false, _) if is_saved => Condition::Saved,
-            (false, _) => Condition::Ordinary,
-            (true, true) => Condition::Arrived,
-            (true, false) => Condition::MigratedAway,
+            (false, _) if is_saved => GuestCondition::SavedToFile,
+            (false, _) => GuestCondition::Ordinary,
+            (true, true) => GuestCondition::Arrived,
+            (true, false) => GuestCondition::MigratedAway,
         }
     }
 }

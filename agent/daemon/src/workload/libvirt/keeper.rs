@@ -135,7 +135,11 @@ async fn keep_running(
             drop(
                 news.send(FromKeeper::Read(
                     domain,
-                    GuestReading { obstacle: why.clone(), unsaved: why, ..GuestReading::default() },
+                    GuestReading {
+                        start_obstacle: why.clone(),
+                        not_saved_reason: why,
+                        ..GuestReading::default()
+                    },
                 ))
                 .await,
             );

@@ -138,7 +138,7 @@ fn a_domain_is_created_read_shut_down_and_destroyed() {
         libvirt.virsh(&["suspend", "db"]);
         assert_eq!(
             (driver.status().await, driver.condition()),
-            (Observed::Paused, Some(Condition::PausedByHand))
+            (Observed::Paused, Some(GuestCondition::PausedByHand))
         );
         assert_eq!(driver.stop().await, Ok(Observed::Stopped), "a paused guest is resumed for its shutdown");
         assert_eq!(driver.start().await, Ok(Observed::Running));

@@ -51,10 +51,10 @@ impl BackupHere {
         matches!(self.settings.tool, BackupTool::ResticGuest { .. })
             && status.quorate
             && workload.is_some_and(|workload| {
-                !workload.is_wanted()
-                    && workload.on.is_empty()
-                    && workload.waits_for.is_empty()
-                    && workload.can_run_on.iter().flatten().any(|host| *host == self.host)
+                !workload.should_run()
+                    && workload.busy_hosts.is_empty()
+                    && workload.awaits_fencing_of.is_empty()
+                    && workload.takeover_candidates.iter().flatten().any(|host| *host == self.host)
             })
     }
 }

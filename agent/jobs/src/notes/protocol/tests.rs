@@ -74,7 +74,7 @@ fn a_change_whose_answer_is_lost_is_applied_once() {
 
 #[test]
 fn another_version_with_the_same_number_does_not_count_as_ours() {
-    let head = NoteHead { version: WITH_QUORUM, by: "b".to_owned(), ..NoteHead::default() };
+    let head = NoteHead { version: WITH_QUORUM, written_by: "b".to_owned(), ..NoteHead::default() };
     let pair = Pair { rival: Some(Note { head, content: 7 }).into(), ..Pair::default() };
     assert!(matches!(count(&pair, Needs::EveryDisk), Err(Unchanged::Refused(_))));
 }

@@ -181,7 +181,7 @@ impl World {
         let stored =
             Stored::of(head, self.hosts[to].disk.borrow().as_ref().map(|old| &old.head), is_exclusive);
         if stored == Stored::Taken {
-            let (version, by, state) = (head.version, &head.by, run.steps[run.at].state);
+            let (version, by, state) = (head.version, &head.written_by, run.steps[run.at].state);
             self.log(format!(
                 "{} stores {version} of {by}: run {}, {state}, {}",
                 NAMES[to], run.began_ms, head.summary

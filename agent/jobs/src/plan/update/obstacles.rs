@@ -34,11 +34,11 @@ pub(super) fn of_cluster(host: &str, members: &[Status], is_first: bool) -> Vec<
         Some(_) => {}
     }
     for Status { host: member, workloads, .. } in members {
-        for workload in workloads.iter().filter(|workload| workload.is_wanted()) {
+        for workload in workloads.iter().filter(|workload| workload.should_run()) {
             let name = &workload.name;
             if let Some(why) = unmanaged(workload) {
                 // The reboot of its host would end it.
-                let is_there = member == host && workload.on.contains(member);
+                let is_there = member == host && workload.busy_hosts.contains(member);
                 found.extend(is_there.then_some(Obstacle::Lasting(why)));
             } else if let Some(why) = &workload.last_failure {
                 found.push(Obstacle::Lasting(format!(
@@ -55,38 +55,46 @@ pub(super) fn of_cluster(host: &str, members: &[Status], is_first: bool) -> Vec<
 /// Why the updated host, whose status this is, could not take its workloads back.
 pub(super) fn of_host(cluster: &Cluster, status: &Status) -> Vec<Obstacle> {
     let host = &status.host;
-    let mut found: Vec<Obstacle> =
-        status.not_armed.iter().map(|why| Obstacle::Fault(format!("{host} is not armed: {why}"))).collect();
+    let mut found: Vec<Obstacle> = status
+        .not_armed_reasons
+        .iter()
+        .map(|why| Obstacle::Fault(format!("{host} is not armed: {why}")))
+        .collect();
     let me = cluster.host_named(host).map(|host| host.id);
     for workload in
         cluster.workloads.iter().filter(|workload| me.is_some_and(|me| workload.hosts.contains(&me)))
     {
         let name = &workload.name;
-        let Some(state) = status.workload_named(name).filter(|state| state.is_wanted()) else { continue };
+        let Some(state) = status.workload_named(name).filter(|state| state.should_run()) else { continue };
         // These say nothing about the host, or the copies tell more.
         let harmless = [
             StartRefusal::Drained,
             StartRefusal::Moving,
             StartRefusal::Unmanaged,
-            StartRefusal::Memory,
-            StartRefusal::LacksWrites,
-            StartRefusal::LacksDataToRead,
+            StartRefusal::LacksMemory,
+            StartRefusal::ReplicaOutOfSync,
+            StartRefusal::NoReadableReplica,
         ];
         if state.refusals.iter().flatten().any(|refusal| !harmless.contains(refusal)) {
-            let why = state.lacks.clone().unwrap_or_else(|| format!("see `palisade status` on {host}"));
+            let why = state
+                .missing_prerequisite
+                .clone()
+                .unwrap_or_else(|| format!("see `palisade status` on {host}"));
             found.push(Obstacle::Fault(format!("{host} could not start {name}: {why}")));
         }
-        let Some(copy) = state.copies.as_ref().and_then(|copies| copies.of(host)) else { continue };
+        let Some(copy) = state.replication.as_ref().and_then(|copies| copies.replica_on(host)) else {
+            continue;
+        };
         // Writes never wait for such a copy, so it is never complete.
-        let follows = copy.state.is_usable() && (workload.replicates_async || copy.age_ms.is_some());
+        let follows = copy.state.is_usable() && (workload.replicates_async || copy.data_age_ms.is_some());
         if let Some(why) = copy
             .server
             .as_ref()
-            .and_then(|server| server.ended_with.as_ref())
-            .or(copy.cannot_take_over.as_ref())
+            .and_then(|server| server.exit_error.as_ref())
+            .or(copy.takeover_obstacle.as_ref())
         {
             found.push(Obstacle::Fault(format!("the replica of {name} on {host} cannot take over: {why}")));
-        } else if !copy.complete && !follows {
+        } else if !copy.is_in_sync && !follows {
             found.push(Obstacle::Work(format!("the replica of {name} on {host} is not in sync")));
         }
     }
@@ -95,7 +103,9 @@ pub(super) fn of_host(cluster: &Cluster, status: &Status) -> Vec<Obstacle> {
 
 #[cfg(test)]
 mod tests {
-    use palisade_client::status::{CheckStatus, CopiesStatus, CopyStatus, HostStatus, WorkloadStatus};
+    use palisade_client::status::{
+        CheckStatus, HostStatus, ReplicaStatus, ReplicationStatus, WorkloadStatus,
+    };
 
     use super::*;
 
@@ -121,12 +131,13 @@ mod tests {
             .map(kind)
     }
 
-    fn copy(status: &mut Status) -> &mut CopyStatus {
-        let copy = CopyStatus { host: "a".to_owned(), state: "standby".into(), ..CopyStatus::default() };
+    fn copy(status: &mut Status) -> &mut ReplicaStatus {
+        let copy =
+            ReplicaStatus { host: "a".to_owned(), state: "standby".into(), ..ReplicaStatus::default() };
         &mut status.workloads[0]
-            .copies
-            .insert(CopiesStatus { hosts: vec![copy], ..CopiesStatus::default() })
-            .hosts[0]
+            .replication
+            .insert(ReplicationStatus { replicas: vec![copy], ..ReplicationStatus::default() })
+            .replicas[0]
     }
 
     #[test]
@@ -140,7 +151,7 @@ mod tests {
         );
         assert_eq!(
             kinds(|status| status.workloads[0].check =
-                Some(CheckStatus { state: CheckState::Waiting, why: None })),
+                Some(CheckStatus { state: CheckState::Waiting, last_failure: None })),
             ["F", "F", ""]
         );
         assert_eq!(
@@ -149,14 +160,14 @@ mod tests {
         );
         assert_eq!(
             kinds(|status| status.workloads[0].refusals =
-                Some(vec![StartRefusal::Drained, StartRefusal::Lacks])),
+                Some(vec![StartRefusal::Drained, StartRefusal::MissingPrerequisite])),
             ["", "", "F"]
         );
-        assert_eq!(kinds(|status| copy(status).complete = false), ["", "", "W"]);
-        assert_eq!(kinds(|status| copy(status).complete = true), ["", "", ""]);
-        assert_eq!(kinds(|status| copy(status).age_ms = Some(900)), ["", "", ""]);
+        assert_eq!(kinds(|status| copy(status).is_in_sync = false), ["", "", "W"]);
+        assert_eq!(kinds(|status| copy(status).is_in_sync = true), ["", "", ""]);
+        assert_eq!(kinds(|status| copy(status).data_age_ms = Some(900)), ["", "", ""]);
         assert_eq!(
-            kinds(|status| copy(status).cannot_take_over = Some("no library".to_owned())),
+            kinds(|status| copy(status).takeover_obstacle = Some("no library".to_owned())),
             ["", "", "F"]
         );
     }

@@ -2,8 +2,8 @@
 
 use palisade_client::duration::secs;
 use palisade_core::record::{
-    Basis, Dead, DeviceAnswer, FenceDecided, FenceFailed, Hindrance, HostLife, Isolated, OrderAnswered,
-    OrderIntended, Withheld, WithheldStep,
+    Dead, DeviceAnswerCode, FenceDecided, FenceFailed, Isolated, NamedIncarnation, OrderAnswered,
+    OrderIntended, ProofBasis, Withheld, WithheldReason, WithheldStep,
 };
 use palisade_ladder::DeviceCommand;
 
@@ -14,12 +14,12 @@ use super::super::words::{failure, not_healthy, reason};
 use super::{InStory, Moment};
 
 /// Something that happens to a fenced host until it is back or dead.
-fn happens_to(victim: &HostLife, finder: &Finder) -> Role {
+fn happens_to(victim: &NamedIncarnation, finder: &Finder) -> Role {
     if victim.host == finder.host { Role::lasts(&victim.life) } else { Role::Unrelated }
 }
 
 /// An order to a fence device, or its answer. Only an order to switch off begins an incident.
-fn order(victim: &HostLife, command: DeviceCommand, finder: &Finder) -> Role {
+fn order(victim: &NamedIncarnation, command: DeviceCommand, finder: &Finder) -> Role {
     match command {
         DeviceCommand::Off => happens_to(victim, finder),
         DeviceCommand::On | DeviceCommand::Read | DeviceCommand::VerifyPath if victim.host == finder.host => {
@@ -30,8 +30,8 @@ fn order(victim: &HostLife, command: DeviceCommand, finder: &Finder) -> Role {
 }
 
 /// A proof that another host reports says less than the proof itself.
-fn weight_of_proof(basis: Option<&Basis>) -> u8 {
-    if matches!(basis, Some(Basis::Told { .. })) { 2 } else { KEY }
+fn weight_of_proof(basis: Option<&ProofBasis>) -> u8 {
+    if matches!(basis, Some(ProofBasis::ReportedByPeer { .. })) { 2 } else { KEY }
 }
 
 impl InStory for FenceDecided {
@@ -80,15 +80,15 @@ impl InStory for OrderAnswered {
         match self.command {
             DeviceCommand::Off => 7,
             DeviceCommand::On => 2,
-            DeviceCommand::Read | DeviceCommand::VerifyPath => match self.code {
-                Some(DeviceAnswer::ReadsOff) => 7,
-                Some(DeviceAnswer::ReadsOn | DeviceAnswer::ReadsUnknown) => 3,
+            DeviceCommand::Read | DeviceCommand::VerifyPath => match self.answer_code {
+                Some(DeviceAnswerCode::ReadsOff) => 7,
+                Some(DeviceAnswerCode::ReadsOn | DeviceAnswerCode::ReadsUnknown) => 3,
                 Some(
-                    DeviceAnswer::Acknowledged
-                    | DeviceAnswer::AlreadySo
-                    | DeviceAnswer::Works
-                    | DeviceAnswer::Failed
-                    | DeviceAnswer::Other,
+                    DeviceAnswerCode::Acknowledged
+                    | DeviceAnswerCode::AlreadyInState
+                    | DeviceAnswerCode::PathWorks
+                    | DeviceAnswerCode::Failed
+                    | DeviceAnswerCode::Other,
                 )
                 | None => 5,
             },
@@ -96,12 +96,14 @@ impl InStory for OrderAnswered {
     }
 
     fn step(&self, _: &str, _: &str) -> String {
-        let Self { device, command, answer, took_ms, code, .. } = self;
+        let Self { device, command, answer, took_ms, answer_code: code, .. } = self;
         let took = secs(span_ms(*took_ms));
-        let is_reading =
-            matches!(code, Some(DeviceAnswer::ReadsOn | DeviceAnswer::ReadsOff | DeviceAnswer::ReadsUnknown));
+        let is_reading = matches!(
+            code,
+            Some(DeviceAnswerCode::ReadsOn | DeviceAnswerCode::ReadsOff | DeviceAnswerCode::ReadsUnknown)
+        );
         match command {
-            DeviceCommand::Off | DeviceCommand::On if *code == Some(DeviceAnswer::Failed) => {
+            DeviceCommand::Off | DeviceCommand::On if *code == Some(DeviceAnswerCode::Failed) => {
                 format!("the command to {device} failed: {answer}")
             }
             DeviceCommand::Off => format!("{device} answers the `off` command after {took}: {answer}"),
@@ -131,21 +133,23 @@ impl InStory for Dead {
 
     fn step(&self, writer: &str, host: &str) -> String {
         match &self.basis {
-            Some(Basis::Told { by }) => format!("{writer} learns from {by} that {host} is confirmed off"),
-            Some(Basis::Left { failed_probes }) if failed_probes.is_empty() => {
+            Some(ProofBasis::ReportedByPeer { reported_by: by }) => {
+                format!("{writer} learns from {by} that {host} is confirmed off")
+            }
+            Some(ProofBasis::Left { failed_probes }) if failed_probes.is_empty() => {
                 format!("{host} reports that it has left the cluster")
             }
-            Some(Basis::Left { failed_probes }) => {
+            Some(ProofBasis::Left { failed_probes }) => {
                 format!("{host} reports that it has left the cluster ({})", not_healthy(failed_probes))
             }
             Some(
-                Basis::Devices { .. }
-                | Basis::Reborn
-                | Basis::Watchdog { .. }
-                | Basis::Operator { .. }
-                | Basis::Other,
+                ProofBasis::DevicesReadOff { .. }
+                | ProofBasis::Reborn
+                | ProofBasis::Watchdog { .. }
+                | ProofBasis::Operator { .. }
+                | ProofBasis::Other,
             )
-            | None => format!("PROOF {}: {}", self.proof, self.evidence),
+            | None => format!("PROOF {}: {}", self.proof_kind, self.evidence),
         }
     }
 }
@@ -160,10 +164,10 @@ impl InStory for Isolated {
     }
 
     fn step(&self, writer: &str, host: &str) -> String {
-        if let Some(Basis::Told { by }) = &self.basis {
+        if let Some(ProofBasis::ReportedByPeer { reported_by: by }) = &self.basis {
             return format!("{writer} learns from {by} that {host} is isolated");
         }
-        format!("PROOF {}: {}; {host} may still be running", self.proof, self.evidence)
+        format!("PROOF {}: {}; {host} may still be running", self.proof_kind, self.evidence)
     }
 }
 
@@ -193,11 +197,11 @@ impl InStory for Withheld {
     const WEIGHT: u8 = 7;
 
     fn role(&self, _: &Moment, finder: &mut Finder) -> Role {
-        match finder.is_about_host(&self.about) {
+        match finder.is_about_host(&self.subject) {
             Some(false) => Role::Unrelated,
             Some(true) if self.step == Some(WithheldStep::Fence) => {
                 // The fence is given up. The incident goes on while a host has still lost the host.
-                let is_over = finder.lost_by.is_empty() || self.reason == Some(Hindrance::Returned);
+                let is_over = finder.lost_by.is_empty() || self.reason == Some(WithheldReason::HostReturned);
                 if is_over { Role::Settles } else { Role::Joins }
             }
             Some(true) => Role::of_any_life(true, Kind::Passes),

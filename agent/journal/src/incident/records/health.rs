@@ -1,7 +1,7 @@
 //! Records of the health of a host, and of alarms.
 
 use palisade_core::health::ProbeVerdict;
-use palisade_core::record::{Alarm, AlarmCleared, Probe, Subject};
+use palisade_core::record::{Alarm, AlarmCleared, AlarmSubject, Probe};
 
 use super::super::extent::{Finder, Kind, Role};
 use super::super::step::Weights;
@@ -28,7 +28,7 @@ impl InStory for Probe {
     }
 
     fn step(&self, _: &str, _: &str) -> String {
-        let Self { probe, verdict, why, .. } = self;
+        let Self { probe, verdict, reason: why, .. } = self;
         match verdict {
             ProbeVerdict::Healthy => format!("probe {probe} is healthy again"),
             ProbeVerdict::Failed => format!("probe {probe} has failed: {why}"),
@@ -38,10 +38,10 @@ impl InStory for Probe {
 }
 
 /// An alarm about the whole cluster, such as a spent fence budget, belongs to every incident that goes on.
-fn role_of_alarm(about: &Subject, finder: &Finder, if_about_host: Role) -> Role {
+fn role_of_alarm(about: &AlarmSubject, finder: &Finder, if_about_host: Role) -> Role {
     match finder.is_about_host(about) {
         Some(true) => if_about_host,
-        None if finder.goes_on() || !about.is_cluster() => Role::Joins,
+        None if finder.goes_on() || !about.is_whole_cluster() => Role::Joins,
         Some(false) | None => Role::Unrelated,
     }
 }
@@ -50,12 +50,12 @@ impl InStory for Alarm {
     const WEIGHT: u8 = 6;
 
     fn role(&self, _: &Moment, finder: &mut Finder) -> Role {
-        role_of_alarm(&self.about, finder, Role::of_any_life(false, Kind::Warns))
+        role_of_alarm(&self.subject, finder, Role::of_any_life(false, Kind::Warns))
     }
 }
 
 impl InStory for AlarmCleared {
     fn role(&self, _: &Moment, finder: &mut Finder) -> Role {
-        role_of_alarm(&self.about, finder, Role::Joins)
+        role_of_alarm(&self.subject, finder, Role::Joins)
     }
 }

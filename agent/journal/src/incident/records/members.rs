@@ -1,6 +1,8 @@
 //! Records of the members of the cluster, and of a host that starts, joins and leaves.
 
-use palisade_core::record::{Admitted, Away, Electorate, Founded, HostLife, Left, Lock, Reboots, Started};
+use palisade_core::record::{
+    Admitted, Away, Electorate, Founded, Left, Lock, NamedIncarnation, Reboots, Started,
+};
 
 use super::super::extent::{Finder, Role};
 use super::super::step::{KEY, Weights};
@@ -60,7 +62,7 @@ impl InStory for Admitted {
 
 impl InStory for Electorate {
     fn role(&self, _: &Moment, finder: &mut Finder) -> Role {
-        let has = |hosts: &[HostLife]| hosts.iter().any(|who| who.host == finder.host);
+        let has = |hosts: &[NamedIncarnation]| hosts.iter().any(|who| who.host == finder.host);
         if has(&self.joined) {
             Role::Settles
         } else if has(&self.removed) {
@@ -75,14 +77,14 @@ impl InStory for Electorate {
     }
 
     fn step(&self, _: &str, _: &str) -> String {
-        let named = |title: &str, hosts: &[HostLife]| {
+        let named = |title: &str, hosts: &[NamedIncarnation]| {
             let names = list(hosts.iter().map(|who| who.host.as_str()), "");
             (!hosts.is_empty()).then(|| format!("{title}: {names}"))
         };
         let joined = named("new cluster members", &self.joined);
         let removed = named("no longer members", &self.removed);
         let changes: Vec<String> = joined.into_iter().chain(removed).collect();
-        format!("{}; members in all: {}", changes.join("; "), self.count)
+        format!("{}; members in all: {}", changes.join("; "), self.member_count)
     }
 }
 

@@ -33,7 +33,7 @@ impl InStory for Operator {
     const WEIGHT: u8 = 8;
 
     fn role(&self, _: &Moment, finder: &mut Finder) -> Role {
-        if !self.about.includes(&finder.host, finder.site.as_deref()) {
+        if !self.subject.includes_host(&finder.host, finder.site.as_deref()) {
             return Role::Unrelated;
         }
         // Every member records the exemption right before the fault of a drill, so the incident begins with that.
@@ -49,7 +49,7 @@ impl InStory for Operator {
         ) {
             return Role::Unrelated;
         }
-        if self.refused.is_some() {
+        if self.refusal.is_some() {
             return Role::of_any_life(false, Kind::Warns);
         }
         // An order that lets the host return harms nothing.
@@ -61,7 +61,7 @@ impl InStory for Operator {
     }
 
     fn step(&self, _: &str, _: &str) -> String {
-        let Self { by, asked, outcome, statement, .. } = self;
+        let Self { ordered_by: by, order_description: asked, outcome, statement, .. } = self;
         let signed = if statement.is_some() { " (with a statement)" } else { "" };
         format!("operator {by} asked: {asked}{signed}: {outcome}")
     }
@@ -71,6 +71,6 @@ impl InStory for Job {
     const WEIGHT: u8 = 6;
 
     fn role(&self, _: &Moment, finder: &mut Finder) -> Role {
-        if self.host.as_ref() == Some(&finder.host) { Role::Joins } else { Role::Unrelated }
+        if self.fault_host.as_ref() == Some(&finder.host) { Role::Joins } else { Role::Unrelated }
     }
 }

@@ -12,13 +12,13 @@ use super::{InStory, Moment};
 
 impl InStory for View {
     fn role(&self, at: &Moment, finder: &mut Finder) -> Role {
-        if let Some(lost) = self.lost.iter().find(|lost| lost.who.host == finder.host) {
+        if let Some(lost) = self.lost.iter().find(|lost| lost.incarnation.host == finder.host) {
             finder.lost_by.insert(at.writer().to_owned());
             let was_silent = span_ms(lost.silent_ms) >= SILENT_MS;
             if was_silent {
                 finder.falls_silent(at.ms - span_ms(lost.silent_ms));
             }
-            return Role::opens(&lost.who.life, was_silent, Kind::Lasts);
+            return Role::opens(&lost.incarnation.life, was_silent, Kind::Lasts);
         }
         if self.view.iter().any(|who| who.host == finder.host) && finder.lost_by.remove(at.writer()) {
             return Role::Settles;
@@ -29,7 +29,7 @@ impl InStory for View {
 
     fn weight(&self, at: &Moment, weights: &Weights<'_>) -> u8 {
         let (host, own) = (weights.facts.host, weights.facts.own(at));
-        if self.lost.iter().any(|lost| lost.who.host == host) {
+        if self.lost.iter().any(|lost| lost.incarnation.host == host) {
             return if weights.is_by_decider(at) { 9 } else { 6 };
         }
         let is_back = self.lost.is_empty() && self.view.iter().any(|who| who.host == host);
@@ -46,8 +46,8 @@ impl InStory for View {
         let others = list(others, "no other host");
         let lost = self.lost.iter().map(|lost| match span_ms(lost.silent_ms) {
             // The host announced that it leaves, or other hosts reported it.
-            0..SILENT_MS => lost.who.to_string(),
-            silent => format!("{} (unreachable for {})", lost.who, secs(silent)),
+            0..SILENT_MS => lost.incarnation.to_string(),
+            silent => format!("{} (unreachable for {})", lost.incarnation, secs(silent)),
         });
         let lost: Vec<String> = lost.collect();
         if lost.is_empty() {
@@ -103,6 +103,6 @@ impl InStory for SelfFenced {
     }
 
     fn step(&self, writer: &str, _: &str) -> String {
-        format!("{writer} kills its own workloads: {}", self.why)
+        format!("{writer} kills its own workloads: {}", self.reason)
     }
 }

@@ -1,7 +1,7 @@
 //! Records of workloads: where they are to run, and their state on a host.
 
 use palisade_core::record::{
-    ClaimDropped, Claimed, Placed, StartIntended, Workload, WorkloadReason, WorkloadState,
+    ClaimDropped, Claimed, Placed, StartIntended, Workload, WorkloadChangeReason, WorkloadState,
 };
 
 use super::super::extent::{Finder, Role};
@@ -18,7 +18,7 @@ impl InStory for Placed {
     }
 
     fn step(&self, _: &str, _: &str) -> String {
-        format!("{} is to run on {}", self.workload, self.on)
+        format!("{} is to run on {}", self.workload, self.host)
     }
 }
 
@@ -46,7 +46,7 @@ impl InStory for StartIntended {
     }
 
     fn step(&self, writer: &str, _: &str) -> String {
-        format!("{writer} starts {}, which runs on no other host: {}", self.workload, self.cleared_by)
+        format!("{writer} starts {}, which runs on no other host: {}", self.workload, self.safety_evidence)
     }
 }
 
@@ -57,7 +57,7 @@ impl InStory for Workload {
         if !finder.is_own(at) {
             return Role::Joins;
         }
-        if matches!(self.reason, Some(WorkloadReason::GivenAway { .. })) {
+        if matches!(self.reason, Some(WorkloadChangeReason::Evacuated { .. })) {
             finder.stopping.insert(name.clone());
             return Role::lasts(&at.entry.life);
         }

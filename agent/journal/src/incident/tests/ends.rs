@@ -56,7 +56,7 @@ fn probe(verdict: ProbeVerdict, why: &str) -> Event {
         probe: "gateway".to_owned(),
         level: ProbeLevel::Readiness,
         verdict,
-        why: why.to_owned(),
+        reason: why.to_owned(),
     })
 }
 
@@ -76,7 +76,7 @@ fn what_a_host_found_wrong_with_itself_is_the_cause_of_what_it_did() {
     );
     let why = "this host gives it away: gateway has failed: no answer";
     let b = Journal::of("b")
-        .says(61_000, record::Placed { workload: what("db"), on: who("b"), because: String::new() });
+        .says(61_000, record::Placed { workload: what("db"), host: who("b"), reason: String::new() });
     let gives = unhealthy().workload(500, "db", WorkloadState::Stopping, why);
     let drained = told(vec![gives, b.runs(50, "db")], "a");
     assert_eq!(drained.cause, Cause::Drained);
@@ -85,11 +85,11 @@ fn what_a_host_found_wrong_with_itself_is_the_cause_of_what_it_did() {
         "a began to move its workloads to other hosts at 14:04:10: gateway has failed: no answer; a was not fenced; db runs on b, 550 ms later"
     );
     let reboots =
-        unhealthy().says(500, record::Reboots { why: "memory has failed: uncorrected errors".to_owned() });
+        unhealthy().says(500, record::Reboots { reason: "memory has failed: uncorrected errors".to_owned() });
     let account = begins(vec![reboots], "a", "a fenced itself by a reboot at 14:04:10: memory has failed");
     assert_eq!(account.cause, Cause::Rebooted);
     // Health before: what it had found stands in the story of its end.
-    let ended = unhealthy().says(70_000, record::SelfFenced { why: "no quorum for 3 s".to_owned() });
+    let ended = unhealthy().says(70_000, record::SelfFenced { reason: "no quorum for 3 s".to_owned() });
     let steps = told(vec![ended], "a").steps;
     assert!(
         steps.iter().any(|step| step.text == "before that, probe gateway has failed: no answer"),
@@ -100,8 +100,11 @@ fn what_a_host_found_wrong_with_itself_is_the_cause_of_what_it_did() {
 /// A new process has no quorum for a moment, so a probe may fail in passing.
 #[test]
 fn a_restart_is_told_before_a_probe_that_failed_in_passing() {
-    let restarted =
-        || three().says(60_000, record::Away {}).says(200, record::Started { me: who("a"), resumed: true });
+    let restarted = || {
+        three()
+            .says(60_000, record::Away {})
+            .says(200, record::Started { incarnation: who("a"), resumed: true })
+    };
     let failing = || restarted().says(50, probe(ProbeVerdict::Failed, "no answer"));
     begins(
         vec![failing()],
@@ -111,7 +114,7 @@ fn a_restart_is_told_before_a_probe_that_failed_in_passing() {
     let over = failing().says(900, probe(ProbeVerdict::Healthy, ""));
     begins(vec![over], "a", "a was NOT fenced: its agent was restarted at 14:04:10");
     let gone = three().says(60_000, record::Away {}).stands(5, false, &[], "0 of 3");
-    let slow = gone.says(2_800, record::Started { me: who("a"), resumed: true });
+    let slow = gone.says(2_800, record::Started { incarnation: who("a"), resumed: true });
     let slow = slow.stands(20, true, &["a", "b"], "2 of 3");
     begins(vec![slow], "a", "a was NOT fenced: its agent was restarted at 14:04:1");
 }
@@ -119,12 +122,12 @@ fn a_restart_is_told_before_a_probe_that_failed_in_passing() {
 #[test]
 fn a_life_that_ended_without_a_word_is_told_by_the_next_one() {
     let started = Event::Started(record::Started {
-        me: HostLife { host: "a".to_owned(), life: "2".repeat(16) },
+        incarnation: NamedIncarnation { host: "a".to_owned(), life: "2".repeat(16) },
         resumed: false,
     });
     let anew = three().in_life(&"2".repeat(16)).says(90_000, started.clone());
     begins(vec![anew], "a", "a started again at 14:04:40. Its audit log ends at 14:03:10 without a reason");
-    let said = three().says(1_000, record::Left { why: "the agent is stopped".to_owned() });
+    let said = three().says(1_000, record::Left { reason: "the agent is stopped".to_owned() });
     begins(
         vec![said.in_life(&"2".repeat(16)).says(90_000, started)],
         "a",
@@ -167,10 +170,10 @@ fn an_alarm_that_ended_after_the_incident_does_not_stand() {
     assert!(stands(incident()));
     assert!(stands(incident().stands(600_000, true, &["a", "c"], "2 of 3")));
     let cleared = Event::AlarmCleared(record::AlarmCleared {
-        what: witness.to_owned(),
+        message: witness.to_owned(),
         code: None,
-        about: Subject::default(),
+        subject: AlarmSubject::default(),
     });
     assert!(!stands(incident().says(600_000, cleared)));
-    assert!(!stands(incident().says(600_000, record::Started { me: who("a"), resumed: true })));
+    assert!(!stands(incident().says(600_000, record::Started { incarnation: who("a"), resumed: true })));
 }

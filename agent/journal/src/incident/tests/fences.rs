@@ -46,8 +46,9 @@ fn an_order_that_takes_effect_after_the_host_was_back_is_a_fence() {
     let left = || {
         let ordered =
             silent_b().orders(0, "b", "bmc-b").answers(10, "b", "bmc-b", DeviceCommand::Off, "acknowledged");
-        let (proof, basis) = ("left".to_owned(), Some(record::Basis::Left { failed_probes: vec![] }));
-        ordered.says(1_990, record::Dead { victim: who("b"), proof, evidence: String::new(), basis })
+        let (proof, basis) = ("left".to_owned(), Some(record::ProofBasis::Left { failed_probes: vec![] }));
+        ordered
+            .says(1_990, record::Dead { victim: who("b"), proof_kind: proof, evidence: String::new(), basis })
     };
     let rest = "at 14:04:10: unreachable for 1.03 s, decided by a (coordinator, quorate 2 of 3); b was back 2.00 s later and left the cluster, because the command could not be recalled";
     is_told(left(), "b", Cause::Left, &format!("b was ordered off {rest}"));
@@ -157,7 +158,7 @@ fn without_a_quorum_nothing_is_fenced_and_a_hosts_own_workloads_end() {
             .stands(0, true, &["a", "b"], "2 of 2")
             .loses(60_000, "b", 1_020, &["a"])
             .stands(0, false, &["a"], "1 of 2")
-            .says(3_000, record::SelfFenced { why: "no quorum for 3 s".to_owned() })
+            .says(3_000, record::SelfFenced { reason: "no quorum for 3 s".to_owned() })
     };
     is_told(
         split(),
@@ -188,9 +189,9 @@ fn a_cut_is_no_death_and_a_death_after_it_tells_of_both() {
     let cut = || {
         let isolated = Event::Isolated(record::Isolated {
             victim: who("b"),
-            proof: "network_cut".to_owned(),
+            proof_kind: "network_cut".to_owned(),
             evidence: "port-b acknowledged the off and then read off".to_owned(),
-            frees: vec![what("db")],
+            freed_workloads: vec![what("db")],
             basis: None,
         });
         silent_b().says(3_000, isolated)

@@ -92,9 +92,9 @@ fn what_an_operator_does_after_a_failover_is_not_part_of_it() {
             workload: what(name),
             state: WorkloadState::Stopping,
             detail: String::new(),
-            reason: Some(record::WorkloadReason::Stopped),
-            migrates: false,
-            well_before_ms: None,
+            reason: Some(record::WorkloadChangeReason::Stopped),
+            is_live_migration: false,
+            last_healthy_ago_ms: None,
         };
         journal.says(9_000, stopping).workload(50, name, WorkloadState::Stopped, "").runs(2_000, name)
     };
@@ -111,9 +111,16 @@ fn a_fence_that_is_not_tried_again_is_over() {
     let by_hand = |journal: Journal, after_ms| {
         let said = "bmc-b: no answer within 4000 ms".to_owned();
         let (victim, why) = (who("b"), said.clone());
-        journal
-            .decides(after_ms, "b", "operator root: smoke")
-            .says(4_000, record::FenceFailed { victim, why, retry_in_ms: 0, code: None, said })
+        journal.decides(after_ms, "b", "operator root: smoke").says(
+            4_000,
+            record::FenceFailed {
+                victim,
+                reason: why,
+                retry_in_ms: 0,
+                reason_code: None,
+                device_answers: said,
+            },
+        )
     };
     let (_, all) = incidents(by_hand(by_hand(Journal::of("a"), 0), 3_600_000));
     assert_eq!(all.len(), 2);
@@ -155,13 +162,13 @@ fn a_workload_that_ran_elsewhere_has_not_moved() {
     let placed = |workload: &str, on: &str| {
         Event::Placed(record::Placed {
             workload: NamedWorkload { id: WorkloadId(2), name: workload.to_owned() },
-            on: who(on),
-            because: String::new(),
+            host: who(on),
+            reason: String::new(),
         })
     };
     let journal = three().says(0, placed("db", "b")).says(0, placed("web", "c"));
-    let journal =
-        journal.says(0, record::Desired { version: 1, stopped: vec![what("idle")], by: String::new() });
+    let journal = journal
+        .says(0, record::Desired { version: 1, stopped: vec![what("idle")], ordered_by: String::new() });
     let found = "found running by a new agent process";
     let journal = lost_b(journal)
         .proves(240, "b", "power_off", OFF)
@@ -191,17 +198,17 @@ fn a_quarantine_lasts_until_an_operator_ends_it_however_late() {
 fn a_second_life_has_a_story_of_its_own_and_a_record_leads_to_its_incident() {
     let mut journal = silent_b().proves(9, "b", "power_off", OFF);
     let first = journal.entries.len() as u64;
-    let again = HostLife { host: "b".to_owned(), life: "2".repeat(16) };
+    let again = NamedIncarnation { host: "b".to_owned(), life: "2".repeat(16) };
     journal = journal
-        .says(9_000, record::Electorate { joined: vec![again.clone()], removed: Vec::new(), count: 3 })
+        .says(9_000, record::Electorate { joined: vec![again.clone()], removed: Vec::new(), member_count: 3 })
         .views(0, &["a", "b", "c"]);
-    let lost = vec![Lost { who: again.clone(), silent_ms: 1_020 }];
+    let lost = vec![LostHost { incarnation: again.clone(), silent_ms: 1_020 }];
     let (victim, because) = (again.clone(), "not heard for 1030 ms".to_owned());
     let (proof, evidence) = ("power_off".to_owned(), OFF.to_owned());
     journal = journal
         .says(9_000, record::View { view: all(&["a", "c"]), lost })
-        .says(0, record::FenceDecided { victim, because, reason: None })
-        .says(9, record::Dead { victim: again, proof, evidence, basis: None });
+        .says(0, record::FenceDecided { victim, reason_text: because, reason: None })
+        .says(9, record::Dead { victim: again, proof_kind: proof, evidence, basis: None });
     let last = journal.entries.len() as u64;
     let moments = merge(vec![journal.entries]);
     let names = Names::default();
@@ -260,10 +267,14 @@ fn sentences_decide_nothing() {
 
 #[test]
 fn an_alarm_is_known_by_its_code() {
-    let about = Subject { host: Some("b".to_owned()), ..Subject::default() };
+    let about = AlarmSubject { host: Some("b".to_owned()), ..AlarmSubject::default() };
     let (code, what) = (Some(AlarmCode::HostInMaintenance), "x".to_owned());
-    let journal =
-        three().says(100, record::Alarm { what, code, about }).proves(300_000, "b", "left", "its own word");
+    let journal = three().says(100, record::Alarm { message: what, code, subject: about }).proves(
+        300_000,
+        "b",
+        "left",
+        "its own word",
+    );
     begins(
         vec![journal],
         "b",
@@ -275,7 +286,7 @@ fn an_alarm_is_known_by_its_code() {
 #[test]
 fn what_a_leaving_host_gave_away_before_it_had_left_has_moved() {
     let placed = |on: &str| {
-        Event::Placed(record::Placed { workload: what("db"), on: who(on), because: String::new() })
+        Event::Placed(record::Placed { workload: what("db"), host: who(on), reason: String::new() })
     };
     let journal = three().says(0, placed("b")).says(100_000, placed("a"));
     let journal =

@@ -7,7 +7,9 @@ mod incidents;
 mod untyped;
 mod workloads;
 
-use palisade_core::record::{self, Event, HostLife, Lost, NamedWorkload, Subject, WorkloadState};
+use palisade_core::record::{
+    self, AlarmSubject, Event, LostHost, NamedIncarnation, NamedWorkload, WorkloadState,
+};
 use palisade_ladder::DeviceCommand;
 use palisade_proto::WorkloadId;
 

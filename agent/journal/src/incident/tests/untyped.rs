@@ -1,8 +1,8 @@
 //! The codes that are read from the sentences of the first release.
 
 use palisade_core::record::{
-    self, Basis, DeviceAnswer, FenceFailure, FenceReason, Hindrance, OrderKind, Refusal, WithheldStep,
-    WorkloadReason,
+    self, DeviceAnswerCode, FenceFailure, FenceReason, OrderKind, ProofBasis, RefusalCode, WithheldReason,
+    WithheldStep, WorkloadChangeReason,
 };
 
 use super::*;
@@ -18,7 +18,8 @@ fn a() -> Journal {
 
 #[test]
 fn why_a_host_is_to_be_fenced() {
-    let by_operator = FenceReason::Operator { by: "root (process 8)".to_owned(), reason: "x: y".to_owned() };
+    let by_operator =
+        FenceReason::Operator { ordered_by: "root (process 8)".to_owned(), reason: "x: y".to_owned() };
     for (because, expected) in [
         ("not heard for 1030 ms", FenceReason::Unreachable { silent_ms: 1030 }),
         ("it is counted and this process has never heard it", FenceReason::NeverReached),
@@ -27,7 +28,7 @@ fn why_a_host_is_to_be_fenced() {
             "it announced a restart and has not returned within 1500 ms",
             FenceReason::NotReturned { within_ms: 1500 },
         ),
-        ("it is heard, but not linked with every member of the view", FenceReason::NotLinked),
+        ("it is heard, but not linked with every member of the view", FenceReason::PartlyConnected),
         ("operator root (process 8): x: y", by_operator),
         ("something else", FenceReason::Other),
     ] {
@@ -42,44 +43,50 @@ fn why_a_host_is_to_be_fenced() {
 #[test]
 fn what_a_device_answered_and_what_a_proof_rests_on() {
     for (answer, expected) in [
-        ("acknowledged", DeviceAnswer::Acknowledged),
-        ("refused, it is so already", DeviceAnswer::AlreadySo),
-        ("reads on", DeviceAnswer::ReadsOn),
-        ("reads off", DeviceAnswer::ReadsOff),
-        ("no answer within 4000 ms", DeviceAnswer::Failed),
+        ("acknowledged", DeviceAnswerCode::Acknowledged),
+        ("refused, it is so already", DeviceAnswerCode::AlreadyInState),
+        ("reads on", DeviceAnswerCode::ReadsOn),
+        ("reads off", DeviceAnswerCode::ReadsOff),
+        ("no answer within 4000 ms", DeviceAnswerCode::Failed),
     ] {
         let answered = a().answers(0, "b", "bmc-b", DeviceCommand::Off, answer);
-        let Event::OrderAnswered(record::OrderAnswered { code, .. }) = typed(answered) else { panic!() };
+        let Event::OrderAnswered(record::OrderAnswered { answer_code: code, .. }) = typed(answered) else {
+            panic!()
+        };
         assert_eq!(code, Some(expected), "{answer}");
     }
-    let devices = |names: &[&str], was_off| Basis::Devices {
+    let devices = |names: &[&str], was_off| ProofBasis::DevicesReadOff {
         devices: names.iter().map(|name| (*name).to_owned()).collect(),
-        was_off,
+        was_already_off: was_off,
     };
     let two =
         "bmc-b acknowledged the off and then read off, port-b said that it is off already and then read off";
     for (proof, evidence, expected) in [
         ("power_off", OFF, devices(&["bmc-b"], false)),
         ("power_off", &format!("{two} (it was off before)"), devices(&["bmc-b", "port-b"], true)),
-        ("left", "its own word", Basis::Left { failed_probes: Vec::new() }),
+        ("left", "its own word", ProofBasis::Left { failed_probes: Vec::new() }),
         (
             "left",
             "its own word; not healthy there: disk, net",
-            Basis::Left { failed_probes: vec!["disk".to_owned(), "net".to_owned()] },
+            ProofBasis::Left { failed_probes: vec!["disk".to_owned(), "net".to_owned()] },
         ),
-        ("gossiped", "c holds the proof", Basis::Told { by: "c".to_owned() }),
-        ("network_cut", "the word of c, which holds the proof", Basis::Told { by: "c".to_owned() }),
+        ("gossiped", "c holds the proof", ProofBasis::ReportedByPeer { reported_by: "c".to_owned() }),
+        (
+            "network_cut",
+            "the word of c, which holds the proof",
+            ProofBasis::ReportedByPeer { reported_by: "c".to_owned() },
+        ),
         (
             "operator",
             "operator root states: burnt",
-            Basis::Operator { by: "root".to_owned(), statement: "burnt".to_owned() },
+            ProofBasis::Operator { stated_by: "root".to_owned(), statement: "burnt".to_owned() },
         ),
         (
             "watchdog_expired",
             "not in the view for 9 s, its watchdog's bound is 8 s",
-            Basis::Watchdog { silent_ms: 9000, bound_ms: 8000 },
+            ProofBasis::Watchdog { silent_ms: 9000, bound_ms: 8000 },
         ),
-        ("of_tomorrow", "x", Basis::Other),
+        ("of_tomorrow", "x", ProofBasis::Other),
     ] {
         let Event::Dead(record::Dead { basis, .. }) = typed(a().proves(0, "b", proof, evidence)) else {
             panic!()
@@ -94,21 +101,25 @@ fn what_was_not_done_to_which_host_and_why() {
         (
             "cutting the power of b",
             "the fence budget is spent and x",
-            (WithheldStep::Off, Hindrance::BudgetSpent),
+            (WithheldStep::PowerOff, WithheldReason::BudgetSpent),
         ),
-        ("taking b for dead by fence level 1", "bmc-b: x", (WithheldStep::Proof, Hindrance::NotConfirmed)),
+        (
+            "taking b for dead by fence level 1",
+            "bmc-b: x",
+            (WithheldStep::AcceptProof, WithheldReason::NotConfirmed),
+        ),
         (
             "the fence of b goes no further",
             "it is back in the view",
-            (WithheldStep::Fence, Hindrance::Returned),
+            (WithheldStep::Fence, WithheldReason::HostReturned),
         ),
         (
             "giving b its power back",
             "it is in maintenance",
-            (WithheldStep::PowerBack, Hindrance::Maintenance),
+            (WithheldStep::RestorePower, WithheldReason::Maintenance),
         ),
     ] {
-        let Event::Withheld(record::Withheld { step, reason, about, .. }) =
+        let Event::Withheld(record::Withheld { step, reason, subject: about, .. }) =
             typed(a().withholds(0, what, why))
         else {
             panic!()
@@ -120,10 +131,12 @@ fn what_was_not_done_to_which_host_and_why() {
         );
     }
     let order = a().withholds(0, "sending off to bmc-b (level 1), port-b (level 2)", "x");
-    let Event::Withheld(record::Withheld { about, .. }) = typed(order) else { panic!() };
+    let Event::Withheld(record::Withheld { subject: about, .. }) = typed(order) else { panic!() };
     assert_eq!(about.device.as_deref(), Some("bmc-b"));
     let why = "no level could prove: bmc-b: no answer";
-    let Event::FenceFailed(record::FenceFailed { code, said, .. }) = typed(a().fails(0, "b", why)) else {
+    let Event::FenceFailed(record::FenceFailed { reason_code: code, device_answers: said, .. }) =
+        typed(a().fails(0, "b", why))
+    else {
         panic!()
     };
     assert_eq!((code, said.as_str()), (Some(FenceFailure::NotConfirmed), "bmc-b: no answer"));
@@ -141,7 +154,7 @@ fn what_an_operator_asked_for_and_about_which_host() {
         ("disarm for 60 s (a switch)", OrderKind::Disarm, None),
         ("move db to a (a disk)", OrderKind::Move, None),
     ] {
-        let Event::Operator(record::Operator { order, refused, about, .. }) =
+        let Event::Operator(record::Operator { order, refusal: refused, subject: about, .. }) =
             typed(a().asked(0, asked, "done"))
         else {
             panic!()
@@ -150,12 +163,12 @@ fn what_an_operator_asked_for_and_about_which_host() {
     }
     let refused = typed(a().asked(0, "fence b (x)", "refused: x"));
     assert!(
-        matches!(refused, Event::Operator(record::Operator { refused: Some(Refusal::Other), .. })),
+        matches!(refused, Event::Operator(record::Operator { refusal: Some(RefusalCode::Other), .. })),
         "{refused:?}"
     );
     let given = typed(a().workload(0, "db", WorkloadState::Stopping, "this host gives it away: x: y"));
     let Event::Workload(record::Workload { reason, .. }) = given else { panic!() };
-    assert_eq!(reason, Some(WorkloadReason::GivenAway { why: "x: y".to_owned(), drained: false }));
+    assert_eq!(reason, Some(WorkloadChangeReason::Evacuated { reason: "x: y".to_owned(), drained: false }));
 }
 
 /// A journal may be read by an older program than wrote it.
@@ -171,6 +184,6 @@ fn a_code_of_a_later_version_keeps_the_record_readable() {
     ));
     assert!(matches!(
         read(1),
-        Event::OrderAnswered(record::OrderAnswered { code: Some(DeviceAnswer::Other), .. })
+        Event::OrderAnswered(record::OrderAnswered { answer_code: Some(DeviceAnswerCode::Other), .. })
     ));
 }

@@ -1,23 +1,23 @@
 //! What is told of a workload: what happened, who ordered it, and why.
 
-use palisade_core::record::{AlarmCode, CopyChange, Maintained, OrderKind, WorkloadReason};
+use palisade_core::record::{AlarmCode, MaintenanceEntry, OrderKind, ReplicaChange, WorkloadChangeReason};
 
 use super::*;
 
-fn db(state: WorkloadState, detail: &str, reason: Option<WorkloadReason>) -> Event {
+fn db(state: WorkloadState, detail: &str, reason: Option<WorkloadChangeReason>) -> Event {
     record::Workload {
         workload: what("db"),
         state,
         detail: detail.to_owned(),
         reason,
-        migrates: false,
-        well_before_ms: None,
+        is_live_migration: false,
+        last_healthy_ago_ms: None,
     }
     .into()
 }
 
-fn of_db(host: Option<&str>) -> Subject {
-    Subject { host: host.map(str::to_owned), workload: Some("db".to_owned()), ..Subject::default() }
+fn of_db(host: Option<&str>) -> AlarmSubject {
+    AlarmSubject { host: host.map(str::to_owned), workload: Some("db".to_owned()), ..AlarmSubject::default() }
 }
 
 impl Journal {
@@ -28,11 +28,11 @@ impl Journal {
 
     /// The coordinator chooses a host.
     fn places(self, on: &str) -> Self {
-        self.says(1, record::Placed { workload: what("db"), on: who(on), because: String::new() })
+        self.says(1, record::Placed { workload: what("db"), host: who(on), reason: String::new() })
     }
 
     fn starts(self) -> Self {
-        let intended = record::StartIntended { workload: what("db"), cleared_by: String::new() };
+        let intended = record::StartIntended { workload: what("db"), safety_evidence: String::new() };
         let claimed = self.says(1, record::Claimed { workload: what("db") }).says(9, intended);
         claimed.says(1, db(WorkloadState::Starting, "", None))
     }
@@ -41,7 +41,7 @@ impl Journal {
         self.starts().says(89, db(WorkloadState::Running, "", None))
     }
 
-    fn stops(self, reason: WorkloadReason) -> Self {
+    fn stops(self, reason: WorkloadChangeReason) -> Self {
         let detail = reason.to_string();
         self.says(0, db(WorkloadState::Stopping, &detail, Some(reason))).stopped()
     }
@@ -51,40 +51,51 @@ impl Journal {
     }
 
     fn failed(self, after_ms: u64, why: &str, count: u32) -> Self {
-        let reason = WorkloadReason::Failed { count };
+        let reason = WorkloadChangeReason::Failed { count };
         self.says(after_ms, db(WorkloadState::Failed, &format!("{why} ({reason})"), Some(reason)))
     }
 
-    fn ordered(self, order: OrderKind, asked: &str, about: Subject) -> Self {
+    fn ordered(self, order: OrderKind, asked: &str, about: AlarmSubject) -> Self {
         let (by, asked) = ("root (process 9)".to_owned(), asked.to_owned());
         let outcome = "done".to_owned();
-        self.says(0, record::Operator { by, asked, outcome, order: Some(order), about, ..Default::default() })
+        self.says(
+            0,
+            record::Operator {
+                ordered_by: by,
+                order_description: asked,
+                outcome,
+                order: Some(order),
+                subject: about,
+                ..Default::default()
+            },
+        )
     }
 
     fn wants(self, version: u64, stopped: &[&str], by: &str) -> Self {
         let stopped = stopped.iter().map(|name| what(name)).collect();
-        self.says(0, record::Desired { version, stopped, by: by.to_owned() })
+        self.says(0, record::Desired { version, stopped, ordered_by: by.to_owned() })
     }
 
     fn admin_orders(self, drained: &[&str], maintained: &[&str], by: &str) -> Self {
         let drained = drained.iter().map(|host| (*host).to_owned()).collect();
-        let maintained = maintained.iter().map(|host| Maintained { host: (*host).to_owned(), left_ms: 1 });
+        let maintained =
+            maintained.iter().map(|host| MaintenanceEntry { host: (*host).to_owned(), remaining_ms: 1 });
         let (by, maintenance) = (by.to_owned(), maintained.collect());
         self.says(
             0,
             record::AdminChange {
                 version: 1,
                 drained,
-                disarmed_ms: 0,
-                by,
+                disarmed_remaining_ms: 0,
+                ordered_by: by,
                 maintenance,
                 unmanaged: Vec::new(),
             },
         )
     }
 
-    fn alarmed(self, after_ms: u64, code: AlarmCode, what: &str, about: Subject) -> Self {
-        self.says(after_ms, record::Alarm { what: what.to_owned(), code: Some(code), about })
+    fn alarmed(self, after_ms: u64, code: AlarmCode, what: &str, about: AlarmSubject) -> Self {
+        self.says(after_ms, record::Alarm { message: what.to_owned(), code: Some(code), subject: about })
     }
 }
 
@@ -113,13 +124,16 @@ fn are_told(cases: Vec<(Vec<Journal>, &str)>) {
 
 #[test]
 fn an_operators_order_is_told_with_its_reason() {
-    let moved = || WorkloadReason::Moved { by: "root (process 9)".to_owned(), to: Some("b".to_owned()) };
+    let moved = || WorkloadChangeReason::Moved {
+        ordered_by: "root (process 9)".to_owned(),
+        target_host: Some("b".to_owned()),
+    };
     let moves =
         || on_a().stops(moved()).ordered(OrderKind::Move, "move db to b (patches)", of_db(None)).places("b");
     let (asked_stop, asked_start) = ("stop db (upgrade)", "start db (upgraded)");
     let c = || Journal::of("c").at(100_000).wants(1, &["db"], "operator root (process 9)");
     let c = || c().ordered(OrderKind::Stop, asked_stop, of_db(None));
-    let stopped = || on_a().wants(1, &["db"], "host c").stops(WorkloadReason::Stopped);
+    let stopped = || on_a().wants(1, &["db"], "host c").stops(WorkloadChangeReason::Stopped);
     let again = |journal: Journal, by: &str| journal.at(200_000).wants(2, &[], by);
     let c_again =
         || again(c(), "operator root (process 9)").ordered(OrderKind::Start, asked_start, of_db(None));
@@ -157,15 +171,16 @@ fn an_operators_order_is_told_with_its_reason() {
 
 #[test]
 fn a_host_that_gives_the_workload_away_is_told_with_the_reason() {
-    let host = |name: &str| Subject { host: Some(name.to_owned()), ..Subject::default() };
-    let drains = |why: &str| WorkloadReason::GivenAway { why: why.to_owned(), drained: false };
+    let host = |name: &str| AlarmSubject { host: Some(name.to_owned()), ..AlarmSubject::default() };
+    let drains = |why: &str| WorkloadChangeReason::Evacuated { reason: why.to_owned(), drained: false };
     let drained = || {
         on_a().admin_orders(&["a"], &[], "host c").stops(drains("an operator drains this host")).places("b")
     };
     let c = |order, asked: &str| Journal::of("c").at(100_000).ordered(order, asked, host("a"));
-    let left =
-        || on_a().admin_orders(&[], &["a"], "host c").says(0, record::Left { why: "maintenance".to_owned() });
-    let left = || left().stops(WorkloadReason::HostLeaves);
+    let left = || {
+        on_a().admin_orders(&[], &["a"], "host c").says(0, record::Left { reason: "maintenance".to_owned() })
+    };
+    let left = || left().stops(WorkloadChangeReason::HostLeaves);
     are_told(vec![
         (
             vec![drained(), on_b(), c(OrderKind::Drain, "drain a (a new disk)")],
@@ -193,14 +208,16 @@ fn a_host_that_gives_the_workload_away_is_told_with_the_reason() {
 /// The host learns why it is out, also from the journal of a host that has only heard of the order.
 #[test]
 fn a_host_that_an_operator_keeps_out_or_that_stays_away_is_told_so() {
-    let host = |name: &str| Subject { host: Some(name.to_owned()), ..Subject::default() };
+    let host = |name: &str| AlarmSubject { host: Some(name.to_owned()), ..AlarmSubject::default() };
     let drained = |journal: Journal| journal.at(100_000).admin_orders(&["b"], &[], "host c");
-    let drain = drained(Journal::of("b"))
-        .stops(WorkloadReason::GivenAway { why: "an operator drains this host".to_owned(), drained: true });
+    let drain = drained(Journal::of("b")).stops(WorkloadChangeReason::Evacuated {
+        reason: "an operator drains this host".to_owned(),
+        drained: true,
+    });
     // The clock of c is ahead.
     let order = |order, asked: &str| Journal::of("c").at(100_003).ordered(order, asked, host("b"));
     let left = Journal::of("b").at(100_000).admin_orders(&[], &["b"], "host c");
-    let left = left.says(0, record::Left { why: "maintenance".to_owned() });
+    let left = left.says(0, record::Left { reason: "maintenance".to_owned() });
     let away = silent_b().proves(600, "b", "power_off", OFF);
     let away = away.alarmed(
         900_000,
@@ -228,11 +245,13 @@ fn a_host_that_an_operator_keeps_out_or_that_stays_away_is_told_so() {
 
 #[test]
 fn a_workload_that_fails_is_told_with_the_fault_and_the_remedy() {
-    let answers = |reason: WorkloadReason| db(WorkloadState::Running, &reason.to_string(), Some(reason));
+    let answers =
+        |reason: WorkloadChangeReason| db(WorkloadState::Running, &reason.to_string(), Some(reason));
     let crashed = || on_a().failed(0, "part 1 (command) has stopped", 1).runs_db();
     let hung = on_a().failed(0, "the http check failed: no answer within 400 ms", 1).starts();
-    let hung =
-        hung.says(900, answers(WorkloadReason::NotAnswered)).says(40, answers(WorkloadReason::Answers));
+    let hung = hung
+        .says(900, answers(WorkloadChangeReason::ChecksPending))
+        .says(40, answers(WorkloadChangeReason::ChecksPass));
     let thrice =
         crashed().failed(2_000, "part 1 (command) has stopped", 2).starts().failed(7, "exit status 1", 3);
     let thrice =
@@ -266,7 +285,11 @@ fn a_workload_that_waits_is_told_with_what_it_waits_for() {
     let lost = || lost_b(three()).places("a").says(0, record::Claimed { workload: what("db") });
     let budget =
         lost().withholds(80, "cutting the power of b", "the fence budget is spent and bmc-b reads on");
-    let san = Subject { host: Some("a".to_owned()), storage: Some("san".to_owned()), ..Subject::default() };
+    let san = AlarmSubject {
+        host: Some("a".to_owned()),
+        storage: Some("san".to_owned()),
+        ..AlarmSubject::default()
+    };
     let storage =
         three().alarmed(0, AlarmCode::StorageFailed, "storage san has failed on a: not mounted", san);
     let held = "workload db is not started: two workloads have its address";
@@ -305,10 +328,12 @@ fn a_workload_that_its_host_loses_is_told_with_what_happened_to_the_host() {
     let fenced = lost_b(three().places("b")).places("a").proves(600, "b", "power_off", OFF).runs_db();
     let killed =
         Journal::of("b").runs_db().loses(60_000, "a", 1_020, &["b"]).stands(0, false, &["b"], "1 of 3");
-    let killed = killed.says(3_000, record::SelfFenced { why: "no quorum for 3 s".to_owned() }).stopped();
+    let killed = killed.says(3_000, record::SelfFenced { reason: "no quorum for 3 s".to_owned() }).stopped();
     let anew = on_a().in_life(&"2".repeat(16));
-    let started =
-        record::Started { me: HostLife { host: "a".to_owned(), life: "2".repeat(16) }, resumed: false };
+    let started = record::Started {
+        incarnation: NamedIncarnation { host: "a".to_owned(), life: "2".repeat(16) },
+        resumed: false,
+    };
     are_told(vec![
         (
             vec![fenced],
@@ -327,15 +352,19 @@ fn a_workload_that_its_host_loses_is_told_with_what_happened_to_the_host() {
 
 #[test]
 fn a_live_migration_is_told_as_one() {
-    let reason = WorkloadReason::Moved { by: "root".to_owned(), to: Some("b".to_owned()) };
+    let reason =
+        WorkloadChangeReason::Moved { ordered_by: "root".to_owned(), target_host: Some("b".to_owned()) };
     let detail = format!("{reason}: the workload is migrated to b");
     let begun = || {
         let stopping = db(WorkloadState::Stopping, &detail, Some(reason.clone()));
         on_a().says(0, stopping).ordered(OrderKind::Move, "move db to b (patches)", of_db(None))
     };
     let from = begun().says(9_000, db(WorkloadState::Stopped, "", None));
-    let stayed = begun().says(400, db(WorkloadState::Running, "unsafe", Some(WorkloadReason::NotMoved)));
-    let arrived = db(WorkloadState::Running, "found running", Some(WorkloadReason::Arrived));
+    let stayed = begun().says(
+        400,
+        db(WorkloadState::Running, "unsafe", Some(WorkloadChangeReason::MigrationFailedStillRunning)),
+    );
+    let arrived = db(WorkloadState::Running, "found running", Some(WorkloadChangeReason::FoundRunning));
     // The host that it has left looks a moment later.
     let lost = on_a().failed(200, "the workload stopped by itself", 1);
     are_told(vec![
@@ -359,12 +388,12 @@ fn a_live_migration_is_told_as_one() {
 fn lesser_things_hide_nothing() {
     let crashed = || on_a().failed(0, "part 1 (command) has stopped", 1).runs_db().at(900_000);
     let refused = record::Operator {
-        by: "root".to_owned(),
-        asked: "move db (typo)".to_owned(),
+        ordered_by: "root".to_owned(),
+        order_description: "move db (typo)".to_owned(),
         outcome: "refused: no other host can run it".to_owned(),
         order: Some(OrderKind::Move),
-        refused: Some(record::Refusal::NoOtherHost),
-        about: of_db(None),
+        refusal: Some(record::RefusalCode::NoOtherHost),
+        subject: of_db(None),
         ..Default::default()
     };
     are_told(vec![
@@ -385,20 +414,20 @@ fn lesser_things_hide_nothing() {
 
 #[test]
 fn a_copy_that_lacks_writes_is_told_with_its_beginning() {
-    let copies = |change, host: &str, complete: &[&str]| record::Copies {
+    let copies = |change, host: &str, complete: &[&str]| record::Replicas {
         workload: what("db"),
         change,
         host: host.to_owned(),
         primary: "a".to_owned(),
-        complete: complete.iter().map(|host| (*host).to_owned()).collect(),
+        in_sync_hosts: complete.iter().map(|host| (*host).to_owned()).collect(),
     };
-    let left_out = || on_a().at(200_000).says(0, copies(CopyChange::LeftOut, "b", &["a"]));
+    let left_out = || on_a().at(200_000).says(0, copies(ReplicaChange::RemovedFromSyncSet, "b", &["a"]));
     // b records the same a little earlier.
-    let of_b = Journal::of("b").at(199_990).says(0, copies(CopyChange::LeftOut, "b", &["a"]));
+    let of_b = Journal::of("b").at(199_990).says(0, copies(ReplicaChange::RemovedFromSyncSet, "b", &["a"]));
     let started = "db was started on a at 14:03:10. The audit log of the host where it ran before shows why; db runs on a, 100 ms later";
     let lacks = "The replica on b lacks all writes since 14:06:19, when a went on without it";
     are_told(vec![
         (vec![left_out(), of_b], &format!("{started}. {lacks}")),
-        (vec![left_out().says(5_000, copies(CopyChange::Complete, "b", &["a", "b"]))], started),
+        (vec![left_out().says(5_000, copies(ReplicaChange::BackInSync, "b", &["a", "b"]))], started),
     ]);
 }

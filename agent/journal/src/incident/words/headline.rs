@@ -2,8 +2,8 @@
 
 use palisade_client::duration::secs;
 use palisade_core::record::{
-    Alarm, Basis, FenceDecided, FenceFailed, FenceReason, Hindrance, Isolated, Operator, OrderAnswered,
-    Withheld,
+    Alarm, FenceDecided, FenceFailed, FenceReason, Isolated, Operator, OrderAnswered, ProofBasis, Withheld,
+    WithheldReason,
 };
 use palisade_ladder::ProofKind;
 
@@ -35,7 +35,7 @@ pub(in super::super) fn decision(
 
 /// A whole site was unreachable.
 pub(in super::super) fn lost_site(alarm: &Fact<'_, Alarm>) -> String {
-    let site = alarm.about.site.as_deref().unwrap_or_default();
+    let site = alarm.subject.site.as_deref().unwrap_or_default();
     format!("all of site {site} was unreachable for {}", alarm.at.writer())
 }
 
@@ -71,7 +71,7 @@ pub(in super::super) fn fenced(
         return format!("{did}, and these audit logs do not show which host decided it");
     };
     let at = decision.at;
-    let Some(FenceReason::Operator { by, reason }) = &decision.reason else {
+    let Some(FenceReason::Operator { ordered_by: by, reason }) = &decision.reason else {
         return format!("{did} at {}: {decided}", time(at));
     };
     let (by, writer) = (person(by), at.writer());
@@ -100,22 +100,26 @@ pub(in super::super) fn after_failures(count: usize, last: &FenceFailed) -> Stri
 
 /// The headline of a host that was isolated, but is not dead.
 pub(in super::super) fn cut(cut: &Fact<'_, Isolated>) -> String {
-    let from = if cut.proof == ProofKind::StorageRevoked.name() {
+    let from = if cut.proof_kind == ProofKind::StorageRevoked.name() {
         "its storage"
-    } else if cut.proof == ProofKind::NetworkCut.name() {
+    } else if cut.proof_kind == ProofKind::NetworkCut.name() {
         "the network"
     } else {
         "shared resources"
     };
     match &cut.basis {
-        Some(Basis::Devices { devices, .. }) => format!("isolated from {from} by {}", devices.join(" and ")),
-        Some(Basis::Told { by }) => format!("isolated from {from}, as {by} reports"),
+        Some(ProofBasis::DevicesReadOff { devices, .. }) => {
+            format!("isolated from {from} by {}", devices.join(" and "))
+        }
+        Some(ProofBasis::ReportedByPeer { reported_by: by }) => {
+            format!("isolated from {from}, as {by} reports")
+        }
         Some(
-            Basis::Left { .. }
-            | Basis::Reborn
-            | Basis::Watchdog { .. }
-            | Basis::Operator { .. }
-            | Basis::Other,
+            ProofBasis::Left { .. }
+            | ProofBasis::Reborn
+            | ProofBasis::Watchdog { .. }
+            | ProofBasis::Operator { .. }
+            | ProofBasis::Other,
         )
         | None => format!("isolated from {from}"),
     }
@@ -135,7 +139,7 @@ pub(in super::super) fn may_still_run() -> String {
 
 /// Why it was not fenced at once.
 pub(in super::super) fn delayed(alarm: &Fact<'_, Alarm>) -> String {
-    format!("delayed since {}: {}", time(alarm.at), alarm.what)
+    format!("delayed since {}: {}", time(alarm.at), alarm.message)
 }
 
 /// The time that the host had to return.
@@ -148,7 +152,7 @@ pub(in super::super) fn quarantined(let_return: Option<&Fact<'_, Operator>>) -> 
     match let_return {
         Some(order) => format!(
             "the host was quarantined after too many fences, until operator {} let it return at {}",
-            person(&order.by),
+            person(&order.ordered_by),
             time(order.at)
         ),
         None => "the host is quarantined after too many fences, so it stays powered off".to_owned(),
@@ -257,30 +261,32 @@ pub(in super::super) fn not_fenced(host: &str, why: &str) -> String {
 pub(in super::super) fn held(held: &Fact<'_, Withheld>) -> String {
     let by = held.at.writer();
     match held.reason {
-        Some(Hindrance::Dead) => "the host was already confirmed off".to_owned(),
-        Some(Hindrance::Returned) => "the host is reachable again".to_owned(),
-        Some(Hindrance::Disarmed) => "an operator has disarmed fencing".to_owned(),
-        Some(Hindrance::ShadowMode) => shadow_mode(),
-        Some(Hindrance::QuorumLost) => format!("{by} lost its quorum"),
-        Some(Hindrance::NotCoordinator) => format!("{by} is no longer the coordinator"),
-        Some(Hindrance::JournalSlow) => format!("the audit log of {by} took too long to record the command"),
+        Some(WithheldReason::AlreadyDead) => "the host was already confirmed off".to_owned(),
+        Some(WithheldReason::HostReturned) => "the host is reachable again".to_owned(),
+        Some(WithheldReason::Disarmed) => "an operator has disarmed fencing".to_owned(),
+        Some(WithheldReason::ShadowMode) => shadow_mode(),
+        Some(WithheldReason::QuorumLost) => format!("{by} lost its quorum"),
+        Some(WithheldReason::NotCoordinator) => format!("{by} is no longer the coordinator"),
+        Some(WithheldReason::JournalSlow) => {
+            format!("the audit log of {by} took too long to record the command")
+        }
         Some(
-            Hindrance::BudgetSpent
-            | Hindrance::OffUnderWay
-            | Hindrance::NotConfirmed
-            | Hindrance::Maintenance
-            | Hindrance::Quarantined
-            | Hindrance::WasOff
-            | Hindrance::Delayed
-            | Hindrance::Other,
+            WithheldReason::BudgetSpent
+            | WithheldReason::OwnPowerOffPending
+            | WithheldReason::NotConfirmed
+            | WithheldReason::Maintenance
+            | WithheldReason::Quarantined
+            | WithheldReason::AlreadyOff
+            | WithheldReason::WithinFenceDelay
+            | WithheldReason::Other,
         )
-        | None => held.why.clone(),
+        | None => held.reason_text.clone(),
     }
 }
 
 /// The answers of the devices, or else the reason for the failure.
 pub(in super::super) fn said(failed: &FenceFailed) -> String {
-    if failed.said.is_empty() { failure(failed) } else { failed.said.clone() }
+    if failed.device_answers.is_empty() { failure(failed) } else { failed.device_answers.clone() }
 }
 
 /// A reason, with the answers of the devices until then.
@@ -302,14 +308,14 @@ pub(in super::super) const NO_ORDER_YET: &str = "no fence command has been sent 
 
 /// An alarm that stands beside it.
 pub(in super::super) fn since(alarm: &Fact<'_, Alarm>) -> String {
-    format!("{} (since {})", alarm.what, time(alarm.at))
+    format!("{} (since {})", alarm.message, time(alarm.at))
 }
 
 /// Who wanted it fenced; `decided` is what [`decision`] says.
 pub(in super::super) fn wanted(decision: &Fact<'_, FenceDecided>, decided: &str) -> String {
     let at = decision.at;
     match &decision.reason {
-        Some(FenceReason::Operator { by, reason }) => {
+        Some(FenceReason::Operator { ordered_by: by, reason }) => {
             let (by, writer) = (person(by), at.writer());
             format!("operator {by} asked {writer} to fence the host at {}: {reason}", time(at))
         }
@@ -318,7 +324,7 @@ pub(in super::super) fn wanted(decision: &Fact<'_, FenceDecided>, decided: &str)
             | FenceReason::NeverReached
             | FenceReason::NotAdmitted { .. }
             | FenceReason::NotReturned { .. }
-            | FenceReason::NotLinked
+            | FenceReason::PartlyConnected
             | FenceReason::Other,
         )
         | None => format!("{decided} at {}", time(at)),
@@ -393,17 +399,17 @@ pub(in super::super) fn lost(host: &str, seen: &str, by: &str) -> String {
 }
 
 pub(in super::super) fn refused(host: &str, request: &Fact<'_, Operator>) -> String {
-    let Fact { at, record: Operator { by, asked, outcome, .. } } = request;
+    let Fact { at, record: Operator { ordered_by: by, order_description: asked, outcome, .. } } = request;
     format!("{host} was NOT touched: operator {} asked at {} to {asked}, {outcome}", person(by), time(at))
 }
 
 pub(in super::super) fn granted(request: &Fact<'_, Operator>) -> String {
-    let Fact { at, record: Operator { by, asked, outcome, .. } } = request;
+    let Fact { at, record: Operator { ordered_by: by, order_description: asked, outcome, .. } } = request;
     format!("operator {} asked at {} to {asked}: {outcome}", person(by), time(at))
 }
 
 pub(in super::super) fn withheld(host: &str, held: &Fact<'_, Withheld>) -> String {
-    format!("{host}: at {}, this was NOT done: {}, because {}", time(held.at), held.what, held.why)
+    format!("{host}: at {}, this was NOT done: {}, because {}", time(held.at), held.action, held.reason_text)
 }
 
 pub(in super::super) fn ended_unsaid(host: &str, before: &Moment, at: &Moment) -> String {
@@ -439,7 +445,11 @@ pub(in super::super) fn restarted(host: &str, at: &Moment) -> String {
 
 pub(in super::super) fn alarm(host: &str, alarm: &Fact<'_, Alarm>, stands: bool) -> String {
     let over = if stands { "" } else { " (now over)" };
-    format!("nothing happened to {host}, but an alarm was raised at {}: {}{over}", time(alarm.at), alarm.what)
+    format!(
+        "nothing happened to {host}, but an alarm was raised at {}: {}{over}",
+        time(alarm.at),
+        alarm.message
+    )
 }
 
 pub(in super::super) fn nothing(host: &str) -> String {

@@ -25,13 +25,15 @@ pub(super) fn stood_before(record: &str) -> String {
 pub(super) fn host_order(order: &HostOrder<'_>) -> String {
     match order {
         HostOrder::Order(order) => asked(order),
-        HostOrder::Reported(change) => format!("{} reports the operator's command", person(&change.by)),
+        HostOrder::Reported(change) => {
+            format!("{} reports the operator's command", person(&change.ordered_by))
+        }
     }
 }
 
 /// An operator's order, with the operator's reason.
 pub(super) fn asked(order: &Operator) -> String {
-    format!("operator {} asked: {}", person(&order.by), order.asked)
+    format!("operator {} asked: {}", person(&order.ordered_by), order.order_description)
 }
 
 /// `14:03:22`.
@@ -47,10 +49,10 @@ pub(super) fn list<'a>(names: impl IntoIterator<Item = &'a str>, none: &str) -> 
 /// `2 of 3 and the witness`.
 pub(super) fn votes(votes: &Votes<'_>) -> String {
     let Votes::Counted(quorum) = votes else { return "none yet".to_owned() };
-    let witness = if quorum.witness { " and the witness" } else { "" };
-    match quorum.counted {
+    let witness = if quorum.has_witness_vote { " and the witness" } else { "" };
+    match quorum.electorate_size {
         Some(counted) => format!("{} of {counted}{witness}", quorum.votes.len()),
-        None => format!("{}{witness}", quorum.needed),
+        None => format!("{}{witness}", quorum.needed_votes_text),
     }
 }
 
@@ -60,7 +62,7 @@ pub(super) fn not_healthy(failed_probes: &[String]) -> String {
 
 /// Why a host is to be fenced.
 pub(super) fn reason(decision: &FenceDecided) -> String {
-    let Some(reason) = &decision.reason else { return decision.because.clone() };
+    let Some(reason) = &decision.reason else { return decision.reason_text.clone() };
     match reason {
         FenceReason::Unreachable { silent_ms } => format!("unreachable for {}", secs(span_ms(*silent_ms))),
         FenceReason::NeverReached => {
@@ -72,21 +74,25 @@ pub(super) fn reason(decision: &FenceDecided) -> String {
         FenceReason::NotReturned { within_ms } => {
             format!("the host's agent was restarted and did not return within {}", secs(span_ms(*within_ms)))
         }
-        FenceReason::NotLinked => "some members could not reach the host".to_owned(),
-        FenceReason::Operator { by, reason } => {
+        FenceReason::PartlyConnected => "some members could not reach the host".to_owned(),
+        FenceReason::Operator { ordered_by: by, reason } => {
             format!("operator {} ordered the fence: {reason}", person(by))
         }
-        FenceReason::Other => decision.because.clone(),
+        FenceReason::Other => decision.reason_text.clone(),
     }
 }
 
 /// Why a run through the devices came to no proof.
 pub(super) fn failure(failed: &FenceFailed) -> String {
-    let why = match failed.code {
+    let why = match failed.reason_code {
         Some(FenceFailure::NotConfirmed) => "no fence device confirmed the fence",
-        Some(FenceFailure::TimeOver) => "no fence device confirmed the fence in time",
+        Some(FenceFailure::TimedOut) => "no fence device confirmed the fence in time",
         Some(FenceFailure::NoDevice) => "no fence device can be used",
-        Some(FenceFailure::Other) | None => &failed.why,
+        Some(FenceFailure::Other) | None => &failed.reason,
     };
-    if failed.said.is_empty() { why.to_owned() } else { format!("{why} ({})", failed.said) }
+    if failed.device_answers.is_empty() {
+        why.to_owned()
+    } else {
+        format!("{why} ({})", failed.device_answers)
+    }
 }

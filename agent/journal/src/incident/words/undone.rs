@@ -7,11 +7,16 @@ use super::super::untyped::person;
 use super::votes;
 
 pub(in super::super) fn withheld(held: &Fact<'_, Withheld>) -> String {
-    format!("{}: {}", held.what, held.why)
+    format!("{}: {}", held.action, held.reason_text)
 }
 
 pub(in super::super) fn refused(request: &Fact<'_, Operator>) -> String {
-    format!("{}, which operator {} asked for: {}", request.asked, person(&request.by), request.outcome)
+    format!(
+        "{}, which operator {} asked for: {}",
+        request.order_description,
+        person(&request.ordered_by),
+        request.outcome
+    )
 }
 
 pub(in super::super) fn not_dead_by_time(host: &str) -> String {
@@ -21,11 +26,11 @@ pub(in super::super) fn not_dead_by_time(host: &str) -> String {
 }
 
 pub(in super::super) fn claim_dropped(dropped: &Fact<'_, ClaimDropped>) -> String {
-    format!("starting {} on {}: {}", dropped.workload, dropped.at.writer(), dropped.why)
+    format!("starting {} on {}: {}", dropped.workload, dropped.at.writer(), dropped.reason)
 }
 
 pub(in super::super) fn alarm(alarm: &Fact<'_, Alarm>) -> String {
-    format!("{} still has an alarm: {}", alarm.at.writer(), alarm.what)
+    format!("{} still has an alarm: {}", alarm.at.writer(), alarm.message)
 }
 
 pub(in super::super) fn power_was_off() -> String {

@@ -1,7 +1,7 @@
 //! The first line about a workload.
 
 use palisade_client::duration::secs;
-use palisade_core::record::{Alarm, Copies, DataLoss, Desired, Operator, Workload};
+use palisade_core::record::{Alarm, DataLoss, Desired, Operator, Replicas, Workload};
 
 use super::super::Moment;
 use super::super::fact::Fact;
@@ -52,9 +52,9 @@ pub(in super::super) fn by_hand(course: &Course<'_>, now: &Now<'_>) -> String {
 /// Another host has taken the order.
 pub(in super::super) fn wanted(wanted: &Fact<'_, Desired>, now: &Now<'_>) -> String {
     let did = if matches!(now, Now::Stopped) { "stopped it" } else { "let it run again" };
-    match wanted.by.strip_prefix("the agent, because ") {
+    match wanted.ordered_by.strip_prefix("the agent, because ") {
         Some(why) => format!("the agent {did}: {why}"),
-        None => format!("an operator {did}, as {} reports", person(&wanted.by)),
+        None => format!("an operator {did}, as {} reports", person(&wanted.ordered_by)),
     }
 }
 
@@ -92,18 +92,18 @@ pub(in super::super) fn failed(name: &str, count: usize, last: &Fact<'_, Workloa
 }
 
 pub(in super::super) fn alarm(alarm: &Fact<'_, Alarm>) -> String {
-    format!("since {}, {}", time(alarm.at), alarm.what)
+    format!("since {}, {}", time(alarm.at), alarm.message)
 }
 
 /// A takeover has lost writes.
 pub(in super::super) fn loss(loss: &Fact<'_, DataLoss>) -> String {
     let before = |ms: u64| format!("{} before", secs(i64::try_from(ms).unwrap_or(i64::MAX)));
-    format!("At {}, {}", time(loss.at), loss.in_words(&before))
+    format!("At {}, {}", time(loss.at), loss.describe(&before))
 }
 
 /// A copy of the workload's data lacks writes.
-pub(in super::super) fn left_out(left_out: &Fact<'_, Copies>) -> String {
-    let Copies { host, primary, .. } = left_out.record;
+pub(in super::super) fn left_out(left_out: &Fact<'_, Replicas>) -> String {
+    let Replicas { host, primary, .. } = left_out.record;
     format!(
         "The replica on {host} lacks all writes since {}, when {primary} went on without it",
         time(left_out.at)
@@ -132,7 +132,7 @@ pub(in super::super) fn now(course: &Course<'_>, now: &Now<'_>, since: &Moment) 
         Now::Runs { on, answers } => {
             // For clients, a workload is back with its first answer.
             let (host, back_ms) = (on.writer(), course.answered(on).unwrap_or(on).ms);
-            let later = match Fact::<Workload>::of(since).and_then(|failure| failure.well_before_ms) {
+            let later = match Fact::<Workload>::of(since).and_then(|failure| failure.last_healthy_ago_ms) {
                 Some(before_ms) => {
                     format!(
                         "{} after it was last seen well",
@@ -152,7 +152,7 @@ pub(in super::super) fn now(course: &Course<'_>, now: &Now<'_>, since: &Moment) 
             Some(format!("{on} was chosen to run {name}, and the audit log of {on} shows whether it does"))
         }
         Now::Stopped => Some(format!("{name} stays stopped until you run `palisade workload start {name}`")),
-        Now::Down(alarm) => Some(alarm.what.clone()),
+        Now::Down(alarm) => Some(alarm.message.clone()),
         Now::Unknown => Some(format!("the audit logs of the other hosts show where {name} runs now")),
     }
 }

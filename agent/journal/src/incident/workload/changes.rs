@@ -6,8 +6,8 @@
 use std::collections::BTreeSet;
 
 use palisade_core::record::{
-    Alarm, AlarmCleared, AlarmCode, Desired, Event, Operator, OrderKind, Placed, Workload, WorkloadReason,
-    WorkloadState,
+    Alarm, AlarmCleared, AlarmCode, Desired, Event, Operator, OrderKind, Placed, Workload,
+    WorkloadChangeReason, WorkloadState,
 };
 
 use super::super::Moment;
@@ -123,7 +123,7 @@ impl<'a> Finder<'a> {
 
     fn sign(&mut self, moment: &Moment) -> Option<Sign> {
         let event = moment.event.as_ref()?;
-        if let Some(Desired { version, stopped, .. }) = event.of_kind() {
+        if let Some(Desired { version, stopped, .. }) = event.as_kind() {
             let stays = stopped.iter().any(|workload| workload.name == self.name);
             let (known, stayed) = self.desired;
             // The other hosts record the same version later.
@@ -142,32 +142,32 @@ impl<'a> Finder<'a> {
             {
                 return None;
             }
-            let sign = if order.refused.is_some() { Sign::Refused } else { Sign::Ordered };
-            return self.is_about(order.about.workload.as_ref()).then_some(sign);
+            let sign = if order.refusal.is_some() { Sign::Refused } else { Sign::Ordered };
+            return self.is_about(order.subject.workload.as_ref()).then_some(sign);
         }
-        if let Some(Alarm { code, about, .. }) = event.of_kind() {
+        if let Some(Alarm { code, subject: about, .. }) = event.as_kind() {
             let down = matches!(code, Some(AlarmCode::RunsNowhere | AlarmCode::WorkloadHeldBack));
             let counts = self.is_about(about.workload.as_ref()) && !LEFT_ALONE_ALARMS.contains(code);
             return counts.then_some(Sign::Alarm { down });
         }
-        if let Some(AlarmCleared { code, about, .. }) = event.of_kind() {
+        if let Some(AlarmCleared { code, subject: about, .. }) = event.as_kind() {
             let counts = self.is_about(about.workload.as_ref()) && !LEFT_ALONE_ALARMS.contains(code);
             return counts.then_some(Sign::Cleared);
         }
         event.workload().filter(|workload| workload.name == self.name)?;
-        if matches!(event, Event::Copies(_)) {
+        if matches!(event, Event::Replicas(_)) {
             return None;
         }
         let Event::Workload(Workload { state, reason, .. }) = event else { return Some(Sign::Starts) };
         Some(match (state, reason) {
-            (_, Some(WorkloadReason::Found)) => Sign::Found,
-            (_, Some(WorkloadReason::Answers)) => Sign::Answers,
+            (_, Some(WorkloadChangeReason::AlreadyRunning)) => Sign::Found,
+            (_, Some(WorkloadChangeReason::ChecksPass)) => Sign::Answers,
             (WorkloadState::Starting, _) => Sign::Starts,
             (WorkloadState::Running, _) => Sign::Runs,
             (WorkloadState::Stopping, _) => Sign::Stops,
             (WorkloadState::Stopped, _) => Sign::Stopped,
             (WorkloadState::Failed, reason) => {
-                Sign::Fails { again: matches!(reason, Some(WorkloadReason::Failed { count: 2.. })) }
+                Sign::Fails { again: matches!(reason, Some(WorkloadChangeReason::Failed { count: 2.. })) }
             }
         })
     }
@@ -224,7 +224,7 @@ impl<'a> Finder<'a> {
             }
             Sign::Starts => {
                 open.awaited = None;
-                if let Some(Placed { on, .. }) = moment.event.as_ref().and_then(Event::of_kind) {
+                if let Some(Placed { host: on, .. }) = moment.event.as_ref().and_then(Event::as_kind) {
                     self.runs_on = Some(&on.host);
                     // Whether another host starts it is in the journal of that host.
                     open.awaited = (on.host != writer).then_some(now + AFTERMATH_MS);
@@ -261,8 +261,8 @@ impl<'a> Finder<'a> {
                 let placed = moment
                     .event
                     .as_ref()
-                    .and_then(Event::of_kind)
-                    .map(|placed: &Placed| placed.on.host.as_str());
+                    .and_then(Event::as_kind)
+                    .map(|placed: &Placed| placed.host.host.as_str());
                 goes_on && open.left != Some(placed.unwrap_or(writer))
             }
             Sign::Alarm { .. } => goes_on || open.over.is_some_and(|over| now - over <= AFTERMATH_MS),

@@ -2,15 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use palisade_core::record::{Copies, CopyChange, DataLoss};
+use palisade_core::record::{DataLoss, ReplicaChange, Replicas};
 
 use super::super::Moment;
 use super::super::fact::Fact;
 
 /// The records about the copies of this workload, from this place on.
-pub(super) fn since<'a>(all: &'a [Moment], name: &str, began: usize) -> Vec<(usize, Fact<'a, Copies>)> {
+pub(super) fn since<'a>(all: &'a [Moment], name: &str, began: usize) -> Vec<(usize, Fact<'a, Replicas>)> {
     let records = all.iter().enumerate().skip(began).filter_map(|(at, moment)| Some((at, Fact::of(moment)?)));
-    records.filter(|(_, copies): &(usize, Fact<'_, Copies>)| copies.workload.name == name).collect()
+    records.filter(|(_, copies): &(usize, Fact<'_, Replicas>)| copies.workload.name == name).collect()
 }
 
 /// The last loss of this workload's writes, from this place on.
@@ -22,15 +22,16 @@ pub(super) fn loss<'a>(all: &'a [Moment], name: &str, began: usize) -> Option<(u
 
 /// The records that tell since when a copy has lacked writes that it lacks still. The host of the copy may have recorded the same a moment
 /// later.
-pub(super) fn left_out<'a>(records: &[(usize, Fact<'a, Copies>)]) -> Vec<Fact<'a, Copies>> {
-    let mut left_out: BTreeMap<&str, Fact<'a, Copies>> = BTreeMap::new();
+pub(super) fn left_out<'a>(records: &[(usize, Fact<'a, Replicas>)]) -> Vec<Fact<'a, Replicas>> {
+    let mut left_out: BTreeMap<&str, Fact<'a, Replicas>> = BTreeMap::new();
     for (_, copies) in records {
         match copies.record.change {
-            CopyChange::LeftOut => drop(left_out.entry(&copies.record.host).or_insert(*copies)),
-            CopyChange::TakenOver | CopyChange::Complete => {
-                left_out.retain(|host, _| !copies.record.complete.iter().any(|complete| complete == host));
+            ReplicaChange::RemovedFromSyncSet => drop(left_out.entry(&copies.record.host).or_insert(*copies)),
+            ReplicaChange::Promoted | ReplicaChange::BackInSync => {
+                left_out
+                    .retain(|host, _| !copies.record.in_sync_hosts.iter().any(|complete| complete == host));
             }
-            CopyChange::MadeAnew | CopyChange::NewGeneration | CopyChange::Other => {}
+            ReplicaChange::Rebuilding | ReplicaChange::NewGeneration | ReplicaChange::Other => {}
         }
     }
     left_out.into_values().collect()

@@ -1,7 +1,7 @@
 //! The course of a change: the host that the workload left, and where it is at the end.
 
 use palisade_core::record::{
-    Alarm, AlarmCode, Desired, Placed, Record, Workload, WorkloadReason, WorkloadState,
+    Alarm, AlarmCode, Desired, Placed, Record, Workload, WorkloadChangeReason, WorkloadState,
 };
 
 use super::super::Moment;
@@ -77,9 +77,9 @@ impl<'a> Course<'a> {
         if let Some(alarm) = held_back.or(alarms().next_back()) {
             return Now::Down(alarm);
         }
-        let runs = self
-            .each::<Workload>()
-            .rfind(|one| one.state == WorkloadState::Running && one.reason != Some(WorkloadReason::Answers));
+        let runs = self.each::<Workload>().rfind(|one| {
+            one.state == WorkloadState::Running && one.reason != Some(WorkloadChangeReason::ChecksPass)
+        });
         // Another host may have stopped it later, by its own clock.
         let ended = |run: &Fact<'a, Workload>| {
             self.each::<Workload>()
@@ -89,11 +89,11 @@ impl<'a> Course<'a> {
         };
         if let Some(run) = runs.filter(|run| !ended(run)) {
             let answered = self.answered(run.at).is_some();
-            let answers = (run.reason == Some(WorkloadReason::NotAnswered)).then_some(answered);
+            let answers = (run.reason == Some(WorkloadChangeReason::ChecksPending)).then_some(answered);
             return Now::Runs { on: run.at, answers };
         }
         match self.each::<Placed>().next_back() {
-            Some(placed) => Now::Placed { on: &placed.record.on.host },
+            Some(placed) => Now::Placed { on: &placed.record.host.host },
             None => Now::Unknown,
         }
     }
@@ -101,26 +101,33 @@ impl<'a> Course<'a> {
     /// The first answer after this start.
     pub(in super::super) fn answered(&self, run: &Moment) -> Option<&'a Moment> {
         let mut all = self.each::<Workload>();
-        all.find(|one| one.at.ms >= run.ms && one.reason == Some(WorkloadReason::Answers)).map(|one| one.at)
+        all.find(|one| one.at.ms >= run.ms && one.reason == Some(WorkloadChangeReason::ChecksPass))
+            .map(|one| one.at)
     }
 
     /// Whether a live migration took it to another host.
     pub(in super::super) fn migrated(&self) -> bool {
-        let migrates = self.each::<Workload>().any(|one| one.migrates);
-        let failed = self
-            .each::<Workload>()
-            .any(|one| matches!(one.reason, Some(WorkloadReason::NotMigrated | WorkloadReason::NotMoved)));
+        let migrates = self.each::<Workload>().any(|one| one.is_live_migration);
+        let failed = self.each::<Workload>().any(|one| {
+            matches!(
+                one.reason,
+                Some(
+                    WorkloadChangeReason::MigrationFailedStopping
+                        | WorkloadChangeReason::MigrationFailedStillRunning
+                )
+            )
+        });
         self.arrived() || (migrates && !failed)
     }
 
     /// Whether it went on running after a migration that failed.
     pub(in super::super) fn stayed(&self) -> bool {
-        let last = self.each::<Workload>().rfind(|one| one.reason != Some(WorkloadReason::Answers));
-        last.is_some_and(|one| one.reason == Some(WorkloadReason::NotMoved))
+        let last = self.each::<Workload>().rfind(|one| one.reason != Some(WorkloadChangeReason::ChecksPass));
+        last.is_some_and(|one| one.reason == Some(WorkloadChangeReason::MigrationFailedStillRunning))
     }
 
     /// Whether a host has found it running that had not started it.
     pub(super) fn arrived(&self) -> bool {
-        self.each::<Workload>().any(|one| one.reason == Some(WorkloadReason::Arrived))
+        self.each::<Workload>().any(|one| one.reason == Some(WorkloadChangeReason::FoundRunning))
     }
 }

@@ -78,7 +78,7 @@ impl<'a> Search<'a> {
     fn is_down(&self, name: &str) -> Option<String> {
         let changes = changes::find(self.all, name);
         let course = Course::of(self.all, changes.iter().rfind(|change| change.grave)?, name)?;
-        if let Now::Down(alarm) = course.now() { Some(alarm.what.clone()) } else { None }
+        if let Now::Down(alarm) = course.now() { Some(alarm.message.clone()) } else { None }
     }
 
     fn is_own(&self, change: &Change, name: &str, only_unplanned: bool) -> bool {
@@ -164,9 +164,9 @@ pub fn workloads(all: &[Moment]) -> BTreeSet<String> {
 pub(super) fn workload_of(moment: &Moment) -> Option<&str> {
     let event = moment.event.as_ref()?;
     let about = || {
-        let order = event.of_kind().map(|order: &Operator| &order.about);
-        let alarm = event.of_kind().map(|alarm: &Alarm| &alarm.about);
-        let cleared = event.of_kind().map(|cleared: &AlarmCleared| &cleared.about);
+        let order = event.as_kind().map(|order: &Operator| &order.subject);
+        let alarm = event.as_kind().map(|alarm: &Alarm| &alarm.subject);
+        let cleared = event.as_kind().map(|cleared: &AlarmCleared| &cleared.subject);
         order.or(alarm).or(cleared)?.workload.as_deref()
     };
     event.workload().map(|workload| workload.name.as_str()).or_else(about)
@@ -177,7 +177,7 @@ fn tell(course: &Course<'_>, reason: &Reason<'_>) -> (Cause, String) {
     let now = course.now();
     let mut since = course.first;
     let (cause, head) = match reason {
-        Reason::Order(order) if order.refused.is_some() => {
+        Reason::Order(order) if order.refusal.is_some() => {
             return (Cause::Refused, words::refused(course.name, order));
         }
         Reason::Order(order) => (Cause::Ordered, words::because(course, &now, &asked(order))),
@@ -186,7 +186,10 @@ fn tell(course: &Course<'_>, reason: &Reason<'_>) -> (Cause, String) {
         }
         Reason::Failed { count, last } => {
             // A start that has failed does not end the outage.
-            since = course.failures().rfind(|one| one.well_before_ms.is_some()).map_or(last.at, |one| one.at);
+            since = course
+                .failures()
+                .rfind(|one| one.last_healthy_ago_ms.is_some())
+                .map_or(last.at, |one| one.at);
             (Cause::WorkloadFailed, words::failed(course.name, *count, last))
         }
         Reason::ByHand => return (Cause::Ordered, words::by_hand(course, &now)),

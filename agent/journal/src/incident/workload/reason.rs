@@ -1,7 +1,7 @@
 //! The reason for a change of a workload: an order, a fault of the workload, or what happened to its host.
 
 use palisade_core::record::{
-    Admitted, Alarm, AlarmCode, Desired, Founded, Left, Operator, Placed, Workload, WorkloadReason,
+    Admitted, Alarm, AlarmCode, Desired, Founded, Left, Operator, Placed, Workload, WorkloadChangeReason,
     WorkloadState,
 };
 
@@ -77,7 +77,7 @@ impl Reason<'_> {
 
 impl<'a> Course<'a> {
     pub(super) fn reason(&self, search: &Search<'_>) -> Reason<'a> {
-        if let Some(order) = self.each::<Operator>().rfind(|order| order.refused.is_none()) {
+        if let Some(order) = self.each::<Operator>().rfind(|order| order.refusal.is_none()) {
             return Reason::Order(order);
         }
         let now = self.now();
@@ -123,7 +123,8 @@ impl<'a> Course<'a> {
 
     /// The newest alarm about a copy that stands, if the workload itself was neither stopped nor started.
     fn alarm_about_copy(&self) -> Option<Fact<'a, Alarm>> {
-        let codes = [AlarmCode::CopyMissing, AlarmCode::CopyFailed, AlarmCode::CopyWaits].map(Some);
+        let codes =
+            [AlarmCode::ReplicaMissing, AlarmCode::ReplicaFailed, AlarmCode::WritesWaitForReplica].map(Some);
         let alarm = self.each::<Alarm>().rfind(|alarm| codes.contains(&alarm.code) && alarm.stands(self.all));
         alarm.filter(|_| self.each::<Workload>().next().is_none())
     }
@@ -133,20 +134,20 @@ impl<'a> Course<'a> {
         let (at, host, reason) = (stop.at, stop.at.writer(), stop.record.reason.as_ref()?);
         let site = search.names.sites.get(host).map(String::as_str);
         let ordered = |kept_out| HostOrder::find(self.all, host, site, kept_out, at);
-        let (why, order) = if let WorkloadReason::GivenAway { why, drained } = reason {
+        let (why, order) = if let WorkloadChangeReason::Evacuated { reason: why, drained } = reason {
             if *drained {
                 (words::drained(host), ordered(KeptOut::Drained))
             } else {
                 (words::problem(host, why), None)
             }
-        } else if *reason == WorkloadReason::HostLeaves {
+        } else if *reason == WorkloadChangeReason::HostLeaves {
             let left = self.all.iter().filter(|one| one.writer() == host && one.ms <= at.ms);
             let left = left.rev().find_map(Fact::<Left>::of);
-            (words::left(host, left.map(|left| left.record.why.as_str())), ordered(KeptOut::InMaintenance))
-        } else if *reason == WorkloadReason::Stopped {
+            (words::left(host, left.map(|left| left.record.reason.as_str())), ordered(KeptOut::InMaintenance))
+        } else if *reason == WorkloadChangeReason::Stopped {
             return None;
         } else {
-            (reason.on(host), None)
+            (reason.describe(host), None)
         };
         Some(Reason::GivenAway { why, order })
     }
@@ -214,10 +215,10 @@ impl<'a> Course<'a> {
         let needs = search.names.workloads.get(self.name);
         let is_needed = |alarm: &Fact<'_, Alarm>| {
             let needed = |name: &String| needs.is_none_or(|needs| needs.storages.contains(name));
-            alarm.code == Some(AlarmCode::StorageFailed) && alarm.about.storage.as_ref().is_some_and(needed)
+            alarm.code == Some(AlarmCode::StorageFailed) && alarm.subject.storage.as_ref().is_some_and(needed)
         };
         let alarms = self.all.iter().filter_map(Fact::<Alarm>::of).filter(is_needed);
-        let storages = alarms.filter(|alarm| alarm.stands(self.all)).map(|alarm| alarm.what.clone());
+        let storages = alarms.filter(|alarm| alarm.stands(self.all)).map(|alarm| alarm.message.clone());
         let others =
             needs.into_iter().flat_map(|needs| &needs.workloads).filter_map(|name| search.is_down(name));
         storages.chain(others).collect()

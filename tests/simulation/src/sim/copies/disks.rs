@@ -1,6 +1,6 @@
 //! The disk of a primary fails, and the primary goes on with the other copy. D4: from then on, it leaves no copy out (PROTOCOL, "Copies", rule 9).
 
-use palisade_core::action::{CopyOrder, CopyReport};
+use palisade_core::action::{ReplicaOrder, ReplicaReport};
 use palisade_proto::replication::{ReplicaState, SyncSet};
 
 use super::{Copy, DATA};
@@ -49,7 +49,7 @@ impl World {
         let copy = &mut database.copies[host];
         copy.state = ReplicaState::Partial;
         copy.failure = Some(Failure { repaired_at: self.now + length, is_running: true, sync_set: None });
-        let report = CopyReport::Found { state: copy.state, sync_set: copy.sync_set.clone() };
+        let report = ReplicaReport::FoundOnDisk { state: copy.state, sync_set: copy.sync_set.clone() };
         self.trace(|| format!("{}: the disk with the copy fails", NAMES[host]));
         self.report_copy(host, report, LOOK);
     }
@@ -64,18 +64,19 @@ impl World {
         }
     }
 
-    pub(super) fn note_what_disk_needs(&mut self, host: usize, report: &CopyReport) {
+    pub(super) fn note_what_disk_needs(&mut self, host: usize, report: &ReplicaReport) {
         let engine = self.machines[host].process.as_ref().map(|process| &process.engine);
         let failure = self.database.as_mut().and_then(|database| database.copies[host].failure.as_mut());
-        if let (Some(engine), Some(failure), CopyReport::Found { .. }) = (engine, failure, report) {
-            failure.sync_set = engine.copies_in_force(DATA).cloned();
+        if let (Some(engine), Some(failure), ReplicaReport::FoundOnDisk { .. }) = (engine, failure, report) {
+            failure.sync_set = engine.sync_set_in_force(DATA).cloned();
         }
     }
 
     /// Checks D4.
-    pub(super) fn check_needed_copies(&mut self, host: usize, order: &CopyOrder) {
+    pub(super) fn check_needed_copies(&mut self, host: usize, order: &ReplicaOrder) {
         let failure = self.database.as_ref().and_then(|database| database.copies[host].failure.as_ref());
-        let (Some(before), CopyOrder::Store(after)) = (failure.and_then(|one| one.sync_set.as_ref()), order)
+        let (Some(before), ReplicaOrder::StoreSyncSet(after)) =
+            (failure.and_then(|one| one.sync_set.as_ref()), order)
         else {
             return;
         };

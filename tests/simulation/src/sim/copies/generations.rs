@@ -4,8 +4,8 @@
 //! D5: no completed replacement is undone, except by a host that has missed it and later starts alone. New data ends with a write of its
 //! own, which counts as acknowledged once the command has returned. So D1 notices a primary with older data.
 
-use palisade_core::action::{CopyOrder, CopyReport, OrderRequest};
-use palisade_core::status::{CopiesStatus, RestoredData, WorkloadStatus};
+use palisade_core::action::{OrderRequest, ReplicaOrder, ReplicaReport};
+use palisade_core::status::{ReplicationStatus, RestoredDataRole, WorkloadStatus};
 use palisade_proto::HostId;
 use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::replication::{ReplicaState, SyncSet};
@@ -130,8 +130,9 @@ impl World {
     /// `None`: the command has ended.
     fn take_step(&mut self, command: &mut Command, status: &WorkloadStatus) -> Option<Step> {
         let host = command.host;
-        let copies = status.copies.as_ref()?;
-        let is_stopped = !status.is_wanted() && self.machines.iter().all(|one| !one.runs.contains_key(&DATA));
+        let copies = status.replication.as_ref()?;
+        let is_stopped =
+            !status.should_run() && self.machines.iter().all(|one| !one.runs.contains_key(&DATA));
         // The mutant stands for a product without generations, whose command would not wait for one either.
         let is_generation_missing = !copies.has_generation_after(command.generation_before)
             && !mutant::is_active(Mutant::GenerationIgnored);
@@ -141,11 +142,11 @@ impl World {
                 Some(Step::Storing)
             }
             Step::Stopping if is_stopped && command.how != Replacement::Setup => {
-                let is_live = status.restored_on(NAMES[host], true) == Ok(RestoredData::Live);
+                let is_live = status.check_restore_on(NAMES[host], true) == Ok(RestoredDataRole::LiveData);
                 if !is_live || !self.order_generation(host) {
                     return Some(Step::Stopping);
                 }
-                command.generation_before = copies.generation;
+                command.generation_before = copies.data_generation;
                 let copy = &self.database.as_ref()?.copies[host];
                 let (mut writes, sync_set) = (copy.writes.clone(), copy.sync_set.clone());
                 command.previous = Some((writes.clone(), sync_set.clone()));
@@ -154,7 +155,7 @@ impl World {
                 Some(Step::Announcing { is_rollback: false })
             }
             Step::StoppingForRollback if is_stopped && self.order_generation(host) => {
-                command.generation_before = copies.generation;
+                command.generation_before = copies.data_generation;
                 Some(Step::Announcing { is_rollback: true })
             }
             Step::Announcing { .. } | Step::Storing if is_generation_missing => Some(command.step),
@@ -221,13 +222,13 @@ impl World {
         is_accepted
     }
 
-    fn is_generation_stored(&self, host: usize, copies: &CopiesStatus) -> bool {
+    fn is_generation_stored(&self, host: usize, copies: &ReplicationStatus) -> bool {
         let Some(copy) = self.database.as_ref().map(|database| &database.copies[host]) else { return false };
-        let stored = copies.of(NAMES[host]).and_then(|own| own.generation);
+        let stored = copies.replica_on(NAMES[host]).and_then(|own| own.data_generation);
         // The agent has heard of the exchange, and has not taken the origin of a setup for the end of it.
         let is_reported =
             copy.reports.is_empty() && copy.orders.is_empty() && copy.sync_set.written_by.is_some();
-        is_reported && stored == copies.generation && copies.unaware_of_generation.is_empty()
+        is_reported && stored == copies.data_generation && copies.unaware_of_generation.is_empty()
     }
 
     /// A setup needs all hosts, and no keeper works while the workload is removed.
@@ -237,7 +238,7 @@ impl World {
             let status = self.workload_status(other);
             copy.orders.is_empty()
                 && copy.reports.is_empty()
-                && status.is_some_and(|status| !status.is_wanted() && status.on.is_empty())
+                && status.is_some_and(|status| !status.should_run() && status.busy_hosts.is_empty())
         };
         database.copies[host].state == ReplicaState::Usable && database.copies.iter().enumerate().all(is_idle)
     }
@@ -247,18 +248,18 @@ impl World {
             let Some(database) = &mut self.database else { return };
             let copy = &mut database.copies[other];
             (copy.state, copy.sync_set, copy.remade_by) = (ReplicaState::Partial, SyncSet::default(), None);
-            let found = CopyReport::Found { state: copy.state, sync_set: copy.sync_set.clone() };
-            self.with_engine(other, |engine, now| engine.handle_copy(DATA, found, now));
+            let found = ReplicaReport::FoundOnDisk { state: copy.state, sync_set: copy.sync_set.clone() };
+            self.with_engine(other, |engine, now| engine.handle_replica_report(DATA, found, now));
         }
         let writes = self.database.as_ref().map(|database| database.copies[host].writes.clone());
         let origin = SyncSet::for_origin(HostId::new(host as u8).expect("few hosts"));
         self.put_in_place(host, writes.unwrap_or_default(), origin.clone());
         // The keeper of a new workload reports before the engine decides anything about it.
-        let found = CopyReport::Found { state: ReplicaState::Usable, sync_set: origin };
+        let found = ReplicaReport::FoundOnDisk { state: ReplicaState::Usable, sync_set: origin };
         if let Some(database) = &mut self.database {
             database.copies[host].reports.clear();
         }
-        self.with_engine(host, |engine, now| engine.handle_copy(DATA, found, now));
+        self.with_engine(host, |engine, now| engine.handle_replica_report(DATA, found, now));
     }
 
     /// Exchanges the data on a host. The operator has given up the writes that the new data lacks.
@@ -274,7 +275,7 @@ impl World {
         let copy = &mut database.copies[host];
         (copy.writes, copy.state, copy.sync_set, copy.remade_by) =
             (writes, ReplicaState::Usable, sync_set, None);
-        let found = CopyReport::Found { state: copy.state, sync_set: copy.sync_set.clone() };
+        let found = ReplicaReport::FoundOnDisk { state: copy.state, sync_set: copy.sync_set.clone() };
         self.report_copy(host, found, ms(1000));
     }
 
@@ -301,7 +302,8 @@ impl World {
         let Some(engine) = self.machines[host].process.as_ref().map(|process| &process.engine) else {
             return Vec::new();
         };
-        let living = engine.counted().iter().filter(|who| engine.dead().all(|dead| dead != **who));
+        let living =
+            engine.voters().iter().filter(|who| engine.dead_incarnations().all(|dead| dead != **who));
         living
             .filter(|who| self.machines[who.host.index()].me == Some(**who))
             .map(|who| who.host.index())
@@ -377,16 +379,16 @@ impl World {
     }
 
     /// Counts the orders by which a primary goes on without a member that is outside of its view.
-    pub(super) fn count_timeouts(&mut self, host: usize, order: &CopyOrder) {
-        let CopyOrder::Store(sync_set) = order else { return };
+    pub(super) fn count_timeouts(&mut self, host: usize, order: &ReplicaOrder) {
+        let ReplicaOrder::StoreSyncSet(sync_set) = order else { return };
         let (Some(process), Some(database)) = (&self.machines[host].process, &mut self.database) else {
             return;
         };
         let engine = &process.engine;
         let is_silent = |who| {
-            engine.counted().contains(who)
+            engine.voters().contains(who)
                 && !engine.view().contains(who)
-                && engine.dead().all(|dead| dead != *who)
+                && engine.dead_incarnations().all(|dead| dead != *who)
         };
         let mut before = database.copies[host].sync_set.complete_replicas.iter();
         if before.any(|who| !sync_set.complete_replicas.contains(who) && is_silent(who)) {

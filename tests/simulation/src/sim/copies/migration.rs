@@ -1,6 +1,6 @@
 //! A guest migrates from one copy of its disk to the other, as it does with two primaries of DRBD.
 
-use palisade_core::action::CopyReport;
+use palisade_core::action::ReplicaReport;
 use palisade_proto::WorkloadId;
 use palisade_proto::replication::ReplicaState;
 
@@ -14,14 +14,14 @@ impl World {
     }
 
     /// Only a standby opens that the primary waits for. From then on, each of them waits for the other.
-    pub(super) fn open_copy(&mut self, host: usize) -> Option<CopyReport> {
+    pub(super) fn open_copy(&mut self, host: usize) -> Option<ReplicaReport> {
         let primary = Some(1 - host).filter(|other| self.is_primary(*other))?;
         let copies = &mut self.database.as_mut()?.copies;
         if !copies[primary].waits_for.contains(&host) || copies[host].state != ReplicaState::Usable {
             return None;
         }
         (copies[host].open_in, copies[host].waits_for) = (Some(self.machines[host].boot), vec![primary]);
-        Some(CopyReport::Opened)
+        Some(ReplicaReport::OpenForMigration)
     }
 
     fn copies_of(&mut self, id: WorkloadId) -> Option<&mut Database> {

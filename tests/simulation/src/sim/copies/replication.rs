@@ -1,6 +1,6 @@
 //! Clients write, the primary sends its writes to the standbys, and clients learn which writes are safe.
 
-use palisade_core::action::CopyReport;
+use palisade_core::action::ReplicaReport;
 use palisade_proto::HostId;
 use palisade_proto::replication::ReplicaState;
 
@@ -14,13 +14,13 @@ const LAGS_AFTER: Micros = ms(700);
 
 impl World {
     /// How far a copy is behind now: it lacks no write that was acknowledged earlier.
-    pub(super) fn behind(&self, host: usize) -> Option<CopyReport> {
+    pub(super) fn behind(&self, host: usize) -> Option<ReplicaReport> {
         let database = self.database.as_ref()?;
         let writes = &database.copies[host].writes;
         let missing =
             database.acknowledged.iter().enumerate().find(|(at, write)| writes.get(*at) != Some(write));
         let last = missing.and_then(|(_, write)| database.written.get(write)).copied().unwrap_or(self.now);
-        Some(CopyReport::Behind { ms: (self.now - last).div_ceil(1000) + 1 })
+        Some(ReplicaReport::LagMeasured { lag_ms: (self.now - last).div_ceil(1000) + 1 })
     }
 
     /// One moment in the life of the database.
@@ -57,7 +57,7 @@ impl World {
         database: &mut Database,
         primary: usize,
         standby: usize,
-        reports: &mut Vec<(usize, CopyReport)>,
+        reports: &mut Vec<(usize, ReplicaReport)>,
     ) {
         let machine = &self.machines[standby];
         let is_linked = database.has_own_network || !self.is_cut(primary, standby);
@@ -84,20 +84,21 @@ impl World {
             if copy.remade_by.is_none() || copy.remade_by != process {
                 if self.rng.chance(200) {
                     copy.asks_to_reinitialise = true;
-                    reports.push((standby, CopyReport::CannotFollow));
+                    reports.push((standby, ReplicaReport::CannotFollow));
                 }
             } else if self.rng.chance(100) {
                 copy.state = ReplicaState::Usable;
                 copy.remade_by = None;
                 writes = from;
-                let report = CopyReport::Found { state: copy.state, sync_set: copy.sync_set.clone() };
+                let report =
+                    ReplicaReport::FoundOnDisk { state: copy.state, sync_set: copy.sync_set.clone() };
                 reports.push((standby, report));
             }
         }
         let copy = &mut database.copies[standby];
         copy.writes = writes;
         if follows && self.setup.max_loss > 0 {
-            reports.push((standby, CopyReport::Behind { ms: 0 }));
+            reports.push((standby, ReplicaReport::LagMeasured { lag_ms: 0 }));
         }
         if self.setup.copied_every.is_some() {
             return;
@@ -108,7 +109,11 @@ impl World {
         if (follows || lags) && (copy.reported != Some(follows) || self.rng.chance(20)) {
             copy.reported = Some(follows);
             let host = HostId::new(standby as u8).expect("few hosts");
-            let report = if follows { CopyReport::Follows(host) } else { CopyReport::Lags(host) };
+            let report = if follows {
+                ReplicaReport::StandbyConnected(host)
+            } else {
+                ReplicaReport::StandbyLagging(host)
+            };
             reports.push((primary, report));
         }
     }
@@ -142,7 +147,7 @@ impl World {
     }
 }
 
-fn caught_up(database: &mut Database, primary: usize) -> Option<CopyReport> {
+fn caught_up(database: &mut Database, primary: usize) -> Option<ReplicaReport> {
     let (host, position, order) = database.copies[primary].catching_up?;
     let (copy, writes) = (&database.copies[host], &database.copies[primary].writes);
     let has_all = copy.state == ReplicaState::Usable
@@ -150,6 +155,6 @@ fn caught_up(database: &mut Database, primary: usize) -> Option<CopyReport> {
         && writes.starts_with(&copy.writes);
     has_all.then(|| {
         database.copies[primary].catching_up = None;
-        CopyReport::CaughtUp { host: HostId::new(host as u8).expect("few hosts"), order }
+        ReplicaReport::CaughtUp { host: HostId::new(host as u8).expect("few hosts"), order_number: order }
     })
 }

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use palisade_core::status::Departure;
+use palisade_core::status::DepartureKind;
 
 use super::Plot;
 use crate::sim::faults::{Fault, Timeline};
@@ -105,13 +105,15 @@ fn loss(rng: &mut Rng, setup: &Setup) -> Fault {
         if rng.chance(700) { rng.index(setup.workloads.min(setup.hosts)) } else { rng.index(setup.hosts) };
     let (other, hangs) = (rng.index(setup.hosts), rng.chance(500));
     let (hosts, departure) = match (rng.below(10), setup.sites) {
-        (0..=1, Some(sites)) => (sites.hosts_at(sites.of(host), setup.hosts).collect(), Departure::Outage),
-        (2, Some(sites)) => (sites.hosts_at(sites.of(host), setup.hosts).collect(), Departure::Drain),
-        (0, None) => (vec![host], Departure::Outage),
-        (1..=2, None) if other != host => (vec![host, other], Departure::Crash),
-        (3, _) => (vec![host], Departure::Drain),
-        (4..=6, _) => (vec![host], Departure::Leave),
-        _ => (vec![host], Departure::Crash),
+        (0..=1, Some(sites)) => {
+            (sites.hosts_at(sites.of(host), setup.hosts).collect(), DepartureKind::PowerOutage)
+        }
+        (2, Some(sites)) => (sites.hosts_at(sites.of(host), setup.hosts).collect(), DepartureKind::Drain),
+        (0, None) => (vec![host], DepartureKind::PowerOutage),
+        (1..=2, None) if other != host => (vec![host, other], DepartureKind::Crash),
+        (3, _) => (vec![host], DepartureKind::Drain),
+        (4..=6, _) => (vec![host], DepartureKind::Leave),
+        _ => (vec![host], DepartureKind::Crash),
     };
     Fault::Loss { hosts, departure, hangs }
 }

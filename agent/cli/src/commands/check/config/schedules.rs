@@ -1,6 +1,6 @@
 //! Everything that happens by itself at a time, in words, so that an operator sees whether the file says what was meant.
 
-use palisade_client::all_of;
+use palisade_client::join_with_and;
 use palisade_core::config::{
     Backup, BackupTool, Cluster, DrillKind, DrillSettings, NotifyChannel, NotifyTransport, Schedule,
     SecretAgeReminders, TimeWindow, format_interval,
@@ -48,7 +48,7 @@ fn backup(backup: &Backup) -> String {
             "last" => format!("the last {count}"),
             name => format!("{count} {name}"),
         });
-        format!("keeps {}", all_of(&counts.collect::<Vec<_>>()))
+        format!("keeps {}", join_with_and(&counts.collect::<Vec<_>>()))
     }));
     format!("backup `{}`: {}", backup.name, told.join("; "))
 }
@@ -93,7 +93,7 @@ fn reminders(reminders: &SecretAgeReminders) -> Option<String> {
         .iter()
         .filter_map(|(what, age)| Some(format!("{what} that are older than {}", length((*age)?))))
         .collect();
-    (!told.is_empty()).then(|| format!("reminders: of {}", all_of(&told)))
+    (!told.is_empty()).then(|| format!("reminders: of {}", join_with_and(&told)))
 }
 
 /// `1 day`, `90 minutes`.

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use palisade_client::status::Takeover;
+use palisade_client::status::TakeoverReadiness;
 use palisade_core::config::OrderKind;
 use palisade_os::wait::Poll;
 
@@ -50,7 +50,8 @@ pub(super) fn carry_out(
             for host in standbys {
                 await_standby(servers, &Before { started_ms: None, ..Before::of(&now, host) })?;
                 // Only now may the standby have the lower values.
-                if servers.read_anew()?.server(host).is_some_and(|server| !server.lowered.is_empty()) {
+                if servers.read_anew()?.server(host).is_some_and(|server| !server.lowered_settings.is_empty())
+                {
                     servers.checkpoint(primary)?;
                     restart_standby(servers, host, primary)?;
                 }
@@ -104,8 +105,8 @@ struct Before<'a> {
 
 impl<'a> Before<'a> {
     fn of(now: &Reading, host: &'a str) -> Self {
-        let started_ms = now.server(host).and_then(|server| server.started_ms);
-        Self { host, started_ms, counted: now.copy(host).is_some_and(|copy| copy.complete) }
+        let started_ms = now.server(host).and_then(|server| server.started_at_ms);
+        Self { host, started_ms, counted: now.copy(host).is_some_and(|copy| copy.is_in_sync) }
     }
 }
 
@@ -126,7 +127,7 @@ fn restart_standby(servers: &Servers<'_>, host: &str, primary: &str) -> Result<(
         // Otherwise the clients would wait until the primary has noticed that the standby is gone.
         servers.order(OrderKind::ReleaseReplica, host)?;
         let released =
-            servers.until(RELEASE_TIMEOUT, |now| match now.copy(host).is_some_and(|copy| copy.complete) {
+            servers.until(RELEASE_TIMEOUT, |now| match now.copy(host).is_some_and(|copy| copy.is_in_sync) {
                 true => Poll::Pending(format!("{primary} still waits for the replica on {host}")),
                 false => Poll::Done(()),
             });
@@ -145,28 +146,28 @@ fn await_standby(servers: &Servers<'_>, before: &Before<'_>) -> Result<String, F
         let Some((copy, server)) = now.copy(host).zip(now.server(host)) else {
             return Poll::Pending(format!("{host} does not report its replica"));
         };
-        down_since = server.ended_with.as_ref().map(|_| down_since.unwrap_or_else(Instant::now));
+        down_since = server.exit_error.as_ref().map(|_| down_since.unwrap_or_else(Instant::now));
         if let Some(error) =
-            server.ended_with.as_ref().filter(|_| down_since.is_some_and(|at| at.elapsed() > FAILED_START))
+            server.exit_error.as_ref().filter(|_| down_since.is_some_and(|at| at.elapsed() > FAILED_START))
         {
             return Poll::Failed(format!("PostgreSQL does not start on {host}: {error}"));
         }
-        if server.started_ms.is_none() || server.started_ms == before.started_ms {
-            let why = server.silent_because.as_deref().unwrap_or("it has not stopped yet");
+        if server.started_at_ms.is_none() || server.started_at_ms == before.started_ms {
+            let why = server.no_answer_reason.as_deref().unwrap_or("it has not stopped yet");
             return Poll::Pending(format!("PostgreSQL on {host} has not started again: {why}"));
         }
         let runs = format!("{host} runs PostgreSQL {} as a standby", server.version);
         let behind = |state: &str| {
             Poll::Behind(format!("the replica on {host} {state}"), copy.unapplied_bytes().unwrap_or(u64::MAX))
         };
-        match copy.takeover() {
+        match copy.takeover_readiness() {
             _ if copy.is_primary() => Poll::Failed(format!("{host} has become the primary")),
             _ if copy.behind_bytes.is_none() => behind("does not follow the primary"),
-            Takeover::Prompt => Poll::Done(format!("{runs}, and can take over\n")),
-            Takeover::Incomplete if !before.counted => Poll::Done(format!("{runs}\n")),
-            Takeover::Incomplete | Takeover::Unknown => behind("is not in sync"),
-            Takeover::Slow(_) => behind("has not applied all that it has received"),
-            Takeover::Fails(why) => behind(&format!("cannot take over: {why}")),
+            TakeoverReadiness::Ready => Poll::Done(format!("{runs}, and can take over\n")),
+            TakeoverReadiness::OutOfSync if !before.counted => Poll::Done(format!("{runs}\n")),
+            TakeoverReadiness::OutOfSync | TakeoverReadiness::Unknown => behind("is not in sync"),
+            TakeoverReadiness::Slow(_) => behind("has not applied all that it has received"),
+            TakeoverReadiness::WouldFail(why) => behind(&format!("cannot take over: {why}")),
         }
     })
 }
@@ -179,9 +180,9 @@ fn await_primary(servers: &Servers<'_>, host: &str, before: &Before<'_>) -> Resu
             return Poll::Pending(format!("workload {name} does not run"));
         };
         // Only a standby reports a delay.
-        let is_new = server.started_ms.is_some() && server.replay_delay_ms.is_none();
+        let is_new = server.started_at_ms.is_some() && server.replay_delay_ms.is_none();
         match () {
-            () if !is_new || (copy.host == before.host && server.started_ms == before.started_ms) => {
+            () if !is_new || (copy.host == before.host && server.started_at_ms == before.started_ms) => {
                 Poll::Pending(format!("workload {name} has not started again"))
             }
             () if copy.host == host => Poll::Done(server.version.clone()),

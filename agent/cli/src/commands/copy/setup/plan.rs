@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use palisade_client::status::{CopyStatus, Status};
+use palisade_client::status::{ReplicaStatus, Status};
 use palisade_core::config::{Cluster, ConfigWithText, PartKind, Workload};
 use palisade_postgres::Cluster as Database;
 
@@ -66,14 +66,14 @@ pub(super) fn plan(
     let state = status.and_then(|status| status.workloads.iter().find(|workload| workload.name == *name));
     if let Some(state) = state {
         // SAFE-13: a copy that Palisade keeps may lack writes, and must not become the origin of all others.
-        let is_kept = |copy: &CopyStatus| copy.complete || copy.state.is_usable();
-        let has_copy = state.copies.as_ref().is_some_and(|copies| copies.hosts.iter().any(is_kept));
+        let is_kept = |copy: &ReplicaStatus| copy.is_in_sync || copy.state.is_usable();
+        let has_copy = state.replication.as_ref().is_some_and(|copies| copies.replicas.iter().any(is_kept));
         if has_copy {
             return Err(Failure::failed(format!(
                 "the data of {name} is replicated already: see `palisade replica list {name}`"
             )));
         }
-        if let Some(other) = state.on.iter().find(|host| *host != here) {
+        if let Some(other) = state.busy_hosts.iter().find(|host| *host != here) {
             return Err(Failure::failed(format!(
                 "{name} runs on {other}, so the data is there. Run this command on {other}"
             )));
@@ -116,7 +116,7 @@ pub(super) fn plan(
         lines: changed.lines,
         is_live: status.is_some(),
         is_guarded: state.is_some(),
-        was_wanted: state.is_some_and(|state| state.is_wanted()),
+        was_wanted: state.is_some_and(|state| state.should_run()),
         was_copied: matches!(part, Some(Part::Copied(_))),
         discards_replicas: options.discard_replicas,
     })

@@ -157,8 +157,8 @@ fn restore(copies: &Copies<'_>, plan: &Plan, host: &Host, starts: bool) -> Resul
 fn keeps_newest_data(plan: &Plan, here: &Host) -> Result<(), Failure> {
     let status = socket::status(Path::new(SOCKET))?;
     let own = status.workloads.iter().filter(|workload| workload.name == plan.workload);
-    let mut copies = own.flat_map(|workload| &workload.copies).flat_map(|copies| &copies.hosts);
-    match copies.find(|copy| copy.complete && copy.host != here.name) {
+    let mut copies = own.flat_map(|workload| &workload.replication).flat_map(|copies| &copies.replicas);
+    match copies.find(|copy| copy.is_in_sync && copy.host != here.name) {
         Some(copy) => Err(Failure::failed(format!(
             "{} already has a complete replica. Correct the cause, then run `palisade workload start {}`",
             copy.host, plan.workload

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use palisade_client::SOCKET;
-use palisade_client::status::{CopiesStatus, CopyStatus, DesiredState, WorkloadStatus};
+use palisade_client::status::{DesiredState, ReplicaStatus, ReplicationStatus, WorkloadStatus};
 use palisade_copies::upgrade::{Record, Upgrade};
 use palisade_core::config::{Backup, ConfigWithText, PartKind, Workload};
 use palisade_core::record::AlarmCode;
@@ -102,19 +102,19 @@ impl Database {
         self.hosts.ask(&self.here, task)
     }
 
-    fn state(&self) -> Result<(WorkloadStatus, CopiesStatus), Failure> {
+    fn state(&self) -> Result<(WorkloadStatus, ReplicationStatus), Failure> {
         let (status, name) = (socket::status(Path::new(SOCKET))?, &self.workload.name);
         let state = status.workload_named(name).filter(|_| status.quorate);
-        state.and_then(|state| Some((state.clone(), state.copies.clone()?))).ok_or_else(|| {
+        state.and_then(|state| Some((state.clone(), state.replication.clone()?))).ok_or_else(|| {
             Failure::failed(format!(
                 "this host has no quorum, or does not know {name} yet. See `palisade status`"
             ))
         })
     }
 
-    pub(super) fn require_running_here(&self) -> Result<CopiesStatus, Failure> {
+    pub(super) fn require_running_here(&self) -> Result<ReplicationStatus, Failure> {
         let ((state, copies), name) = (self.state()?, &self.workload.name);
-        match state.runs_on() {
+        match state.running_host() {
             Some(host) if host == self.here.name => Ok(copies),
             Some(host) => Err(Failure::failed(format!("{name} runs on {host}. Run this command there"))),
             None => Err(Failure::failed(format!(
@@ -123,9 +123,9 @@ impl Database {
         }
     }
 
-    pub(super) fn require_stopped(&self) -> Result<CopiesStatus, Failure> {
+    pub(super) fn require_stopped(&self) -> Result<ReplicationStatus, Failure> {
         let ((state, copies), name) = (self.state()?, &self.workload.name);
-        if state.desired == DesiredState::Stopped && state.on.is_empty() {
+        if state.desired == DesiredState::Stopped && state.busy_hosts.is_empty() {
             return Ok(copies);
         }
         Err(Failure::failed(format!(
@@ -147,8 +147,8 @@ impl Database {
     }
 
     /// Whether a standby is as good as the configuration wants it.
-    pub(super) fn follows(&self, copy: &CopyStatus) -> bool {
-        copy.complete || (self.workload.replicates_async && is_usable(copy))
+    pub(super) fn follows(&self, copy: &ReplicaStatus) -> bool {
+        copy.is_in_sync || (self.workload.replicates_async && is_usable(copy))
     }
 
     /// Names this cluster in the configuration of all hosts, and waits until the other one has stopped everywhere.
@@ -171,17 +171,17 @@ impl Database {
     pub(super) fn await_copies(
         &self,
         limit: Duration,
-        is_right: impl Fn(&CopyStatus) -> bool,
+        is_right: impl Fn(&ReplicaStatus) -> bool,
     ) -> Result<(), Failure> {
         let (begun, mut quiet, name) = (Instant::now(), Instant::now(), &self.workload.name);
         loop {
             let (_, copies) = self.state()?;
-            let Some(copy) = copies.hosts.iter().find(|copy| !is_right(copy)) else { return Ok(()) };
+            let Some(copy) = copies.replicas.iter().find(|copy| !is_right(copy)) else { return Ok(()) };
             let there = socket::status_at(Path::new(SOCKET), &copy.host).ok();
             let has_failed = there.is_none_or(|there| {
                 there
                     .active_alarms()
-                    .any(|alarm| alarm.code == AlarmCode::CopyFailed && alarm.is_about_workload(name))
+                    .any(|alarm| alarm.code == AlarmCode::ReplicaFailed && alarm.is_about_workload(name))
             });
             quiet = if has_failed { quiet } else { Instant::now() };
             if begun.elapsed() > limit || quiet.elapsed() > ALARM_TIMEOUT {
@@ -199,6 +199,6 @@ fn has_copy(configuration: &ConfigWithText, workload: &Workload, host: &Host) ->
     configuration.cluster().host_named(&host.name).is_some_and(|host| workload.hosts.contains(&host.id))
 }
 
-pub(super) fn is_usable(copy: &CopyStatus) -> bool {
+pub(super) fn is_usable(copy: &ReplicaStatus) -> bool {
     copy.state.is_usable()
 }

@@ -28,7 +28,7 @@ impl Database {
         );
         let is_switched = self.switched().is_ok() && self.require_stopped().is_ok();
         let copies = self.require_running_here().map_err(|failure| failure.with(is_switched, &way_on))?;
-        if let Some(copy) = copies.hosts.iter().find(|copy| !self.follows(copy)) {
+        if let Some(copy) = copies.replicas.iter().find(|copy| !self.follows(copy)) {
             return Err(Failure::failed(format!(
                 "the replica on {} lacks data, so there would be only one replica to go back to. See `palisade replica list {name}`",
                 copy.host

@@ -11,8 +11,8 @@ use palisade_client::duration::decimal_seconds;
 use palisade_client::plain;
 use palisade_core::config::{Cluster, Device, Host};
 use palisade_core::record::{
-    self, AlarmCode, Basis, Event, FenceFailure, FenceReason, Hindrance, HostLife, OrderKind, Subject,
-    WithheldStep,
+    self, AlarmCode, AlarmSubject, Event, FenceFailure, FenceReason, NamedIncarnation, OrderKind, ProofBasis,
+    WithheldReason, WithheldStep,
 };
 use palisade_devices::scsi::Me;
 use palisade_devices::{DeviceHandle, Warrant};
@@ -38,7 +38,7 @@ const NO_LIFE: [u8; 8] = [0; 8];
 pub(super) struct Direct<'a> {
     cluster: &'a Cluster,
     victim: Incarnation,
-    who: HostLife,
+    who: NamedIncarnation,
     handles: BTreeMap<DeviceId, Result<DeviceHandle, String>>,
     journal: Journal,
     durable: mpsc::Receiver<Durable>,
@@ -82,7 +82,7 @@ impl<'a> Direct<'a> {
         Ok(Self {
             cluster,
             victim,
-            who: HostLife::new(&host.name, victim),
+            who: NamedIncarnation::new(&host.name, victim),
             handles,
             journal,
             durable,
@@ -96,21 +96,21 @@ impl<'a> Direct<'a> {
         let name = self.who.host.clone();
         let asked = format!("fence {name} ({reason})");
         let outcome = "fenced by this command itself, without an agent and without a quorum".to_owned();
-        let about = Subject { host: Some(name.clone()), ..Subject::default() };
+        let about = AlarmSubject { host: Some(name.clone()), ..AlarmSubject::default() };
         self.intend(record::Operator {
-            by: by.to_owned(),
-            asked,
+            ordered_by: by.to_owned(),
+            order_description: asked,
             outcome,
             statement: None,
             order: Some(OrderKind::Fence),
-            refused: None,
-            about,
+            refusal: None,
+            subject: about,
         })
         .await?;
         let said = format!("{reason} (directly, without a quorum)");
         let because = format!("operator {by}: {said}");
-        let reason = Some(FenceReason::Operator { by: by.to_owned(), reason: said });
-        self.intend(record::FenceDecided { victim: self.who.clone(), because, reason }).await?;
+        let reason = Some(FenceReason::Operator { ordered_by: by.to_owned(), reason: said });
+        self.intend(record::FenceDecided { victim: self.who.clone(), reason_text: because, reason }).await?;
         let mut failures = Vec::new();
         for (effect, levels) in chains {
             match self.run_chain(effect, &levels).await? {
@@ -122,10 +122,10 @@ impl<'a> Direct<'a> {
         let victim = self.who.clone();
         self.record(record::FenceFailed {
             victim,
-            why: why.clone(),
+            reason: why.clone(),
             retry_in_ms: 0,
-            code: Some(FenceFailure::NotConfirmed),
-            said: why.clone(),
+            reason_code: Some(FenceFailure::NotConfirmed),
+            device_answers: why.clone(),
         });
         Err(Failure::failed(format!(
             "host `{name}` is NOT proven to be off: {why}. The host may still be running, so do not start its workloads on other hosts. Make sure \
@@ -174,9 +174,15 @@ impl<'a> Direct<'a> {
                             device_name(self.cluster, device)
                         );
                         self.say(&what);
-                        let about =
-                            Subject { device: Some(device_name(self.cluster, device)), ..Subject::default() };
-                        self.record(record::Alarm { what, code: Some(AlarmCode::DeviceIdentity), about });
+                        let about = AlarmSubject {
+                            device: Some(device_name(self.cluster, device)),
+                            ..AlarmSubject::default()
+                        };
+                        self.record(record::Alarm {
+                            message: what,
+                            code: Some(AlarmCode::DeviceIdentityMismatch),
+                            subject: about,
+                        });
                     }
                     FenceOutcome::AcknowledgedUnverified { device } => {
                         let why = format!(
@@ -184,11 +190,14 @@ impl<'a> Direct<'a> {
                             device_name(self.cluster, device)
                         );
                         self.record(record::Withheld {
-                            what: format!("taking {} for dead", self.who.host),
-                            why,
-                            step: Some(WithheldStep::Proof),
-                            reason: Some(Hindrance::NotConfirmed),
-                            about: Subject { host: Some(self.who.host.clone()), ..Subject::default() },
+                            action: format!("taking {} for dead", self.who.host),
+                            reason_text: why,
+                            step: Some(WithheldStep::AcceptProof),
+                            reason: Some(WithheldReason::NotConfirmed),
+                            subject: AlarmSubject {
+                                host: Some(self.who.host.clone()),
+                                ..AlarmSubject::default()
+                            },
                         });
                     }
                     FenceOutcome::WithheldByBudget { .. }
@@ -237,7 +246,7 @@ impl<'a> Direct<'a> {
                 // SAFE-5: the intent is on the disk before the command leaves.
                 let victim = self.who.clone();
                 let (device, command, attempt) = (name.clone(), order.command, order.attempt);
-                self.intend(record::OrderIntended { victim, device, command, attempt, owes_power: false })
+                self.intend(record::OrderIntended { victim, device, command, attempt, owes_power_on: false })
                     .await?;
                 self.say(&format!("{name}: sending off"));
             }
@@ -271,7 +280,14 @@ impl<'a> Direct<'a> {
         let took_ms = time::ms(took);
         let (victim, command) = (self.who.clone(), order.command);
         let code = Some((&answer).into());
-        self.record(record::OrderAnswered { victim, device, command, answer: words, took_ms, code });
+        self.record(record::OrderAnswered {
+            victim,
+            device,
+            command,
+            answer: words,
+            took_ms,
+            answer_code: code,
+        });
         // SAFE-4: what an answer amounts to is the ladder's to say; only a reading after the order is a proof.
         fence.handle_answer(order.device, order.command, order.attempt, answer, self.now());
     }
@@ -282,7 +298,7 @@ impl<'a> Direct<'a> {
         let victim = self.who.clone();
         let kind = proof.kind().name().to_owned();
         if proof.proves_death() {
-            self.record(record::Dead { victim, proof: kind.clone(), evidence: evidence.clone(), basis });
+            self.record(record::Dead { victim, proof_kind: kind.clone(), evidence: evidence.clone(), basis });
             print(&format!(
                 "\nPROVEN {kind}: {evidence}\nHost `{name}` is off, and stays off until you power it on. The cluster does not know this yet.\n\
                  To tell the cluster, run `palisade confirm {name} --checked TEXT` on a running host.\n"
@@ -290,9 +306,9 @@ impl<'a> Direct<'a> {
         } else {
             self.record(record::Isolated {
                 victim,
-                proof: kind.clone(),
+                proof_kind: kind.clone(),
                 evidence: evidence.clone(),
-                frees: Vec::new(),
+                freed_workloads: Vec::new(),
                 basis,
             });
             print(&format!(
@@ -303,7 +319,7 @@ impl<'a> Direct<'a> {
     }
 
     /// The evidence of a proof, in words and as a code.
-    fn evidence(&self, proof: &FenceProof) -> (String, Option<Basis>) {
+    fn evidence(&self, proof: &FenceProof) -> (String, Option<ProofBasis>) {
         match proof.evidence() {
             ProofEvidence::PowerOff { readings, has_cut_power: cut }
             | ProofEvidence::Isolated { readings, has_cut_path: cut } => {
@@ -318,7 +334,13 @@ impl<'a> Direct<'a> {
                 });
                 let before = if *cut { "" } else { " (the host was off before)" };
                 let told = format!("{}{before}", read.collect::<Vec<_>>().join(", "));
-                (told, Some(Basis::Devices { devices: readings.iter().map(name).collect(), was_off: !cut }))
+                (
+                    told,
+                    Some(ProofBasis::DevicesReadOff {
+                        devices: readings.iter().map(name).collect(),
+                        was_already_off: !cut,
+                    }),
+                )
             }
             ProofEvidence::FoundOff { .. }
             | ProofEvidence::Left

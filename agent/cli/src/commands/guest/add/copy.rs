@@ -220,11 +220,11 @@ impl<'a> Copy<'a> {
         let mut rejected = None;
         let begun = until(&what, || {
             let Some(status) = copied::status_of(name)? else { return Ok(false) };
-            if status.copies.as_ref().is_some_and(|copies| copies.last_primary.is_none()) {
+            if status.replication.as_ref().is_some_and(|copies| copies.last_primary.is_none()) {
                 // This is rejected until both hosts have told that they have no copy, and from then on.
                 rejected = hosts.run(on, &[PALISADE, "copy", "origin", name], &[]).err();
             }
-            Ok(status.runs_on() == Some(&on.name) && copied::is_complete(&status))
+            Ok(status.running_host() == Some(&on.name) && copied::is_complete(&status))
         });
         begun.map_err(|failure| rejected.map_or(failure, Failure::failed))?;
         let places: Vec<_> =
@@ -244,9 +244,9 @@ impl<'a> Copy<'a> {
             || {
                 let status =
                     crate::socket::status_at(std::path::Path::new(palisade_client::SOCKET), &on.name)?;
-                Ok(status
-                    .workload_named(name)
-                    .is_some_and(|workload| workload.runs_on().is_some() && workload.part.is_none()))
+                Ok(status.workload_named(name).is_some_and(|workload| {
+                    workload.running_host().is_some() && workload.starting_part.is_none()
+                }))
             },
         )?;
         for (disk, _) in

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use palisade_client::all_of;
+use palisade_client::join_with_and;
 use palisade_core::config::part::ContainerEngine;
 use palisade_core::config::quote_toml;
 
@@ -58,7 +58,7 @@ impl<'a> ContainerPart<'a> {
             obstacles.push(format!(
                 "{} has different names on the hosts: {}. Give it the same `name` on each host",
                 self.subject,
-                all_of(&Vec::from_iter(projects))
+                join_with_and(&Vec::from_iter(projects))
             ));
         }
         obstacles
@@ -102,7 +102,7 @@ impl<'a> ContainerPart<'a> {
             if !images.is_empty() {
                 warnings.push(format!(
                     "{host} has to download {} at its first start, which is slow and may fail. Run `{} compose pull` on {host}",
-                    all_of(&images),
+                    join_with_and(&images),
                     self.engine.command()
                 ));
             }

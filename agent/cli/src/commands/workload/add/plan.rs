@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
-use palisade_client::all_of;
+use palisade_client::join_with_and;
 use palisade_core::config::{Cluster, ConfigError, ConfigWithText, Workload, quote_toml};
 
 use super::containers::{ContainerPart, Surveys};
@@ -120,8 +120,8 @@ impl Plan {
         if is_started && !self.services.is_empty() {
             text += &format!(
                 "{} will be stopped and disabled on {}. Then the cluster starts the workload on one host.\n",
-                all_of(&self.services),
-                all_of(&self.hosts)
+                join_with_and(&self.services),
+                join_with_and(&self.hosts)
             );
         }
         if self.has_containers {
@@ -216,7 +216,7 @@ impl LocalData {
         let mut warning = format!(
             "{} keeps its data in {}. This data does not move with {workload} to another host",
             self.owner,
-            all_of(&self.places)
+            join_with_and(&self.places)
         );
         if self.is_database {
             warning += &format!(

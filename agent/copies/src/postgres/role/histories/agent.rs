@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use palisade_client::copies::CopyCommand;
-use palisade_core::action::{CopyOrder, CopyReport};
+use palisade_core::action::{ReplicaOrder, ReplicaReport};
 use palisade_proto::replication::{ReplicaState, SyncSet};
 use palisade_proto::{HostId, Incarnation, IncarnationId};
 
@@ -23,8 +23,8 @@ pub(super) struct FakeAgent {
     me: Incarnation,
     workload: Workload,
     commands: VecDeque<CopyCommand>,
-    /// The last `Follow` or `WaitFor`.
-    role: Option<CopyOrder>,
+    /// The last `FollowPrimary` or `WaitFor`.
+    role: Option<ReplicaOrder>,
     /// `None`: the keeper has not reported yet.
     state: Option<ReplicaState>,
     known: SyncSet,
@@ -85,7 +85,7 @@ impl FakeAgent {
     }
 
     pub(super) fn order_rebuild(&mut self) {
-        self.order(CopyOrder::Rebuild);
+        self.order(ReplicaOrder::Rebuild);
     }
 
     /// The first sync set of a generation that begins on this host. `other` is the sync set on the other host's disk.
@@ -108,8 +108,8 @@ impl FakeAgent {
         *self = Self { me: self.me, known, last_order: self.last_order, ..Self::new(self.me.host, 0) };
     }
 
-    fn order(&mut self, order: CopyOrder) {
-        if let CopyOrder::Follow(_) | CopyOrder::WaitFor { .. } = order {
+    fn order(&mut self, order: ReplicaOrder) {
+        if let ReplicaOrder::FollowPrimary(_) | ReplicaOrder::WaitForStandbys { .. } = order {
             self.role = Some(order.clone());
         }
         self.commands.push_back(CopyCommand::Order(order));
@@ -117,7 +117,7 @@ impl FakeAgent {
 
     fn store(&mut self, sync_set: SyncSet) {
         self.storing = Some(sync_set.clone());
-        self.order(CopyOrder::Store(sync_set));
+        self.order(ReplicaOrder::StoreSyncSet(sync_set));
     }
 
     /// A replica without a sync set beside it counts as absent.
@@ -194,12 +194,12 @@ impl FakeAgent {
             sync_sets.map(|one| one.complete_replicas.len()).any(|count| count > 1) || self.joining.is_some();
         let hosts = Vec::from_iter(waits.then(|| host_id(1 - self.me.host.index())));
         match &self.role {
-            Some(CopyOrder::WaitFor { hosts: asked, order })
+            Some(ReplicaOrder::WaitForStandbys { hosts: asked, order_number: order })
                 if *asked == hosts && self.confirmed != Some(*order) => {}
-            Some(CopyOrder::WaitFor { hosts: asked, .. }) if *asked == hosts => self.go_on(),
+            Some(ReplicaOrder::WaitForStandbys { hosts: asked, .. }) if *asked == hosts => self.go_on(),
             Some(_) | None => {
                 self.last_order += 1;
-                self.order(CopyOrder::WaitFor { hosts, order: self.last_order });
+                self.order(ReplicaOrder::WaitForStandbys { hosts, order_number: self.last_order });
             }
         }
     }
@@ -213,7 +213,7 @@ impl FakeAgent {
             self.last_order += 1;
             *asked = Some(self.last_order);
             let host = who.host;
-            self.order(CopyOrder::CatchUp { host, order: self.last_order });
+            self.order(ReplicaOrder::AwaitCatchUp { host, order_number: self.last_order });
         }
     }
 
@@ -229,8 +229,8 @@ impl FakeAgent {
             return;
         }
         let from = primary.me.host;
-        if self.role != Some(CopyOrder::Follow(from)) {
-            self.order(CopyOrder::Follow(from));
+        if self.role != Some(ReplicaOrder::FollowPrimary(from)) {
+            self.order(ReplicaOrder::FollowPrimary(from));
         }
         if self.known.contains_host(self.me.host) {
             if self.counts()
@@ -247,7 +247,7 @@ impl FakeAgent {
             self.rebuilt_under = Some(self.known.clone());
             let was_primary = self.stored.written_by.is_some_and(|by| by.host == self.me.host);
             let keeps_old = was_primary && self.known.supersedes(&self.stored);
-            self.order(CopyOrder::Reinitialise { from, keeps_old });
+            self.order(ReplicaOrder::Reinitialise { primary: from, keeps_old_replica: keeps_old });
         } else if self.state == Some(ReplicaState::Usable)
             && self.stored == SyncSet::default()
             && self.storing.is_none()
@@ -321,28 +321,36 @@ impl World {
     pub(super) fn reconnect(&mut self, at: usize) {
         let runs = self.accepts_writes(at);
         let Some(agent) = &mut self.hosts[at].agent else { return };
-        let catch_up =
-            agent.joining.and_then(|(who, order)| Some(CopyOrder::CatchUp { host: who.host, order: order? }));
-        let open =
-            agent.storing.clone().map(CopyOrder::Store).into_iter().chain(agent.role.clone()).chain(catch_up);
+        let catch_up = agent.joining.and_then(|(who, order)| {
+            Some(ReplicaOrder::AwaitCatchUp { host: who.host, order_number: order? })
+        });
+        let open = agent
+            .storing
+            .clone()
+            .map(ReplicaOrder::StoreSyncSet)
+            .into_iter()
+            .chain(agent.role.clone())
+            .chain(catch_up);
         agent.commands = open.map(CopyCommand::Order).collect();
         let runs = runs && agent.workload == Workload::Running;
         self.end_command(at, runs);
     }
 
-    pub(super) fn hear(&mut self, at: usize, report: CopyReport) {
+    pub(super) fn hear(&mut self, at: usize, report: ReplicaReport) {
         let Some(agent) = &mut self.hosts[at].agent else { return };
         match report {
-            CopyReport::Found { state, sync_set } => (agent.state, agent.stored) = (Some(state), sync_set),
-            CopyReport::Stored(sync_set) => {
+            ReplicaReport::FoundOnDisk { state, sync_set } => {
+                (agent.state, agent.stored) = (Some(state), sync_set)
+            }
+            ReplicaReport::SyncSetStored(sync_set) => {
                 agent.storing.take_if(|storing| *storing == sync_set);
                 agent.stored = sync_set;
             }
-            CopyReport::CannotFollow => agent.cannot_follow = true,
-            CopyReport::Waits(order) => agent.confirmed = Some(order),
-            CopyReport::Follows(_) => agent.follows = Some(true),
-            CopyReport::Lags(_) => agent.follows = Some(false),
-            CopyReport::CaughtUp { order, .. } => {
+            ReplicaReport::CannotFollow => agent.cannot_follow = true,
+            ReplicaReport::WaitOrderConfirmed(order) => agent.confirmed = Some(order),
+            ReplicaReport::StandbyConnected(_) => agent.follows = Some(true),
+            ReplicaReport::StandbyLagging(_) => agent.follows = Some(false),
+            ReplicaReport::CaughtUp { order_number: order, .. } => {
                 let Some((who, _)) = agent.joining.take_if(|(_, asked)| *asked == Some(order)) else {
                     return;
                 };
@@ -358,11 +366,11 @@ impl World {
                     });
                 }
             }
-            CopyReport::Problem(_)
-            | CopyReport::Opened
-            | CopyReport::Replaced
-            | CopyReport::Behind { .. }
-            | CopyReport::Readable(_) => {}
+            ReplicaReport::Problem(_)
+            | ReplicaReport::OpenForMigration
+            | ReplicaReport::DataReplaced
+            | ReplicaReport::LagMeasured { .. }
+            | ReplicaReport::ReadableWithDelay(_) => {}
         }
         if agent.stored.is_newer(&agent.known) {
             agent.known = agent.stored.clone();

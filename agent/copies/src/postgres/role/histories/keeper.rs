@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use palisade_client::copies::{CopyCommand, CopyHost, CopySettings};
-use palisade_core::status::{CopyStatus, ServerStatus, WalPosition};
+use palisade_core::status::{DatabaseServerStatus, ReplicaStatus, WalPosition};
 use palisade_postgres::{Lsn, State};
 use palisade_proto::replication::{ReplicaState, SyncSet};
 
@@ -200,7 +200,7 @@ impl World {
         };
         StandbyReading::Answers(Stream {
             pid: server.pid,
-            system: end.system,
+            system: end.system_identifier,
             replay: self.replay(at),
             own_timeline: end.timeline,
             newest_write_ms: None,
@@ -218,12 +218,15 @@ impl World {
             (Phase::Asking { .. }, _) => {
                 let keeper = other.keeper.as_ref()?;
                 let positions = &keeper.replica.positions;
-                let server = ServerStatus { seen_on: positions.seen_on.clone(), ..ServerStatus::default() };
-                let copy = CopyStatus {
-                    complete: self.counts(1 - at),
-                    generation: other.disk.file(host_id(1 - at)).sync_set.generation(),
+                let server = DatabaseServerStatus {
+                    wal_seen_by_host: positions.seen_on.clone(),
+                    ..DatabaseServerStatus::default()
+                };
+                let copy = ReplicaStatus {
+                    is_in_sync: self.counts(1 - at),
+                    data_generation: other.disk.file(host_id(1 - at)).sync_set.generation(),
                     server: Some(server),
-                    ..CopyStatus::default()
+                    ..ReplicaStatus::default()
                 };
                 // The server of such a replica does not start, and the real keeper stops waiting for it after a timeout.
                 let is_given_up = matches!(&keeper.replica.role, Role::Standby(one) if matches!(one.link, Link::GivenUp(_)));

@@ -65,7 +65,7 @@ impl Disk {
 
     pub(super) fn end(&self) -> WalPosition {
         let timeline = self.wal.last().map_or(0, |record| record.timeline);
-        WalPosition { system: String::new(), timeline, lsn: self.wal.len() as u64 * RECORD_BYTES }
+        WalPosition { system_identifier: String::new(), timeline, lsn: self.wal.len() as u64 * RECORD_BYTES }
     }
 
     pub(super) fn data(&self) -> Data {

@@ -23,7 +23,7 @@ impl Engine {
             | ProofKind::NetworkCut => false,
         };
         let is_on_battery =
-            self.unhealthy_probes().any(|(probe, unhealthy)| probe.is_mains_failure(&unhealthy.why))
+            self.unhealthy_probes().any(|(probe, unhealthy)| probe.is_mains_failure(&unhealthy.reason))
                 || self.heartbeat_of(who).is_some_and(|last| self.reports_failed_ups(last));
         if went_off && (is_on_battery || mutant::is_active(Mutant::ShutDownPoweredOn)) {
             self.note_without_power(who.host);
@@ -32,14 +32,18 @@ impl Engine {
 
     /// This host is off when the cluster starts, or a power failure has taken it.
     pub(in crate::engine) fn note_without_power(&mut self, host: HostId) {
-        if self.cluster.fencing.powers_on_after_outage && !self.keeps_out(host) {
+        if self.cluster.fencing.powers_on_after_outage && !self.is_kept_out_for_maintenance(host) {
             self.fences.power.host_mut(host).await_mains();
         }
     }
 
-    pub(super) fn power_on_with_mains(&mut self, host: HostId) {
-        let may_return = !self.is_quarantined(host) && !self.keeps_out(host);
-        if may_return && self.switches(host) && self.current_heartbeat(host).is_none() && self.has_mains() {
+    pub(super) fn power_on_if_mains_returned(&mut self, host: HostId) {
+        let may_return = !self.is_quarantined(host) && !self.is_kept_out_for_maintenance(host);
+        if may_return
+            && self.is_power_switcher_of(host)
+            && self.current_heartbeat(host).is_none()
+            && self.has_mains()
+        {
             self.power_on(host);
         }
     }
@@ -48,10 +52,10 @@ impl Engine {
     fn has_mains(&self) -> bool {
         let is_in_doubt = |probe: &Probe| {
             self.unhealthy_probes().any(|(unhealthy, _)| unhealthy.id == probe.id)
-                || (probe.runs_on(self.me.host) && !self.health.has_looked())
+                || (probe.runs_on(self.me.host) && !self.health.has_probe_results())
         };
         !self.ups_probes().any(is_in_doubt)
-            && !self.heard().any(|last| self.reports_failed_ups(&last.heartbeat))
+            && !self.heard_peers().any(|last| self.reports_failed_ups(&last.heartbeat))
     }
 
     fn reports_failed_ups(&self, heartbeat: &Heartbeat) -> bool {

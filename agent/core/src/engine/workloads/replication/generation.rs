@@ -1,0 +1,273 @@
+//! Keeps older data from undoing a setup, a restore, an upgrade or an accepted loss (PROTOCOL, "Generations").
+//!
+//! A sync set says which hosts are in sync, but not which data they hold. So each replacement of the data begins a new *generation*: a sync
+//! set with one more number in `losses`, which names only the host with the new data. It is newer than every sync set before it, also for
+//! the agents of earlier releases.
+
+use std::collections::BTreeSet;
+
+use palisade_proto::mutant::{self, Mutant};
+use palisade_proto::replication::{MAX_GENERATIONS, ReplicaState, SuccessorSet, SyncSet};
+use palisade_proto::{Duration, HostId, Seq, WorkloadId};
+
+use crate::action::RequestRefusedError;
+use crate::config::Workload;
+use crate::engine::Engine;
+use crate::engine::workloads::WorkloadPhase;
+use crate::record::ReplicaChange;
+
+/// A keeper reports within this time after a boot or a setup, even on a cold disk. Until then, a workload that waits for it is no fault.
+const KEEPER_START: Duration = Duration::secs(30);
+
+/// The successors in the first sync set of a generation. There are none, because no other copy has the new data yet.
+pub(super) fn first_successors(previous: &SyncSet) -> SuccessorSet {
+    if mutant::is_active(Mutant::OldGenerationSucceeds) {
+        previous.successors
+    } else {
+        SuccessorSet::default()
+    }
+}
+
+impl Engine {
+    /// A command has replaced the data on the host `on`, or is about to.
+    pub(in crate::engine) fn begin_generation_by_hand(
+        &mut self,
+        id: WorkloadId,
+        on: Option<HostId>,
+    ) -> Result<String, RequestRefusedError> {
+        self.check_journal_writable()?;
+        let refused = |why: String| Err(RequestRefusedError::ReplicaStateForbids { reason: why });
+        let name = self.named_workload(id);
+        let here = self.host_name(self.me.host).to_owned();
+        if let Some(on) = on.filter(|on| *on != self.me.host) {
+            return refused(format!("the replica is on {0}: run this command on {0}", self.host_name(on)));
+        }
+        let copies_data = self.cluster.workload(id).is_some_and(Workload::is_replicated);
+        if !copies_data || !self.workloads.replicas.contains_key(&id) {
+            return refused(format!("{here} has no replica of the data of {name}"));
+        }
+        self.check_generation_may_begin(id)?;
+        self.begin_generation(id, self.unique_number(self.next_seq));
+        Ok(format!("the data of {name} on {here} supersedes all other replicas"))
+    }
+
+    fn check_generation_may_begin(&self, id: WorkloadId) -> Result<(), RequestRefusedError> {
+        let refused = |why: String| Err(RequestRefusedError::ReplicaStateForbids { reason: why });
+        let name = self.named_workload(id);
+        if self.is_any_host_busy(id) {
+            return refused(format!("{name} is not stopped. Run `palisade workload stop {name}` first"));
+        }
+        // The generation has to descend from all that exist, and each member has to learn it.
+        let silent = self
+            .other_replica_holders(id)
+            .map(|(who, _)| who)
+            .find(|who| self.recent_heartbeat_of(*who).is_none());
+        if let Some(silent) = silent
+            && self.is_admitted()
+        {
+            return refused(format!(
+                "{0} does not answer, and could still start {name} with the previous data. Repair the network to {0}, or run `palisade confirm {0} --checked TEXT` if it is off",
+                self.host_name(silent.host)
+            ));
+        }
+        if !self.has_current_replica_notices(id) {
+            return refused(format!(
+                "another host has news about its replica of {name}. Run the command again in a moment"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Whether this host has usable data of an older generation than the newest one that it knows.
+    pub(super) fn has_superseded_data(&self, id: WorkloadId) -> bool {
+        self.workloads.replicas.get(&id).is_some_and(|copy| {
+            copy.advertised_state() == ReplicaState::Usable
+                && !copy.stored_sync_set.descends_from(&copy.known_sync_set)
+                && !copy.known_sync_set.complete_replicas.contains(&self.me)
+        })
+    }
+
+    /// An operator prefers this host's data to a newer generation that another member has, as after a recovery that does not start. The
+    /// generation begins at once, because the other host would otherwise start first.
+    pub(super) fn return_to_superseded_data(
+        &mut self,
+        id: WorkloadId,
+        random: u64,
+        by: &str,
+    ) -> Result<String, RequestRefusedError> {
+        if !self.is_quorate(self.now) {
+            return Err(RequestRefusedError::NotQuorate);
+        }
+        self.check_generation_may_begin(id)?;
+        let newest = self.newest_sync_set(id);
+        if let Some(copy) = self.workloads.replicas.get_mut(&id) {
+            copy.accepted_loss = Some(random);
+        }
+        self.record_data_loss(id, &newest);
+        self.begin_generation(id, random);
+        self.order_desired_state(id, true, by);
+        Ok(format!(
+            "{} starts on {} with the data from before its last replacement. The other replicas follow this one, and set their data aside",
+            self.named_workload(id),
+            self.host_name(self.me.host)
+        ))
+    }
+
+    /// The driver has found replaced data while this host prepares a start. The takeover begins again, in a new generation.
+    pub(super) fn begin_generation_for_start(&mut self, id: WorkloadId) {
+        let Some(WorkloadPhase::Claimed(claim)) = self.workloads.local_phases.get(&id).copied() else {
+            return;
+        };
+        let Some(copy) = self.workloads.replicas.get_mut(&id) else { return };
+        // Only a takeover that the previous data was good for may supersede the other copies.
+        if copy.proposed_for_claim == Some(claim) && copy.replaced_for_claim != Some(claim) {
+            copy.replaced_for_claim = Some(claim);
+            self.begin_generation(id, self.unique_number(claim));
+        }
+    }
+
+    pub(super) fn run_generations(&mut self) {
+        let is_copied = |id: &WorkloadId| self.cluster.workload(*id).is_some_and(Workload::is_replicated);
+        let ids: Vec<WorkloadId> = self.workloads.replicas.keys().copied().filter(is_copied).collect();
+        for id in ids {
+            self.begin_generation_of_origin(id);
+            self.store_generation(id);
+        }
+    }
+
+    /// SAFE-13: a new origin supersedes what the agents remember, but never a usable copy.
+    fn begin_generation_of_origin(&mut self, id: WorkloadId) {
+        let is_new_origin = self.workloads.replicas.get(&id).is_some_and(|copy| copy.is_declared_origin);
+        if !is_new_origin
+            || !self.is_admitted()
+            || !self.has_current_replica_notices(id)
+            || !self.hosts_without_report(id).is_empty()
+        {
+            return;
+        }
+        let has_rival = self
+            .other_replica_holders(id)
+            .any(|(_, notice)| notice.is_some_and(|one| one.state == ReplicaState::Usable));
+        if !has_rival {
+            self.begin_generation(id, self.unique_number(self.next_seq));
+        } else if let Some(copy) = self.workloads.replicas.get_mut(&id) {
+            copy.is_declared_origin = false;
+            self.has_unsent_changes = true;
+        }
+    }
+
+    fn begin_generation(&mut self, id: WorkloadId, random: u64) {
+        let losses = self.next_generations(id, random);
+        let Some(copy) = self.workloads.replicas.get_mut(&id) else { return };
+        copy.is_declared_origin = false;
+        if mutant::is_active(Mutant::GenerationIgnored) {
+            return;
+        }
+        // The term stays, so that it shows whether the new data has been started.
+        let sync_set = SyncSet {
+            generations: losses,
+            term: copy.stored_sync_set.term,
+            version: 0,
+            written_by: Some(self.me),
+            complete_replicas: [self.me].into_iter().collect(),
+            successors: first_successors(&copy.known_sync_set),
+        };
+        copy.proposed_for_claim = None;
+        copy.accepted_loss = None;
+        self.workloads.disputed_workloads.remove(id);
+        self.record_replica_change(id, ReplicaChange::NewGeneration, self.me.host, &sync_set);
+        self.write_sync_set(id, sync_set);
+    }
+
+    /// Stores a generation of this life beside the stopped data, once every member knows it. This happens again if a command brings data
+    /// with an older file into place. A takeover stores its own sync set.
+    fn store_generation(&mut self, id: WorkloadId) {
+        let Some(copy) = self.workloads.replicas.get(&id) else { return };
+        let is_due = copy.known_sync_set.written_by == Some(self.me)
+            && !copy.stored_sync_set.descends_from(&copy.known_sync_set)
+            && copy.state == ReplicaState::Usable
+            && !copy.is_declared_origin
+            && !self.workloads.local_phases.contains_key(&id);
+        if is_due && self.has_current_replica_notices(id) && self.is_sync_set_in_force(id) {
+            self.store_known_sync_set(id);
+        }
+    }
+
+    /// The numbers of the generations that this host and the members know, followed by a new one.
+    pub(super) fn next_generations(
+        &self,
+        id: WorkloadId,
+        random: u64,
+    ) -> heapless::Vec<u64, MAX_GENERATIONS> {
+        let own = self
+            .workloads
+            .replicas
+            .get(&id)
+            .into_iter()
+            .flat_map(|copy| [&copy.known_sync_set, &copy.stored_sync_set]);
+        let reported = self.other_replica_holders(id).filter_map(|(_, notice)| Some(&notice?.sync_set));
+        let mut numbers: BTreeSet<u64> =
+            own.chain(reported).flat_map(|sync_set| sync_set.generations.iter().copied()).collect();
+        numbers.insert(SyncSet::next_generation(numbers.iter().copied(), random));
+        numbers.iter().skip(numbers.len().saturating_sub(MAX_GENERATIONS)).copied().collect()
+    }
+
+    /// A number that differs for each life and message, and is the same in a replay.
+    pub(super) fn unique_number(&self, seq: Seq) -> u64 {
+        self.me.id.0.iter().fold(seq, |number, byte| number.wrapping_mul(257).wrapping_add(u64::from(*byte)))
+    }
+
+    /// Whether the copy on `host` has received data from this primary. Only then may it become a successor.
+    pub(super) fn has_current_generation(&self, id: WorkloadId, host: HostId) -> bool {
+        let Some(copy) = self.workloads.replicas.get(&id) else { return false };
+        // Without any generation, all copies have the same data.
+        if copy.known_sync_set.contains_host(host)
+            || copy.known_sync_set.generation().is_none()
+            || mutant::is_active(Mutant::OldGenerationSucceeds)
+        {
+            return true;
+        }
+        let Some((accepted, primary_since)) = self.last_accepted(host).zip(copy.primary_since) else {
+            return false;
+        };
+        self.last_replica_notice(&accepted.heartbeat, id).is_some_and(|notice| {
+            let is_fresh =
+                notice.max_lag.is_some_and(|behind| behind < accepted.received_at.since(primary_since));
+            is_fresh
+                && notice.state == ReplicaState::Usable
+                && notice.sync_set.descends_from(&copy.known_sync_set)
+        })
+    }
+
+    /// The members whose keepers have not reported yet.
+    fn unread_hosts(&self, id: WorkloadId) -> Vec<HostId> {
+        let unread =
+            self.other_replica_holders(id).filter(|(_, notice)| notice.is_some_and(|one| one.is_disk_unread));
+        unread.map(|(who, _)| who.host).collect()
+    }
+
+    /// As [`Self::unread_hosts`], and the members that should have a copy and send no notice about it.
+    pub(super) fn hosts_without_report(&self, id: WorkloadId) -> Vec<HostId> {
+        let missing =
+            self.other_replica_holders(id).filter(|(_, notice)| notice.is_none_or(|one| one.is_disk_unread));
+        missing.map(|(who, _)| who.host).collect()
+    }
+
+    pub(super) fn watch_unreported_replicas(&mut self, id: WorkloadId) {
+        let has_unread = !self.hosts_without_report(id).is_empty();
+        let Some(copy) = self.workloads.replicas.get_mut(&id) else { return };
+        if has_unread {
+            copy.keeper_unreported_since.get_or_insert(self.now);
+        } else {
+            copy.keeper_unreported_since = None;
+        }
+    }
+
+    /// Whether it is too early for an alarm that the workload runs nowhere, because keepers are still starting.
+    pub(in crate::engine::workloads) fn awaits_replica_keepers(&self, id: WorkloadId) -> bool {
+        let Some(copy) = self.workloads.replicas.get(&id) else { return false };
+        let is_recent = copy.keeper_unreported_since.is_none_or(|since| self.now < since.after(KEEPER_START));
+        let awaits_members = copy.is_declared_origin || !self.unread_hosts(id).is_empty();
+        !copy.has_driver_report || (awaits_members && is_recent)
+    }
+}
