@@ -16,7 +16,7 @@ use palisade_jobs::{Job, RunsHere};
 use palisade_os::wait;
 
 use crate::command::{Ended, Failure, failed, print};
-use crate::files::{CONFIG, configuration};
+use crate::files::{CONFIG_PATH, configuration};
 use crate::{socket, terminal};
 
 /// How often the progress is shown.
@@ -32,7 +32,7 @@ pub(crate) struct Backups {
 
 impl Backups {
     pub(crate) fn of_this_host() -> Result<Self, Failure> {
-        let cluster = configuration(Path::new(CONFIG))?;
+        let cluster = configuration(Path::new(CONFIG_PATH))?;
         let status = socket::status(Path::new(SOCKET)).ok();
         let host = match &status {
             Some(status) => status.host.clone(),
@@ -52,7 +52,7 @@ impl Backups {
                 _ if self.table_of_guests().is_some_and(|table| table.settings.name == name) => format!(
                     "backup `{name}` saves each guest under its own name. Name one of those that `palisade backup list` shows"
                 ),
-                [] => format!("there is no backup `{name}`. To add one, write a [[backup]] into {CONFIG}"),
+                [] => format!("there is no backup `{name}`. To add one, write a [[backup]] into {CONFIG_PATH}"),
                 known => format!("there is no backup `{name}`. Configured: {}", known.join(", ")),
             })
         })
@@ -105,7 +105,7 @@ impl Backups {
         if !backup.settings.tasks().any(|own| own == task) {
             let name = &backup.settings.name;
             return Err(Failure::usage(format!(
-                "backup `{name}` has no job {}. Switch it on in its [[backup]] in {CONFIG}",
+                "backup `{name}` has no job {}. Switch it on in its [[backup]] in {CONFIG_PATH}",
                 job.name()
             )));
         }
@@ -251,7 +251,7 @@ fn wait_for(files: &JobFiles<'_>, state: &str) {
     if files.runs() {
         eprintln!("{} {state}. The command waits for its end", files.0);
     }
-    wait::within(Duration::MAX, POLL_INTERVAL, || !files.runs());
+    wait::until_true(Duration::MAX, POLL_INTERVAL, || !files.runs());
 }
 
 /// Waits while a host saves this workload, because a move would end the backup.
@@ -275,7 +275,7 @@ pub(crate) fn wait_for_backups(workload: &str) {
                 backup.name
             );
         }
-        wait::within(Duration::MAX, POLL_INTERVAL * 5, || !runs());
+        wait::until_true(Duration::MAX, POLL_INTERVAL * 5, || !runs());
     }
 }
 

@@ -12,7 +12,7 @@ use palisade_journal::{self as journal, Line, LineHash, incident};
 use palisade_os::config_file::accepted::load_usable;
 
 use crate::command::{Ended, Failure, print, write_new};
-use crate::files::{CONFIG, JOURNAL};
+use crate::files::{CONFIG_PATH, JOURNAL};
 
 /// The most records of a certificate; what is newer is named by its number alone.
 pub(crate) const RECORDS_MAX: usize = 20_000;
@@ -43,7 +43,7 @@ pub(crate) fn export_drill(note: &str, out: &Path) -> Ended {
     certify(
         &Part { about: note, journal_of: &host, headline: &headline, first, last },
         journal,
-        Path::new(CONFIG),
+        Path::new(CONFIG_PATH),
         Some(out),
     )
 }
@@ -93,7 +93,7 @@ pub(crate) fn job_of(line: &Line) -> Option<record::Job> {
 
 /// Those of a configuration that may not be there.
 pub(crate) fn operators_here(config: &Path) -> Vec<Operator> {
-    load_usable(config).map_or_else(|_| Vec::new(), |usable| usable.written.cluster().operators.clone())
+    load_usable(config).map_or_else(|_| Vec::new(), |usable| usable.config.cluster().operators.clone())
 }
 
 struct Copied {

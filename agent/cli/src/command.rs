@@ -96,8 +96,8 @@ impl From<ReadError> for Failure {
     }
 }
 
-impl From<program::Error> for Failure {
-    fn from(error: program::Error) -> Self {
+impl From<program::ProgramError> for Failure {
+    fn from(error: program::ProgramError) -> Self {
         Self::failed(error)
     }
 }

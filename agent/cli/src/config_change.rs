@@ -15,7 +15,7 @@ pub(crate) use self::push::{
     Agree, Reports, distribute, missing_key, packed, push, push_confirmed, push_with,
 };
 use crate::command::{Failure, print};
-use crate::files::{CONFIG, written};
+use crate::files::{CONFIG_PATH, written};
 use crate::terminal;
 
 /// A new `cluster.toml`, and the lines by which it differs from the present one.
@@ -60,7 +60,7 @@ pub(crate) fn changed(
     before: &ConfigWithText,
     change: impl FnOnce(&mut ConfigEditor<'_>),
 ) -> Result<(ConfigWithText, String), String> {
-    match apply_edit(before, CONFIG, change) {
+    match apply_edit(before, CONFIG_PATH, change) {
         Ok(Changed { written, lines }) => Ok((written, lines)),
         Err(EditError::InvalidToml) => Err("cluster.toml cannot be changed".to_owned()),
         Err(EditError::InvalidResult(error)) => Err(error.to_string()),
@@ -86,7 +86,7 @@ pub(crate) fn edited_with_advice(
             EditError::InvalidToml => "it is not valid TOML".to_owned(),
             EditError::InvalidResult(error) => error.to_string(),
         };
-        Failure::usage(format!("this command cannot change {CONFIG}: {why}\n{advice}"))
+        Failure::usage(format!("this command cannot change {CONFIG_PATH}: {why}\n{advice}"))
     })
 }
 
@@ -100,11 +100,11 @@ pub(crate) fn agree(
 ) -> Result<(), Failure> {
     let mut told = String::new();
     if !lines.is_empty() {
-        told += &format!("{CONFIG} changes on every host:\n{lines}");
+        told += &format!("{CONFIG_PATH} changes on every host:\n{lines}");
     }
     if in_force().is_some_and(|used| used.text() != before.text()) {
         told += &format!(
-            "{CONFIG} on this host has other changes that are not in use yet. They are copied to every host too\n"
+            "{CONFIG_PATH} on this host has other changes that are not in use yet. They are copied to every host too\n"
         );
     }
     effects.iter().for_each(|effect| told += &format!("{effect}\n"));

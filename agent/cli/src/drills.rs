@@ -16,7 +16,7 @@ use palisade_os::wait;
 use serde::de::DeserializeOwned;
 
 use crate::command::{Ended, Failure, NO_REASON, print, table};
-use crate::files::{CONFIG, configuration};
+use crate::files::{CONFIG_PATH, configuration};
 use crate::{orders, socket, terminal};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -47,7 +47,7 @@ pub(crate) fn begin(kind: DrillKind, about: &str, options: &DrillOptions) -> End
     orders::check_reason(&options.reason)?;
     let (socket, fault) = (Path::new(SOCKET), Fault { kind, about: about.to_owned() });
     let status = socket::status(socket)?;
-    let look = || outlook::of(&configuration(Path::new(CONFIG))?, &fault).map_err(Failure::usage);
+    let look = || outlook::of(&configuration(Path::new(CONFIG_PATH))?, &fault).map_err(Failure::usage);
     let mut outlook = look()?;
     let refusals = if options.wait { outlook.objections.clone() } else { outlook.refusals() };
     outlook.effects.iter().for_each(|effect| print(&format!("{effect}\n")));

@@ -3,7 +3,7 @@
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
-use palisade_client::{CONFIG, NO_UNIT};
+use palisade_client::{CONFIG_PATH, NO_UNIT};
 use serde::{Deserialize, Serialize};
 
 use super::command::Failure;
@@ -74,7 +74,7 @@ pub(crate) fn have_configuration(hosts: &Hosts, seen: &[HostFacts], text: &str) 
         hosts.all().iter().zip(seen).filter(|(_, seen)| seen.configuration.as_deref() != Some(text));
     let faults: Vec<String> = different
         .map(|(host, _)| {
-            format!("{}: {CONFIG} differs from the file on this host. Run `palisade push`", host.name)
+            format!("{}: {CONFIG_PATH} differs from the file on this host. Run `palisade push`", host.name)
         })
         .collect();
     if faults.is_empty() { Ok(()) } else { Err(together(&faults)) }

@@ -14,7 +14,7 @@ use palisade_os::wait;
 
 use crate::command::{Ended, Failure, print};
 use crate::effect::{self, Waiting};
-use crate::files::{CONFIG, configuration};
+use crate::files::{CONFIG_PATH, configuration};
 use crate::{backups, orders, socket, terminal};
 
 /// After another move or the end of a drain, a host needs some heartbeats to report what it can run.
@@ -44,7 +44,7 @@ pub(crate) struct Options {
 
 pub(crate) fn run(options: &Options) -> Ended {
     crate::orders::check_reason(&options.reason)?;
-    let (cluster, status) = (configuration(Path::new(CONFIG))?, socket::status(Path::new(SOCKET))?);
+    let (cluster, status) = (configuration(Path::new(CONFIG_PATH))?, socket::status(Path::new(SOCKET))?);
     known("workload", options.workload.as_ref(), cluster.workloads.iter().map(|one| &one.name))?;
     known("host", options.host.as_ref(), cluster.hosts.iter().map(|one| &one.name))?;
     if !status.quorate {

@@ -5,7 +5,7 @@ use std::sync::Once;
 
 use clap::Args;
 /// The configuration, unless a command names another.
-pub(crate) use palisade_client::CONFIG;
+pub(crate) use palisade_client::CONFIG_PATH;
 use palisade_core::config::{Cluster, ConfigWithText};
 use palisade_os::config_file::{self, accepted};
 
@@ -25,7 +25,7 @@ pub(crate) const BROKER_FILES: [&str; 2] = [BROKER_CA, BROKER_PASSWORD];
 #[derive(Debug, Args)]
 pub(crate) struct ConfigOption {
     /// The cluster's configuration file.
-    #[arg(long, value_name = "FILE", default_value = CONFIG)]
+    #[arg(long, value_name = "FILE", default_value = CONFIG_PATH)]
     pub(crate) config: PathBuf,
 }
 
@@ -33,7 +33,7 @@ pub(crate) struct ConfigOption {
 #[derive(Debug, Args)]
 pub(crate) struct Checked {
     /// The cluster's configuration file.
-    #[arg(default_value = CONFIG, conflicts_with = "config")]
+    #[arg(default_value = CONFIG_PATH, conflicts_with = "config")]
     pub(crate) file: PathBuf,
     /// The cluster's configuration file, the same as FILE.
     #[arg(long, value_name = "FILE")]
@@ -50,12 +50,12 @@ impl Checked {
 pub(crate) fn configuration(path: &Path) -> Result<Cluster, Failure> {
     static WARNING: Once = Once::new();
     let usable = accepted::load_usable(path).map_err(Failure::usage)?;
-    if let Some(fault) = &usable.fault {
+    if let Some(fault) = &usable.file_error {
         let place = fault.lines().next().unwrap_or_default();
         WARNING
             .call_once(|| eprintln!("warning: {place}. This command uses the last accepted configuration"));
     }
-    Ok(Cluster::clone(usable.written.cluster()))
+    Ok(Cluster::clone(usable.config.cluster()))
 }
 
 /// The configuration in exactly this file, for a command that tests it.
@@ -65,5 +65,5 @@ pub(crate) fn checked_configuration(path: &Path) -> Result<Cluster, Failure> {
 
 /// This host's `cluster.toml` together with its text, for a command that changes or pushes it. An invalid file is an error.
 pub(crate) fn written() -> Result<ConfigWithText, Failure> {
-    config_file::load_with_text(Path::new(CONFIG)).map_err(Failure::usage)
+    config_file::load_with_text(Path::new(CONFIG_PATH)).map_err(Failure::usage)
 }

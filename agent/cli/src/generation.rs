@@ -37,7 +37,7 @@ impl<'a> NewGeneration<'a> {
         let body = OrderBody { to: host.to_owned(), ..OrderBody::new(workload, reason) };
         let generation = Self { workload, host, previous: read_copies(workload, host)?.data_generation };
         let mut accepted = Ok(String::new());
-        wait::within(ORDER_TIMEOUT, ORDER_INTERVAL, || {
+        wait::until_true(ORDER_TIMEOUT, ORDER_INTERVAL, || {
             accepted = socket::give(Path::new(SOCKET), OrderKind::NewGeneration, &body, |name, known| {
                 orders::unknown_name("workload", name, known)
             });
@@ -100,7 +100,7 @@ impl<'a> NewGeneration<'a> {
         obstacle: impl Fn(&ReplicationStatus) -> Option<String>,
     ) -> Result<ReplicationStatus, Failure> {
         let mut outcome = Err(Failure::failed("the agent has not answered"));
-        wait::within(TIMEOUT, POLL_INTERVAL, || {
+        wait::until_true(TIMEOUT, POLL_INTERVAL, || {
             outcome = read_copies(self.workload, self.host).and_then(|copies| match obstacle(&copies) {
                 Some(why) => Err(Failure::failed(why)),
                 None => Ok(copies),

@@ -8,12 +8,12 @@ use std::path::{Path, PathBuf};
 use palisade_client::{SOCKET, is_absent};
 use palisade_core::config::{Cluster, SecretRef};
 use palisade_os::config_file::accepted;
-use palisade_os::destroy::{self, Owner, free_name};
-use palisade_os::file::{self, at};
+use palisade_os::destroy::{self, OwnershipCheck, unused_path};
+use palisade_os::file::{self, with_path};
 use serde::{Deserialize, Serialize};
 
 use crate::draft::{certificate_file, password_file};
-use crate::files::{BROKER_FILES, CONFIG};
+use crate::files::{BROKER_FILES, CONFIG_PATH};
 use crate::hosts::root_keys::{self, Revocation};
 use crate::{pacemaker, parcel, this_host};
 
@@ -48,10 +48,10 @@ pub(crate) struct CleanedHost {
 
 /// The name of this host's cluster and the machines of its hosts. `None`: the host has no configuration.
 pub(crate) fn cluster_machines() -> Result<Option<(String, Vec<String>)>, String> {
-    if accepted::is_missing(Path::new(CONFIG)) {
+    if accepted::is_missing(Path::new(CONFIG_PATH)) {
         return Ok(None);
     }
-    let written = accepted::load_usable(Path::new(CONFIG))?.written;
+    let written = accepted::load_usable(Path::new(CONFIG_PATH))?.config;
     let cluster = written.cluster();
     Ok(Some((cluster.name.clone(), cluster.hosts.iter().map(|host| host.machine_id.to_string()).collect())))
 }
@@ -67,18 +67,18 @@ pub(crate) fn check_agent_has_left() -> Result<(), String> {
 /// Removes the cluster from this host. The configuration goes last, because a repeated command needs it to find the other files.
 pub(crate) fn clean(logins: &[Revocation]) -> Result<CleanedHost, String> {
     check_agent_has_left()?;
-    let config = Path::new(CONFIG);
+    let config = Path::new(CONFIG_PATH);
     let mut cleaned = CleanedHost::default();
     palisade_copies::end_keepers()?;
     // Without a usable configuration, the keys are unknown. `palisade init` reuses those that it finds.
     if let Ok(usable) = accepted::load_usable(config) {
-        let cluster = usable.written.cluster();
+        let cluster = usable.config.cluster();
         let here = this_host::parts_here(cluster);
         cleaned.running =
             this_host::running(&here)?.iter().map(|(workload, _)| workload.name.clone()).collect();
         let files = InitFiles::of(cluster);
         for path in &files.0 {
-            files.remove(path).map_err(at(path))?;
+            files.remove(path).map_err(with_path(path))?;
         }
     }
     // The agent compares its state of this boot with the audit log, so that state is reset first.
@@ -86,12 +86,12 @@ pub(crate) fn clean(logins: &[Revocation]) -> Result<CleanedHost, String> {
     cleaned.set_aside.extend(set_records_aside()?);
     root_keys::local::revoke_all(logins)?;
     let imported = Path::new(pacemaker::WORKLOADS);
-    cleaned.set_aside.extend(destroy::set_aside(imported).map_err(at(imported))?);
+    cleaned.set_aside.extend(destroy::set_aside(imported).map_err(with_path(imported))?);
     if !accepted::is_missing(config) {
-        cleaned.set_aside.extend(destroy::set_aside(config).map_err(at(config))?);
-        file::sync_folder(Path::new(SETTINGS)).map_err(at(Path::new(SETTINGS)))?;
+        cleaned.set_aside.extend(destroy::set_aside(config).map_err(with_path(config))?);
+        file::sync_folder(Path::new(SETTINGS)).map_err(with_path(Path::new(SETTINGS)))?;
     }
-    accepted::delete().map_err(at(Path::new(accepted::PATH)))?;
+    accepted::delete().map_err(with_path(Path::new(accepted::ACCEPTED_CONFIG_PATH)))?;
     Ok(cleaned)
 }
 
@@ -105,15 +105,15 @@ fn set_records_aside() -> Result<Option<PathBuf>, String> {
         if !file::exists(&path)? || (path.is_dir() && file::list(&path)?.is_empty()) {
             continue;
         }
-        DirBuilder::new().recursive(true).mode(0o700).create(&unfinished).map_err(at(&unfinished))?;
-        destroy::rename(&path, &free_name(&unfinished.join(name))).map_err(at(&path))?;
+        DirBuilder::new().recursive(true).mode(0o700).create(&unfinished).map_err(with_path(&unfinished))?;
+        destroy::rename_no_replace(&path, &unused_path(&unfinished.join(name))).map_err(with_path(&path))?;
     }
     if !file::exists(&unfinished)? {
         return Ok(None);
     }
-    let finished = free_name(&state.join("destroyed"));
-    destroy::rename(&unfinished, &finished).map_err(at(&unfinished))?;
-    file::sync_folder(state).map_err(at(state))?;
+    let finished = unused_path(&state.join("destroyed"));
+    destroy::rename_no_replace(&unfinished, &finished).map_err(with_path(&unfinished))?;
+    file::sync_folder(state).map_err(with_path(state))?;
     Ok(Some(finished))
 }
 
@@ -147,7 +147,7 @@ impl InitFiles {
     }
 }
 
-impl Owner for InitFiles {
+impl OwnershipCheck for InitFiles {
     fn owns(&self, path: &Path) -> bool {
         self.0.iter().any(|own| own == path)
     }

@@ -6,12 +6,12 @@ use std::path::{Path, PathBuf};
 
 use palisade_agent::watchdog::{self, Tested};
 use palisade_core::config::{Cluster, WatchdogSettings};
-use palisade_os::file::{self, Access, Survives};
+use palisade_os::file::{self, Durability, FileAccess};
 use palisade_os::program::{self, TimeLimit};
 use palisade_os::systemd::unit_property;
 use serde::{Deserialize, Serialize};
 
-use crate::files::CONFIG;
+use crate::files::CONFIG_PATH;
 
 /// The unit in which a host goes on with the command of another one.
 pub(crate) const UNIT: &str = "palisade-watchdog-setup";
@@ -82,9 +82,9 @@ pub(crate) fn keep_on_reboot() -> Result<(), String> {
         if !file::exists(&path)? {
             std::fs::create_dir_all(GRUB_FOLDER)
                 .and_then(|()| {
-                    file::replace(&path, line.as_bytes(), Access::Mode(0o644), Survives::PowerFailure)
+                    file::replace(&path, line.as_bytes(), FileAccess::Mode(0o644), Durability::PowerFailure)
                 })
-                .map_err(file::at(&path))?;
+                .map_err(file::with_path(&path))?;
         }
         program::command("update-grub", &[])
     } else if program::find("grubby").is_some() {
@@ -100,7 +100,7 @@ pub(crate) fn keep_on_reboot() -> Result<(), String> {
 
 /// By libvirt's files, which also tell it on a host where libvirt is stopped or missing.
 pub(crate) fn running_guests() -> Result<Vec<String>, String> {
-    let files = file::names(Path::new(palisade_libvirt::STATUS_FOLDER))?;
+    let files = file::list_names(Path::new(palisade_libvirt::STATUS_FOLDER))?;
     Ok(files.iter().filter_map(|name| name.strip_suffix(".xml")).map(str::to_owned).collect())
 }
 
@@ -109,6 +109,6 @@ pub(crate) fn test(configuration: &str) -> Result<(), String> {
 }
 
 fn settings(configuration: &str) -> Result<WatchdogSettings, String> {
-    let cluster = Cluster::parse(configuration, CONFIG).map_err(|error| error.to_string())?;
+    let cluster = Cluster::parse(configuration, CONFIG_PATH).map_err(|error| error.to_string())?;
     cluster.watchdog.clone().ok_or_else(|| "internal error: the configuration has no [watchdog]".to_owned())
 }

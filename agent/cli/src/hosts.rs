@@ -23,7 +23,7 @@ use palisade_agent::run::in_force;
 use palisade_client::SOCKET;
 use palisade_client::status::HostStatus;
 use palisade_core::config::Cluster;
-use palisade_os::destroy::{Owner as _, Private};
+use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
 use palisade_os::sync;
 
 use crate::command::{Failure, print};
@@ -125,7 +125,7 @@ impl Hosts {
         }
         let sockets = PathBuf::from(format!("/run/.palisade-ssh-{}", std::process::id()));
         // An interrupted command of the same process number has left its own.
-        drop(Private.remove_all(&sockets));
+        drop(PrivateFiles.remove_all(&sockets));
         let made = std::fs::DirBuilder::new().mode(0o700).create(&sockets);
         made.map_err(|error| Failure::failed(format!("{}: {error}", sockets.display())))?;
         let mut hosts = Self {
@@ -417,7 +417,7 @@ impl Drop for Hosts {
                     .status(),
             );
         }
-        drop(Private.remove_all(&self.sockets));
+        drop(PrivateFiles.remove_all(&self.sockets));
     }
 }
 

@@ -131,7 +131,7 @@ pub(crate) fn read(
 /// Which host each device fences and what each workload needs, if the configuration can be read. The journal can be explained without it.
 pub(crate) fn names(config: &Path) -> Names {
     let Ok(usable) = load_usable(config) else { return Names::default() };
-    let cluster = usable.written.cluster();
+    let cluster = usable.config.cluster();
     let host = |device: &palisade_core::config::Device| {
         Some((device.name.clone(), cluster.host(device.target_host)?.name.clone()))
     };

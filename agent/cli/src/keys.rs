@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-use palisade_os::destroy::{self, Content, Made, Owner as _};
+use palisade_os::destroy::{self, CreatedFile, KnownContent, OwnershipCheck as _};
 use palisade_os::secret::{self, KEY_BYTES};
 use ring::digest::{SHA256, digest};
 use ring::rand::{SecureRandom, SystemRandom};
@@ -24,7 +24,7 @@ pub(crate) fn fresh() -> io::Result<Zeroizing<String>> {
     SystemRandom::new()
         .fill(key.as_mut())
         .map_err(|_| io::Error::other("the kernel provides no random bytes"))?;
-    Ok(secret::key_text(*key))
+    Ok(secret::format_key(*key))
 }
 
 /// Frees the name of a new file, and tells the operator.
@@ -40,7 +40,7 @@ pub(crate) fn set_aside(path: &Path) -> Result<(), Failure> {
 /// Never over a file that is there, never readable by others, and on the disk before we say so.
 pub(crate) fn write(path: &Path, text: &[u8]) -> io::Result<()> {
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
-    let made = Made::at(path)?;
+    let made = CreatedFile::from_path(path)?;
     let written = file.write_all(text).and_then(|()| file.sync_all());
     if let Err(error) = written {
         // An incomplete key is useless.
@@ -53,8 +53,8 @@ pub(crate) fn write(path: &Path, text: &[u8]) -> io::Result<()> {
 
 /// Removes the previous key. False: the file has another content, and stays.
 pub(crate) fn remove_key(path: &Path, sha256: &[u8]) -> Result<bool, String> {
-    let Ok(key) = Content(|key: &[u8]| digest(&SHA256, key).as_ref() == sha256).claim(path) else {
+    let Ok(key) = KnownContent(|key: &[u8]| digest(&SHA256, key).as_ref() == sha256).claim(path) else {
         return Ok(false);
     };
-    key.remove().map(|()| true).map_err(palisade_os::file::at(path))
+    key.remove().map(|()| true).map_err(palisade_os::file::with_path(path))
 }

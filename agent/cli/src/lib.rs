@@ -66,7 +66,7 @@ use clap::{CommandFactory, FromArgMatches};
 /// Runs the command that was typed.
 #[must_use]
 pub fn main() -> ExitCode {
-    palisade_os::keep_memory_to_ourselves();
+    palisade_os::disable_core_dumps();
     let kept = keepers::run(&std::env::args_os().skip(1).collect::<Vec<_>>());
     kept.map_or_else(run_command, |kept| Ok(kept?)).unwrap_or_else(|failure| {
         // Nobody may be left to read it, as when the agent that started this program has ended.

@@ -42,7 +42,7 @@ impl Losses {
 
 /// Of the file that this host's agent is to read again.
 pub(crate) fn of_file(config: &Path) -> Vec<String> {
-    let text = palisade_os::config_file::read(config).unwrap_or_default();
+    let text = palisade_os::config_file::read_text(config).unwrap_or_default();
     let Losses { mut all, here } = of(&text, |_| None);
     all.extend(here);
     all

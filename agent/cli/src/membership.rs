@@ -9,12 +9,12 @@ use palisade_client::status::HostState;
 use palisade_client::{SOCKET, Status, is_absent};
 use palisade_core::config::{Cluster, MachineId};
 use palisade_os::systemd::systemctl_argv;
-use palisade_os::wait::{Poll, Unreached, until};
+use palisade_os::wait::{PollResult, WaitError, until};
 
 use crate::bmc_login::Given;
 use crate::command::{Failure, print};
 use crate::facts::HostFacts;
-use crate::files::CONFIG;
+use crate::files::CONFIG_PATH;
 use crate::generated_config::is_free;
 use crate::hosts::{Host, Hosts};
 use crate::{socket, tasks};
@@ -41,7 +41,7 @@ pub(crate) fn obstacle(cluster: &Cluster, name: &str, seen: &HostFacts) -> Optio
     let is_ours = theirs.is_some_and(|theirs| theirs.name == cluster.name && others(&theirs));
     (!is_ours && !is_free(seen.configuration.as_deref())).then(|| {
         format!(
-            "{name} already has a {CONFIG} of another cluster. If {name} has left that cluster, move the file away on {name}, then run the same command again"
+            "{name} already has a {CONFIG_PATH} of another cluster. If {name} has left that cluster, move the file away on {name}, then run the same command again"
         )
     })
 }
@@ -54,7 +54,7 @@ pub(crate) fn far_bmc(cluster: &Cluster, name: &str, site: Option<&str>) -> Opti
         .filter(|site| cluster.fencing.power_devices_site_local && !site.contains(me.id))?;
     let way_out = match cluster.hosts_at(site).find(|host| host.name != name) {
         Some(near) => format!("Run the same command on {}", near.name),
-        None => format!("Write its settings into {CONFIG} by hand, then run the command without --bmc"),
+        None => format!("Write its settings into {CONFIG_PATH} by hand, then run the command without --bmc"),
     };
     Some(format!(
         "only hosts at site {} can reach the BMC of {name}, because of `power_from`. {way_out}",
@@ -116,14 +116,14 @@ pub(crate) fn join(hosts: &Hosts, host: &Host, name: &str) -> Result<(), Failure
 /// Asks this host's agent until it is so, also while the agent restarts. The error is the last state.
 pub(crate) fn wait(limit: Duration, is_so: impl Fn(&Status) -> bool) -> Result<(), String> {
     let read = || match socket::status(Path::new(palisade_client::SOCKET)) {
-        Ok(status) if is_so(&status) => Poll::Done(()),
+        Ok(status) if is_so(&status) => PollResult::Done(()),
         Ok(status) => {
             let hosts = status.hosts.iter().map(|host| format!("{} is {}", host.name, host.state));
-            Poll::Pending(hosts.collect::<Vec<_>>().join(", "))
+            PollResult::Pending(hosts.collect::<Vec<_>>().join(", "))
         }
-        Err(failure) => Poll::Pending(failure.message),
+        Err(failure) => PollResult::Pending(failure.message),
     };
-    until(limit, POLL_INTERVAL, read).map_err(|(Unreached::Failed(state) | Unreached::Late(state))| state)
+    until(limit, POLL_INTERVAL, read).map_err(|(WaitError::Failed(state) | WaitError::TimedOut(state))| state)
 }
 
 #[cfg(test)]

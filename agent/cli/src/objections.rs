@@ -103,7 +103,8 @@ fn is_lost(workload: &palisade_core::config::Workload, resource: &str) -> bool {
 
 /// Loads each secret and forgets it again: what was only noted, and what is wrong.
 fn secrets(cluster: &Cluster, files: SecretFiles) -> (Vec<String>, Vec<String>) {
-    let (mut notes, mut faults, mut keys) = (Vec::new(), Vec::new(), Vec::<(String, secret::Key)>::new());
+    let (mut notes, mut faults, mut keys) =
+        (Vec::new(), Vec::new(), Vec::<(String, secret::SecretKey)>::new());
     let mut for_root = 0;
     let mut check = |whose: String, secret: &SecretRef, is_key: bool| {
         if let Some(of_job) = OfJob::of(cluster, secret) {
@@ -215,7 +216,7 @@ fn unusable(cluster: &Cluster, device: &Device) -> Option<String> {
     let ssh = device.kind.ssh()?;
     let keygen = |arguments: &[&OsStr]| {
         let mut command = Command::new("ssh-keygen");
-        program::output(command.args(arguments).env("LC_ALL", "C"), TimeLimit::QUESTION).ok()
+        program::output(command.args(arguments).env("LC_ALL", "C"), TimeLimit::QUICK_QUERY).ok()
     };
     if let SecretRef::File(key) = &ssh.identity_file {
         let output = keygen(&["-y".as_ref(), "-P".as_ref(), "".as_ref(), "-f".as_ref(), key.as_os_str()])?;

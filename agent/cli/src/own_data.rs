@@ -94,11 +94,11 @@ pub(crate) fn volumes(containers: &ContainerSet) -> Result<BTreeSet<String>, Str
 pub(crate) fn folder(unit: &str) -> Result<Option<PathBuf>, String> {
     let state = unit_property(unit, "StateDirectory")?.unwrap_or_default();
     // A user other than root may ask too.
-    let read = |path: &str| file::text_or_empty(Path::new(path)).or_else(ReadError::empty_if_denied);
+    let read = |path: &str| file::read_text_or_empty(Path::new(path)).or_else(ReadError::default_if_denied);
     let folders = folders(unit, &state, &read("/etc/exports")?, &read("/etc/samba/smb.conf")?);
     Ok(folders
         .into_iter()
-        .find(|folder| folder.is_dir() && host::is_shared(folder).is_ok_and(|is_shared| !is_shared)))
+        .find(|folder| folder.is_dir() && host::is_on_shared_fs(folder).is_ok_and(|is_shared| !is_shared)))
 }
 
 /// Where a unit may have data. `state` is its `StateDirectory`; `exports` and `shares` are the files of the NFS and the Samba server.

@@ -26,7 +26,7 @@ pub(crate) fn workloads() -> Result<Option<String>, Failure> {
     if !file::exists(path)? {
         return Ok(None);
     }
-    config_file::read(path).map(Some).map_err(Failure::usage)
+    config_file::read_text(path).map(Some).map_err(Failure::usage)
 }
 
 pub(crate) fn runs() -> Result<bool, String> {
@@ -75,5 +75,5 @@ pub(crate) fn stop_resources() -> Result<(), String> {
 
 fn run(line: &'static str) -> Result<String, String> {
     let words: Vec<String> = line.split(' ').map(str::to_owned).collect();
-    Ok(program::stdout(&mut program::of_words(&words), TimeLimit::QUESTION)?)
+    Ok(program::stdout(&mut program::command_from_argv(&words), TimeLimit::QUICK_QUERY)?)
 }

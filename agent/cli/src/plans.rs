@@ -11,7 +11,7 @@ use palisade_core::config::{Cluster, OrderKind, Plan};
 use palisade_jobs::plan;
 
 use crate::command::{Ended, Failure, print};
-use crate::files::{CONFIG, configuration};
+use crate::files::{CONFIG_PATH, configuration};
 use crate::{drills, orders, socket, terminal};
 
 /// How often a terminal is asked for the time. Then the plan keeps waiting for `palisade plan answer`.
@@ -98,7 +98,7 @@ fn ask_time(question: &str) -> Result<Option<RestorePoint>, Failure> {
 
 /// The plan of this name in this host's configuration.
 pub(crate) fn named(name: &str) -> Result<(Cluster, Plan), Failure> {
-    let cluster = configuration(Path::new(CONFIG))?;
+    let cluster = configuration(Path::new(CONFIG_PATH))?;
     let plan = plan::named(&cluster, name).map_err(Failure::usage)?;
     Ok((cluster, plan))
 }

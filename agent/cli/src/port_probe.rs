@@ -50,7 +50,7 @@ pub(crate) fn end(links: &[SocketAddr]) -> Result<(), String> {
 
 /// The ports that do not answer this host within the limit.
 pub(crate) fn silent(ports: &[Port], limit: Duration) -> Result<Vec<Port>, String> {
-    let answered = at_once(ports, |port| wait::within(limit, RETRY_EVERY, || ask(*port).is_ok()))?;
+    let answered = at_once(ports, |port| wait::until_true(limit, RETRY_EVERY, || ask(*port).is_ok()))?;
     Ok(ports.iter().zip(answered).filter(|(_, answered)| !answered).map(|(port, _)| *port).collect())
 }
 

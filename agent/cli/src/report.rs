@@ -53,7 +53,7 @@ pub(crate) fn collect() -> Vec<File> {
     let output = |(name, script): (&str, &str)| {
         let mut shell = Command::new("sh");
         shell.args(["-c", &format!("exec 2>&1; {script}")]).arg(&own);
-        let output = program::output(&mut shell, TimeLimit::QUESTION);
+        let output = program::output(&mut shell, TimeLimit::QUICK_QUERY);
         (name.into(), output.map_or_else(|error| error.to_string(), |output| output.stdout).into_bytes())
     };
     let mut files: Vec<File> = OUTPUTS.into_iter().map(output).collect();

@@ -8,9 +8,9 @@ use palisade_core::config::{Cluster, PartKind};
 use palisade_libvirt::{DomainRef, LIST_ALL_ARGS};
 use palisade_os::program::{self, TimeLimit};
 use palisade_os::systemd::{SYSTEMCTL, unit_property};
-use palisade_os::wait::{self, Poll, Unreached};
+use palisade_os::wait::{self, PollResult, WaitError};
 
-use crate::files::CONFIG;
+use crate::files::CONFIG_PATH;
 use crate::staged::is_missing_unit;
 use crate::{containers, this_host};
 
@@ -19,7 +19,7 @@ const SHUTDOWN: Duration = Duration::from_secs(300);
 
 /// Stops and disables the services of one workload that this configuration adds.
 pub(crate) fn release_workload(configuration: &str, name: &str) -> Result<(), String> {
-    let mut cluster = Cluster::parse(configuration, CONFIG).map_err(|error| error.to_string())?;
+    let mut cluster = Cluster::parse(configuration, CONFIG_PATH).map_err(|error| error.to_string())?;
     cluster.workloads.retain(|workload| workload.name == name);
     release(&cluster)
 }
@@ -41,7 +41,7 @@ pub(crate) fn release(cluster: &Cluster) -> Result<(), String> {
         // If libvirt does not answer, the agent reports the setting.
         if let PartKind::Libvirt(Libvirt { domain, .. }) = &part.kind
             && let Ok(all) =
-                program::stdout(&mut program::command("virsh", &LIST_ALL_ARGS), TimeLimit::QUESTION)
+                program::stdout(&mut program::command("virsh", &LIST_ALL_ARGS), TimeLimit::QUICK_QUERY)
             && let Some(domain) = DomainRef::find_in_list(&all, domain)
         {
             quietly("virsh", &domain.command_args(&["autostart", "--disable"]));
@@ -53,14 +53,14 @@ pub(crate) fn release(cluster: &Cluster) -> Result<(), String> {
         quietly("sh", &["-c", &running.stop_command]);
         let HandOverInstructions { description: what, stop_command: end, .. } = &running;
         let read = || match this_host::runs(&running) {
-            Ok(false) => Poll::Done(()),
-            Ok(true) => Poll::Pending(format!(
+            Ok(false) => PollResult::Done(()),
+            Ok(true) => PollResult::Pending(format!(
                 "{what} is still running after `{end}`. Stop it, then run the same command again"
             )),
-            Err(why) => Poll::Pending(why),
+            Err(why) => PollResult::Pending(why),
         };
         wait::until(SHUTDOWN, Duration::from_millis(500), read)
-            .map_err(|(Unreached::Failed(why) | Unreached::Late(why))| why)?;
+            .map_err(|(WaitError::Failed(why) | WaitError::TimedOut(why))| why)?;
     }
     Ok(())
 }

@@ -11,7 +11,7 @@ use palisade_os::systemd::{systemctl, unit_property};
 use palisade_os::wait;
 use serde::{Deserialize, Serialize};
 
-use crate::files::CONFIG;
+use crate::files::CONFIG_PATH;
 use crate::{containers, hand_back, own_data, this_host};
 
 /// systemd and the container engines have limits of their own. This one only ends a command that hangs.
@@ -113,7 +113,7 @@ impl ServiceStates {
         };
         let mut result = Ok(());
         if !self.active_units.is_empty() {
-            wait::within(SETTLE_TIME, SETTLE_TIME / 20, || {
+            wait::until_true(SETTLE_TIME, SETTLE_TIME / 20, || {
                 result = check();
                 result.is_err()
             });
@@ -152,10 +152,10 @@ fn is_running(part: &PartKind) -> Result<bool, String> {
 }
 
 pub(crate) fn workload_in(configuration: &str, name: &str) -> Result<Workload, String> {
-    let cluster = Cluster::parse(configuration, CONFIG).map_err(|error| error.to_string())?;
+    let cluster = Cluster::parse(configuration, CONFIG_PATH).map_err(|error| error.to_string())?;
     cluster.workload_named(name).cloned().ok_or_else(|| format!("the configuration has no workload {name}"))
 }
 
 fn run(command: &mut Command) -> Result<(), String> {
-    program::stdout(command, TimeLimit::Of(START_TIMEOUT)).map(drop).map_err(Into::into)
+    program::stdout(command, TimeLimit::After(START_TIMEOUT)).map(drop).map_err(Into::into)
 }

@@ -11,8 +11,8 @@ use palisade_client::guests::is_volume;
 use palisade_core::config::part::{HandOverInstructions, Systemd};
 use palisade_core::config::{Cluster, Part, PartKind, Workload};
 use palisade_jobs::secrets::SecretFiles;
-use palisade_os::destroy::{Made, Owner as _, free_name};
-use palisade_os::file::{self, Access, Survives};
+use palisade_os::destroy::{CreatedFile, OwnershipCheck as _, unused_path};
+use palisade_os::file::{self, Durability, FileAccess};
 use palisade_os::staged::StagedFile;
 use palisade_os::systemd::unit_property;
 use serde::{Deserialize, Serialize};
@@ -43,8 +43,8 @@ pub(crate) fn stage(files: &[Packed<'_>], config: &Path) -> Result<Vec<String>, 
     let is_unnamed =
         |path: &Path| named.as_ref().is_some_and(|named| named.iter().all(|(one, _)| one != path));
     for file in files {
-        let staged = StagedFile::of(file.path);
-        staged.clear();
+        let staged = StagedFile::new(file.path);
+        staged.discard_new();
         let there = fs::read(file.path).ok().map(Zeroizing::new);
         match fate(file, there.as_ref().map(|there| there.as_slice()), config) {
             Fate::Same => {}
@@ -72,7 +72,7 @@ pub(crate) fn stage(files: &[Packed<'_>], config: &Path) -> Result<Vec<String>, 
     }
     let (doubts, faults) = files.last().map(judged).unwrap_or_default();
     notes.extend(doubts);
-    lent.iter().for_each(|(new, path)| drop(Made::at(new).and_then(|made| made.remove(path))));
+    lent.iter().for_each(|(new, path)| drop(CreatedFile::from_path(new).and_then(|made| made.remove(path))));
     if faults.is_empty() { Ok(notes) } else { Err(Failure::usage(faults.join("\npalisade: "))) }
 }
 
@@ -83,8 +83,8 @@ fn keep_copy(path: &Path, content: &[u8]) -> Result<Option<String>, Failure> {
     if fs::read(&first).map(Zeroizing::new).is_ok_and(|kept| *kept == content) {
         return Ok(None);
     }
-    let kept = free_name(&first);
-    file::replace(&kept, content, Access::Private, Survives::PowerFailure)
+    let kept = unused_path(&first);
+    file::replace(&kept, content, FileAccess::Private, Durability::PowerFailure)
         .map_err(|error| failed(kept.display(), &error))?;
     Ok(Some(format!(
         "{} exists already with another content, which is kept as {}",
@@ -112,7 +112,7 @@ fn fate(sent: &Packed<'_>, there: Option<&[u8]>, config: &Path) -> Fate {
 
 /// Where the new version of a file lies, if one has arrived.
 pub(crate) fn arrived(path: &Path) -> Option<String> {
-    StagedFile::of(path).new_version().map(|new| new.display().to_string())
+    StagedFile::new(path).new_version().map(|new| new.display().to_string())
 }
 
 /// The doubts about workloads on this host, and the reasons why this host rejects the configuration.
@@ -221,11 +221,11 @@ fn missing_units(cluster: &Cluster, is_missing: impl Fn(&str) -> Result<bool, St
 
 /// Puts a secret in the place of an earlier one.
 pub(crate) fn replace(path: &Path, secret: &[u8]) -> Result<(), Failure> {
-    let file = StagedFile::of(path);
+    let file = StagedFile::new(path);
     file.stage(secret, parcel::SECRET_MODE)
-        .and_then(|_| file.take())
+        .and_then(|_| file.commit())
         .map_err(|error| failed(path.display(), &error))?;
-    file.finish();
+    file.discard_previous();
     Ok(())
 }
 
@@ -290,13 +290,13 @@ mod tests {
             assert_eq!(names(), [".palisade-push", "cluster.toml"]);
             assert_eq!(fs::metadata(arrived(&name).unwrap()).unwrap().mode() & 0o7777, 0o600);
         }
-        sent.iter().for_each(|file| StagedFile::of(file.path).take().unwrap());
+        sent.iter().for_each(|file| StagedFile::new(file.path).commit().unwrap());
         assert_eq!(fs::read_to_string(&config).unwrap(), new);
         assert_eq!(names(), [".palisade-push", "cluster.toml", "new.key"]);
         // That run was interrupted. The next one fails, and returns to the files that were there before both runs.
         stage(&sent, &config).unwrap();
-        sent.iter().for_each(|file| StagedFile::of(file.path).take().unwrap());
-        sent.iter().for_each(|file| StagedFile::of(file.path).back().unwrap());
+        sent.iter().for_each(|file| StagedFile::new(file.path).commit().unwrap());
+        sent.iter().for_each(|file| StagedFile::new(file.path).roll_back().unwrap());
         assert_eq!(fs::read_to_string(&config).unwrap(), old);
         // Modes stay as the administrator has set them, and a secret that others could read is refused.
         let set_mode = |name: &str, mode| {
@@ -308,11 +308,11 @@ mod tests {
         assert!(refused.message.contains("other users can read"), "{}", refused.message);
         set_mode("new.key", 0o600);
         stage(&sent, &config).unwrap();
-        sent.iter().for_each(|file| StagedFile::of(file.path).take().unwrap());
+        sent.iter().for_each(|file| StagedFile::new(file.path).commit().unwrap());
         assert_eq!(fs::metadata(&config).unwrap().mode() & 0o7777, 0o600);
-        assert_eq!([(); 2].map(|()| StagedFile::of(&config).keep_previous().unwrap()), [true, false]);
+        assert_eq!([(); 2].map(|()| StagedFile::new(&config).keep_previous().unwrap()), [true, false]);
         assert_eq!(fs::read_to_string(at("cluster.toml.previous")).unwrap(), old);
-        sent.iter().for_each(|file| StagedFile::of(file.path).finish());
+        sent.iter().for_each(|file| StagedFile::new(file.path).discard_previous());
         assert_eq!(names(), ["cluster.toml", "cluster.toml.previous", "new.key"]);
     }
 

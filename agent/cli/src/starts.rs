@@ -28,7 +28,8 @@ pub(crate) fn in_words(Reading { workload, can_start, .. }: &Reading) -> Option<
 
 /// Fails with the reasons why this host would not be armed with this configuration, or could not start one of its workloads.
 pub(crate) fn check_armed(configuration: &str) -> Result<(), String> {
-    let cluster = Cluster::parse(configuration, crate::files::CONFIG).map_err(|error| error.to_string())?;
+    let cluster =
+        Cluster::parse(configuration, crate::files::CONFIG_PATH).map_err(|error| error.to_string())?;
     let readings = read(&cluster).map_err(|failure| failure.message)?;
     let obstacle =
         |reading: &Reading| in_words(reading).filter(|_| matches!(reading.can_start, CanStart::No(_)));

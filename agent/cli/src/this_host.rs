@@ -11,7 +11,7 @@ use nix::net::if_::InterfaceFlags;
 use palisade_core::config::part::HandOverInstructions;
 use palisade_core::config::{Cluster, Workload};
 use palisade_os::config_file;
-use palisade_os::program::{self, ErrorKind, Output, TimeLimit};
+use palisade_os::program::{self, ProgramErrorKind, ProgramOutput, TimeLimit};
 use palisade_os::systemd::{self, SYSTEMCTL};
 
 use super::command::Failure;
@@ -48,8 +48,8 @@ pub(crate) fn addresses() -> Result<Vec<(Ipv4Addr, Ipv4Addr)>, Failure> {
             Ipv4Addr::from_bits(address.to_bits() & mask.unwrap_or(Ipv4Addr::BROADCAST).to_bits()),
         ))
     });
-    let usable = config_file::accepted::load_usable(Path::new(config_file::CONFIG));
-    let workloads = usable.iter().flat_map(|usable| &usable.written.cluster().workloads);
+    let usable = config_file::accepted::load_usable(Path::new(config_file::CONFIG_PATH));
+    let workloads = usable.iter().flat_map(|usable| &usable.config.cluster().workloads);
     let moving: Vec<_> = workloads.flat_map(Workload::addresses).collect();
     Ok(addresses.filter(|(address, _)| !moving.contains(&IpAddr::V4(*address))).collect())
 }
@@ -65,9 +65,9 @@ pub(crate) fn towards(peer: IpAddr) -> io::Result<IpAddr> {
 }
 
 /// Asks a program a question, in English. `None`: the program is not installed.
-fn ask(program: &str, arguments: &[&str]) -> Result<Option<Output>, String> {
-    match program::output(Command::new(program).args(arguments).env("LC_ALL", "C"), TimeLimit::QUESTION) {
-        Err(program::Error { kind: ErrorKind::NotStarted(error), .. })
+fn ask(program: &str, arguments: &[&str]) -> Result<Option<ProgramOutput>, String> {
+    match program::output(Command::new(program).args(arguments).env("LC_ALL", "C"), TimeLimit::QUICK_QUERY) {
+        Err(program::ProgramError { kind: ProgramErrorKind::NotStarted(error), .. })
             if error.kind() == io::ErrorKind::NotFound =>
         {
             Ok(None)

@@ -56,7 +56,7 @@ pub(crate) fn board_text(cluster: &Cluster) -> Result<Zeroizing<String>, secret:
     let mut text = Zeroizing::new(String::with_capacity(head.len() + keys.len() * 128 + 2));
     text.push_str(&head);
     for key in keys {
-        let digits = secret::key_text(*secret::load_key(&key.secret)?.expose());
+        let digits = secret::format_key(*secret::load_key(&key.secret)?.expose());
         for part in ["  { id = ", &key.id.to_string(), ", key = \"", digits.trim_end(), "\" },\n"] {
             text.push_str(part);
         }

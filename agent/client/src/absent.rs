@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use palisade_os::config_file::{CONFIG, NO_CLUSTER, is_example};
+use palisade_os::config_file::{CONFIG_PATH, NO_CLUSTER_HINT, is_example};
 
 /// The way to the agent's unit, for a host that has only the programs.
 pub const NO_UNIT: &str = "palisade.service is missing, because `cargo install` installs only the programs. Install the package of Palisade, as \
@@ -27,7 +27,7 @@ pub fn has_unit() -> bool {
 #[must_use]
 pub fn is_set_up() -> bool {
     // Only root may be able to read the file. Then there is one.
-    match std::fs::read(CONFIG) {
+    match std::fs::read(CONFIG_PATH) {
         Ok(config) => !is_example(&String::from_utf8_lossy(&config)),
         Err(error) => error.kind() != std::io::ErrorKind::NotFound,
     }
@@ -40,7 +40,7 @@ pub(crate) fn way_out() -> &'static str {
 
 fn next(is_set_up: bool, has_unit: bool) -> &'static str {
     match (is_set_up, has_unit) {
-        (false, _) => NO_CLUSTER,
+        (false, _) => NO_CLUSTER_HINT,
         (true, false) => NO_UNIT,
         (true, true) => "Start it with `systemctl start palisade`",
     }

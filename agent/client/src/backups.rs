@@ -64,7 +64,7 @@ impl Listing {
     #[must_use]
     pub fn plan(&self, point: &RestorePoint, host: &str) -> Option<RestorePlan> {
         let Scope { repositories, paths, has_log } = self.scope.as_ref()?;
-        let second = point.time().map(crate::time::seconds);
+        let second = point.time().map(crate::time::unix_seconds);
         let fits = |one: &&Listed| {
             point.snapshot().is_none_or(|id| id == one.id)
                 && second.is_none_or(|second| one.time_ms / 1000 <= second)

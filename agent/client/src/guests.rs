@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use palisade_core::config::{Cluster, PartKind, SecretRef};
 use palisade_core::guest::GuestReading;
 use palisade_libvirt::STATUS_FOLDER;
-use palisade_os::secret::Key;
+use palisade_os::secret::SecretKey;
 use palisade_proto::HostId;
 use ring::hmac;
 use serde::{Deserialize, Serialize};
@@ -117,8 +117,11 @@ impl SealKeys {
     ///
     /// # Errors
     /// The error of `load`.
-    pub fn of(cluster: &Cluster, load: impl Fn(&SecretRef) -> Result<Key, String>) -> Result<Self, String> {
-        let derive = |key: Key| {
+    pub fn of(
+        cluster: &Cluster,
+        load: impl Fn(&SecretRef) -> Result<SecretKey, String>,
+    ) -> Result<Self, String> {
+        let derive = |key: SecretKey| {
             hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key.expose()), b"palisade guest state 1")
                 .as_ref()
                 .to_vec()

@@ -13,10 +13,10 @@ use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
 use nix::time::{ClockId, clock_gettime};
 pub use palisade_core::config::job::{JobFailureCause, JobProgress, JobStatus, PassedRestoreTest};
-use palisade_os::destroy::{Owner as _, Private};
-use palisade_os::file::{self, Access, Survives};
+use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
+use palisade_os::file::{self, Durability, FileAccess};
 use palisade_os::host;
-pub use palisade_os::time::ms;
+pub use palisade_os::time::duration_ms;
 use palisade_os::time::now_ms;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -51,14 +51,14 @@ impl Moment {
         // The kernel knows this clock, and has a name for each boot. The agent does not start without it.
         let up = clock_gettime(ClockId::CLOCK_BOOTTIME).map(Duration::from).unwrap_or_default();
         let boot = host::boot_id().unwrap_or_default();
-        Self { unix_ms, boot, up_ms: ms(up) }
+        Self { unix_ms, boot, up_ms: duration_ms(up) }
     }
 
     /// The moment so long before this one.
     #[must_use]
     pub fn earlier(&self, time: Duration) -> Self {
-        let unix_ms = self.unix_ms.saturating_sub(ms(time));
-        match self.up_ms.checked_sub(ms(time)) {
+        let unix_ms = self.unix_ms.saturating_sub(duration_ms(time));
+        match self.up_ms.checked_sub(duration_ms(time)) {
             Some(up_ms) => Self { unix_ms, boot: self.boot.clone(), up_ms },
             // Only the time of day knows moments before the boot.
             None => Self { unix_ms, boot: String::new(), up_ms: 0 },
@@ -214,7 +214,7 @@ impl JobFiles<'_> {
         make_dir(RUNS)?;
         let path = self.file(RUNS, "shared");
         JOB.check_file(&path)?;
-        replace(&path, &JOB.encode(record)?, Survives::Crash)
+        replace(&path, &JOB.encode(record)?, Durability::ProcessCrash)
     }
 
     fn shared(&self) -> Option<JobRecord> {
@@ -236,7 +236,7 @@ impl JobFiles<'_> {
     pub fn keep_plan(&self, plan: &JobPlan) -> io::Result<()> {
         make_dir(RUNS)?;
         JOB.check_file(&self.file(RUNS, "plan"))?;
-        replace(&self.file(RUNS, "plan"), &JOB.encode(plan)?, Survives::Crash)
+        replace(&self.file(RUNS, "plan"), &JOB.encode(plan)?, Durability::ProcessCrash)
     }
 
     /// Replaces the record. After a crash, the file has the old content or the new one.
@@ -246,7 +246,7 @@ impl JobFiles<'_> {
     pub fn keep(&self, record: &JobRecord) -> io::Result<()> {
         make_dir(RESULTS)?;
         JOB.check_file(&self.file(RESULTS, "json"))?;
-        replace(&self.file(RESULTS, "json"), &JOB.encode(record)?, Survives::PowerFailure)
+        replace(&self.file(RESULTS, "json"), &JOB.encode(record)?, Durability::PowerFailure)
     }
 
     /// The job as people and its probe see it.
@@ -264,7 +264,10 @@ impl JobFiles<'_> {
             not_run_here_reason: plan.not_here,
             workload: plan.workload,
             progress,
-            last_success_ago_ms: record.succeeded.and_then(|begun| Moment::now().since(&begun)).map(ms),
+            last_success_ago_ms: record
+                .succeeded
+                .and_then(|begun| Moment::now().since(&begun))
+                .map(duration_ms),
             failure: end.failure,
             warning: end.warning,
             cause: end.cause,
@@ -281,7 +284,7 @@ impl JobFiles<'_> {
     /// The record cannot be read.
     pub fn last_run(&self) -> io::Result<LastRun> {
         let (progress, record) = (self.progress(), self.record()?);
-        let begun_ms = record.begun.as_ref().and_then(|begun| Moment::now().since(begun)).map(ms);
+        let begun_ms = record.begun.as_ref().and_then(|begun| Moment::now().since(begun)).map(duration_ms);
         // A run may have begun between the two readings.
         let end = record.last_end(false).filter(|_| progress.is_none() && !self.runs());
         Ok(LastRun { begun_ms, progress, end })
@@ -295,7 +298,7 @@ impl JobFiles<'_> {
                 return JobProgress::default();
             };
             JobProgress {
-                unchanged_ms: changed.and_then(|changed| Moment::now().since(&changed)).map(ms),
+                unchanged_ms: changed.and_then(|changed| Moment::now().since(&changed)).map(duration_ms),
                 ..progress
             }
         })
@@ -307,7 +310,7 @@ impl JobFiles<'_> {
     /// /run is full.
     pub fn tell(&self, progress: &JobProgress, counts: bool) -> io::Result<()> {
         let file = ProgressFile { progress: progress.clone(), changed: counts.then(Moment::now) };
-        replace(&self.file(RUNS, "progress"), &JOB.encode(&file)?, Survives::Crash)
+        replace(&self.file(RUNS, "progress"), &JOB.encode(&file)?, Durability::ProcessCrash)
     }
 
     /// Notes that an operator wants the next run, so it does its work even if that is not due.
@@ -316,7 +319,7 @@ impl JobFiles<'_> {
     /// /run is full.
     pub fn ask(&self) -> io::Result<()> {
         make_dir(RUNS)?;
-        replace(&self.file(RUNS, "asked"), b"", Survives::Crash)
+        replace(&self.file(RUNS, "asked"), b"", Durability::ProcessCrash)
     }
 
     /// Whether a run is wanted that has not begun yet.
@@ -328,7 +331,7 @@ impl JobFiles<'_> {
     /// Whether an operator wants this run. The next run is an ordinary one again.
     #[must_use]
     pub fn take_asked(&self) -> bool {
-        self.is_asked() && Private.remove(&self.file(RUNS, "asked")).is_ok()
+        self.is_asked() && PrivateFiles.remove(&self.file(RUNS, "asked")).is_ok()
     }
 
     /// What a run has noted as to be removed.
@@ -349,8 +352,8 @@ impl JobFiles<'_> {
         make_dir(RESULTS)?;
         match leftovers {
             [] if !path.exists() => return Ok(()),
-            [] => Private.remove(&path).map_err(|error| at(&path, error))?,
-            _ => replace(&path, &serde_json::to_vec(leftovers)?, Survives::PowerFailure)?,
+            [] => PrivateFiles.remove(&path).map_err(|error| at(&path, error))?,
+            _ => replace(&path, &serde_json::to_vec(leftovers)?, Durability::PowerFailure)?,
         }
         File::open(RESULTS)?.sync_all()
     }
@@ -404,7 +407,7 @@ pub fn saving() -> io::Result<Vec<String>> {
 }
 
 fn of_this_boot(prefix: &str) -> io::Result<Vec<String>> {
-    let names = file::names(RUNS.as_ref())?;
+    let names = file::list_names(RUNS.as_ref())?;
     let jobs = names.iter().filter_map(|name| name.strip_suffix(".lock").map(str::to_owned));
     Ok(jobs.filter(|job| job.starts_with(prefix)).collect())
 }
@@ -459,8 +462,8 @@ fn make_dir(dir: &str) -> io::Result<()> {
     builder.recursive(true).mode(0o700).create(dir).map_err(|error| at(Path::new(dir), error))
 }
 
-fn replace(path: &Path, content: &[u8], survives: Survives) -> io::Result<()> {
-    file::replace(path, content, Access::Private, survives).map_err(|error| at(path, error))
+fn replace(path: &Path, content: &[u8], survives: Durability) -> io::Result<()> {
+    file::replace(path, content, FileAccess::Private, survives).map_err(|error| at(path, error))
 }
 
 fn at(path: &Path, error: io::Error) -> io::Error {

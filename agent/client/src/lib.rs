@@ -41,7 +41,7 @@ pub use absent::{NO_UNIT, has_unit, is_set_up};
 pub use ask::{ClientError, Response, ask, is_absent, parse, request};
 pub use duration::{seconds, span};
 pub use palisade_core::status::{self, Status};
-pub use palisade_os::config_file::CONFIG;
+pub use palisade_os::config_file::CONFIG_PATH;
 pub use restore_point::RestorePoint;
 use serde::{Deserialize, Serialize};
 pub use words::{command_line, join_with_and, one_line, plain, size};

@@ -54,7 +54,7 @@ impl News {
 mod tests {
     use std::fs;
 
-    use palisade_os::destroy::{NoData, Owner as _};
+    use palisade_os::destroy::{DatalessFile, OwnershipCheck as _};
 
     use super::*;
 
@@ -70,7 +70,7 @@ mod tests {
             assert_eq!(twice(), [true, false], "a new file");
             fs::write(&file, "").unwrap();
             assert_eq!(twice(), [true, false], "news");
-            NoData.remove(&file).unwrap();
+            DatalessFile.remove(&file).unwrap();
         }
     }
 }

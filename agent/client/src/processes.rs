@@ -6,7 +6,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 
 use palisade_os::file::ReadError;
-use palisade_os::host::{self, process_file};
+use palisade_os::host::{self, read_process_file};
 use palisade_os::systemd;
 
 use crate::notes::NoteHead;
@@ -44,7 +44,7 @@ pub fn unit(job: &str) -> String {
 /// /proc cannot be read.
 pub fn marked(run: &str) -> io::Result<Vec<i32>> {
     let mark = format!("{MARK}={}", mark(run));
-    others(|pid| Ok(process_file(pid, "environ")?.split('\0').any(|variable| variable == mark)))
+    others(|pid| Ok(read_process_file(pid, "environ")?.split('\0').any(|variable| variable == mark)))
 }
 
 /// The living processes of a run that the scheduler has started, except the caller. Under systemd, the unit tells them apart, because the
@@ -58,13 +58,14 @@ pub fn of_job(job: &str) -> io::Result<Vec<i32>> {
     }
     let unit = unit(job);
     others(|pid| {
-        Ok(is_in_unit(&process_file(pid, "cgroup")?, &unit) && is_alive_here(&process_file(pid, "status")?))
+        Ok(is_in_unit(&read_process_file(pid, "cgroup")?, &unit)
+            && is_alive_here(&read_process_file(pid, "status")?))
     })
 }
 
 fn others(is_wanted: impl Fn(i32) -> Result<bool, ReadError>) -> io::Result<Vec<i32>> {
     let mut found = Vec::new();
-    for pid in host::processes()? {
+    for pid in host::process_ids()? {
         if pid.cast_unsigned() != std::process::id() && is_wanted(pid)? {
             found.push(pid);
         }

@@ -6,7 +6,7 @@ mod typed;
 use std::time::SystemTime;
 
 use palisade_os::time::from_unix_ms;
-pub use palisade_os::time::{now_ms, seconds};
+pub use palisade_os::time::{now_ms, unix_seconds};
 
 /// Reads `2026-12-24T15:30:00+01:00`, also without seconds, or with a space in place of the `T`. Without an offset, it would be another moment
 /// on another machine.

@@ -24,12 +24,12 @@ pub fn read(cluster: &Cluster, me: HostId) -> UnprotectedGuestsReading {
 
 fn running(folder: &Path, protected: &[&str]) -> Result<Vec<UnprotectedGuest>, ReadError> {
     let mut guests = Vec::new();
-    for file in file::names(folder)? {
+    for file in file::list_names(folder)? {
         let Some(name) = file.strip_suffix(".xml") else { continue };
         if name == trial_start::DOMAIN_NAME || protected.contains(&name) {
             continue;
         }
-        let status = file::text_or_empty(&folder.join(&file))?;
+        let status = file::read_text_or_empty(&folder.join(&file))?;
         if has_process(&status)? {
             guests.push(UnprotectedGuest {
                 name: name.to_owned(),

@@ -7,12 +7,12 @@ use std::path::Path;
 use palisade_client::copies::COPY_FILE as FILE;
 use palisade_client::format::COPY_FILE;
 use palisade_core::action::ReplicaReport;
-use palisade_os::destroy::Owner;
+use palisade_os::destroy::OwnershipCheck;
 use palisade_proto::HostId;
 use palisade_proto::replication::{ReplicaState, SyncSet};
 use serde::{Deserialize, Serialize};
 
-use crate::files::{at, sync_folder, write_if_changed};
+use crate::files::{sync_folder, with_path, write_if_changed};
 
 /// The content of the file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,7 +32,7 @@ pub(crate) struct CopyFile {
 /// Owns the file with this name in a folder of data, also if it is damaged.
 struct OwnCopyFile;
 
-impl Owner for OwnCopyFile {
+impl OwnershipCheck for OwnCopyFile {
     fn owns(&self, path: &Path) -> bool {
         path.ends_with(FILE)
     }
@@ -78,14 +78,14 @@ impl CopyFile {
         COPY_FILE.check_file(&path).map_err(|error| error.to_string())?;
         write_if_changed(&path, &text, 0o600)?;
         // A command of root declares the origin, and the keeper reads the file as the owner of the data.
-        let owner = fs::metadata(folder).map_err(at(folder))?;
-        chown(&path, Some(owner.uid()), Some(owner.gid())).map_err(at(&path))
+        let owner = fs::metadata(folder).map_err(with_path(folder))?;
+        chown(&path, Some(owner.uid()), Some(owner.gid())).map_err(with_path(&path))
     }
 
     pub(crate) fn remove(folder: &Path) -> Result<(), String> {
         let path = folder.join(FILE);
         COPY_FILE.check_file(&path).map_err(|error| error.to_string())?;
-        OwnCopyFile.remove(&path).map_err(at(&path))?;
+        OwnCopyFile.remove(&path).map_err(with_path(&path))?;
         sync_folder(folder)
     }
 

@@ -20,7 +20,7 @@ use discard::Discardable;
 use palisade_client::copies::{CopyDetails, CopySettings, keeper_socket, minors_file};
 use palisade_core::action::{ReplicaOrder, ReplicaReport};
 use palisade_drbd::{ConnectionState, DiskState, ResourceState};
-use palisade_os::destroy::{Owner as _, Private};
+use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
 use palisade_proto::HostId;
 use peer::{Answer, Peer};
 use promotion::Promotion;
@@ -478,7 +478,7 @@ impl Drop for Drbd {
     fn drop(&mut self) {
         if self.is_listening {
             self.peer.close(&self.resource.name);
-            drop(Private.remove(&minors_file(&self.socket())));
+            drop(PrivateFiles.remove(&minors_file(&self.socket())));
         }
     }
 }

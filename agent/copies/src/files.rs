@@ -3,19 +3,20 @@
 use std::fs;
 use std::path::Path;
 
-pub(crate) use palisade_os::file::at;
-use palisade_os::file::{self, Access, Survives};
+pub(crate) use palisade_os::file::with_path;
+use palisade_os::file::{self, Durability, FileAccess};
 
 /// The new content survives a power failure.
 pub(crate) fn write_if_changed(path: &Path, text: &str, mode: u32) -> Result<(), String> {
     if fs::read_to_string(path).is_ok_and(|old| old == text) {
         return Ok(());
     }
-    file::replace(path, text.as_bytes(), Access::Mode(mode), Survives::PowerFailure).map_err(at(path))
+    file::replace(path, text.as_bytes(), FileAccess::Mode(mode), Durability::PowerFailure)
+        .map_err(with_path(path))
 }
 
 pub(crate) fn sync_folder(folder: &Path) -> Result<(), String> {
-    file::sync_folder(folder).map_err(at(folder))
+    file::sync_folder(folder).map_err(with_path(folder))
 }
 
 /// The room on the disk of this folder.

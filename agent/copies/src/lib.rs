@@ -30,7 +30,7 @@ use nix::unistd::{User, getpgrp, initgroups, setgid, setuid};
 use palisade_client::copies::CopyCommand;
 use palisade_core::action::ReplicaOrder;
 use palisade_core::config::part::CustomReplica;
-use palisade_os::destroy::{NoData, Owner as _};
+use palisade_os::destroy::{DatalessFile, OwnershipCheck as _};
 use palisade_os::wait::{self, pause};
 use palisade_postgres::Error as PostgresError;
 use palisade_proto::HostId;
@@ -138,8 +138,8 @@ pub fn end_keepers() -> Result<(), String> {
         let socket = keeper_socket(cluster);
         UnixStream::connect(&socket)
             .and_then(|mut keeper| writeln!(keeper, "{order}"))
-            .map_err(files::at(&socket))?;
-        if !wait::within(END_TIMEOUT, keeper::POLL_INTERVAL, || !has_keeper(cluster)) {
+            .map_err(files::with_path(&socket))?;
+        if !wait::until_true(END_TIMEOUT, keeper::POLL_INTERVAL, || !has_keeper(cluster)) {
             return Err(format!("the keeper of PostgreSQL {cluster} has not ended"));
         }
     }
@@ -149,7 +149,7 @@ pub fn end_keepers() -> Result<(), String> {
 /// Starts the keeper again whenever it has crashed. The data goes on meanwhile.
 fn supervise(keeper: &mut Command, socket: &Path) -> Result<ExitCode, String> {
     let path = palisade_client::copies::supervisor_lock(socket);
-    let lock = std::fs::File::create(&path).map_err(files::at(&path))?;
+    let lock = std::fs::File::create(&path).map_err(files::with_path(&path))?;
     // The agent starts another one if it finds no keeper in such a moment.
     if lock.try_lock().is_err() {
         return Ok(ExitCode::SUCCESS);
@@ -157,7 +157,7 @@ fn supervise(keeper: &mut Command, socket: &Path) -> Result<ExitCode, String> {
     loop {
         let ended = keeper.status().map_err(|error| error.to_string())?;
         if ended.success() {
-            drop(NoData.remove(socket));
+            drop(DatalessFile.remove(socket));
             // A program that still copies data ends, too, and so does this process.
             return killpg(getpgrp(), Signal::SIGTERM)
                 .map(|()| ExitCode::SUCCESS)

@@ -12,7 +12,7 @@ use std::time::Duration;
 use palisade_client::copies::{CopyCommand, CopyMessage};
 use palisade_core::action::ReplicaReport;
 use palisade_core::status::ReplicaStatus;
-use palisade_os::destroy::{NoData, Owner as _};
+use palisade_os::destroy::{DatalessFile, OwnershipCheck as _};
 use palisade_os::sync::lock;
 
 /// An agent that does not read for so long is gone.
@@ -66,7 +66,7 @@ pub(crate) fn bind(path: &Path) -> Result<UnixListener, String> {
     if UnixStream::connect(path).is_ok() {
         return Err(format!("{}: another program already keeps this replica", path.display()));
     }
-    drop(NoData.remove(path));
+    drop(DatalessFile.remove(path));
     let bind = || -> std::io::Result<UnixListener> {
         let listener = UnixListener::bind(path)?;
         fs::set_permissions(path, fs::Permissions::from_mode(0o600))?;
@@ -78,7 +78,7 @@ pub(crate) fn bind(path: &Path) -> Result<UnixListener, String> {
 /// Removes a socket. The thread that waits at it gets a last connection, so that it can end.
 pub(crate) fn unbind(path: &Path) {
     drop(UnixStream::connect(path));
-    drop(NoData.remove(path));
+    drop(DatalessFile.remove(path));
 }
 
 /// Accepts agents at this socket, until nobody takes the events any more.

@@ -14,14 +14,14 @@ use std::time::{Duration, Instant};
 use palisade_client::copies::{CopyDetails, CopySettings};
 use palisade_core::action::{ReplicaOrder, ReplicaReport};
 use palisade_core::config::part::CustomReplica;
-use palisade_os::program::Running;
+use palisade_os::program::RunningProgram;
 use palisade_os::time;
 use palisade_proto::HostId;
 use palisade_proto::replication::{ReplicaState, SyncSet};
 use program::Environment;
 
 use crate::copy_file::CopyFile;
-use crate::files::at;
+use crate::files::with_path;
 use crate::keeper::Store;
 use crate::link::Agent;
 
@@ -47,9 +47,9 @@ pub(crate) struct ScriptedCopy {
     settings: Option<CopySettings>,
     found: Option<ReplicaReport>,
     next_ask: Instant,
-    promotion: Option<Running>,
+    promotion: Option<RunningProgram>,
     following: Option<HostId>,
-    follow: Option<Running>,
+    follow: Option<RunningProgram>,
     /// Where a keeper records the process of `follow`.
     follow_file: Option<PathBuf>,
     next_follow: Instant,
@@ -99,7 +99,7 @@ impl ScriptedCopy {
         match fs::metadata(self.folder()) {
             Ok(found) => Ok(found.is_dir()),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
-            Err(error) => Err(at(&self.folder())(error)),
+            Err(error) => Err(with_path(&self.folder())(error)),
         }
     }
 
@@ -188,7 +188,7 @@ impl ScriptedCopy {
             };
         };
         let Some(status) = program::ended(running)? else { return Ok(()) };
-        let begun = running.begun();
+        let begun = running.started_at();
         self.follow = None;
         self.next_follow = Instant::now() + RETRY_DELAY;
         match status {
@@ -205,7 +205,7 @@ impl ScriptedCopy {
                     self.write(&CopyFile::new(me, ReplicaState::Usable, SyncSet::default()), agent)?;
                 }
                 if reports_age && every.is_some() {
-                    self.report_age(time::ms(begun.elapsed()), agent);
+                    self.report_age(time::duration_ms(begun.elapsed()), agent);
                 }
                 Ok(())
             }
@@ -510,7 +510,11 @@ mod tests {
         ] {
             own.obey(order, &agent).unwrap();
             let has_ended = || own.look_at_follow(&agent).is_ok() && own.follow.is_none();
-            assert!(palisade_os::wait::within(Duration::from_secs(60), Duration::from_millis(1), has_ended));
+            assert!(palisade_os::wait::until_true(
+                Duration::from_secs(60),
+                Duration::from_millis(1),
+                has_ended
+            ));
         }
         assert!(fs::read_to_string(folder.path().join("kept")).unwrap().starts_with("old-"));
         assert_eq!(own.file().unwrap().keep_as, None, "the next loss gets another name");

@@ -14,7 +14,7 @@ pub use facts::{DatabaseFacts, has_locale};
 pub use files::{configuration, prepare, receive};
 pub use needs::{Findings, Folder, Needs};
 pub use origin::{Origin, examine};
-use palisade_os::file::at;
+use palisade_os::file::with_path;
 use palisade_os::program::{self, TimeLimit};
 use palisade_os::systemd;
 use palisade_postgres::Cluster;
@@ -29,7 +29,7 @@ pub use crate::postgres::hand_back::{prove_writes, remove_settings};
 /// Whether Debian starts the cluster at boot.
 pub fn set_autostart(cluster: &Cluster, is_on: bool) -> Result<(), String> {
     let path = cluster.config_folder().join(START_FILE);
-    fs::write(&path, if is_on { "auto\n" } else { "manual\n" }).map_err(at(&path))?;
+    fs::write(&path, if is_on { "auto\n" } else { "manual\n" }).map_err(with_path(&path))?;
     reload_units();
     Ok(())
 }

@@ -13,8 +13,8 @@ use std::time::Duration;
 
 pub use data::analyze;
 use palisade_client::format::UPGRADE;
-use palisade_os::destroy::{Owner as _, Private};
-use palisade_os::file::{self, Access, Survives, at};
+use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
+use palisade_os::file::{self, Durability, FileAccess, with_path};
 use palisade_os::wait;
 use palisade_postgres::files::ServerMarks;
 use palisade_postgres::{Cluster, OWNER};
@@ -141,13 +141,13 @@ impl Upgrade {
         let own = record.new_cluster()?;
         await_end(new)?;
         own.remove_data()?;
-        own.remove_all(&new.config_folder()).map_err(at(&new.config_folder()))
+        own.remove_all(&new.config_folder()).map_err(with_path(&new.config_folder()))
     }
 
     /// Deletes the record.
     pub fn forget(&self) -> Result<(), String> {
         let path = Record::path(&self.workload);
-        Private.remove(&path).map_err(at(&path))
+        PrivateFiles.remove(&path).map_err(with_path(&path))
     }
 
     fn known(&self) -> Result<Option<Record>, String> {
@@ -187,9 +187,9 @@ impl Record {
         let path = Self::path(&self.upgrade.workload);
         let write = || {
             fs::create_dir_all(RECORDS)?;
-            file::replace(&path, &UPGRADE.encode(self)?, Access::Umask, Survives::PowerFailure)
+            file::replace(&path, &UPGRADE.encode(self)?, FileAccess::Umask, Durability::PowerFailure)
         };
-        write().map_err(at(&path))
+        write().map_err(with_path(&path))
     }
 }
 
@@ -198,7 +198,7 @@ impl Record {
 /// The program that keeps a copy ends some time after the configuration has dropped its cluster. Until then, it may start the server.
 /// Afterwards, this process has the rights of the data's owner.
 pub fn await_end(cluster: &Cluster) -> Result<(), String> {
-    if !wait::within(END_TIMEOUT, POLL_INTERVAL, || {
+    if !wait::until_true(END_TIMEOUT, POLL_INTERVAL, || {
         !crate::has_keeper(cluster) && cluster.is_running().is_ok_and(|is_running| !is_running)
     }) {
         return Err(format!("PostgreSQL {cluster} has not stopped. Its log in /var/log/postgresql says why"));
@@ -206,7 +206,7 @@ pub fn await_end(cluster: &Cluster) -> Result<(), String> {
     become_owner()?;
     // A killed server leaves this file. Debian's programs then ask the port, and take the server of the other version for this one.
     let pid_file = cluster.setting("external_pid_file").ok().filter(|file| !file.is_empty());
-    pid_file.map_or(Ok(()), |file| ServerMarks.remove(file.as_ref()).map_err(at(file.as_ref())))
+    pid_file.map_or(Ok(()), |file| ServerMarks.remove(file.as_ref()).map_err(with_path(file.as_ref())))
 }
 
 /// Root follows no link in the folders of PostgreSQL, which their owner can change.

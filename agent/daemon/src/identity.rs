@@ -96,7 +96,7 @@ pub fn boot_id() -> Result<BootId, IdentityError> {
         way_out,
         source: error,
     })?;
-    as_uuid(text, Path::new(host::BOOT_ID), way_out).map(BootId)
+    as_uuid(text, Path::new(host::BOOT_ID_PATH), way_out).map(BootId)
 }
 
 /// The UUID that is compared with `machine` in the configuration: the DMI product UUID or, if the maker of the board has set none, the id

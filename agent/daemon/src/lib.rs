@@ -51,7 +51,7 @@ const _: () = assert!(
 /// The program `palisade-agent`. Its only argument is the configuration file, which `palisade agent` names.
 #[must_use]
 pub fn main() -> ExitCode {
-    palisade_os::keep_memory_to_ourselves();
+    palisade_os::disable_core_dumps();
     let mut arguments = std::env::args_os().skip(1);
     match (arguments.next(), arguments.next()) {
         (Some(config), None) if config.as_encoded_bytes().starts_with(b"/") => run::main(Path::new(&config)),

@@ -9,8 +9,8 @@ use std::{fs, io};
 
 use palisade_client::format::{NOTE, Unreadable};
 use palisade_client::notes::{Note, NoteHead, Stored};
-use palisade_os::destroy::{Owner as _, Private};
-use palisade_os::file::{self, Access, Survives};
+use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
+use palisade_os::file::{self, Durability, FileAccess};
 use serde::de::IgnoredAny;
 use serde_json::Value;
 use tokio::sync::watch;
@@ -91,7 +91,7 @@ impl Notes {
             // A file that stays is found again at the next start, and removed with a later drill.
             heads
                 .extract_if(.., |head| head.drill_number() == oldest)
-                .for_each(|head| drop(Private.remove(&self.file(&head.name))));
+                .for_each(|head| drop(PrivateFiles.remove(&self.file(&head.name))));
         }
         self.publish(heads);
         Ok(Stored::Taken)
@@ -104,7 +104,7 @@ impl Notes {
 
     fn write(&self, path: &Path, content: &[u8]) -> io::Result<()> {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.dir)?;
-        file::replace(path, content, Access::Private, Survives::PowerFailure)
+        file::replace(path, content, FileAccess::Private, Durability::PowerFailure)
     }
 
     fn file(&self, name: &str) -> PathBuf {

@@ -106,7 +106,7 @@ fn begin(config: &Path, stored: Option<std::os::fd::OwnedFd>) -> Result<ExitCode
     let failed = |error: String| (1, error);
     let accepted = Accepted::new().map_err(failed)?;
     let (setup, config_fault) = accepted.setup(config).map_err(|error| (EXIT_CONFIG, error))?;
-    let rejected_text = config_fault.as_ref().and_then(|_| config_file::read(config).ok());
+    let rejected_text = config_fault.as_ref().and_then(|_| config_file::read_text(config).ok());
     let born = start::born(&setup).map_err(failed)?;
     let slow = slow::runtime().map_err(|error| failed(format!("cannot start: {error}")))?;
     let listener = {

@@ -7,8 +7,8 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-use palisade_os::destroy::{Owner as _, Private};
-use palisade_os::file::{self, Access, Survives};
+use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
+use palisade_os::file::{self, Durability, FileAccess};
 use ring::digest;
 
 use crate::identity::BootId;
@@ -78,12 +78,12 @@ impl StateFile {
                 format!("the agent's state is too large: {} bytes", content.len()),
             ));
         }
-        file::replace(&self.path, &self.whole(content), Access::Private, Survives::Crash)
+        file::replace(&self.path, &self.whole(content), FileAccess::Private, Durability::ProcessCrash)
     }
 
     /// Nothing was ever saved.
     pub(crate) fn remove(&self) -> io::Result<()> {
-        Private.remove(&self.path)
+        PrivateFiles.remove(&self.path)
     }
 
     /// The file's bytes for this content.

@@ -10,7 +10,7 @@ use palisade_client::size;
 use palisade_core::guest::GuestStateLocation;
 use palisade_libvirt::definition::GuestDefinition;
 use palisade_libvirt::{DomainRef, STATUS_FOLDER, unprotected_mark};
-use palisade_os::destroy::{Owner as _, Private, remove_empty_folder};
+use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles, remove_empty_folder};
 use palisade_os::file;
 use serde::{Deserialize, Serialize};
 
@@ -20,7 +20,7 @@ use crate::libvirt::{self, Domain};
 use crate::needs::{Host, Obstacle};
 use crate::state::{FILE, LocalGuestState};
 use crate::trial::Attempt;
-use crate::{at, unique};
+use crate::{unique, with_path};
 
 /// Begins the name of a file by which the other hosts see whether they share a folder. It is removed at once.
 const MARK: &str = ".palisade-shared-";
@@ -96,7 +96,9 @@ pub fn survey() -> Result<Vec<Found>, String> {
 }
 
 fn is_ignored(name: &str) -> Result<bool, String> {
-    Ok(unprotected_mark::is_set(&file::text_or_empty(&Path::new(STATUS_FOLDER).join(format!("{name}.xml")))?))
+    Ok(unprotected_mark::is_set(&file::read_text_or_empty(
+        &Path::new(STATUS_FOLDER).join(format!("{name}.xml")),
+    )?))
 }
 
 /// Marks a guest of this host as meant to be unprotected, or removes that mark. This holds now, and after its next start.
@@ -145,7 +147,7 @@ pub fn examine(guest: &Guest) -> Result<Candidate, String> {
     for folder in shared {
         match fs::write(folder.join(&name), "") {
             Ok(()) => marks.push(folder.join(&name)),
-            Err(error) if Some(folder.as_path()) == of_state => unwritable = Some(at(&folder)(error)),
+            Err(error) if Some(folder.as_path()) == of_state => unwritable = Some(with_path(&folder)(error)),
             // An NFS server may keep root from the images.
             Err(_) => {}
         }
@@ -165,7 +167,7 @@ pub fn examine(guest: &Guest) -> Result<Candidate, String> {
 
 /// Removes the files that [`examine`] has made.
 pub fn unmark(candidate: &Candidate) {
-    candidate.marks.iter().for_each(|mark| drop(Private.remove(mark)));
+    candidate.marks.iter().for_each(|mark| drop(PrivateFiles.remove(mark)));
 }
 
 impl Candidate {
@@ -319,7 +321,7 @@ pub fn hand_back(me: &str, guest: &Guest) -> Result<Option<bool>, String> {
         has_autostart = Some(saved.state.had_autostart);
         let _writing = custody.own.lock_writing()?;
         if !is_volume(&saved.folder) {
-            saved.remove(&saved.folder.join(FILE)).map_err(at(&saved.folder))?;
+            saved.remove(&saved.folder.join(FILE)).map_err(with_path(&saved.folder))?;
             // These fail while other files are left.
             let folders = saved.folder.ancestors().take(1 + usize::from(guest.state.is_none()));
             folders.for_each(|folder| drop(remove_empty_folder(folder)));

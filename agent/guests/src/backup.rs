@@ -10,12 +10,12 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use palisade_core::guest::GuestStateLocation;
-use palisade_os::file::{self, Access, Survives};
+use palisade_os::file::{self, Durability, FileAccess};
 
 use crate::libvirt::{self, Domain};
 use crate::state::seal::Seal;
 use crate::state::{LocalGuestState, Reader, RestoredOn, State, is_standby};
-use crate::{at, unique};
+use crate::{unique, with_path};
 
 /// The file with the UEFI variables in a state that is restored to another place.
 pub const VARIABLES: &str = "UEFI_VARS.fd";
@@ -160,8 +160,9 @@ pub fn unpack(bytes: &[u8], target: &Path) -> Result<(), String> {
             .recursive(true)
             .mode(0o700)
             .create(path.parent().unwrap_or(target))
-            .map_err(at(target))?;
-        file::replace(&path, &content, Access::Private, Survives::Crash).map_err(at(&path))?;
+            .map_err(with_path(target))?;
+        file::replace(&path, &content, FileAccess::Private, Durability::ProcessCrash)
+            .map_err(with_path(&path))?;
     }
     Ok(())
 }

@@ -13,7 +13,7 @@ use std::time::SystemTime;
 use palisade_client::guests::{Guest, is_volume};
 use palisade_core::guest::GuestStateLocation;
 use palisade_libvirt::definition::GuestDefinition;
-use palisade_os::destroy::Owner;
+use palisade_os::destroy::OwnershipCheck;
 use palisade_os::time::from_unix_ms;
 use rules::Superseded;
 
@@ -48,7 +48,7 @@ pub(crate) struct Saved {
 }
 
 /// Owns the file that was read as the state of this guest.
-impl Owner for Saved {
+impl OwnershipCheck for Saved {
     fn owns(&self, path: &std::path::Path) -> bool {
         path == self.folder.join(crate::state::FILE)
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use palisade_client::guests::{Guest, is_volume};
 use palisade_libvirt::definition::{GuestDefinition, GuestDisk};
-use palisade_os::destroy::{Owner as _, remove_empty_folder};
+use palisade_os::destroy::{OwnershipCheck as _, remove_empty_folder};
 use palisade_os::file;
 use serde::{Deserialize, Serialize};
 
@@ -56,7 +56,7 @@ impl Deleted {
         }
         if let Some(saved) = custody.find()? {
             custody.own.set_aside(FILE, &saved.state.encode()?)?;
-            saved.remove(&saved.folder.join(FILE)).map_err(file::at(&saved.folder))?;
+            saved.remove(&saved.folder.join(FILE)).map_err(file::with_path(&saved.folder))?;
             // These fail while other files are left.
             let folders = saved.folder.ancestors().take(1 + usize::from(self.guest.state.is_none()));
             folders.for_each(|folder| drop(remove_empty_folder(folder)));

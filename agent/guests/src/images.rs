@@ -104,7 +104,7 @@ impl Image {
         };
         let is_own = |other: Metadata| (other.dev(), other.ino()) == (own.dev(), own.ino());
         // On NFS, root may have no right to list the folder of the disks.
-        let files = file::list(folder).or_else(ReadError::empty_if_denied)?;
+        let files = file::list(folder).or_else(ReadError::default_if_denied)?;
         let files =
             files.into_iter().filter(|path| path.symlink_metadata().is_ok_and(|found| found.is_file()));
         let files = files.filter(|path| path.to_str().is_some() && !foreign.contains(path));

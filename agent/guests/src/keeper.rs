@@ -111,7 +111,7 @@ fn spawn(name: &str, work: impl FnOnce() + Send + 'static) {
 /// The system has no watches left, or the agent is of another release.
 pub fn run() -> Result<(), String> {
     // A TPM holds keys.
-    palisade_os::keep_memory_to_ourselves();
+    palisade_os::disable_core_dumps();
     let keeper = Arc::new(Keeper {
         host: Arc::new(Host::following_disks()),
         guests: Mutex::default(),
@@ -260,7 +260,7 @@ impl Keeper {
         storage::add_fault(&mut reading, domain, &answers, || libvirt::running_definition(domain), most);
         if let Some(fault) = &mut reading.storage_fault {
             // Without that folder, no guest runs.
-            let files = file::names(STATUS_FOLDER.as_ref()).unwrap_or_default();
+            let files = file::list_names(STATUS_FOLDER.as_ref()).unwrap_or_default();
             let mut running = files.iter().filter_map(|file| file.strip_suffix(".xml"));
             fault.unprotected_guest = running
                 .find(|name| *name != palisade_libvirt::trial_start::DOMAIN_NAME && !all.contains_key(*name))

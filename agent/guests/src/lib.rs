@@ -20,7 +20,7 @@ mod state;
 mod trial;
 
 pub use keeper::run;
-use palisade_os::file::at;
+use palisade_os::file::with_path;
 
 /// A text that no other host makes.
 fn unique() -> Result<String, String> {

@@ -17,16 +17,16 @@ use palisade_os::file;
 use palisade_os::program::{self, TimeLimit};
 use serde::{Deserialize, Serialize};
 
-use crate::at;
 use crate::images::Stamp;
+use crate::with_path;
 
 pub(crate) const SNAPSHOTS: &str = "/var/lib/libvirt/qemu/snapshot";
 pub(crate) const VARIABLES: &str = "/var/lib/libvirt/qemu/nvram";
 const TPMS: &str = "/var/lib/libvirt/swtpm";
 /// libvirt itself gives up after 30 s if another command holds the guest.
-const ANSWER: TimeLimit = TimeLimit::Of(Duration::from_secs(45));
+const ANSWER: TimeLimit = TimeLimit::After(Duration::from_secs(45));
 /// A change of disks waits for their flush and for AppArmor. libvirt completes it also after `virsh` is killed.
-const DISK_CHANGE: TimeLimit = TimeLimit::Of(Duration::from_secs(600));
+const DISK_CHANGE: TimeLimit = TimeLimit::After(Duration::from_secs(600));
 /// Only the outermost element of libvirt's XML ends at the beginning of a line.
 const END: &str = "\n</domain>";
 
@@ -179,7 +179,7 @@ impl Domain {
             texts.next().zip(texts.next()).ok_or("`virsh dumpxml` has not printed the definition")?;
         let (lasting, mut running) = (lasting?, running?);
         // The form for a migration leaves out block jobs.
-        if file::text_or_empty(&running_file(name))?.contains("<mirror ") {
+        if file::read_text_or_empty(&running_file(name))?.contains("<mirror ") {
             for disk in GuestDefinition::parse(&virsh(&[dump("")])?)?.disks {
                 if let Some(same) = running.disks.iter_mut().find(|same| same.target == disk.target) {
                     (same.mirror_file, same.copy_destination) = (disk.mirror_file, disk.copy_destination);
@@ -251,6 +251,6 @@ pub(crate) fn define(xml: &str, scratch: &Path) -> Result<(), String> {
 }
 
 pub(crate) fn written(file: &Path, text: &str) -> Result<String, String> {
-    fs::write(file, text).map_err(at(file))?;
+    fs::write(file, text).map_err(with_path(file))?;
     Ok(file.display().to_string())
 }

@@ -328,8 +328,13 @@ fn note_interfaces(guest: &GuestDefinition) {
     };
     let names = guest.requirements.iter().filter_map(link).map(|name| name + "\n");
     let (names, path) = (names.collect::<String>(), palisade_client::health::interfaces_file(&guest.name));
-    if file::text_or_empty(&path).is_ok_and(|known| known != names) {
-        drop(file::replace(&path, names.as_bytes(), file::Access::Private, file::Survives::Crash));
+    if file::read_text_or_empty(&path).is_ok_and(|known| known != names) {
+        drop(file::replace(
+            &path,
+            names.as_bytes(),
+            file::FileAccess::Private,
+            file::Durability::ProcessCrash,
+        ));
     }
 }
 

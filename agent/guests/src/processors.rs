@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use palisade_libvirt::processor::{self, GuestProcessor};
 use palisade_libvirt::{connect_args, extract_errors, parse_list};
-use palisade_os::destroy::{Owner as _, Private};
+use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
 use palisade_os::program::{self, TimeLimit};
 
 /// libvirt may have to start QEMU to learn what the host's processor can do.
-const VIRSH_TIMEOUT: TimeLimit = TimeLimit::Of(Duration::from_secs(45));
+const VIRSH_TIMEOUT: TimeLimit = TimeLimit::After(Duration::from_secs(45));
 
 /// What a processor lacks, by the name of each guest that it does not fit.
 pub type Misfits = BTreeMap<String, String>;
@@ -69,7 +69,7 @@ fn lacks(uri: &str, hypervisor: &[String], xml: &str) -> Result<Option<String>, 
     let file = crate::libvirt::written(&scratch, xml)?;
     let compared = virsh(uri, &["hypervisor-cpu-compare", "--error", "--file", &file], hypervisor);
     // The next boot removes it otherwise.
-    drop(Private.remove(&scratch));
+    drop(PrivateFiles.remove(&scratch));
     match compared {
         Ok(_) => Ok(None),
         Err(error) => processor::missing_features(&error).map(|why| Some(why.to_owned())).ok_or(error),

@@ -15,18 +15,18 @@ use palisade_client::format::GUEST_STATE;
 use palisade_client::guests::is_volume;
 use palisade_core::guest::GuestStateLocation;
 use palisade_libvirt::definition::GuestDefinition;
-use palisade_os::destroy::{Owner as _, Private, remove_empty_folder};
-use palisade_os::file::{self, Access, Survives};
+use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles, remove_empty_folder};
+use palisade_os::file::{self, Durability, FileAccess};
 use palisade_os::host;
 use palisade_os::time::now_ms;
 use seal::Seal;
 use serde::{Deserialize, Serialize};
 pub(crate) use volume::{is_blank_volume, is_standby};
 
-use crate::at;
 use crate::identity::Identity;
 use crate::images::Stamp;
 use crate::libvirt::Snapshot;
+use crate::with_path;
 
 /// The folder beside the disks, which has a folder for each guest.
 pub(crate) const BESIDE_DISKS: &str = ".palisade";
@@ -140,13 +140,17 @@ impl State {
         }
         for folder in folder.parent().into_iter().chain([folder]).filter(|folder| !folder.exists()) {
             match DirBuilder::new().mode(0o700).create(folder) {
-                Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(at(folder)(error)),
-                Ok(()) | Err(_) => folder.parent().map_or(Ok(()), file::sync_folder).map_err(at(folder))?,
+                Err(error) if error.kind() != ErrorKind::AlreadyExists => {
+                    return Err(with_path(folder)(error));
+                }
+                Ok(()) | Err(_) => {
+                    folder.parent().map_or(Ok(()), file::sync_folder).map_err(with_path(folder))?
+                }
             }
         }
         let path = folder.join(FILE);
-        file::replace(&path, &own.seal(&self.encode()?)?, Access::Private, Survives::PowerFailure)
-            .map_err(at(&path))
+        file::replace(&path, &own.seal(&self.encode()?)?, FileAccess::Private, Durability::PowerFailure)
+            .map_err(with_path(&path))
     }
 }
 
@@ -163,14 +167,14 @@ impl Reader {
         let path = folder.join(FILE);
         let file = match crate::needs::reading::open_undelegated(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-            opened => opened.map_err(at(&path))?,
+            opened => opened.map_err(with_path(&path))?,
         };
-        let found = file.metadata().map_err(at(&path))?;
+        let found = file.metadata().map_err(with_path(&path))?;
         let stamp = (found.ino(), Stamp::of(&found));
         if self.0.as_ref().is_none_or(|(known, state)| *known != stamp || state.seal == Seal::Broken) {
             let mut bytes = Vec::new();
-            file.take(BYTES_MAX).read_to_end(&mut bytes).map_err(at(&path))?;
-            let state = State::decode(&bytes).map_err(at(&path))?;
+            file.take(BYTES_MAX).read_to_end(&mut bytes).map_err(with_path(&path))?;
+            let state = State::decode(&bytes).map_err(with_path(&path))?;
             let seal = own.check_seal(&bytes)?;
             let seal = if seal == Seal::Broken && folder == own.unshared() { Seal::Earlier } else { seal };
             self.0 = Some((stamp, State { seal, ..state }));
@@ -204,14 +208,20 @@ impl LocalGuestState {
 
     /// Commands and the agent's program take turns, until the file is closed.
     pub(crate) fn lock(&self) -> Result<File, String> {
-        DirBuilder::new().recursive(true).mode(0o700).create(&self.folder).map_err(at(&self.folder))?;
-        File::open(&self.folder).and_then(|folder| folder.lock().map(|()| folder)).map_err(at(&self.folder))
+        DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&self.folder)
+            .map_err(with_path(&self.folder))?;
+        File::open(&self.folder)
+            .and_then(|folder| folder.lock().map(|()| folder))
+            .map_err(with_path(&self.folder))
     }
 
     /// One writer of the state at a time, until the file is closed. Unlike [`Self::lock`], this is never held while libvirt is asked.
     pub(crate) fn lock_writing(&self) -> Result<File, String> {
         let path = self.folder.join("writing");
-        File::create(&path).and_then(|file| file.lock().map(|()| file)).map_err(at(&path))
+        File::create(&path).and_then(|file| file.lock().map(|()| file)).map_err(with_path(&path))
     }
 
     pub(crate) fn place(&self) -> Option<GuestStateLocation> {
@@ -224,7 +234,7 @@ impl LocalGuestState {
         }
         let (path, bytes) =
             (self.folder.join("place.json"), GUEST_STATE.encode(place).map_err(|error| error.to_string())?);
-        file::replace(&path, &bytes, Access::Private, Survives::PowerFailure).map_err(at(&path))
+        file::replace(&path, &bytes, FileAccess::Private, Durability::PowerFailure).map_err(with_path(&path))
     }
 
     pub(crate) fn restored(&self) -> PathBuf {
@@ -235,15 +245,17 @@ impl LocalGuestState {
         let bytes = GUEST_STATE
             .encode(&Restored { replaces: token(present), state })
             .map_err(|error| error.to_string())?;
-        file::replace(&self.restored(), &bytes, Access::Private, Survives::PowerFailure)
-            .map_err(at(&self.restored()))
+        file::replace(&self.restored(), &bytes, FileAccess::Private, Durability::PowerFailure)
+            .map_err(with_path(&self.restored()))
     }
 
     /// The state that counts, if a volume has this one.
     pub(crate) fn unless_restored(&self, present: Option<State>) -> Result<Option<State>, String> {
         match GUEST_STATE.read(&self.restored()).map_err(|error| error.to_string())? {
             Some(Restored { replaces, state }) if replaces == token(present.as_ref()) => Ok(Some(state)),
-            Some(_) => Private.remove(&self.restored()).map(|()| present).map_err(at(&self.restored())),
+            Some(_) => {
+                PrivateFiles.remove(&self.restored()).map(|()| present).map_err(with_path(&self.restored()))
+            }
             None => Ok(present),
         }
     }
@@ -258,7 +270,8 @@ impl LocalGuestState {
     /// A host that loses this file takes the saved state at the next start, which is safe.
     pub(crate) fn note_claim(&self, token: &str) -> Result<(), String> {
         let path = self.folder.join("claim");
-        file::replace(&path, token.as_bytes(), Access::Private, Survives::Crash).map_err(at(&path))
+        file::replace(&path, token.as_bytes(), FileAccess::Private, Durability::ProcessCrash)
+            .map_err(with_path(&path))
     }
 
     /// Whether this host has never run the guest under Palisade. What it has of the guest is then not ours to delete.
@@ -269,7 +282,7 @@ impl LocalGuestState {
     /// Keeps a file that is about to be replaced. The first one of each name stays for good, and so does the last one.
     pub(crate) fn set_aside(&self, name: &str, content: &[u8]) -> Result<(), String> {
         let path = self.aside(name);
-        file::replace(&path, content, Access::Private, Survives::PowerFailure).map_err(at(&path))
+        file::replace(&path, content, FileAccess::Private, Durability::PowerFailure).map_err(with_path(&path))
     }
 
     /// Where the next file with this name is set aside.
@@ -281,7 +294,7 @@ impl LocalGuestState {
     /// Forgets the guest, but not the files that were set aside.
     pub(crate) fn forget(&self) {
         for name in ["place.json", "claim", "accepted", "scratch.xml", "writing"] {
-            drop(Private.remove(&self.folder.join(name)));
+            drop(PrivateFiles.remove(&self.folder.join(name)));
         }
         drop(remove_empty_folder(&self.folder));
     }

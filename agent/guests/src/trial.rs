@@ -11,8 +11,8 @@ use nix::ifaddrs::getifaddrs;
 use palisade_libvirt::STATUS_FOLDER;
 use palisade_libvirt::definition::GuestDefinition;
 use palisade_libvirt::trial_start::{DOMAIN_NAME, TrialStartDefinition};
-use palisade_os::destroy::{Owner as _, Private};
-use palisade_os::file::{self, Access, Survives};
+use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
+use palisade_os::file::{self, Durability, FileAccess};
 use palisade_os::wait;
 use ring::digest::{SHA256, digest};
 
@@ -55,7 +55,7 @@ impl Attempt {
             let addresses = getifaddrs().into_iter().flatten().filter_map(|one| one.address);
             network.extend(addresses.filter(|one| one.as_link_addr().is_none()).map(|one| one.to_string()));
             // A failure gives the result another name, and so only repeats the trial.
-            let files = file::names(Path::new(STATUS_FOLDER)).unwrap_or_default().into_iter();
+            let files = file::list_names(Path::new(STATUS_FOLDER)).unwrap_or_default().into_iter();
             network.extend(files.filter(|name| name.ends_with(".pid") && !name.starts_with(DOMAIN_NAME)));
             network.sort();
         }
@@ -83,7 +83,7 @@ impl Attempt {
         } else {
             turn.try_lock().ok()?
         }
-        let has_ended = || wait::within(END_TIMEOUT, POLL_INTERVAL, || !libvirt::is_active(DOMAIN_NAME));
+        let has_ended = || wait::until_true(END_TIMEOUT, POLL_INTERVAL, || !libvirt::is_active(DOMAIN_NAME));
         has_ended().then_some(())?;
         let xml = libvirt::written(&folder.join("trial.xml"), &self.trial.xml).ok()?;
         if let Some(variables) = &self.trial.uefi_variables {
@@ -101,7 +101,7 @@ impl Attempt {
             .cloned()
             .chain([log])
             .chain(outdated)
-            .for_each(|path| drop(Private.remove(&path)));
+            .for_each(|path| drop(PrivateFiles.remove(&path)));
         let doubt = match created {
             Ok(_) => None,
             Err(Failure::Silent(_)) => return None,
@@ -110,8 +110,8 @@ impl Attempt {
         drop(file::replace(
             &self.result,
             doubt.as_deref().unwrap_or_default().as_bytes(),
-            Access::Private,
-            Survives::Crash,
+            FileAccess::Private,
+            Durability::ProcessCrash,
         ));
         Some(doubt)
     }

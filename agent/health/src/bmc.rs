@@ -22,7 +22,7 @@ use palisade_client::{SOCKET, routes};
 use palisade_devices::sensors::{self, IpmiSensors, RemoteBmc};
 use palisade_ladder::DeviceError;
 use palisade_os::config_file;
-use palisade_os::file::{self, Access, Survives};
+use palisade_os::file::{self, Durability, FileAccess};
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Runtime;
 
@@ -91,13 +91,14 @@ pub(super) fn read(host: &Host) -> Reading {
     if let Ok(now) = serde_json::to_vec(&memory)
         && now != before
     {
-        file::replace(&path, &now, Access::Private, Survives::Crash).map_err(file::at(&path))?;
+        file::replace(&path, &now, FileAccess::Private, Durability::ProcessCrash)
+            .map_err(file::with_path(&path))?;
     }
     items
 }
 
 fn read_local(path: &Path, memory: &mut Memory) -> Result<Vec<Sensed>, Unread> {
-    let mut device = Device::open(path, Instant::now() + LOCAL_TIMEOUT).map_err(file::at(path))?;
+    let mut device = Device::open(path, Instant::now() + LOCAL_TIMEOUT).map_err(file::with_path(path))?;
     let mut is_silent = false;
     let mut ask = |question: &Message, lun| match device.ask_unit(question, lun) {
         Ok(data) => Ok(Answer::Data(data)),
@@ -122,7 +123,7 @@ fn read_local(path: &Path, memory: &mut Memory) -> Result<Vec<Sensed>, Unread> {
 }
 
 fn read_remote(config: &Path, name: &str, memory: &mut Memory) -> Result<Vec<Sensed>, Unread> {
-    let written = config_file::accepted::load_usable(config)?.written;
+    let written = config_file::accepted::load_usable(config)?.config;
     let cluster = written.cluster();
     let me = cluster.host_named(name).map(|host| host.id);
     let mut devices = me.into_iter().flat_map(|me| cluster.devices_of(me));

@@ -31,10 +31,10 @@ use palisade_core::config::ProbeLevel;
 use palisade_os::file::{self, ReadError};
 use palisade_os::program::{self, TimeLimit};
 use palisade_os::sync;
-use palisade_os::time::ms;
+use palisade_os::time::duration_ms;
 
 /// A tool that takes longer is ended.
-const TOOL_TIMEOUT: TimeLimit = TimeLimit::Of(Duration::from_secs(40));
+const TOOL_TIMEOUT: TimeLimit = TimeLimit::After(Duration::from_secs(40));
 /// A check that has run for longer counts as not checked.
 const HANGS_AFTER: Duration = Duration::from_secs(60);
 /// SAFE-12: the longest request.
@@ -99,8 +99,8 @@ impl From<ReadError> for Unread {
     }
 }
 
-impl From<program::Error> for Unread {
-    fn from(error: program::Error) -> Self {
+impl From<program::ProgramError> for Unread {
+    fn from(error: program::ProgramError) -> Self {
         error.to_string().into()
     }
 }
@@ -158,7 +158,7 @@ impl Host {
             Ok(Turn::TakenFor(time)) => Err(format!(
                 "the check `{}` has not ended after {}",
                 check.name,
-                palisade_client::span(ms(time))
+                palisade_client::span(duration_ms(time))
             )
             .into()),
             Err(why) => Err(why),
@@ -181,7 +181,7 @@ impl Host {
         Some(CheckResult {
             check: check.name.to_owned(),
             level: check.level,
-            every_ms: every_ms.max(ms(pause)),
+            every_ms: every_ms.max(duration_ms(pause)),
             is_complete,
             items,
         })
@@ -199,7 +199,7 @@ impl Host {
                 Err(TryLockError::Error(error)) => Err(error),
             }
         };
-        Ok(turn().map_err(file::at(&path))?)
+        Ok(turn().map_err(file::with_path(&path))?)
     }
 
     /// The entries of a folder in sysfs whose names begin with `prefix`, each with its name.
@@ -216,8 +216,8 @@ enum Turn {
 }
 
 fn list(folder: &Path, prefix: &str) -> Result<Vec<(String, PathBuf)>, ReadError> {
-    let names = file::names(folder)
-        .or_else(ReadError::empty_if_file)?
+    let names = file::list_names(folder)
+        .or_else(ReadError::default_if_not_folder)?
         .into_iter()
         .filter(|name| name.starts_with(prefix));
     Ok(names.map(|name| (name.clone(), folder.join(name))).collect())
@@ -225,7 +225,10 @@ fn list(folder: &Path, prefix: &str) -> Result<Vec<(String, PathBuf)>, ReadError
 
 /// An attribute in sysfs. It is empty if this kernel, or this device, does not have it.
 fn attribute(folder: &Path, name: &str) -> Result<String, ReadError> {
-    Ok(file::text_or_empty(&folder.join(name)).or_else(ReadError::empty_if_file)?.trim().to_owned())
+    Ok(file::read_text_or_empty(&folder.join(name))
+        .or_else(ReadError::default_if_not_folder)?
+        .trim()
+        .to_owned())
 }
 
 /// A tool of a package that the host may lack.

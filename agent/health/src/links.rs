@@ -18,7 +18,7 @@ pub(super) fn read(host: &Host) -> Reading {
     let net = Net(host.sys.join("class/net"));
     let mut used: BTreeSet<String> = host.round.interfaces.iter().cloned().collect();
     for guest in &host.round.guests {
-        used.extend(file::text_or_empty(&interfaces_file(guest))?.lines().map(str::to_owned));
+        used.extend(file::read_text_or_empty(&interfaces_file(guest))?.lines().map(str::to_owned));
     }
     let mut items = Vec::new();
     for (name, folder) in list(&net.0, "")? {
@@ -42,7 +42,7 @@ impl Net {
         if self.has(name, "bonding")? {
             return self.bond(name, is_used);
         }
-        let ports = file::names(&folder.join("brif"))?;
+        let ports = file::list_names(&folder.join("brif"))?;
         let mut uplinks = Vec::new();
         for port in &ports {
             if !self.has(port, "tun_flags")? {
@@ -131,7 +131,7 @@ impl Net {
     }
 
     fn has(&self, name: &str, entry: &str) -> Result<bool, ReadError> {
-        file::exists(&self.0.join(name).join(entry)).or_else(ReadError::empty_if_file)
+        file::exists(&self.0.join(name).join(entry)).or_else(ReadError::default_if_not_folder)
     }
 
     fn is_up(&self, name: &str) -> Result<bool, ReadError> {

@@ -8,7 +8,7 @@ use super::{Group, Host, Item, Reading, State, attribute};
 pub(super) fn read(host: &Host) -> Reading {
     let (mounts, mut items) = (host::mounts()?, Vec::new());
     for mount in holding_data(&mounts, &host.round.data) {
-        let point = mount.point.display().to_string();
+        let point = mount.mount_point.display().to_string();
         let item = Item::ok(Group::Storage, &point, "").with_id(&format!("read-only:{point}"));
         let holds_data = host
             .round
@@ -17,14 +17,14 @@ pub(super) fn read(host: &Host) -> Reading {
             .filter_map(|path| holder(&mounts, path))
             .any(|holder| holder.device == mount.device);
         // An administrator makes the mount read-only too. After an error, the kernel does not.
-        if mount.refuses_writes && (holds_data || !mount.is_read_only) {
+        if mount.is_fs_read_only && (holds_data || !mount.is_read_only) {
             let how = if mount.is_read_only { "is mounted" } else { "has turned" };
             let what = format!(
                 "the file system {} {how} read-only. It takes no writes: see `journalctl -k`",
                 item.name
             );
             items.push(item.with(State::Fault, "", &what));
-        } else if mount.kind.starts_with("ext") {
+        } else if mount.fs_type.starts_with("ext") {
             // In some kernels, among them those of Debian 12 and 13, this count is the only sign that ext4 takes no writes.
             let device =
                 file::link_target(&host.sys.join("dev/block").join(&mount.device))?.unwrap_or_default();

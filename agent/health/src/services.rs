@@ -66,7 +66,7 @@ fn service(name: &str, runs: bool, consequence: &str) -> Item {
 fn libvirt_runs() -> Result<bool, Unread> {
     for name in LIBVIRT {
         let pid = attribute(Path::new("/run"), &format!("{name}.pid"))?.parse();
-        if pid.map_or(Ok(String::new()), |pid| host::process_file(pid, "comm"))?.trim() == name {
+        if pid.map_or(Ok(String::new()), |pid| host::read_process_file(pid, "comm"))?.trim() == name {
             return Ok(true);
         }
     }

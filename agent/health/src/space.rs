@@ -45,8 +45,8 @@ pub(super) fn read(host: &Host) -> Reading {
     // A thread for each file system that may hang by itself, and one for all others.
     let mut lanes: BTreeMap<&str, Vec<(usize, PathBuf)>> = BTreeMap::new();
     for (at, mount) in mounts.iter().enumerate() {
-        let lane = if SHARED.contains(&mount.kind.as_str()) { &mount.device } else { "local" };
-        lanes.entry(lane).or_default().push((at, mount.point.clone()));
+        let lane = if SHARED.contains(&mount.fs_type.as_str()) { &mount.device } else { "local" };
+        lanes.entry(lane).or_default().push((at, mount.mount_point.clone()));
     }
     let (sender, answers) = mpsc::channel();
     for (lane, points) in &lanes {
@@ -70,7 +70,7 @@ pub(super) fn read(host: &Host) -> Reading {
     for (at, mount) in
         mounts.iter().enumerate().filter(|(_, mount)| still.iter().any(|still| still.id == mount.id))
     {
-        let item = Item::ok(Group::Storage, &mount.point.display().to_string(), "");
+        let item = Item::ok(Group::Storage, &mount.mount_point.display().to_string(), "");
         let name = item.name.clone();
         let is_probed = host
             .round
@@ -79,7 +79,7 @@ pub(super) fn read(host: &Host) -> Reading {
             .filter_map(|path| holder(&all, path))
             .any(|probed| probed.device == mount.device);
         items.push(match answers.get(&at) {
-            Some(Ok(usage)) => with_usage(item, &mount.kind, usage, host.round.limits, is_probed),
+            Some(Ok(usage)) => with_usage(item, &mount.fs_type, usage, host.round.limits, is_probed),
             // A share that is not for root, or a mount of a user.
             Some(Err(error)) if error.kind() == io::ErrorKind::PermissionDenied => {
                 item.not_checked(&format!("{name}: {error}"))
@@ -87,7 +87,7 @@ pub(super) fn read(host: &Host) -> Reading {
             Some(Err(error)) => {
                 item.with(State::Fault, "error", &format!("the file system {name} cannot be read: {error}"))
             }
-            None if SHARED.contains(&mount.kind.as_str()) => item.with(
+            None if SHARED.contains(&mount.fs_type.as_str()) => item.with(
                 State::Fault,
                 "hangs",
                 &format!("the file system {name} does not answer. Whatever uses it hangs"),
@@ -102,27 +102,30 @@ pub(super) fn read(host: &Host) -> Reading {
 pub(super) fn holder<'a>(mounts: &'a [Mount], path: &Path) -> Option<&'a Mount> {
     mounts
         .iter()
-        .filter(|mount| path.starts_with(&mount.point))
-        .max_by_key(|mount| mount.point.components().count())
+        .filter(|mount| path.starts_with(&mount.mount_point))
+        .max_by_key(|mount| mount.mount_point.components().count())
 }
 
 /// One mount of each file system that is made for data, or that holds one of these paths.
 pub(super) fn holding_data<'a>(mounts: &'a [Mount], data: &[PathBuf]) -> Vec<&'a Mount> {
-    let named: Vec<&Mount> =
-        data.iter().filter_map(|path| holder(mounts, path)).filter(|mount| mount.kind != "autofs").collect();
+    let named: Vec<&Mount> = data
+        .iter()
+        .filter_map(|path| holder(mounts, path))
+        .filter(|mount| mount.fs_type != "autofs")
+        .collect();
     let mut others: Vec<&Mount> = mounts
         .iter()
-        .filter(|mount| LOCAL.iter().chain(&SHARED).any(|kind| *kind == mount.kind))
+        .filter(|mount| LOCAL.iter().chain(&SHARED).any(|kind| *kind == mount.fs_type))
         .filter(|mount| {
-            !ELSE.iter().any(|folder| mount.point.starts_with(folder))
+            !ELSE.iter().any(|folder| mount.mount_point.starts_with(folder))
                 && !CONTAINERS
                     .iter()
-                    .any(|folder| mount.point.parent().is_some_and(|above| above.starts_with(folder)))
-                && !mount.point.iter().any(|name| name == ".zfs")
+                    .any(|folder| mount.mount_point.parent().is_some_and(|above| above.starts_with(folder)))
+                && !mount.mount_point.iter().any(|name| name == ".zfs")
         })
         .take(FILE_SYSTEMS_MAX * FILE_SYSTEMS_MAX)
         .collect();
-    others.sort_by_key(|mount| (mount.is_read_only, mount.point.components().count()));
+    others.sort_by_key(|mount| (mount.is_read_only, mount.mount_point.components().count()));
     let mut chosen: Vec<&Mount> = Vec::new();
     let is_named = |mount: &&Mount| named.iter().any(|named| named.device == mount.device);
     for mount in
@@ -131,12 +134,12 @@ pub(super) fn holding_data<'a>(mounts: &'a [Mount], data: &[PathBuf]) -> Vec<&'a
         // A later mount may hide it.
         if chosen.len() < FILE_SYSTEMS_MAX
             && chosen.iter().all(|known| known.device != mount.device)
-            && holder(mounts, &mount.point).is_some_and(|top| top.id == mount.id)
+            && holder(mounts, &mount.mount_point).is_some_and(|top| top.id == mount.id)
         {
             chosen.push(mount);
         }
     }
-    chosen.sort_by_key(|mount| &mount.point);
+    chosen.sort_by_key(|mount| &mount.mount_point);
     chosen
 }
 
@@ -220,7 +223,7 @@ mod tests {
         let mounts = host::parse_mounts(text.as_bytes());
         let chosen =
             holding_data(&mounts, &["/opt/images/a", "/mnt/later/b", "/mnt/bound/c"].map(PathBuf::from));
-        let points: Vec<_> = chosen.iter().map(|mount| mount.point.to_str().unwrap()).collect();
+        let points: Vec<_> = chosen.iter().map(|mount| mount.mount_point.to_str().unwrap()).collect();
         assert_eq!(points, ["/", "/mnt/nas", "/opt/images", "/srv", "/var/lib/docker"]);
     }
 

@@ -8,7 +8,7 @@ use palisade_client::health::evacuation::{self, Move};
 use palisade_client::{SOCKET, Status};
 use palisade_core::config::Cluster;
 use palisade_core::record::AlarmCode;
-use palisade_os::time::ms;
+use palisade_os::time::duration_ms;
 
 use crate::job::{Job, ON_DEMAND, RunsHere, Stopped, Succeeded};
 use crate::run::Run;
@@ -97,7 +97,7 @@ fn try_move(run: &Run<'_>, status: &Status, workload: &str, to: &str) -> Result<
     let running_ms = agent::status().ok().and_then(|status| status.workload_named(workload)?.running_for_ms);
     let migrates = configuration()
         .is_ok_and(|cluster| cluster.workload_named(workload).is_some_and(|one| one.can_migrate()));
-    Ok(Some(match running_ms.is_some_and(|running| running > ms(took)) {
+    Ok(Some(match running_ms.is_some_and(|running| running > duration_ms(took)) {
         true if took < REJECTED_WITHIN => AFTER_REJECTION,
         _ if migrates => AFTER_FAILED_MIGRATION,
         // Each further attempt would interrupt the workload again.

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use palisade_client::failback::{Watch, waiting};
 use palisade_client::{Status, routes};
 use palisade_core::config::Cluster;
-use palisade_os::time::ms;
+use palisade_os::time::duration_ms;
 
 use crate::job::{Job, ON_DEMAND, RunsHere, Stopped, Succeeded};
 use crate::run::Run;
@@ -52,7 +52,7 @@ impl Job for Failback {
             if waiting(&cluster, &status).is_empty() && status.workloads.iter().all(|one| !one.is_down()) {
                 return Ok("no workload waits for its failback".to_owned().into());
             }
-            let due = watch.due(&cluster, &status, ms(begun.elapsed()), time::local(time::now_ms()));
+            let due = watch.due(&cluster, &status, duration_ms(begun.elapsed()), time::local(time::now_ms()));
             if let Some(name) = due.as_ref().filter(|name| is_home_failing(&cluster, name)) {
                 // It waits its whole time again.
                 watch.moved(name, true);

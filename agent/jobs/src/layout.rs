@@ -44,10 +44,10 @@ impl Layout {
     /// The layout after the automounter has mounted its file systems at and below these paths.
     pub(crate) fn woken(paths: &[PathBuf]) -> Result<Self, String> {
         let mounts = host::mounts()?;
-        let asleep = mounts.iter().filter(|mount| mount.kind == "autofs");
-        for mount in asleep.filter(|mount| paths.iter().any(|path| mount.point.starts_with(path))) {
+        let asleep = mounts.iter().filter(|mount| mount.fs_type == "autofs");
+        for mount in asleep.filter(|mount| paths.iter().any(|path| mount.mount_point.starts_with(path))) {
             // A file system that stays away fails the restore later.
-            drop(file::entries(&mount.point));
+            drop(file::entries(&mount.mount_point));
         }
         Self::read()
     }
@@ -63,7 +63,7 @@ impl Layout {
 
     /// Where that mount begins.
     pub(crate) fn point_of(&self, path: &Path) -> PathBuf {
-        self.mount_of(path).map_or_else(|| "/".into(), |mount| mount.point.clone())
+        self.mount_of(path).map_or_else(|| "/".into(), |mount| mount.mount_point.clone())
     }
 
     /// Whether a file system begins at this path.
@@ -74,22 +74,26 @@ impl Layout {
 
     /// The mount points of /etc/fstab at which nothing is mounted.
     pub(crate) fn absent(&self) -> Result<Vec<PathBuf>, String> {
-        let mut points: Vec<PathBuf> = host::wanted_mounts()?.iter().map(|point| resolved(point)).collect();
-        points.retain(|point| point != Path::new("/") && self.0.iter().all(|mount| mount.point != *point));
+        let mut points: Vec<PathBuf> =
+            host::fstab_mount_points()?.iter().map(|point| resolved(point)).collect();
+        points.retain(|point| {
+            point != Path::new("/") && self.0.iter().all(|mount| mount.mount_point != *point)
+        });
         Ok(points)
     }
 
     /// The file systems below a path, without those that lie below one of them.
     pub(crate) fn below(&self, path: &Path) -> Vec<Inner> {
-        let mounts = self.0.iter().filter(|mount| mount.point.starts_with(path) && mount.point != path);
-        let visible = mounts.filter(|mount| self.mount_of(&mount.point) == Some(mount));
+        let mounts =
+            self.0.iter().filter(|mount| mount.mount_point.starts_with(path) && mount.mount_point != path);
+        let visible = mounts.filter(|mount| self.mount_of(&mount.mount_point) == Some(mount));
         let mut all: Vec<Inner> = visible
             .map(|mount| Inner {
-                point: mount.point.clone(),
-                has_data: !WITHOUT_DATA.contains(&mount.kind.as_str()),
+                point: mount.mount_point.clone(),
+                has_data: !WITHOUT_DATA.contains(&mount.fs_type.as_str()),
             })
             .collect();
-        if is_directory(path) && self.mount_of(path).is_some_and(|mount| mount.kind == "btrfs") {
+        if is_directory(path) && self.mount_of(path).is_some_and(|mount| mount.fs_type == "btrfs") {
             let subvolumes = subvolumes(path, &all);
             all.extend(subvolumes);
         }
@@ -101,11 +105,12 @@ impl Layout {
     /// The directories at and below a path that a bind mount shows in another place. That mount would follow them if they were renamed.
     pub(crate) fn shown_elsewhere(&self, path: &Path) -> Vec<PathBuf> {
         let Some(own) = self.mount_of(path) else { return Vec::new() };
-        let root = own.root.join(path.strip_prefix(&own.point).unwrap_or(path));
+        let root = own.root.join(path.strip_prefix(&own.mount_point).unwrap_or(path));
         let shown = |mount: &Mount| {
             let source: PathBuf = path.join(mount.root.strip_prefix(&root).ok()?).components().collect();
             // Each mount of NFS calls its root `/`.
-            let is_source = source != mount.point && is_directory(&source) && are_same(&source, &mount.point);
+            let is_source =
+                source != mount.mount_point && is_directory(&source) && are_same(&source, &mount.mount_point);
             (is_source && self.mount_of(&source) == Some(own)).then_some(source)
         };
         self.0.iter().filter(|mount| mount.device == own.device).filter_map(shown).collect()
@@ -113,7 +118,7 @@ impl Layout {
 
     /// Whether a path lies at or below a folder, also by way of a bind mount.
     pub(crate) fn is_within(&self, path: &Path, folder: &Path) -> bool {
-        let inner = self.0.iter().map(|mount| &mount.point).filter(|point| point.starts_with(folder));
+        let inner = self.0.iter().map(|mount| &mount.mount_point).filter(|point| point.starts_with(folder));
         let roots = inner.cloned().chain([folder.to_owned()]);
         let mut parts = roots.flat_map(|root| self.shown_elsewhere(&root).into_iter().chain([root]));
         path.starts_with(folder) || parts.any(|part| path.ancestors().any(|above| are_same(above, &part)))

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use palisade_client::processes;
-use palisade_os::destroy::{Made, Owner as _, Private};
+use palisade_os::destroy::{CreatedFile, OwnershipCheck as _, PrivateFiles};
 use palisade_postgres::files::Generated;
 use serde::{Deserialize, Serialize};
 
@@ -13,7 +13,7 @@ use crate::backup::hooks::After;
 use crate::backup::swap::Swap;
 use crate::backup::{LeftLock, guest};
 use crate::layout::{Layout, exists};
-use crate::{any_path, at, time};
+use crate::{any_path, time, with_path};
 
 /// A host waits so long for the file system of a stage. The workload may have taken it to another host.
 const STAGE_WAIT_MS: u64 = 24 * 3600 * 1000;
@@ -24,7 +24,7 @@ pub(crate) enum Leftover {
     /// A private folder with all its content, or one of Palisade's files in the configuration of PostgreSQL.
     Path(#[serde(with = "any_path")] PathBuf),
     /// A file that another program has made for the run, in a folder that others use too.
-    File(#[serde(with = "any_path")] PathBuf, Made),
+    File(#[serde(with = "any_path")] PathBuf, CreatedFile),
     /// The virtual machine of a proof of release 0.3.0.
     Guest(String),
     /// libvirt's backup job of this virtual machine, which prevents the next backup and a live migration, and its frozen file systems.
@@ -53,9 +53,9 @@ impl Leftover {
     /// Removes it, if it is there. Returns what an operator has to know.
     pub(crate) fn remove(&self) -> Result<Option<String>, String> {
         match self {
-            Self::Path(path) if Private.owns(path) || !exists(path) => remove(path)?,
+            Self::Path(path) if PrivateFiles.owns(path) || !exists(path) => remove(path)?,
             Self::Path(path) => match Generated(path.parent().unwrap_or(path)).claim(path) {
-                Ok(file) => file.remove().map_err(at(path))?,
+                Ok(file) => file.remove().map_err(with_path(path))?,
                 // Release 0.3 has noted paths that an administrator may have used since.
                 Err(_) => {
                     return Ok(Some(format!(
@@ -64,7 +64,7 @@ impl Leftover {
                     )));
                 }
             },
-            Self::File(path, made) if made.owns(path) => made.remove(path).map_err(at(path))?,
+            Self::File(path, made) if made.owns(path) => made.remove(path).map_err(with_path(path))?,
             Self::File(..) => {}
             Self::Guest(name) => guest::destroy(name)?,
             Self::GuestBackup(name) => guest::release(name)?,
@@ -99,7 +99,7 @@ impl Leftover {
 
 /// Removes a file or a whole folder from a private place, if it is there.
 pub(crate) fn remove(path: &Path) -> Result<(), String> {
-    Private.remove_all(path).map_err(at(path))
+    PrivateFiles.remove_all(path).map_err(with_path(path))
 }
 
 /// Kills the processes that the programs of a run have started. Under systemd they end with the job's unit, but `palisade restore` has none.

@@ -35,9 +35,9 @@ use std::process::ExitCode;
 
 pub use job::{Job, Lane, RunsHere, Stopped, Succeeded};
 pub use palisade_client::one_line;
-use palisade_client::{CONFIG, Status, time};
+use palisade_client::{CONFIG_PATH, Status, time};
 use palisade_core::config::Cluster;
-use palisade_os::file::at;
+use palisade_os::file::with_path;
 pub use run::Run;
 pub use trouble::Trouble;
 
@@ -92,8 +92,8 @@ pub fn main() -> ExitCode {
 
 /// This host's configuration. Jobs go on with the last accepted one while the file is invalid, as the agent does.
 fn configuration() -> Result<Cluster, String> {
-    let usable = palisade_os::config_file::accepted::load_usable(Path::new(CONFIG))?;
-    Ok(Cluster::clone(usable.written.cluster()))
+    let usable = palisade_os::config_file::accepted::load_usable(Path::new(CONFIG_PATH))?;
+    Ok(Cluster::clone(usable.config.cluster()))
 }
 
 /// The command line, which lies beside this program.

@@ -11,7 +11,7 @@ use palisade_client::notes::{JOBS_SOCKET, JobsOrder, JobsRequest};
 use palisade_client::plans::Question;
 use palisade_client::{Losses, MissingRequirements, Outcome, RestorePoint};
 use palisade_core::config::OrderKind;
-use palisade_os::destroy::{NoData, Owner as _};
+use palisade_os::destroy::{DatalessFile, OwnershipCheck as _};
 
 use crate::plan::answer::Answer;
 use crate::start::start;
@@ -25,7 +25,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// Answers the agent from now on. `news` wakes the scheduler. Only root can enter the socket's folder.
 pub(crate) fn serve(news: SyncSender<()>) -> io::Result<()> {
     // The caller has the scheduler's lock, so the socket is that of an earlier process.
-    drop(NoData.remove(JOBS_SOCKET.as_ref()));
+    drop(DatalessFile.remove(JOBS_SOCKET.as_ref()));
     let listener = UnixListener::bind(JOBS_SOCKET)?;
     std::thread::spawn(move || {
         for stream in listener.incoming().flatten() {

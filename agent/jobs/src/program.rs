@@ -9,9 +9,11 @@ use nix::fcntl::{OFlag, open};
 use nix::sys::stat::Mode;
 use palisade_client::jobs::JobFailureCause;
 use palisade_client::span;
-use palisade_os::program::{self, Error, ErrorKind, Group, Running, Stream, TimeLimit};
-pub(crate) use palisade_os::program::{find, of_words};
-use palisade_os::time::ms;
+use palisade_os::program::{
+    self, OutputStream, ProcessGroup, ProgramError, ProgramErrorKind, RunningProgram, TimeLimit,
+};
+pub(crate) use palisade_os::program::{command_from_argv, find};
+use palisade_os::time::duration_ms;
 
 use crate::job::Stopped;
 use crate::trouble::Trouble;
@@ -59,19 +61,19 @@ impl Ended {
 
 /// Why a program has no exit status.
 enum Interrupted {
-    Program(Error),
+    Program(ProgramError),
     Run(Stopped),
 }
 
-impl From<Error> for Interrupted {
-    fn from(error: Error) -> Self {
+impl From<ProgramError> for Interrupted {
+    fn from(error: ProgramError) -> Self {
         Self::Program(error)
     }
 }
 
 /// Starts a server that the run needs. It dies with this process.
-pub(crate) fn start(command: &mut Command) -> Result<Running, Trouble> {
-    Running::start(without_terminal(command).stdin(Stdio::null()), Group::Tied)
+pub(crate) fn start(command: &mut Command) -> Result<RunningProgram, Trouble> {
+    RunningProgram::start(without_terminal(command).stdin(Stdio::null()), ProcessGroup::TiedToCaller)
         .map_err(|error| trouble(&error, Limit::OfRun))
 }
 
@@ -94,13 +96,13 @@ pub(crate) fn run(
     input: Stdio,
     limit: Limit,
     may_go_on: &mut dyn FnMut() -> Result<(), Stopped>,
-    line: &mut dyn FnMut(Stream, &str),
+    line: &mut dyn FnMut(OutputStream, &str),
 ) -> Result<Ended, Stopped> {
     let (name, begun, mut errors) = (program::name(command), Instant::now(), Vec::<String>::new());
-    let mut keep = |stream: Stream, text: &str| match stream {
-        Stream::Stdout => line(stream, text),
-        Stream::Stderr if text.trim().is_empty() => {}
-        Stream::Stderr => {
+    let mut keep = |stream: OutputStream, text: &str| match stream {
+        OutputStream::Stdout => line(stream, text),
+        OutputStream::Stderr if text.trim().is_empty() => {}
+        OutputStream::Stderr => {
             line(stream, text);
             last_words(text)
                 .as_deref()
@@ -111,10 +113,17 @@ pub(crate) fn run(
     };
     let time = match limit {
         Limit::OfRun => TimeLimit::Unlimited,
-        Limit::Work(time) | Limit::Answer(time, _) => TimeLimit::Of(time),
+        Limit::Work(time) | Limit::Answer(time, _) => TimeLimit::After(time),
     };
     let mut may_go_on = || may_go_on().map_err(Interrupted::Run);
-    match program::lines(without_terminal(command), input, Group::Tied, time, &mut may_go_on, &mut keep) {
+    match program::stream_lines(
+        without_terminal(command),
+        input,
+        ProcessGroup::TiedToCaller,
+        time,
+        &mut may_go_on,
+        &mut keep,
+    ) {
         Ok(status) => Ok(Ended { status, errors, begun, name }),
         Err(Interrupted::Program(error)) => Err(trouble(&error, limit).into()),
         Err(Interrupted::Run(stopped)) => Err(stopped),
@@ -148,31 +157,36 @@ pub(crate) fn answer(
 ) -> Result<(Ended, String), Stopped> {
     let mut answer = String::new();
     let ended = run(command, Stdio::null(), limit, may_go_on, &mut |stream, line| {
-        if stream == Stream::Stdout && answer.len() <= ANSWER_MAX {
+        if stream == OutputStream::Stdout && answer.len() <= ANSWER_MAX {
             answer.extend([line, "\n"]);
         }
     })?;
     if ended.status.success() && answer.len() > ANSWER_MAX {
-        return Err(Error { program: ended.name, kind: ErrorKind::TooMuchOutput }.to_string().into());
+        return Err(ProgramError { program: ended.name, kind: ProgramErrorKind::TooMuchOutput }
+            .to_string()
+            .into());
     }
     Ok((ended, answer))
 }
 
-fn trouble(error: &Error, limit: Limit) -> Trouble {
+fn trouble(error: &ProgramError, limit: Limit) -> Trouble {
     let name = &error.program;
     match (&error.kind, limit) {
-        (ErrorKind::NotStarted(error), _) => {
+        (ProgramErrorKind::NotStarted(error), _) => {
             format!("cannot run {name}: {error}. Install it on every host that can run this job").into()
         }
-        (ErrorKind::TimedOut(time), Limit::Answer(_, cause)) => {
+        (ProgramErrorKind::TimedOut(time), Limit::Answer(_, cause)) => {
             Trouble::new(cause, format!("{name}: no answer within {} s", time.as_secs()))
         }
-        (ErrorKind::TimedOut(time), Limit::OfRun | Limit::Work(_)) => {
-            format!("{name} was ended after {}", span(ms(*time))).into()
+        (ProgramErrorKind::TimedOut(time), Limit::OfRun | Limit::Work(_)) => {
+            format!("{name} was ended after {}", span(duration_ms(*time))).into()
         }
-        (ErrorKind::TooMuchOutput | ErrorKind::Lost(_) | ErrorKind::Failed { .. }, _) => {
-            error.to_string().into()
-        }
+        (
+            ProgramErrorKind::TooMuchOutput
+            | ProgramErrorKind::ResultUnreadable(_)
+            | ProgramErrorKind::Failed { .. },
+            _,
+        ) => error.to_string().into(),
     }
 }
 

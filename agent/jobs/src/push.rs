@@ -11,16 +11,16 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use palisade_client::CONFIG;
+use palisade_client::CONFIG_PATH;
 use palisade_client::processes::has_units;
 use palisade_client::push::{PushAnswer, PushRequest, PushTask};
 use palisade_os::config_file::accepted::load_usable;
-use palisade_os::destroy::{Owner as _, Private};
-use palisade_os::file::{Access, Survives, list, replace};
+use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
+use palisade_os::file::{Durability, FileAccess, list, replace};
 use palisade_os::staged::StagedFile;
 use palisade_os::systemd::systemctl;
 
-use crate::at;
+use crate::with_path;
 
 /// Only root can enter the folder above it.
 const FOLDER: &str = "/run/palisade/jobs/push";
@@ -48,17 +48,17 @@ pub(crate) fn answer(PushRequest { id, task }: PushRequest) -> PushAnswer {
 
 /// A push that ends `push_by = "agents"` still has to finish, or to go back. Until then, the previous file is there.
 fn admit() -> Result<(), String> {
-    let own = Path::new(CONFIG);
+    let own = Path::new(CONFIG_PATH);
     let allows =
-        |path: &Path| load_usable(path).is_ok_and(|usable| usable.written.cluster().allows_agent_push);
-    if !allows(own) && !StagedFile::of(own).previous_version().is_some_and(|previous| allows(&previous)) {
-        return Err(format!("its {CONFIG} is not valid, or does not have `push_by = \"agents\"`"));
+        |path: &Path| load_usable(path).is_ok_and(|usable| usable.config.cluster().allows_agent_push);
+    if !allows(own) && !StagedFile::new(own).previous_version().is_some_and(|previous| allows(&previous)) {
+        return Err(format!("its {CONFIG_PATH} is not valid, or does not have `push_by = \"agents\"`"));
     }
     let folder = Path::new(FOLDER);
-    fs::create_dir_all(folder).map_err(at(folder))?;
+    fs::create_dir_all(folder).map_err(with_path(folder))?;
     let is_removed = |path: &PathBuf| {
         let age = fs::metadata(path).and_then(|file| file.modified()).map(|time| time.elapsed());
-        matches!(age, Ok(Ok(age)) if age > STALE) && Private.remove(path).is_ok()
+        matches!(age, Ok(Ok(age)) if age > STALE) && PrivateFiles.remove(path).is_ok()
     };
     match list(folder)?.into_iter().filter(|path| !is_removed(path)).count() < FILES_MAX {
         true => Ok(()),
@@ -73,7 +73,7 @@ fn keep(id: u64, from: u64, piece: &str) -> Result<PushAnswer, String> {
     }
     let path = file(id, "input");
     let open = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(&path);
-    open.and_then(|file| file.write_all_at(&piece, from)).map_err(at(&path))?;
+    open.and_then(|file| file.write_all_at(&piece, from)).map_err(with_path(&path))?;
     Ok(PushAnswer::Pending)
 }
 
@@ -91,12 +91,12 @@ fn begin(id: u64, words: &[String]) -> Result<PushAnswer, String> {
     }
     let path = file(id, "words");
     let written = File::create_new(&path).and_then(|mut file| file.write_all(&serde_json::to_vec(words)?));
-    written.map_err(at(&path))?;
+    written.map_err(with_path(&path))?;
     let unit = format!("palisade-push@{id}.service");
     let mut command = if has_units() {
         systemctl(&["start", &unit])
     } else {
-        let mut command = Command::new(crate::start::program().map_err(at(&path))?);
+        let mut command = Command::new(crate::start::program().map_err(with_path(&path))?);
         command.args(["push", &id.to_string()]);
         command
     };
@@ -117,19 +117,19 @@ fn end(id: u64) -> Result<PushAnswer, String> {
     let path = file(id, "result");
     match fs::read(&path) {
         Ok(result) => {
-            drop((Private.remove(&file(id, "words")), Private.remove(&path)));
+            drop((PrivateFiles.remove(&file(id, "words")), PrivateFiles.remove(&path)));
             serde_json::from_slice(&result).map_err(|error| error.to_string())
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound && file(id, "words").exists() => {
             Ok(PushAnswer::Pending)
         }
-        Err(error) => Err(at(&path)(error)),
+        Err(error) => Err(with_path(&path)(error)),
     }
 }
 
 fn leave(id: u64, result: &PushAnswer) -> io::Result<()> {
-    drop(Private.remove(&file(id, "input")));
-    replace(&file(id, "result"), &serde_json::to_vec(result)?, Access::Private, Survives::Crash)
+    drop(PrivateFiles.remove(&file(id, "input")));
+    replace(&file(id, "result"), &serde_json::to_vec(result)?, FileAccess::Private, Durability::ProcessCrash)
 }
 
 /// `palisade-jobs push ID`: takes the step, and leaves its result.
@@ -137,7 +137,7 @@ pub(crate) fn run(id: &str) -> Result<(), String> {
     let id: u64 = id.parse().map_err(|_| format!("`{id}` is not the number of a step"))?;
     let path = file(id, "words");
     let words: Vec<String> =
-        fs::read(&path).and_then(|words| Ok(serde_json::from_slice(&words)?)).map_err(at(&path))?;
+        fs::read(&path).and_then(|words| Ok(serde_json::from_slice(&words)?)).map_err(with_path(&path))?;
     let input = File::open(file(id, "input")).map_or_else(|_| Stdio::null(), Stdio::from);
     let output =
         crate::palisade()?.args(words).stdin(input).output().map_err(|error| format!("palisade: {error}"))?;
@@ -147,7 +147,7 @@ pub(crate) fn run(id: &str) -> Result<(), String> {
         false if output.stderr.is_empty() => PushAnswer::Failed(output.status.to_string()),
         false => PushAnswer::Failed(text(&output.stderr)),
     };
-    leave(id, &result).map_err(at(Path::new(FOLDER)))
+    leave(id, &result).map_err(with_path(Path::new(FOLDER)))
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use palisade_client::format;
 use palisade_client::jobs::{Moment, RunEnd};
-use palisade_os::time::ms;
+use palisade_os::time::duration_ms;
 
 use crate::agent::status;
 use crate::job::{RunsHere, Stopped};
@@ -47,7 +47,7 @@ pub(crate) fn run(name: &str) -> Result<(), String> {
     if let Err(why) = run.clean_up() {
         eprintln!("palisade-jobs: {why}");
     }
-    let took_ms = ms(begin.elapsed());
+    let took_ms = duration_ms(begin.elapsed());
     (record.memory, record.before) = (run.memory.take(), None);
     let ended = match ended {
         Ok(succeeded) => {

@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use palisade_client::jobs::{JobFailureCause, JobFiles, JobMemory, JobProgress};
 use palisade_client::{processes, span};
-use palisade_os::program::Stream;
-use palisade_os::time::ms;
+use palisade_os::program::OutputStream;
+use palisade_os::time::duration_ms;
 use palisade_os::wait;
 
 use crate::disks::Room;
@@ -159,7 +159,7 @@ impl<'a> Run<'a> {
     ) -> Result<Ended, Stopped> {
         let mut may_go_on = || self.may_go_on().and_then(|()| look());
         program::run(self.marked(command), input, Limit::OfRun, &mut may_go_on, &mut |stream, text| {
-            if stream == Stream::Stdout {
+            if stream == OutputStream::Stdout {
                 line(text);
             }
         })
@@ -191,9 +191,9 @@ impl<'a> Run<'a> {
             .and_then(|file| file.write_all_at(input, 0).map(|()| file))
             .map_err(|error| format!("the input of {name}: {error}"))?;
         let mut lines = Vec::new();
-        let mut keep = |stream: Stream, line: &str| {
+        let mut keep = |stream: OutputStream, line: &str| {
             let line = crate::one_line(line, LINE_MAX);
-            lines.extend((stream == Stream::Stdout && !line.is_empty()).then_some(line));
+            lines.extend((stream == OutputStream::Stdout && !line.is_empty()).then_some(line));
             lines.drain(..lines.len().saturating_sub(LINES_MAX));
         };
         let ended = program::run(
@@ -330,7 +330,7 @@ impl<'a> Run<'a> {
         }
         let Some(job) = self.job else { return Ok(()) };
         if self.begun.elapsed() >= job.time_limit() {
-            let limit = span(ms(job.time_limit()));
+            let limit = span(duration_ms(job.time_limit()));
             return Err(format!(
                 "the run was ended after {limit}. To allow more time, raise `timeout` in cluster.toml"
             )

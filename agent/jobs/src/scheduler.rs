@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 use palisade_client::jobs::{JobFiles, JobPlan, Moment, become_scheduler};
 use palisade_client::news::{self, News};
 use palisade_client::notes::JOBS_SOCKET;
-use palisade_client::{CONFIG, Status};
+use palisade_client::{CONFIG_PATH, Status};
 use palisade_core::config::Cluster;
-use palisade_os::time::ms;
+use palisade_os::time::duration_ms;
 
 use crate::agent::status;
 use crate::due::{self, When};
@@ -189,7 +189,7 @@ fn keep_plan(job: &dyn Job, not_here: Option<String>, is_queued: bool) {
     let (files, plan) = (
         JobFiles(job.name()),
         JobPlan {
-            every_ms: ms(job.every()),
+            every_ms: duration_ms(job.every()),
             not_here,
             is_queued,
             workload: job.workload().map(str::to_owned),
@@ -233,7 +233,7 @@ struct Watched {
 impl Watched {
     /// The last one that was valid.
     fn cluster(&mut self) -> Option<&Cluster> {
-        let found = fs::metadata(CONFIG).ok();
+        let found = fs::metadata(CONFIG_PATH).ok();
         let seen = found.map(|file| (file.ino(), file.mtime(), file.mtime_nsec(), file.size()));
         if seen != self.seen {
             self.seen = seen;

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use palisade_core::config::{Repository, SecretRef};
 
-use crate::at;
+use crate::with_path;
 
 /// Where systemd looks for the credential of a service.
 pub(crate) const CREDENTIALS: &str = "/etc/credstore";
@@ -71,8 +71,9 @@ impl SecretFiles {
     /// The content of a secret's file, without the byte order mark of some editors.
     fn content(self, secret: &SecretRef) -> Result<String, String> {
         let path = self.file(secret)?;
-        let text =
-            String::from_utf8(fs::read(&path).map_err(at(&path))?).ok().filter(|text| !text.contains('\0'));
+        let text = String::from_utf8(fs::read(&path).map_err(with_path(&path))?)
+            .ok()
+            .filter(|text| !text.contains('\0'));
         let text = text.ok_or_else(|| format!("{secret} is not a text in UTF-8. Save it as UTF-8"))?;
         Ok(text.trim_start_matches('\u{feff}').to_owned())
     }

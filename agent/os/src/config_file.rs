@@ -11,9 +11,9 @@ use palisade_config::{Cluster, ConfigWithText};
 use crate::secret;
 
 /// The configuration of the cluster.
-pub const CONFIG: &str = "/etc/palisade/cluster.toml";
+pub const CONFIG_PATH: &str = "/etc/palisade/cluster.toml";
 /// The way to a cluster, for a host that has none.
-pub const NO_CLUSTER: &str = "To set up a cluster, run `palisade init NAME HOST...` on one of its hosts. To add this host to an existing \
+pub const NO_CLUSTER_HINT: &str = "To set up a cluster, run `palisade init NAME HOST...` on one of its hosts. To add this host to an existing \
      cluster, run `palisade host add HOST` on a host of that cluster";
 
 /// The line by which the example of the package is recognised.
@@ -26,7 +26,7 @@ const BYTES_MAX: u64 = 4 << 20;
 /// # Errors
 /// One message with the place, the fault and the way out.
 pub fn load(path: &Path) -> Result<Cluster, String> {
-    Cluster::parse(&read(path)?, &path.display().to_string()).map_err(|error| error.to_string())
+    Cluster::parse(&read_text(path)?, &path.display().to_string()).map_err(|error| error.to_string())
 }
 
 /// Reads and checks a configuration, and keeps its text.
@@ -34,7 +34,7 @@ pub fn load(path: &Path) -> Result<Cluster, String> {
 /// # Errors
 /// As for [`load`].
 pub fn load_with_text(path: &Path) -> Result<ConfigWithText, String> {
-    ConfigWithText::parse(&read(path)?, &path.display().to_string()).map_err(|error| error.to_string())
+    ConfigWithText::parse(&read_text(path)?, &path.display().to_string()).map_err(|error| error.to_string())
 }
 
 /// Whether this configuration is still the example that the package installs.
@@ -47,15 +47,15 @@ pub fn is_example(config: &str) -> bool {
 ///
 /// # Errors
 /// Why it cannot be read, or the line that is not valid UTF-8, and the way out.
-pub fn read(path: &Path) -> Result<String, String> {
+pub fn read_text(path: &Path) -> Result<String, String> {
     let name = path.display();
     let mut bytes = Vec::new();
     let read = File::open(path).and_then(|file| file.take(BYTES_MAX).read_to_end(&mut bytes));
     read.map_err(|error| {
-        if error.kind() == io::ErrorKind::NotFound && path == Path::new(CONFIG) {
-            return format!("{name} does not exist, so this host has no cluster yet. {NO_CLUSTER}");
+        if error.kind() == io::ErrorKind::NotFound && path == Path::new(CONFIG_PATH) {
+            return format!("{name} does not exist, so this host has no cluster yet. {NO_CLUSTER_HINT}");
         }
-        let way_out = secret::way_out(&error, "Give the path of the cluster's configuration file");
+        let way_out = secret::read_error_hint(&error, "Give the path of the cluster's configuration file");
         format!("{name}: {error}. {way_out}")
     })?;
     if bytes.starts_with(b"\xff\xfe") || bytes.starts_with(b"\xfe\xff") {
@@ -63,7 +63,7 @@ pub fn read(path: &Path) -> Result<String, String> {
     }
     match String::from_utf8(bytes) {
         Ok(text) if is_example(&text) => Err(format!(
-            "{name} is still the example, with the name EDIT THIS FILE, so this host has no cluster yet. {NO_CLUSTER}. You can also complete the file by hand"
+            "{name} is still the example, with the name EDIT THIS FILE, so this host has no cluster yet. {NO_CLUSTER_HINT}. You can also complete the file by hand"
         )),
         // Some editors begin a file with a byte order mark.
         Ok(text) => Ok(text.strip_prefix('\u{feff}').map(str::to_owned).unwrap_or(text)),
@@ -87,7 +87,7 @@ mod tests {
         let path = dir.path().join("cluster.toml");
         let said = |bytes: &[u8]| {
             std::fs::write(&path, bytes).unwrap();
-            read(&path).map_err(|error| error.replace(&*path.to_string_lossy(), "PATH"))
+            read_text(&path).map_err(|error| error.replace(&*path.to_string_lossy(), "PATH"))
         };
         assert_eq!(said(b"\xef\xbb\xbf[cluster]\r\n").unwrap(), "[cluster]\r\n");
         assert_eq!(said(b"\xff\xfe[\0").unwrap_err(), "PATH: the file is in UTF-16. Save it as UTF-8");

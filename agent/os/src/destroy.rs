@@ -1,4 +1,4 @@
-//! SAFE-14: the only module that deletes a file, or renames one over another. Both take an [`Owned`], which only the check of an [`Owner`] makes.
+//! SAFE-14: the only module that deletes a file, or renames one over another. Both take an [`OwnedPath`], which only the check of an [`OwnershipCheck`] makes.
 //!
 //! A file that fails the check stays, and the caller gets an error. [`set_aside`] frees its name instead.
 #![expect(clippy::disallowed_methods, reason = "this is the one place")]
@@ -23,14 +23,14 @@ use crate::time::checked_since_epoch;
 const PRIVATE_FOLDERS: [&str; 4] =
     ["/run/palisade", "/var/lib/palisade", "/var/lib/palisade-scratch", "/var/cache/palisade"];
 /// Work that must lie on another file system has this in its name, or lies in a folder that has.
-pub const WORK_MARK: &str = ".palisade-";
-/// The work folder for a new copy of a database, whose name is older than [`WORK_MARK`].
-pub const NEW_COPY_FOLDER: &str = "palisade-new";
+pub const WORK_NAME_MARKER: &str = ".palisade-";
+/// The work folder for a new copy of a database, whose name is older than [`WORK_NAME_MARKER`].
+pub const NEW_REPLICA_FOLDER: &str = "palisade-new";
 /// No file that is known by its content is larger (SAFE-12).
 const CONTENT_MAX: u64 = 64 << 10;
 
 /// A check of ownership. `agent/DESTROYING.md` lists all of them.
-pub trait Owner {
+pub trait OwnershipCheck {
     /// Whether the file or folder at this path is provably Palisade's to destroy.
     fn owns(&self, path: &Path) -> bool;
 
@@ -38,13 +38,13 @@ pub trait Owner {
     ///
     /// # Errors
     /// The path has something that is not Palisade's. Like those of the system, the error does not name it.
-    fn claim(&self, path: &Path) -> io::Result<Owned> {
+    fn claim(&self, path: &Path) -> io::Result<OwnedPath> {
         match path.symlink_metadata() {
             Err(error) if error.kind() == ErrorKind::NotFound => {
-                Ok(Owned { path: path.to_owned(), exists: false })
+                Ok(OwnedPath { path: path.to_owned(), exists: false })
             }
             Err(error) => Err(error),
-            Ok(_) if self.owns(path) => Ok(Owned { path: path.to_owned(), exists: true }),
+            Ok(_) if self.owns(path) => Ok(OwnedPath { path: path.to_owned(), exists: true }),
             Ok(_) => Err(io::Error::new(
                 ErrorKind::AlreadyExists,
                 "it was left alone, because Palisade has not made it. Move it away",
@@ -52,7 +52,7 @@ pub trait Owner {
         }
     }
 
-    /// Checks a path, and [removes](Owned::remove) its file.
+    /// Checks a path, and [removes](OwnedPath::remove) its file.
     ///
     /// # Errors
     /// Those of both steps.
@@ -60,7 +60,7 @@ pub trait Owner {
         self.claim(path)?.remove()
     }
 
-    /// Checks a path, and [removes all](Owned::remove_all) that is there.
+    /// Checks a path, and [removes all](OwnedPath::remove_all) that is there.
     ///
     /// # Errors
     /// Those of both steps.
@@ -69,15 +69,15 @@ pub trait Owner {
     }
 }
 
-/// A path that has passed the check of an [`Owner`].
+/// A path that has passed the check of an [`OwnershipCheck`].
 #[derive(Debug)]
 #[must_use]
-pub struct Owned {
+pub struct OwnedPath {
     path: PathBuf,
     exists: bool,
 }
 
-impl Owned {
+impl OwnedPath {
     /// Removes a file, but never a folder. It also succeeds if the file is missing.
     ///
     /// # Errors
@@ -95,7 +95,9 @@ impl Owned {
             return self.remove();
         }
         let folder = self.path.canonicalize()?;
-        if let Some(Mount { point, .. }) = mounts()?.iter().find(|mount| mount.point.starts_with(&folder)) {
+        if let Some(Mount { mount_point: point, .. }) =
+            mounts()?.iter().find(|mount| mount.mount_point.starts_with(&folder))
+        {
             let why = format!(
                 "it was not removed, because a file system is mounted at {}. Unmount it",
                 point.display()
@@ -110,56 +112,58 @@ impl Owned {
     /// # Errors
     /// The error of the system, which names neither file.
     pub fn replace_with(self, new: &Path) -> io::Result<()> {
-        if self.exists { fs::rename(new, &self.path) } else { rename(new, &self.path) }
+        if self.exists { fs::rename(new, &self.path) } else { rename_no_replace(new, &self.path) }
     }
 }
 
-/// Owns what lies in a folder that only Palisade writes, and its work under [`WORK_MARK`].
+/// Owns what lies in a folder that only Palisade writes, and its work under [`WORK_NAME_MARKER`].
 #[derive(Clone, Copy, Debug)]
-pub struct Private;
+pub struct PrivateFiles;
 
-impl Owner for Private {
+impl OwnershipCheck for PrivateFiles {
     fn owns(&self, path: &Path) -> bool {
         // A `..` may lead out of whatever comes before it.
         let names: Vec<_> = path.iter().rev().take_while(|name| *name != "..").collect();
         let is_below = |folder: &&str| path.parent().is_some_and(|parent| parent.starts_with(folder));
         (names.len() == path.iter().count() && PRIVATE_FOLDERS.iter().any(is_below))
-            || names.iter().any(|name| *name == NEW_COPY_FOLDER || name.to_string_lossy().contains(WORK_MARK))
+            || names
+                .iter()
+                .any(|name| *name == NEW_REPLICA_FOLDER || name.to_string_lossy().contains(WORK_NAME_MARKER))
     }
 }
 
 /// Owns the one file that had this identity when Palisade made it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Made {
+pub struct CreatedFile {
     /// The number of the device is left out, because it can change at a reboot.
     inode: u64,
     /// A file system gives the number of a deleted file to the next one. Not all of them know this time.
     born_ns: Option<u64>,
 }
 
-impl Made {
+impl CreatedFile {
     /// Call this right after the file was made.
     ///
     /// # Errors
     /// The error of the system, which does not name the file.
-    pub fn at(path: &Path) -> io::Result<Self> {
+    pub fn from_path(path: &Path) -> io::Result<Self> {
         let found = path.symlink_metadata()?;
         let born = found.created().ok().and_then(checked_since_epoch);
         Ok(Self { inode: found.ino(), born_ns: born.and_then(|born| born.as_nanos().try_into().ok()) })
     }
 }
 
-impl Owner for Made {
+impl OwnershipCheck for CreatedFile {
     fn owns(&self, path: &Path) -> bool {
-        Self::at(path).is_ok_and(|present| present == *self)
+        Self::from_path(path).is_ok_and(|present| present == *self)
     }
 }
 
 /// Owns a small file whose content this function knows as Palisade's.
 #[derive(Clone, Copy, Debug)]
-pub struct Content<F: Fn(&[u8]) -> bool>(pub F);
+pub struct KnownContent<F: Fn(&[u8]) -> bool>(pub F);
 
-impl<F: Fn(&[u8]) -> bool> Owner for Content<F> {
+impl<F: Fn(&[u8]) -> bool> OwnershipCheck for KnownContent<F> {
     fn owns(&self, path: &Path) -> bool {
         // SAFE-6: it may be a key, and a growing buffer would leave copies.
         let mut content = Zeroizing::new(Vec::with_capacity(CONTENT_MAX as usize + 1));
@@ -171,15 +175,15 @@ impl<F: Fn(&[u8]) -> bool> Owner for Content<F> {
 
 /// Owns a file or folder that was just copied to this path, if all of it has arrived there.
 #[derive(Clone, Copy, Debug)]
-pub struct CopiedTo<'a>(pub &'a Path);
+pub struct CopiedFile<'a>(pub &'a Path);
 
-impl Owner for CopiedTo<'_> {
+impl OwnershipCheck for CopiedFile<'_> {
     fn owns(&self, path: &Path) -> bool {
         let (Ok(original), Ok(copy)) = (path.symlink_metadata(), self.0.symlink_metadata()) else {
             return false;
         };
         let has_arrived = |entry: Result<fs::DirEntry, ReadError>| {
-            entry.is_ok_and(|entry| CopiedTo(&self.0.join(entry.file_name())).owns(&entry.path()))
+            entry.is_ok_and(|entry| CopiedFile(&self.0.join(entry.file_name())).owns(&entry.path()))
         };
         (original.dev(), original.ino()) != (copy.dev(), copy.ino())
             && original.file_type() == copy.file_type()
@@ -192,9 +196,9 @@ impl Owner for CopiedTo<'_> {
 
 /// Owns what holds no data: a socket, a pipe, a link or an empty file.
 #[derive(Clone, Copy, Debug)]
-pub struct NoData;
+pub struct DatalessFile;
 
-impl Owner for NoData {
+impl OwnershipCheck for DatalessFile {
     fn owns(&self, path: &Path) -> bool {
         let is_empty = |found: Metadata| {
             let kind = found.file_type();
@@ -216,7 +220,7 @@ pub fn remove_empty_folder(folder: &Path) -> io::Result<()> {
 ///
 /// # Errors
 /// [`ErrorKind::AlreadyExists`], or another error of the system. It names neither file.
-pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
+pub fn rename_no_replace(from: &Path, to: &Path) -> io::Result<()> {
     let (old, new) = (CString::new(from.as_os_str().as_bytes())?, CString::new(to.as_os_str().as_bytes())?);
     let here = libc::AT_FDCWD;
     // SAFETY: both names end with a zero. musl has no function for this system call.
@@ -232,7 +236,7 @@ pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
 
 /// The first of NAME, NAME.1, NAME.2 and so on at which nothing exists.
 #[must_use]
-pub fn free_name(path: &Path) -> PathBuf {
+pub fn unused_path(path: &Path) -> PathBuf {
     let numbered = (1..u32::MAX).map(|number| path.with_added_extension(number.to_string()));
     let mut names = [path.to_owned()].into_iter().chain(numbered);
     names.find(|name| name.symlink_metadata().is_err()).unwrap_or_else(|| path.to_owned())
@@ -243,8 +247,10 @@ pub fn free_name(path: &Path) -> PathBuf {
 /// # Errors
 /// The error of the system, which does not name the file.
 pub fn set_aside(path: &Path) -> io::Result<Option<PathBuf>> {
-    let aside = free_name(&path.with_added_extension("previous"));
-    rename(path, &aside).map(|()| Some(aside)).or_else(|error| unless_missing(error).map(|()| None))
+    let aside = unused_path(&path.with_added_extension("previous"));
+    rename_no_replace(path, &aside)
+        .map(|()| Some(aside))
+        .or_else(|error| unless_missing(error).map(|()| None))
 }
 
 /// For [`crate::file::replace`] and [`crate::staged`], whose callers have named the file as theirs to write.
@@ -279,7 +285,7 @@ mod tests {
             ("/srv/palisade-backups/data", false),
             ("/srv/palisade-newest", false),
         ] {
-            assert_eq!(Private.owns(Path::new(path)), is_private, "{path}");
+            assert_eq!(PrivateFiles.owns(Path::new(path)), is_private, "{path}");
         }
     }
 
@@ -289,14 +295,14 @@ mod tests {
         let at = |name: &str| dir.path().join(name);
         let (file, copy, new) = (at("file"), at("copy"), at("new"));
         [&file, &copy, &new].iter().for_each(|path| fs::write(path, "ours").unwrap());
-        let made = Made::at(&file).unwrap();
-        let content = Content(|content: &[u8]| content == b"ours");
-        assert!(made.owns(&file) && content.owns(&file) && CopiedTo(&copy).owns(&file));
-        rename(&file, &at("moved")).unwrap();
+        let made = CreatedFile::from_path(&file).unwrap();
+        let content = KnownContent(|content: &[u8]| content == b"ours");
+        assert!(made.owns(&file) && content.owns(&file) && CopiedFile(&copy).owns(&file));
+        rename_no_replace(&file, &at("moved")).unwrap();
         fs::write(&file, "foreign").unwrap();
         fs::create_dir(at(".palisade-work")).unwrap();
-        let owners: [&dyn Owner; 6] =
-            [&made, &content, &CopiedTo(&copy), &CopiedTo(&file), &NoData, &Private];
+        let owners: [&dyn OwnershipCheck; 6] =
+            [&made, &content, &CopiedFile(&copy), &CopiedFile(&file), &DatalessFile, &PrivateFiles];
         for owner in owners {
             for path in [file.clone(), at(".palisade-work/../file")] {
                 assert!(
@@ -308,10 +314,12 @@ mod tests {
             owner.remove(&at("missing")).unwrap();
         }
         // A file that appears after the check.
-        let [first, second] = [(); 2].map(|()| Private.claim(&at("late")).unwrap());
+        let [first, second] = [(); 2].map(|()| PrivateFiles.claim(&at("late")).unwrap());
         fs::write(at("late"), "foreign").unwrap();
         assert!(
-            first.remove_all().is_ok() && second.replace_with(&new).is_err() && rename(&new, &file).is_err()
+            first.remove_all().is_ok()
+                && second.replace_with(&new).is_err()
+                && rename_no_replace(&new, &file).is_err()
         );
         assert_eq!([file, at("late")].map(|path| fs::read_to_string(path).unwrap()), ["foreign"; 2]);
     }
@@ -324,7 +332,7 @@ mod tests {
         fs::write(from.join("deep/file"), "whole").unwrap();
         for (arrived, is_copied) in [("who", false), ("whole", true)] {
             fs::write(to.join("deep/file"), arrived).unwrap();
-            assert_eq!(CopiedTo(&to).remove_all(&from).is_ok(), is_copied);
+            assert_eq!(CopiedFile(&to).remove_all(&from).is_ok(), is_copied);
             assert_eq!(from.exists(), !is_copied);
         }
     }
@@ -349,10 +357,10 @@ mod tests {
         fs::write(foreign.join("file"), "foreign").unwrap();
         symlink(&foreign, work.join("link")).unwrap();
         assert!(Command::new("mount").arg("--bind").args([&foreign, &point]).status().unwrap().success());
-        let refused = Private.remove_all(&work);
+        let refused = PrivateFiles.remove_all(&work);
         assert!(Command::new("umount").arg(&point).status().unwrap().success());
         assert!(refused.is_err_and(|error| error.kind() == ErrorKind::ResourceBusy));
-        Private.remove_all(&work).unwrap();
+        PrivateFiles.remove_all(&work).unwrap();
         assert!(!work.exists() && foreign.join("file").exists());
     }
 }

@@ -13,9 +13,11 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-pub use read::{ReadError, entries, exists, link_target, list, names, read_if_exists, text_or_empty};
+pub use read::{
+    ReadError, entries, exists, link_target, list, list_names, read_if_exists, read_text_or_empty,
+};
 
-use crate::destroy::{Owner as _, Private, overwrite};
+use crate::destroy::{OwnershipCheck as _, PrivateFiles, overwrite};
 
 /// The beginning of the name of a new file. The rest is different for each call, because several processes may replace a file at once.
 const TEMPORARY: &str = ".palisade-new-";
@@ -28,16 +30,16 @@ const ENTRIES_MAX: usize = 1000;
 
 /// What the new content must survive once [`replace`] has returned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Survives {
+pub enum Durability {
     /// The end of this process. The call does not wait for the disk, so a power failure may leave an empty file.
-    Crash,
+    ProcessCrash,
     /// A power failure too. The call waits until the file and its name are on the disk.
     PowerFailure,
 }
 
 /// The owner and the mode of the new file. Those of the previous file are not kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Access {
+pub enum FileAccess {
     /// Only this process's user may read and write it.
     Private,
     /// The umask decides. This also works on a share that permits no change of a mode.
@@ -59,15 +61,15 @@ pub enum Access {
 ///
 /// # Errors
 /// The error of the system, which does not name the file. The file has its old content, unless only the last wait for the disk has failed.
-pub fn replace(path: &Path, content: &[u8], access: Access, survives: Survives) -> io::Result<()> {
+pub fn replace(path: &Path, content: &[u8], access: FileAccess, survives: Durability) -> io::Result<()> {
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let (temporary, file) = create_in(folder, access)?;
     let replaced = fill(file, content, access, survives).and_then(|()| overwrite(&temporary, path));
     // A part of the content would take room on a disk that may be full.
-    replaced.inspect_err(|_| drop(Private.remove(&temporary)))?;
+    replaced.inspect_err(|_| drop(PrivateFiles.remove(&temporary)))?;
     match survives {
-        Survives::Crash => Ok(()),
-        Survives::PowerFailure => {
+        Durability::ProcessCrash => Ok(()),
+        Durability::PowerFailure => {
             remove_abandoned(folder);
             sync_folder(folder)
         }
@@ -75,7 +77,7 @@ pub fn replace(path: &Path, content: &[u8], access: Access, survives: Survives) 
 }
 
 /// Puts the name of a file before an error about it.
-pub fn at<E: Display>(path: &Path) -> impl Fn(E) -> String + use<E> {
+pub fn with_path<E: Display>(path: &Path) -> impl Fn(E) -> String + use<E> {
     let path = path.display().to_string();
     move |error| format!("{path}: {error}")
 }
@@ -96,10 +98,10 @@ pub fn is_temporary(name: &str) -> bool {
     numbers.is_some_and(|(process, call)| is_number(process) && is_number(call))
 }
 
-fn create_in(folder: &Path, access: Access) -> io::Result<(PathBuf, File)> {
+fn create_in(folder: &Path, access: FileAccess) -> io::Result<(PathBuf, File)> {
     static CALLS: AtomicU32 = AtomicU32::new(0);
     // SAFE-6: no other user can open the file before it has its owner and its mode.
-    let mode = if access == Access::Umask { 0o666 } else { 0o600 };
+    let mode = if access == FileAccess::Umask { 0o666 } else { 0o600 };
     for _ in 0..NAMES_MAX {
         let call = CALLS.fetch_add(1, Ordering::Relaxed);
         let path = folder.join(format!("{TEMPORARY}{}-{call}", std::process::id()));
@@ -112,12 +114,12 @@ fn create_in(folder: &Path, access: Access) -> io::Result<(PathBuf, File)> {
     Err(io::Error::new(io::ErrorKind::AlreadyExists, why))
 }
 
-fn fill(mut file: File, content: &[u8], access: Access, survives: Survives) -> io::Result<()> {
+fn fill(mut file: File, content: &[u8], access: FileAccess, survives: Durability) -> io::Result<()> {
     file.write_all(content)?;
     match access {
-        Access::Private | Access::Umask => {}
-        Access::Mode(mode) => file.set_permissions(Permissions::from_mode(mode))?,
-        Access::Owned { uid, gid, mode } => {
+        FileAccess::Private | FileAccess::Umask => {}
+        FileAccess::Mode(mode) => file.set_permissions(Permissions::from_mode(mode))?,
+        FileAccess::Owned { uid, gid, mode } => {
             // The mode comes first, because a process without CAP_FOWNER cannot change the mode of another user's file.
             fchown(&file, None, Some(gid))?;
             file.set_permissions(Permissions::from_mode(mode))?;
@@ -125,8 +127,8 @@ fn fill(mut file: File, content: &[u8], access: Access, survives: Survives) -> i
         }
     }
     match survives {
-        Survives::Crash => Ok(()),
-        Survives::PowerFailure => file.sync_all(),
+        Durability::ProcessCrash => Ok(()),
+        Durability::PowerFailure => file.sync_all(),
     }
 }
 
@@ -137,7 +139,7 @@ fn remove_abandoned(folder: &Path) {
     };
     for entry in entries(folder).take(ENTRIES_MAX).flatten().filter(is_abandoned) {
         // After a failure, here or in the listing, the next call tries again.
-        drop(Private.remove(&entry.path()));
+        drop(PrivateFiles.remove(&entry.path()));
     }
 }
 
@@ -156,12 +158,12 @@ mod tests {
         fs::write(&target, "kept").unwrap();
         symlink(&target, &path).unwrap();
         for (access, expected) in [
-            (Access::Private, (0, 0, 0o600)),
-            (Access::Mode(0o666), (0, 0, 0o666)),
-            (Access::Owned { uid: 12, gid: 34, mode: 0o440 }, (12, 34, 0o440)),
-            (Access::Umask, (0, 0, fs::metadata(&target).unwrap().mode() & 0o777)),
+            (FileAccess::Private, (0, 0, 0o600)),
+            (FileAccess::Mode(0o666), (0, 0, 0o666)),
+            (FileAccess::Owned { uid: 12, gid: 34, mode: 0o440 }, (12, 34, 0o440)),
+            (FileAccess::Umask, (0, 0, fs::metadata(&target).unwrap().mode() & 0o777)),
         ] {
-            replace(&path, b"new", access, Survives::PowerFailure).expect("this test needs root");
+            replace(&path, b"new", access, Durability::PowerFailure).expect("this test needs root");
             let file = fs::symlink_metadata(&path).unwrap();
             assert_eq!((file.uid(), file.gid(), file.mode() & 0o777), expected, "{access:?}");
         }
@@ -176,14 +178,15 @@ mod tests {
             for letter in b'a'..=b'd' {
                 scope.spawn(move || {
                     for _ in 0..100 {
-                        replace(path, &[letter; 9000], Access::Private, Survives::Crash).unwrap();
+                        replace(path, &[letter; 9000], FileAccess::Private, Durability::ProcessCrash)
+                            .unwrap();
                         let read = fs::read(path).unwrap();
                         assert!(read.len() == 9000 && read.iter().all(|byte| *byte == read[0]));
                     }
                 });
             }
         });
-        assert_eq!(names(folder.path()).unwrap(), ["file"]);
+        assert_eq!(list_names(folder.path()).unwrap(), ["file"]);
     }
 
     #[test]
@@ -191,14 +194,14 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let at = |name: &str| folder.path().join(name);
         fs::create_dir(at("folder")).unwrap();
-        assert!(replace(&at("folder"), b"new", Access::Private, Survives::Crash).is_err());
+        assert!(replace(&at("folder"), b"new", FileAccess::Private, Durability::ProcessCrash).is_err());
         for old in [".palisade-new-0-1", ".palisade-new-notes"] {
             File::create(at(old)).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
         }
         File::create(at(".palisade-new-0-2")).unwrap();
-        replace(&at("file"), b"new", Access::Private, Survives::PowerFailure).unwrap();
+        replace(&at("file"), b"new", FileAccess::Private, Durability::PowerFailure).unwrap();
         assert_eq!(
-            names(folder.path()).unwrap(),
+            list_names(folder.path()).unwrap(),
             [".palisade-new-0-2", ".palisade-new-notes", "file", "folder"]
         );
     }

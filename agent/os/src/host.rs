@@ -11,9 +11,9 @@ use nix::sys::statfs::statfs;
 use crate::file::{self, ReadError};
 
 /// The kernel's name for this boot.
-pub const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
+pub const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
 /// The mounts that this process sees.
-pub const MOUNTINFO: &str = "/proc/self/mountinfo";
+pub const MOUNTINFO_PATH: &str = "/proc/self/mountinfo";
 /// File systems that several hosts can mount at the same time (`f_type` of `statfs`, from linux/magic.h and the kernel's sources): 9p, AFS,
 /// Ceph, CIFS, SMB2, FUSE (such as GlusterFS), GFS2, Lustre, NFS and OCFS2.
 const SHARED: [u32; 10] = [
@@ -39,13 +39,13 @@ pub struct Mount {
     /// The part of the file system that it shows.
     pub root: PathBuf,
     /// Where it is mounted.
-    pub point: PathBuf,
+    pub mount_point: PathBuf,
     /// Such as `ext4` or `autofs`.
-    pub kind: String,
+    pub fs_type: String,
     /// Whether this mount was made read-only.
     pub is_read_only: bool,
     /// Whether the file system takes no writes at any of its mounts. The kernel also does this after an error.
-    pub refuses_writes: bool,
+    pub is_fs_read_only: bool,
 }
 
 /// A text that is different after each reboot.
@@ -53,15 +53,15 @@ pub struct Mount {
 /// # Errors
 /// /proc cannot be read.
 pub fn boot_id() -> Result<String, ReadError> {
-    let path = Path::new(BOOT_ID);
-    Ok(fs::read_to_string(path).map_err(ReadError::at(path))?.trim().to_owned())
+    let path = Path::new(BOOT_ID_PATH);
+    Ok(fs::read_to_string(path).map_err(ReadError::with_path(path))?.trim().to_owned())
 }
 
 /// The ids of all processes. Each may have ended by the time that the caller looks at it.
 ///
 /// # Errors
 /// /proc cannot be read.
-pub fn processes() -> Result<Vec<i32>, ReadError> {
+pub fn process_ids() -> Result<Vec<i32>, ReadError> {
     let mut all = Vec::new();
     for entry in file::entries(Path::new("/proc")) {
         all.extend(entry?.file_name().to_str().and_then(|name| name.parse::<i32>().ok()));
@@ -73,7 +73,7 @@ pub fn processes() -> Result<Vec<i32>, ReadError> {
 ///
 /// # Errors
 /// Any other failure, such as a lack of memory or of file descriptors.
-pub fn process_file(pid: i32, name: &str) -> Result<String, ReadError> {
+pub fn read_process_file(pid: i32, name: &str) -> Result<String, ReadError> {
     let path = PathBuf::from(format!("/proc/{pid}/{name}"));
     match fs::read(&path) {
         Ok(bytes) => Ok(String::from_utf8_lossy(&bytes).into_owned()),
@@ -88,8 +88,8 @@ pub fn process_file(pid: i32, name: &str) -> Result<String, ReadError> {
 ///
 /// # Errors
 /// The path is missing, or its file system does not tell.
-pub fn is_shared(path: &Path) -> Result<bool, ReadError> {
-    let found = statfs(path).map_err(|errno| ReadError::at(path)(errno.into()))?;
+pub fn is_on_shared_fs(path: &Path) -> Result<bool, ReadError> {
+    let found = statfs(path).map_err(|errno| ReadError::with_path(path)(errno.into()))?;
     #[allow(clippy::unnecessary_cast, reason = "it is 32 bits wide, whatever type the C library gives it")]
     Ok(SHARED.contains(&(found.filesystem_type().0 as u32)))
 }
@@ -99,15 +99,15 @@ pub fn is_shared(path: &Path) -> Result<bool, ReadError> {
 /// # Errors
 /// /proc cannot be read.
 pub fn mounts() -> Result<Vec<Mount>, ReadError> {
-    let path = Path::new(MOUNTINFO);
-    Ok(parse_mounts(&fs::read(path).map_err(ReadError::at(path))?))
+    let path = Path::new(MOUNTINFO_PATH);
+    Ok(parse_mounts(&fs::read(path).map_err(ReadError::with_path(path))?))
 }
 
 /// The mount points of /etc/fstab (fstab(5)).
 ///
 /// # Errors
 /// The file exists, and cannot be read.
-pub fn wanted_mounts() -> Result<Vec<PathBuf>, ReadError> {
+pub fn fstab_mount_points() -> Result<Vec<PathBuf>, ReadError> {
     let point = |line: &[u8]| {
         let mut fields = line.split(u8::is_ascii_whitespace).filter(|field| !field.is_empty());
         fields.next().filter(|source| !source.starts_with(b"#"))?;
@@ -117,7 +117,7 @@ pub fn wanted_mounts() -> Result<Vec<PathBuf>, ReadError> {
     Ok(text.split(|byte| *byte == b'\n').filter_map(point).collect())
 }
 
-/// Reads the text of [`MOUNTINFO`] (proc_pid_mountinfo(5)), with lines such as
+/// Reads the text of [`MOUNTINFO_PATH`] (proc_pid_mountinfo(5)), with lines such as
 /// `36 35 98:0 /part /mnt/a\040b rw,noatime master:1 - ext4 /dev/root rw`
 #[must_use]
 pub fn parse_mounts(text: &[u8]) -> Vec<Mount> {
@@ -130,7 +130,15 @@ pub fn parse_mounts(text: &[u8]) -> Vec<Mount> {
         let mut fields = fields.skip_while(|field| *field != b"-").skip(1);
         let kind = String::from_utf8_lossy(fields.next()?).into_owned();
         let refuses_writes = fields.nth(1).is_some_and(has_read_only);
-        Some(Mount { id, device, root, point, kind, is_read_only, refuses_writes })
+        Some(Mount {
+            id,
+            device,
+            root,
+            mount_point: point,
+            fs_type: kind,
+            is_read_only,
+            is_fs_read_only: refuses_writes,
+        })
     };
     text.split(|byte| *byte == b'\n').filter_map(mount).collect()
 }
@@ -168,10 +176,10 @@ mod tests {
                 id: 36,
                 device: "98:0".to_owned(),
                 root: "/part".into(),
-                point: "/mnt/a b\\c".into(),
-                kind: "ext4".to_owned(),
+                mount_point: "/mnt/a b\\c".into(),
+                fs_type: "ext4".to_owned(),
                 is_read_only: false,
-                refuses_writes: true
+                is_fs_read_only: true
             }]
         );
     }
@@ -181,19 +189,19 @@ mod tests {
         let mut child =
             std::process::Command::new("cat").stdin(std::process::Stdio::piped()).spawn().unwrap();
         let pid = child.id().cast_signed();
-        assert!(processes().unwrap().contains(&pid));
-        assert!(process_file(pid, "status").unwrap().contains("State:"));
+        assert!(process_ids().unwrap().contains(&pid));
+        assert!(read_process_file(pid, "status").unwrap().contains("State:"));
         child.wait().unwrap();
-        assert_eq!(process_file(pid, "status").unwrap(), "");
+        assert_eq!(read_process_file(pid, "status").unwrap(), "");
         // A folder cannot be read as a file.
-        assert!(process_file(std::process::id().cast_signed(), "task").is_err());
+        assert!(read_process_file(std::process::id().cast_signed(), "task").is_err());
     }
 
     #[test]
     fn this_host_has_a_boot_and_a_proc_of_its_own() {
         assert_eq!(boot_id().unwrap().len(), 36);
-        assert!(mounts().unwrap().iter().any(|mount| mount.kind == "proc"));
-        assert!(!is_shared(Path::new("/proc")).unwrap());
-        assert!(is_shared(Path::new("/proc/missing")).is_err());
+        assert!(mounts().unwrap().iter().any(|mount| mount.fs_type == "proc"));
+        assert!(!is_on_shared_fs(Path::new("/proc")).unwrap());
+        assert!(is_on_shared_fs(Path::new("/proc/missing")).is_err());
     }
 }

@@ -16,7 +16,7 @@ pub mod wait;
 
 /// SAFE-6: keys and passwords are in this process's memory, so it leaves no core dump, not to a pipe either (which ignores the
 /// limit). Programs that it starts have a memory of their own.
-pub fn keep_memory_to_ourselves() {
+pub fn disable_core_dumps() {
     // Neither is refused to a process for itself; `LimitCORE=0` in the unit stays in any case.
     let _ = nix::sys::prctl::set_dumpable(false);
     let _ = nix::sys::resource::setrlimit(nix::sys::resource::Resource::RLIMIT_CORE, 0, 0);
@@ -32,7 +32,7 @@ mod tests {
         if std::env::var_os("PALISADE_TEST_MEMORY").is_none() {
             return;
         }
-        super::keep_memory_to_ourselves();
+        super::disable_core_dumps();
         println!("\nsaw dumpable {:?}", nix::sys::prctl::get_dumpable());
         let limits = std::fs::read_to_string("/proc/self/limits").unwrap();
         let core = limits.lines().find_map(|line| line.strip_prefix("Max core file size")).unwrap();

@@ -14,7 +14,7 @@ use std::time::Duration;
 use std::{fmt, io};
 
 pub use isolation::{ProcessGroupGuard, reset_environment};
-pub use running::{Group, Running, Stream};
+pub use running::{OutputStream, ProcessGroup, RunningProgram};
 
 /// The most bytes that [`output`] keeps of each stream, and the most bytes of a line (SAFE-12). Some tools write a whole list in one line.
 pub const OUTPUT_MAX: usize = 64 << 20;
@@ -30,28 +30,28 @@ const BEFORE_SECRET: [&str; 2] = ["secret=", "password="];
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TimeLimit {
     /// The program is ended after this time.
-    Of(Duration),
+    After(Duration),
     /// The work grows with the data, has a limit of its own, or would be harmed by an interruption.
     Unlimited,
 }
 
 impl TimeLimit {
     /// For a question that a program of this host answers at once, unless something hangs.
-    pub const QUESTION: Self = Self::Of(Duration::from_secs(120));
+    pub const QUICK_QUERY: Self = Self::After(Duration::from_secs(120));
 }
 
 /// Why a program has no result.
 #[derive(Debug)]
-pub struct Error {
+pub struct ProgramError {
     /// The program, as the command names it.
     pub program: String,
     /// What has happened.
-    pub kind: ErrorKind,
+    pub kind: ProgramErrorKind,
 }
 
 /// What has happened to a program without a result.
 #[derive(Debug)]
-pub enum ErrorKind {
+pub enum ProgramErrorKind {
     /// It could not be started.
     NotStarted(io::Error),
     /// It was ended at this time limit.
@@ -59,43 +59,47 @@ pub enum ErrorKind {
     /// Its standard output is larger than [`OUTPUT_MAX`].
     TooMuchOutput,
     /// Its output or its exit status could not be read.
-    Lost(io::Error),
+    ResultUnreadable(io::Error),
     /// It has ended with a status other than 0. Only [`stdout`] takes that for an error.
     Failed {
         /// The program with its arguments, without secrets.
         command: String,
         /// Its exit status, and both of its outputs.
-        output: Box<Output>,
+        output: Box<ProgramOutput>,
     },
 }
 
-impl fmt::Display for Error {
+impl fmt::Display for ProgramError {
     fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
         let program = &self.program;
         match &self.kind {
-            ErrorKind::NotStarted(error) | ErrorKind::Lost(error) => write!(to, "{program}: {error}"),
-            ErrorKind::TimedOut(limit) => write!(to, "{program}: no result after {} s", limit.as_secs_f32()),
-            ErrorKind::TooMuchOutput => {
+            ProgramErrorKind::NotStarted(error) | ProgramErrorKind::ResultUnreadable(error) => {
+                write!(to, "{program}: {error}")
+            }
+            ProgramErrorKind::TimedOut(limit) => {
+                write!(to, "{program}: no result after {} s", limit.as_secs_f32())
+            }
+            ProgramErrorKind::TooMuchOutput => {
                 write!(to, "{program}: the answer is larger than {} MiB", OUTPUT_MAX >> 20)
             }
-            ErrorKind::Failed { output, .. } => {
+            ProgramErrorKind::Failed { output, .. } => {
                 write!(to, "{program}: {} ({})", output.errors(), output.status)
             }
         }
     }
 }
 
-impl std::error::Error for Error {}
+impl std::error::Error for ProgramError {}
 
-impl From<Error> for String {
-    fn from(error: Error) -> Self {
+impl From<ProgramError> for String {
+    fn from(error: ProgramError) -> Self {
         error.to_string()
     }
 }
 
 /// How a program has ended, and what it has printed.
 #[derive(Debug)]
-pub struct Output {
+pub struct ProgramOutput {
     /// The program, as the command names it.
     pub program: String,
     /// Its exit status.
@@ -106,7 +110,7 @@ pub struct Output {
     pub stderr: String,
 }
 
-impl Output {
+impl ProgramOutput {
     /// The standard error in one line.
     fn errors(&self) -> String {
         let own_name = format!("{}: ", self.program.rsplit('/').next().unwrap_or_default());
@@ -129,7 +133,7 @@ impl Output {
 ///
 /// # Errors
 /// The program has no result, or has ended with another status.
-pub fn stdout(command: &mut Command, limit: TimeLimit) -> Result<String, Error> {
+pub fn stdout(command: &mut Command, limit: TimeLimit) -> Result<String, ProgramError> {
     if command.get_envs().all(|(name, _)| name != "LC_ALL") {
         command.env("LC_ALL", "C");
     }
@@ -137,53 +141,53 @@ pub fn stdout(command: &mut Command, limit: TimeLimit) -> Result<String, Error> 
     if ended.status.success() {
         return Ok(ended.stdout);
     }
-    Err(Error {
+    Err(ProgramError {
         program: name(command),
-        kind: ErrorKind::Failed { command: shown(command), output: Box::new(ended) },
+        kind: ProgramErrorKind::Failed { command: shown(command), output: Box::new(ended) },
     })
 }
 
-/// Runs a program without input in [`Group::Shared`], and returns what it has printed.
+/// Runs a program without input in [`ProcessGroup::Shared`], and returns what it has printed.
 ///
 /// # Errors
 /// The program has no result. An exit status other than 0 is a result.
-pub fn output(command: &mut Command, limit: TimeLimit) -> Result<Output, Error> {
+pub fn output(command: &mut Command, limit: TimeLimit) -> Result<ProgramOutput, ProgramError> {
     let program = name(command);
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
     let mut keep = |stream, bytes: &[u8]| {
-        let kept = if stream == Stream::Stdout { &mut stdout } else { &mut stderr };
+        let kept = if stream == OutputStream::Stdout { &mut stdout } else { &mut stderr };
         if kept.len() <= OUTPUT_MAX {
             kept.extend_from_slice(bytes);
         }
     };
-    let status = Running::start(command, Group::Shared)
-        .and_then(|running| running.wait::<Error>(limit, &mut || Ok(()), &mut keep));
+    let status = RunningProgram::start(command, ProcessGroup::Shared)
+        .and_then(|running| running.wait::<ProgramError>(limit, &mut || Ok(()), &mut keep));
     log(command, &status);
     let status = status?;
     if stdout.len() > OUTPUT_MAX {
-        return Err(Error { program, kind: ErrorKind::TooMuchOutput });
+        return Err(ProgramError { program, kind: ProgramErrorKind::TooMuchOutput });
     }
     let [stdout, stderr] = [stdout, stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
-    Ok(Output { program, status, stdout, stderr })
+    Ok(ProgramOutput { program, status, stdout, stderr })
 }
 
 /// Runs a program, and hands on each line that it prints. A line that is longer than [`OUTPUT_MAX`] comes in pieces.
 ///
 /// # Errors
-/// As for [`Running::wait`].
-pub fn lines<E: From<Error>>(
+/// As for [`RunningProgram::wait`].
+pub fn stream_lines<E: From<ProgramError>>(
     command: &mut Command,
     input: Stdio,
-    group: Group,
+    group: ProcessGroup,
     limit: TimeLimit,
     may_go_on: &mut dyn FnMut() -> Result<(), E>,
-    line: &mut dyn FnMut(Stream, &str),
+    line: &mut dyn FnMut(OutputStream, &str),
 ) -> Result<ExitStatus, E> {
     command.stdin(input).stdout(Stdio::piped()).stderr(Stdio::piped());
     let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
     let mut split = |stream, bytes: &[u8]| {
-        let begun = if stream == Stream::Stdout { &mut stdout } else { &mut stderr };
+        let begun = if stream == OutputStream::Stdout { &mut stdout } else { &mut stderr };
         for piece in bytes.split_inclusive(|byte| *byte == b'\n') {
             begun.extend_from_slice(piece);
             if begun.pop_if(|last| *last == b'\n').is_some() || begun.len() >= OUTPUT_MAX {
@@ -192,8 +196,8 @@ pub fn lines<E: From<Error>>(
             }
         }
     };
-    let status = Running::start(command, group)?.wait(limit, may_go_on, &mut split)?;
-    for (stream, last) in [(Stream::Stdout, stdout), (Stream::Stderr, stderr)] {
+    let status = RunningProgram::start(command, group)?.wait(limit, may_go_on, &mut split)?;
+    for (stream, last) in [(OutputStream::Stdout, stdout), (OutputStream::Stderr, stderr)] {
         if !last.is_empty() {
             line(stream, &String::from_utf8_lossy(&last));
         }
@@ -211,7 +215,7 @@ pub fn command(program: &str, arguments: &[&str]) -> Command {
 
 /// A program with its arguments, as the configuration has it.
 #[must_use]
-pub fn of_words(words: &[String]) -> Command {
+pub fn command_from_argv(words: &[String]) -> Command {
     let mut command = Command::new(words.first().map_or("", String::as_str));
     command.args(words.iter().skip(1));
     command
@@ -239,10 +243,10 @@ pub fn find(program: &str) -> Option<PathBuf> {
 }
 
 /// With `PALISADE_LOG=debug`, says on the standard error how a command has ended.
-fn log(command: &Command, status: &Result<ExitStatus, Error>) {
+fn log(command: &Command, status: &Result<ExitStatus, ProgramError>) {
     let level = std::env::var("PALISADE_LOG").unwrap_or_default().to_lowercase();
     if ["debug", "trace"].contains(&level.as_str()) {
-        let ended = status.as_ref().map_or_else(Error::to_string, ExitStatus::to_string);
+        let ended = status.as_ref().map_or_else(ProgramError::to_string, ExitStatus::to_string);
         // A keeper outlives the reader of its errors.
         drop(writeln!(io::stderr(), "DEBUG `{}`: {ended}", shown(command)));
     }

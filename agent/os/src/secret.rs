@@ -36,16 +36,16 @@ impl fmt::Debug for Secret {
 
 /// A cluster key or a witness key.
 #[derive(Clone)]
-pub struct Key(Zeroizing<[u8; KEY_BYTES]>);
+pub struct SecretKey(Zeroizing<[u8; KEY_BYTES]>);
 
-impl Key {
+impl SecretKey {
     /// The bytes, for key derivation.
     pub fn expose(&self) -> &[u8; KEY_BYTES] {
         &self.0
     }
 }
 
-impl fmt::Debug for Key {
+impl fmt::Debug for SecretKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Key(..)") // SAFE-6
     }
@@ -81,7 +81,7 @@ pub enum SecretError {
         mode: u32,
     },
     /// It is empty or too long to be one.
-    Length {
+    InvalidLength {
         /// Which one.
         path: PathBuf,
         /// How many bytes it has, at most one more than allowed.
@@ -108,7 +108,7 @@ impl fmt::Display for SecretError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Read { path, source } => {
-                let way_out = way_out(source, "Write the secret into this file, or correct the path");
+                let way_out = read_error_hint(source, "Write the secret into this file, or correct the path");
                 write!(f, "secret {}: {source}. {way_out}", path.display())
             }
             Self::NotRegular { path } => {
@@ -125,10 +125,10 @@ impl fmt::Display for SecretError {
                     "secret {path}: other users can read or change it (mode {mode:04o}). Run `chmod 0600 {path}`, and replace the secret"
                 )
             }
-            Self::Length { path, bytes: 0 } => {
+            Self::InvalidLength { path, bytes: 0 } => {
                 write!(f, "secret {}: the file is empty. Write the secret into it", path.display())
             }
-            Self::Length { path, .. } => {
+            Self::InvalidLength { path, .. } => {
                 write!(
                     f,
                     "secret {}: the file is larger than {SECRET_MAX} bytes. Check that this is the right file",
@@ -158,7 +158,7 @@ impl std::error::Error for SecretError {
             Self::NotRegular { .. }
             | Self::Owner { .. }
             | Self::Mode { .. }
-            | Self::Length { .. }
+            | Self::InvalidLength { .. }
             | Self::Utf16 { .. }
             | Self::NoKey { .. }
             | Self::NoCredentials { .. } => None,
@@ -167,7 +167,7 @@ impl std::error::Error for SecretError {
 }
 
 /// The way out for a file that cannot be read: `otherwise`, unless only root may read it.
-pub fn way_out(error: &io::Error, otherwise: &'static str) -> &'static str {
+pub fn read_error_hint(error: &io::Error, otherwise: &'static str) -> &'static str {
     if is_for_root(error) { "Run the same command with sudo" } else { otherwise }
 }
 
@@ -188,7 +188,7 @@ pub fn load(reference: &SecretRef) -> Result<Secret, SecretError> {
 }
 
 /// Reads the key that `reference` names: 64 hexadecimal digits.
-pub fn load_key(reference: &SecretRef) -> Result<Key, SecretError> {
+pub fn load_key(reference: &SecretRef) -> Result<SecretKey, SecretError> {
     let path = path_of(reference)?;
     let text = read(&path)?;
     key(&text).ok_or(SecretError::NoKey { path })
@@ -217,7 +217,7 @@ fn read(path: &Path) -> Result<Zeroizing<Vec<u8>>, SecretError> {
     }
     let text = trim_secret(&bytes);
     if text.is_empty() || bytes.len() > SECRET_MAX {
-        return Err(SecretError::Length { path: path.to_owned(), bytes: text.len() });
+        return Err(SecretError::InvalidLength { path: path.to_owned(), bytes: text.len() });
     }
     Ok(Zeroizing::new(text.to_vec()))
 }
@@ -239,14 +239,14 @@ fn allowed(path: &Path, file: &File) -> Result<(), SecretError> {
     Ok(())
 }
 
-fn key(text: &[u8]) -> Option<Key> {
+fn key(text: &[u8]) -> Option<SecretKey> {
     let mut key = Zeroizing::new([0; KEY_BYTES]);
     hex::decode_to_slice(text, key.as_mut_slice()).ok()?;
-    Some(Key(key))
+    Some(SecretKey(key))
 }
 
 /// The text of a key file.
-pub fn key_text(mut key: [u8; KEY_BYTES]) -> Zeroizing<String> {
+pub fn format_key(mut key: [u8; KEY_BYTES]) -> Zeroizing<String> {
     let mut text = Zeroizing::new(String::with_capacity(2 * KEY_BYTES + 1));
     for byte in key {
         for digit in [byte >> 4, byte & 15] {
@@ -355,7 +355,7 @@ mod tests {
     #[test]
     fn a_key_is_64_hexadecimal_digits() {
         let dir = TempDir::new().unwrap();
-        let text = key_text([0xa5; KEY_BYTES]);
+        let text = format_key([0xa5; KEY_BYTES]);
         let good = load_key(&SecretRef::File(file(&dir, text.as_bytes(), 0o600))).unwrap();
         assert_eq!(good.expose(), &[0xa5; KEY_BYTES]);
         assert_eq!(format!("{good:?}"), "Key(..)");

@@ -9,8 +9,10 @@ use std::path::{Path, PathBuf};
 
 use zeroize::Zeroizing;
 
-use crate::destroy::{Owner as _, Private, free_name, overwrite, remove_empty_folder, rename};
-use crate::file::{self, Access, Survives, sync_folder};
+use crate::destroy::{
+    OwnershipCheck as _, PrivateFiles, overwrite, remove_empty_folder, rename_no_replace, unused_path,
+};
+use crate::file::{self, Durability, FileAccess, sync_folder};
 
 /// It exists only while a file beside it is being replaced.
 const FOLDER: &str = ".palisade-push";
@@ -27,7 +29,7 @@ pub struct StagedFile(PathBuf);
 impl StagedFile {
     /// If `path` is a link, its target is replaced.
     #[must_use]
-    pub fn of(path: &Path) -> Self {
+    pub fn new(path: &Path) -> Self {
         Self(fs::canonicalize(path).unwrap_or_else(|_| path.to_owned()))
     }
 
@@ -36,7 +38,7 @@ impl StagedFile {
     /// # Errors
     /// The error of the system, which does not name the file.
     pub fn stage(&self, content: &[u8], mode: u32) -> io::Result<PathBuf> {
-        self.clear();
+        self.discard_new();
         fs::create_dir_all(self.parent())?;
         DirBuilder::new().recursive(true).mode(0o700).create(self.folder())?;
         let path = self.version(NEW);
@@ -52,7 +54,7 @@ impl StagedFile {
         Some(self.version(NEW)).filter(|new| new.exists())
     }
 
-    /// The place of the version to which [`Self::back`] would return. There is none if the file was edited since it was replaced.
+    /// The place of the version to which [`Self::roll_back`] would return. There is none if the file was edited since it was replaced.
     #[must_use]
     pub fn previous_version(&self) -> Option<PathBuf> {
         let read = |path: &Path| fs::read(path).ok().map(Zeroizing::new);
@@ -64,7 +66,7 @@ impl StagedFile {
     ///
     /// # Errors
     /// The error of the system, which does not name the file.
-    pub fn take(&self) -> io::Result<()> {
+    pub fn commit(&self) -> io::Result<()> {
         let Some(new) = self.new_version() else { return Ok(()) };
         // After an interrupted run, the agents still use the previous version that it has left.
         if self.previous_version().is_none() {
@@ -76,8 +78,8 @@ impl StagedFile {
         file::replace(
             &self.version(TAKEN),
             &Zeroizing::new(fs::read(&new)?),
-            Access::Private,
-            Survives::PowerFailure,
+            FileAccess::Private,
+            Durability::PowerFailure,
         )?;
         overwrite(&new, &self.0)?;
         sync_folder(self.parent())
@@ -87,7 +89,7 @@ impl StagedFile {
     ///
     /// # Errors
     /// The error of the system, which does not name the file.
-    pub fn back(&self) -> io::Result<()> {
+    pub fn roll_back(&self) -> io::Result<()> {
         if let Some(old) = self.previous_version() {
             overwrite(&old, &self.0)?;
             sync_folder(self.parent())?;
@@ -104,23 +106,23 @@ impl StagedFile {
         let Some(old) = self.previous_version() else { return Ok(false) };
         let kept = self.0.with_added_extension("previous");
         if kept.symlink_metadata().is_ok() {
-            rename(&kept, &free_name(&kept))?;
+            rename_no_replace(&kept, &unused_path(&kept))?;
         }
-        rename(&old, &kept).map(|()| true)
+        rename_no_replace(&old, &kept).map(|()| true)
     }
 
     /// Drops the new version, which no host is to take.
-    pub fn clear(&self) {
+    pub fn discard_new(&self) {
         self.remove(&[NEW]);
     }
 
     /// Drops the previous version, once every agent uses the new one.
-    pub fn finish(&self) {
+    pub fn discard_previous(&self) {
         self.remove(&[OLD, TAKEN]);
     }
 
     fn remove(&self, versions: &[&str]) {
-        versions.iter().for_each(|version| drop(Private.remove(&self.version(version))));
+        versions.iter().for_each(|version| drop(PrivateFiles.remove(&self.version(version))));
         drop(remove_empty_folder(&self.folder()));
     }
 
@@ -162,15 +164,15 @@ mod tests {
             let path = folder.path().join("key");
             foreign.iter().for_each(|name| fs::write(folder.path().join(name), name).unwrap());
             fs::write(&path, "first").unwrap();
-            let file = StagedFile::of(&path);
+            let file = StagedFile::new(&path);
             for step in [0, 1, sequence % STEPS, sequence / STEPS % STEPS, sequence / STEPS / STEPS] {
                 match step {
                     0 => drop(file.stage(b"pushed", 0o600).unwrap()),
-                    1 => file.take().unwrap(),
-                    2 => file.back().unwrap(),
+                    1 => file.commit().unwrap(),
+                    2 => file.roll_back().unwrap(),
                     3 => drop(file.keep_previous().unwrap()),
-                    4 => file.clear(),
-                    _ => file.finish(),
+                    4 => file.discard_new(),
+                    _ => file.discard_previous(),
                 }
                 let found = files(folder.path());
                 assert!(["first", "pushed"].contains(&found["key"].as_str()), "{sequence}: {found:?}");
@@ -188,13 +190,13 @@ mod tests {
             let folder = tempfile::tempdir().unwrap();
             let path = folder.path().join("key");
             fs::write(&path, "first").unwrap();
-            let file = StagedFile::of(&path);
-            let push = |text: &str| file.stage(text.as_bytes(), 0o600).and_then(|_| file.take()).unwrap();
+            let file = StagedFile::new(&path);
+            let push = |text: &str| file.stage(text.as_bytes(), 0o600).and_then(|_| file.commit()).unwrap();
             push("interrupted");
             edit.iter().for_each(|text| fs::write(&path, text).unwrap());
             assert_eq!(file.previous_version().is_some(), edit.is_none());
             push("rejected");
-            file.back().unwrap();
+            file.roll_back().unwrap();
             assert_eq!(files(folder.path()), [("key".to_owned(), expected.to_owned())].into());
         }
     }

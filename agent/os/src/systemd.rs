@@ -6,7 +6,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use crate::program::{self, Error, TimeLimit};
+use crate::program::{self, ProgramError, TimeLimit};
 
 /// The name of systemd's control program.
 pub const SYSTEMCTL: &str = "systemctl";
@@ -33,8 +33,8 @@ pub fn systemctl_argv<'a>(arguments: &[&'a str]) -> Vec<&'a str> {
 ///
 /// # Errors
 /// systemd runs this host, but `systemctl` failed.
-pub fn unit_property(unit: &str, property: &str) -> Result<Option<String>, Error> {
-    match program::stdout(&mut systemctl(&["show", "-P", property, "--", unit]), TimeLimit::QUESTION) {
+pub fn unit_property(unit: &str, property: &str) -> Result<Option<String>, ProgramError> {
+    match program::stdout(&mut systemctl(&["show", "-P", property, "--", unit]), TimeLimit::QUICK_QUERY) {
         Ok(value) => Ok(Some(value.trim().to_owned())),
         Err(error) if is_booted() => Err(error),
         Err(_) => Ok(None),
@@ -45,14 +45,14 @@ pub fn unit_property(unit: &str, property: &str) -> Result<Option<String>, Error
 ///
 /// # Errors
 /// `systemctl` could not be run, or did not finish in time.
-pub fn unit_text(unit: &str) -> Result<String, Error> {
-    Ok(program::output(&mut systemctl(&["cat", "--", unit]), TimeLimit::QUESTION)?.stdout)
+pub fn unit_text(unit: &str) -> Result<String, ProgramError> {
+    Ok(program::output(&mut systemctl(&["cat", "--", unit]), TimeLimit::QUICK_QUERY)?.stdout)
 }
 
 /// Makes systemd run its generators and read all unit files again.
 ///
 /// # Errors
 /// `systemctl` failed, for example on a host without systemd.
-pub fn daemon_reload() -> Result<(), Error> {
-    program::stdout(&mut systemctl(&["daemon-reload"]), TimeLimit::QUESTION).map(drop)
+pub fn daemon_reload() -> Result<(), ProgramError> {
+    program::stdout(&mut systemctl(&["daemon-reload"]), TimeLimit::QUICK_QUERY).map(drop)
 }

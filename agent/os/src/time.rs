@@ -14,7 +14,7 @@ pub fn unix_now() -> Duration {
 /// The current Unix time in milliseconds.
 #[must_use]
 pub fn now_ms() -> u64 {
-    ms(unix_now())
+    duration_ms(unix_now())
 }
 
 /// The time from the epoch to `time`.
@@ -31,14 +31,14 @@ pub fn checked_since_epoch(time: SystemTime) -> Option<Duration> {
 
 /// Converts `time` to a Unix timestamp in seconds.
 #[must_use]
-pub fn seconds(time: SystemTime) -> u64 {
+pub fn unix_seconds(time: SystemTime) -> u64 {
     since_epoch(time).as_secs()
 }
 
 /// Converts `time` to a Unix timestamp in milliseconds.
 #[must_use]
 pub fn unix_ms(time: SystemTime) -> u64 {
-    ms(since_epoch(time))
+    duration_ms(since_epoch(time))
 }
 
 /// Converts `time` to a Unix timestamp in milliseconds, or `None` if it is before 1970 or does not fit.
@@ -78,12 +78,12 @@ pub fn from_unix_ns(timestamp_ns: i64) -> SystemTime {
 /// Rounds `time` down to a whole second.
 #[must_use]
 pub fn truncate_to_seconds(time: SystemTime) -> SystemTime {
-    from_unix_seconds(seconds(time))
+    from_unix_seconds(unix_seconds(time))
 }
 
 /// Converts `duration` to whole milliseconds, saturating at `u64::MAX`.
 #[must_use]
-pub fn ms(duration: Duration) -> u64 {
+pub fn duration_ms(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
@@ -103,6 +103,6 @@ mod tests {
     fn the_largest_timestamps_do_not_panic() {
         assert_eq!(unix_ms(from_unix_ms(u64::MAX)), u64::MAX);
         assert_eq!(checked_from_unix_seconds(u64::MAX), None);
-        assert_eq!(ms(Duration::MAX), u64::MAX);
+        assert_eq!(duration_ms(Duration::MAX), u64::MAX);
     }
 }

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use palisade_os::destroy::{Content, Owner, WORK_MARK};
+use palisade_os::destroy::{KnownContent, OwnershipCheck, WORK_NAME_MARKER};
 
 /// In the data directory: the file that `ALTER SYSTEM` writes.
 pub const AUTO_FILE: &str = "postgresql.auto.conf";
@@ -89,7 +89,7 @@ impl FileKind {
         let has_name = |is_meant: fn(&str) -> bool| path.iter().any(|name| is_meant(&name.to_string_lossy()));
         // Temporary files have such names.
         if GENERATED.iter().any(|generated| path.starts_with(generated))
-            || has_name(|name| name.contains(WORK_MARK))
+            || has_name(|name| name.contains(WORK_NAME_MARKER))
         {
             Self::Generated
         } else if [START_FILE, LOG_LINK].map(Path::new).contains(&path)
@@ -106,7 +106,7 @@ impl FileKind {
 #[derive(Clone, Copy, Debug)]
 pub struct Generated<'a>(pub &'a Path);
 
-impl Owner for Generated<'_> {
+impl OwnershipCheck for Generated<'_> {
     fn owns(&self, path: &Path) -> bool {
         path.strip_prefix(self.0).is_ok_and(|inside| FileKind::of(inside) == FileKind::Generated)
     }
@@ -116,12 +116,14 @@ impl Owner for Generated<'_> {
 #[derive(Clone, Copy, Debug)]
 pub struct ServerMarks;
 
-impl Owner for ServerMarks {
+impl OwnershipCheck for ServerMarks {
     fn owns(&self, path: &Path) -> bool {
         // `external_pid_file` may have any name.
         let is_number =
             |content: &[u8]| content.len() < 16 && content.trim_ascii().iter().all(u8::is_ascii_digit);
-        path.ends_with("postmaster.pid") || path.ends_with("standby.signal") || Content(is_number).owns(path)
+        path.ends_with("postmaster.pid")
+            || path.ends_with("standby.signal")
+            || KnownContent(is_number).owns(path)
     }
 }
 

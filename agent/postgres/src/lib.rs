@@ -109,9 +109,9 @@ impl Cluster {
     pub fn all() -> Result<Vec<Self>, ReadError> {
         let mut all = Vec::new();
         for version in
-            file::names(Path::new(CONFIGURATIONS))?.iter().filter(|name| name.parse::<u32>().is_ok())
+            file::list_names(Path::new(CONFIGURATIONS))?.iter().filter(|name| name.parse::<u32>().is_ok())
         {
-            let names = file::names(&Path::new(CONFIGURATIONS).join(version))?;
+            let names = file::list_names(&Path::new(CONFIGURATIONS).join(version))?;
             let clusters = names.iter().filter_map(|name| format!("{version}/{name}").parse::<Self>().ok());
             all.extend(clusters.filter(Self::exists));
         }
@@ -248,7 +248,7 @@ pub fn as_owner(program: impl AsRef<OsStr>) -> Result<Command, String> {
 
 /// What a program has printed. The error has the program's own words.
 fn output(command: &mut Command) -> Result<String, String> {
-    let ended = program::output(command, TimeLimit::QUESTION)?;
+    let ended = program::output(command, TimeLimit::QUICK_QUERY)?;
     if ended.status.success() {
         return Ok(ended.stdout);
     }

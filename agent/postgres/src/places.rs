@@ -34,7 +34,7 @@ impl Places {
     /// They cannot be read. A missing data directory has none.
     pub fn of(data: &Path) -> Result<Self, ReadError> {
         let (links, mut tablespaces) = (data.join("pg_tblspc"), BTreeMap::new());
-        for oid in file::names(&links)? {
+        for oid in file::list_names(&links)? {
             if let Some(location) =
                 file::link_target(&links.join(&oid))?.filter(|location| location.is_absolute())
             {
@@ -80,7 +80,7 @@ impl Cluster {
         let prefix = format!("PG_{}_", self.version);
         let is_one =
             |name: &String| name.strip_prefix(&prefix).is_some_and(|rest| rest.parse::<u64>().is_ok());
-        Ok(file::names(location)?.into_iter().filter(is_one).map(|name| location.join(name)).collect())
+        Ok(file::list_names(location)?.into_iter().filter(is_one).map(|name| location.join(name)).collect())
     }
 }
 
@@ -94,13 +94,13 @@ pub fn is_used(data: &Path) -> Result<bool, ReadError> {
         number.is_some_and(|number| number >= FIRST_OF_USERS)
     };
     let base = data.join("base");
-    for database in file::names(&base)? {
+    for database in file::list_names(&base)? {
         if is_of_users(&database) {
             return Ok(true);
         }
         // Only a folder with a number is a database. `base` may be a disk with a folder of root.
         if database.parse::<u32>().is_ok()
-            && file::names(&base.join(&database))?.iter().any(|table| is_of_users(table))
+            && file::list_names(&base.join(&database))?.iter().any(|table| is_of_users(table))
         {
             return Ok(true);
         }

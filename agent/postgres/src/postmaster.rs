@@ -82,11 +82,11 @@ struct ServerProcess {
 impl ServerProcess {
     fn all() -> Result<Vec<Self>, ReadError> {
         let mut parents = BTreeMap::new();
-        for pid in host::processes()? {
-            if !host::process_file(pid, "comm")?.starts_with("postgres") {
+        for pid in host::process_ids()? {
+            if !host::read_process_file(pid, "comm")?.starts_with("postgres") {
                 continue;
             }
-            let status = host::process_file(pid, "status")?;
+            let status = host::read_process_file(pid, "status")?;
             let field = |name: &str| status.lines().find_map(|line| line.strip_prefix(name));
             // A server in a container has one ID in each namespace, and may use the same paths for other data.
             let is_in_container = field("NSpid:").is_some_and(|ids| ids.split_whitespace().count() > 1);
@@ -96,7 +96,8 @@ impl ServerProcess {
         }
         let mut servers = Vec::new();
         for pid in parents.keys().filter(|pid| parents.values().any(|parent| parent == *pid)) {
-            let arguments = host::process_file(*pid, "cmdline")?.split('\0').map(str::to_owned).collect();
+            let arguments =
+                host::read_process_file(*pid, "cmdline")?.split('\0').map(str::to_owned).collect();
             servers.push(Self { pid: Pid::from_raw(*pid), arguments });
         }
         Ok(servers)
@@ -114,7 +115,7 @@ impl ServerProcess {
         let directory = match file::link_target(Path::new(&format!("/proc/{}/cwd", self.pid))) {
             Err(failure) if failure.error.raw_os_error() == Some(ESRCH) => None,
             // A process that cannot be inspected belongs to another user, who cannot run a server in this directory.
-            result => result.or_else(ReadError::empty_if_denied)?,
+            result => result.or_else(ReadError::default_if_denied)?,
         };
         let real_path = data.canonicalize().unwrap_or_else(|_| data.to_owned());
         Ok(directory == Some(real_path))

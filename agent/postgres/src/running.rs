@@ -95,10 +95,10 @@ impl Cluster {
     /// The processes or the clusters cannot be listed.
     pub fn may_run(&self) -> Result<bool, ReadError> {
         let others: Vec<Self> = Self::all()?.into_iter().filter(|other| other != self).collect();
-        for pid in host::processes()? {
-            if host::process_file(pid, "comm")?.starts_with("postgres")
-                && may_be_own(&host::process_file(pid, "cmdline")?, &others)
-                && !has_server(&host::process_file(pid, "status")?)
+        for pid in host::process_ids()? {
+            if host::read_process_file(pid, "comm")?.starts_with("postgres")
+                && may_be_own(&host::read_process_file(pid, "cmdline")?, &others)
+                && !has_server(&host::read_process_file(pid, "status")?)
             {
                 return Ok(true);
             }
@@ -109,7 +109,7 @@ impl Cluster {
 
 fn all_of_postgres() -> impl Iterator<Item = Pid> {
     // Without /proc, no process can be told from another, so none gets a signal.
-    host::processes().unwrap_or_default().into_iter().map(Pid::from_raw).filter(|pid| is_postgres(*pid))
+    host::process_ids().unwrap_or_default().into_iter().map(Pid::from_raw).filter(|pid| is_postgres(*pid))
 }
 
 fn is_postgres(pid: Pid) -> bool {

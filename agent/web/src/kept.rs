@@ -5,7 +5,7 @@ use std::os::unix::fs::{DirBuilderExt as _, lchown};
 use std::path::Path;
 
 use nix::unistd::User;
-use palisade_os::file::{self, Access, Survives};
+use palisade_os::file::{self, Durability, FileAccess};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -29,7 +29,9 @@ pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> Option<T> {
 
 pub(crate) fn write(path: &Path, content: &impl Serialize) {
     let json = serde_json::to_vec(content).map_err(std::io::Error::other);
-    if let Err(error) = json.and_then(|json| file::replace(path, &json, Access::Private, Survives::Crash)) {
+    if let Err(error) =
+        json.and_then(|json| file::replace(path, &json, FileAccess::Private, Durability::ProcessCrash))
+    {
         tracing::warn!("{} cannot be written, so a restart loses its content: {error}", path.display());
     }
 }

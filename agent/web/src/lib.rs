@@ -164,7 +164,7 @@ pub fn settings() -> Result<Option<WebSettings>, String> {
     if Path::new(SETTINGS).try_exists().is_ok_and(|exists| !exists) {
         return Ok(None);
     }
-    let text = config_file::read(Path::new(SETTINGS))?;
+    let text = config_file::read_text(Path::new(SETTINGS))?;
     WebSettings::parse(&text, SETTINGS).map(Some).map_err(|error| error.to_string())
 }
 
@@ -192,6 +192,6 @@ fn give_up_root() -> Result<(), String> {
             .map_err(|error| format!("cannot become the user {USER}: {error}"))?;
     }
     // A change of the user resets this.
-    palisade_os::keep_memory_to_ourselves();
+    palisade_os::disable_core_dumps();
     Ok(())
 }

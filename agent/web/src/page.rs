@@ -36,7 +36,7 @@ use axum::routing::{get, post};
 use maud::{DOCTYPE, Markup, html};
 use palisade_core::config::OrderKind;
 use palisade_os::sync::lock;
-use palisade_os::time::ms;
+use palisade_os::time::duration_ms;
 
 use crate::access::Visitor;
 use crate::actions::Action;
@@ -265,5 +265,5 @@ pub(crate) fn refused(refusal: &Refusal, address: &Address) -> Response {
 
 /// The time since a moment by another host's clock.
 fn ms_since(time: SystemTime) -> u64 {
-    time.elapsed().map_or(0, ms)
+    time.elapsed().map_or(0, duration_ms)
 }

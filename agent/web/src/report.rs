@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use palisade_client::Status;
 use palisade_client::verdict::{Problem, Verdict};
-use palisade_os::time::ms;
+use palisade_os::time::duration_ms;
 
 /// What an allocation takes beside its content, roughly.
 const ALLOCATION_BYTES: usize = 48;
@@ -108,7 +108,7 @@ impl Report {
     }
 
     pub(crate) fn age_ms(&self, now: Instant) -> u64 {
-        ms(self.age(now))
+        duration_ms(self.age(now))
     }
 
     pub(crate) fn is_fresh(&self, now: Instant) -> bool {

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use palisade_ladder::{DeviceCommand, DeviceError};
-use palisade_os::time::ms;
+use palisade_os::time::duration_ms;
 use palisade_proto::Incarnation;
 use tokio::time::{self, Instant};
 
@@ -130,7 +130,7 @@ pub(crate) fn no_answer_since(started: Instant) -> DeviceError {
 
 /// Nothing has answered for `waited`.
 pub(crate) fn no_answer(waited: Duration) -> DeviceError {
-    DeviceError::NoAnswer { waited_ms: ms(waited) }
+    DeviceError::NoAnswer { waited_ms: duration_ms(waited) }
 }
 
 #[cfg(test)]

@@ -16,7 +16,7 @@ use palisade_journal::{self as journal, Broken, ChainError, Line};
 
 use crate::certificates::{Part, RECORDS_MAX, certify, job_of, operators_here};
 use crate::command::{Ended, Failure, print};
-use crate::files::{CONFIG, JOURNAL, configuration};
+use crate::files::{CONFIG_PATH, JOURNAL, configuration};
 use crate::{drills, incidents};
 
 /// So many records before an incident may stand in its certificate, so that it shows who was counted and what stood.
@@ -51,7 +51,7 @@ struct ExportOptions {
     #[arg(long, value_name = "DIR", default_value = JOURNAL)]
     journal: PathBuf,
     /// The configuration, which lists the fence devices and the operators. Optional.
-    #[arg(long, value_name = "FILE", default_value = CONFIG)]
+    #[arg(long, value_name = "FILE", default_value = CONFIG_PATH)]
     config: PathBuf,
 }
 
@@ -297,7 +297,7 @@ fn meaning(error: &ChainError) -> String {
 fn operators(config: Option<&Path>, files: &[PathBuf]) -> Result<Vec<Operator>, Failure> {
     let mut all = match config {
         Some(path) => configuration(path)?.operators.clone(),
-        None => operators_here(Path::new(CONFIG)),
+        None => operators_here(Path::new(CONFIG_PATH)),
     };
     for path in files {
         let mut line = String::new();

@@ -19,7 +19,7 @@ use witness::WitnessHost;
 use crate::command::{Ended, Failure, print};
 use crate::effect::{Effect, Waiting};
 use crate::facts::{HostFacts, look_at};
-use crate::files::{CONFIG, configuration};
+use crate::files::{CONFIG_PATH, configuration};
 use crate::hosts::{Host, Hosts, of_cluster, root_keys, together};
 use crate::{hand_back, orders, socket, tasks, terminal, this_host};
 
@@ -87,9 +87,9 @@ pub(crate) fn run(options: &Options) -> Ended {
 
 /// `None`: this host has no usable configuration, so only its own leftovers can be removed.
 fn read_cluster(is_local: bool) -> Result<Option<Cluster>, Failure> {
-    match configuration(Path::new(CONFIG)) {
+    match configuration(Path::new(CONFIG_PATH)) {
         Ok(cluster) => Ok(Some(cluster)),
-        Err(_) if is_local || accepted::is_missing(Path::new(CONFIG)) => Ok(None),
+        Err(_) if is_local || accepted::is_missing(Path::new(CONFIG_PATH)) => Ok(None),
         Err(failure) => Err(failure.with(true, "To change only this host, run `palisade destroy --local`")),
     }
 }
@@ -122,7 +122,7 @@ fn refuse_strangers(cluster: &Cluster, hosts: &Hosts, facts: &[HostFacts]) -> Re
                 || !machines.iter().any(|machine| Some(machine) == own_machine.as_ref())
         });
         if MachineId::parse(&facts.machine) != cluster.host_named(name).map(|host| host.machine_id) {
-            faults.push(format!("{name}: ssh reaches another machine than the one in {CONFIG}"));
+            faults.push(format!("{name}: ssh reaches another machine than the one in {CONFIG_PATH}"));
         } else if is_foreign {
             faults.push(format!("{name} belongs to a cluster that does not have this host"));
         }

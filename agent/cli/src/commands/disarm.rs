@@ -37,7 +37,7 @@ pub(crate) struct Options {
 pub(crate) fn run(options: &Options) -> Ended {
     orders::give_for(OrderKind::Disarm, "", &options.length, &options.reason, options.yes)?;
     let socket = Path::new(SOCKET);
-    wait::within(ACKNOWLEDGE_TIMEOUT, POLL_INTERVAL, || {
+    wait::until_true(ACKNOWLEDGE_TIMEOUT, POLL_INTERVAL, || {
         socket::status(socket).is_ok_and(|status| disarmed(&status).is_done())
     });
     let is_current = |host: &str| {

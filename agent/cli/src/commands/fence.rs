@@ -11,7 +11,7 @@ use palisade_core::config::OrderKind;
 
 use crate::command::{Ended, NO_REASON};
 use crate::effect::Waiting;
-use crate::files::{CONFIG, JOURNAL};
+use crate::files::{CONFIG_PATH, JOURNAL};
 use crate::orders::{self, TypedOrder};
 
 /// Fence a host: power it off, and fail its workloads over. They start only after the host is confirmed off.
@@ -47,7 +47,7 @@ pub(crate) struct Options {
     #[arg(long, value_name = "DIR", default_value = JOURNAL)]
     journal: PathBuf,
     /// The configuration, which only --dry-run and --direct read.
-    #[arg(long, value_name = "FILE", default_value = CONFIG)]
+    #[arg(long, value_name = "FILE", default_value = CONFIG_PATH)]
     config: PathBuf,
 }
 

@@ -11,7 +11,7 @@ use palisade_client::{SOCKET, routes};
 use palisade_core::health::ProbeVerdict;
 
 use crate::command::{Ended, Failure, NO_REASON, print, table};
-use crate::files::{CONFIG, configuration};
+use crate::files::{CONFIG_PATH, configuration};
 use crate::{orders, socket, terminal};
 
 /// Without --all, so many sound parts of a group are shown.
@@ -113,7 +113,7 @@ fn parts(usage: &Usage, shown: usize, width: usize) -> String {
 
 /// What becomes of the workloads of a host that is about to fail.
 fn moves(host: &str) -> Result<String, Failure> {
-    let (socket, cluster) = (Path::new(SOCKET), configuration(Path::new(CONFIG))?);
+    let (socket, cluster) = (Path::new(SOCKET), configuration(Path::new(CONFIG_PATH))?);
     if !cluster.host_checks.drains_failing_host {
         return Ok(format!(
             "\n{host} is about to fail. To move its workloads away, run `palisade host drain {host}`\n"

@@ -66,7 +66,9 @@ fn read(file: &Path, name: &str) -> Result<String, Failure> {
     } else {
         File::open(file).and_then(|file| file.take(most).read_to_end(&mut bytes))
     };
-    read.map_err(|error| Failure::failed(format!("{name}: {error}. {}", secret::way_out(&error, WAY_OUT))))?;
+    read.map_err(|error| {
+        Failure::failed(format!("{name}: {error}. {}", secret::read_error_hint(&error, WAY_OUT)))
+    })?;
     input::text(bytes).map_err(|why| Failure::failed(format!("{name}: {why}")))
 }
 

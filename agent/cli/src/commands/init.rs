@@ -24,7 +24,7 @@ use crate::config_change::{distribute, packed};
 use crate::database_unit::is_database;
 use crate::draft::{self, Draft, DraftHost, DraftWorkload};
 use crate::facts::{HostFacts, look_at};
-use crate::files::CONFIG;
+use crate::files::CONFIG_PATH;
 use crate::host_names::{host, name};
 use crate::hosts::{Hosts, Purpose, root_keys, together};
 use crate::parcel::{self, Made};
@@ -186,7 +186,7 @@ pub(crate) fn run(options: &Options) -> Ended {
     }
     // The names and addresses that the hosts have reported are checked before the command asks for a password.
     let sound = |draft: &Draft| {
-        Cluster::parse(&draft.text(), CONFIG).map_err(|error| Failure::usage(error.to_string()))
+        Cluster::parse(&draft.text(), CONFIG_PATH).map_err(|error| Failure::usage(error.to_string()))
     };
     sound(&Draft { more_devices: Vec::new(), ..draft.clone() })?;
     for ((host, seen), drafted) in hosts.all().iter().zip(&seen).zip(&draft.hosts) {
@@ -224,7 +224,7 @@ pub(crate) fn run(options: &Options) -> Ended {
     for warning in cluster.warnings().into_iter().chain(own_data(&options.workload, &seen)) {
         print(&format!("warning: {warning}\n"));
     }
-    print(&format!("{CONFIG}, the keys and the passwords were copied to {}.\n", names.join(", ")));
+    print(&format!("{CONFIG_PATH}, the keys and the passwords were copied to {}.\n", names.join(", ")));
     match &import {
         Some(import) => import.save_workloads()?,
         None => print(&(next_steps(&cluster, &seen) + &offer_guests(&hosts))),

@@ -7,7 +7,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use palisade_core::config::{Cluster, KeyRef, SecretRef, quote_toml};
-use palisade_os::destroy::{Content, Owner as _};
+use palisade_os::destroy::{KnownContent, OwnershipCheck as _};
 
 use crate::command::{Ended, Failure, print};
 use crate::files::{ConfigOption, checked_configuration};
@@ -157,7 +157,7 @@ fn for_board(cluster: &Cluster, beside: &Path) -> Result<String, Failure> {
     let text = board_text(cluster).map_err(|error| Failure::failed(error.to_string()))?;
     let failed = |error: io::Error| Failure::failed(format!("{}: {error}", path.display()));
     let first_line = text.split_inclusive('\n').next().unwrap_or_default().as_bytes();
-    match Content(|earlier: &[u8]| earlier.starts_with(first_line)).claim(&path) {
+    match KnownContent(|earlier: &[u8]| earlier.starts_with(first_line)).claim(&path) {
         Ok(earlier) => earlier.remove().map_err(failed)?,
         Err(_) => set_aside(&path)?,
     }

@@ -24,7 +24,7 @@ use rumqttc::{AsyncClient, Publish, QoS};
 use tokio::sync::mpsc;
 
 use crate::command::{Ended, Failure, NO_REASON, print, write_new};
-use crate::files::{CONFIG, configuration};
+use crate::files::{CONFIG_PATH, configuration};
 use crate::plans::Choice;
 use crate::signature;
 use crate::time::{interval, milliseconds};
@@ -67,7 +67,7 @@ enum Command {
         /// The file with the order, which `palisade order make` has written.
         file: PathBuf,
         /// The configuration, or a copy of it. Its `[telemetry]` section names the broker.
-        #[arg(long, value_name = "FILE", default_value = CONFIG)]
+        #[arg(long, value_name = "FILE", default_value = CONFIG_PATH)]
         config: PathBuf,
         /// How long to wait for the answer to the signed order, such as 10s.
         #[arg(long, value_name = "TIME", default_value = "10s", value_parser = interval)]

@@ -9,7 +9,7 @@ use palisade_client::SOCKET;
 
 use crate::changed_parts::Running;
 use crate::command::{Ended, print};
-use crate::files::CONFIG;
+use crate::files::CONFIG_PATH;
 use crate::hosts::root_keys;
 use crate::socket::reload;
 use crate::{losses, terminal};
@@ -26,7 +26,7 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> Ended {
-    terminal::accept(&losses::of_file(Path::new(CONFIG)), options.yes)?;
+    terminal::accept(&losses::of_file(Path::new(CONFIG_PATH)), options.yes)?;
     let running = Running::here();
     let message = reload(Path::new(SOCKET), None)?;
     print(&format!("{message}\n"));

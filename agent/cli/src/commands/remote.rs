@@ -17,7 +17,7 @@ use zeroize::Zeroizing;
 use crate::command::{Ended, Failure, failed, print};
 use crate::config_change::outdated;
 use crate::facts::{BmcFacts, HostFacts};
-use crate::files::{CONFIG, configuration};
+use crate::files::{CONFIG_PATH, configuration};
 use crate::hosts::root_keys;
 use crate::parcel::{self, Packed};
 use crate::service_release::release;
@@ -96,24 +96,27 @@ fn take_step(step: &Step) -> Ended {
         Step::Stage => {
             let parcel = arrived_parcel()?;
             let files = unpacked(&parcel)?;
-            let kept = stage(&files, Path::new(CONFIG))?;
+            let kept = stage(&files, Path::new(CONFIG_PATH))?;
             let text = files.last().map(|config| String::from_utf8_lossy(config.content)).unwrap_or_default();
             let text = text.trim_start_matches('\u{feff}');
             let losses = losses::of(text, arrived);
-            let cluster = Cluster::parse(text, CONFIG).map_err(|error| Failure::usage(error.to_string()))?;
+            let cluster =
+                Cluster::parse(text, CONFIG_PATH).map_err(|error| Failure::usage(error.to_string()))?;
             print(&json(&Staged { kept, losses, running: running(&cluster)? })?);
         }
-        Step::Take { paths } => with_each(paths, StagedFile::take)?,
-        Step::Back { paths } => with_each(paths, StagedFile::back)?,
-        Step::Clear { paths } => paths.iter().for_each(|path| StagedFile::of(path).clear()),
+        Step::Take { paths } => with_each(paths, StagedFile::commit)?,
+        Step::Back { paths } => with_each(paths, StagedFile::roll_back)?,
+        Step::Clear { paths } => paths.iter().for_each(|path| StagedFile::new(path).discard_new()),
         Step::Keep => {
             print(&json(
-                &StagedFile::of(Path::new(CONFIG)).keep_previous().map_err(|error| failed(CONFIG, &error))?,
+                &StagedFile::new(Path::new(CONFIG_PATH))
+                    .keep_previous()
+                    .map_err(|error| failed(CONFIG_PATH, &error))?,
             )?);
         }
         Step::Finish { paths } => {
-            paths.iter().for_each(|path| StagedFile::of(path).finish());
-            if paths.iter().any(|path| path == Path::new(CONFIG)) {
+            paths.iter().for_each(|path| StagedFile::new(path).discard_previous());
+            if paths.iter().any(|path| path == Path::new(CONFIG_PATH)) {
                 follow_configuration()?;
             }
         }
@@ -121,18 +124,19 @@ fn take_step(step: &Step) -> Ended {
             if !palisade_client::is_absent(Path::new(palisade_client::SOCKET)) {
                 reload(Path::new(palisade_client::SOCKET), reason.as_deref())?;
             }
-            print(&json(&losses::not_armed(&configuration(Path::new(CONFIG))?))?);
+            print(&json(&losses::not_armed(&configuration(Path::new(CONFIG_PATH))?))?);
         }
         Step::CatchUp => print(&format!("{}\n", outdated::catch_up()?)),
         Step::Login => print(&bmc::make_account()?),
         Step::Unable => {
             let text = std::io::read_to_string(std::io::stdin())
                 .map_err(|error| failed("standard input", &error))?;
-            let cluster = Cluster::parse(&text, CONFIG).map_err(|error| Failure::usage(error.to_string()))?;
+            let cluster =
+                Cluster::parse(&text, CONFIG_PATH).map_err(|error| Failure::usage(error.to_string()))?;
             print(&json(&staged::unable(&cluster)?)?);
         }
         Step::Fences { host } => {
-            let cluster = configuration(Path::new(CONFIG))?;
+            let cluster = configuration(Path::new(CONFIG_PATH))?;
             let host = host.as_deref().and_then(|host| cluster.host_named(host)).map(|host| host.id);
             let devices =
                 cluster.devices.iter().filter(|device| host.is_none_or(|host| device.target_host == host));
@@ -147,9 +151,9 @@ fn take_step(step: &Step) -> Ended {
                 unpacked(&parcel)?.iter().map(|file| (file.path, file.mode, file.content)).collect();
             palisade_copies::setup::receive(cluster, &files)?;
         }
-        Step::Running => print(&json(&running(&configuration(Path::new(CONFIG))?)?)?),
+        Step::Running => print(&json(&running(&configuration(Path::new(CONFIG_PATH))?)?)?),
         Step::Returned => {
-            let cluster = configuration(Path::new(CONFIG))?;
+            let cluster = configuration(Path::new(CONFIG_PATH))?;
             let me = identity::host_in(&cluster);
             print(&me.map(|me| hand_back::text(&this_host::parts_here(&cluster), me)).unwrap_or_default());
             if palisade_client::is_absent(Path::new(palisade_client::SOCKET)) {
@@ -165,14 +169,14 @@ fn take_step(step: &Step) -> Ended {
         }
         Step::Witness => {
             print(
-                &witness_host::board_text(&configuration(Path::new(CONFIG))?)
+                &witness_host::board_text(&configuration(Path::new(CONFIG_PATH))?)
                     .map_err(|error| Failure::failed(error.to_string()))?,
             );
         }
         Step::InUse => print(&palisade_agent::run::in_force().map(String::from).unwrap_or_default()),
         Step::Release => {
             if palisade_client::is_absent(Path::new(palisade_client::SOCKET)) {
-                release(&this_host::parts_here(&configuration(Path::new(CONFIG))?))?;
+                release(&this_host::parts_here(&configuration(Path::new(CONFIG_PATH))?))?;
             }
         }
     }
@@ -192,7 +196,7 @@ fn follow_configuration() -> Result<(), Failure> {
 fn with_each(paths: &[PathBuf], step: fn(&StagedFile) -> std::io::Result<()>) -> Result<(), Failure> {
     paths
         .iter()
-        .try_for_each(|path| step(&StagedFile::of(path)).map_err(|error| failed(path.display(), &error)))
+        .try_for_each(|path| step(&StagedFile::new(path)).map_err(|error| failed(path.display(), &error)))
 }
 
 /// The files that another host sends.
@@ -235,8 +239,8 @@ fn look(units: &[String]) -> Result<HostFacts, Failure> {
         addresses: this_host::addresses()?,
         bmc: lan,
         watchdog: watchdog::found(false),
-        configuration: written(Path::new(CONFIG)),
-        keys: configuration(Path::new(CONFIG))
+        configuration: written(Path::new(CONFIG_PATH)),
+        keys: configuration(Path::new(CONFIG_PATH))
             .map(|cluster| crate::parcel::key_files(&cluster))
             .unwrap_or_default(),
         agent: !palisade_client::is_absent(Path::new(palisade_client::SOCKET)),
@@ -280,7 +284,7 @@ mod tests {
         let path = dir.path().join("cluster.toml");
         assert_eq!(written(&path), None);
         std::fs::write(&path, b"\xef\xbb\xbf[cluster]\n").unwrap();
-        assert_eq!(written(&path), palisade_os::config_file::read(&path).ok());
+        assert_eq!(written(&path), palisade_os::config_file::read_text(&path).ok());
         std::fs::write(&path, b"# B\xfcro\n").unwrap();
         assert_eq!(written(&path).as_deref(), Some("# B\u{fffd}ro\n"));
     }

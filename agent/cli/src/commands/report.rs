@@ -9,10 +9,10 @@ use std::time::SystemTime;
 
 use clap::Args;
 use palisade_client::{SOCKET, routes};
-use palisade_os::destroy::{Made, Owner as _};
+use palisade_os::destroy::{CreatedFile, OwnershipCheck as _};
 
 use crate::command::{Ended, Failure, failed, print};
-use crate::files::{CONFIG, configuration};
+use crate::files::{CONFIG_PATH, configuration};
 use crate::hosts::{Host, Hosts, of_cluster};
 use crate::report::{self, File};
 use crate::{socket, tasks, this_host};
@@ -42,10 +42,10 @@ pub(crate) fn run(options: &Options) -> Ended {
     let file = file.map_err(|error| {
         Failure::failed(format!("{}: {error}. Choose another file with --out", path.display()))
     })?;
-    let made = Made::at(&path).map_err(|error| failed(path.display(), &error))?;
+    let made = CreatedFile::from_path(&path).map_err(|error| failed(path.display(), &error))?;
     let mut notes = Vec::new();
     let mut hosts =
-        configuration(Path::new(CONFIG)).and_then(|cluster| of_cluster(&cluster)).unwrap_or_else(|_| {
+        configuration(Path::new(CONFIG_PATH)).and_then(|cluster| of_cluster(&cluster)).unwrap_or_else(|_| {
             notes.push(
                 "only this host is in the report, because `palisade check config` fails on it".to_owned(),
             );

@@ -14,7 +14,7 @@ use zeroize::Zeroizing;
 
 use crate::command::{Ended, Failure, NO_REASON, failed, print};
 use crate::config_change::{edited_with_advice, outdated, push};
-use crate::files::{CONFIG, written};
+use crate::files::{CONFIG_PATH, written};
 use crate::{keys, tasks, witness_host};
 
 /// Change the keys of the cluster and the witness while the cluster keeps running.
@@ -98,7 +98,7 @@ fn rounds(keys: &Keys, table: &str) -> Result<(Vec<Keys>, Option<PathBuf>), Stri
         let id = id.checked_add(1).ok_or(
             "the key has the id 255, which is the last one. Change it by hand to a key with the id 1",
         )?;
-        let path = Path::new(CONFIG).with_file_name(format!("{table}-{id}.key"));
+        let path = Path::new(CONFIG_PATH).with_file_name(format!("{table}-{id}.key"));
         if path == newest {
             return Err(format!(
                 "{} is the name of the next key, but the present key has it. Rename the file",

@@ -16,7 +16,7 @@ use palisade_client::verdict::{Condition, Judged, Problem};
 use palisade_core::config::{ConfigWithText, FencingMode};
 use palisade_core::record::AlarmCode;
 use palisade_os::systemd::systemctl_argv;
-use palisade_os::wait::{Poll, Unreached, until};
+use palisade_os::wait::{PollResult, WaitError, until};
 
 use crate::command::{Ended, Failure, print};
 use crate::facts::{have_configuration, have_units, look_at};
@@ -128,14 +128,14 @@ fn objection(is_promised: bool) -> Option<String> {
                     || (is_promised && problem.code == Some(AlarmCode::HostLossNotCovered))
             };
             match all.flat_map(|problem| problem.follows.iter().chain([problem])).find(objects) {
-                Some(problem) => Poll::Pending(problem.what.clone()),
-                None => Poll::Done(()),
+                Some(problem) => PollResult::Pending(problem.what.clone()),
+                None => PollResult::Done(()),
             }
         }
-        Err(failure) => Poll::Pending(failure.message),
+        Err(failure) => PollResult::Pending(failure.message),
     };
     let late = until(SETTLE_LIMIT, LOOK_EVERY, read).err();
-    late.map(|(Unreached::Failed(why) | Unreached::Late(why))| why)
+    late.map(|(WaitError::Failed(why) | WaitError::TimedOut(why))| why)
 }
 
 /// Stops the workloads, and starts the agents. Ends when the agents form a cluster.

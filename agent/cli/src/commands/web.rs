@@ -12,7 +12,7 @@ use clap::Args;
 use files::Folder;
 use palisade_client::tokens::Role;
 use palisade_core::config::WebSettings;
-use palisade_os::destroy::{Content, Owner as _};
+use palisade_os::destroy::{KnownContent, OwnershipCheck as _};
 use palisade_web::SETTINGS;
 use palisade_web::certificate::{self, CERTIFICATE, Identity, KEY};
 use zeroize::Zeroizing;
@@ -81,7 +81,8 @@ pub(crate) fn run(options: &Options) -> Ended {
 /// If the page does not work with the new files, the previous ones come back.
 fn set_up(options: &Options) -> Ended {
     let folder = Folder::open()?;
-    let before = Path::new(SETTINGS).exists().then(|| palisade_os::config_file::read(Path::new(SETTINGS)));
+    let before =
+        Path::new(SETTINGS).exists().then(|| palisade_os::config_file::read_text(Path::new(SETTINGS)));
     let text = settings::changed(before.transpose().map_err(Failure::usage)?.as_deref(), options);
     let web = WebSettings::parse(&text, SETTINGS).map_err(|error| Failure::usage(error.to_string()))?;
     is_free(web.listen)?;
@@ -146,7 +147,7 @@ fn start_with(folder: &Folder, new: &[(&str, &[u8])], needs_broker: bool) -> Res
         .iter()
         .map(|(path, _)| Ok((*path, Path::new(path).exists().then(|| read(Path::new(path))).transpose()?)));
     let old = old.collect::<Result<Vec<_>, Failure>>()?;
-    let is_written = Content(|present: &[u8]| new.iter().any(|(_, content)| *content == present));
+    let is_written = KnownContent(|present: &[u8]| new.iter().any(|(_, content)| *content == present));
     let mut is_restarted = false;
     let written = new.iter().try_for_each(|(path, content)| write(path, content));
     let started = written.and_then(|()| files::check(needs_broker)).and_then(|()| {

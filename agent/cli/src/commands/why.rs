@@ -15,7 +15,7 @@ use palisade_journal::incident::story::Story;
 use palisade_journal::incident::{self, Account, Names, Step};
 
 use crate::command::{Ended, Failure, print};
-use crate::files::{CONFIG, JOURNAL};
+use crate::files::{CONFIG_PATH, JOURNAL};
 use crate::incidents::{About, Records, find, names, read, read_about};
 use crate::records;
 use crate::terminal::{self, clip, fold};
@@ -64,7 +64,7 @@ pub(crate) struct Options {
     #[arg(long, value_name = "DIR", default_value = JOURNAL)]
     journal: Vec<PathBuf>,
     /// The configuration, which says which host each fence device fences. Optional.
-    #[arg(long, value_name = "FILE", default_value = CONFIG)]
+    #[arg(long, value_name = "FILE", default_value = CONFIG_PATH)]
     config: PathBuf,
 }
 

@@ -149,7 +149,7 @@ fn await_replicas(workload: &str) {
         replicas.any(|one| matches!(one.state, ReplicaRole::Absent | ReplicaRole::Partial))
     };
     // The order itself reports an agent that does not answer.
-    wait::within(KEEPER_LOOKS, KEEPER_LOOKS / 10, || {
+    wait::until_true(KEEPER_LOOKS, KEEPER_LOOKS / 10, || {
         !socket::status(Path::new(SOCKET)).is_ok_and(is_unusable)
     });
 }

@@ -13,7 +13,7 @@ use palisade_core::config::{Cluster, ConfigEditor};
 use super::push::{distribute, files_for, packed};
 use crate::command::{Failure, print};
 use crate::facts::{HostFacts, look_at};
-use crate::files::{CONFIG, written};
+use crate::files::{CONFIG_PATH, written};
 use crate::hosts::{Host, Hosts, Purpose, of_cluster, root_keys};
 use crate::socket;
 
@@ -42,15 +42,16 @@ pub(crate) fn revised<'a>(
         return Ok(text.into());
     }
     let text = String::from_utf8_lossy(text);
-    let mut edit = ConfigEditor::parse(text.trim_start_matches('\u{feff}'))
-        .ok_or_else(|| Failure::usage(format!("{CONFIG} is not valid TOML. Run `palisade check config`")))?;
+    let mut edit = ConfigEditor::parse(text.trim_start_matches('\u{feff}')).ok_or_else(|| {
+        Failure::usage(format!("{CONFIG_PATH} is not valid TOML. Run `palisade check config`"))
+    })?;
     edit.set_revision(new);
     Ok(edit.edited_text().into_bytes().into())
 }
 
 /// The revision of a host's file, if that is a configuration of this cluster.
 fn revision(facts: &HostFacts, cluster: &Cluster) -> Option<u32> {
-    let theirs = Cluster::parse(facts.configuration.as_deref()?, CONFIG).ok()?;
+    let theirs = Cluster::parse(facts.configuration.as_deref()?, CONFIG_PATH).ok()?;
     (theirs.name == cluster.name).then_some(theirs.revision)
 }
 
@@ -69,7 +70,7 @@ pub(crate) fn catch_up() -> Result<String, Failure> {
     let (now, status) = (written()?, socket::status(Path::new(SOCKET))?);
     if !status.quorate || in_force().is_none_or(|used| used.text() != now.text()) {
         return Err(Failure::failed(format!(
-            "nothing was sent, because this host has no quorum, or does not use its {CONFIG}. Run `palisade push`"
+            "nothing was sent, because this host has no quorum, or does not use its {CONFIG_PATH}. Run `palisade push`"
         )));
     }
     let cluster = now.cluster();

@@ -14,7 +14,7 @@ use super::outdated;
 use crate::backups::by_operator;
 use crate::command::{Failure, print};
 use crate::facts::{HostFacts, look_at};
-use crate::files::CONFIG;
+use crate::files::CONFIG_PATH;
 use crate::generated_config::is_free;
 use crate::hosts::{Host, Hosts, together};
 use crate::losses::Losses;
@@ -135,7 +135,7 @@ pub(crate) fn missing_key(seen: &[HostFacts], cluster: &Cluster) -> Option<Strin
 /// The files, and the configuration as the last one.
 pub(crate) fn packed<'a>(files: &'a [Made], text: &'a [u8]) -> Vec<Packed<'a>> {
     let files = files.iter().map(|(path, mode, content)| Packed { path, mode: *mode, content });
-    files.chain([Packed { path: Path::new(CONFIG), mode: parcel::PUBLIC_MODE, content: text }]).collect()
+    files.chain([Packed { path: Path::new(CONFIG_PATH), mode: parcel::PUBLIC_MODE, content: text }]).collect()
 }
 
 /// A host whose agent has taken the configuration, and why that agent is not armed.

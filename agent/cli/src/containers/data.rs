@@ -60,7 +60,7 @@ fn is_local_data(path: &Path) -> bool {
     };
     let holds_data = metadata.is_dir() || metadata.is_file();
     let is_replicated = nix::sys::stat::major(metadata.dev()) == DRBD_MAJOR;
-    holds_data && !is_replicated && !host::is_shared(existing).unwrap_or(false)
+    holds_data && !is_replicated && !host::is_on_shared_fs(existing).unwrap_or(false)
 }
 
 #[cfg(test)]

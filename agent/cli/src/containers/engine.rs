@@ -12,7 +12,7 @@ pub(super) fn ask(engine: ContainerEngine, arguments: &[&str]) -> Result<String,
     // The agent uses the local engine, whatever the administrator's session points to.
     command.env("DOCKER_HOST", "unix:///run/docker.sock").env_remove("DOCKER_CONTEXT");
     command.env_remove("CONTAINER_HOST").env_remove("CONTAINER_CONNECTION");
-    Ok(program::stdout(&mut command, TimeLimit::QUESTION)?)
+    Ok(program::stdout(&mut command, TimeLimit::QUICK_QUERY)?)
 }
 
 pub(super) fn ask_compose(
@@ -20,8 +20,8 @@ pub(super) fn ask_compose(
     file: &Path,
     arguments: &[&str],
 ) -> Result<String, String> {
-    let mut command = program::of_words(&compose_command(engine, file, None, arguments));
-    let output = program::output(&mut command, TimeLimit::QUESTION)?;
+    let mut command = program::command_from_argv(&compose_command(engine, file, None, arguments));
+    let output = program::output(&mut command, TimeLimit::QUICK_QUERY)?;
     if output.status.success() {
         return Ok(output.stdout);
     }

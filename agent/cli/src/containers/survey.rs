@@ -99,11 +99,11 @@ pub(crate) fn survey(subjects: &[Subject], units: &[String]) -> Result<Survey, S
 /// Fails if a unit gives Compose a setting that the agent would not.
 fn check_unit_settings(unit: &str, file: &Path) -> Result<(), String> {
     let folder = file.parent().unwrap_or(file);
-    let mut project_text = file::text_or_empty(file)?;
+    let mut project_text = file::read_text_or_empty(file)?;
     for other in
         file::list(folder)?.iter().filter(|other| other.to_string_lossy().contains("compose.override."))
     {
-        project_text += &file::text_or_empty(other)?;
+        project_text += &file::read_text_or_empty(other)?;
     }
     match unit_settings::first_lost(&unit_text(unit)?, folder, &project_text) {
         Some(setting) => Err(format!(
@@ -222,7 +222,7 @@ impl Finding {
         let config = ComposeFile::parse(&engine::ask_compose(self.engine, file, &["config"])?)?;
         // Unlike `config`, this needs the engine.
         engine::ask_compose(self.engine, file, &["ps", "-q"])?;
-        let environment = file::text_or_empty(&folder.join(".env"))?;
+        let environment = file::read_text_or_empty(&folder.join(".env"))?;
         let project = project_name(&from_file, config.project(folder, &environment), file)?;
         for container in all.iter().filter(|container| label(container, "") == project) {
             check_origin(container, file, &environment)?;

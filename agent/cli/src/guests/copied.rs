@@ -8,7 +8,7 @@ use palisade_client::status::WorkloadStatus;
 use palisade_client::{SOCKET, jobs, size};
 use palisade_core::config::{Cluster, PartKind, Workload};
 use palisade_guests::copying::{GuestFacts, HostFacts, Layout, Progress};
-use palisade_os::wait::{self, Poll, Unreached};
+use palisade_os::wait::{self, PollResult, WaitError};
 
 use crate::command::{Failure, print};
 use crate::hosts::{Host, Hosts};
@@ -47,12 +47,12 @@ pub(crate) fn show_bar(step: String, Progress { done, total, has_ended }: Progre
 /// Waits until `is_done` says so. `what` is the failure otherwise.
 pub(crate) fn until(what: &str, mut is_done: impl FnMut() -> Result<bool, Failure>) -> Result<(), Failure> {
     let read = || match is_done() {
-        Ok(true) => Poll::Done(()),
-        Ok(false) => Poll::Pending(format!("{what}. Then run the command again")),
-        Err(failure) => Poll::Failed(failure.message),
+        Ok(true) => PollResult::Done(()),
+        Ok(false) => PollResult::Pending(format!("{what}. Then run the command again")),
+        Err(failure) => PollResult::Failed(failure.message),
     };
     wait::until(STEP_TIMEOUT, POLL_INTERVAL, read)
-        .map_err(|(Unreached::Failed(why) | Unreached::Late(why))| Failure::failed(why))
+        .map_err(|(WaitError::Failed(why) | WaitError::TimedOut(why))| Failure::failed(why))
 }
 
 pub(crate) fn status_of(workload: &str) -> Result<Option<WorkloadStatus>, Failure> {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use palisade_agent::identity;
 use palisade_agent::watchdog::{self, Trial, Watchdog};
 use palisade_client::format::WATCHDOG_TEST;
-use palisade_os::destroy::{Owner as _, Private};
+use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
 use palisade_os::{time, wait};
 
 use crate::command::{Ended, Failure, failed, print};
@@ -57,7 +57,7 @@ pub(crate) fn test(configured: Option<&palisade_core::config::WatchdogSettings>,
         return Err(Failure::failed("nothing was done"));
     }
     let (hardware, timeout_ms, margin_ms) =
-        (Trial::hardware_of(&device), time::ms(timeout), time::ms(margin));
+        (Trial::hardware_of(&device), time::duration_ms(timeout), time::duration_ms(margin));
     let has_failed = last.as_ref().is_some_and(|last| last.has_failed_on(&hardware, margin_ms, &boot));
     let others_failed =
         last.as_ref().map(|last| last.failed_beside(&hardware, margin_ms, &boot)).unwrap_or_default();
@@ -86,7 +86,7 @@ fn bite(test: &mut Trial, long: Duration, last: Option<&Trial>) -> Ended {
     let mut timeout = Duration::from_millis(test.timeout_ms);
     let watchdog = Watchdog::open(&test.device, timeout).or_else(|error| {
         let (refused, watchdog) = (timeout.as_secs(), Watchdog::open(&test.device, long)?);
-        (timeout, test.timeout_ms) = (long, time::ms(long));
+        (timeout, test.timeout_ms) = (long, time::duration_ms(long));
         print(&format!(
             "{error}. So this test uses {} s. For a quicker recovery, raise `device_timeout` under [watchdog] above {refused} s, and test again\n",
             long.as_secs()
@@ -95,7 +95,7 @@ fn bite(test: &mut Trial, long: Duration, last: Option<&Trial>) -> Ended {
     });
     let watchdog = watchdog.map_err(|error: watchdog::WatchdogError| {
         // The record of this test proves nothing either, and has kept a failure.
-        drop(last.map_or_else(|| Private.remove(NOTE.as_ref()), Trial::store));
+        drop(last.map_or_else(|| PrivateFiles.remove(NOTE.as_ref()), Trial::store));
         Failure::failed(error.to_string())
     })?;
     let start = Instant::now();
@@ -105,7 +105,7 @@ fn bite(test: &mut Trial, long: Duration, last: Option<&Trial>) -> Ended {
     );
     while start.elapsed() < limit {
         wait::pause(Duration::from_millis(Trial::INTERVAL_MS));
-        test.ran_ms = time::ms(start.elapsed());
+        test.ran_ms = time::duration_ms(start.elapsed());
         note(test)?;
     }
     // SAFE-4: the agent reads this. If it cannot be written, the last record shows the failure too.

@@ -32,7 +32,8 @@ pub(super) fn install(hosts: &Hosts, host: &Host, yes: bool) -> Result<(), Strin
     }
     let mut status =
         program::command("dpkg-query", &["--show", "--showformat=${db:Status-Status}", "palisade"]);
-    if !program::stdout(&mut status, TimeLimit::QUESTION).is_ok_and(|status| status.trim() == "installed") {
+    if !program::stdout(&mut status, TimeLimit::QUICK_QUERY).is_ok_and(|status| status.trim() == "installed")
+    {
         return Err(
             "This host has neither a working repository of Palisade nor its Debian package".to_owned()
         );

@@ -144,9 +144,11 @@ impl Leaving {
                 .and_then(|()| hosts.ask(&self.host, &tasks::root_public_key()));
             match asked {
                 Ok(key) => revocation.public_key = key,
-                Err(failure) => {
-                    print(&format!("warning: {}. Delete {} there\n", failure.message, accepted::PATH))
-                }
+                Err(failure) => print(&format!(
+                    "warning: {}. Delete {} there\n",
+                    failure.message,
+                    accepted::ACCEPTED_CONFIG_PATH
+                )),
             }
         }
         root_keys::revoke(hosts, &revocation)

@@ -42,7 +42,9 @@ impl<'a> OfJob<'a> {
         let bytes = match secret::load(&SecretRef::File(path)) {
             Ok(loaded) => Zeroizing::new(loaded.into_bytes()),
             // The jobs have limits of their own.
-            Err(SecretError::Length { .. }) if matches!(self, Self::Environment(_)) => Zeroizing::default(),
+            Err(SecretError::InvalidLength { .. }) if matches!(self, Self::Environment(_)) => {
+                Zeroizing::default()
+            }
             Err(error) if error.needs_root() => return Err(Unusable::NeedsRoot),
             Err(error) => return Err(Unusable::Wrong(error.to_string())),
         };

@@ -10,12 +10,12 @@ use palisade_os::staged::StagedFile;
 use zeroize::Zeroizing;
 
 use super::redaction::Redaction;
-use crate::files::CONFIG;
+use crate::files::CONFIG_PATH;
 use crate::parcel;
 
 const FOLDER: &str = "/etc/palisade";
 /// The files with settings.
-pub(super) const SETTINGS: [&str; 2] = [CONFIG, palisade_web::SETTINGS];
+pub(super) const SETTINGS: [&str; 2] = [CONFIG_PATH, palisade_web::SETTINGS];
 /// Where a credential may be.
 const CREDENTIALS: [&str; 2] = ["/run/credentials/palisade.service", "/etc/credstore"];
 /// A larger file is not a secret of ours.
@@ -29,20 +29,20 @@ pub(super) fn settings(path: &Path) -> Option<String> {
 pub(super) fn of_this_host() -> Redaction {
     let (mut redaction, mut named) = (Redaction::default(), Vec::new());
     // Recordings and journals also tell of earlier configurations.
-    let earlier = ["previous", "old"].map(|end| Path::new(CONFIG).with_added_extension(end));
+    let earlier = ["previous", "old"].map(|end| Path::new(CONFIG_PATH).with_added_extension(end));
     let files = SETTINGS
         .map(PathBuf::from)
         .into_iter()
         .chain(earlier)
-        .chain([palisade_os::config_file::accepted::PATH.into()])
-        .chain(StagedFile::of(Path::new(CONFIG)).previous_version())
+        .chain([palisade_os::config_file::accepted::ACCEPTED_CONFIG_PATH.into()])
+        .chain(StagedFile::new(Path::new(CONFIG_PATH)).previous_version())
         .filter_map(|path| settings(&path));
     for text in files.chain(in_force().map(String::from)) {
         RedactedConfig::parse(&text)
             .iter()
             .flat_map(RedactedConfig::redacted_values)
             .for_each(|value| redaction.add_withheld(value));
-        if let Ok(cluster) = Cluster::parse(&text, CONFIG) {
+        if let Ok(cluster) = Cluster::parse(&text, CONFIG_PATH) {
             named.extend(parcel::all_secrets(&cluster).into_iter().map(|(_, secret, _)| secret.clone()));
         }
         named.extend(WebSettings::parse(&text, "").ok().and_then(|web| Some(web.telemetry?.login?.password)));

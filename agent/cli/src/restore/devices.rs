@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use palisade_core::config::Workload;
 use palisade_guests::backup::devices::{self, ForVolume, KeptDevice};
 use palisade_jobs::backup::restore::{Restore, RestoredPath};
-use palisade_os::destroy::{Made, Owner as _, Private};
+use palisade_os::destroy::{CreatedFile, OwnershipCheck as _, PrivateFiles};
 
 use crate::command::{Failure, print};
 use crate::guests::copied;
@@ -44,7 +44,7 @@ pub(super) fn in_words(restore: &Restore<'_>, folder: &Path) -> String {
 pub(super) struct Devices<'a> {
     domain: &'a str,
     /// Each disk, with the identity of its restored image.
-    disks: Vec<(&'a RestoredPath, Made)>,
+    disks: Vec<(&'a RestoredPath, CreatedFile)>,
     /// The state, if it lies on a volume.
     state: Option<(&'a Path, ForVolume)>,
     kept: Vec<KeptDevice>,
@@ -58,7 +58,10 @@ impl<'a> Devices<'a> {
         let (state, disks): (Vec<_>, Vec<_>) = of(restore)
             .partition(|place| guest.is_some_and(|guest| guest.state_path.as_ref() == Some(&place.saved)));
         let made = |place: &'a RestoredPath| {
-            Ok((place, Made::at(&place.target).map_err(palisade_os::file::at(&place.target))?))
+            Ok((
+                place,
+                CreatedFile::from_path(&place.target).map_err(palisade_os::file::with_path(&place.target))?,
+            ))
         };
         let disks = disks.into_iter().map(made).collect::<Result<_, String>>()?;
         let state = state.first().map(|place| {
@@ -110,7 +113,7 @@ impl<'a> Devices<'a> {
         let images =
             self.disks.iter().map(|(place, made)| (place.target.as_path(), made.remove(&place.target)));
         for (path, removed) in
-            images.chain(self.state.iter().map(|(folder, _)| (*folder, Private.remove_all(folder))))
+            images.chain(self.state.iter().map(|(folder, _)| (*folder, PrivateFiles.remove_all(folder))))
         {
             removed.unwrap_or_else(|error| {
                 eprintln!("warning: {} cannot be removed: {error}. Delete it", path.display())

@@ -13,7 +13,7 @@ use palisade_core::config::{BackupTask, OrderKind, Workload};
 use palisade_jobs::Run;
 use palisade_jobs::backup::restore::{NotInPlace, Restore};
 use palisade_jobs::backup::{BackupHere, first_start};
-use palisade_os::host::is_shared;
+use palisade_os::host::is_on_shared_fs;
 use palisade_os::wait;
 
 use super::devices::Devices;
@@ -295,7 +295,7 @@ impl<'a> LiveWorkload<'a> {
     /// Waits until the other hosts have read that the workload is restored here.
     fn await_only_here(&self) {
         let is_only_here = |hosts: Vec<String>| hosts.iter().all(|host| *host == self.backups.host);
-        wait::within(NOTICED, POLL_INTERVAL, || {
+        wait::until_true(NOTICED, POLL_INTERVAL, || {
             self.state().is_ok_and(|state| state.takeover_candidates.is_none_or(is_only_here))
         });
     }
@@ -309,7 +309,7 @@ impl<'a> LiveWorkload<'a> {
         };
         if !state.takeover_candidates.iter().flatten().any(|able| able == here) {
             let mut targets = restore.paths.iter().map(|place| place.target.as_path());
-            let own = targets.find(|target| !is_shared(target).is_ok_and(|is_shared| is_shared));
+            let own = targets.find(|target| !is_on_shared_fs(target).is_ok_and(|is_shared| is_shared));
             return own.map_or(Ok(()), |own| {
                 Err(Failure::failed(format!(
                     "{here} cannot run workload {name} now, and does not share {} with {host}. Run the command on {host}",

@@ -59,7 +59,7 @@ fn properties(unit: &Path) -> String {
         STOPS_WITH.join(","),
         NEEDED_BY.join(",")
     ));
-    program::output(show.arg("--").arg(unit), TimeLimit::QUESTION)
+    program::output(show.arg("--").arg(unit), TimeLimit::QUICK_QUERY)
         .map(|shown| shown.stdout)
         .unwrap_or_default()
 }

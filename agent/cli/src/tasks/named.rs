@@ -21,7 +21,7 @@ use zeroize::Zeroizing;
 use super::Task;
 use crate::bmc_login::redfish;
 use crate::containers::{self, Subject, Survey};
-use crate::files::{CONFIG, configuration};
+use crate::files::{CONFIG_PATH, configuration};
 use crate::host_watchdog::{self, WatchdogFacts};
 use crate::hosts::root_keys::{self, Revocation};
 use crate::port_probe::{self, Port};
@@ -60,7 +60,7 @@ tasks! {
     fn silent_ports(ports: &[Port], limit: &Duration) -> Vec<Port> { port_probe::silent(ports, *limit) }
     /// Fails unless the host can log in to all others.
     fn reach_hosts() -> () {
-        let hosts = configuration(Path::new(CONFIG)).and_then(|cluster| crate::hosts::of_cluster(&cluster));
+        let hosts = configuration(Path::new(CONFIG_PATH)).and_then(|cluster| crate::hosts::of_cluster(&cluster));
         hosts.and_then(crate::hosts::Hosts::reach).map(drop).map_err(|failure| failure.message)
     }
     /// Fails if the host would take over no workloads with this configuration, such as for a unit that starts at boot.
@@ -82,7 +82,7 @@ tasks! {
     /// The answer has the hosts that another line may still let in.
     fn revoke_root_logins(revocations: &[Revocation]) -> Vec<String> { root_keys::local::revoke(revocations) }
     fn revoke_all_root_logins(hosts: &[Revocation]) -> () { root_keys::local::revoke_all(hosts) }
-    fn delete_accepted_configuration() -> () { accepted::delete().map_err(|error| format!("{}: {error}", accepted::PATH)) }
+    fn delete_accepted_configuration() -> () { accepted::delete().map_err(|error| format!("{}: {error}", accepted::ACCEPTED_CONFIG_PATH)) }
     /// The name of the host's cluster, and the machines of its hosts.
     fn cluster_machines() -> Option<(String, Vec<String>)> { host_cleanup::cluster_machines() }
     fn check_agent_has_left() -> () { host_cleanup::check_agent_has_left() }
@@ -164,7 +164,7 @@ tasks! {
 
 /// This host's id, if it has the workload of the upgrade.
 fn me(upgrade: &Upgrade) -> Result<HostId, String> {
-    let cluster = configuration(Path::new(CONFIG)).map_err(|failure| failure.message)?;
+    let cluster = configuration(Path::new(CONFIG_PATH)).map_err(|failure| failure.message)?;
     cluster.workload_named(&upgrade.workload).ok_or("cluster.toml does not have the workload")?;
     Ok(palisade_agent::identity::host_in(&cluster).ok_or("this host is not in the configuration")?.id)
 }

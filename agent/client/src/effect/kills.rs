@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use palisade_os::time::ms;
+use palisade_os::time::duration_ms;
 
 use super::Effect;
 use crate::status::Status;
@@ -41,7 +41,7 @@ impl Effect<'_> {
             let there = if host == status.host { Some(status.clone()) } else { status_at(host) };
             let Some(there) = there else { continue };
             let meant = there.workloads.iter().filter(|one| only.is_none_or(|name| name == one.name));
-            warnings.extend(meant.filter(|one| one.killed_ago_ms.is_some_and(|ago| ago <= ms(age))).map(|one| {
+            warnings.extend(meant.filter(|one| one.killed_ago_ms.is_some_and(|ago| ago <= duration_ms(age))).map(|one| {
                 format!(
                     "workload {0} did not stop cleanly, and was KILLED on {host}. Check its data. `palisade why {0}` shows the cause. If it needs more time, raise its `stop_timeout`",
                     one.name

@@ -3,7 +3,7 @@
 //!
 //! Decides: whether a change of such an order counts (SAFE-7). Never: reads a clock, or checks a token.
 
-use palisade_os::time::ms;
+use palisade_os::time::duration_ms;
 use serde::{Deserialize, Serialize};
 
 use super::Wanted;
@@ -100,7 +100,8 @@ impl WaitingOrders {
     pub fn all(&mut self, now_ms: u64) -> Vec<Held> {
         self.0.iter_mut().for_each(|kept| kept.held.age_ms = now_ms.saturating_sub(kept.given_ms));
         // The pages of other hosts still have to read the end of an order that was approved at the last moment.
-        let limit_ms = |held: &Held| ms(COUNTS_MAX) * if held.state == HeldState::Waiting { 1 } else { 2 };
+        let limit_ms =
+            |held: &Held| duration_ms(COUNTS_MAX) * if held.state == HeldState::Waiting { 1 } else { 2 };
         self.0.retain(|kept| kept.held.age_ms <= limit_ms(&kept.held));
         self.0.iter().map(|kept| kept.held.clone()).collect()
     }

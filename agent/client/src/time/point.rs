@@ -39,7 +39,7 @@ pub fn has_passed(time: SystemTime, now: SystemTime) -> Result<(), String> {
     if time <= now {
         return Ok(());
     }
-    let shown = |time| time::shown_ms(time::seconds(time).saturating_mul(1000));
+    let shown = |time| time::shown_ms(time::unix_seconds(time).saturating_mul(1000));
     Err(format!(
         "{} is in the future, since it is {} now. Check the time zone. For the newest data, write `newest`",
         shown(time),

@@ -7,13 +7,13 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use palisade_drbd::{DiskState, ResourceState};
-use palisade_os::destroy::{Owner as _, Private, rename};
+use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles, rename_no_replace};
 use palisade_os::file;
 use palisade_proto::replication::{ReplicaState, SyncSet};
 
 use super::{Drbd, TRY_AGAIN};
 use crate::copy_file::CopyFile;
-use crate::files::{at, write_if_changed};
+use crate::files::{with_path, write_if_changed};
 use crate::link::Agent;
 
 const FOLDER: &str = "/var/lib/palisade/copies";
@@ -30,9 +30,9 @@ impl Drbd {
             && file::exists(&before)?
             && !file::exists(&folder)?
         {
-            rename(&before, &folder)
+            rename_no_replace(&before, &folder)
                 .and_then(|()| palisade_os::file::sync_folder(Path::new(FOLDER)))
-                .map_err(at(&before))?;
+                .map_err(with_path(&before))?;
         }
         Ok(folder)
     }
@@ -171,17 +171,17 @@ impl Drbd {
     /// This host is about to become the primary. The next write of the copy's file makes the change durable.
     pub(super) fn forget_following(&self) -> Result<(), String> {
         let path = self.attached_folder()?.join(HAS_FOLLOWED);
-        Private.remove(&path).map_err(at(&path))
+        PrivateFiles.remove(&path).map_err(with_path(&path))
     }
 
     /// Whether all writes on this disk have come from a primary. They were acknowledged, so only an operator may discard them.
     pub(super) fn has_only_followed(&self) -> Result<bool, String> {
         let path = self.attached_folder()?.join(HAS_FOLLOWED);
-        path.try_exists().map_err(at(&path))
+        path.try_exists().map_err(with_path(&path))
     }
 }
 
 pub(super) fn write(folder: &Path, file: &CopyFile) -> Result<(), String> {
-    fs::create_dir_all(folder).map_err(at(folder))?;
+    fs::create_dir_all(folder).map_err(with_path(folder))?;
     file.write(folder)
 }

@@ -8,11 +8,11 @@ use std::time::Instant;
 use palisade_client::copies::open_mark;
 use palisade_core::action::ReplicaReport;
 use palisade_drbd::{ConnectionState, ResourceState};
-use palisade_os::destroy::{Owner as _, Private};
+use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
 use palisade_os::file;
 
 use super::{Drbd, REPORT_AGAIN};
-use crate::files::at;
+use crate::files::with_path;
 use crate::link::Agent;
 
 impl Drbd {
@@ -34,7 +34,7 @@ impl Drbd {
             return Err("it is not a complete standby that is connected to its primary".to_owned());
         }
         (self.waits_for, self.allows_two) = (None, true);
-        fs::write(self.mark(), "").map_err(at(&self.mark()))?;
+        fs::write(self.mark(), "").map_err(with_path(&self.mark()))?;
         // DRBD passes this setting on to the other host.
         self.resource.adm(&["net-options", "--allow-two-primaries=yes"])?;
         self.resource.adm(&["primary"])?;
@@ -49,7 +49,7 @@ impl Drbd {
             return Ok(false);
         }
         (self.following, self.other.reported, self.other.followed) = (None, None, Instant::now());
-        Private.remove(&self.mark()).map(|()| true).map_err(at(&self.mark()))
+        PrivateFiles.remove(&self.mark()).map(|()| true).map_err(with_path(&self.mark()))
     }
 
     /// Removes the mark, after the resource has become secondary.
@@ -57,7 +57,7 @@ impl Drbd {
         if !file::exists(&self.mark())? {
             return Ok(());
         }
-        Private.remove(&self.mark()).map_err(at(&self.mark()))
+        PrivateFiles.remove(&self.mark()).map_err(with_path(&self.mark()))
     }
 
     /// A kill may end without closing the copy, and the agent's looks take an open copy for stopped. So the engine hears of it again.

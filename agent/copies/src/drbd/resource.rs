@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::SystemTime;
 
 use palisade_drbd::{ResourceState, VolumeStates};
-use palisade_os::program::{self, ErrorKind, TimeLimit};
+use palisade_os::program::{self, ProgramErrorKind, TimeLimit};
 
 use super::settings;
 use super::state;
@@ -82,7 +82,7 @@ impl Resource {
     /// Runs `drbdadm` with these words and the name of the resource.
     pub(super) fn adm(&self, words: &[&str]) -> Result<String, String> {
         program::stdout(Command::new("drbdadm").args(words).arg(&self.name), LIMIT).map_err(|error| {
-            let is_missing = matches!(error.kind, ErrorKind::NotStarted(_));
+            let is_missing = matches!(error.kind, ProgramErrorKind::NotStarted(_));
             let hint = if is_missing { ". It comes with the package drbd-utils" } else { "" };
             format!("DRBD resource {}: {error}{hint}", self.name)
         })

@@ -53,7 +53,7 @@ pub(super) fn check_module() -> Result<(), String> {
         return Ok(loaded?);
     }
     let installed =
-        program::output(Command::new("modinfo").args(["--field=version", "drbd"]), TimeLimit::QUESTION);
+        program::output(Command::new("modinfo").args(["--field=version", "drbd"]), TimeLimit::QUICK_QUERY);
     Ok(installed
         .ok()
         .filter(|version| !version.stdout.is_empty())

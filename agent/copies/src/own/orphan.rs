@@ -5,20 +5,20 @@ use std::path::Path;
 
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
-use palisade_os::file::{ReadError, text_or_empty};
+use palisade_os::file::{ReadError, read_text_or_empty};
 use palisade_os::host;
 
-use crate::files::at;
+use crate::files::with_path;
 
 /// Notes in this file that the process leads the group of a running `follow`.
 pub(super) fn record(file: &Path, pid: u32) -> Result<(), String> {
-    fs::write(file, identity(pid.cast_signed())?.unwrap_or_default()).map_err(at(file))
+    fs::write(file, identity(pid.cast_signed())?.unwrap_or_default()).map_err(with_path(file))
 }
 
 /// Kills the recorded `follow` with its group, if it still runs. A server that a finished `follow` has left behind goes on.
 /// An error means that it is unknown whether `follow` still runs.
 pub(super) fn end(file: &Path) -> Result<(), String> {
-    let recorded = text_or_empty(file)?;
+    let recorded = read_text_or_empty(file)?;
     if let Some((pid, _)) = recorded.split_once(' ')
         && let Ok(pid) = pid.parse()
         && identity(pid)?.as_ref() == Some(&recorded)
@@ -32,7 +32,7 @@ pub(super) fn end(file: &Path) -> Result<(), String> {
 
 /// The number of a running process and the time of its start, which no other process of this boot has (proc(5), fields 3 and 22).
 fn identity(pid: i32) -> Result<Option<String>, ReadError> {
-    let stat = host::process_file(pid, "stat")?;
+    let stat = host::read_process_file(pid, "stat")?;
     let fields = stat.rsplit_once(") ").map(|(_, fields)| fields).filter(|fields| !fields.starts_with('Z'));
     let start_time = fields.and_then(|fields| fields.split(' ').nth(19));
     Ok(start_time.map(|start_time| format!("{pid} {start_time}")))

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
-use palisade_os::program::{self, Error, ErrorKind, Group, Running, TimeLimit};
+use palisade_os::program::{self, ProcessGroup, ProgramError, ProgramErrorKind, RunningProgram, TimeLimit};
 
 /// More output than this is ignored.
 const OUTPUT_MAX: usize = 64 * 1024;
@@ -23,34 +23,37 @@ pub(super) fn run(
     let mut output = Vec::new();
     let mut keep = |_, bytes: &[u8]| output.extend(bytes.iter().take(OUTPUT_MAX - output.len()));
     let running = spawn(words, environment, Stdio::piped())?.with_output_max(OUTPUT_MAX);
-    let ended = running.wait::<Error>(TimeLimit::Of(limit), &mut || Ok(()), &mut keep);
+    let ended = running.wait::<ProgramError>(TimeLimit::After(limit), &mut || Ok(()), &mut keep);
     let status = ended.map_err(|error| match error.kind {
         // Often all programs of a copy are one script, so its arguments tell which one hangs.
-        ErrorKind::TimedOut(_) => Error { program: words.join(" "), ..error },
-        ErrorKind::NotStarted(_)
-        | ErrorKind::TooMuchOutput
-        | ErrorKind::Lost(_)
-        | ErrorKind::Failed { .. } => error,
+        ProgramErrorKind::TimedOut(_) => ProgramError { program: words.join(" "), ..error },
+        ProgramErrorKind::NotStarted(_)
+        | ProgramErrorKind::TooMuchOutput
+        | ProgramErrorKind::ResultUnreadable(_)
+        | ProgramErrorKind::Failed { .. } => error,
     })?;
     Ok((code(status), String::from_utf8_lossy(&output).into_owned()))
 }
 
 /// Starts a program whose end the caller polls.
-pub(super) fn start(words: &[String], environment: &Environment) -> Result<Running, String> {
+pub(super) fn start(words: &[String], environment: &Environment) -> Result<RunningProgram, String> {
     spawn(words, environment, Stdio::null())
 }
 
 /// The exit status of such a program, once it has ended.
-pub(super) fn ended(running: &mut Running) -> Result<Option<i32>, String> {
-    Ok(running.ended()?.map(code))
+pub(super) fn ended(running: &mut RunningProgram) -> Result<Option<i32>, String> {
+    Ok(running.try_wait()?.map(code))
 }
 
-fn spawn(words: &[String], environment: &Environment, output: Stdio) -> Result<Running, String> {
+fn spawn(words: &[String], environment: &Environment, output: Stdio) -> Result<RunningProgram, String> {
     if words.is_empty() {
         return Err("the command is empty".to_owned());
     }
-    let mut command = program::of_words(words);
-    Ok(Running::start(command.envs(environment).stdin(Stdio::null()).stdout(output), Group::Own)?)
+    let mut command = program::command_from_argv(words);
+    Ok(RunningProgram::start(
+        command.envs(environment).stdin(Stdio::null()).stdout(output),
+        ProcessGroup::Own,
+    )?)
 }
 
 fn code(status: ExitStatus) -> i32 {

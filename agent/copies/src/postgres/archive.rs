@@ -12,7 +12,7 @@ use crate::files::write_if_changed;
 
 /// The files of the WAL that wait for the archiver.
 pub(super) fn waiting(data: &Path) -> Result<Vec<String>, ReadError> {
-    let marks = file::names(&data.join("pg_wal/archive_status"))?;
+    let marks = file::list_names(&data.join("pg_wal/archive_status"))?;
     Ok(marks.iter().filter_map(|mark| mark.strip_suffix(".ready")).map(str::to_owned).collect())
 }
 
@@ -25,7 +25,7 @@ pub(super) fn note_gap(server: &Server) -> Result<(), String> {
         return Ok(());
     }
     let list = server.config.join(UNARCHIVED_FILE);
-    files.extend(file::text_or_empty(&list)?.lines().map(str::to_owned));
+    files.extend(file::read_text_or_empty(&list)?.lines().map(str::to_owned));
     files.sort_unstable();
     files.dedup();
     write_if_changed(&list, &(files.join("\n") + "\n"), 0o644)

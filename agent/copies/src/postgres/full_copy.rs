@@ -6,7 +6,7 @@ use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use palisade_client::format::COPY_MARKS;
-use palisade_os::destroy::{Owner as _, Private};
+use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
 use palisade_os::file::exists;
 use palisade_os::program::{self, TimeLimit};
 use palisade_os::time::unix_now;
@@ -19,7 +19,7 @@ use super::reinitialise::{Done, Old};
 use super::remote::Remote;
 use super::server::Server;
 use super::tablespaces::Tablespaces;
-use crate::files::{at, free_bytes, sync_folder, write_if_changed};
+use crate::files::{free_bytes, sync_folder, with_path, write_if_changed};
 
 /// The tablespaces of the primary by their numbers, each with its size and its location. That of the data directory is empty.
 pub(super) type Sizes = BTreeMap<String, (u64, PathBuf)>;
@@ -92,7 +92,7 @@ pub(super) fn copy_all(server: &Server, primary: &mut Remote<'_>, old: Old) -> R
     let old_copy = OldCopy::find(cluster, data)?;
     let tablespaces = tablespaces(server, &old_copy, &sizes)?;
     let wal = old_copy.wal_apart();
-    let remove = |folder: &Path| Private.remove_all(folder).map_err(at(folder));
+    let remove = |folder: &Path| PrivateFiles.remove_all(folder).map_err(with_path(folder));
     let remove_new = || {
         let mut places = tablespaces.locations().chain(wal.as_deref()).chain([data.as_path()]);
         places.try_for_each(|place| remove(&place.join(NEW)))
@@ -157,15 +157,15 @@ fn move_aside(server: &Server, old_copy: &OldCopy<'_>) -> Result<(), String> {
     if !exists(&file)? {
         return Ok(());
     }
-    let kept = fs::read_to_string(&file).map_err(at(&file))?;
+    let kept = fs::read_to_string(&file).map_err(with_path(&file))?;
     begin_to_mix(server)?;
-    fs::create_dir_all(&kept).map_err(at(Path::new(&kept)))?;
+    fs::create_dir_all(&kept).map_err(with_path(Path::new(&kept)))?;
     old_copy
         .move_to(Path::new(&kept))
         .map_err(|why| format!("{why}. To give up the old replica, delete {}", file.display()))?;
     eprintln!("the old replica is kept in {kept}");
     let earlier = Generated(&server.config).claim(&server.config.join(KEPT_FILE));
-    earlier.and_then(|earlier| earlier.replace_with(&file)).map_err(at(&file))?;
+    earlier.and_then(|earlier| earlier.replace_with(&file)).map_err(with_path(&file))?;
     sync_folder(&server.config)
 }
 
@@ -178,14 +178,19 @@ pub(super) fn make_aside(server: &Server, what: &str) -> Result<PathBuf, String>
 
 /// The places for a folder with this ending, the better one first.
 pub(super) fn places_aside(server: &Server, ending: &str) -> Result<[PathBuf; 2], String> {
-    let data = server.data.canonicalize().map_err(at(&server.data))?;
+    let data = server.data.canonicalize().map_err(with_path(&server.data))?;
     let name = format!("{}.{ending}", server.cluster.name);
     Ok([data, server.cluster.usual_data()].map(|data| data.with_file_name(&name)))
 }
 
 pub(super) fn make_first([first, second]: [PathBuf; 2]) -> Result<PathBuf, String> {
     let make = |folder: PathBuf| {
-        DirBuilder::new().recursive(true).mode(0o700).create(&folder).map_err(at(&folder)).map(|()| folder)
+        DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&folder)
+            .map_err(with_path(&folder))
+            .map(|()| folder)
     };
     make(first).or_else(|_| make(second))
 }
@@ -202,9 +207,9 @@ fn has_room(data: &Path, sizes: &Sizes, way_out: &str) -> Result<(), String> {
     let mut disks = BTreeMap::new();
     for (bytes, location) in sizes.values() {
         let folder = if location.is_absolute() { location } else { data };
-        disks.entry(fs::metadata(folder).map_err(at(folder))?.dev()).or_insert((folder, 0)).1 += bytes;
+        disks.entry(fs::metadata(folder).map_err(with_path(folder))?.dev()).or_insert((folder, 0)).1 += bytes;
     }
-    let data_disk = fs::metadata(data).map_err(at(data))?.dev();
+    let data_disk = fs::metadata(data).map_err(with_path(data))?.dev();
     for (disk, (folder, bytes)) in disks {
         let (free, needed) = (free_bytes(folder)?, bytes + if disk == data_disk { ROOM } else { 0 });
         if free < needed {

@@ -8,13 +8,13 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
-use palisade_os::file::{self, Access, Survives};
+use palisade_os::file::{self, Durability, FileAccess};
 use palisade_postgres::files::{AUTO_FILE, SETTINGS_FILE, SLOTS_FILE};
 
 use super::relied::{AT_START, FIXED, OWN, PLACES, forbids, misplaced};
 use super::server::Server;
 use super::session::Session;
-use crate::files::at;
+use crate::files::with_path;
 
 /// By this line, Debian's `postgresql.conf` reads the keeper's file.
 const INCLUDE: &str = "include_dir = 'conf.d'";
@@ -253,7 +253,7 @@ fn include_own_file(server: &Server) -> std::io::Result<()> {
 
 fn switch_off(line: &Line) -> Result<(), String> {
     let path = Path::new(&line.file);
-    let text = fs::read(path).map_err(at(path))?;
+    let text = fs::read(path).map_err(with_path(path))?;
     let mut lines: Vec<&[u8]> = text.split_inclusive(|byte| *byte == b'\n').collect();
     // The file may have changed since PostgreSQL has read it.
     let is_it =
@@ -264,15 +264,16 @@ fn switch_off(line: &Line) -> Result<(), String> {
 }
 
 fn rewrite(path: &Path, text: &[u8]) -> Result<(), String> {
-    let (target, file) = (path.canonicalize().map_err(at(path))?, fs::metadata(path).map_err(at(path))?);
-    file::replace(&target, text, Access::Mode(file.mode() & 0o777), Survives::PowerFailure)
-        .map_err(at(&target))
+    let (target, file) =
+        (path.canonicalize().map_err(with_path(path))?, fs::metadata(path).map_err(with_path(path))?);
+    file::replace(&target, text, FileAccess::Mode(file.mode() & 0o777), Durability::PowerFailure)
+        .map_err(with_path(&target))
 }
 
 /// Switches Debian's `cluster_name` on or off. While it differs from that of the command line, each reload reports a pending restart.
 pub(super) fn switch_name(server: &Server, is_on: bool) -> Result<(), String> {
     let path = server.cluster.config_file();
-    let old = fs::read(&path).map_err(at(&path))?;
+    let old = fs::read(&path).map_err(with_path(&path))?;
     let new = with_name(&old, is_on);
     if new == old { Ok(()) } else { rewrite(&path, &new) }
 }
@@ -302,7 +303,7 @@ pub(super) fn forget_copied_settings(server: &Server) -> Result<(), String> {
     if kept == old {
         return Ok(());
     }
-    file::replace(&path, &kept, Access::Mode(0o600), Survives::PowerFailure).map_err(at(&path))
+    file::replace(&path, &kept, FileAccess::Mode(0o600), Durability::PowerFailure).map_err(with_path(&path))
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::io::Write as _;
 use std::path::Path;
 
-use palisade_os::destroy::Owner;
+use palisade_os::destroy::OwnershipCheck;
 use palisade_os::file;
 use palisade_postgres::Cluster;
 use palisade_postgres::files::{FileKind, POSITIONS_FILE, REPLACED_FOLDER, ServerMarks};
@@ -16,7 +16,7 @@ use super::settings::without_login_rules;
 use super::upkeep::Instance;
 use super::{guard, relied, slots};
 use crate::copy_file::CopyFile;
-use crate::files::{at, write_if_changed};
+use crate::files::{with_path, write_if_changed};
 
 const LISTENS: &str = "\nlisten_addresses = '*' # as under Palisade\n";
 const KEEPER_FILES: [&str; 2] = [POSITIONS_FILE, OFFER_FILE];
@@ -24,7 +24,7 @@ const KEEPER_FILES: [&str; 2] = [POSITIONS_FILE, OFFER_FILE];
 /// Owns the files with these names in a folder of data.
 struct KeeperFiles;
 
-impl Owner for KeeperFiles {
+impl OwnershipCheck for KeeperFiles {
     fn owns(&self, path: &Path) -> bool {
         KEEPER_FILES.iter().any(|name| path.ends_with(name))
     }
@@ -51,9 +51,9 @@ pub fn remove_settings(cluster: &Cluster, is_primary: bool) -> Result<(), String
         }
     }
     let hba = server.config.join("pg_hba.conf");
-    write_if_changed(&hba, &without_login_rules(&fs::read_to_string(&hba).map_err(at(&hba))?), 0o640)?;
+    write_if_changed(&hba, &without_login_rules(&fs::read_to_string(&hba).map_err(with_path(&hba))?), 0o640)?;
     for path in KEEPER_FILES.map(|name| server.data.join(name)) {
-        KeeperFiles.remove(&path).map_err(at(&path))?;
+        KeeperFiles.remove(&path).map_err(with_path(&path))?;
     }
     CopyFile::remove(&server.data)?;
     server.remove_idle_signal()?;
@@ -65,9 +65,9 @@ pub fn remove_settings(cluster: &Cluster, is_primary: bool) -> Result<(), String
     if relied::forbids("listen_addresses", &cluster.setting("listen_addresses")?) {
         let main = cluster.config_file();
         let appended = File::options().append(true).open(&main);
-        appended.and_then(|mut file| file.write_all(LISTENS.as_bytes())).map_err(at(&main))?;
+        appended.and_then(|mut file| file.write_all(LISTENS.as_bytes())).map_err(with_path(&main))?;
     }
-    ServerMarks.remove(&server.standby_signal()).map_err(at(&server.standby_signal()))
+    ServerMarks.remove(&server.standby_signal()).map_err(with_path(&server.standby_signal()))
 }
 
 /// Proves that the running server commits a write, and drops the role of the replicas. Returns why that role has stayed, if it has.

@@ -73,7 +73,7 @@ impl Locales {
         let known =
             self.0.take().filter(|(at, installed)| at.elapsed() < LOCALES_INTERVAL && has_all(installed));
         let list = || {
-            let listed = program::stdout(&mut program::command("locale", &["-a"]), TimeLimit::QUESTION)?;
+            let listed = program::stdout(&mut program::command("locale", &["-a"]), TimeLimit::QUICK_QUERY)?;
             Ok::<_, String>((Instant::now(), listed.lines().map(str::to_owned).collect()))
         };
         let (_, installed) = self.0.insert(known.map_or_else(list, Ok)?);

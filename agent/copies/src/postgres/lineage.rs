@@ -18,7 +18,7 @@ use super::positions::Positions;
 use super::remote::Remote;
 use super::server::Server;
 use crate::copy_file::CopyFile;
-use crate::files::at;
+use crate::files::with_path;
 
 /// So much of the last WAL is compared. Each record has a checksum, and names the record before it.
 const COMPARED_BYTES: usize = 16 << 10;
@@ -207,7 +207,7 @@ fn compare(
     mut has_the_same: impl FnMut(&str, u64, &[u8]) -> Result<bool, String>,
 ) -> Result<Option<&'static str>, String> {
     if let Some(history) = names_in(folder)?.iter().filter(|name| is_history(name)).max() {
-        let text = fs::read(folder.join(history)).map_err(at(folder))?;
+        let text = fs::read(folder.join(history)).map_err(with_path(folder))?;
         if !theirs.contains(&history.as_str()) || !has_the_same(history, 0, &text)? {
             return Ok(Some("it is on a timeline that the primary does not have"));
         }
@@ -234,8 +234,9 @@ fn compare_records(
     let mut differs = false;
     // The file of a new timeline may be only half there.
     for name in names_in(folder)?.iter().filter(|name| holds(name, last)) {
-        let file = File::open(folder.join(name)).map_err(at(folder))?;
-        let Some((offset, bytes)) = last_records(&file, last.0 % segment_bytes + 1).map_err(at(folder))?
+        let file = File::open(folder.join(name)).map_err(with_path(folder))?;
+        let Some((offset, bytes)) =
+            last_records(&file, last.0 % segment_bytes + 1).map_err(with_path(folder))?
         else {
             continue;
         };

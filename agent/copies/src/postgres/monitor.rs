@@ -15,7 +15,7 @@ use palisade_client::copies::CopyDetails;
 use palisade_core::action::ReplicaTask;
 use palisade_core::status::DatabaseServerStatus;
 use palisade_os::sync::lock;
-use palisade_os::time::ms;
+use palisade_os::time::duration_ms;
 use palisade_os::wait;
 use palisade_postgres::Lsn;
 
@@ -137,8 +137,9 @@ impl Reader {
             let is_starting = now.server.started_at_ms.is_none();
             *lock(newest) = now;
             // A switchover waits for the end of a checkpoint.
-            let has_ended =
-                checkpoint.as_ref().map(|thread| wait::within(POLL_SOON, TASK_POLL, || thread.is_finished()));
+            let has_ended = checkpoint
+                .as_ref()
+                .map(|thread| wait::until_true(POLL_SOON, TASK_POLL, || thread.is_finished()));
             let pause = match has_ended {
                 Some(_) => Duration::ZERO,
                 None if is_starting => POLL_SOON,
@@ -239,7 +240,7 @@ impl Reader {
         }
         self.received.retain(|(position, _)| *position > applied);
         let delay = self.received.front().map(|(_, at)| at.elapsed()).unwrap_or_default();
-        Some(ms(delay))
+        Some(duration_ms(delay))
     }
 
     /// Ends when a process of the server has read the files. The signal also helps if a wrong `pg_hba.conf` keeps this program out.

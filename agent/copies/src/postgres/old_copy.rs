@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use palisade_client::copies::COPY_FILE;
-use palisade_os::destroy::{CopiedTo, NEW_COPY_FOLDER, Owner, Private, rename};
+use palisade_os::destroy::{CopiedFile, NEW_REPLICA_FOLDER, OwnershipCheck, PrivateFiles, rename_no_replace};
 use palisade_os::file::{ReadError, exists, list};
 use palisade_os::program::{self, TimeLimit};
 use palisade_postgres::files::{AUTO_FILE, FileKind, POSITIONS_FILE};
@@ -20,10 +20,10 @@ use palisade_postgres::{Cluster, LOST_AND_FOUND, Places, bytes_in, is_mount_poin
 use super::full_copy::Outdated;
 use super::probe::ROOM;
 use super::tablespaces::{LINKS, relink};
-use crate::files::{at, free_bytes, sync_folder};
+use crate::files::{free_bytes, sync_folder, with_path};
 
 /// The folder in each place of the cluster that gets the new files.
-pub(super) const NEW: &str = NEW_COPY_FOLDER;
+pub(super) const NEW: &str = NEW_REPLICA_FOLDER;
 pub(super) const WAL: &str = "pg_wal";
 /// The folder with the control file. Without that file, no program takes the rest for a copy.
 const GLOBAL: &str = "global";
@@ -82,7 +82,7 @@ pub(super) struct Rewindable(());
 /// Owns the files of PostgreSQL in an old copy that is outdated.
 struct OutdatedFiles<'a>(&'a OldCopy<'a>);
 
-impl Owner for OutdatedFiles<'_> {
+impl OwnershipCheck for OutdatedFiles<'_> {
     fn owns(&self, path: &Path) -> bool {
         let OldCopy { cluster, places, .. } = self.0;
         let top = path.strip_prefix(&places.data).ok().and_then(|inside| inside.iter().next());
@@ -189,7 +189,7 @@ impl<'a> OldCopy<'a> {
         for file in self.other_files()? {
             let is_in_the_way = |path: &&Path| *path == file || new.join(path).is_file();
             if let Some(path) = file.ancestors().filter(is_in_the_way).last().map(|path| new.join(path)) {
-                Private.remove_all(&path).map_err(at(&path))?;
+                PrivateFiles.remove_all(&path).map_err(with_path(&path))?;
             }
         }
         Ok(())
@@ -198,7 +198,7 @@ impl<'a> OldCopy<'a> {
     /// SAFE-14: deletes the files of PostgreSQL. Its log stays unless the `new` copy brings one.
     pub(super) fn remove(&self, _: &Outdated, new: &Path) -> Result<(), String> {
         let data = &self.places.data;
-        let remove = |path: &Path| OutdatedFiles(self).remove_all(path).map_err(at(path));
+        let remove = |path: &Path| OutdatedFiles(self).remove_all(path).map_err(with_path(path));
         remove(&data.join(GLOBAL).join("pg_control"))?;
         remove(&data.join("PG_VERSION"))?;
         sync_folder(data)?;
@@ -263,7 +263,7 @@ impl<'a> OldCopy<'a> {
             } else if is_mount_point(&file) {
                 // An administrator's disk may belong to root, and is then out of reach of PostgreSQL's programs too.
                 let inside = list(&file).or_else(|error| {
-                    if self.is_of_postgres(&file) { Err(error) } else { error.empty_if_denied() }
+                    if self.is_of_postgres(&file) { Err(error) } else { error.default_if_denied() }
                 })?;
                 files.extend(inside.into_iter().filter(is_own));
             } else {
@@ -308,8 +308,8 @@ pub(super) fn move_in(
 /// Between two disks, the original is deleted only when its copy survives a power failure.
 pub(super) fn move_file(from: &Path, to: &Path) -> Result<(), String> {
     let folder = to.parent().unwrap_or(to);
-    DirBuilder::new().recursive(true).mode(0o700).create(folder).map_err(at(folder))?;
-    match rename(from, to) {
+    DirBuilder::new().recursive(true).mode(0o700).create(folder).map_err(with_path(folder))?;
+    match rename_no_replace(from, to) {
         Err(error) if [ErrorKind::CrossesDevices, ErrorKind::AlreadyExists].contains(&error.kind()) => {
             let mut copy = Command::new("cp");
             copy.args(["--archive", "--remove-destination", "--no-target-directory", "--"]).arg(from).arg(to);
@@ -318,9 +318,9 @@ pub(super) fn move_file(from: &Path, to: &Path) -> Result<(), String> {
                 Command::new("sync").args(["--file-system", "--"]).arg(folder),
                 TimeLimit::Unlimited,
             )?;
-            CopiedTo(to).remove_all(from).map_err(at(from))
+            CopiedFile(to).remove_all(from).map_err(with_path(from))
         }
-        moved => moved.map_err(at(from)),
+        moved => moved.map_err(with_path(from)),
     }
 }
 

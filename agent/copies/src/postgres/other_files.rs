@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use palisade_os::destroy::{self, Owner, remove_empty_folder};
+use palisade_os::destroy::{self, OwnershipCheck, remove_empty_folder};
 use palisade_os::file::{exists, list};
 use palisade_postgres::bytes_in;
 
@@ -10,7 +10,7 @@ use super::full_copy::{self, make_first, places_aside};
 use super::old_copy::{OldCopy, move_file};
 use super::probe::ROOM;
 use super::server::Server;
-use crate::files::{at, free_bytes, sync_folder};
+use crate::files::{free_bytes, sync_folder, with_path};
 
 /// The ending of that folder. It has no time, so that the next attempt finds it after a crash.
 const ASIDE: &str = "during-rewind";
@@ -18,7 +18,7 @@ const ASIDE: &str = "during-rewind";
 /// Owns what `pg_rewind` has brought from the primary to the place of a file that waits aside.
 struct FromPrimary<'a>(&'a Path);
 
-impl Owner for FromPrimary<'_> {
+impl OwnershipCheck for FromPrimary<'_> {
     fn owns(&self, path: &Path) -> bool {
         let kind = |path: &Path| path.symlink_metadata().map(|found| found.is_dir());
         matches!((kind(self.0), kind(path)), (Ok(false), Ok(false)))
@@ -50,7 +50,7 @@ pub(super) fn put_back(server: &Server) -> Result<(), String> {
             && let Err(why) = move_back(&aside, &server.data, full_copy::is_mixed(server))
         {
             // The replica matters more, and no file is lost.
-            let kept = destroy::set_aside(&aside).map_err(at(&aside))?.unwrap_or(aside);
+            let kept = destroy::set_aside(&aside).map_err(with_path(&aside))?.unwrap_or(aside);
             eprintln!("some files that are not PostgreSQL's stay in {}: {why}", kept.display());
         }
     }
@@ -68,12 +68,12 @@ fn move_back(from: &Path, to: &Path, is_mixed: bool) -> Result<(), String> {
         if !is_mixed && exists(&place)? {
             return Err(format!("{} exists too", place.display()));
         }
-        FromPrimary(file).remove(&place).map_err(at(&place))?;
+        FromPrimary(file).remove(&place).map_err(with_path(&place))?;
         move_file(file, &place).and_then(|()| sync_folder(to))
     };
     let moved: Vec<_> = list(from)?.iter().map(one).collect();
     moved.into_iter().collect::<Result<(), String>>()?;
-    remove_empty_folder(from).map_err(at(from))
+    remove_empty_folder(from).map_err(with_path(from))
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use palisade_client::format::COPY_FILE;
 use palisade_core::status::WalPosition;
-use palisade_os::file::{self, Access, Survives};
+use palisade_os::file::{self, Durability, FileAccess};
 use palisade_postgres::Lsn;
 use palisade_postgres::files::POSITIONS_FILE;
 use palisade_proto::HostId;
@@ -143,7 +143,7 @@ impl PositionsFile {
             let (path, bytes) = (self.path.clone(), COPY_FILE.encode(positions));
             let write = move || {
                 let written = COPY_FILE.check_file(&path).and_then(|()| {
-                    file::replace(&path, &bytes?, Access::Mode(0o600), Survives::PowerFailure)
+                    file::replace(&path, &bytes?, FileAccess::Mode(0o600), Durability::PowerFailure)
                 });
                 written.unwrap_or_else(|error| eprintln!("cannot write {}: {error}", path.display()));
             };

@@ -5,9 +5,9 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use palisade_client::copies::CopySettings;
-use palisade_os::destroy::{NoData, Owner as _};
+use palisade_os::destroy::{DatalessFile, OwnershipCheck as _};
 use palisade_os::file;
-use palisade_os::program::{self, Group, Stream, TimeLimit};
+use palisade_os::program::{self, OutputStream, ProcessGroup, TimeLimit};
 use palisade_postgres::Lsn;
 use palisade_proto::HostId;
 use palisade_proto::replication::{ReplicaState, SyncSet};
@@ -19,7 +19,7 @@ use super::other_files;
 use super::remote::Remote;
 use super::server::Server;
 use crate::copy_file::CopyFile;
-use crate::files::at;
+use crate::files::with_path;
 
 /// How a copy is made anew.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -133,7 +133,7 @@ pub(super) fn reinitialise(
         }
     };
     // A primary that release 0.4 has restored has this file.
-    NoData.remove(&server.recovery_signal()).map_err(at(&server.data))?;
+    DatalessFile.remove(&server.recovery_signal()).map_err(with_path(&server.data))?;
     CopyFile { is_made: true, ..file }.write(&server.data)?;
     full_copy::finish(server)?;
     Ok((done, source))
@@ -242,16 +242,16 @@ fn keep_own_writes(server: &Server, position: &str, timeline: &str) -> Result<Op
     let mut dump = server.program("pg_waldump");
     dump.arg("--path").arg(&log).args(["--timeline", timeline, "--start", position, "--rmgr", "Transaction"]);
     let mut commits = String::new();
-    let mut keep = |stream: Stream, line: &str| {
-        if stream == Stream::Stdout && line.contains("COMMIT") && commits.len() < program::OUTPUT_MAX {
+    let mut keep = |stream: OutputStream, line: &str| {
+        if stream == OutputStream::Stdout && line.contains("COMMIT") && commits.len() < program::OUTPUT_MAX {
             commits.extend([line, "\n"]);
         }
     };
     // It ends with an error at the end of the log.
-    program::lines::<String>(
+    program::stream_lines::<String>(
         &mut dump,
         Stdio::null(),
-        Group::Shared,
+        ProcessGroup::Shared,
         TimeLimit::Unlimited,
         &mut || Ok(()),
         &mut keep,
@@ -276,7 +276,7 @@ fn keep_own_writes(server: &Server, position: &str, timeline: &str) -> Result<Op
         }
         Ok(())
     };
-    write().map_err(at(&kept))?;
+    write().map_err(with_path(&kept))?;
     Ok(Some(kept.display().to_string()))
 }
 

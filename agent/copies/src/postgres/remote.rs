@@ -113,7 +113,7 @@ impl<'a> Remote<'a> {
             query,
         ]);
         psql.arg(format!("{} replication={replication}", self.login())).env("PGOPTIONS", client::OPTIONS);
-        let printed = program::stdout(&mut psql, TimeLimit::Of(limit))?;
+        let printed = program::stdout(&mut psql, TimeLimit::After(limit))?;
         Ok(printed.strip_suffix('\n').unwrap_or(&printed).to_owned())
     }
 }

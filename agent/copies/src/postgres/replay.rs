@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use palisade_os::time::ms;
+use palisade_os::time::duration_ms;
 use palisade_postgres::Lsn;
 use serde::Deserialize;
 
@@ -129,7 +129,7 @@ impl Replay {
             && reading.is_receiving
             && (before.hold, reading.hold) == (None, None)
         {
-            let ms = ms(now - then).max(1);
+            let ms = duration_ms(now - then).max(1);
             let rate = reading.replayed.since(before.replayed).saturating_mul(1000) / ms;
             self.rate = self.rate.midpoint(rate).clamp(RATES.0, RATES.1);
         }

@@ -32,9 +32,9 @@ pub(super) fn is_superseded(copy: &ReplicaStatus, generation: Option<u64>) -> bo
 pub(super) fn ask_others(agent: &Agent, generation: Option<u64>) -> Vec<ReplicaStatus> {
     let is_awaited = |copy: &ReplicaStatus| may_know_more(copy) && !is_superseded(copy, generation);
     let mut others = None;
-    wait::within(OTHERS_TIMEOUT, POLL_INTERVAL, || {
+    wait::until_true(OTHERS_TIMEOUT, POLL_INTERVAL, || {
         agent.ask_others();
-        wait::within(ANSWER_TIMEOUT, LOOK_SOON, || {
+        wait::until_true(ANSWER_TIMEOUT, LOOK_SOON, || {
             agent.take_others().map(|now| others = Some(now)).is_some()
         });
         others.as_ref().is_some_and(|others| !others.iter().any(is_awaited))

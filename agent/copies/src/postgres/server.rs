@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use palisade_client::copies::COPY_FILE;
-use palisade_os::destroy::Owner as _;
+use palisade_os::destroy::OwnershipCheck as _;
 use palisade_os::file;
 use palisade_postgres::files::{Generated, ServerMarks};
 use palisade_postgres::{Cluster, Error, Postmaster, Running, State};
@@ -19,7 +19,7 @@ use palisade_proto::HostId;
 use palisade_proto::replication::SyncSet;
 
 use super::settings::Wanted;
-use crate::files::{at, sync_folder};
+use crate::files::{sync_folder, with_path};
 use crate::hung_disk::{self, HungDisk};
 
 /// The role by which the copies follow each other.
@@ -108,7 +108,7 @@ impl Server {
     /// Removes one of Palisade's files from the folder of the configuration.
     pub(super) fn remove_generated(&self, name: &str) -> Result<(), String> {
         let path = self.config.join(name);
-        Generated(&self.config).remove(&path).map_err(at(&path))
+        Generated(&self.config).remove(&path).map_err(with_path(&path))
     }
 
     /// Ends the processes that would prevent a start: the children of a killed server, or a server that has lost its `postmaster.pid`.
@@ -191,7 +191,7 @@ impl Server {
             file.sync_all()
         };
         if !path.exists() {
-            create().map_err(at(&path))?;
+            create().map_err(with_path(&path))?;
         }
         sync_folder(&self.data)
     }

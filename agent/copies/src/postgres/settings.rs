@@ -17,7 +17,7 @@ use palisade_proto::HostId;
 use super::retention::USUAL_MIB;
 use super::server::{ROLE, Server, standby_name};
 use super::session::Session;
-use crate::files::{at, write_if_changed};
+use crate::files::{with_path, write_if_changed};
 
 pub(super) const HBA_BEGIN: &str =
     "# Palisade: logins of the other copies. The agent writes the lines up to \"Palisade: end\".";
@@ -161,7 +161,7 @@ impl Server {
     fn write_files(&self, text: &str, settings: &CopySettings) -> Result<(), String> {
         self.write_password(settings)?;
         let path = self.config.join(SETTINGS_FILE);
-        path.parent().map_or(Ok(()), fs::create_dir_all).map_err(at(&path))?;
+        path.parent().map_or(Ok(()), fs::create_dir_all).map_err(with_path(&path))?;
         write_if_changed(&path, text, 0o600)?;
         self.lock_wanted().files = Some((text.to_owned(), settings.clone()));
         self.allow_logins(settings).and(self.reload())
@@ -283,7 +283,7 @@ impl Server {
     /// Lets the other hosts log in, for replication and for `pg_rewind`.
     fn allow_logins(&self, settings: &CopySettings) -> Result<(), String> {
         let path = self.config.join("pg_hba.conf");
-        let old = fs::read_to_string(&path).map_err(at(&path))?;
+        let old = fs::read_to_string(&path).map_err(with_path(&path))?;
         write_if_changed(&path, &(login_rules(settings) + &without_login_rules(&old)), 0o640)
     }
 }

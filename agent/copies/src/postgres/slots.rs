@@ -15,7 +15,7 @@ pub(super) use lost::{ExpectedSlots, LostSlots};
 pub(super) use mirror::{Mirror, Primary};
 use nix::sys::signal::{Signal, kill};
 pub(super) use own::OwnSlots;
-use palisade_os::destroy::{Owner as _, rename};
+use palisade_os::destroy::{OwnershipCheck as _, rename_no_replace};
 use palisade_os::file;
 use palisade_postgres::files::{Generated, SLOTS_FILE};
 use palisade_postgres::{Lsn, Postmaster, Running};
@@ -23,7 +23,7 @@ use serde::Deserialize;
 
 use super::server::ROLE;
 use super::upkeep::{Connection, Instance, Shared};
-use crate::files::{at, write_if_changed};
+use crate::files::{with_path, write_if_changed};
 
 /// The first version of PostgreSQL with failover slots.
 const FAILOVER_SLOTS: u32 = 17;
@@ -147,7 +147,7 @@ pub(super) fn forget_own(site: &Instance) {
         let slot = Slot { slot_name: entry.file_name().to_string_lossy().into_owned(), ..Slot::default() };
         // PostgreSQL does not start with half a slot, and removes a folder with this ending by itself.
         if slot.is_own() {
-            drop(rename(&entry.path(), &entry.path().with_added_extension("tmp")));
+            drop(rename_no_replace(&entry.path(), &entry.path().with_added_extension("tmp")));
         }
     }
 }
@@ -173,7 +173,7 @@ fn configure(site: &Instance, settings: &str, shared: &Shared) -> Result<(), Str
 fn remove_settings(site: &Instance) -> Result<(), String> {
     let config = site.cluster.config_folder();
     let path = config.join(SLOTS_FILE);
-    Generated(&config).remove(&path).map_err(at(&path))
+    Generated(&config).remove(&path).map_err(with_path(&path))
 }
 
 /// The position that a query returns.

@@ -21,7 +21,7 @@ use super::lineage::is_segment;
 use super::probe;
 use super::remote::Remote;
 use super::server::{Server, standby_name};
-use crate::files::at;
+use crate::files::with_path;
 
 /// The number of failed attempts that make a verdict. A restart of the primary or a broken connection causes only one.
 const FAILED_ATTEMPTS: u32 = 4;
@@ -219,7 +219,7 @@ fn check_segment_fits(folder: &Path, segment_bytes: u64) -> Result<(), String> {
         Ok(file) => file,
         // Some file systems, such as NFS, have no unnamed files.
         Err(error) if error.raw_os_error() == Some(EOPNOTSUPP) => return Ok(()),
-        Err(error) => return Err(at(folder)(error)),
+        Err(error) => return Err(with_path(folder)(error)),
     };
     let length =
         segment_bytes.try_into().map_err(|_| format!("{segment_bytes} is not a valid segment size"))?;

@@ -10,7 +10,7 @@ use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::Duration;
 
 use palisade_core::status::WalPosition;
-use palisade_os::destroy::{NoData, Owner};
+use palisade_os::destroy::{DatalessFile, OwnershipCheck};
 use palisade_os::file;
 use palisade_os::program::{self, TimeLimit};
 use palisade_postgres::State;
@@ -20,7 +20,7 @@ use palisade_proto::HostId;
 use super::role::{Data, Start};
 use super::server::{Server, standby_name};
 use super::{guard, lineage, relied};
-use crate::files::at;
+use crate::files::with_path;
 
 /// How often the process of a server that starts is looked for.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -31,7 +31,7 @@ const TARGETS: [&str; 4] =
 /// Owns these history files, which describe timelines that the data has never been on.
 struct ForeignHistories(Vec<PathBuf>);
 
-impl Owner for ForeignHistories {
+impl OwnershipCheck for ForeignHistories {
     fn owns(&self, path: &Path) -> bool {
         self.0.iter().any(|history| history == path)
     }
@@ -82,7 +82,7 @@ impl Server {
             return Ok(());
         }
         eprintln!("{} is removed, because no recovery from an archive is set up", path.display());
-        NoData.remove(&path).map_err(at(&path))
+        DatalessFile.remove(&path).map_err(with_path(&path))
     }
 
     /// SAFE-13: a standby fetches the history of restored data as soon as that data runs. At its next start, PostgreSQL would head for that
@@ -96,7 +96,7 @@ impl Server {
         }
         for path in &foreign.0 {
             eprintln!("{} is removed, because this replica has never been on that timeline", path.display());
-            foreign.remove(path).map_err(at(path))?;
+            foreign.remove(path).map_err(with_path(path))?;
         }
         Ok(())
     }
@@ -131,7 +131,7 @@ impl Server {
             }
             // The administrator's file may belong to root, which PostgreSQL accepts.
             if !self.recovery_signal().exists() {
-                File::create_new(self.recovery_signal()).map_err(at(&self.recovery_signal()))?;
+                File::create_new(self.recovery_signal()).map_err(with_path(&self.recovery_signal()))?;
             }
             // The start of the workload is the order to accept writes at the target.
             settings.push("recovery_target_action=promote".to_owned());
@@ -139,7 +139,7 @@ impl Server {
             settings.extend(fixed);
         }
         if resumes || how == Start::Recovery {
-            ServerMarks.remove(&self.standby_signal()).map_err(at(&self.standby_signal()))?;
+            ServerMarks.remove(&self.standby_signal()).map_err(with_path(&self.standby_signal()))?;
         } else {
             self.make_standby()?;
         }
@@ -173,8 +173,8 @@ impl Server {
 
     /// `palisade restore` locks this folder while it exchanges the data.
     fn lock(&self) -> Result<File, String> {
-        let folder = File::open(&self.config).map_err(at(&self.config))?;
-        folder.lock_shared().map_err(at(&self.config))?;
+        let folder = File::open(&self.config).map_err(with_path(&self.config))?;
+        folder.lock_shared().map_err(with_path(&self.config))?;
         Ok(folder)
     }
 

@@ -21,7 +21,7 @@ use super::stall::StallRemedy;
 use super::standby::StandbyWatch;
 use super::upkeep::Instance;
 use super::{Keeper, archive, lineage, replay, slots};
-use crate::files::{at, write_if_changed};
+use crate::files::{with_path, write_if_changed};
 use crate::link::Agent;
 
 impl Keeper {
@@ -89,7 +89,7 @@ impl Keeper {
             Step::Rebuild { from, old, has_lost_writes } => self.begin_rebuild(*from, *old, *has_lost_writes),
             Step::MarkGivingWay(true) => {
                 let mark = self.server.config.join(GIVES_WAY_FILE);
-                fs::write(&mark, "").map_err(at(&mark))?;
+                fs::write(&mark, "").map_err(with_path(&mark))?;
             }
             // A mark that stays costs one more attempt.
             Step::MarkGivingWay(false) => drop(self.server.remove_generated(GIVES_WAY_FILE)),
@@ -185,7 +185,7 @@ impl Keeper {
         if !self.server.accepts_writes()? {
             let mut promote = self.server.program("pg_ctl");
             promote.args(["promote", "--no-wait", "--pgdata"]).arg(&self.server.data);
-            program::stdout(&mut promote, TimeLimit::QUESTION)?;
+            program::stdout(&mut promote, TimeLimit::QUICK_QUERY)?;
         }
         Ok(())
     }

@@ -153,7 +153,7 @@ impl Server {
     /// that write, so the signal is repeated until the process has exited.
     pub(super) fn end_sender(&self, sender: Pid) {
         if Running::processes(&self.data).any(|pid| pid == sender) {
-            wait::within(SENDER_EXIT_TIMEOUT, POLL_INTERVAL, || kill(sender, Signal::SIGTERM).is_err());
+            wait::until_true(SENDER_EXIT_TIMEOUT, POLL_INTERVAL, || kill(sender, Signal::SIGTERM).is_err());
         }
     }
 }

@@ -6,11 +6,11 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
-use palisade_os::destroy::{NoData, Owner as _};
+use palisade_os::destroy::{DatalessFile, OwnershipCheck as _};
 use palisade_postgres::{Cluster, Places};
 
 use super::old_copy::{NEW, move_file};
-use crate::files::{at, sync_folder};
+use crate::files::{sync_folder, with_path};
 
 pub(super) const LINKS: &str = "pg_tblspc";
 
@@ -26,7 +26,7 @@ impl Tablespaces {
     ) -> Result<Self, String> {
         for location in of_primary.values() {
             if location.starts_with(&old.data) {
-                fs::create_dir_all(location).map_err(at(location))?;
+                fs::create_dir_all(location).map_err(with_path(location))?;
             }
             if !location.is_dir() {
                 return Err(format!(
@@ -76,7 +76,7 @@ impl Tablespaces {
 pub(super) fn relink(data: &Path, oid: &str, target: &Path) -> Result<(), String> {
     let links = data.join(LINKS);
     let link = links.join(oid);
-    NoData.remove(&link).map_err(at(&link))?;
-    fs::create_dir_all(&links).and_then(|()| symlink(target, &link)).map_err(at(&link))?;
+    DatalessFile.remove(&link).map_err(with_path(&link))?;
+    fs::create_dir_all(&links).and_then(|()| symlink(target, &link)).map_err(with_path(&link))?;
     sync_folder(&links)
 }

@@ -40,7 +40,7 @@ impl DatabaseFacts {
     /// Asks PostgreSQL and the C library.
     pub fn of(cluster: &Cluster) -> Result<Self, String> {
         let ask = |name: &str, argument: &str| {
-            program::stdout(&mut program::command(name, &[argument]), TimeLimit::QUESTION)
+            program::stdout(&mut program::command(name, &[argument]), TimeLimit::QUICK_QUERY)
         };
         let postgres = cluster.program_file("postgres");
         let version =

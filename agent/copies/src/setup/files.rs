@@ -7,14 +7,14 @@ use std::path::{Component, Path, PathBuf};
 use std::process::Command;
 
 use nix::unistd::User;
-use palisade_os::destroy::{free_name, remove_empty_folder, rename};
-use palisade_os::file::{self, Access, ReadError, Survives};
+use palisade_os::destroy::{remove_empty_folder, rename_no_replace, unused_path};
+use palisade_os::file::{self, Durability, FileAccess, ReadError};
 use palisade_os::program::{self, TimeLimit};
 use palisade_postgres::files::{AUTO_FILE, FileKind};
 use palisade_postgres::{Cluster, OWNER, Places};
 use zeroize::Zeroizing;
 
-use super::{Needs, at, set_autostart, stop};
+use super::{Needs, set_autostart, stop, with_path};
 
 /// A file of the configuration: its path, its mode and its content.
 type ConfigurationFile = (PathBuf, u32, Zeroizing<Vec<u8>>);
@@ -27,7 +27,7 @@ pub fn configuration(cluster: &Cluster) -> Result<Vec<ConfigurationFile>, String
     let owner = owner()?.uid.as_raw();
     let read = |path: PathBuf| {
         let (found, content) =
-            fs::metadata(&path).and_then(|found| Ok((found, fs::read(&path)?))).map_err(at(&path))?;
+            fs::metadata(&path).and_then(|found| Ok((found, fs::read(&path)?))).map_err(with_path(&path))?;
         // The file will belong to PostgreSQL's user, and PostgreSQL rejects a key of that user which its group can read.
         let is_for_group = found.uid() != owner && found.mode() & 0o004 == 0;
         Ok((path, found.mode() & if is_for_group { 0o700 } else { 0o777 }, Zeroizing::new(content)))
@@ -61,12 +61,12 @@ pub fn prepare(cluster: &Cluster, needs: &Needs) -> Result<(), String> {
     set_autostart(cluster, false)?;
     make_folder(data, 0o700, &owner)?;
     // A disk that was just mounted belongs to root.
-    give(data, 0o700, &owner).map_err(at(data))?;
+    give(data, 0o700, &owner).map_err(with_path(data))?;
     // An old copy is kept here if it cannot be kept beside the data.
     make_folder(cluster.usual_data().parent().unwrap_or(data), 0o755, &owner)?;
     let Some(wal) = needs.new_wal_folder(&Places::of(data)?)? else { return Ok(()) };
     make_folder(wal, 0o700, &owner)?;
-    give(wal, 0o700, &owner).map_err(at(wal))?;
+    give(wal, 0o700, &owner).map_err(with_path(wal))?;
     let link = data.join("pg_wal");
     if link.exists() {
         for path in file::list(&link)? {
@@ -75,11 +75,11 @@ pub fn prepare(cluster: &Cluster, needs: &Needs) -> Result<(), String> {
                 TimeLimit::Unlimited,
             )?;
         }
-        remove_empty_folder(&link).map_err(at(&link))?;
+        remove_empty_folder(&link).map_err(with_path(&link))?;
     }
     symlink(wal, &link)
         .and_then(|()| lchown(&link, Some(owner.uid.as_raw()), Some(owner.gid.as_raw())))
-        .map_err(at(&link))
+        .map_err(with_path(&link))
 }
 
 /// Gives this host's cluster the configuration of another host: each file with its mode and its content. [`super::save`] has kept the
@@ -90,7 +90,7 @@ pub fn receive(cluster: &Cluster, files: &[(&Path, u32, &[u8])]) -> Result<(), S
         let is_read = own.extension().is_some_and(|ending| ending == "conf");
         if is_read && is_shared(cluster, &own) && !files.iter().any(|(path, ..)| *path == own) {
             let name = format!("palisade-unused-{}.txt", own.file_name().unwrap_or_default().display());
-            rename(&own, &free_name(&own.with_file_name(name))).map_err(at(&own))?;
+            rename_no_replace(&own, &unused_path(&own.with_file_name(name))).map_err(with_path(&own))?;
         }
     }
     for &(path, mode, content) in files {
@@ -101,8 +101,9 @@ pub fn receive(cluster: &Cluster, files: &[(&Path, u32, &[u8])]) -> Result<(), S
             return Err(format!("{} does not belong to the configuration of PostgreSQL", path.display()));
         }
         make_folder(path.parent().unwrap_or(&config), 0o755, &owner)?;
-        let access = Access::Owned { uid: owner.uid.as_raw(), gid: owner.gid.as_raw(), mode: mode & 0o777 };
-        file::replace(path, content, access, Survives::PowerFailure).map_err(at(path))?;
+        let access =
+            FileAccess::Owned { uid: owner.uid.as_raw(), gid: owner.gid.as_raw(), mode: mode & 0o777 };
+        file::replace(path, content, access, Durability::PowerFailure).map_err(with_path(path))?;
     }
     Ok(())
 }
@@ -112,7 +113,7 @@ fn make_folder(folder: &Path, mode: u32, owner: &User) -> Result<(), String> {
     let missing: Vec<&Path> = folder.ancestors().take_while(|path| !path.exists()).collect();
     missing.into_iter().rev().try_for_each(|path| {
         let mode = if path == folder { mode } else { 0o755 };
-        fs::create_dir(path).and_then(|()| give(path, mode, owner)).map_err(at(path))
+        fs::create_dir(path).and_then(|()| give(path, mode, owner)).map_err(with_path(path))
     })
 }
 

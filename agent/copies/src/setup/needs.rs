@@ -223,14 +223,14 @@ fn unusable_location(cluster: &Cluster, own: &Places, location: &Path) -> Result
 }
 
 fn first_entry(folder: &Path, except: &[&str]) -> Result<Option<String>, ReadError> {
-    Ok(file::names(folder)?.into_iter().find(|name| !except.contains(&name.as_str())))
+    Ok(file::list_names(folder)?.into_iter().find(|name| !except.contains(&name.as_str())))
 }
 
 /// Whether PostgreSQL's user, with all its groups, passes this test of a file.
 fn may(test: &str, path: &Path) -> bool {
     program::stdout(
         Command::new("runuser").args(["-u", OWNER, "--", "test", test]).arg(path),
-        TimeLimit::QUESTION,
+        TimeLimit::QUICK_QUERY,
     )
     .is_ok()
 }

@@ -7,7 +7,7 @@ use std::io::Write as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-use palisade_os::destroy::Owner as _;
+use palisade_os::destroy::OwnershipCheck as _;
 use palisade_postgres::files::Generated;
 use palisade_postgres::{Cluster, Places, bytes_in, is_mount_point};
 

@@ -30,7 +30,7 @@ impl Route {
             listener => listener.map_err(failed)?,
         };
         listener.set_nonblocking(true).map_err(failed)?;
-        wait::within(TIMEOUT, POLL_INTERVAL, || {
+        wait::until_true(TIMEOUT, POLL_INTERVAL, || {
             listener.accept().is_ok_and(|(_, peer)| peer.ip() == self.from)
         });
         Ok(())

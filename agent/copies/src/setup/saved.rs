@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use palisade_client::copies::COPY_FILE;
-use palisade_os::destroy::{CopiedTo, Owner as _, Private, remove_empty_folder, set_aside};
+use palisade_os::destroy::{CopiedFile, OwnershipCheck as _, PrivateFiles, remove_empty_folder, set_aside};
 use palisade_os::file::exists;
 use palisade_os::program::{self, TimeLimit};
 use palisade_os::wait;
@@ -15,7 +15,7 @@ use palisade_postgres::Cluster;
 use palisade_postgres::files::{AUTO_FILE, POSITIONS_FILE, SETTINGS_FILE};
 
 use super::files::files_below;
-use super::{at, reload_units, stop};
+use super::{reload_units, stop, with_path};
 
 /// The files in the data directory that the setup or the first start changes.
 const IN_DATA: [&str; 4] = [AUTO_FILE, COPY_FILE, POSITIONS_FILE, "standby.signal"];
@@ -30,12 +30,12 @@ fn folder(Cluster { version, name }: &Cluster) -> PathBuf {
 /// Copies the configuration into a private folder. That of an earlier setup is set aside.
 pub fn save(cluster: &Cluster) -> Result<(), String> {
     let saved = folder(cluster);
-    set_aside(&saved).map_err(at(&saved))?;
+    set_aside(&saved).map_err(with_path(&saved))?;
     save_in(&saved, cluster)
 }
 
 fn save_in(saved: &Path, cluster: &Cluster) -> Result<(), String> {
-    DirBuilder::new().recursive(true).mode(0o700).create(saved).map_err(at(saved))?;
+    DirBuilder::new().recursive(true).mode(0o700).create(saved).map_err(with_path(saved))?;
     if exists(&cluster.config_folder())? {
         copy(&cluster.config_folder().join("."), &saved.join("etc"))?;
     }
@@ -49,9 +49,9 @@ pub fn put_back(cluster: &Cluster) -> Result<(), String> {
     let (etc, kept) =
         (saved.join("etc"), |why| format!("{why}. The previous files are in {}", saved.display()));
     // Without them, every file would count as new.
-    fs::metadata(&saved).map_err(at(&saved))?;
+    fs::metadata(&saved).map_err(with_path(&saved))?;
     // The keeper writes these files. One that does not end has never had an order.
-    wait::within(KEEPER_TIMEOUT, POLL_INTERVAL, || !crate::has_keeper(cluster));
+    wait::until_true(KEEPER_TIMEOUT, POLL_INTERVAL, || !crate::has_keeper(cluster));
     let restore = || {
         // A server that has never had the settings of Palisade goes on.
         if config.join(SETTINGS_FILE).exists() && !etc.join(SETTINGS_FILE).exists() {
@@ -60,8 +60,14 @@ pub fn put_back(cluster: &Cluster) -> Result<(), String> {
         // An administrator may have written one of the files that go now.
         let undone = saved.with_extension("undone-setup");
         // If this fails, the previous files still come back, and only the new ones stay.
-        drop(Private.remove_all(&undone).map_err(at(&undone)).and_then(|()| save_in(&undone, cluster)));
-        let remove = |file: &Path, copy: PathBuf| CopiedTo(&undone.join(copy)).remove(file).map_err(at(file));
+        drop(
+            PrivateFiles
+                .remove_all(&undone)
+                .map_err(with_path(&undone))
+                .and_then(|()| save_in(&undone, cluster)),
+        );
+        let remove =
+            |file: &Path, copy: PathBuf| CopiedFile(&undone.join(copy)).remove(file).map_err(with_path(file));
         if exists(&etc)? {
             copy(&etc.join("."), &config.join("."))?;
         }
@@ -85,7 +91,7 @@ pub fn put_back(cluster: &Cluster) -> Result<(), String> {
         })
     };
     restore().map_err(kept)?;
-    Private.remove_all(&saved).map_err(at(&saved))
+    PrivateFiles.remove_all(&saved).map_err(with_path(&saved))
 }
 
 fn copy_if_there(from: &Path, to: &Path) -> Result<(), String> {

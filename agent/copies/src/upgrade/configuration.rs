@@ -10,7 +10,7 @@ use palisade_postgres::Cluster;
 use palisade_postgres::files::{AUTO_FILE, FileKind};
 
 use super::data::remove;
-use super::{Record, at};
+use super::{Record, with_path};
 
 /// Settings whose file may lie in the data directory. `pg_upgrade` copies none of them.
 const FILES: [&str; 7] = [
@@ -56,7 +56,7 @@ pub(super) fn copy_data_files(record: &Record, into: &Path) -> Result<(), String
             continue;
         }
         let target = into.join(inside);
-        fs::create_dir_all(target.parent().unwrap_or(into)).map_err(at(&target))?;
+        fs::create_dir_all(target.parent().unwrap_or(into)).map_err(with_path(&target))?;
         remove(record, &target)?;
         copy_tree(&file, &target, inside, &names, 0)?;
     }
@@ -65,18 +65,18 @@ pub(super) fn copy_data_files(record: &Record, into: &Path) -> Result<(), String
 
 /// `inside` is the path of `from` within the configuration.
 fn copy_tree(from: &Path, to: &Path, inside: &Path, names: &Names, depth_left: usize) -> Result<(), String> {
-    let found = fs::symlink_metadata(from).map_err(at(from))?;
+    let found = fs::symlink_metadata(from).map_err(with_path(from))?;
     // The folder of the configuration may itself be a link.
     if found.is_symlink() && depth_left < DEPTH_MAX {
-        let target = fs::read_link(from).map_err(at(from))?;
-        return symlink(names.replaced(&target.to_string_lossy()), to).map_err(at(to));
+        let target = fs::read_link(from).map_err(with_path(from))?;
+        return symlink(names.replaced(&target.to_string_lossy()), to).map_err(with_path(to));
     }
     if from.is_dir() {
         let depth_left =
             depth_left.checked_sub(1).ok_or_else(|| format!("{} is nested too deeply", from.display()))?;
         fs::create_dir(to)
             .and_then(|()| fs::set_permissions(to, fs::metadata(from)?.permissions()))
-            .map_err(at(to))?;
+            .map_err(with_path(to))?;
         for entry in file::entries(from) {
             let name = entry?.file_name();
             let inside = inside.join(&name);
@@ -84,17 +84,19 @@ fn copy_tree(from: &Path, to: &Path, inside: &Path, names: &Names, depth_left: u
                 copy_tree(&from.join(&name), &to.join(&name), &inside, names, depth_left)?;
             }
         }
-        return File::open(to).and_then(|folder| folder.sync_all()).map_err(at(to));
+        return File::open(to).and_then(|folder| folder.sync_all()).map_err(with_path(to));
     }
-    let content = fs::read(from).map_err(at(from))?;
+    let content = fs::read(from).map_err(with_path(from))?;
     // A comment in another encoding stays as it is.
     let pieces = content
         .utf8_chunks()
         .flat_map(|piece| [names.replaced(piece.valid()).into_bytes(), piece.invalid().to_vec()]);
     // PostgreSQL accepts a key of root that its group can read, but not such a key of its own.
     let mode = if found.uid() == 0 && found.mode() & 0o004 == 0 { 0o600 } else { found.mode() & 0o777 };
-    let mut file = File::options().write(true).create_new(true).mode(mode).open(to).map_err(at(to))?;
-    file.write_all(&pieces.flatten().collect::<Vec<u8>>()).and_then(|()| file.sync_all()).map_err(at(to))
+    let mut file = File::options().write(true).create_new(true).mode(mode).open(to).map_err(with_path(to))?;
+    file.write_all(&pieces.flatten().collect::<Vec<u8>>())
+        .and_then(|()| file.sync_all())
+        .map_err(with_path(to))
 }
 
 impl Names {

@@ -3,14 +3,14 @@
 use std::fs::{self, File};
 use std::path::Path;
 
-use palisade_os::destroy::{Owner as _, rename};
+use palisade_os::destroy::{OwnershipCheck as _, rename_no_replace};
 use palisade_os::program::{self, TimeLimit};
 use palisade_postgres::files::ServerMarks;
 use palisade_postgres::{Cluster, Postmaster, Running, State};
 use palisade_proto::HostId;
 
 use super::marks::mark_upgraded;
-use super::{Record, Upgrade, at, become_owner, configuration};
+use super::{Record, Upgrade, become_owner, configuration, with_path};
 
 /// From this version on, `initdb` switches checksums on by itself.
 const CHECKSUMS_BY_DEFAULT: u32 = 18;
@@ -65,7 +65,7 @@ pub(super) fn convert(record: &Record, me: HostId) -> Result<Option<String>, Str
     become_owner()?;
     let (before, stage) = (old.data()?, places.stage());
     // An earlier run that is still at work would write into the folder that this one deletes.
-    let lock = File::open(old.config_folder()).map_err(at(&old.config_folder()))?;
+    let lock = File::open(old.config_folder()).map_err(with_path(&old.config_folder()))?;
     let has_server = Postmaster::find(&stage)?.pid().is_some() || Running::processes(&stage).next().is_some();
     if lock.try_lock().is_err() || has_server {
         return Err(format!("another pg_upgrade is at work in {}. Wait until it has ended", stage.display()));
@@ -74,12 +74,12 @@ pub(super) fn convert(record: &Record, me: HostId) -> Result<Option<String>, Str
     initialise(record, &stage)?;
     configuration::copy_data_files(record, &stage)?;
     as_primary(old, &before, || pg_upgrade(record, &stage, &[]))?;
-    fs::write(stage.join(STANDBY_SIGNAL), "").map_err(at(&stage))?;
+    fs::write(stage.join(STANDBY_SIGNAL), "").map_err(with_path(&stage))?;
     remove(record, &stage.join("delete_old_cluster.sh"))?;
     mark_upgraded(&before, &stage, me)?;
-    rename(&stage, &places.data).map_err(at(&places.data))?;
+    rename_no_replace(&stage, &places.data).map_err(with_path(&places.data))?;
     let parent = places.data.parent().unwrap_or(&places.data);
-    File::open(parent).and_then(|folder| folder.sync_all()).map_err(at(parent))?;
+    File::open(parent).and_then(|folder| folder.sync_all()).map_err(with_path(parent))?;
     let script = places.data.join(EXTENSIONS);
     Ok(script.exists().then(|| format!("To update its extensions, run {} with psql", script.display())))
 }
@@ -110,7 +110,7 @@ fn as_primary(old: &Cluster, data: &Path, work: impl FnOnce() -> Result<(), Stri
             "PostgreSQL {old} has run as a standby since its stop. Go back, and begin the upgrade again"
         ));
     }
-    ServerMarks.remove(&signal).map_err(at(&signal))?;
+    ServerMarks.remove(&signal).map_err(with_path(&signal))?;
     let mut recover = old.program("postgres")?;
     recover.args(["--single", "-D"]).arg(old.config_folder()).arg("postgres");
     // The host may have lost its power during an earlier attempt.
@@ -119,12 +119,12 @@ fn as_primary(old: &Cluster, data: &Path, work: impl FnOnce() -> Result<(), Stri
     } else {
         program::stdout(&mut recover, TimeLimit::Unlimited).map(drop).map_err(String::from)
     };
-    recovered.and_then(|()| work()).and(fs::write(&signal, "").map_err(at(&signal)))
+    recovered.and_then(|()| work()).and(fs::write(&signal, "").map_err(with_path(&signal)))
 }
 
 /// Removes a file or a folder of the new cluster.
 pub(super) fn remove(record: &Record, path: &Path) -> Result<(), String> {
-    record.new_cluster()?.remove_all(path).map_err(at(path))
+    record.new_cluster()?.remove_all(path).map_err(with_path(path))
 }
 
 fn pg_upgrade(record: &Record, data: &Path, options: &[&str]) -> Result<(), String> {
@@ -140,7 +140,9 @@ fn pg_upgrade(record: &Record, data: &Path, options: &[&str]) -> Result<(), Stri
         quoted(&logins),
         quoted(&data.join("external.pid"))
     );
-    fs::write(&settings, text).and_then(|()| fs::write(&logins, "local all all peer\n")).map_err(at(data))?;
+    fs::write(&settings, text)
+        .and_then(|()| fs::write(&logins, "local all all peer\n"))
+        .map_err(with_path(data))?;
     let mut upgrade = new.program("pg_upgrade")?;
     upgrade.current_dir(data).args(options).arg("--old-bindir").arg(old.program_file(""));
     upgrade.arg("--old-datadir").arg(old.config_folder()).arg("--new-datadir").arg(data);

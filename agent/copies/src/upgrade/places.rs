@@ -7,12 +7,12 @@ use std::path::{Path, PathBuf};
 
 use palisade_client::copies::COPY_FILE;
 use palisade_client::size;
-use palisade_os::destroy::Owner;
+use palisade_os::destroy::OwnershipCheck;
 use palisade_os::file::{self, ReadError};
 use palisade_postgres::{Cluster, bytes_in, is_used};
 use serde::{Deserialize, Serialize};
 
-use super::at;
+use super::with_path;
 
 /// For the empty cluster, and the WAL of the upgrade.
 const SPARE_BYTES: u64 = 256 << 20;
@@ -88,7 +88,7 @@ impl Places {
                 fs::create_dir(folder)
                     .and_then(|()| fs::set_permissions(folder, fs::Permissions::from_mode(0o755)))
                     .and_then(|()| lchown(folder, Some(owner.uid.as_raw()), Some(owner.gid.as_raw())))
-                    .map_err(at(folder))?;
+                    .map_err(with_path(folder))?;
             }
         }
         Ok(())
@@ -97,7 +97,7 @@ impl Places {
     /// Marks the empty data, before its server has ever run.
     pub(super) fn mark(&self) -> Result<(), String> {
         let mark = self.data.join(MARK);
-        fs::write(&mark, "").map_err(at(&mark))
+        fs::write(&mark, "").map_err(with_path(&mark))
     }
 
     /// SAFE-14: fails if an administrator's cluster has taken the name or the folders of the one that the upgrade has made.
@@ -144,11 +144,11 @@ impl NewCluster<'_> {
     }
 
     pub(super) fn remove_data(&self) -> Result<(), String> {
-        self.data_folders()?.iter().try_for_each(|folder| self.remove_all(folder).map_err(at(folder)))
+        self.data_folders()?.iter().try_for_each(|folder| self.remove_all(folder).map_err(with_path(folder)))
     }
 }
 
-impl Owner for NewCluster<'_> {
+impl OwnershipCheck for NewCluster<'_> {
     fn owns(&self, path: &Path) -> bool {
         path.starts_with(self.cluster.config_folder())
             || self.data_folders().is_ok_and(|folders| folders.iter().any(|folder| path.starts_with(folder)))

@@ -11,7 +11,7 @@ use std::time::Duration;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use palisade_os::destroy::{NoData, Owner as _};
+use palisade_os::destroy::{DatalessFile, OwnershipCheck as _};
 use tokio::net::{TcpListener, UnixListener, UnixStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -45,7 +45,7 @@ pub(crate) fn bind(path: &Path) -> io::Result<UnixListener> {
             return Err(io::Error::new(io::ErrorKind::AddrInUse, what));
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        Err(_) => NoData.remove(path).map_err(at)?,
+        Err(_) => DatalessFile.remove(path).map_err(at)?,
     }
     let listener = UnixListener::bind(path).map_err(at)?;
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o660)).map_err(at)?;

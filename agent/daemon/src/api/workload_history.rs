@@ -12,7 +12,7 @@ use palisade_client::format::WORKLOAD_HISTORY;
 use palisade_client::time::now_ms;
 use palisade_core::config::Cluster;
 use palisade_core::status::{CheckState, LocalWorkloadState, PeerCheckState, Status};
-use palisade_os::file::{self, Access, Survives};
+use palisade_os::file::{self, Durability, FileAccess};
 use palisade_os::sync::lock;
 use serde::{Deserialize, Serialize};
 
@@ -175,7 +175,8 @@ impl HistoryFile {
             return;
         }
         let Ok(content) = WORKLOAD_HISTORY.encode(&history) else { return };
-        let write = move || file::replace(Path::new(PATH), &content, Access::Private, Survives::PowerFailure);
+        let write =
+            move || file::replace(Path::new(PATH), &content, FileAccess::Private, Durability::PowerFailure);
         // The journal is on the same disk, and raises the alarm if that fails.
         if let Ok(Ok(())) = shared.on_disk(Disk::State, DISK_TIMEOUT, write).await {
             *self = Self { saved: history, saved_at_ms: now_ms() };

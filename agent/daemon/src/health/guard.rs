@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use palisade_core::health::ProbeSample;
-use palisade_os::time::ms;
+use palisade_os::time::duration_ms;
 use tokio::sync::{Mutex, OwnedMutexGuard, oneshot};
 
 use crate::identity::boottime_ms;
@@ -81,7 +81,7 @@ impl Guard {
         match tokio::time::timeout(timeout, answered).await {
             Ok(Ok(result)) => Ok(result),
             Ok(Err(_)) => Err(ProbeSample::NotMeasurable("the check ended without a result".to_owned())),
-            Err(_) => Err(ProbeSample::Hung { duration_ms: ms(timeout) }),
+            Err(_) => Err(ProbeSample::Hung { duration_ms: duration_ms(timeout) }),
         }
     }
 }

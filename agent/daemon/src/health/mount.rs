@@ -90,7 +90,7 @@ impl StorageMount {
         let inside = self.path.join(".");
         let resolved =
             inside.metadata().and_then(|_| inside.canonicalize()).unwrap_or_else(|_| self.path.clone());
-        let mounted: Vec<PathBuf> = host::mounts()?.into_iter().map(|mount| mount.point).collect();
+        let mounted: Vec<PathBuf> = host::mounts()?.into_iter().map(|mount| mount.mount_point).collect();
         let configured = Configured::read(&self.path, &resolved)?;
         let history = History::read(&self.history_file(), &self.path)?;
         Ok(self.judge(&resolved, &mounted, &configured, history.as_ref()))

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use palisade_client::format::ACCEPTED_FINDINGS;
 use palisade_client::health::{Alarm, Findings, Item};
-use palisade_os::file::{self, Access, Survives};
+use palisade_os::file::{self, Durability, FileAccess};
 use palisade_os::sync::lock;
 use tokio::sync::watch;
 
@@ -68,13 +68,13 @@ impl Parts {
         let _writing = lock(&self.0.writing);
         let content = ACCEPTED_FINDINGS.encode(self.findings().accepted())?;
         ACCEPTED_FINDINGS.check_file(Path::new(ACCEPTED))?;
-        file::replace(Path::new(ACCEPTED), &content, Access::Private, Survives::PowerFailure)
+        file::replace(Path::new(ACCEPTED), &content, FileAccess::Private, Durability::PowerFailure)
     }
 
     /// /run is in memory. If it is full, the next agent confirms the findings anew.
     pub(super) fn keep_for_this_boot(&self) {
         let Ok(content) = serde_json::to_vec(&*self.findings()) else { return };
-        drop(file::replace(Path::new(OF_THIS_BOOT), &content, Access::Private, Survives::Crash));
+        drop(file::replace(Path::new(OF_THIS_BOOT), &content, FileAccess::Private, Durability::ProcessCrash));
     }
 
     /// Takes over what earlier agents have stored. Waits for the disk.

@@ -1,7 +1,7 @@
 //! Processes by their names, from `/proc`.
 
 use palisade_os::file::ReadError;
-use palisade_os::host::{self, process_file};
+use palisade_os::host::{self, read_process_file};
 
 use super::sampler::{Duration, Look, ProbeContext, ProbeSample, probe};
 
@@ -20,10 +20,10 @@ impl Look for probe::Process {
 
 fn count(name: &str) -> Result<u32, ReadError> {
     let mut count = 0;
-    for pid in host::processes()? {
+    for pid in host::process_ids()? {
         count += u32::from(
-            process_file(pid, "comm")?.trim_end_matches('\n') == name
-                && !is_zombie(&process_file(pid, "stat")?),
+            read_process_file(pid, "comm")?.trim_end_matches('\n') == name
+                && !is_zombie(&read_process_file(pid, "stat")?),
         );
     }
     Ok(count)

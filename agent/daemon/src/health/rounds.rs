@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use palisade_client::health::{CheckResult, FOLDER, Group, Item, MeasureKind, Round, State};
 use palisade_core::config::{Cluster, HostCheckSettings, ProbeLevel};
-use palisade_os::time::ms;
+use palisade_os::time::duration_ms;
 use palisade_proto::{HostId, Time};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::UnixStream;
@@ -54,7 +54,7 @@ pub(super) async fn run(
         loop {
             while under_way.try_join_next().is_some() {}
             let now = Health::now();
-            let until = now.after(palisade_proto::Duration(ms(tick / 2)));
+            let until = now.after(palisade_proto::Duration(duration_ms(tick / 2)));
             if health.parts.findings().is_due(until) && under_way.len() < UNDER_WAY_MAX {
                 let round = Round { skip: health.parts.findings().not_due(until), ..round.clone() };
                 let taker =

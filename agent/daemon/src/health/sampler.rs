@@ -6,7 +6,7 @@ use std::process::ExitStatus;
 
 use palisade_core::config::{Probe, with_probe};
 use palisade_core::status::Status;
-use palisade_os::time::ms;
+use palisade_os::time::duration_ms;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::{mpsc, oneshot};
 
@@ -127,7 +127,7 @@ impl ProbeContext {
                     None,
                 ),
                 Err(RunError::TimedOut { hanging: Some(child), .. }) => {
-                    let for_ms = ms(begin.elapsed());
+                    let for_ms = duration_ms(begin.elapsed());
                     (Err(ProbeSample::Hung { duration_ms: for_ms }), Some(child))
                 }
                 Err(error @ RunError::TimedOut { hanging: None, .. }) => {

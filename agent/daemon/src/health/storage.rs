@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use nix::libc;
 use nix::sys::statvfs::fstatvfs;
-use palisade_os::destroy::{Owner as _, Private};
+use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
 
 use super::mount::{MountState, MounterState, StorageMount};
 use super::sampler::{Duration, Instant, Look, ProbeContext, ProbeSample, micros, probe};
@@ -85,11 +85,11 @@ fn write_and_sync(path: &Path) -> io::Result<()> {
     name.push(".new");
     let new = PathBuf::from(name);
     // Left behind by a look that was cut off.
-    Private.remove(&new)?;
-    let written = write_new(&new).and_then(|()| Private.claim(path)?.replace_with(&new));
+    PrivateFiles.remove(&new)?;
+    let written = write_new(&new).and_then(|()| PrivateFiles.claim(path)?.replace_with(&new));
     if written.is_err() {
         // It may not even have come to be.
-        drop(Private.remove(&new));
+        drop(PrivateFiles.remove(&new));
     }
     written
 }

@@ -11,7 +11,7 @@ use nix::fcntl::{FallocateFlags, Flock, FlockArg, fallocate};
 use nix::libc::off_t;
 use palisade_journal::files::{lines, list, name};
 use palisade_journal::line::{self, LineHash, Links};
-use palisade_os::destroy::{Made, NoData, Owner as _, Private, rename};
+use palisade_os::destroy::{CreatedFile, DatalessFile, OwnershipCheck as _, PrivateFiles, rename_no_replace};
 
 use crate::files::at;
 
@@ -96,7 +96,7 @@ pub(super) fn recover(dir: &Path, file_bytes: u64) -> io::Result<Found> {
                 return Ok(Found { end, current: Some(Current { path, file, len }), torn });
             }
             // Made just before a crash: nothing in it. The chain's end is in the file before, or nowhere.
-            None => NoData.remove(&path).map_err(at(&dir.join(name(first_n))))?,
+            None => DatalessFile.remove(&path).map_err(at(&dir.join(name(first_n))))?,
         }
     }
     Ok(Found { end: End { n: 0, hash: LineHash::NONE }, current: None, torn })
@@ -126,7 +126,7 @@ fn move_aside(dir: &Path, path: &Path, file: &File, len: u64) -> io::Result<Opti
         Ok(aside) => Some(aside),
         Err(error) => {
             // It may never have been made.
-            drop(Made::at(&part).and_then(|made| made.remove(&part)));
+            drop(CreatedFile::from_path(&part).and_then(|made| made.remove(&part)));
             // SAFE-12: a disk filled by others must not keep the journal shut, and with it fencing, for the sake of a copy.
             if !matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) {
                 return Err(error);
@@ -154,7 +154,7 @@ fn copy_aside(dir: &Path, path: &Path, file: &File, len: u64, part: &Path) -> io
         }
         aside = path.with_extension(format!("{again}.torn"));
     }
-    rename(part, &aside)?;
+    rename_no_replace(part, &aside)?;
     File::open(dir)?.sync_all()?;
     Ok(aside)
 }
@@ -164,14 +164,14 @@ fn keep_newest_torn(dir: &Path) -> io::Result<()> {
     for entry in palisade_os::file::entries(dir) {
         let entry = entry?;
         if entry.path().extension().is_some_and(|extension| extension == "torn")
-            && Private.owns(&entry.path())
+            && PrivateFiles.owns(&entry.path())
         {
             torn.push((entry.metadata()?.modified()?, entry.path()));
         }
     }
     torn.sort();
     let too_many = torn.len().saturating_sub(MAX_TORN_FILES);
-    torn.iter().take(too_many).try_for_each(|(_, path)| Private.remove(path))
+    torn.iter().take(too_many).try_for_each(|(_, path)| PrivateFiles.remove(path))
 }
 
 /// Makes the file whose first line will be `first_n`, and deletes the oldest ones so that all stay within `total_bytes`.
@@ -181,8 +181,8 @@ pub(super) fn begin(dir: &Path, first_n: u64, file_bytes: u64, total_bytes: u64)
     let path = dir.join(name(first_n));
     let too_many = files.len().saturating_sub(keep);
     // In a folder that an operator has named for a fence by hand, all files stay.
-    for (_, old) in files.iter().take(too_many).filter(|(_, old)| *old != path && Private.owns(old)) {
-        Private.remove(old).map_err(at(old))?;
+    for (_, old) in files.iter().take(too_many).filter(|(_, old)| *old != path && PrivateFiles.owns(old)) {
+        PrivateFiles.remove(old).map_err(at(old))?;
     }
     // Truncated: if it is there, it is left from a try that failed before its first line was durable.
     let mut options = OpenOptions::new();

@@ -12,7 +12,7 @@ use std::fs;
 use palisade_journal::fuzz::{damage, journal, verified};
 use palisade_journal::line::check;
 use palisade_journal::{files, last_matching, scan, verify};
-use palisade_os::destroy::{Owner as _, Private};
+use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
 use palisade_proto::fuzz::{FuzzInput, assert_printable};
 
 use super::file;
@@ -26,7 +26,7 @@ const FILE_BYTES: u64 = 64 * 1024;
 /// If not.
 pub fn journal_file(bytes: &[u8]) {
     let dir = std::env::temp_dir().join(format!(".palisade-fuzz-journal-{}", std::process::id()));
-    drop(Private.remove_all(&dir));
+    drop(PrivateFiles.remove_all(&dir));
     fs::create_dir_all(&dir).expect("cannot make a directory for the journal");
     let mut bytes = FuzzInput::new(bytes);
     let sound = journal(&mut bytes);
@@ -72,5 +72,5 @@ pub fn journal_file(bytes: &[u8]) {
         Ok(summary) => assert_eq!((summary.last_n, summary.unfinished_bytes), (found.end.n, 0)),
         Err(error) => assert_printable(&error.to_string().replace(&dir.display().to_string(), "")),
     }
-    drop(Private.remove_all(&dir));
+    drop(PrivateFiles.remove_all(&dir));
 }

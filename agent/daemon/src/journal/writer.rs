@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use nix::fcntl::Flock;
 use palisade_journal::line::{self, Draft};
-use palisade_os::time::ms;
+use palisade_os::time::duration_ms;
 use serde::Serialize;
 
 use super::file::{self, Current, End, Storage};
@@ -173,7 +173,7 @@ impl<S: Storage> Writer<S> {
     /// Writes the end of the last line again. That fails only where the next record would fail too.
     fn test_disk(&mut self) -> io::Result<()> {
         let Some(Current { path, file, len: len @ 1.. }) = &self.current else { return Ok(()) };
-        let limit_ms = ms(self.options.test_interval);
+        let limit_ms = duration_ms(self.options.test_interval);
         self.shared.test_deadline_ms.store(boottime_ms().saturating_add(limit_ms), Ordering::Release);
         let written = self.disk.write_at(file, b"\n", *len - 1).and_then(|()| self.disk.sync(file));
         self.shared.test_deadline_ms.store(0, Ordering::Release);

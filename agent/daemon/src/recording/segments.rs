@@ -6,7 +6,7 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use palisade_journal::files;
-use palisade_os::destroy::{Owner as _, Private};
+use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
 
 use super::{Options, SEGMENTS_MAX};
 
@@ -36,7 +36,7 @@ pub(super) fn next(options: &Options) -> io::Result<(PathBuf, File)> {
         if total.saturating_add(options.segment_bytes) <= options.total_bytes && count < SEGMENTS_MAX {
             break;
         }
-        Private.remove(path)?;
+        PrivateFiles.remove(path)?;
         total -= bytes;
         count -= 1;
     }

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, mpsc};
 use std::time::Instant;
 
-use palisade_os::destroy::{Owner as _, Private};
+use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
 use palisade_os::sync::lock;
 
 use super::format::{InputBytes, MAGIC, Mark, difference};
@@ -153,7 +153,7 @@ impl<S: Storage> Writer<S> {
         }
         if let Err(error) = self.disk.write(&mut file, &bytes) {
             // A segment without its head tells nothing.
-            drop(Private.remove(&path));
+            drop(PrivateFiles.remove(&path));
             return Err(error);
         }
         self.count(bytes.len());

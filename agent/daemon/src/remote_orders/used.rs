@@ -11,8 +11,8 @@ use std::time::SystemTime;
 
 use palisade_client::format::ACCEPTED_ORDERS;
 use palisade_client::order::signed::Written;
-use palisade_os::file::{self, Access, Survives};
-use palisade_os::time::{from_unix_ms, ms, unix_ms};
+use palisade_os::file::{self, Durability, FileAccess};
+use palisade_os::time::{duration_ms, from_unix_ms, unix_ms};
 use serde::{Deserialize, Serialize};
 
 use super::judge::{AHEAD_MAX, Refusal};
@@ -80,7 +80,7 @@ impl Used {
 impl Content {
     fn with(&self, written: &Written, now: SystemTime) -> Result<Self, Refusal> {
         let (made_ms, now_ms) = (unix_ms(written.made), unix_ms(now));
-        let ahead_ms = ms(AHEAD_MAX);
+        let ahead_ms = duration_ms(AHEAD_MAX);
         if now_ms.saturating_add(ahead_ms) < self.newest_ms {
             let newest = from_unix_ms(self.newest_ms);
             return Err(Refusal::ClockWentBack { newest, now });
@@ -121,5 +121,5 @@ fn read(path: &Path) -> Result<Content, String> {
 }
 
 fn write(path: &Path, content: &Content) -> io::Result<()> {
-    file::replace(path, &serde_json::to_vec(content)?, Access::Private, Survives::PowerFailure)
+    file::replace(path, &serde_json::to_vec(content)?, FileAccess::Private, Durability::PowerFailure)
 }

@@ -85,5 +85,5 @@ fn last_accepted(config: &Path) -> Option<ConfigWithText> {
     if config_file::load(config).is_ok_and(|cluster| identity::host_in(&cluster).is_none()) {
         return None;
     }
-    accepted::substitute_for(config)
+    accepted::fallback_for(config)
 }

@@ -73,7 +73,7 @@ async fn save_copies(mut baseline: watch::Receiver<Baseline>) {
         let has_ended = match saved.unwrap_or_else(|error| Err(error.into())) {
             Ok(()) => baseline.changed().await.is_err(),
             Err(error) => {
-                tracing::warn!(%error, "cannot save {}, so the next boot needs a valid configuration file", accepted::PATH);
+                tracing::warn!(%error, "cannot save {}, so the next boot needs a valid configuration file", accepted::ACCEPTED_CONFIG_PATH);
                 matches!(timeout(SAVE_RETRY_INTERVAL, baseline.changed()).await, Ok(Err(_)))
             }
         };
@@ -119,7 +119,7 @@ async fn watch_file(
 
 /// Judges a text only once, because that loads the secrets and asks this host's BMC.
 fn read(path: &Path, baseline: &Baseline, previous: Option<Reading>) -> Reading {
-    let text = config_file::read(path);
+    let text = config_file::read_text(path);
     if let Some(previous) = previous.filter(|previous| previous.text == text) {
         return previous;
     }
@@ -170,6 +170,6 @@ fn missing_file_alarm(path: &Path) -> String {
     let path = path.display();
     format!(
         "the configuration file {path} is missing, so the agent will not start after the next boot. To restore it, run `cp {} {path}`",
-        accepted::PATH
+        accepted::ACCEPTED_CONFIG_PATH
     )
 }

@@ -4,8 +4,8 @@ use std::path::Path;
 
 use palisade_core::persisted::PersistedState;
 use palisade_os::config_file::accepted;
-use palisade_os::destroy::{Owner as _, Private};
-use palisade_os::file::at;
+use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
+use palisade_os::file::with_path;
 
 use super::start::{RUN_DIR, STATE_FILE};
 use crate::identity;
@@ -39,13 +39,13 @@ pub fn forget_cluster() -> Result<(), String> {
     let file = state_file()?;
     if let Some(saved) = load(&file)? {
         let empty = PersistedState { has_left: true, ..PersistedState::new(saved.incarnation_number) };
-        let content = serde_json::to_vec(&empty).map_err(at(Path::new(STATE_FILE)))?;
-        file.save(&content).map_err(at(Path::new(STATE_FILE)))?;
+        let content = serde_json::to_vec(&empty).map_err(with_path(Path::new(STATE_FILE)))?;
+        file.save(&content).map_err(with_path(Path::new(STATE_FILE)))?;
     }
     for path in CLUSTER_FILES.map(|name| Path::new(RUN_DIR).join(name)) {
-        Private.remove(&path).map_err(at(&path))?;
+        PrivateFiles.remove(&path).map_err(with_path(&path))?;
     }
-    accepted::clear_rejected().map_err(at(Path::new(RUN_DIR)))
+    accepted::clear_rejected().map_err(with_path(Path::new(RUN_DIR)))
 }
 
 fn state_file() -> Result<StateFile, String> {
@@ -55,5 +55,7 @@ fn state_file() -> Result<StateFile, String> {
 
 fn load(file: &StateFile) -> Result<Option<PersistedState>, String> {
     let content = file.load().map_err(|error| error.to_string())?;
-    content.map(|content| serde_json::from_slice(&content).map_err(at(Path::new(STATE_FILE)))).transpose()
+    content
+        .map(|content| serde_json::from_slice(&content).map_err(with_path(Path::new(STATE_FILE))))
+        .transpose()
 }

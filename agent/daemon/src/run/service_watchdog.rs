@@ -1,7 +1,7 @@
 //! systemd's watchdog of the service (`WatchdogSec=`). The run loop feeds it, because the second thread has no real-time priority and waits
 //! for the start of each program. A busy processor or a slow disk can hold that thread up for seconds, and a restart would not help.
 
-use palisade_os::time::ms;
+use palisade_os::time::duration_ms;
 use palisade_proto::{Duration, Time};
 use tokio::sync::mpsc;
 
@@ -18,7 +18,7 @@ pub(super) struct ServiceWatchdog {
 
 impl ServiceWatchdog {
     pub(super) fn new(interval: Option<std::time::Duration>, now: Time) -> Self {
-        let interval = interval.map(|every| Duration(ms(every)));
+        let interval = interval.map(|every| Duration(duration_ms(every)));
         Self { interval, next: now, second_thread_seen: now }
     }
 

@@ -10,7 +10,7 @@ use palisade_core::config::{self, Cluster};
 use palisade_core::persisted::PersistedState;
 use palisade_core::record::AlarmCode;
 use palisade_core::{Engine, EngineInput};
-use palisade_os::destroy::{Owner as _, Private};
+use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
 use palisade_proto::{Duration, Time};
 
 use super::clock::Clock;
@@ -345,7 +345,7 @@ impl WatchdogHandle {
         }
         self.refused_stop = None;
         // If the file stays, so does the alarm.
-        drop(Private.remove(Path::new(HALF_STOPPED)));
+        drop(PrivateFiles.remove(Path::new(HALF_STOPPED)));
         allow_sleep();
         if let Err(error) = systemd::forget(STORED_NAME) {
             tracing::warn!(%error, "cannot tell systemd that the watchdog was stopped");
@@ -371,7 +371,7 @@ fn forbid_sleep() -> Result<(), String> {
 }
 
 fn allow_sleep() {
-    if let Err(error) = Private.remove(Path::new(ARMED)) {
+    if let Err(error) = PrivateFiles.remove(Path::new(ARMED)) {
         tracing::warn!(%error, "cannot remove {ARMED}, so this host cannot be suspended");
     }
 }

@@ -12,8 +12,8 @@ use std::path::{Path, PathBuf};
 
 use palisade_client::format::SPOOL;
 use palisade_journal::files::{Lines, numbered};
-use palisade_os::destroy::{Owner as _, Private};
-use palisade_os::file::{self, Access, Survives};
+use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
+use palisade_os::file::{self, Durability, FileAccess};
 use ring::digest;
 
 use super::messages;
@@ -184,7 +184,7 @@ impl Store for Disk {
         self.written.take_if(|(number, _)| *number == segment);
         self.reading.take_if(|(number, ..)| *number == segment);
         let path = self.path(segment);
-        Private.remove(&path).map_err(at(&path))
+        PrivateFiles.remove(&path).map_err(at(&path))
     }
 
     fn read(&mut self, segment: u64, from: u64) -> io::Result<Read> {
@@ -215,7 +215,8 @@ impl Store for Disk {
 
     fn save(&mut self, position: &Position) -> io::Result<()> {
         let path = self.dir.join(POSITION);
-        file::replace(&path, &SPOOL.encode(position)?, Access::Private, Survives::Crash).map_err(at(&path))
+        file::replace(&path, &SPOOL.encode(position)?, FileAccess::Private, Durability::ProcessCrash)
+            .map_err(at(&path))
     }
 }
 

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use palisade_client::format::WATCHDOG_TEST;
 use palisade_core::config::WatchdogSettings;
-use palisade_os::file::{self, Access, Survives};
+use palisade_os::file::{self, Durability, FileAccess};
 use palisade_proto::Duration;
 use serde::{Deserialize, Serialize};
 
@@ -104,7 +104,7 @@ impl Trial {
         let path = Path::new(Self::FILE);
         let text = WATCHDOG_TEST.encode(self).map_err(io::Error::other)?;
         path.parent().map_or(Ok(()), std::fs::create_dir_all)?;
-        file::replace(path, &text, Access::Private, Survives::PowerFailure)
+        file::replace(path, &text, FileAccess::Private, Durability::PowerFailure)
     }
 
     /// This trial, after it has ended without a reset.

@@ -49,7 +49,7 @@ pub(super) fn identity_of(device: &Path) -> String {
 
 fn devices() -> Vec<PathBuf> {
     // A device that is not listed is not used, so no proof rests on it.
-    file::names(Path::new(CLASS))
+    file::list_names(Path::new(CLASS))
         .unwrap_or_default()
         .iter()
         .map(|name| Path::new("/dev").join(name))

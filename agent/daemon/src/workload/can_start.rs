@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use palisade_core::action::WorkloadReport;
 use palisade_core::config::{Cluster, Workload};
-use palisade_os::file::{self, Access, Survives};
+use palisade_os::file::{self, Durability, FileAccess};
 use palisade_proto::{HostId, WorkloadId};
 
 use super::Report;
@@ -141,7 +141,7 @@ impl Answers {
             Doubts { before_start: if replaces { now.clone() } else { told.before_start.clone() }, now };
         if doubts.before_start != told.before_start {
             let text = doubts.before_start.as_deref().unwrap_or_default();
-            file::replace(&path, text.as_bytes(), Access::Private, Survives::Crash)
+            file::replace(&path, text.as_bytes(), FileAccess::Private, Durability::ProcessCrash)
                 .unwrap_or_else(|error| tracing::warn!("{}: {error}", path.display()));
         }
         let mut reports = Vec::new();

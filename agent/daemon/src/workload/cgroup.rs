@@ -196,7 +196,7 @@ fn signal_marked(mark: &str) -> io::Result<usize> {
 /// The processes whose environment contains `mark`.
 pub(super) fn marked_processes(mark: &str) -> io::Result<Vec<Pid>> {
     let mut marked = Vec::new();
-    for pid in host::processes()? {
+    for pid in host::process_ids()? {
         // A process that ends while it is looked at has no environment to read; nor has a zombie.
         let Ok(environment) = fs::read(format!("/proc/{pid}/environ")) else { continue };
         if environment.split(|byte| *byte == 0).any(|variable| variable == mark.as_bytes()) {

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use palisade_core::config::part;
-use palisade_os::destroy::{Owner as _, Private};
+use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
 use tokio::sync::Mutex;
 use tokio::task::JoinHandle;
 
@@ -127,7 +127,7 @@ impl Drive for Command {
             },
             Err(error @ RunError::Spawn { .. }) => {
                 // If the file stayed, the workload would count as started on this host.
-                drop(Private.remove(&self.output_file()));
+                drop(PrivateFiles.remove(&self.output_file()));
                 self.has_ended();
                 Err(StartError::NotBegun(error.to_string()))
             }
@@ -440,7 +440,7 @@ impl Command {
     }
 
     fn has_ended(&self) {
-        if let Err(error) = Private.remove(&self.mark()) {
+        if let Err(error) = PrivateFiles.remove(&self.mark()) {
             tracing::warn!(path = %self.mark().display(), %error, "cannot record that a workload has stopped");
         }
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use palisade_core::config::part;
-use palisade_os::destroy::{Owner as _, Private};
+use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
 use palisade_os::sync::lock;
 
 mod autostart;
@@ -354,7 +354,7 @@ impl Unit {
         let noted = if works_outside {
             std::fs::write(&self.outside_work, "")
         } else {
-            Private.remove(&self.outside_work)
+            PrivateFiles.remove(&self.outside_work)
         };
         if let Err(error) = noted {
             tracing::warn!(%error, file = %self.outside_work.display(), "cannot record whether a unit works outside its processes");

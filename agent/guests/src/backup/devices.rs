@@ -9,14 +9,14 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use palisade_libvirt::definition::DiskSource;
-use palisade_os::destroy::{Made, Owner as _, free_name};
+use palisade_os::destroy::{CreatedFile, OwnershipCheck as _, unused_path};
 use palisade_os::program::TimeLimit::Unlimited;
 use palisade_os::program::{command, stdout};
 
-use crate::at;
 use crate::libvirt::Domain;
 use crate::state::seal::Seal;
 use crate::state::{LocalGuestState, Reader, State};
+use crate::with_path;
 
 const RESTORED: &str = ".restored";
 /// The free space is read again after so many MiB. Only the copy itself shows how much of a device is empty.
@@ -31,7 +31,7 @@ fn stem(name: &str, device: &Path) -> String {
 /// A new file in `folder` for the restored data of a device.
 #[must_use]
 pub fn image_for(name: &str, device: &Path, folder: &Path) -> PathBuf {
-    free_name(&folder.join(stem(name, device) + RESTORED))
+    unused_path(&folder.join(stem(name, device) + RESTORED))
 }
 
 /// Whether an interrupted restore has left the guest on this file instead of the device.
@@ -42,7 +42,7 @@ pub(crate) fn is_image_for(name: &str, device: &Path, file: &Path) -> bool {
 /// A new folder for the restored state of a guest that has its state on a volume.
 #[must_use]
 pub fn folder_for_state(name: &str) -> PathBuf {
-    free_name(&LocalGuestState::of(name).restored().with_extension(""))
+    unused_path(&LocalGuestState::of(name).restored().with_extension(""))
 }
 
 /// The guest's present state, if this host can read one.
@@ -111,8 +111,8 @@ pub fn keep(
         .ok_or_else(|| format!("{name} does not run from {} on this host", image.display()))?;
     // This fails for a device that is mounted, or that another device lies on.
     let mut opened =
-        File::options().read(true).custom_flags(nix::libc::O_EXCL).open(device).map_err(at(device))?;
-    let bytes = opened.seek(SeekFrom::End(0)).map_err(at(device))?;
+        File::options().read(true).custom_flags(nix::libc::O_EXCL).open(device).map_err(with_path(device))?;
+    let bytes = opened.seek(SeekFrom::End(0)).map_err(with_path(device))?;
     match palisade_libvirt::parse_disk_capacity(&domain.order(&["domblkinfo", "--device", &disk.target])?) {
         Some(restored) if restored == bytes => {}
         // QEMU copies only to a device of the same size.
@@ -127,14 +127,14 @@ pub fn keep(
             return Err(format!("{} is smaller than the restored disk. Enlarge it", device.display()));
         }
     }
-    let file = free_name(&image.with_file_name(stem(name, device) + ".before-restore"));
+    let file = unused_path(&image.with_file_name(stem(name, device) + ".before-restore"));
     let made = File::options()
         .write(true)
         .create_new(true)
         .mode(0o600)
         .open(&file)
-        .and_then(|_| Made::at(&file))
-        .map_err(at(&file))?;
+        .and_then(|_| CreatedFile::from_path(&file))
+        .map_err(with_path(&file))?;
     copy(device, bytes, &file, spare_bytes).inspect_err(|_| drop(made.remove(&file)))?;
     Ok(KeptDevice { disk: disk.target.clone(), file })
 }
@@ -177,7 +177,7 @@ fn copy(
             Unlimited,
         )?;
         done_mib += step_mib;
-        if fs::metadata(file).map_err(at(file))?.len() != bytes.min(done_mib << 20) {
+        if fs::metadata(file).map_err(with_path(file))?.len() != bytes.min(done_mib << 20) {
             return Err(format!("{} lacks a part of {}", file.display(), device.display()));
         }
     }

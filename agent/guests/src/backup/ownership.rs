@@ -102,7 +102,7 @@ fn known_guests() -> Result<BTreeSet<String>, String> {
     let mut all = BTreeSet::new();
     for (folder, suffix) in [(DEFINITIONS_FOLDER, ".xml"), (STATUS_FOLDER, ".xml"), (OWN, "")] {
         all.extend(
-            file::names(Path::new(folder))?
+            file::list_names(Path::new(folder))?
                 .iter()
                 .filter_map(|name| name.strip_suffix(suffix))
                 .map(str::to_owned),

@@ -20,7 +20,7 @@ pub fn check_origin(guest: &Guest, state: Option<&[u8]>, paths: &[&Path]) -> Res
     let own = LocalGuestState::of(name);
     // A damaged state is a reason for a restore, and only fails to vouch for the backup.
     let now = present(&own).unwrap_or_default().map(|state| state.definition);
-    let in_file = guest.xml.as_deref().map(palisade_os::file::text_or_empty).transpose()?;
+    let in_file = guest.xml.as_deref().map(palisade_os::file::read_text_or_empty).transpose()?;
     let mut known: Vec<GuestDefinition> =
         now.iter().chain(&in_file).filter_map(|xml| GuestDefinition::parse(xml).ok()).collect();
     if let Some(bytes) = state {

@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use super::blank::NewBlocks;
 use super::{Layout, Volume, host};
-use crate::at;
 use crate::libvirt::{self, Domain};
+use crate::with_path;
 
 /// A running guest.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -233,7 +233,7 @@ impl<'a> Offered<'a> {
         let (number, volume) =
             volumes.find(|(_, volume)| volume.disk == disk).ok_or("the layout has no such disk")?;
         let number_of = |path: &Path| fs::metadata(path).map(|file| file.rdev());
-        let own = number_of(&volume.device()).map_err(at(&volume.device()))?;
+        let own = number_of(&volume.device()).map_err(with_path(&volume.device()))?;
         let is_unused = layout.unused.as_deref() == Some(disk);
         let is_volume = |path: &Path| number_of(path).is_ok_and(|other| other == own);
         let name = attached_as(disk, is_unused, &guest, domain.lasting.as_ref(), is_volume)?;
@@ -249,7 +249,7 @@ pub fn zero_new_blocks(layout: &Layout, disk: &str) -> Result<(), String> {
     let Offered { number, volume, attached, .. } = Offered::read(layout, disk)?;
     let device = volume.device();
     host::adm(layout, &["primary"], Some(number))?;
-    if File::open(&device).and_then(|mut file| file.seek(SeekFrom::End(0))).map_err(at(&device))?
+    if File::open(&device).and_then(|mut file| file.seek(SeekFrom::End(0))).map_err(with_path(&device))?
         < volume.bytes
     {
         host::adm(layout, &["--", "--assume-clean", "resize"], Some(number))?;

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 
 use palisade_drbd::{ConnectionState, DiskState, DrbdStateError, ResourceState, VolumeStates};
 use palisade_libvirt::definition::GuestDefinition;
-use palisade_os::destroy::{Content, Owned, Owner as _, Private};
-use palisade_os::file::{self, Access, Survives};
+use palisade_os::destroy::{KnownContent, OwnedPath, OwnershipCheck as _, PrivateFiles};
+use palisade_os::file::{self, Durability, FileAccess};
 use palisade_os::program::TimeLimit::Unlimited;
 use palisade_os::program::{self, command, stdout};
 use palisade_os::systemd::systemctl;
@@ -18,7 +18,7 @@ use super::blank::{NEW, NewVolume};
 use super::{Layout, Volume};
 use crate::needs::Host;
 use crate::state::is_blank_volume;
-use crate::{at, libvirt, scratch_file};
+use crate::{libvirt, scratch_file, with_path};
 
 const RESOURCES: &str = "/etc/drbd.d";
 const COMMON: &str = "/etc/drbd.d/global_common.conf";
@@ -106,7 +106,7 @@ pub fn host_facts(name: &str, xml: Option<&str>) -> Result<HostFacts, String> {
     }
     let layout = match fs::read_to_string(file_of(name)) {
         Err(error) if error.kind() == ErrorKind::NotFound => None,
-        text => Layout::read(&text.map_err(at(&file_of(name)))?),
+        text => Layout::read(&text.map_err(with_path(&file_of(name)))?),
     };
     // This fails without any resource.
     let configured = stdout(&mut command("drbdadm", &["dump"]), Unlimited).or_else(|why| {
@@ -121,8 +121,8 @@ pub fn host_facts(name: &str, xml: Option<&str>) -> Result<HostFacts, String> {
             "DRBD already has a resource or a file named {name}, which Palisade has not made. Rename it in {RESOURCES}"
         ));
     }
-    let sockets =
-        file::text_or_empty(Path::new("/proc/net/tcp"))? + &file::text_or_empty(Path::new("/proc/net/tcp6"))?;
+    let sockets = file::read_text_or_empty(Path::new("/proc/net/tcp"))?
+        + &file::read_text_or_empty(Path::new("/proc/net/tcp6"))?;
     let bound = sockets
         .lines()
         .filter_map(|line| u16::from_str_radix(line.split_whitespace().nth(1)?.rsplit_once(':')?.1, 16).ok());
@@ -136,7 +136,7 @@ pub fn host_facts(name: &str, xml: Option<&str>) -> Result<HostFacts, String> {
             .is_some_and(|state| state.disk == DiskState::Absent),
         layout,
         lacks,
-        node: file::text_or_empty(Path::new("/proc/sys/kernel/hostname"))?.trim().to_owned(),
+        node: file::read_text_or_empty(Path::new("/proc/sys/kernel/hostname"))?.trim().to_owned(),
         groups: table("vgs", "vg_name,vg_free,vg_extent_size", |row| {
             let [name, free, extent] = *row else { return None };
             Some(Group { name: name.to_owned(), free: free.parse().ok()?, extent: extent.parse().ok()? })
@@ -159,7 +159,8 @@ fn lacks(xml: &str) -> Result<Option<String>, String> {
 pub(super) fn adm(layout: &Layout, words: &[&str], volume: Option<usize>) -> Result<String, String> {
     let path = scratch_file("conf");
     let text = format!("global {{ usage-count no; }}\n{}", layout.text(false));
-    file::replace(&path, text.as_bytes(), Access::Private, Survives::Crash).map_err(at(&path))?;
+    file::replace(&path, text.as_bytes(), FileAccess::Private, Durability::ProcessCrash)
+        .map_err(with_path(&path))?;
     let object = volume.map_or_else(|| layout.name.clone(), |number| format!("{}/{number}", layout.name));
     let said = stdout(
         &mut command(
@@ -168,7 +169,7 @@ pub(super) fn adm(layout: &Layout, words: &[&str], volume: Option<usize>) -> Res
         ),
         Unlimited,
     );
-    drop(Private.remove(&path));
+    drop(PrivateFiles.remove(&path));
     // SAFE-6: `drbdadm` repeats a command that has failed, with all its settings.
     said.map_err(|why| why.to_string().replace(&layout.secret, "(secret)"))
 }
@@ -194,7 +195,7 @@ pub fn replace_volumes(layout: &Layout, me: &str) -> Result<(), String> {
         return Err(format!("{name} runs on this host. Run `palisade workload move {name}` first"));
     }
     // Without its file, that program cannot attach a volume that is half made.
-    own_file(layout)?.remove().map_err(at(&file_of(&layout.name)))?;
+    own_file(layout)?.remove().map_err(with_path(&file_of(&layout.name)))?;
     adm(layout, &["down"], None)?;
     create_volumes(layout, me).and_then(|()| configure(layout))
 }
@@ -320,29 +321,29 @@ pub fn configure(layout: &Layout) -> Result<(), String> {
     let modules = Path::new(MODULES);
     fs::create_dir_all(modules.parent().unwrap_or(modules))
         .and_then(|()| fs::write(modules, "drbd\n"))
-        .map_err(at(modules))?;
+        .map_err(with_path(modules))?;
     let path = file_of(&layout.name);
     drop(own_file(layout)?);
     // `drbdadm dump` begins with the section `common`. It fails without a resource, so the usual file of that section is read too.
     let dumped = stdout(&mut command("drbdadm", &["dump"]), Unlimited)
-        .or_else(|_| file::text_or_empty(Path::new(COMMON)))?;
+        .or_else(|_| file::read_text_or_empty(Path::new(COMMON)))?;
     let mut common = dumped.lines().take_while(|line| !line.starts_with("resource "));
     let has_rate = common.any(|line| line.split('#').next().is_some_and(|line| line.contains("c-min-rate")));
-    file::replace(&path, layout.text(has_rate).as_bytes(), Access::Private, Survives::PowerFailure)
-        .map_err(at(&path))
+    file::replace(&path, layout.text(has_rate).as_bytes(), FileAccess::Private, Durability::PowerFailure)
+        .map_err(with_path(&path))
 }
 
 /// Takes the resource out of DRBD. Its logical volumes stay.
 pub fn retire(layout: &Layout) -> Result<(), String> {
     let file = own_file(layout)?;
     adm(layout, &["down"], None)?;
-    file.remove().map_err(at(&file_of(&layout.name)))
+    file.remove().map_err(with_path(&file_of(&layout.name)))
 }
 
 /// The file of the resource, unless an administrator's file or that of another guest has its name.
-fn own_file(layout: &Layout) -> Result<Owned, String> {
+fn own_file(layout: &Layout) -> Result<OwnedPath, String> {
     let path = file_of(&layout.name);
     let is_own =
         |text: &[u8]| Layout::read(&String::from_utf8_lossy(text)).is_some_and(|its| its.uuid == layout.uuid);
-    Content(is_own).claim(&path).map_err(at(&path))
+    KnownContent(is_own).claim(&path).map_err(with_path(&path))
 }

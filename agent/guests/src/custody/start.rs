@@ -12,7 +12,7 @@ use super::{Custody, Saved, rules};
 use crate::libvirt::{self, Domain};
 use crate::state::State;
 use crate::state::seal::Seal;
-use crate::{at, images};
+use crate::{images, with_path};
 
 impl Custody {
     /// The file `xml`, and its SHA-256. `None`: the guest has no such file.
@@ -21,14 +21,14 @@ impl Custody {
         let mut text = String::new();
         File::open(path)
             .and_then(|file| file.take(MAX_XML_LEN as u64 + 1).read_to_string(&mut text))
-            .map_err(at(path))?;
+            .map_err(with_path(path))?;
         if text.len() > MAX_XML_LEN {
-            return Err(at(path)("not the definition of a guest: larger than 1 MiB"));
+            return Err(with_path(path)("not the definition of a guest: larger than 1 MiB"));
         }
-        let file = GuestDefinition::parse(&text).map_err(at(path))?;
+        let file = GuestDefinition::parse(&text).map_err(with_path(path))?;
         if file.name != self.name() {
             // Under another name it would run unseen.
-            return Err(at(path)(format!(
+            return Err(with_path(path)(format!(
                 "expected the domain name {:?}, found {:?}",
                 self.name(),
                 file.name

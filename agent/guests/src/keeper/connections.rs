@@ -113,7 +113,7 @@ mod tests {
         drop(client);
         assert_eq!(still_sending(&[ends].into()), Some(ends));
         std::io::copy(&mut server.accept().unwrap().0, &mut std::io::sink()).unwrap();
-        assert!(wait::within(Duration::from_secs(60), Duration::from_millis(20), || still_sending(
+        assert!(wait::until_true(Duration::from_secs(60), Duration::from_millis(20), || still_sending(
             &[ends].into()
         )
         .is_none()));

@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use palisade_client::guests::unwritten_file;
-use palisade_os::destroy::{Owner as _, Private};
-use palisade_os::file::{self, Access, Survives};
+use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
+use palisade_os::file::{self, Durability, FileAccess};
 use palisade_os::program::{self, TimeLimit};
 use palisade_os::wait;
 use serde::{Deserialize, Serialize};
@@ -59,7 +59,12 @@ impl Unwritten {
         if *self != before || !unwritten_file(domain).exists() {
             let bytes = serde_json::to_vec(self).unwrap_or_default();
             // If /run is full, this is tried again at the next look.
-            drop(file::replace(&unwritten_file(domain), &bytes, Access::Private, Survives::Crash));
+            drop(file::replace(
+                &unwritten_file(domain),
+                &bytes,
+                FileAccess::Private,
+                Durability::ProcessCrash,
+            ));
         }
     }
 
@@ -67,7 +72,7 @@ impl Unwritten {
     pub(super) fn follow(mut self, domain: &str, has_storage: impl Fn() -> bool) {
         while has_threads(self.pid) {
             if has_storage() && libvirt::is_active(domain) {
-                return drop(Private.remove(&unwritten_file(domain)));
+                return drop(PrivateFiles.remove(&unwritten_file(domain)));
             }
             self.note(domain);
             wait::pause(POLL_INTERVAL);
@@ -77,10 +82,10 @@ impl Unwritten {
         while let Some((local, remote)) = self.connections.as_ref().and_then(still_sending) {
             let ends = ["-K", "-tn", "src", &local.to_string(), "dst", &remote.to_string()];
             // Without this, the connection ends by its own time-out.
-            drop(program::output(&mut program::command("ss", &ends), TimeLimit::QUESTION));
+            drop(program::output(&mut program::command("ss", &ends), TimeLimit::QUICK_QUERY));
             wait::pause(POLL_INTERVAL / 10);
         }
-        drop(Private.remove(&unwritten_file(domain)));
+        drop(PrivateFiles.remove(&unwritten_file(domain)));
     }
 }
 

@@ -15,7 +15,7 @@ use nix::sys::statfs::{NFS_SUPER_MAGIC, statfs};
 use nix::unistd::{Gid, Uid, setfsgid, setfsuid};
 use palisade_libvirt::definition::{LibvirtSecret, NetworkDisk};
 use palisade_os::file;
-use palisade_os::program::{self, Group, TimeLimit};
+use palisade_os::program::{self, ProcessGroup, TimeLimit};
 
 use crate::identity::DRBD;
 use crate::images::Stamp;
@@ -222,18 +222,20 @@ fn read_remote(remote: &NetworkDisk) -> Option<Answer> {
     }
     drop(secret);
     let mut printed = String::new();
-    let ended: Result<_, program::Error> = program::lines(
+    let ended: Result<_, program::ProgramError> = program::stream_lines(
         command.env("LC_ALL", "C"),
         input.into(),
-        Group::Shared,
-        TimeLimit::Of(ANSWER),
+        ProcessGroup::Shared,
+        TimeLimit::After(ANSWER),
         &mut || Ok(()),
         &mut |_, line| printed += line,
     );
     match ended {
         Ok(_) if printed.contains("read 512/512 bytes") => Some(Answer::Read),
         Ok(_) => printed.contains("read failed").then(|| Answer::Failed(READ_FAILED.to_owned())),
-        Err(error) => matches!(error.kind, program::ErrorKind::TimedOut(_)).then_some(Answer::Silent(ANSWER)),
+        Err(error) => {
+            matches!(error.kind, program::ProgramErrorKind::TimedOut(_)).then_some(Answer::Silent(ANSWER))
+        }
     }
 }
 

@@ -9,18 +9,18 @@ use std::time::SystemTime;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use palisade_libvirt::definition::GuestDefinition;
-use palisade_os::destroy::{CopiedTo, Owner as _};
-use palisade_os::file::{self, Access, ReadError, Survives};
+use palisade_os::destroy::{CopiedFile, OwnershipCheck as _};
+use palisade_os::file::{self, Durability, FileAccess, ReadError};
 use palisade_os::host;
 
 use super::seal::Seal;
 use super::{LocalGuestState, Reader, State};
-use crate::{at, libvirt};
+use crate::{libvirt, with_path};
 
 /// The files of a TPM, without swtpm's lock and its unfinished files.
 fn files_in(folder: Option<&Path>) -> Result<Vec<(String, PathBuf)>, ReadError> {
     // What root may not read lies on NFS, where the other hosts have it too.
-    let paths = folder.map_or(Ok(Vec::new()), file::list).or_else(ReadError::empty_if_denied)?;
+    let paths = folder.map_or(Ok(Vec::new()), file::list).or_else(ReadError::default_if_denied)?;
     let files = paths.into_iter().filter_map(|path| Some((path.file_name()?.to_str()?.to_owned(), path)));
     Ok(files
         .filter(|(name, path)| !name.starts_with('.') && !name.starts_with("TMP") && !path.is_dir())
@@ -38,7 +38,7 @@ impl State {
     pub(crate) fn take_files(&mut self, guest: &GuestDefinition, since: SystemTime) -> Result<(), ReadError> {
         let read = |path: &Path| -> Result<Option<String>, ReadError> {
             // What root may not read lies on NFS, where the other hosts have it too.
-            let bytes = file::read_if_exists(path).or_else(ReadError::empty_if_denied)?;
+            let bytes = file::read_if_exists(path).or_else(ReadError::default_if_denied)?;
             let is_new = fs::metadata(path).and_then(|file| file.modified()).is_ok_and(|time| time >= since);
             Ok(bytes.filter(|bytes| is_new && !bytes.is_empty()).map(|bytes| STANDARD.encode(bytes)))
         };
@@ -136,18 +136,19 @@ impl State {
                     .recursive(true)
                     .create(folder)
                     .and_then(|()| fs::set_permissions(folder, Permissions::from_mode(0o711)))
-                    .map_err(at(folder))?;
+                    .map_err(with_path(folder))?;
             }
-            file::replace(path, content, Access::Private, Survives::Crash).map_err(at(path))?;
+            file::replace(path, content, FileAccess::Private, Durability::ProcessCrash)
+                .map_err(with_path(path))?;
         }
         let present = files_in(tpm.as_deref().filter(|_| !self.tpm.is_empty()))?;
         let mut outdated =
             present.into_iter().filter(|(name, path)| !self.tpm.contains_key(name) && !is_newest(path));
         outdated.try_for_each(|(name, path)| {
             // A TPM of a guest with this UUID may have been here before Palisade.
-            let (content, aside) = (fs::read(&path).map_err(at(&path))?, own.aside(&name));
+            let (content, aside) = (fs::read(&path).map_err(with_path(&path))?, own.aside(&name));
             own.set_aside(&name, &content)?;
-            CopiedTo(&aside).remove(&path).map_err(at(&path))
+            CopiedFile(&aside).remove(&path).map_err(with_path(&path))
         })
     }
 }
@@ -176,6 +177,6 @@ impl Reader {
 pub(crate) fn is_shared(path: &Path, state: &Path) -> bool {
     let device = |path: &Path| fs::metadata(path).ok().map(|file| file.dev());
     // A file of which this is not known counts as this host's own.
-    host::is_shared(path).is_ok_and(|is_shared| is_shared)
+    host::is_on_shared_fs(path).is_ok_and(|is_shared| is_shared)
         || device(path).is_some_and(|own| Some(own) == device(state))
 }

@@ -8,16 +8,16 @@ use std::sync::Mutex;
 
 use palisade_client::guests::SealKeys;
 use palisade_core::config::SecretRef;
-use palisade_os::config_file::CONFIG;
+use palisade_os::config_file::CONFIG_PATH;
 use palisade_os::config_file::accepted::load_usable;
-use palisade_os::file::{self, Access, Survives};
+use palisade_os::file::{self, Durability, FileAccess};
 use palisade_os::secret::load_key;
 use palisade_os::sync::lock;
 use ring::digest::{SHA256, digest};
 use ring::hmac;
 
 use super::LocalGuestState;
-use crate::at;
+use crate::with_path;
 
 const FIELD: &str = ",\"seal\":\"";
 /// The field, 64 digits, and the end of the JSON.
@@ -60,7 +60,7 @@ fn keys() -> Result<SealKeys, String> {
     let mut known = lock(&KEYS);
     let keys = known
         .clone()
-        .map_or_else(|| SealKeys::of(load_usable(Path::new(CONFIG))?.written.cluster(), load), Ok)?;
+        .map_or_else(|| SealKeys::of(load_usable(Path::new(CONFIG_PATH))?.config.cluster(), load), Ok)?;
     Ok(known.insert(keys).clone())
 }
 
@@ -113,13 +113,14 @@ impl LocalGuestState {
     /// Judges a state that was read from the storage.
     pub(super) fn check_seal(&self, bytes: &[u8]) -> Result<Seal, String> {
         let (path, sum) = (self.folder.join("accepted"), hex::encode(digest(&SHA256, bytes)));
-        let accepted = file::text_or_empty(&path)?;
+        let accepted = file::read_text_or_empty(&path)?;
         let is_known = accepted.ends_with(&sum);
         let seal = judge(&keys()?, &self.name, bytes, is_known);
         // So the state of a stopped guest outlasts a change of the keys.
         if seal != Seal::Broken && !is_known && self.folder.exists() {
             let note = format!("sealed {sum}");
-            file::replace(&path, note.as_bytes(), Access::Private, Survives::Crash).map_err(at(&path))?;
+            file::replace(&path, note.as_bytes(), FileAccess::Private, Durability::ProcessCrash)
+                .map_err(with_path(&path))?;
         }
         Ok(seal)
     }

@@ -15,7 +15,7 @@ use palisade_os::program::{command, stdout};
 use ring::digest::{SHA256, digest};
 
 use super::{BYTES_MAX, State};
-use crate::at;
+use crate::with_path;
 
 const MAGIC: [u8; 16] = *b"palisade state 1";
 const HEADER_BYTES: u64 = 64;
@@ -85,27 +85,27 @@ pub(crate) fn is_blank_volume(disk: &Path) -> bool {
 pub(super) fn write(volume: &Path, state: &[u8]) -> Result<(), String> {
     let file = File::options().read(true).write(true).open(volume);
     let file = file.map_err(|error| {
-        at(volume)(format!("{error}. Only the host that runs the guest can save its state"))
+        with_path(volume)(format!("{error}. Only the host that runs the guest can save its state"))
     })?;
-    let (half, all) = headers(&file).map_err(at(volume))?;
-    if all.is_empty() && !is_blank(&file, half * 2).map_err(at(volume))? {
-        return Err(at(volume)(
+    let (half, all) = headers(&file).map_err(with_path(volume))?;
+    if all.is_empty() && !is_blank(&file, half * 2).map_err(with_path(volume))? {
+        return Err(with_path(volume)(
             "this volume has other data, which Palisade does not overwrite. Set `state` to a volume that has only zeros",
         ));
     }
     let length = state.len() as u64;
     if HEADER_BYTES + length > half {
-        return Err(at(volume)(format!(
+        return Err(with_path(volume)(format!(
             "a state of {length} bytes is too large for this volume. Delete some snapshots of the guest"
         )));
     }
-    let kept = newest(&file, &all).map_err(at(volume))?.map(|(header, _)| header.offset);
+    let kept = newest(&file, &all).map_err(with_path(volume))?.map(|(header, _)| header.offset);
     let number = all.first().map_or(1, |header| header.number.saturating_add(1));
     let bytes =
         [&MAGIC[..], &number.to_be_bytes(), &length.to_be_bytes(), &sum(number, state), state].concat();
     file.write_all_at(&bytes, if kept == Some(0) { half } else { 0 })
         .and_then(|()| file.sync_data())
-        .map_err(at(volume))
+        .map_err(with_path(volume))
 }
 
 /// Whether this place of a state is a volume that this host cannot write now.
@@ -124,13 +124,13 @@ impl Reader {
     /// DRBD does not open a standby, so the disk below it is read. That state may be old, but a guest starts only on a primary.
     pub(super) fn read(&mut self, volume: &Path) -> Result<Option<State>, String> {
         let file = File::open(volume).or_else(|_| self.open_below(volume))?;
-        let (_, all) = headers(&file).map_err(at(volume))?;
+        let (_, all) = headers(&file).map_err(with_path(volume))?;
         if self.last.as_ref().is_none_or(|(known, _)| all.first() != Some(known)) {
-            let found = newest(&file, &all).map_err(at(volume))?;
+            let found = newest(&file, &all).map_err(with_path(volume))?;
             self.last = found
                 .map(|(header, bytes)| State::decode(&bytes).map(|state| (header, state)))
                 .transpose()
-                .map_err(at(volume))?;
+                .map_err(with_path(volume))?;
         }
         Ok(self.last.as_ref().map(|(_, state)| state.clone()))
     }
@@ -148,7 +148,7 @@ impl Reader {
             .trim()
             .into(),
         };
-        let file = File::open(&disk).map_err(at(&disk))?;
+        let file = File::open(&disk).map_err(with_path(&disk))?;
         self.below = Some((volume.to_owned(), disk));
         Ok(file)
     }

@@ -13,7 +13,7 @@ use nix::libc;
 use palisade_os::time::from_unix_ns;
 use serde::{Deserialize, Serialize};
 
-use crate::at;
+use crate::with_path;
 
 /// The kernel's limit for the value of an extended attribute, and for the list of their names.
 const EXTENDED_MAX: usize = 64 << 10;
@@ -34,7 +34,7 @@ pub(super) struct Attributes {
 
 impl Attributes {
     pub(super) fn of(path: &Path) -> Result<Self, String> {
-        open(path).and_then(|file| Self::read(&file)).map_err(at(path))
+        open(path).and_then(|file| Self::read(&file)).map_err(with_path(path))
     }
 
     fn read(file: &File) -> io::Result<Self> {
@@ -82,14 +82,16 @@ impl Attributes {
                 }
             })
         };
-        give().map_err(at(path))
+        give().map_err(with_path(path))
     }
 }
 
 /// Keeps a new directory from passing the default ACL of its parent on to the files in it.
 pub(super) fn inherit_nothing(folder: &Path) -> Result<(), String> {
     let names = ["system.posix_acl_default", "system.posix_acl_access"];
-    open(folder).and_then(|open| names.iter().try_for_each(|name| remove(&open, name))).map_err(at(folder))
+    open(folder)
+        .and_then(|open| names.iter().try_for_each(|name| remove(&open, name)))
+        .map_err(with_path(folder))
 }
 
 /// Whether the file system of one of our own directories stores extended attributes.

@@ -155,9 +155,9 @@ fn choose(
     all.retain(|one| one.proven || !which.proven);
     let oldest = all.first().map(|oldest| time::shown(oldest.time));
     // People type the whole seconds that `palisade backup list` shows.
-    all.retain(|one| at.is_none_or(|at| time::seconds(one.time) <= time::seconds(at)));
+    all.retain(|one| at.is_none_or(|at| time::unix_seconds(one.time) <= time::unix_seconds(at)));
     let rank = |one: &&Snapshot| {
-        let is_named = at.is_some_and(|at| time::seconds(at) == time::seconds(one.time));
+        let is_named = at.is_some_and(|at| time::unix_seconds(at) == time::unix_seconds(one.time));
         (
             is_named,
             one.age_at(now).is_some(),

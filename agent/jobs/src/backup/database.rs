@@ -17,17 +17,17 @@ use nix::libc::{O_NOFOLLOW, O_NONBLOCK};
 use nix::unistd::User;
 use palisade_client::copies::COPY_FILE;
 use palisade_core::config::part::Postgres;
-use palisade_os::destroy::Owner as _;
-use palisade_os::file::{self, Access, Survives};
+use palisade_os::destroy::OwnershipCheck as _;
+use palisade_os::file::{self, Durability, FileAccess};
 use palisade_os::program::{self, TimeLimit};
 use palisade_postgres::Cluster;
 use palisade_postgres::files::{Generated, RESTORED_AT, RESTORING_FILE};
 use serde::{Deserialize, Serialize};
 
-use crate::at;
 use crate::job::Stopped;
 use crate::leftovers::Leftover;
 use crate::run::Run;
+use crate::with_path;
 
 /// The folder of PostgreSQL's sockets.
 pub(super) const SOCKETS: &str = "/run/postgresql";
@@ -61,7 +61,7 @@ impl Database {
 
     pub(super) fn remove_generated(&self, name: &str) -> Result<(), String> {
         let path = self.config(name);
-        Generated(&self.cluster().config_folder()).remove(&path).map_err(at(&path))
+        Generated(&self.cluster().config_folder()).remove(&path).map_err(with_path(&path))
     }
 
     /// Its data directory.
@@ -121,8 +121,8 @@ impl Database {
     /// Stops the standby on this host. It does not start again until the file is closed.
     pub(super) fn hold(&self) -> Result<File, String> {
         let folder = self.config("");
-        let held = File::open(&folder).map_err(at(&folder))?;
-        held.lock().map_err(at(&folder))?;
+        let held = File::open(&folder).map_err(with_path(&folder))?;
+        held.lock().map_err(with_path(&folder))?;
         let data = self.data()?;
         let control = |words: &[&str]| -> Result<bool, String> {
             // `pg_ctl` waits for at most a minute.
@@ -164,14 +164,14 @@ impl Database {
         // also starts the data as a standby, so that its promotion begins a timeline that is archived.
         if let Some(newest) = timelines(staged)?.into_iter().max() {
             let history = staged.join(format!("pg_wal/{newest:08X}.history"));
-            let text = read_file(&history).map_err(at(&history))?;
+            let text = read_file(&history).map_err(with_path(&history))?;
             let now = crate::time::shown(SystemTime::now());
             write_as_postgres(&history, &format!("{}{RESTORED_AT}{now}\n", text.trim_end()))?;
         }
         // SAFE-13: the file describes this host's part in the replication, so the one in the backup is outdated.
         let (from, to) = (live.join(COPY_FILE), staged.join(COPY_FILE));
         if file::exists(&from)? {
-            write_as_postgres(&to, &fs::read_to_string(&from).map_err(at(&from))?)?;
+            write_as_postgres(&to, &fs::read_to_string(&from).map_err(with_path(&from))?)?;
         }
         let restoring = self.config(RESTORING_FILE);
         run.will_remove(Leftover::Path(restoring.clone()))?;
@@ -187,7 +187,7 @@ fn used_timeline(staged: &Path, live: &Path) -> Result<Option<u32>, String> {
 
 /// The timelines of which a data directory has the history.
 fn timelines(data: &Path) -> Result<Vec<u32>, String> {
-    Ok(file::names(&data.join("pg_wal"))?.iter().filter_map(|name| timeline_of(name)).collect())
+    Ok(file::list_names(&data.join("pg_wal"))?.iter().filter_map(|name| timeline_of(name)).collect())
 }
 
 /// Of a file such as `0000000A.history`.
@@ -232,7 +232,7 @@ pub(super) fn as_postgres(program: impl AsRef<std::ffi::OsStr>) -> Result<Comman
 /// Gives a file, a folder or a link to PostgreSQL's user.
 pub(super) fn give(path: &Path) -> Result<(), String> {
     let user = user()?;
-    lchown(path, Some(user.uid.as_raw()), Some(user.gid.as_raw())).map_err(at(path))
+    lchown(path, Some(user.uid.as_raw()), Some(user.gid.as_raw())).map_err(with_path(path))
 }
 
 /// Replaces a file that only PostgreSQL's user can read.
@@ -241,8 +241,8 @@ pub(super) fn write_as_postgres(path: &Path, text: &str) -> Result<(), String> {
         return Ok(());
     }
     let user = user()?;
-    let access = Access::Owned { uid: user.uid.as_raw(), gid: user.gid.as_raw(), mode: 0o600 };
-    file::replace(path, text.as_bytes(), access, Survives::PowerFailure).map_err(at(path))
+    let access = FileAccess::Owned { uid: user.uid.as_raw(), gid: user.gid.as_raw(), mode: 0o600 };
+    file::replace(path, text.as_bytes(), access, Durability::PowerFailure).map_err(with_path(path))
 }
 
 #[cfg(test)]

@@ -61,7 +61,7 @@ fn make_like(live: &Path, staged: &Path) -> Result<(), String> {
     let missing: Vec<_> =
         live.ancestors().zip(staged.ancestors()).take_while(|(_, staged)| !exists(staged)).collect();
     missing.into_iter().rev().try_for_each(|(live, staged)| {
-        std::fs::create_dir(staged).map_err(crate::at(staged))?;
+        std::fs::create_dir(staged).map_err(crate::with_path(staged))?;
         Attributes::of(live)?.give_to(staged)
     })
 }

@@ -41,7 +41,7 @@ pub(super) fn run(
     if !outdated.is_empty() {
         outdated.spare(&tool.needed_for_log(run).map_err(undeleted)?);
     }
-    let today = time::seconds(SystemTime::now()) / (24 * 3600);
+    let today = time::unix_seconds(SystemTime::now()) / (24 * 3600);
     let may_wait =
         run.memory.borrow().pruned_day.get(&tool.repository().location).is_some_and(|day| day + 2 >= today);
     let deleted = match tool.delete(&outdated, run) {

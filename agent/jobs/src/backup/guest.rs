@@ -81,7 +81,9 @@ pub(super) fn socket(name: &str) -> Result<PathBuf, String> {
 
 /// The images to which running guests write, as far as they lie in these paths.
 pub(super) fn live_images(paths: &[PathBuf]) -> Result<Vec<PathBuf>, String> {
-    if paths.is_empty() || !file::names(STATUS_FOLDER.as_ref())?.iter().any(|name| name.ends_with(".xml")) {
+    if paths.is_empty()
+        || !file::list_names(STATUS_FOLDER.as_ref())?.iter().any(|name| name.ends_with(".xml"))
+    {
         return Ok(Vec::new());
     }
     let mut images = Vec::new();
@@ -174,7 +176,7 @@ fn end_backup(name: &str) -> Result<(), String> {
     }
     // The job may end by itself meanwhile. libvirt ends it when QEMU has confirmed the abort.
     let why = ask(name, &["domjobabort"]).err().unwrap_or_default();
-    if !wait::within(ANSWER, POLL_INTERVAL, || has_one() == Ok(false)) {
+    if !wait::until_true(ANSWER, POLL_INTERVAL, || has_one() == Ok(false)) {
         return Err(format!("{name} still has a backup job. Run `virsh domjobabort {name}`. {why}"));
     }
     // QEMU pauses a guest whose write has found the scratch file full.

@@ -32,7 +32,7 @@ impl After {
 }
 
 fn command(words: &[String], backup: &str) -> Command {
-    let mut command = program::of_words(words);
+    let mut command = program::command_from_argv(words);
     command.env("PALISADE_BACKUP", backup);
     command
 }

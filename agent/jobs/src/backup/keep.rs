@@ -101,7 +101,7 @@ fn period(rule: &str, snapshot: &Snapshot) -> String {
         "hourly" => begin("2026-12-24T15"),
         "daily" => begin("2026-12-24"),
         // A week begins on Monday, and 1970 began on a Thursday.
-        "weekly" => ((time::seconds(snapshot.time) / DAY_S + 3) / 7).to_string(),
+        "weekly" => ((time::unix_seconds(snapshot.time) / DAY_S + 3) / 7).to_string(),
         "monthly" => begin("2026-12"),
         "yearly" => begin("2026"),
         _ => snapshot.id.clone(),

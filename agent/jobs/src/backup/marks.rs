@@ -89,7 +89,8 @@ pub(super) fn store(backup: &BackupHere, run: &Run<'_>) {
     let stored = Ledger::read(backup).series(backup).repositories;
     let mut tools = tool::all(backup);
     tools.retain(|tool| stored.get(&tool.repository().location).is_some_and(|stored| stored.has_new_marks));
-    let is_free = |file: &File| wait::within(OTHER_RUNS_TIMEOUT, POLL_INTERVAL, || file.try_lock().is_ok());
+    let is_free =
+        |file: &File| wait::until_true(OTHER_RUNS_TIMEOUT, POLL_INTERVAL, || file.try_lock().is_ok());
     let Some(_alone) = lock_file(backup).filter(|file| !tools.is_empty() && is_free(file)) else { return };
     for tool in tools {
         if let Err(why) = store_in(backup, tool.as_ref(), run) {

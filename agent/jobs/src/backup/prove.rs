@@ -8,10 +8,10 @@ use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
 use palisade_client::jobs::{JobFailureCause, PassedRestoreTest};
-use palisade_client::{CONFIG, span};
+use palisade_client::{CONFIG_PATH, span};
 use palisade_core::config::{Cluster, RestoreTest};
-use palisade_os::destroy::{Owner as _, Private, WORK_MARK};
-use palisade_os::time::ms;
+use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles, WORK_NAME_MARKER};
+use palisade_os::time::duration_ms;
 
 use super::ledger::Ledger;
 use super::tool::{Fetch, Tool, below};
@@ -20,7 +20,7 @@ use crate::disks::Room;
 use crate::job::{Stopped, Succeeded};
 use crate::run::Run;
 use crate::sandbox::Sandbox;
-use crate::{at, program, time};
+use crate::{program, time, with_path};
 
 /// A year of weekly proofs stays on the record.
 const PROOFS_MAX: usize = 53;
@@ -94,10 +94,11 @@ fn prove(
     let now = SystemTime::now();
     let bytes = tool.room(snapshot, run).unwrap_or(0);
     // Others may have files in a folder that an administrator has chosen.
-    let scratch = Some(settings.folder.join(run.files.0)).filter(|usual| Private.owns(usual));
-    let scratch = scratch.unwrap_or_else(|| settings.folder.join(format!("{WORK_MARK}{}", run.files.0)));
+    let scratch = Some(settings.folder.join(run.files.0)).filter(|usual| PrivateFiles.owns(usual));
+    let scratch =
+        scratch.unwrap_or_else(|| settings.folder.join(format!("{WORK_NAME_MARKER}{}", run.files.0)));
     if !settings.folder.exists() {
-        fs::create_dir_all(&settings.folder).map_err(at(&settings.folder))?;
+        fs::create_dir_all(&settings.folder).map_err(with_path(&settings.folder))?;
         let_pass(&settings.folder)?;
     }
     restore::make_stage(&scratch, run)?;
@@ -134,18 +135,18 @@ fn prove(
     }
     run.step("asking the restored copy");
     if backup.workload.is_none() {
-        let file = below(&scratch, Path::new(CONFIG));
-        let text = fs::read_to_string(&file).map_err(at(&file))?;
-        Cluster::parse(text.trim_start_matches('\u{feff}'), CONFIG)
+        let file = below(&scratch, Path::new(CONFIG_PATH));
+        let text = fs::read_to_string(&file).map_err(with_path(&file))?;
+        Cluster::parse(text.trim_start_matches('\u{feff}'), CONFIG_PATH)
             .map_err(|error| format!("the restored configuration is not valid: {error}"))?;
     }
     let check = Check { settings, scratch: &scratch, reached };
     tool.try_out(snapshot, &scratch, &check, run)?;
-    let recovery_ms = ms(begun.elapsed());
+    let recovery_ms = duration_ms(begun.elapsed());
     Ok(PassedRestoreTest {
-        started_unix_ms: time::seconds(now) * 1000,
+        started_unix_ms: time::unix_seconds(now) * 1000,
         snapshot: snapshot.short_id().to_owned(),
-        data_age_ms: ms(now.duration_since(reached).unwrap_or_default()),
+        data_age_ms: duration_ms(now.duration_since(reached).unwrap_or_default()),
         recovery_ms,
     })
 }
@@ -172,7 +173,7 @@ impl Check<'_> {
         run: &Run<'_>,
     ) -> Result<(), Stopped> {
         let Some(words) = &self.settings.check_command else { return Ok(()) };
-        let mut check = program::of_words(words);
+        let mut check = program::command_from_argv(words);
         check
             .env("PALISADE_FOLDER", self.scratch)
             .env("PALISADE_TIME", time::shown(self.reached))
@@ -193,11 +194,11 @@ impl Check<'_> {
 
 /// Other users may reach what they know below this folder, such as PostgreSQL its restored data.
 pub(super) fn let_pass(folder: &Path) -> Result<(), String> {
-    fs::set_permissions(folder, fs::Permissions::from_mode(0o711)).map_err(at(folder))
+    fs::set_permissions(folder, fs::Permissions::from_mode(0o711)).map_err(with_path(folder))
 }
 
 /// Makes the folders from a stage down to `folder`, so that other users can pass them.
 pub(super) fn make_way(stage: &Path, folder: &Path) -> Result<(), String> {
-    fs::create_dir_all(folder).map_err(at(folder))?;
+    fs::create_dir_all(folder).map_err(with_path(folder))?;
     folder.ancestors().take_while(|folder| folder.starts_with(stage)).try_for_each(let_pass)
 }

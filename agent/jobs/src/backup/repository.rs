@@ -80,9 +80,9 @@ fn unmounted_above(path: &Path) -> Result<Option<PathBuf>, String> {
     let mounted = host::mounts()?;
     let is_mounted = |point: &PathBuf| {
         let point = point.canonicalize().unwrap_or_else(|_| point.clone());
-        point.parent().is_none() || mounted.iter().any(|mount| mount.point == point)
+        point.parent().is_none() || mounted.iter().any(|mount| mount.mount_point == point)
     };
-    Ok(host::wanted_mounts()?.into_iter().find(|point| path.starts_with(point) && !is_mounted(point)))
+    Ok(host::fstab_mount_points()?.into_iter().find(|point| path.starts_with(point) && !is_mounted(point)))
 }
 
 /// Why a repository that is not at its place probably exists all the same.

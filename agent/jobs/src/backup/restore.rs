@@ -25,7 +25,7 @@ use crate::layout::{Layout, exists, is_directory, resolved_way};
 use crate::leftovers::{self, Leftover};
 use crate::run::Run;
 use crate::trouble::Trouble;
-use crate::{at, time};
+use crate::{time, with_path};
 
 /// Begins the name of the directory into which a tool writes. It disappears when the files are in their place.
 pub(super) const STAGE: &str = ".palisade-restore-";
@@ -224,7 +224,7 @@ impl<'a> Restore<'a> {
             // Other tools have restored it with the place around it.
             Some(around) if !is_restic => {
                 let folder = staged.parent().unwrap_or(&staged);
-                fs::create_dir_all(folder).map_err(at(folder))?;
+                fs::create_dir_all(folder).map_err(with_path(folder))?;
                 let mut copy = Command::new("cp");
                 return run
                     .does(copy.args(["--archive", "--no-target-directory", "--"]).args([around, &staged]))
@@ -400,8 +400,9 @@ fn move_to_own_stage(place: &RestoredPath, shared: &Path) -> Result<(), String> 
     let way = place.saved.ancestors().skip(1).filter(|folder| folder.parent().is_some());
     let way = way.map(|folder| Ok((folder, Attributes::of(&tool::below(shared, folder))?)));
     let (way, staged) = (way.collect::<Result<Vec<_>, String>>()?, place.staged());
-    staged.parent().iter().try_for_each(|folder| fs::create_dir_all(folder).map_err(at(folder)))?;
-    palisade_os::destroy::rename(&tool::below(shared, &place.saved), &staged).map_err(at(&staged))?;
+    staged.parent().iter().try_for_each(|folder| fs::create_dir_all(folder).map_err(with_path(folder)))?;
+    palisade_os::destroy::rename_no_replace(&tool::below(shared, &place.saved), &staged)
+        .map_err(with_path(&staged))?;
     way.iter().try_for_each(|(folder, saved)| {
         [shared, &place.stage].iter().try_for_each(|stage| saved.give_to(&tool::below(stage, folder)))
     })
@@ -424,8 +425,8 @@ fn make_empty(stage: &Path) -> Result<(), String> {
     // Another host may have been lost while it restored to a shared disk.
     leftovers::remove(stage)?;
     let folder = stage.parent().unwrap_or(stage);
-    fs::create_dir_all(folder).map_err(at(folder))?;
-    fs::DirBuilder::new().mode(0o700).create(stage).map_err(at(stage))?;
+    fs::create_dir_all(folder).map_err(with_path(folder))?;
+    fs::DirBuilder::new().mode(0o700).create(stage).map_err(with_path(stage))?;
     attributes::inherit_nothing(stage)
 }
 

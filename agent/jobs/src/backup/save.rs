@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 use palisade_client::jobs::JobFailureCause;
 use palisade_client::span;
 use palisade_core::config::Schedule;
-use palisade_os::time::ms;
+use palisade_os::time::duration_ms;
 
 use super::hold::{BY_HAND_DAYS, Hold};
 use super::ledger::Ledger;
@@ -144,8 +144,10 @@ impl Saving<'_> {
         };
         Ok(match last.and_then(Snapshot::age).filter(|age| !run.is_asked && is_recent(age)) {
             Some(age) => {
-                let result =
-                    format!("the last backup was made {} ago, so the next one is not due yet", span(ms(age)));
+                let result = format!(
+                    "the last backup was made {} ago, so the next one is not due yet",
+                    span(duration_ms(age))
+                );
                 Turn::Ended(Ok(Succeeded { done_ago: Some(age), ..result.into() }))
             }
             None => Turn::Due(identity, earlier),

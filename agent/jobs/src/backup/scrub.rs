@@ -28,7 +28,7 @@ pub(super) fn run(backup: &BackupHere, run: &Run<'_>) -> Result<Succeeded, Stopp
     match &scrub.tool {
         ScrubTool::Postgres(part) => postgres(&Database::of(part), workload, &backup.host, run)?,
         ScrubTool::Drbd(resource) => drbd(resource, workload, run)?,
-        ScrubTool::Program(words) => run.does(&mut program::of_words(words))?,
+        ScrubTool::Program(words) => run.does(&mut program::command_from_argv(words))?,
     }
     Ok("found no corruption in the live data".to_owned().into())
 }

@@ -52,9 +52,10 @@ pub(super) fn filled(paths: &[PathBuf]) -> Vec<PathBuf> {
     let mounts = host::mounts()
         .unwrap_or_default()
         .into_iter()
-        .filter(|mount| !PASSING.contains(&mount.kind.as_str()));
-    let within =
-        mounts.map(|mount| mount.point).filter(|point| !paths.contains(point) && is_saved(point, paths));
+        .filter(|mount| !PASSING.contains(&mount.fs_type.as_str()));
+    let within = mounts
+        .map(|mount| mount.mount_point)
+        .filter(|point| !paths.contains(point) && is_saved(point, paths));
     paths
         .iter()
         .cloned()

@@ -13,7 +13,7 @@ use crate::time;
 pub(super) const EVERY: Duration = Duration::from_secs(24 * 3600);
 
 pub(super) fn run(backup: &BackupHere, run: &Run<'_>) -> Result<Succeeded, Stopped> {
-    let today = time::seconds(SystemTime::now()) / EVERY.as_secs();
+    let today = time::unix_seconds(SystemTime::now()) / EVERY.as_secs();
     let parts = if run.is_asked { vec![None] } else { parts(run.memory.borrow().verified_day, today) };
     let ledger = Ledger::read(backup);
     let verified = backup.with_each(|tool| {

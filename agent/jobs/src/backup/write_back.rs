@@ -7,15 +7,15 @@ use std::time::Duration;
 
 use nix::unistd::syncfs;
 
-use crate::at;
 use crate::job::Stopped;
+use crate::with_path;
 
 /// The pause between two rounds, in which the tool writes enough for the next one.
 const INTERVAL: Duration = Duration::from_millis(500);
 
 /// Does `work`, and meanwhile syncs the file system of `folder` again and again. A failed `work` does not wait for the disk.
 pub(super) fn during<T>(folder: &Path, work: impl FnOnce() -> Result<T, Stopped>) -> Result<T, Stopped> {
-    let (open, (working, ended)) = (File::open(folder).map_err(at(folder))?, channel::<()>());
+    let (open, (working, ended)) = (File::open(folder).map_err(with_path(folder))?, channel::<()>());
     // Only a descriptor that was open all the time is sure to learn of each failed write, so it also makes the last round.
     let thread = std::thread::spawn(move || {
         loop {
@@ -30,6 +30,6 @@ pub(super) fn during<T>(folder: &Path, work: impl FnOnce() -> Result<T, Stopped>
     // The thread has ended if a write has failed.
     let _ = working.send(());
     let synced = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-    synced.map_err(std::io::Error::from).map_err(at(folder))?;
+    synced.map_err(std::io::Error::from).map_err(with_path(folder))?;
     Ok(done)
 }

@@ -6,9 +6,9 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use palisade_client::status::CheckState;
-use palisade_os::program::{TimeLimit, of_words, output};
+use palisade_os::program::{TimeLimit, command_from_argv, output};
 use palisade_os::sync::lock;
-use palisade_os::time::ms;
+use palisade_os::time::duration_ms;
 use palisade_os::wait;
 
 use super::attempts::Attempts;
@@ -23,7 +23,7 @@ pub(super) const PATIENCE: Duration = Duration::from_millis(900);
 /// The rest between two runs of a program, and between two questions to an agent.
 const REST: Duration = Duration::from_millis(50);
 /// A program that has failed late hides the moment at which the service has returned.
-const PROGRAM: TimeLimit = TimeLimit::Of(Duration::from_secs(5));
+const PROGRAM: TimeLimit = TimeLimit::After(Duration::from_secs(5));
 
 /// The attempts of all clients, in the order of their questions.
 pub(super) type Shared = Mutex<Vec<Attempts>>;
@@ -85,7 +85,7 @@ pub(super) fn begin(questions: BTreeMap<usize, Question>, entrance: Option<Entra
         match question {
             Question::Network(service) => drop(services.insert(of, service)),
             Question::Program(words) => notes.repeat(of, move || {
-                output(of_words(&words).stdin(Stdio::null()), PROGRAM)
+                output(command_from_argv(&words).stdin(Stdio::null()), PROGRAM)
                     .is_ok_and(|ended| ended.status.success())
             }),
             Question::Check(name) => notes.repeat(of, move || passes_check(&name).unwrap_or(false)),
@@ -109,11 +109,13 @@ struct Notes {
 impl Notes {
     /// False: the clients have ended.
     fn add(&self, ended: Vec<Ended>) -> bool {
-        let (Some(all), now_ms) = (self.all.upgrade(), ms(self.begin.elapsed())) else { return false };
+        let (Some(all), now_ms) = (self.all.upgrade(), duration_ms(self.begin.elapsed())) else {
+            return false;
+        };
         let mut all = lock(&all);
         for Ended { of, began, is_answered, entered_by } in ended {
             let Some(attempts) = all.get_mut(of) else { continue };
-            attempts.ended.push((ms(began - self.begin), is_answered.then_some(now_ms)));
+            attempts.ended.push((duration_ms(began - self.begin), is_answered.then_some(now_ms)));
             if is_answered {
                 attempts.entered_by = entered_by;
             }

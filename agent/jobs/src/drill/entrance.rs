@@ -118,7 +118,7 @@ fn interface_of(ip: IpAddr) -> Option<String> {
 /// No word has a space: the kernel allows none in the name of an interface.
 fn run(line: &str) -> Result<String, String> {
     let mut words = line.split(' ');
-    let ended = output(Command::new(words.next().unwrap_or_default()).args(words), TimeLimit::QUESTION)?;
+    let ended = output(Command::new(words.next().unwrap_or_default()).args(words), TimeLimit::QUICK_QUERY)?;
     if ended.status.success() {
         Ok(ended.stdout)
     } else {

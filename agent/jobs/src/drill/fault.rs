@@ -61,7 +61,7 @@ pub(crate) fn lacks() -> Vec<String> {
 pub(crate) fn remove_rules() -> Result<(), String> {
     for family in ["inet", "bridge"] {
         let nft =
-            |verb| output(Command::new("nft").args([verb, "table", family, TABLE]), TimeLimit::QUESTION);
+            |verb| output(Command::new("nft").args([verb, "table", family, TABLE]), TimeLimit::QUICK_QUERY);
         if nft("list")?.status.success() && !nft("delete")?.status.success() {
             return Err(format!(
                 "the rules of a drill cannot be removed. Run `nft delete table {family} {TABLE}`"

@@ -11,7 +11,7 @@ use palisade_client::notices::NotifyEvent;
 use palisade_client::status::{HostState, SiteState};
 use palisade_client::{OrderBody, Status};
 use palisade_core::config::{Cluster, OrderKind};
-use palisade_os::time::ms;
+use palisade_os::time::duration_ms;
 
 use super::round::{LATE, MOVES, POLL_INTERVAL, Round};
 use super::{abort, add_event, change, event, fault, note, order, outlook, read};
@@ -67,7 +67,7 @@ impl Job for Lead {
     fn run(&self, run: &Run<'_>) -> Result<Succeeded, Stopped> {
         let drill = change(self.number, |drill, status| {
             let leader = std::mem::replace(&mut drill.led_by, status.host.clone());
-            let is_late = now_ms().saturating_sub(drill.began_ms) > ms(LATE);
+            let is_late = now_ms().saturating_sub(drill.began_ms) > duration_ms(LATE);
             match drill.stage {
                 _ if leader != status.host && !notes::is_gone(&leader, status) => {
                     return Err(format!("host {leader} leads the drill"));
@@ -157,7 +157,7 @@ impl Lead {
             return Err(order::in_words(&objections));
         }
         let body = OrderBody::new(&drill.fault.about, &format!("drill {}", self.number));
-        let length_ms = ms(EXEMPT_MAX.min(EXEMPT + fault::fence_delay(&self.cluster)));
+        let length_ms = duration_ms(EXEMPT_MAX.min(EXEMPT + fault::fence_delay(&self.cluster)));
         for host in status.view.iter().filter(|_| drill.fault.host().is_some()) {
             let body = OrderBody { length_ms, ..OrderBody::new(&body.host, &body.reason) };
             agent::order(OrderKind::Exempt, &body, Some(host))

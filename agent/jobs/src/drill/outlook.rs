@@ -11,7 +11,7 @@ use palisade_client::verdict::{Condition, Problem, Topic, Verdict, unmanaged};
 use palisade_client::{RunningBackups, SOCKET, Status, seconds};
 use palisade_core::config::{CHECK_PLANS_JOB, Cluster, ClusterProbe, Host, PowerAfterFence, ProbeKind};
 use palisade_core::record::AlarmCode;
-use palisade_os::time::ms;
+use palisade_os::time::duration_ms;
 
 use super::question::{self, Question};
 use super::{fault, writes};
@@ -295,7 +295,7 @@ impl Facts<'_> {
                 .push(format!("site {name} would go on if the link broke. Name the other site"));
         }
         if is_cut {
-            let length = seconds(ms(fault::cut_length(self.cluster)));
+            let length = seconds(duration_ms(fault::cut_length(self.cluster)));
             outlook.effects.push(format!("site {name} is cut off for {length}. Its hosts leave the cluster, and join again without a reboot"));
         }
         let Some(prediction) = prediction else { return };

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use palisade_os::sync::lock;
-use palisade_os::time::ms;
+use palisade_os::time::duration_ms;
 use palisade_os::wait;
 
 use super::attempts::Attempts;
@@ -116,7 +116,7 @@ pub(crate) fn serve() -> Result<(), String> {
     let input = std::thread::spawn(|| std::io::copy(&mut std::io::stdin(), &mut std::io::sink()));
     while !input.is_finished() {
         let new = lock(&all).iter_mut().map(|attempts| std::mem::take(&mut attempts.ended)).collect();
-        let news: News = (ms(begun.elapsed()), new);
+        let news: News = (duration_ms(begun.elapsed()), new);
         writeln!(std::io::stdout(), "{}", serde_json::json!(news)).map_err(|error| error.to_string())?;
         wait::pause(EVERY);
     }

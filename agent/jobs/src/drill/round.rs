@@ -7,7 +7,7 @@ use palisade_client::drills::{Drill, DrillEvent, DrillKind, Measured, Writes, Wr
 use palisade_client::status::WorkloadStatus;
 use palisade_client::{Status, join_with_and, seconds};
 use palisade_core::config::{Cluster, Workload};
-use palisade_os::time::ms;
+use palisade_os::time::duration_ms;
 
 use super::attempts::Attempts;
 use super::client::Clients;
@@ -286,7 +286,10 @@ impl Round<'_> {
             over_since = over_since.or(is_over.then(Instant::now));
             let Some(since) = over_since else {
                 if begun.elapsed() > limit {
-                    return Ok(Some(format!("the drill had no effect within {}", seconds(ms(limit)))));
+                    return Ok(Some(format!(
+                        "the drill had no effect within {}",
+                        seconds(duration_ms(limit))
+                    )));
                 }
                 continue;
             };

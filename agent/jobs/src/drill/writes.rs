@@ -13,7 +13,7 @@ use palisade_client::Status;
 use palisade_client::drills::{Counted, Drill, WritesStage};
 use palisade_core::config::{Cluster, PartKind, Workload};
 use palisade_os::program::{TimeLimit, output};
-use palisade_os::time::ms;
+use palisade_os::time::duration_ms;
 use palisade_os::wait;
 use palisade_postgres::files::COPY_PASSWORD_FILE;
 use palisade_postgres::{COPY_ROLE, Cluster as Database};
@@ -34,7 +34,7 @@ const GAP_MIN_MS: u64 = 250;
 const TRIAL: usize = 10;
 /// The writes have so long to succeed, before the fault and after it.
 pub(super) const SETTLE_TIMEOUT: Duration = Duration::from_secs(15);
-const QUERY: TimeLimit = TimeLimit::Of(Duration::from_secs(10));
+const QUERY: TimeLimit = TimeLimit::After(Duration::from_secs(10));
 
 pub(super) fn database(workload: &Workload) -> Option<Database> {
     workload.parts.iter().find_map(|part| {
@@ -142,7 +142,7 @@ impl Writer {
         let psql = |(host, is_here): &(String, bool)| self.psql(database, host, *is_here);
         while stops_at.is_none_or(|at| Instant::now() < at) {
             match session.as_mut().map(|session| session.write(&mut number)) {
-                Some(Ok(())) => acknowledged.push((number, ms(begun.elapsed()))),
+                Some(Ok(())) => acknowledged.push((number, duration_ms(begun.elapsed()))),
                 // A write may wait for a lost standby, or for a primary that is gone.
                 Some(Err(RecvTimeoutError::Timeout)) => {
                     session.take_if(|open| primary().is_some_and(|(host, _)| host != open.host));
@@ -167,14 +167,14 @@ impl Writer {
                 if stage.is_ok_and(|stage| stage != Some(WritesStage::Writing)) {
                     stops_at.get_or_insert(looked + SETTLE_TIMEOUT);
                 }
-                if stops_at.is_some() && is_steady(&acknowledged, gap_ms, ms(begun.elapsed())) {
+                if stops_at.is_some() && is_steady(&acknowledged, gap_ms, duration_ms(begun.elapsed())) {
                     break;
                 }
             }
             wait::pause(EVERY);
         }
         drop(session);
-        let (end_ms, there) = (ms(begun.elapsed()), primary().ok_or("the database runs nowhere")?);
+        let (end_ms, there) = (duration_ms(begun.elapsed()), primary().ok_or("the database runs nowhere")?);
         let mut last = psql(&there)?;
         last.args([
             "--command",
@@ -294,8 +294,8 @@ fn count(acknowledged: &[(u64, u64)], stored: &BTreeSet<u64>, gap_ms: u64, end_m
     Counted {
         acknowledged: acknowledged.len(),
         lost: lost.len(),
-        lost_ms: lost.last().zip(lost.first()).map_or(0, |(last, first)| last - first + ms(EVERY)),
-        outage_ms: outages.map(|gap| gap - ms(EVERY)).sum(),
+        lost_ms: lost.last().zip(lost.first()).map_or(0, |(last, first)| last - first + duration_ms(EVERY)),
+        outage_ms: outages.map(|gap| gap - duration_ms(EVERY)).sum(),
         is_steady: is_steady(acknowledged, gap_ms, end_ms),
     }
 }

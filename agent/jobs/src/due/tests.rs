@@ -56,7 +56,7 @@ fn a_time_of_day_comes_once_on_its_days_also_when_the_clocks_change() {
         let Schedule::At(times) = crate::backup::testing::backup(settings).settings.schedule else {
             panic!("{settings}")
         };
-        let first = time::seconds(time::parse(&format!("{from}T12:00Z")).unwrap()) * 1000;
+        let first = time::unix_seconds(time::parse(&format!("{from}T12:00Z")).unwrap()) * 1000;
         let (mut record, mut begun) = (JobRecord::default(), Vec::new());
         for up_ms in (0..days * 86_400_000).step_by(1_800_000) {
             let now = Moment { unix_ms: first + up_ms + 3000, boot: String::new(), up_ms };

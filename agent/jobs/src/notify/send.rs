@@ -53,7 +53,7 @@ pub(super) fn send(by: &NotifyTransport, message: &Message, run: &Run<'_>) -> Re
         }
         NotifyTransport::HealthPing(webhook) => ping(webhook, run)?,
         NotifyTransport::Command(words) => {
-            let mut command = program::of_words(words);
+            let mut command = program::command_from_argv(words);
             command.env("PALISADE_ID", &message.id).env("PALISADE_STATE", message.state.name());
             command.env("PALISADE_SUBJECT", &message.subject).env("PALISADE_TEXT", &message.text);
             told("the program has succeeded", &mut command, &formats::own_json(message)?, run)?

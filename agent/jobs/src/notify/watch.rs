@@ -13,7 +13,7 @@ use palisade_client::verdict::{Problem, STARTS, Topic, Verdict};
 use palisade_client::{Status, routes};
 use palisade_core::config::{Cluster, NotifyChannel};
 use palisade_core::record::{AlarmCode, Event, ProofBasis};
-use palisade_os::time::ms;
+use palisade_os::time::duration_ms;
 use serde::Deserialize;
 
 use super::incidents::{self, Observation};
@@ -87,7 +87,7 @@ impl Watch {
             return Ok(false);
         }
         self.read_journal(status);
-        let (now, seat) = (ms(self.begun.get_or_insert_with(Instant::now).elapsed()), seat(status));
+        let (now, seat) = (duration_ms(self.begun.get_or_insert_with(Instant::now).elapsed()), seat(status));
         if seat.is_quorate && hand_over(&notices_of(seat.id), status)? {
             self.shared = None;
         }
@@ -134,7 +134,7 @@ impl Watch {
         jobs.iter().try_for_each(|job| JobFiles(job).ask()).map_err(|error| error.to_string())?;
         let has_read_all = self.journal_read.is_some()
             && self.hosts.as_ref().is_some_and(|(_, changed)| changed.elapsed() > JOURNAL_INTERVAL);
-        let soon_ms = now_ms() + ms(crate::scheduler::POLL_INTERVAL);
+        let soon_ms = now_ms() + duration_ms(crate::scheduler::POLL_INTERVAL);
         let sends_soon = channels.iter().any(|channel| due::all(&after, channel, soon_ms).next().is_some());
         self.is_at_rest =
             has_read_all && !sends_soon && !self.lookout.is_waiting() && shows_each_outage(status);
@@ -294,14 +294,17 @@ fn problems(status: &Status, rank: usize) -> Vec<(Observation, u64)> {
     let verdicts =
         [(status, of_cluster)].into_iter().chain(others.iter().map(|other| (other, Verdict::of_host(other))));
     let mut all: Vec<(Observation, u64)> =
-        power::observed(status).map(|seen| (seen, ms(EVERY) * rank as u64)).into_iter().collect();
+        power::observed(status).map(|seen| (seen, duration_ms(EVERY) * rank as u64)).into_iter().collect();
     for (reporter, verdict) in verdicts {
         let unplanned = verdict.problems.iter().filter(|problem| !problem.planned);
         for (seen, hold) in unplanned.map(|problem| seen(problem, reporter)) {
             if all.iter().all(|(known, _)| known.key != seen.key) && (rank == 0 || !seen.workloads.is_empty())
             {
                 let has_remedy = seen.has_remedy && rank == 0;
-                all.push((Observation { has_remedy, ..seen }, ms(hold) + ms(EVERY) * rank as u64));
+                all.push((
+                    Observation { has_remedy, ..seen },
+                    duration_ms(hold) + duration_ms(EVERY) * rank as u64,
+                ));
             }
         }
     }
@@ -313,7 +316,7 @@ fn has_just_rebooted(status: &Status) -> bool {
     status.hosts.iter().any(|host| {
         host.state == HostState::Member
             && status.former_incarnations.contains(&host.name)
-            && host.state_for_ms.is_some_and(|since| since < ms(UNDER_WAY))
+            && host.state_for_ms.is_some_and(|since| since < duration_ms(UNDER_WAY))
     })
 }
 
@@ -328,7 +331,9 @@ fn without_quorum(status: &Status) -> Duration {
 fn may_be_mended(job: &JobStatus) -> bool {
     match job.failure {
         Some(_) => job.progress.is_some(),
-        None => job.warning.is_none() && job.last_success_ago_ms.is_some_and(|age| age < ms(UNDER_WAY)),
+        None => {
+            job.warning.is_none() && job.last_success_ago_ms.is_some_and(|age| age < duration_ms(UNDER_WAY))
+        }
     }
 }
 

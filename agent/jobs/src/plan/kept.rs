@@ -8,16 +8,16 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use palisade_client::plans::{PlanRun, StepRun};
-use palisade_client::{CONFIG, Status};
+use palisade_client::{CONFIG_PATH, Status};
 use palisade_core::config::{Cluster, POWER_DOWN_PLAN, PlanStep};
 use palisade_os::config_file;
-use palisade_os::file::{Access, Survives, replace};
+use palisade_os::file::{Durability, FileAccess, replace};
 use sha2::{Digest as _, Sha256};
 
 use super::named;
 use crate::job::{Job, ON_DEMAND, RunsHere, Stopped, Succeeded};
 use crate::run::Run;
-use crate::{at, notes};
+use crate::{notes, with_path};
 
 const FOLDER: &str = "/var/lib/palisade/plans";
 
@@ -105,11 +105,11 @@ impl Job for KeepPlans {
     }
 
     fn run(&self, _: &Run<'_>) -> Result<Succeeded, Stopped> {
-        let written = config_file::accepted::load_usable(Path::new(CONFIG))?.written;
-        fs::create_dir_all(FOLDER).map_err(at(Path::new(FOLDER)))?;
+        let written = config_file::accepted::load_usable(Path::new(CONFIG_PATH))?.config;
+        fs::create_dir_all(FOLDER).map_err(with_path(Path::new(FOLDER)))?;
         for path in self.not_kept().filter_map(|run| file(&run)) {
-            replace(&path, written.text().as_bytes(), Access::Private, Survives::PowerFailure)
-                .map_err(at(&path))?;
+            replace(&path, written.text().as_bytes(), FileAccess::Private, Durability::PowerFailure)
+                .map_err(with_path(&path))?;
         }
         Ok("this host has the steps of the plans that have begun".to_owned().into())
     }

@@ -9,7 +9,7 @@ use palisade_client::plans::{PlanRun, RunState};
 use palisade_client::{OrderBody, Status};
 use palisade_core::config::{Cluster, NotifyChannel, OrderKind, POWER_DOWN_PLAN};
 use palisade_os::systemd::systemctl;
-use palisade_os::time::ms;
+use palisade_os::time::duration_ms;
 use palisade_os::wait;
 
 use super::{note, rules, ups};
@@ -210,7 +210,8 @@ impl<'a> Shutdown<'a> {
     }
 
     fn tell_agent(&mut self) {
-        let body = OrderBody { length_ms: ms(self.time_left()).max(1), ..OrderBody::new("", &self.reason) };
+        let body =
+            OrderBody { length_ms: duration_ms(self.time_left()).max(1), ..OrderBody::new("", &self.reason) };
         self.is_told = agent::order(OrderKind::PowerDown, &body, None).is_ok();
     }
 

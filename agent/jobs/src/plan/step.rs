@@ -285,8 +285,11 @@ impl Steps<'_> {
         words: &[String],
         limit: Duration,
     ) -> Result<Result<Option<String>, String>, Stopped> {
-        let (ended, mut lines) =
-            self.run.within(limit, program::of_words(words).env("PALISADE_PLAN", &self.plan.plan), b"")?;
+        let (ended, mut lines) = self.run.within(
+            limit,
+            program::command_from_argv(words).env("PALISADE_PLAN", &self.plan.plan),
+            b"",
+        )?;
         if ended.status.code().is_none() {
             ended.succeeded()?;
         }

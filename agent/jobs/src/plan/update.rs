@@ -17,7 +17,7 @@ use palisade_os::systemd::systemctl;
 
 use super::step::Steps;
 use crate::job::Stopped;
-use crate::{agent, at};
+use crate::{agent, with_path};
 use obstacles::Obstacle;
 
 /// The script that runs apt or dnf.
@@ -132,7 +132,7 @@ impl Updating<'_> {
                 return Ok(Some("it needs a reboot, which `reboot = \"never\"` leaves to you".to_owned()));
             }
             (RebootPolicy::Always, _) | (RebootPolicy::IfNeeded, true) => {
-                std::fs::write(WANTS_REBOOT, "").map_err(at(Path::new(WANTS_REBOOT)))?
+                std::fs::write(WANTS_REBOOT, "").map_err(with_path(Path::new(WANTS_REBOOT)))?
             }
             (RebootPolicy::Never | RebootPolicy::IfNeeded, false) => {}
         }

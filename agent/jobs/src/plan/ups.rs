@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use palisade_core::config::probe::UpsStatus;
-use palisade_os::destroy::{Content, Owner as _};
+use palisade_os::destroy::{KnownContent, OwnershipCheck as _};
 use palisade_os::program::{TimeLimit, output};
 
 /// Debian's place, and Red Hat's.
@@ -13,7 +13,7 @@ const UPSMON_CONF: [&str; 2] = ["/etc/nut/upsmon.conf", "/etc/ups/upsmon.conf"];
 /// `upsmon -K` takes only a file with this text for its flag.
 const FLAG_TEXT: &[u8] = b"upsmon-shutdown-file";
 /// The server of the UPS may be off already.
-const ANSWER: TimeLimit = TimeLimit::Of(Duration::from_secs(2));
+const ANSWER: TimeLimit = TimeLimit::After(Duration::from_secs(2));
 
 /// The power of this host.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,7 +32,7 @@ pub(super) struct Supply {
 impl Supply {
     /// Removes the flag, by which the hook of a reboot, too, would have the UPS cut its outlets. False: it is still there.
     pub(super) fn remove_flag(&self) -> bool {
-        let is_of_upsmon = Content(|content: &[u8]| content.starts_with(FLAG_TEXT));
+        let is_of_upsmon = KnownContent(|content: &[u8]| content.starts_with(FLAG_TEXT));
         self.flag.as_ref().is_none_or(|flag| !is_of_upsmon.owns(flag) || is_of_upsmon.remove(flag).is_ok())
     }
 }

@@ -19,10 +19,10 @@ use nix::sys::signal::{SigSet, Signal};
 use nix::unistd::{Gid, Uid, setgid, setgroups, setuid};
 use nix::{NixPath, libc};
 use palisade_os::file;
-use palisade_os::host::{self, MOUNTINFO, Mount};
+use palisade_os::host::{self, MOUNTINFO_PATH, Mount};
 
 use super::Sandbox;
-use crate::at;
+use crate::with_path;
 
 /// A folder in memory that ends with the sandbox.
 pub(super) const TEMPORARY: &str = "/dev/shm";
@@ -44,7 +44,7 @@ const NO_DEVICES: u64 = 0x4;
 /// Returns the exit status of the program.
 pub(super) fn run(sandbox: &Sandbox, words: &[OsString]) -> Result<u8, String> {
     // An open file goes on showing the mounts of the host.
-    let mut of_host = File::open(MOUNTINFO).map_err(at(Path::new(MOUNTINFO)))?;
+    let mut of_host = File::open(MOUNTINFO_PATH).map_err(with_path(Path::new(MOUNTINFO_PATH)))?;
     let (mut known, channels) = (read_mounts(&mut of_host)?, channels()?);
     unshare(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWIPC)
         .map_err(failed("unshare"))?;
@@ -52,7 +52,8 @@ pub(super) fn run(sandbox: &Sandbox, words: &[OsString]) -> Result<u8, String> {
     let flags = MsFlags::MS_REC | MsFlags::MS_SLAVE;
     mount(None::<&str>, "/", None::<&str>, flags, None::<&str>).map_err(failed("mount"))?;
     arrange(sandbox, &channels)?;
-    let up = Command::new("ip").args(["link", "set", "lo", "up"]).status().map_err(at(Path::new("ip")))?;
+    let up =
+        Command::new("ip").args(["link", "set", "lo", "up"]).status().map_err(with_path(Path::new("ip")))?;
     if !up.success() {
         return Err(format!("`ip link set lo up` has failed ({up})"));
     }
@@ -76,24 +77,24 @@ pub(super) fn run(sandbox: &Sandbox, words: &[OsString]) -> Result<u8, String> {
 
 fn read_mounts(file: &mut File) -> Result<Vec<Mount>, String> {
     let mut text = Vec::new();
-    file.rewind().and_then(|()| file.read_to_end(&mut text)).map_err(at(Path::new(MOUNTINFO)))?;
+    file.rewind().and_then(|()| file.read_to_end(&mut text)).map_err(with_path(Path::new(MOUNTINFO_PATH)))?;
     Ok(host::parse_mounts(&text))
 }
 
 /// A new mount of the host arrives writable. One that the host has removed stays if the sandbox has a mount on it.
 fn follow(before: &[Mount], now: &[Mount]) {
     // Both fail if the sandbox does not see the mount.
-    for gone in before.iter().filter(|old| !now.iter().any(|mount| mount.point == old.point)) {
-        let _ = umount2(&gone.point, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW);
+    for gone in before.iter().filter(|old| !now.iter().any(|mount| mount.mount_point == old.mount_point)) {
+        let _ = umount2(&gone.mount_point, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW);
     }
     for new in now.iter().filter(|mount| !before.contains(mount)) {
-        drop(change(&new.point, libc::AT_RECURSIVE, READ_ONLY | NO_DEVICES, 0));
+        drop(change(&new.mount_point, libc::AT_RECURSIVE, READ_ONLY | NO_DEVICES, 0));
     }
 }
 
 /// The sockets and named pipes of the host. A read-only mount does not keep a program from writing to them.
 fn channels() -> Result<BTreeSet<PathBuf>, String> {
-    let listed = file::text_or_empty(Path::new("/proc/net/unix"))?;
+    let listed = file::read_text_or_empty(Path::new("/proc/net/unix"))?;
     let path = |line: &str| Some(PathBuf::from(line.get(line.find(" /")? + 1..)?));
     let mut found: BTreeSet<PathBuf> = listed.lines().filter_map(path).collect();
     // That list lacks pipes, and the sockets of containers.
@@ -115,12 +116,12 @@ fn arrange(sandbox: &Sandbox, channels: &BTreeSet<PathBuf>) -> Result<(), String
     let folders = std::iter::once((&sandbox.own, &sandbox.own))
         .chain(sandbox.shown.iter().map(|(from, to)| (from, to)));
     // Opened first, because one of them may hide another one.
-    let opened = folders.map(|(from, to)| Ok((File::open(from).map_err(at(from))?, to)));
+    let opened = folders.map(|(from, to)| Ok((File::open(from).map_err(with_path(from))?, to)));
     let opened = opened.collect::<Result<Vec<_>, String>>()?;
     let is_channel = |path: &&PathBuf| {
         path.metadata().is_ok_and(|file| file.file_type().is_socket() || file.file_type().is_fifo())
     };
-    let own = sandbox.own.canonicalize().map_err(at(&sandbox.own))?;
+    let own = sandbox.own.canonicalize().map_err(with_path(&sandbox.own))?;
     for channel in channels.iter().filter(is_channel).filter(|path| !path.starts_with(&own)) {
         // Its program may have ended meanwhile.
         bind(Path::new("/dev/null"), channel)
@@ -148,22 +149,25 @@ fn make_mount_point(path: &Path) -> Result<(), String> {
     if last.parent().is_none() {
         return Err(format!("{} does not exist on this host. Create this directory", path.display()));
     }
-    let real = File::open(last).map_err(at(last))?;
+    let real = File::open(last).map_err(with_path(last))?;
     in_memory(last, "mode=755")?;
     for entry in file::entries(by_descriptor(&real).as_ref()) {
-        let entry = entry.map_err(|failed| at(last)(failed.error))?;
-        let (shown, kind) = (last.join(entry.file_name()), entry.file_type().map_err(at(last))?);
+        let entry = entry.map_err(|failed| with_path(last)(failed.error))?;
+        let (shown, kind) = (last.join(entry.file_name()), entry.file_type().map_err(with_path(last))?);
         if kind.is_symlink() {
-            fs::read_link(entry.path()).and_then(|target| symlink(target, &shown)).map_err(at(&shown))?;
+            fs::read_link(entry.path())
+                .and_then(|target| symlink(target, &shown))
+                .map_err(with_path(&shown))?;
             continue;
         }
-        if kind.is_dir() { fs::create_dir(&shown) } else { fs::write(&shown, "") }.map_err(at(&shown))?;
+        if kind.is_dir() { fs::create_dir(&shown) } else { fs::write(&shown, "") }
+            .map_err(with_path(&shown))?;
         bind(&entry.path(), &shown)?;
     }
-    fs::create_dir_all(path).map_err(at(path))?;
+    fs::create_dir_all(path).map_err(with_path(path))?;
     let mut made = path.ancestors().take_while(|folder| *folder != last);
     made.try_for_each(|folder| {
-        fs::set_permissions(folder, fs::Permissions::from_mode(0o755)).map_err(at(folder))
+        fs::set_permissions(folder, fs::Permissions::from_mode(0o755)).map_err(with_path(folder))
     })
 }
 
@@ -216,13 +220,13 @@ fn by_descriptor(file: &File) -> PathBuf {
 /// The new mounts have the flags of those that they show.
 fn bind(from: &Path, to: &Path) -> Result<(), String> {
     mount(Some(from), to, None::<&str>, MsFlags::MS_BIND | MsFlags::MS_REC, None::<&str>)
-        .map_err(|error| at(to)(std::io::Error::from(error)))
+        .map_err(|error| with_path(to)(std::io::Error::from(error)))
 }
 
 fn in_memory(folder: &Path, options: &str) -> Result<(), String> {
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
     mount(Some("tmpfs"), folder, Some("tmpfs"), flags, Some(options))
-        .map_err(|error| at(folder)(std::io::Error::from(error)))
+        .map_err(|error| with_path(folder)(std::io::Error::from(error)))
 }
 
 /// Sets and clears flags of a mount.

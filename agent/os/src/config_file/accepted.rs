@@ -8,12 +8,12 @@ use std::path::Path;
 
 use palisade_config::ConfigWithText;
 
-use super::{CONFIG, is_example, load_with_text, read};
-use crate::destroy::{Owner as _, Private};
-use crate::file::{self, Access, Survives};
+use super::{CONFIG_PATH, is_example, load_with_text, read_text};
+use crate::destroy::{OwnershipCheck as _, PrivateFiles};
+use crate::file::{self, Durability, FileAccess};
 
 /// The place of the copy.
-pub const PATH: &str = "/var/lib/palisade/last-accepted.toml";
+pub const ACCEPTED_CONFIG_PATH: &str = "/var/lib/palisade/last-accepted.toml";
 /// The text of the `cluster.toml` with which the agent could not start in this boot. Only the agent can tell whether the secrets that a file
 /// names are usable, so other programs learn it from here.
 const REJECTED: &str = "/run/palisade/rejected.toml";
@@ -22,9 +22,9 @@ const REJECTED: &str = "/run/palisade/rejected.toml";
 #[derive(Debug)]
 pub struct UsableConfig {
     /// The content of the file, or else of the copy.
-    pub written: ConfigWithText,
+    pub config: ConfigWithText,
     /// The fault of the file, if the copy has taken its place.
-    pub fault: Option<String>,
+    pub file_error: Option<String>,
 }
 
 /// Loads a configuration for a program that only reads it. If `path` is this host's `cluster.toml` and is invalid, the copy is loaded.
@@ -32,34 +32,34 @@ pub struct UsableConfig {
 /// # Errors
 /// The fault of the file, if the copy cannot take its place.
 pub fn load_usable(path: &Path) -> Result<UsableConfig, String> {
-    if path != Path::new(CONFIG) {
-        return load_with_text(path).map(|written| UsableConfig { written, fault: None });
+    if path != Path::new(CONFIG_PATH) {
+        return load_with_text(path).map(|written| UsableConfig { config: written, file_error: None });
     }
-    choose(path, Path::new(PATH), Path::new(REJECTED))
+    choose(path, Path::new(ACCEPTED_CONFIG_PATH), Path::new(REJECTED))
 }
 
 fn choose(path: &Path, copy: &Path, rejected: &Path) -> Result<UsableConfig, String> {
     let loaded = load_with_text(path);
     let fault = match &loaded {
-        Ok(written) if read(rejected).is_ok_and(|text| text == written.text()) => {
+        Ok(written) if read_text(rejected).is_ok_and(|text| text == written.text()) => {
             format!(
                 "{}: the agent has rejected this file, and `palisade check config` shows why",
                 path.display()
             )
         }
-        Ok(_) => return loaded.map(|written| UsableConfig { written, fault: None }),
+        Ok(_) => return loaded.map(|written| UsableConfig { config: written, file_error: None }),
         Err(fault) => fault.clone(),
     };
     match substitute_from(copy, path) {
-        Some(written) => Ok(UsableConfig { written, fault: Some(fault) }),
-        None => loaded.map(|written| UsableConfig { written, fault: None }),
+        Some(written) => Ok(UsableConfig { config: written, file_error: Some(fault) }),
+        None => loaded.map(|written| UsableConfig { config: written, file_error: None }),
     }
 }
 
 /// The copy, if it may take the place of the invalid file at `path`.
 #[must_use]
-pub fn substitute_for(path: &Path) -> Option<ConfigWithText> {
-    substitute_from(Path::new(PATH), path)
+pub fn fallback_for(path: &Path) -> Option<ConfigWithText> {
+    substitute_from(Path::new(ACCEPTED_CONFIG_PATH), path)
 }
 
 fn substitute_from(copy: &Path, path: &Path) -> Option<ConfigWithText> {
@@ -85,11 +85,16 @@ pub fn is_missing(path: &Path) -> bool {
 /// # Errors
 /// The error of the system, which does not name the file. The previous copy is then deleted if possible, because it is outdated.
 pub fn save(text: &str) -> io::Result<()> {
-    if read(Path::new(PATH)).is_ok_and(|copy| copy == text) {
+    if read_text(Path::new(ACCEPTED_CONFIG_PATH)).is_ok_and(|copy| copy == text) {
         return Ok(());
     }
-    file::replace(Path::new(PATH), text.as_bytes(), Access::Private, Survives::PowerFailure)
-        .inspect_err(|_| drop(delete()))
+    file::replace(
+        Path::new(ACCEPTED_CONFIG_PATH),
+        text.as_bytes(),
+        FileAccess::Private,
+        Durability::PowerFailure,
+    )
+    .inspect_err(|_| drop(delete()))
 }
 
 /// Deletes the copy, if there is one. Waits for the disk.
@@ -97,11 +102,11 @@ pub fn save(text: &str) -> io::Result<()> {
 /// # Errors
 /// The error of the system, which does not name the file.
 pub fn delete() -> io::Result<()> {
-    let path = Path::new(PATH);
+    let path = Path::new(ACCEPTED_CONFIG_PATH);
     if !path.try_exists()? {
         return Ok(());
     }
-    Private.remove(path)?;
+    PrivateFiles.remove(path)?;
     path.parent().map_or(Ok(()), file::sync_folder)
 }
 
@@ -110,7 +115,7 @@ pub fn delete() -> io::Result<()> {
 /// # Errors
 /// The error of the system, which does not name the file.
 pub fn mark_rejected(text: &str) -> io::Result<()> {
-    file::replace(Path::new(REJECTED), text.as_bytes(), Access::Private, Survives::Crash)
+    file::replace(Path::new(REJECTED), text.as_bytes(), FileAccess::Private, Durability::ProcessCrash)
 }
 
 /// Takes [`mark_rejected`] back.
@@ -118,7 +123,7 @@ pub fn mark_rejected(text: &str) -> io::Result<()> {
 /// # Errors
 /// The error of the system, which does not name the file.
 pub fn clear_rejected() -> io::Result<()> {
-    Private.remove(Path::new(REJECTED))
+    PrivateFiles.remove(Path::new(REJECTED))
 }
 
 #[cfg(test)]
@@ -157,8 +162,8 @@ mod tests {
                 fs::write(&path, content).unwrap();
             }
             let usable = choose(&path, &copy, &rejected).ok();
-            assert_eq!(usable.as_ref().map(|usable| usable.written.cluster().name.as_str()), expected);
-            assert_eq!(usable.is_some_and(|usable| usable.fault.is_some()), expected == Some("copy"));
+            assert_eq!(usable.as_ref().map(|usable| usable.config.cluster().name.as_str()), expected);
+            assert_eq!(usable.is_some_and(|usable| usable.file_error.is_some()), expected == Some("copy"));
         }
     }
 

@@ -15,7 +15,7 @@ pub struct ReadError {
 }
 
 impl ReadError {
-    pub(crate) fn at(path: &Path) -> impl Fn(io::Error) -> Self {
+    pub(crate) fn with_path(path: &Path) -> impl Fn(io::Error) -> Self {
         move |error| Self { path: path.to_owned(), error }
     }
 
@@ -23,7 +23,7 @@ impl ReadError {
     ///
     /// # Errors
     /// Any other failure.
-    pub fn empty_if_denied<T: Default>(self) -> Result<T, Self> {
+    pub fn default_if_denied<T: Default>(self) -> Result<T, Self> {
         self.empty_if(ErrorKind::PermissionDenied)
     }
 
@@ -31,7 +31,7 @@ impl ReadError {
     ///
     /// # Errors
     /// Any other failure.
-    pub fn empty_if_file<T: Default>(self) -> Result<T, Self> {
+    pub fn default_if_not_folder<T: Default>(self) -> Result<T, Self> {
         self.empty_if(ErrorKind::NotADirectory)
     }
 
@@ -79,7 +79,7 @@ pub fn list(folder: &Path) -> Result<Vec<PathBuf>, ReadError> {
 ///
 /// # Errors
 /// As for [`list`].
-pub fn names(folder: &Path) -> Result<Vec<String>, ReadError> {
+pub fn list_names(folder: &Path) -> Result<Vec<String>, ReadError> {
     let name = |path: &PathBuf| path.file_name().unwrap_or_default().to_string_lossy().into_owned();
     Ok(list(folder)?.iter().map(name).collect())
 }
@@ -96,7 +96,7 @@ pub fn entries(folder: &Path) -> impl Iterator<Item = Result<DirEntry, ReadError
     failure
         .into_iter()
         .chain(found.into_iter().flatten())
-        .map(move |entry| entry.map_err(ReadError::at(&folder)))
+        .map(move |entry| entry.map_err(ReadError::with_path(&folder)))
 }
 
 /// The content of a file. `None`: it is missing.
@@ -104,14 +104,14 @@ pub fn entries(folder: &Path) -> impl Iterator<Item = Result<DirEntry, ReadError
 /// # Errors
 /// Any other failure.
 pub fn read_if_exists(path: &Path) -> Result<Option<Vec<u8>>, ReadError> {
-    fs::read(path).map(Some).map_err(ReadError::at(path)).or_else(ReadError::empty_if_missing)
+    fs::read(path).map(Some).map_err(ReadError::with_path(path)).or_else(ReadError::empty_if_missing)
 }
 
 /// The text of a file, which is empty if the file is missing. Bytes that are not UTF-8 are replaced.
 ///
 /// # Errors
 /// Any other failure.
-pub fn text_or_empty(path: &Path) -> Result<String, ReadError> {
+pub fn read_text_or_empty(path: &Path) -> Result<String, ReadError> {
     Ok(String::from_utf8_lossy(&read_if_exists(path)?.unwrap_or_default()).into_owned())
 }
 
@@ -120,7 +120,7 @@ pub fn text_or_empty(path: &Path) -> Result<String, ReadError> {
 /// # Errors
 /// Any other failure.
 pub fn link_target(path: &Path) -> Result<Option<PathBuf>, ReadError> {
-    let target = fs::read_link(path).map(Some).map_err(ReadError::at(path));
+    let target = fs::read_link(path).map(Some).map_err(ReadError::with_path(path));
     target.or_else(ReadError::empty_if_missing).or_else(|error| error.empty_if(ErrorKind::InvalidInput))
 }
 
@@ -129,7 +129,7 @@ pub fn link_target(path: &Path) -> Result<Option<PathBuf>, ReadError> {
 /// # Errors
 /// The system cannot tell.
 pub fn exists(path: &Path) -> Result<bool, ReadError> {
-    path.try_exists().map_err(ReadError::at(path))
+    path.try_exists().map_err(ReadError::with_path(path))
 }
 
 #[cfg(test)]
@@ -146,8 +146,8 @@ mod tests {
         symlink(&link, &link).unwrap();
         fs::write(&file, b"caf\xe9").unwrap();
         assert_eq!(list(folder.path()).unwrap(), [file.clone(), link.clone()]);
-        assert_eq!(names(folder.path()).unwrap(), ["file", "loop"]);
-        assert_eq!(text_or_empty(&file).unwrap(), "caf\u{fffd}");
+        assert_eq!(list_names(folder.path()).unwrap(), ["file", "loop"]);
+        assert_eq!(read_text_or_empty(&file).unwrap(), "caf\u{fffd}");
         assert_eq!(link_target(&link).unwrap(), Some(link.clone()));
         assert_eq!(link_target(&file).unwrap(), None);
 
@@ -160,7 +160,9 @@ mod tests {
         assert!(list(&link).unwrap_err().to_string().starts_with(&format!("{}: ", link.display())));
         assert!(read_if_exists(&link).is_err() && exists(&link).is_err());
         assert!(link_target(&link.join("below")).is_err());
-        assert!(list(&link).or_else(ReadError::empty_if_denied).is_err());
-        assert!(list(&file).is_err() && list(&file).or_else(ReadError::empty_if_file).unwrap().is_empty());
+        assert!(list(&link).or_else(ReadError::default_if_denied).is_err());
+        assert!(
+            list(&file).is_err() && list(&file).or_else(ReadError::default_if_not_folder).unwrap().is_empty()
+        );
     }
 }

@@ -13,7 +13,7 @@ use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::{Signal, kill, killpg};
 use nix::unistd::Pid;
 
-use super::{Error, ErrorKind, TimeLimit};
+use super::{ProgramError, ProgramErrorKind, TimeLimit};
 
 /// The caller is asked this often whether the program may go on.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -30,19 +30,19 @@ const LAST_READS_MAX: usize = 64;
 
 /// The process group of a program, which decides what ends together with the program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Group {
+pub enum ProcessGroup {
     /// The caller's group: a signal to that group, such as Ctrl-C, reaches the program too. A time limit kills only the program itself.
     Shared,
     /// A group of its own, which a time limit kills as a whole. A server that the program leaves behind goes on.
     Own,
     /// A group of its own, of which nothing outlives the program. The program dies with the calling thread. At a time limit the group
     /// first gets SIGINT, because restic 0.14 and virtnbdbackup clean up only at that signal.
-    Tied,
+    TiedToCaller,
 }
 
 /// One of the two outputs of a program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Stream {
+pub enum OutputStream {
     /// The standard output.
     Stdout,
     /// The standard error.
@@ -52,37 +52,37 @@ pub enum Stream {
 /// A program that was started. It goes on if this value is dropped.
 #[derive(Debug)]
 #[must_use]
-pub struct Running {
+pub struct RunningProgram {
     child: Child,
     program: String,
-    group: Group,
+    group: ProcessGroup,
     begun: Instant,
     /// The pipes that are still open.
-    pipes: Vec<(Stream, File)>,
+    pipes: Vec<(OutputStream, File)>,
     /// The pipes are closed after so many bytes.
     output_max: usize,
 }
 
-impl Running {
+impl RunningProgram {
     /// Starts a program with the input and the outputs that the command names.
     ///
     /// # Errors
-    /// [`ErrorKind::NotStarted`].
-    pub fn start(command: &mut Command, group: Group) -> Result<Self, Error> {
-        if group != Group::Shared {
+    /// [`ProgramErrorKind::NotStarted`].
+    pub fn start(command: &mut Command, group: ProcessGroup) -> Result<Self, ProgramError> {
+        if group != ProcessGroup::Shared {
             command.process_group(0);
         }
-        if group == Group::Tied {
+        if group == ProcessGroup::TiedToCaller {
             // SAFETY: `prctl` is a single system call, which may be made between `fork` and `exec`.
             unsafe { command.pre_exec(|| Ok(set_pdeathsig(Signal::SIGKILL)?)) };
         }
         let program = super::name(command);
         let mut child = match command.spawn() {
             Ok(child) => child,
-            Err(error) => return Err(Error { program, kind: ErrorKind::NotStarted(error) }),
+            Err(error) => return Err(ProgramError { program, kind: ProgramErrorKind::NotStarted(error) }),
         };
-        let stdout = child.stdout.take().map(|pipe| (Stream::Stdout, OwnedFd::from(pipe).into()));
-        let stderr = child.stderr.take().map(|pipe| (Stream::Stderr, OwnedFd::from(pipe).into()));
+        let stdout = child.stdout.take().map(|pipe| (OutputStream::Stdout, OwnedFd::from(pipe).into()));
+        let stderr = child.stderr.take().map(|pipe| (OutputStream::Stderr, OwnedFd::from(pipe).into()));
         Ok(Self {
             child,
             program,
@@ -106,20 +106,20 @@ impl Running {
 
     /// The moment of its start.
     #[must_use]
-    pub fn begun(&self) -> Instant {
+    pub fn started_at(&self) -> Instant {
         self.begun
     }
 
     /// Its exit status, once it has ended.
     ///
     /// # Errors
-    /// [`ErrorKind::Lost`].
-    pub fn ended(&mut self) -> Result<Option<ExitStatus>, Error> {
-        self.child.try_wait().map_err(|error| self.error(ErrorKind::Lost(error)))
+    /// [`ProgramErrorKind::ResultUnreadable`].
+    pub fn try_wait(&mut self) -> Result<Option<ExitStatus>, ProgramError> {
+        self.child.try_wait().map_err(|error| self.error(ProgramErrorKind::ResultUnreadable(error)))
     }
 
     /// Whether it has not ended yet.
-    pub fn runs(&mut self) -> bool {
+    pub fn is_running(&mut self) -> bool {
         matches!(self.child.try_wait(), Ok(None))
     }
 
@@ -128,9 +128,9 @@ impl Running {
         let Ok(id) = i32::try_from(self.child.id()).map(Pid::from_raw) else { return };
         // It is no error that nothing is left to get the signal.
         let _ = match self.group {
-            Group::Own | Group::Tied => killpg(id, signal),
+            ProcessGroup::Own | ProcessGroup::TiedToCaller => killpg(id, signal),
             // After its end, its id may belong to another process.
-            Group::Shared => match self.runs() {
+            ProcessGroup::Shared => match self.is_running() {
                 true => kill(id, signal),
                 false => Ok(()),
             },
@@ -149,16 +149,16 @@ impl Running {
     ///
     /// # Errors
     /// The time limit has passed, or `may_go_on` has returned this error. The program has been ended.
-    pub fn wait<E: From<Error>>(
+    pub fn wait<E: From<ProgramError>>(
         mut self,
         limit: TimeLimit,
         may_go_on: &mut dyn FnMut() -> Result<(), E>,
-        output: &mut dyn FnMut(Stream, &[u8]),
+        output: &mut dyn FnMut(OutputStream, &[u8]),
     ) -> Result<ExitStatus, E> {
         let mut buffer = vec![0; CHUNK];
         let status =
             self.follow(limit, may_go_on, &mut buffer, output).inspect_err(|_| self.end(&mut buffer))?;
-        if self.group == Group::Tied {
+        if self.group == ProcessGroup::TiedToCaller {
             self.signal(Signal::SIGKILL);
         }
         for _ in 0..LAST_READS_MAX {
@@ -166,7 +166,7 @@ impl Running {
                 break;
             }
         }
-        if self.group != Group::Tied {
+        if self.group != ProcessGroup::TiedToCaller {
             // A server that the program has left behind would die of SIGPIPE at its next output.
             for (_, mut pipe) in self.pipes {
                 drop(std::thread::Builder::new().spawn(move || io::copy(&mut pipe, &mut io::sink())));
@@ -175,26 +175,26 @@ impl Running {
         Ok(status)
     }
 
-    fn follow<E: From<Error>>(
+    fn follow<E: From<ProgramError>>(
         &mut self,
         limit: TimeLimit,
         may_go_on: &mut dyn FnMut() -> Result<(), E>,
         buffer: &mut [u8],
-        output: &mut dyn FnMut(Stream, &[u8]),
+        output: &mut dyn FnMut(OutputStream, &[u8]),
     ) -> Result<ExitStatus, E> {
         let (mut asked, mut last_output) = (Instant::now(), Instant::now());
         let (mut exited, mut bytes_read): (Option<Instant>, usize) = (None, 0);
         loop {
             let mut timeout = POLL_INTERVAL.saturating_sub(asked.elapsed());
-            if let Some(status) = self.ended()? {
+            if let Some(status) = self.try_wait()? {
                 // A child such as `tee` may still pass on the last lines, or may hold the pipes open for ever.
                 if self.pipes.is_empty() || exited.get_or_insert_with(Instant::now).elapsed() >= POLL_INTERVAL
                 {
                     return Ok(status);
                 }
-            } else if let TimeLimit::Of(limit) = limit {
+            } else if let TimeLimit::After(limit) = limit {
                 let left = limit.checked_sub(self.begun.elapsed());
-                timeout = timeout.min(left.ok_or_else(|| self.error(ErrorKind::TimedOut(limit)))?);
+                timeout = timeout.min(left.ok_or_else(|| self.error(ProgramErrorKind::TimedOut(limit)))?);
             }
             if self.pipes.is_empty() {
                 timeout = timeout.min((last_output.elapsed() / 4).min(EXIT_POLL_MAX));
@@ -221,15 +221,15 @@ impl Running {
         &mut self,
         timeout: Duration,
         buffer: &mut [u8],
-        output: &mut dyn FnMut(Stream, &[u8]),
-    ) -> Result<bool, Error> {
+        output: &mut dyn FnMut(OutputStream, &[u8]),
+    ) -> Result<bool, ProgramError> {
         let mut polled: Vec<_> =
             self.pipes.iter().map(|(_, pipe)| PollFd::new(pipe.as_fd(), PollFlags::POLLIN)).collect();
         match poll(&mut polled, PollTimeout::try_from(timeout).unwrap_or(PollTimeout::MAX)) {
             Ok(0) => return Ok(false),
             Ok(_) => {}
             Err(Errno::EINTR) => return Ok(true),
-            Err(error) => return Err(self.error(ErrorKind::Lost(error.into()))),
+            Err(error) => return Err(self.error(ProgramErrorKind::ResultUnreadable(error.into()))),
         }
         let ready: Vec<bool> = polled.iter().map(|pipe| pipe.any() != Some(false)).collect();
         let mut ready = ready.into_iter();
@@ -250,11 +250,11 @@ impl Running {
     }
 
     fn end(&mut self, buffer: &mut [u8]) {
-        if self.group == Group::Tied {
+        if self.group == ProcessGroup::TiedToCaller {
             self.signal(Signal::SIGINT);
             let interrupted = Instant::now();
             // The pipes close when all programs of the group have ended.
-            while (!self.pipes.is_empty() || self.runs())
+            while (!self.pipes.is_empty() || self.is_running())
                 && interrupted.elapsed() < CLEAN_UP
                 && self.read(EXIT_POLL_MAX, buffer, &mut |_, _| {}).is_ok()
             {}
@@ -262,7 +262,7 @@ impl Running {
         self.kill();
     }
 
-    fn error(&self, kind: ErrorKind) -> Error {
-        Error { program: self.program.clone(), kind }
+    fn error(&self, kind: ProgramErrorKind) -> ProgramError {
+        ProgramError { program: self.program.clone(), kind }
     }
 }

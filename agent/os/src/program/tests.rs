@@ -6,7 +6,7 @@ use nix::sys::signal::{SigHandler, Signal, signal};
 
 use super::*;
 
-const SHORT: TimeLimit = TimeLimit::Of(Duration::from_millis(50));
+const SHORT: TimeLimit = TimeLimit::After(Duration::from_millis(50));
 
 fn shell(script: &str) -> Command {
     let mut command = Command::new("/bin/sh");
@@ -18,12 +18,12 @@ fn shell(script: &str) -> Command {
 
 fn lines_of(
     script: &str,
-    group: Group,
+    group: ProcessGroup,
     limit: TimeLimit,
-) -> (Result<ExitStatus, Error>, Vec<(Stream, String)>) {
+) -> (Result<ExitStatus, ProgramError>, Vec<(OutputStream, String)>) {
     let mut all = Vec::new();
     let mut keep = |stream, line: &str| all.push((stream, line.to_owned()));
-    (lines(&mut shell(script), Stdio::null(), group, limit, &mut || Ok(()), &mut keep), all)
+    (stream_lines(&mut shell(script), Stdio::null(), group, limit, &mut || Ok(()), &mut keep), all)
 }
 
 /// A killed process is gone once the kernel has ended it, or is left to the first process of the machine.
@@ -43,28 +43,28 @@ fn await_end(pid: &str) {
 #[test]
 fn both_streams_are_read_whole() {
     let script = "head -c 300000 /dev/zero >&2; head -c 300000 /dev/zero; printf '\\nwhy\\n\\n' >&2; exit 3";
-    let ended = output(&mut shell(script), TimeLimit::QUESTION).unwrap();
+    let ended = output(&mut shell(script), TimeLimit::QUICK_QUERY).unwrap();
     assert_eq!((ended.stdout.len(), ended.stderr.len()), (300_000, 300_006));
 
-    let missing = output(&mut Command::new("/nonexistent"), TimeLimit::QUESTION).unwrap_err();
+    let missing = output(&mut Command::new("/nonexistent"), TimeLimit::QUICK_QUERY).unwrap_err();
     assert_eq!(missing.to_string(), "/nonexistent: No such file or directory (os error 2)");
-    let large = output(&mut shell(&format!("head -c {} /dev/zero", OUTPUT_MAX + 1)), TimeLimit::QUESTION);
+    let large = output(&mut shell(&format!("head -c {} /dev/zero", OUTPUT_MAX + 1)), TimeLimit::QUICK_QUERY);
     assert_eq!(large.unwrap_err().to_string(), "/bin/sh: the answer is larger than 64 MiB");
 }
 
 #[test]
 fn lines_are_passed_on_and_only_a_tied_group_ends_with_its_program() {
-    for group in [Group::Shared, Group::Own, Group::Tied] {
+    for group in [ProcessGroup::Shared, ProcessGroup::Own, ProcessGroup::TiedToCaller] {
         let script = "sleep 1000 & echo $!; echo; printf last; echo why >&2; exit 3";
         let (ended, all) = lines_of(script, group, TimeLimit::Unlimited);
         assert_eq!(ended.unwrap().code(), Some(3));
         let of = |wanted| all.iter().filter(move |line| line.0 == wanted).map(|line| line.1.as_str());
-        assert_eq!(of(Stream::Stdout).skip(1).collect::<Vec<_>>(), ["", "last"]);
-        assert_eq!(of(Stream::Stderr).collect::<Vec<_>>(), ["why"]);
-        let child = of(Stream::Stdout).next().unwrap();
-        if group != Group::Tied {
+        assert_eq!(of(OutputStream::Stdout).skip(1).collect::<Vec<_>>(), ["", "last"]);
+        assert_eq!(of(OutputStream::Stderr).collect::<Vec<_>>(), ["why"]);
+        let child = of(OutputStream::Stdout).next().unwrap();
+        if group != ProcessGroup::TiedToCaller {
             assert!(!is_gone(child), "{group:?}");
-            output(&mut shell(&format!("kill {child}")), TimeLimit::QUESTION).unwrap();
+            output(&mut shell(&format!("kill {child}")), TimeLimit::QUICK_QUERY).unwrap();
         }
         await_end(child);
     }
@@ -72,7 +72,7 @@ fn lines_are_passed_on_and_only_a_tied_group_ends_with_its_program() {
 
 #[test]
 fn the_time_limit_holds_whatever_the_program_does_with_its_output() {
-    for group in [Group::Shared, Group::Own, Group::Tied] {
+    for group in [ProcessGroup::Shared, ProcessGroup::Own, ProcessGroup::TiedToCaller] {
         for script in ["exec sleep 1000", "exec sleep 1000 >/dev/null 2>&1", "exec yes"] {
             let error = lines_of(script, group, SHORT).0.unwrap_err();
             assert_eq!(error.to_string(), "/bin/sh: no result after 0.05 s", "{group:?} {script}");
@@ -85,10 +85,10 @@ fn a_program_that_must_end_may_clean_up_and_ends_with_its_children() {
     let folder = tempfile::tempdir().unwrap();
     let (cleaned, child) = (folder.path().join("cleaned"), RefCell::new(String::new()));
     let script = format!("trap 'touch {}; exit' INT; sleep 1000 >&- 2>&- & echo $!; wait", cleaned.display());
-    let ended = lines(
+    let ended = stream_lines(
         &mut shell(&script),
         Stdio::null(),
-        Group::Tied,
+        ProcessGroup::TiedToCaller,
         TimeLimit::Unlimited,
         &mut || if child.borrow().is_empty() { Ok(()) } else { Err("late".to_owned()) },
         &mut |_, line| drop(child.replace(line.to_owned())),
@@ -100,10 +100,10 @@ fn a_program_that_must_end_may_clean_up_and_ends_with_its_children() {
 
 #[test]
 fn a_failure_has_the_command_its_status_and_its_outputs() {
-    let fails = |script: &str| stdout(&mut shell(script), TimeLimit::QUESTION).unwrap_err();
+    let fails = |script: &str| stdout(&mut shell(script), TimeLimit::QUICK_QUERY).unwrap_err();
     let error = fails("echo half; printf 'sh: why\\n\\n  and how\\n' >&2; exit 3");
     assert_eq!(error.to_string(), "/bin/sh: why and how (exit status: 3)");
-    let ErrorKind::Failed { command, output } = error.kind else { panic!("{error}") };
+    let ProgramErrorKind::Failed { command, output } = error.kind else { panic!("{error}") };
     assert!(command.starts_with("/bin/sh -c echo half"), "{command}");
     assert_eq!((output.stdout.as_str(), output.status.code()), ("half\n", Some(3)));
     assert_eq!(fails("exit 1").to_string(), "/bin/sh: no message (exit status: 1)");
@@ -112,16 +112,16 @@ fn a_failure_has_the_command_its_status_and_its_outputs() {
 
 #[test]
 fn safe_6_a_failure_shows_no_secret() {
-    let error =
-        stdout(&mut shell("echo up --shared-secret=two words >&2; exit 1"), TimeLimit::QUESTION).unwrap_err();
+    let error = stdout(&mut shell("echo up --shared-secret=two words >&2; exit 1"), TimeLimit::QUICK_QUERY)
+        .unwrap_err();
     assert_eq!(error.to_string(), "/bin/sh: up --shared-secret=(secret) (exit status: 1)");
-    let ErrorKind::Failed { command, .. } = error.kind else { panic!("{error}") };
+    let ProgramErrorKind::Failed { command, .. } = error.kind else { panic!("{error}") };
     assert_eq!(command, "/bin/sh -c echo up --shared-secret=(secret)");
 }
 
 #[test]
 fn a_program_speaks_english_unless_its_command_chooses_a_locale() {
-    let locale = |command: &mut Command| stdout(command, TimeLimit::QUESTION).unwrap();
+    let locale = |command: &mut Command| stdout(command, TimeLimit::QUICK_QUERY).unwrap();
     assert_eq!(locale(&mut shell("echo $LC_ALL")), "C\n");
     assert_eq!(locale(shell("echo $LC_ALL").env_remove("LC_ALL")), "\n");
 }

@@ -11,7 +11,7 @@ use palisade_client::{routes, span};
 use palisade_core::record::{Dead, Event};
 use palisade_journal::incident::Moment;
 use palisade_os::sync::lock;
-use palisade_os::time::ms;
+use palisade_os::time::duration_ms;
 
 use super::result::Reading;
 use super::{Before, Ending, Order, OrderStep, Share, Stage};
@@ -51,7 +51,7 @@ pub(crate) async fn follow(app: &App) {
                     Progress::Done(words) => (Ending::Done, words),
                     Progress::Failed(words) => (Ending::Failed, words),
                     Progress::Pending(words) | Progress::Stuck(words) if is_late => {
-                        let limit = span(ms(limit.unwrap_or_default()));
+                        let limit = span(duration_ms(limit.unwrap_or_default()));
                         (Ending::Failed, format!("after {limit}, {words}. The action is not taken back"))
                     }
                     Progress::Pending(words) => (Ending::Open, words),

@@ -11,7 +11,7 @@ use palisade_client::plans::RunState;
 use palisade_client::status::{NoteState, Status};
 use palisade_core::config::OrderKind;
 use palisade_core::config::order::SubjectKind;
-use palisade_os::time::ms;
+use palisade_os::time::duration_ms;
 use serde::{Deserialize, Serialize};
 
 use crate::view::View;
@@ -72,7 +72,7 @@ impl Reading {
     /// Of an order that is so old, and has started a job.
     pub(super) fn of_run(LastRun { begun_ms, progress, end }: LastRun, age: Duration) -> Self {
         match (end, progress) {
-            _ if begun_ms.is_none_or(|begun_ms| begun_ms > ms(age)) => Self {
+            _ if begun_ms.is_none_or(|begun_ms| begun_ms > duration_ms(age)) => Self {
                 limit: Some(BEGIN_TIME),
                 ..Self::of(Progress::Pending("the run has not begun".to_owned()))
             },

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use palisade_ladder::DeviceError;
-use palisade_os::time::ms;
+use palisade_os::time::duration_ms;
 
 use super::login::At;
 use super::rmcp::Ignored;
@@ -52,7 +52,7 @@ impl Trouble {
 
     /// The name of a command's end at its deadline.
     pub(super) fn at_deadline(&self, waited: Duration) -> DeviceError {
-        let waited_ms = ms(waited);
+        let waited_ms = duration_ms(waited);
         if self.garbage > 0 {
             let (count, last) = (self.garbage, self.last_garbage);
             let detail = format!(

@@ -9,7 +9,7 @@ use palisade_core::config::{Cluster, ConfigWithText};
 use crate::backups::{Backups, covered_guests, create_repositories};
 use crate::command::{Ended, Failure, failed, print};
 use crate::config_change::{changed, file_to_push, push_confirmed};
-use crate::files::CONFIG;
+use crate::files::CONFIG_PATH;
 use crate::hosts::{Hosts, of_cluster};
 use crate::terminal::ask;
 use crate::{guests, keys};
@@ -68,7 +68,7 @@ pub(crate) fn run(options: &Options) -> Ended {
 fn with_table(before: &ConfigWithText, options: &Options) -> Result<(ConfigWithText, String), Failure> {
     if let Some(table) = &before.cluster().guest_backup {
         return Err(Failure::failed(format!(
-            "backup `{}` already saves all guests. To change it, edit its [[backup]] in {CONFIG}, and run `palisade push`",
+            "backup `{}` already saves all guests. To change it, edit its [[backup]] in {CONFIG_PATH}, and run `palisade push`",
             table.settings.name
         )));
     }

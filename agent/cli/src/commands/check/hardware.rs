@@ -14,7 +14,7 @@ use palisade_ladder::{DeviceError as DeviceFailure, DeviceResponse};
 
 use crate::command::{Ended, Failure, failed, print, write_new};
 use crate::fence_paths::{power, reached, verdict};
-use crate::files::{CONFIG, Checked, checked_configuration};
+use crate::files::{CONFIG_PATH, Checked, checked_configuration};
 use crate::host_watchdog::trial;
 
 /// Read each fence device and watchdog, say what is known of its model, and print a report that you can pass on. Switches nothing.
@@ -34,7 +34,7 @@ pub(crate) struct Options {
 
 pub(crate) fn run(options: &Options) -> Ended {
     let path = options.checked.path();
-    let cluster = (path != Path::new(CONFIG) || palisade_client::is_set_up())
+    let cluster = (path != Path::new(CONFIG_PATH) || palisade_client::is_set_up())
         .then(|| checked_configuration(path))
         .transpose()?;
     let (mut rows, mut faults) = (Vec::new(), 0);

@@ -8,7 +8,7 @@ use palisade_agent::watchdog::{Reset, Trial};
 use palisade_client::duration::seconds_with_tenths;
 
 use crate::command::{Ended, Failure, print};
-use crate::files::{CONFIG, Checked, checked_configuration};
+use crate::files::{CONFIG_PATH, Checked, checked_configuration};
 use crate::host_watchdog::trial::{last_test, note, test};
 
 /// Let the hardware watchdog reset this host, to prove that the watchdog works. The command asks first, and the agent must be stopped.
@@ -36,7 +36,7 @@ pub(crate) fn run(options: &Options) -> Ended {
     }
     // The watchdog is tested before the cluster is set up.
     let path = options.checked.path();
-    let has_cluster = path != Path::new(CONFIG) || palisade_client::is_set_up();
+    let has_cluster = path != Path::new(CONFIG_PATH) || palisade_client::is_set_up();
     let cluster = has_cluster.then(|| checked_configuration(path)).transpose()?;
     test(cluster.as_ref().and_then(|cluster| cluster.watchdog.as_ref()), options.yes)
 }

@@ -12,7 +12,7 @@ use palisade_client::status::{ReplicaRole, Status};
 use palisade_os::wait;
 
 use crate::command::{Ended, Failure, print};
-use crate::files::{CONFIG, configuration};
+use crate::files::{CONFIG_PATH, configuration};
 use crate::{generation, socket};
 
 /// After the push of a new workload, its keepers have so long to look at their data.
@@ -29,9 +29,11 @@ pub(crate) struct Options {
 pub(crate) fn run(options: &Options) -> Ended {
     let name = &options.workload;
     let read = || socket::status(Path::new(SOCKET));
-    wait::within(KEEPERS_START, POLL_INTERVAL, || !read().is_ok_and(|status| awaits_keeper(&status, name)));
+    wait::until_true(KEEPERS_START, POLL_INTERVAL, || {
+        !read().is_ok_and(|status| awaits_keeper(&status, name))
+    });
     let status = read()?;
-    let cluster = configuration(Path::new(CONFIG))?;
+    let cluster = configuration(Path::new(CONFIG_PATH))?;
     let names: Vec<String> = cluster.workloads.iter().map(|workload| workload.name.clone()).collect();
     let workload = cluster.workloads.iter().find(|workload| workload.name == *name);
     let workload = workload.ok_or_else(|| crate::orders::unknown_name("workload", name, &names))?;

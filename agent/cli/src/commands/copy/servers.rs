@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 use palisade_client::status::{DatabaseServerStatus, ReplicaRole, ReplicaStatus, WorkloadStatus};
 use palisade_client::{OrderBody, SOCKET};
 use palisade_core::config::{OrderKind, Part, PartKind};
-use palisade_os::wait::{self, Poll, Unreached};
+use palisade_os::wait::{self, PollResult, WaitError};
 
 use crate::command::Failure;
 use crate::effect::Effect;
-use crate::files::{CONFIG, configuration};
+use crate::files::{CONFIG_PATH, configuration};
 use crate::status_report::replicas::ask_others;
 use crate::{orders, socket};
 
@@ -72,7 +72,7 @@ impl Servers<'_> {
     /// Asks all hosts after each server has been read anew, so that a file counts that was changed just before the command.
     pub(super) fn read_anew(&self) -> Result<Reading, Failure> {
         let first = self.read()?;
-        let cluster = configuration(Path::new(CONFIG)).ok();
+        let cluster = configuration(Path::new(CONFIG_PATH)).ok();
         let configured = cluster.as_ref().and_then(|cluster| cluster.workload_named(self.name));
         let is_database = |part: &Part| matches!(part.kind, PartKind::Postgres(_));
         if first.0.replication.is_none()
@@ -89,8 +89,8 @@ impl Servers<'_> {
                 })
             };
             match now.copies().into_iter().find(is_old) {
-                Some(copy) => Poll::Pending(format!("{} has no new reading of PostgreSQL", copy.host)),
-                None => Poll::Done(()),
+                Some(copy) => PollResult::Pending(format!("{} has no new reading of PostgreSQL", copy.host)),
+                None => PollResult::Done(()),
             }
         })?;
         self.read()
@@ -120,7 +120,7 @@ impl Servers<'_> {
     /// Returns as soon as `host` runs the workload. `false`: it has not done so promptly.
     pub(super) fn takes_over(&self, host: &str) -> bool {
         let (interval, limit) = SWITCHOVER_POLL;
-        wait::within(limit, interval, || {
+        wait::until_true(limit, interval, || {
             let mut effect = Effect::RunsOn { workload: self.name, host };
             socket::status(Path::new(SOCKET)).is_ok_and(|status| effect.progress(&status).is_done())
         })
@@ -151,16 +151,16 @@ impl Servers<'_> {
             before.ok_or_else(|| Failure::failed(format!("{host} does not report its replica any more")))?;
         self.order(verb, host)?;
         self.until(limit, |now| match now.server(host) {
-            Some(server) if server.reading_number < before.reading_number => Poll::Failed(format!(
+            Some(server) if server.reading_number < before.reading_number => PollResult::Failed(format!(
                 "the program that keeps the replica on {host} has started again during {what}"
             )),
             Some(server) if server.finished_task_count > before.finished_task_count => {
-                Poll::Done(server.clone())
+                PollResult::Done(server.clone())
             }
             None if now.copy(host).is_none_or(|copy| copy.state == ReplicaRole::Unknown) => {
-                Poll::Failed(format!("{host} was lost during {what}"))
+                PollResult::Failed(format!("{host} was lost during {what}"))
             }
-            Some(_) | None => Poll::Pending(format!("PostgreSQL on {host} has not ended {what}")),
+            Some(_) | None => PollResult::Pending(format!("PostgreSQL on {host} has not ended {what}")),
         })
     }
 
@@ -168,13 +168,14 @@ impl Servers<'_> {
     pub(super) fn until<T>(
         &self,
         limit: Duration,
-        mut judge: impl FnMut(&Reading) -> Poll<T>,
+        mut judge: impl FnMut(&Reading) -> PollResult<T>,
     ) -> Result<T, Failure> {
         let (begun, mut is_told) = (Instant::now(), false);
         let read = || {
             // The agent of this host may be restarting.
-            let poll = self.read().map_or_else(|failure| Poll::Pending(failure.message), |now| judge(&now));
-            if let Poll::Pending(state) | Poll::Behind(state, _) = &poll
+            let poll =
+                self.read().map_or_else(|failure| PollResult::Pending(failure.message), |now| judge(&now));
+            if let PollResult::Pending(state) | PollResult::PendingBytes(state, _) = &poll
                 && begun.elapsed() > SILENT
                 && !std::mem::replace(&mut is_told, true)
             {
@@ -183,8 +184,8 @@ impl Servers<'_> {
             poll
         };
         wait::until(limit, POLL_INTERVAL, read).map_err(|unreached| match unreached {
-            Unreached::Failed(why) => Failure::failed(why),
-            Unreached::Late(state) => {
+            WaitError::Failed(why) => Failure::failed(why),
+            WaitError::TimedOut(state) => {
                 Failure::failed(format!("after {} s without progress, {state}", limit.as_secs()))
             }
         })

@@ -130,7 +130,7 @@ fn bytes_per_second(hosts: &Hosts, host: &Host) -> Result<u64, Failure> {
     let begun = Instant::now();
     let sent = hosts.run(host, &["sh", "-c", "cat >/dev/null"], &vec![0; SAMPLE]);
     sent.map_err(|why| Failure::failed(format!("{}: {why}", host.name)))?;
-    let ms = time::ms(begun.elapsed()).max(1);
+    let ms = time::duration_ms(begun.elapsed()).max(1);
     Ok((SAMPLE as u64 * 1000 / ms).max(1))
 }
 

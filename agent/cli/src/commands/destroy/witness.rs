@@ -61,7 +61,7 @@ impl WitnessHost {
             Zeroizing::new(String::with_capacity(witness.keys.len() * 2 * (secret::KEY_BYTES + 1)));
         // An interrupted run may have deleted the keys, but only after the witness's file. Without a key, no file is removed.
         for key in witness.keys.iter().filter_map(|key| secret::load_key(&key.secret).ok()) {
-            keys.push_str(&secret::key_text(*key.expose()));
+            keys.push_str(&secret::format_key(*key.expose()));
         }
         Ok(Some(Self { host, file, keys }))
     }

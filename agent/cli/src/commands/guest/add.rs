@@ -260,7 +260,7 @@ fn await_protection(guests: &[Added<'_>]) -> Ended {
         })
     };
     let read = || socket::status(Path::new(SOCKET));
-    wait::within(CHECKED_WITHIN, POLL_INTERVAL, || {
+    wait::until_true(CHECKED_WITHIN, POLL_INTERVAL, || {
         read().is_ok_and(|status| guests.iter().all(|seen| is_protected(&status, seen)))
     });
     let status = read()?;

@@ -7,7 +7,7 @@ use clap::Args;
 use palisade_client::SOCKET;
 
 use crate::command::{Ended, Failure, print};
-use crate::files::{CONFIG, configuration};
+use crate::files::{CONFIG_PATH, configuration};
 use crate::{guests, socket};
 
 /// Define a stopped guest in this host's libvirt, so that you can edit it here.
@@ -23,7 +23,7 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> Ended {
-    let guest = guests::named(&configuration(Path::new(CONFIG))?, &options.guest)?;
+    let guest = guests::named(&configuration(Path::new(CONFIG_PATH))?, &options.guest)?;
     let (status, name) = (socket::status(Path::new(SOCKET))?, &guest.workload);
     if let Some(xml) = &guest.xml {
         return Err(Failure::failed(format!(

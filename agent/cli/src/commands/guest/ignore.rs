@@ -8,7 +8,7 @@ use palisade_client::guests::guests_of;
 use palisade_core::config::Cluster;
 
 use crate::command::{Ended, Failure, print};
-use crate::files::{CONFIG, configuration};
+use crate::files::{CONFIG_PATH, configuration};
 use crate::hosts::{Host, Hosts, of_cluster};
 use crate::tasks;
 
@@ -28,7 +28,7 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(Options { names, undo }: &Options) -> Ended {
-    let cluster = configuration(Path::new(CONFIG))?;
+    let cluster = configuration(Path::new(CONFIG_PATH))?;
     let all = of_cluster(&cluster)?;
     // The guests of this host need no other host, which may have another version during an update.
     let mut hosts = Hosts::reach(all.iter().filter(|host| host.at.is_none()).cloned().collect())?;

@@ -11,7 +11,7 @@ use palisade_core::config::{BackupTask, Cluster};
 use serde::Serialize;
 
 use crate::command::{Ended, Failure, ago, print, table};
-use crate::files::{CONFIG, configuration};
+use crate::files::{CONFIG_PATH, configuration};
 use crate::socket;
 
 /// Show for each guest where it runs, where else it could run, and its last tested backup. This host asks the other hosts.
@@ -39,7 +39,7 @@ struct Listed<'a> {
 }
 
 pub(crate) fn run(options: &Options) -> Ended {
-    let (cluster, socket) = (configuration(Path::new(CONFIG))?, Path::new(SOCKET));
+    let (cluster, socket) = (configuration(Path::new(CONFIG_PATH))?, Path::new(SOCKET));
     let mut status = socket::status(socket)?;
     let others = status
         .view

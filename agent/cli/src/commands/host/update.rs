@@ -12,7 +12,7 @@ use palisade_core::config::{OrderKind, PlanStep, RebootPolicy, UpdateStep, updat
 use palisade_jobs::plan::against_update;
 
 use crate::command::{Ended, Failure, print};
-use crate::files::{CONFIG, configuration};
+use crate::files::{CONFIG_PATH, configuration};
 use crate::plans::{self, Following};
 use crate::{orders, terminal};
 
@@ -41,7 +41,7 @@ pub(crate) struct Options {
 
 pub(super) fn run(options: &Options) -> Ended {
     orders::check_reason(&options.reason)?;
-    let cluster = configuration(Path::new(CONFIG))?;
+    let cluster = configuration(Path::new(CONFIG_PATH))?;
     if let Some(name) = options.host.as_ref().filter(|name| cluster.host_named(name).is_none()) {
         return Err(orders::unknown_name(
             "host",

@@ -10,7 +10,7 @@ use super::{Options, broker, sites};
 use crate::bmc_login;
 use crate::command::Failure;
 use crate::draft::{Draft, DraftHost, DraftWorkload};
-use crate::files::CONFIG;
+use crate::files::CONFIG_PATH;
 use crate::hosts::{Host, target, together};
 use crate::this_host::PORT;
 
@@ -44,7 +44,7 @@ pub(super) fn check(options: &Options, hosts: &[Host], typed: &[&str]) -> Result
     if !wrong.is_empty() {
         return Err(together(&wrong));
     }
-    Cluster::parse(&draft(options, &names, sites).text(), CONFIG)
+    Cluster::parse(&draft(options, &names, sites).text(), CONFIG_PATH)
         .map_err(|error| Failure::usage(format!("{}\n  fix: {}", error.message(), error.help())))?;
     if let Some(witness) = &options.witness
         && (target(witness).as_str(), 0).to_socket_addrs().is_err()

@@ -8,7 +8,7 @@ use palisade_jobs::notify::ask_for_test;
 
 use crate::backups::run_job;
 use crate::command::{Ended, Failure};
-use crate::files::{CONFIG, checked_configuration};
+use crate::files::{CONFIG_PATH, checked_configuration};
 use crate::hosts::together;
 use crate::orders::unknown_name;
 
@@ -20,11 +20,11 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> Ended {
-    let mut channels = checked_configuration(Path::new(CONFIG))?.notify_channels;
+    let mut channels = checked_configuration(Path::new(CONFIG_PATH))?.notify_channels;
     let known: Vec<String> = channels.iter().map(|channel| channel.name.clone()).collect();
     if known.is_empty() {
         return Err(Failure::usage(format!(
-            "there is no channel. To add one, write a [[notify]] into {CONFIG}"
+            "there is no channel. To add one, write a [[notify]] into {CONFIG_PATH}"
         )));
     }
     if let Some(name) = &options.channel {

@@ -11,7 +11,7 @@ use palisade_jobs::Run;
 use palisade_jobs::plan::check::{lacks_of_members, restores_here};
 
 use crate::command::{Ended, Failure, print};
-use crate::files::{CONFIG, checked_configuration};
+use crate::files::{CONFIG_PATH, checked_configuration};
 use crate::hosts::{Hosts, of_cluster};
 use crate::{plans, socket, witness_host};
 
@@ -23,7 +23,7 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> Ended {
-    let cluster = checked_configuration(Path::new(CONFIG))?;
+    let cluster = checked_configuration(Path::new(CONFIG_PATH))?;
     let plans = options
         .name
         .as_deref()

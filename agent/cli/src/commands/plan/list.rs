@@ -8,7 +8,7 @@ use palisade_client::SOCKET;
 use palisade_client::time::shown_ms;
 
 use crate::command::{Ended, print, table};
-use crate::files::{CONFIG, configuration};
+use crate::files::{CONFIG_PATH, configuration};
 use crate::socket;
 
 /// List the plans of the configuration and the shipped ones, each with the state of its last run.
@@ -19,7 +19,7 @@ pub(crate) fn run(_: &Options) -> Ended {
     // The plans can be read on the day without a cluster.
     let heads = socket::status(Path::new(SOCKET)).ok().map(|status| status.notes);
     let mut rows = vec![["PLAN", "STEPS", "LAST RUN", "ABOUT"].map(str::to_owned).to_vec()];
-    for plan in configuration(Path::new(CONFIG))?.all_plans() {
+    for plan in configuration(Path::new(CONFIG_PATH))?.all_plans() {
         let last = match heads
             .as_ref()
             .map(|heads| heads.iter().find(|head| head.plan_name() == Some(&plan.name)))

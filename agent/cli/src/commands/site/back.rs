@@ -10,7 +10,7 @@ use palisade_core::config::{Cluster, OrderKind, Workload};
 
 use crate::command::{Ended, Failure, print};
 use crate::effect::{self, Effect, Waiting};
-use crate::files::{CONFIG, configuration};
+use crate::files::{CONFIG_PATH, configuration};
 use crate::{backups, orders, socket};
 
 /// Let a site run workloads again, and fail back those whose first host is there, the highest priority first.
@@ -28,7 +28,7 @@ pub(crate) struct Options {
 pub(crate) fn run(options: &Options) -> Ended {
     let Options { site, reason } = options;
     orders::known_site(&socket::status(Path::new(SOCKET))?, site)?;
-    let cluster = configuration(Path::new(CONFIG))?;
+    let cluster = configuration(Path::new(CONFIG_PATH))?;
     orders::give(OrderKind::SiteBack, site, reason, true)?;
     let is_its = |workload: &&Workload| cluster.home_site(workload).is_some_and(|home| home.name == *site);
     let mut workloads: Vec<&Workload> = cluster.workloads.iter().filter(is_its).collect();

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use palisade_core::config::{Cluster, ConfigWithText};
 use palisade_os::destroy;
-use palisade_os::wait::{Poll, Unreached, until};
+use palisade_os::wait::{PollResult, WaitError, until};
 
 use crate::command::{Failure, failed, print};
 use crate::config_change::{Reports, push_with};
-use crate::files::CONFIG;
+use crate::files::CONFIG_PATH;
 use crate::hosts::{Hosts, all_succeed};
 use crate::pacemaker::import::Active;
 use crate::pacemaker::{self, RESUME, WORKLOADS};
@@ -58,7 +58,7 @@ fn switch(hosts: &Hosts, before: &ConfigWithText, workloads: &str, yes: bool) ->
     Cluster::parse(&format!("{workloads}\n{}", before.text()), WORKLOADS)
         .map_err(|error| Failure::usage(error.to_string()))?;
     let text = format!("{}\n{workloads}", before.text());
-    let cluster = Cluster::parse(&text, CONFIG).map_err(|error| Failure::usage(error.to_string()))?;
+    let cluster = Cluster::parse(&text, CONFIG_PATH).map_err(|error| Failure::usage(error.to_string()))?;
     let has_stopped = Cell::new(false);
     // SAFE-1: every host has accepted the workloads by now, and no agent knows them before Pacemaker has stopped them.
     let stop = |reports: &Reports| {
@@ -94,11 +94,13 @@ fn switch(hosts: &Hosts, before: &ConfigWithText, workloads: &str, yes: bool) ->
 fn stop_resources() -> Result<(), String> {
     pacemaker::stop_resources()?;
     let read = || match pacemaker::active().as_deref() {
-        Ok([]) => Poll::Done(()),
-        Ok([Active { id, node, .. }, ..]) => Poll::Pending(format!("Pacemaker still runs {id} on {node}")),
-        Err(why) => Poll::Failed(why.clone()),
+        Ok([]) => PollResult::Done(()),
+        Ok([Active { id, node, .. }, ..]) => {
+            PollResult::Pending(format!("Pacemaker still runs {id} on {node}"))
+        }
+        Err(why) => PollResult::Failed(why.clone()),
     };
-    until(STOP_LIMIT, LOOK_EVERY, read).map_err(|(Unreached::Failed(why) | Unreached::Late(why))| why)
+    until(STOP_LIMIT, LOOK_EVERY, read).map_err(|(WaitError::Failed(why) | WaitError::TimedOut(why))| why)
 }
 
 /// What the operator agrees to.

@@ -15,7 +15,7 @@ use nix::sys::termios::{LocalFlags, SetArg, SpecialCharacterIndices, Termios, tc
 use palisade_client::status::{Status, WitnessStatus};
 use palisade_client::verdict::Judged;
 use palisade_client::{plain, routes};
-use palisade_os::time::ms;
+use palisade_os::time::duration_ms;
 use palisade_os::wait;
 
 use crate::command::{Ended, Failure, ago, span, table};
@@ -227,13 +227,14 @@ impl Watch {
     }
 
     fn foot(&self, now: Instant, wall: SystemTime) -> Vec<String> {
-        let every = format!("{} UTC, refreshed every {}; q quits", time(wall), span(ms(self.interval)));
+        let every =
+            format!("{} UTC, refreshed every {}; q quits", time(wall), span(duration_ms(self.interval)));
         let Some((since, said, why)) = &self.silent else { return vec![every] };
         let old = match &self.answered {
             Some((_, at)) => format!("; last answer at {}", time(*at)),
             None => String::new(),
         };
-        let lasts = span(ms(now.saturating_duration_since(*since)));
+        let lasts = span(duration_ms(now.saturating_duration_since(*since)));
         let what = format!("THE AGENT HAS NOT ANSWERED since {} ({lasts}){old}", time(*said));
         vec![what, why.clone(), every]
     }
@@ -414,7 +415,7 @@ mod tests {
         let began = Instant::now();
         let at = |seconds| {
             let since = Duration::from_secs(seconds);
-            (began + since, from_unix_ms(ms(since)))
+            (began + since, from_unix_ms(duration_ms(since)))
         };
         let take = |watch: &mut Watch, asked, (now, wall)| watch.take(asked, now, wall);
         let frame = |watch: &Watch, (now, wall)| watch.frame((80, 24), now, wall).join("\n");

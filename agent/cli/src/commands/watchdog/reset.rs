@@ -9,7 +9,7 @@ use palisade_client::status::DepartureKind;
 use palisade_client::verdict::Reboot;
 use palisade_core::config::OrderKind;
 use palisade_os::systemd::systemctl_argv;
-use palisade_os::wait::{Poll, Unreached, until};
+use palisade_os::wait::{PollResult, WaitError, until};
 
 use crate::command::{Failure, print};
 use crate::effect::{Effect, Waiting};
@@ -62,11 +62,11 @@ impl Reset<'_> {
         // A reset ends the connection, so only the record on the host tells the result.
         let ended = self.hosts.ask(self.host, &tasks::test_watchdog(self.configuration));
         let read = || match self.hosts.ask(self.host, &tasks::watchdog_facts(self.configuration)) {
-            Ok(facts) => Poll::Done(facts),
-            Err(failure) => Poll::Pending(failure.message),
+            Ok(facts) => PollResult::Done(facts),
+            Err(failure) => PollResult::Pending(failure.message),
         };
         let after = until(BOOT_LIMIT, LOOK_EVERY, read).map_err(
-            |(Unreached::Failed(why) | Unreached::Late(why))| {
+            |(WaitError::Failed(why) | WaitError::TimedOut(why))| {
                 self.failed(&format!("the host has not returned. Look at its console ({why})"))
             },
         )?;
@@ -101,14 +101,14 @@ impl Reset<'_> {
                     .against
                     .join("; ");
             if against.is_empty() {
-                return Poll::Done(());
+                return PollResult::Done(());
             }
             if !std::mem::replace(&mut is_shown, true) {
                 print(&format!("{name}: waiting until the cluster can do without it: {against}\n"));
             }
-            Poll::Pending(against)
+            PollResult::Pending(against)
         };
-        until(SAFE_LIMIT, LOOK_EVERY, read).map_err(|(Unreached::Failed(why) | Unreached::Late(why))| {
+        until(SAFE_LIMIT, LOOK_EVERY, read).map_err(|(WaitError::Failed(why) | WaitError::TimedOut(why))| {
             self.failed(&format!("the host was not reset: {why}"))
         })
     }

@@ -12,7 +12,7 @@ use super::reset::Reset;
 use crate::command::{Ended, Failure, print, span, table};
 use crate::config_change::push;
 use crate::facts::{HostFacts, have_configuration, look_at};
-use crate::files::{CONFIG, written};
+use crate::files::{CONFIG_PATH, written};
 use crate::host_watchdog::{PARAMETER, Test, UNIT, WatchdogFacts};
 use crate::hosts::{Host, Hosts, PALISADE, of_cluster};
 use crate::{tasks, terminal};
@@ -53,7 +53,8 @@ pub(crate) fn run(options: &Options) -> Ended {
         text = appended(&text, &format!("{line}\n"));
     }
     if text != before.text() {
-        let new = ConfigWithText::parse(&text, CONFIG).map_err(|error| Failure::usage(error.to_string()))?;
+        let new =
+            ConfigWithText::parse(&text, CONFIG_PATH).map_err(|error| Failure::usage(error.to_string()))?;
         push(
             &hosts,
             new.cluster(),
@@ -95,7 +96,7 @@ fn with_watchdog(hosts: &Hosts, before: &ConfigWithText, never_paused: bool) -> 
         Some(watchdog) if watchdog.runs_while_frozen => return Ok(before.text().to_owned()),
         Some(_) => {
             return Err(Failure::failed(format!(
-                "[watchdog] in {CONFIG} has `runs_while_frozen = false`, so no failover relies on it. Remove that table, and run `palisade push` first"
+                "[watchdog] in {CONFIG_PATH} has `runs_while_frozen = false`, so no failover relies on it. Remove that table, and run `palisade push` first"
             )));
         }
         None => {}
@@ -119,7 +120,7 @@ fn with_watchdog(hosts: &Hosts, before: &ConfigWithText, never_paused: bool) -> 
 /// Keeps a new watchdog from shortening `grace` in a file that has two links on each host, and does not say whether they are independent.
 fn with_long_grace(text: String) -> String {
     // A text that is not valid is reported when the hosts read it.
-    if !Cluster::parse(&text, CONFIG).is_ok_and(|cluster| cluster.assumes_independent_links) {
+    if !Cluster::parse(&text, CONFIG_PATH).is_ok_and(|cluster| cluster.assumes_independent_links) {
         return text;
     }
     let Some(mut edit) = ConfigEditor::parse(text.trim_start_matches('\u{feff}')) else { return text };

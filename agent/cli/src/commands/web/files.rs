@@ -8,7 +8,7 @@ use std::process::Command;
 
 use nix::unistd::{User, geteuid};
 use palisade_client::tokens::{self, Tokens};
-use palisade_os::file::{self, Access, Survives};
+use palisade_os::file::{self, Durability, FileAccess};
 use palisade_os::systemd::{self, SYSTEMCTL};
 
 use crate::command::{Failure, failed};
@@ -59,8 +59,8 @@ impl Folder {
 
     /// A revoked token must stay revoked after a power failure.
     fn replace(&self, path: &Path, content: &[u8], owner: u32, mode: u32) -> io::Result<()> {
-        let access = Access::Owned { uid: owner, gid: self.user.gid.as_raw(), mode };
-        file::replace(path, content, access, Survives::PowerFailure)
+        let access = FileAccess::Owned { uid: owner, gid: self.user.gid.as_raw(), mode };
+        file::replace(path, content, access, Durability::PowerFailure)
     }
 }
 

@@ -18,7 +18,7 @@ use crate::config_change::{file_to_push, outdated, push_with};
 use crate::containers::{Presence, Subject};
 use crate::effect::{Effect, Waiting};
 use crate::facts::{HostFacts, look_at};
-use crate::files::CONFIG;
+use crate::files::CONFIG_PATH;
 use crate::hosts::{Host, Hosts, all_succeed, of_cluster, together};
 use crate::terminal::ask;
 use crate::{socket, tasks};
@@ -119,7 +119,7 @@ pub(super) fn run(options: &Options) -> Ended {
         return trial.run(&plan, &before).map(|()| ExitCode::SUCCESS);
     }
     let way_out = format!(
-        "The workload stays in {CONFIG}. To correct it, run `palisade workload stop {name}`, edit that file, and run `palisade push` and \
+        "The workload stays in {CONFIG_PATH}. To correct it, run `palisade workload stop {name}`, edit that file, and run `palisade push` and \
          `palisade workload start {name}`"
     );
     options.waiting.until(Effect::Runs(name)).map_err(|failure| failure.with(true, &way_out))

@@ -12,7 +12,7 @@ use palisade_os::wait;
 
 use crate::command::{Ended, Failure, print};
 use crate::effect::{Effect, Waiting, warn_of_kills};
-use crate::files::{CONFIG, configuration};
+use crate::files::{CONFIG_PATH, configuration};
 use crate::orders::{self, Order};
 use crate::{socket, terminal};
 
@@ -36,7 +36,7 @@ pub(crate) struct Options {
 pub(super) fn run(Options { on: Order { workload: name, reason }, yes }: &Options) -> Ended {
     orders::check_reason(reason)?;
     let socket = Path::new(SOCKET);
-    let (cluster, status) = (configuration(Path::new(CONFIG))?, socket::status(socket)?);
+    let (cluster, status) = (configuration(Path::new(CONFIG_PATH))?, socket::status(socket)?);
     let Some(workload) = status.workload_named(name) else {
         let names: Vec<String> = status.workloads.iter().map(|one| one.name.clone()).collect();
         return Err(orders::unknown_name("workload", name, &names));
@@ -73,7 +73,7 @@ pub(super) fn run(Options { on: Order { workload: name, reason }, yes }: &Option
     give(OrderKind::Stop)?;
     // Nothing is printed before the start, because the terminal may be gone or blocked.
     let mut has_stopped = false;
-    wait::within(EFFECT_TIMEOUT, POLL_INTERVAL, || {
+    wait::until_true(EFFECT_TIMEOUT, POLL_INTERVAL, || {
         has_stopped = socket::status(socket).is_ok_and(|now| Effect::Stopped(name).progress(&now).is_done());
         has_stopped || matches!(signals.read_signal(), Ok(Some(_)))
     });

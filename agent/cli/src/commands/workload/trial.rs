@@ -147,7 +147,7 @@ fn go_to(name: &str, host: &str) -> Result<(), Failure> {
     }
     let has_replicas = status.workload_named(name).is_some_and(|workload| workload.replication.is_some());
     // If the host does not become ready, the rejected move says why.
-    wait::within(if has_replicas { REPLICA_READY_TIMEOUT } else { READY_TIMEOUT }, POLL_INTERVAL, || {
+    wait::until_true(if has_replicas { REPLICA_READY_TIMEOUT } else { READY_TIMEOUT }, POLL_INTERVAL, || {
         read_workload(name, &from)
             .is_some_and(|workload| workload.takeover_candidates.iter().flatten().any(|able| able == host))
     });
@@ -176,9 +176,12 @@ fn report_stop(name: &str, host: &str, sent: Instant, has_ended: &AtomicBool) {
                 .is_some_and(|workload| workload.busy_hosts.iter().all(|on| on != host))
         })
     };
-    wait::within(EFFECT_TIMEOUT, POLL_INTERVAL, || has_ended.load(Ordering::Relaxed) || has_left());
+    wait::until_true(EFFECT_TIMEOUT, POLL_INTERVAL, || has_ended.load(Ordering::Relaxed) || has_left());
     if has_left() {
-        print(&format!("workload {name} stopped on {host} after {}\n", span(jobs::ms(sent.elapsed()))));
+        print(&format!(
+            "workload {name} stopped on {host} after {}\n",
+            span(jobs::duration_ms(sent.elapsed()))
+        ));
     }
 }
 

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use nix::unistd::{Uid, User};
 use palisade_core::config::{ConfigEditor, ConfigWithText};
-use palisade_os::file::{self, Access, Survives, at};
+use palisade_os::file::{self, Durability, FileAccess, with_path};
 
 use super::lines::{Revocation, SshFiles};
 
@@ -15,7 +15,7 @@ const KNOWN_HOSTS: &str = "known_hosts";
 
 /// Root's public key, if there is one.
 pub(crate) fn public_key() -> Result<Option<String>, String> {
-    let text = file::text_or_empty(&folder()?.join("id_ed25519.pub"))?;
+    let text = file::read_text_or_empty(&folder()?.join("id_ed25519.pub"))?;
     Ok(text.lines().next().map(str::to_owned))
 }
 
@@ -92,10 +92,10 @@ fn change<T>(edit: impl FnOnce(&mut SshFiles) -> T) -> Result<T, String> {
 
 /// Keeps a link, the owner and the mode.
 fn write(path: &Path, content: &[u8]) -> Result<(), String> {
-    let target = fs::canonicalize(path).map_err(at(path))?;
-    let found = fs::metadata(&target).map_err(at(path))?;
-    let access = Access::Owned { uid: found.uid(), gid: found.gid(), mode: found.mode() & 0o7777 };
-    file::replace(&target, content, access, Survives::PowerFailure).map_err(|error| {
+    let target = fs::canonicalize(path).map_err(with_path(path))?;
+    let found = fs::metadata(&target).map_err(with_path(path))?;
+    let access = FileAccess::Owned { uid: found.uid(), gid: found.gid(), mode: found.mode() & 0o7777 };
+    file::replace(&target, content, access, Durability::PowerFailure).map_err(|error| {
         format!(
             "{}: {error}. A host that has left the cluster may still log in as root, so make this file writable, then run the same command again",
             path.display()

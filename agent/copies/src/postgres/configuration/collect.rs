@@ -13,7 +13,7 @@ use serde::Deserialize;
 use palisade_postgres::files::{AUTO_FILE, HOST_FILE, SETTINGS_FILE};
 
 use super::{File, Group, Kind, own_lines, stays_on_host};
-use crate::files::at;
+use crate::files::with_path;
 use crate::postgres::libraries::Preloads;
 use crate::postgres::relied;
 use crate::postgres::upkeep::{Connection, Instance};
@@ -155,7 +155,7 @@ pub(super) fn reads_own_file(site: &Instance, lines: &[Line]) -> bool {
 /// The first entries of a folder, in the order of their names. PostgreSQL cannot need a folder that its user may not read.
 pub(super) fn entries(folder: &Path) -> Result<Vec<PathBuf>, ReadError> {
     let mut paths =
-        file::list(folder).or_else(ReadError::empty_if_denied).or_else(ReadError::empty_if_file)?;
+        file::list(folder).or_else(ReadError::default_if_denied).or_else(ReadError::default_if_not_folder)?;
     paths.truncate(ENTRIES_MAX);
     Ok(paths)
 }
@@ -187,11 +187,12 @@ fn add(group: &mut Group, site: &Instance, path: &Path, kind: Kind, guarded: &[&
     if stays_on_host(site, path) || group.files.contains_key(name) {
         return Ok(());
     }
-    let found = fs::metadata(path).map_err(at(path))?;
+    let found = fs::metadata(path).map_err(with_path(path))?;
     if !found.is_file() || found.len() > FILE_BYTES_MAX {
         return Err(format!("{} is not a file of at most {} MiB", path.display(), FILE_BYTES_MAX >> 20));
     }
-    let whole = if kind == Kind::ForeignKey { Vec::new() } else { fs::read(path).map_err(at(path))? };
+    let whole =
+        if kind == Kind::ForeignKey { Vec::new() } else { fs::read(path).map_err(with_path(path))? };
     let is_guarded = |number| guarded.iter().any(|line| line.sourceline == number && line.sourcefile == path);
     let kept: Vec<&[u8]> = own_lines::lines(&whole)
         .zip(1..)

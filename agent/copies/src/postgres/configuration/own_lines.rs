@@ -6,7 +6,7 @@ use std::io::Write as _;
 use palisade_postgres::files::HOST_FILE;
 
 use super::Kind;
-use crate::files::at;
+use crate::files::with_path;
 use crate::postgres::guard;
 use crate::postgres::settings::{HBA_BEGIN, HBA_END};
 use crate::postgres::upkeep::Instance;
@@ -64,14 +64,14 @@ pub(super) fn read_host_file_last(site: &Instance) -> Result<bool, String> {
         return Ok(false);
     }
     let path = site.cluster.config_file();
-    let content = fs::read(&path).map_err(at(&path))?;
+    let content = fs::read(&path).map_err(with_path(&path))?;
     if content.is_empty() || content.ends_with(READS_HOST_FILE.as_bytes()) {
         return Ok(false);
     }
     let line =
         if content.ends_with(b"\n") { READS_HOST_FILE.to_owned() } else { format!("\n{READS_HOST_FILE}") };
     let file = OpenOptions::new().append(true).open(&path);
-    file.and_then(|mut file| file.write_all(line.as_bytes())).map(|()| true).map_err(at(&path))
+    file.and_then(|mut file| file.write_all(line.as_bytes())).map(|()| true).map_err(with_path(&path))
 }
 
 fn has_host_file(site: &Instance) -> bool {

@@ -159,7 +159,7 @@ impl Pass<'_> {
         openssl.args(["x509", "-noout", "-checkend", "0", "-in"]).arg(path);
         let (path, primary) = (path.display(), self.primary);
         // About a file that is not a certificate, it prints only an error.
-        if program::output(&mut openssl, TimeLimit::QUESTION)
+        if program::output(&mut openssl, TimeLimit::QUICK_QUERY)
             .is_ok_and(|ended| !ended.status.success() && !ended.stdout.is_empty())
         {
             self.findings.problems.push(format!(

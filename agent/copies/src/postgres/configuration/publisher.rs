@@ -8,7 +8,7 @@ use palisade_client::copies::CopySettings;
 
 use super::ledger::{Ledger, digest_of};
 use super::{CONFIRMS, Group, Offer, collect, own_lines, replace, sealed, trial};
-use crate::files::at;
+use crate::files::with_path;
 use crate::postgres::server::ROLE;
 use crate::postgres::upkeep::{Connection, Findings, Instance, Shared};
 
@@ -67,7 +67,7 @@ impl Publisher {
             Some(_) | None => {
                 let (file, _permit) =
                     (sealed::seal(&self.offer, &settings.password, &start)?, shared.permit()?);
-                replace::write(&path, &file, 0o600).map_err(at(&path))?;
+                replace::write(&path, &file, 0o600).map_err(with_path(&path))?;
                 let mut ledger = Ledger::read(site)?;
                 ledger.slots.clone_from(&self.offer.slots);
                 ledger.write(site)?;

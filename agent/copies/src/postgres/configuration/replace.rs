@@ -5,13 +5,13 @@ use std::io;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-use palisade_os::destroy::{Made, NoData, Owner as _, Private, rename};
-use palisade_os::file::{self, Access, Survives};
+use palisade_os::destroy::{CreatedFile, DatalessFile, OwnershipCheck as _, PrivateFiles, rename_no_replace};
+use palisade_os::file::{self, Durability, FileAccess};
 use palisade_os::time::unix_now;
 use palisade_postgres::files::{Generated, HOST_FILE, REPLACED_FOLDER};
 
 use super::collect::entries;
-use crate::files::at;
+use crate::files::with_path;
 use crate::postgres::upkeep::Instance;
 
 /// A tool may put its own file back again and again. Beyond so many files, only the last version of each is added.
@@ -33,7 +33,7 @@ struct Change {
     previous: Option<PathBuf>,
     keeps_previous: bool,
     /// The file that has taken its place.
-    written: Option<Made>,
+    written: Option<CreatedFile>,
 }
 
 impl Changes {
@@ -55,16 +55,16 @@ impl Changes {
     ) -> io::Result<()> {
         let previous = path.symlink_metadata().is_ok().then(|| path.with_added_extension("palisade-old"));
         if let Some(previous) = &previous {
-            Private.remove(previous)?;
+            PrivateFiles.remove(previous)?;
             // With a link, the file is never missing. Linux may forbid a link to a file of another user.
             if new.is_none() || fs::hard_link(path, previous).is_err() {
-                rename(path, previous)?;
+                rename_no_replace(path, previous)?;
             }
         }
         let mut change = Change { path: path.to_owned(), previous, keeps_previous, written: None };
         if let Some((content, mode)) = new {
             let written = write(path, content, mode);
-            change.written = Made::at(path).ok();
+            change.written = CreatedFile::from_path(path).ok();
             written.inspect_err(|_| drop(change.take_back()))?;
         }
         self.files.push(change);
@@ -72,13 +72,16 @@ impl Changes {
     }
 
     pub(super) fn take_back(self) -> Result<(), String> {
-        self.files.iter().map(|change| change.take_back().map_err(at(&change.path))).fold(Ok(()), Result::and)
+        self.files
+            .iter()
+            .map(|change| change.take_back().map_err(with_path(&change.path)))
+            .fold(Ok(()), Result::and)
     }
 
     pub(super) fn keep(self, site: &Instance) -> Result<(), String> {
         let finish = |change: &Change| match &change.previous {
             Some(previous) if change.keeps_previous => put_aside(site, &change.path, previous),
-            Some(previous) => Private.remove(previous).map_err(at(previous)),
+            Some(previous) => PrivateFiles.remove(previous).map_err(with_path(previous)),
             None => Ok(()),
         };
         self.files.iter().map(finish).fold(Ok(()), Result::and)
@@ -88,23 +91,24 @@ impl Changes {
 impl Change {
     fn take_back(&self) -> io::Result<()> {
         // An editor may have replaced the file meanwhile.
-        let present = self.written.map_or_else(|| NoData.claim(&self.path), |made| made.claim(&self.path))?;
+        let present =
+            self.written.map_or_else(|| DatalessFile.claim(&self.path), |made| made.claim(&self.path))?;
         let Some(previous) = &self.previous else { return present.remove() };
         present.replace_with(previous)?;
         // A rename leaves both names if they are links to the same file.
-        Private.remove(previous)
+        PrivateFiles.remove(previous)
     }
 }
 
 /// Replaces a file, and makes its folder if that is missing.
 pub(super) fn write(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     path.parent().map_or(Ok(()), fs::create_dir_all)?;
-    file::replace(path, content, Access::Mode(mode), Survives::PowerFailure)
+    file::replace(path, content, FileAccess::Mode(mode), Durability::PowerFailure)
 }
 
 fn put_aside(site: &Instance, path: &Path, previous: &Path) -> Result<(), String> {
     let folder = site.cluster.config_folder().join(REPLACED_FOLDER);
-    fs::create_dir_all(&folder).map_err(at(&folder))?;
+    fs::create_dir_all(&folder).map_err(with_path(&folder))?;
     let now = unix_now().as_secs();
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let free =
@@ -116,8 +120,8 @@ fn put_aside(site: &Instance, path: &Path, previous: &Path) -> Result<(), String
     Generated(&site.cluster.config_folder())
         .claim(&kept)
         .and_then(|earlier| earlier.replace_with(previous))
-        .or_else(|_| fs::copy(previous, &kept).and_then(|_| Private.remove(previous)))
-        .map_err(at(&kept))?;
+        .or_else(|_| fs::copy(previous, &kept).and_then(|_| PrivateFiles.remove(previous)))
+        .map_err(with_path(&kept))?;
     eprintln!(
         "{} differed from the primary's configuration, and is kept as {}",
         path.display(),

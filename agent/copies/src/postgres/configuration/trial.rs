@@ -5,12 +5,12 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, symlink};
 use std::path::{Path, PathBuf};
 
-use palisade_os::destroy::{Owner as _, Private};
+use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
 use palisade_os::file;
 use palisade_os::program::{self, TimeLimit};
 use palisade_postgres::as_owner;
 
-use crate::files::at;
+use crate::files::with_path;
 use crate::postgres::libraries::names_in;
 use crate::postgres::upkeep::{Connection, Instance};
 
@@ -70,15 +70,15 @@ pub(super) fn access(here: &mut Connection) -> Result<Option<String>, String> {
 fn load(site: &Instance) -> Result<u64, String> {
     let name = format!("{}-{}.palisade-trial", site.cluster.version, site.cluster.name);
     let scratch = Path::new("/var/run/postgresql").join(name);
-    drop(Private.remove_all(&scratch));
-    lay_out(&site.data, &scratch).map_err(at(&scratch))?;
+    drop(PrivateFiles.remove_all(&scratch));
+    lay_out(&site.data, &scratch).map_err(with_path(&scratch))?;
     let mut postgres = as_owner("timeout")?;
     postgres.args(["--signal=KILL", TIMEOUT]).arg(site.cluster.program_file("postgres"));
     postgres.args(["-C", "shared_memory_size", "-c", "log_line_prefix=", "-c", "lc_messages=C"]);
     postgres.args(["-c", "log_destination=stderr", "-c", &format!("data_directory={}", scratch.display())]);
     // `timeout` also ends an `ssl_passphrase_command`, and does so even if the keeper has ended.
-    let ended = program::output(postgres.arg("-D").arg(site.cluster.config_folder()), TimeLimit::QUESTION);
-    drop(Private.remove_all(&scratch));
+    let ended = program::output(postgres.arg("-D").arg(site.cluster.config_folder()), TimeLimit::QUICK_QUERY);
+    drop(PrivateFiles.remove_all(&scratch));
     let ended = ended?;
     if ended.status.success() {
         return Ok(ended.stdout.trim().parse().unwrap_or_default());

@@ -7,12 +7,12 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use palisade_os::destroy::Owner as _;
+use palisade_os::destroy::OwnershipCheck as _;
 use palisade_os::file;
 use palisade_postgres::files::{Generated, LOST_SLOTS_FILE};
 
 use super::Slot;
-use crate::files::{at, write_if_changed};
+use crate::files::{with_path, write_if_changed};
 use crate::postgres::configuration::Ledger;
 use crate::postgres::upkeep::{Instance, Shared};
 
@@ -111,13 +111,16 @@ fn usable_logical_slots(slots: &[Slot]) -> BTreeSet<String> {
 }
 
 fn read_list(config: &Path) -> Result<BTreeSet<String>, String> {
-    Ok(file::text_or_empty(&config.join(LOST_SLOTS_FILE))?.split_whitespace().map(str::to_owned).collect())
+    Ok(file::read_text_or_empty(&config.join(LOST_SLOTS_FILE))?
+        .split_whitespace()
+        .map(str::to_owned)
+        .collect())
 }
 
 fn write_list(config: &Path, names: &BTreeSet<String>) -> Result<(), String> {
     let path = config.join(LOST_SLOTS_FILE);
     if names.is_empty() {
-        return Generated(config).remove(&path).map_err(at(&path));
+        return Generated(config).remove(&path).map_err(with_path(&path));
     }
     let lines: String = names.iter().flat_map(|name| [name, "\n"]).collect();
     write_if_changed(&path, &lines, 0o644)

@@ -62,7 +62,7 @@ pub(super) fn queued_bytes(process: Pid) -> Option<u64> {
         }
     }
     for table in ["net/tcp", "net/tcp6"] {
-        for row in host::process_file(process.as_raw(), table).ok()?.lines() {
+        for row in host::read_process_file(process.as_raw(), table).ok()?.lines() {
             // The fifth column is `tx_queue:rx_queue`, and the tenth is the inode (Linux, Documentation/networking/proc_net_tcp.rst).
             let columns: Vec<&str> = row.split_whitespace().collect();
             if let [_, _, _, _, queues, _, _, _, _, inode, ..] = columns[..]

@@ -4,7 +4,7 @@
 
 use std::path::{Path, PathBuf};
 
-use palisade_os::file::{self, Access, Survives};
+use palisade_os::file::{self, Durability, FileAccess};
 
 use super::MounterState;
 
@@ -31,7 +31,8 @@ impl History {
     pub(super) fn write(&self, file: &Path, storage_path: &Path) -> Result<(), String> {
         let paths = [storage_path, &self.host_mount].into_iter().chain(self.workload_mount.as_deref());
         let text: String = paths.map(|path| path.display().to_string() + "\n").collect();
-        file::replace(file, text.as_bytes(), Access::Private, Survives::PowerFailure).map_err(file::at(file))
+        file::replace(file, text.as_bytes(), FileAccess::Private, Durability::PowerFailure)
+            .map_err(file::with_path(file))
     }
 
     /// The history after a new mount was found. Returns `None` if it is not known yet who has made the mount.

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use palisade_client::format::ADDRESS;
-use palisade_os::file::{self, Access, Survives};
+use palisade_os::file::{self, Durability, FileAccess};
 use serde::{Deserialize, Serialize};
 
 use crate::identity::boottime_ms;
@@ -41,7 +41,12 @@ impl Mark {
 
     fn write(self, run_dir: &Path, ip: IpAddr) -> io::Result<()> {
         ADDRESS.check_file(&path(run_dir, ip))?;
-        file::replace(&path(run_dir, ip), &ADDRESS.encode(&self)?, Access::Private, Survives::Crash)
+        file::replace(
+            &path(run_dir, ip),
+            &ADDRESS.encode(&self)?,
+            FileAccess::Private,
+            Durability::ProcessCrash,
+        )
     }
 }
 

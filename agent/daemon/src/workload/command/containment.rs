@@ -8,8 +8,8 @@
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use palisade_os::destroy::{Owner as _, Private};
-use palisade_os::file::{self, Access, Survives};
+use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
+use palisade_os::file::{self, Durability, FileAccess};
 
 pub(super) struct Containment {
     /// Exists while the part is contained. It is a file, because the part outlives the agent.
@@ -65,9 +65,14 @@ impl Containment {
             return;
         }
         let stored = if is_contained {
-            file::replace(&self.path, self.start_command.as_bytes(), Access::Private, Survives::Crash)
+            file::replace(
+                &self.path,
+                self.start_command.as_bytes(),
+                FileAccess::Private,
+                Durability::ProcessCrash,
+            )
         } else {
-            Private.remove(&self.path)
+            PrivateFiles.remove(&self.path)
         };
         if let Err(error) = stored {
             tracing::warn!(path = %self.path.display(), %error, "cannot record where the processes of a workload are");

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use palisade_core::config::part::ContainerSet;
-use palisade_os::file::{self, Access, Survives};
+use palisade_os::file::{self, Durability, FileAccess};
 use serde::{Deserialize, Serialize};
 
 use super::inspection::Container;
@@ -40,7 +40,7 @@ impl OriginalSettings {
     pub fn read(set: &ContainerSet) -> Result<Self, String> {
         let path = path(set);
         match file::read_if_exists(&path)? {
-            Some(json) => serde_json::from_slice(&json).map_err(file::at(&path)),
+            Some(json) => serde_json::from_slice(&json).map_err(file::with_path(&path)),
             None => Ok(Self::default()),
         }
     }
@@ -57,9 +57,10 @@ impl OriginalSettings {
             return Ok(());
         }
         let path = path(set);
-        let json = serde_json::to_vec(&settings).map_err(file::at(&path))?;
-        std::fs::create_dir_all(FOLDER).map_err(file::at(Path::new(FOLDER)))?;
-        file::replace(&path, &json, Access::Private, Survives::PowerFailure).map_err(file::at(&path))
+        let json = serde_json::to_vec(&settings).map_err(file::with_path(&path))?;
+        std::fs::create_dir_all(FOLDER).map_err(file::with_path(Path::new(FOLDER)))?;
+        file::replace(&path, &json, FileAccess::Private, Durability::PowerFailure)
+            .map_err(file::with_path(&path))
     }
 
     /// Notes the present policies, and forgets those of containers that have been replaced.

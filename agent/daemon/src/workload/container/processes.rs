@@ -13,8 +13,8 @@ const ID_LENGTH: usize = 64;
 /// The id of each container that has a process and may be Docker's, with its cgroup on hosts with cgroup2.
 pub(super) fn running_containers() -> Result<BTreeMap<String, Option<Cgroup>>, String> {
     let mut found = BTreeMap::new();
-    for pid in host::processes()? {
-        let cgroups = host::process_file(pid, "cgroup")?;
+    for pid in host::process_ids()? {
+        let cgroups = host::read_process_file(pid, "cgroup")?;
         if let Some(id) = container_id(&cgroups) {
             found.entry(id.to_owned()).or_insert_with(|| visible_cgroup(id, &cgroups));
         }

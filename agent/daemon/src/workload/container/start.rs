@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use palisade_core::config::part::{Compose, ContainerSet};
-use palisade_os::file::{self, Access, Survives};
+use palisade_os::file::{self, Durability, FileAccess};
 use tokio::time::Instant;
 
 use super::super::driver::StartError;
@@ -115,8 +115,8 @@ impl ContainerDriver {
         let services: BTreeSet<&str> =
             created.filter(|service| listed.lines().any(|line| line == *service)).collect();
         let text = Vec::from_iter(services).join("\n");
-        file::replace(&self.services_file, text.as_bytes(), Access::Private, Survives::Crash)
-            .map_err(file::at(&self.services_file))
+        file::replace(&self.services_file, text.as_bytes(), FileAccess::Private, Durability::ProcessCrash)
+            .map_err(file::with_path(&self.services_file))
     }
 
     /// Returns the output of a command that has succeeded.

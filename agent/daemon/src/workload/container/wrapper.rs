@@ -75,7 +75,7 @@ pub fn wrapping_units(set: &ContainerSet) -> Result<BTreeSet<String>, String> {
             continue;
         }
         // A user other than root may check a configuration too.
-        let text = file::read_if_exists(&path).or_else(ReadError::empty_if_denied)?.unwrap_or_default();
+        let text = file::read_if_exists(&path).or_else(ReadError::default_if_denied)?.unwrap_or_default();
         if wrapped_by(unit, &String::from_utf8_lossy(&text)).iter().any(|wrapped| wrapped.is(set)) {
             units.insert(unit.to_owned());
         }

@@ -12,7 +12,7 @@ use palisade_core::config::Cluster;
 use palisade_core::guest::GuestReading;
 use palisade_os::secret::load_key;
 use palisade_os::sync::lock;
-use palisade_os::time::ms;
+use palisade_os::time::duration_ms;
 use palisade_proto::{HostId, MAX_WORKLOADS};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::UnixStream;
@@ -214,7 +214,7 @@ async fn converse(
                 }
                 number += 1;
                 waiting.insert(number, answer);
-                ToKeeper::Ask { number, domain, step, within_ms: ms(within) }
+                ToKeeper::Ask { number, domain, step, within_ms: duration_ms(within) }
             }
         };
         let mut text = serde_json::to_vec(&message).map_err(|error| error.to_string())?;

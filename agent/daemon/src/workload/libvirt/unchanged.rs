@@ -130,8 +130,8 @@ mod tests {
             palisade_os::file::replace(
                 &dir.path().join(name),
                 text.as_bytes(),
-                palisade_os::file::Access::Private,
-                palisade_os::file::Survives::PowerFailure,
+                palisade_os::file::FileAccess::Private,
+                palisade_os::file::Durability::PowerFailure,
             )
             .unwrap();
         };

@@ -71,7 +71,7 @@ fn on_systemd_a_hung_unit_is_killed_early_unless_its_stop_is_known_to_take_long(
                 systemctl(&["restart", "--no-block", unit]);
                 while is_active(unit) {}
             }
-            drop(palisade_os::destroy::Owner::remove(&palisade_os::destroy::Private, &flushed));
+            drop(palisade_os::destroy::OwnershipCheck::remove(&palisade_os::destroy::PrivateFiles, &flushed));
             let restarted =
                 workload.restart(0, Some(Duration::from_millis(100)), &|_| {}, Stops::new().1).await;
             assert_eq!(

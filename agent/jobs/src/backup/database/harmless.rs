@@ -3,10 +3,10 @@
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::path::Path;
 
-use palisade_os::destroy::{free_name, rename};
+use palisade_os::destroy::{rename_no_replace, unused_path};
 
 use super::{Database, SOCKETS, quoted, read_file, write_as_postgres};
-use crate::at;
+use crate::with_path;
 
 /// The port only names the socket. It follows from the path, so two copies can run at once.
 const PORTS: std::ops::Range<u64> = 20_000..30_000;
@@ -53,7 +53,8 @@ impl Database {
         ] {
             let file = data.join(name);
             if file.symlink_metadata().is_ok() {
-                rename(&file, &free_name(&file.with_added_extension("saved"))).map_err(at(&file))?;
+                rename_no_replace(&file, &unused_path(&file.with_added_extension("saved")))
+                    .map_err(with_path(&file))?;
             }
             write_as_postgres(&file, text)?;
         }
@@ -65,7 +66,7 @@ impl Database {
         };
         write_as_postgres(
             &altered,
-            &read_file(&altered).map_err(at(&altered))?.lines().map(line).collect::<String>(),
+            &read_file(&altered).map_err(with_path(&altered))?.lines().map(line).collect::<String>(),
         )?;
 
         // pg_ctl hands its paths to a shell, so it gets none.

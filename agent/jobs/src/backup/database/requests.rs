@@ -16,7 +16,7 @@ use nix::unistd::mkfifo;
 use super::scratch::SOCKET_FOLDER;
 use crate::job::Stopped;
 use crate::run::Run;
-use crate::{at, leftovers};
+use crate::{leftovers, with_path};
 
 /// No file of the log has a longer name.
 const NAME_MAX: usize = 64;
@@ -40,14 +40,14 @@ impl Requests {
             let path = folder.join(name);
             leftovers::remove(&path)?;
             mkfifo(&path, Mode::S_IRUSR | Mode::S_IWUSR)
-                .map_err(|error| at(&path)(std::io::Error::from(error)))?;
+                .map_err(|error| with_path(&path)(std::io::Error::from(error)))?;
             super::give(&path)?;
             File::options()
                 .read(true)
                 .write(true)
                 .custom_flags(O_NOFOLLOW | O_NONBLOCK)
                 .open(&path)
-                .map_err(at(&path))
+                .map_err(with_path(&path))
         };
         Ok(Self { names: pipe("names")?, answers: pipe("answers")?, file: file.to_owned() })
     }

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use nix::sys::signal::Signal;
-use palisade_os::program::Running;
+use palisade_os::program::RunningProgram;
 use palisade_os::time::checked_unix_ms;
 use palisade_os::wait;
 use palisade_postgres::{Control, State};
@@ -21,7 +21,7 @@ use crate::backup::prove::let_pass;
 use crate::job::Stopped;
 use crate::run::Run;
 use crate::sandbox::Sandbox;
-use crate::{at, leftovers, program, time};
+use crate::{leftovers, program, time, with_path};
 
 /// How often the server is looked at while it starts or stops.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -85,7 +85,7 @@ pub(in crate::backup) struct Scratch<'a> {
 /// The running server. It is killed when this is dropped.
 pub(in crate::backup) struct Server<'a> {
     copy: &'a Scratch<'a>,
-    process: Running,
+    process: RunningProgram,
 }
 
 /// How far a server has read the log.
@@ -106,7 +106,7 @@ impl<'a> Scratch<'a> {
         let folder = stage.join(FOLDER);
         leftovers::remove(&folder)?;
         for made in [&folder, &folder.join("socket"), &folder.join("archive")] {
-            fs::create_dir(made).map_err(at(made))?;
+            fs::create_dir(made).map_err(with_path(made))?;
         }
         let_pass(&folder)?;
         ["socket", "archive"].into_iter().try_for_each(|name| give(&folder.join(name)))?;
@@ -212,8 +212,8 @@ impl<'a> Scratch<'a> {
             .args(settings.map(|setting| format!("--{setting}")))
             .env(Requests::FILE, self.archived_file());
         let mut command = self.tablespaces.shown_in(self.sandbox()?).command(&postgres)?;
-        let output = File::create(&log).map_err(at(&log))?;
-        command.stdout(output.try_clone().map_err(at(&log))?).stderr(output);
+        let output = File::create(&log).map_err(with_path(&log))?;
+        command.stdout(output.try_clone().map_err(with_path(&log))?).stderr(output);
         let mut server = Server { copy: self, process: program::start(run.marked(&mut command))? };
         while !read_file(&state).is_ok_and(|text| palisade_postgres::Running::is_ready_by(&text)) {
             if server.has_ended() {
@@ -298,7 +298,7 @@ impl Server<'_> {
     }
 
     fn has_ended(&mut self) -> bool {
-        !self.process.runs()
+        !self.process.is_running()
     }
 }
 
@@ -307,9 +307,9 @@ impl Drop for Server<'_> {
         if !self.has_ended() {
             // "Immediate shutdown". The sandbox ends when all its processes have ended.
             self.process.signal(Signal::SIGQUIT);
-            if !wait::within(QUITS, POLL_INTERVAL, || self.has_ended()) {
+            if !wait::until_true(QUITS, POLL_INTERVAL, || self.has_ended()) {
                 self.process.signal(Signal::SIGKILL);
-                wait::within(Duration::MAX, POLL_INTERVAL, || self.has_ended());
+                wait::until_true(Duration::MAX, POLL_INTERVAL, || self.has_ended());
             }
         }
     }

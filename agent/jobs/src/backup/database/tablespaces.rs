@@ -8,12 +8,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::SystemTime;
 
-use palisade_os::destroy::{NoData, Owner as _, rename};
+use palisade_os::destroy::{DatalessFile, OwnershipCheck as _, rename_no_replace};
 use palisade_os::file;
 
 use super::scratch::Scratch;
 use super::{Database, give};
-use crate::at;
 use crate::backup::places::RestoredPath;
 use crate::backup::restore::{STAGE, make_stage};
 use crate::backup::swap::{Exchange, kept_name};
@@ -22,6 +21,7 @@ use crate::job::Stopped;
 use crate::layout::{Layout, resolved};
 use crate::run::Run;
 use crate::sandbox::Sandbox;
+use crate::with_path;
 
 const LINKS: &str = "pg_tblspc";
 /// The folder in the stage of a location that has the restored files.
@@ -99,7 +99,8 @@ impl Scratch<'_> {
         }
         for (link, tablespace) in linked {
             let oid = link.file_name().unwrap_or_default();
-            rename(&tablespace.folder, &enclosed.join(oid)).map_err(at(&tablespace.folder))?;
+            rename_no_replace(&tablespace.folder, &enclosed.join(oid))
+                .map_err(with_path(&tablespace.folder))?;
             relink(&link, &Path::new("..").join(ENCLOSED).join(oid))?;
         }
         Ok(())
@@ -201,7 +202,7 @@ impl Database {
             if let Some((relinked, oid)) =
                 relinked.as_mut().zip(live.get(location).and_then(|link| link.file_name()))
             {
-                fs::create_dir_all(&new_links).map_err(at(&new_links))?;
+                fs::create_dir_all(&new_links).map_err(with_path(&new_links))?;
                 relink(&new_links.join(oid), &kept)?;
                 relinked.replace(Path::new(oid), &data.target.join(LINKS), &new_links);
             }
@@ -227,7 +228,7 @@ impl Database {
             }
             match its {
                 Some(folder) => relink(&link, folder)?,
-                None => NoData.remove(&link).map_err(at(&link))?,
+                None => DatalessFile.remove(&link).map_err(with_path(&link))?,
             }
         }
         Ok(())
@@ -250,13 +251,13 @@ fn links(data: &Path) -> Result<Vec<(PathBuf, PathBuf)>, String> {
 }
 
 fn relink(link: &Path, target: &Path) -> Result<(), String> {
-    NoData.remove(link).map_err(at(link))?;
-    symlink(target, link).map_err(at(link))?;
+    DatalessFile.remove(link).map_err(with_path(link))?;
+    symlink(target, link).map_err(with_path(link))?;
     give(link)
 }
 
 fn make_for_postgres(folder: &Path) -> Result<(), String> {
-    fs::DirBuilder::new().mode(0o700).create(folder).map_err(at(folder))?;
+    fs::DirBuilder::new().mode(0o700).create(folder).map_err(with_path(folder))?;
     give(folder)
 }
 

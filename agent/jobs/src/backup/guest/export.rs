@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use palisade_libvirt::backup_xml::{self, WritableDisk, escape_xml};
 use palisade_libvirt::definition::DiskSource;
-use palisade_os::destroy::WORK_MARK;
+use palisade_os::destroy::WORK_NAME_MARKER;
 
 use super::freeze::{FileSystems, thaw};
 use super::guard::SCRATCH;
@@ -52,7 +52,7 @@ impl<'a> Export<'a> {
         let mut job =
             format!("<domainbackup mode='pull'><server transport='unix' socket='{socket}'/><disks>");
         for WritableDisk { target, .. } in &self.disks {
-            let scratch = format!("{SCRATCH}/backup-{}{WORK_MARK}{target}", std::process::id());
+            let scratch = format!("{SCRATCH}/backup-{}{WORK_NAME_MARKER}{target}", std::process::id());
             leftovers::remove(Path::new(&scratch))?;
             let (target, scratch) = (escape_xml(target), escape_xml(&scratch));
             let _ = write!(

@@ -16,7 +16,7 @@ use crate::disks::Room;
 use crate::job::Stopped;
 use crate::program::{self, Ended, Limit};
 use crate::run::Run;
-use crate::{at, layout};
+use crate::{layout, with_path};
 
 /// guestfish's words if it cannot tell where the guest mounts its file systems (`common/options/inspect.c`).
 const NOT_INSPECTED: [&str; 2] = ["virt-filesystems", "dual/multi-boot"];
@@ -86,7 +86,7 @@ impl<'a> GuestFiles<'a> {
         self.run.room.replace(Some(Room::new(&stage, 0, u64::MAX)?));
         // The root directory of the guest brings its own mode.
         let inner = stage.join("files");
-        std::fs::create_dir(&inner).map_err(at(&inner))?;
+        std::fs::create_dir(&inner).map_err(with_path(&inner))?;
         self.with_mounts(&["copy-out", path, &inner.to_string_lossy()])?;
         self.run.room.take();
         let copy = Path::new("files").join(Path::new(path).file_name().unwrap_or_default());
@@ -96,7 +96,7 @@ impl<'a> GuestFiles<'a> {
         let id = self.snapshot.short_id();
         let mut names = (1..u32::MAX).map(|number| folder.join(format!("{id}-{number}")));
         let target = names.find(|name| !layout::exists(name)).unwrap_or_default();
-        destroy::rename(&stage, &target).map_err(at(&target))?;
+        destroy::rename_no_replace(&stage, &target).map_err(with_path(&target))?;
         Ok(target.join(copy))
     }
 

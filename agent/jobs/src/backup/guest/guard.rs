@@ -19,7 +19,7 @@ use nix::sys::statvfs::statvfs;
 use palisade_client::jobs::JobFailureCause;
 use palisade_client::size;
 use palisade_libvirt::{SYSTEM_URI, backup_xml, connect_args};
-use palisade_os::destroy::{Made, NoData, Owner as _};
+use palisade_os::destroy::{CreatedFile, DatalessFile, OwnershipCheck as _};
 
 use super::freeze::{FileSystems, thaw};
 use super::{backup_job, domain, end_backup, socket};
@@ -78,7 +78,7 @@ impl<'a> Guard<'a> {
     ) -> Result<T, Stopped> {
         has_room(sizes.values().map(|size| still_needed(*size, 0).min(AHEAD)).sum())?;
         let socket = socket(name)?;
-        NoData.remove(&socket).map_err(crate::at(&socket))?;
+        DatalessFile.remove(&socket).map_err(crate::with_path(&socket))?;
         let noted = Leftover::GuestBackup(name.to_owned());
         run.will_remove(noted.clone())?;
         let mut last_resort = last_resort(name, &socket)?;
@@ -124,8 +124,9 @@ impl<'a> Guard<'a> {
     pub(crate) fn check(&self, run: &Run<'_>) -> Result<(), Stopped> {
         // libvirt removes the files with its job, but not after a power failure.
         if let Some(files) = self.scratch_files.get().filter(|_| self.is_noted.set(()).is_ok()) {
-            let mut made =
-                files.values().filter_map(|file| Some(Leftover::File(file.clone(), Made::at(file).ok()?)));
+            let mut made = files
+                .values()
+                .filter_map(|file| Some(Leftover::File(file.clone(), CreatedFile::from_path(file).ok()?)));
             made.try_for_each(|file| run.will_remove(file))?;
         }
         self.trouble.get().map_or(Ok(()), |why| Err(why.clone().into()))

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use palisade_os::destroy::{NoData, Owner as _};
-use palisade_os::program::Running;
+use palisade_os::destroy::{DatalessFile, OwnershipCheck as _};
+use palisade_os::program::RunningProgram;
 
 use crate::job::Stopped;
 use crate::program;
@@ -41,7 +41,7 @@ pub(crate) struct Address {
 
 /// A qemu-nbd, which ends when this is dropped.
 pub(crate) struct Server {
-    process: Running,
+    process: RunningProgram,
     pub(crate) address: Address,
 }
 
@@ -108,7 +108,7 @@ impl Server {
         socket: PathBuf,
         run: &Run<'_>,
     ) -> Result<(Self, Connection), Stopped> {
-        NoData.remove(&socket).map_err(crate::at(&socket))?;
+        DatalessFile.remove(&socket).map_err(crate::with_path(&socket))?;
         let mut serve = Command::new("qemu-nbd");
         serve.args(options).arg("--socket").arg(&socket).arg("--").arg(image);
         let address = Address { socket, name: String::new() };
@@ -116,7 +116,10 @@ impl Server {
         loop {
             match server.address.connect() {
                 Ok(connection) => return Ok((server, connection)),
-                Err(_) if server.process.begun().elapsed() < START_TIMEOUT && server.process.runs() => {
+                Err(_)
+                    if server.process.started_at().elapsed() < START_TIMEOUT
+                        && server.process.is_running() =>
+                {
                     run.pause(POLL_INTERVAL)?
                 }
                 Err(error) => {
@@ -129,7 +132,7 @@ impl Server {
     /// Waits until it has closed its image.
     pub(super) fn await_end(&mut self, run: &Run<'_>) -> Result<(), Stopped> {
         let begun = Instant::now();
-        while begun.elapsed() < START_TIMEOUT && self.process.runs() {
+        while begun.elapsed() < START_TIMEOUT && self.process.is_running() {
             run.pause(POLL_INTERVAL)?;
         }
         Ok(())
@@ -140,7 +143,7 @@ impl Drop for Server {
     fn drop(&mut self) {
         self.process.kill();
         // A server that has ended by itself has removed it.
-        drop(NoData.remove(&self.address.socket));
+        drop(DatalessFile.remove(&self.address.socket));
     }
 }
 

@@ -8,14 +8,14 @@ use palisade_core::config::Workload;
 use palisade_guests::backup as state;
 use palisade_libvirt::backup_xml::{self, WritableDisk};
 use palisade_libvirt::definition::DiskSource;
-use palisade_os::destroy::{Owner as _, Private, remove_empty_folder};
+use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles, remove_empty_folder};
 
-use crate::at;
 use crate::backup::prove;
 use crate::backup::restore::{STAGE, make_stage};
 use crate::backup::tool::{Fetch, below};
 use crate::job::Stopped;
 use crate::run::Run;
+use crate::with_path;
 
 /// For files that only this host needs, and only until it restarts.
 pub(crate) const RUNS: &str = "/run/palisade/jobs";
@@ -61,10 +61,10 @@ pub(crate) fn disk(
     let image = closed.join("image");
     write(&image, Path::new(RUNS).join(format!("{}.nbd", run.files.0)))?;
     // The numbers of users differ between hosts, so the present image counts first.
-    give_to_guest(&image, ownership(&disk.file).or(saved)).map_err(at(&image))?;
+    give_to_guest(&image, ownership(&disk.file).or(saved)).map_err(with_path(&image))?;
     prove::make_way(fetch.stage, target.parent().unwrap_or(fetch.stage))?;
-    Private.claim(&target).and_then(|target| target.replace_with(&image)).map_err(at(&target))?;
-    Ok(remove_empty_folder(&closed).map_err(at(&closed))?)
+    PrivateFiles.claim(&target).and_then(|target| target.replace_with(&image)).map_err(with_path(&target))?;
+    Ok(remove_empty_folder(&closed).map_err(with_path(&closed))?)
 }
 
 fn give_to_guest(image: &Path, wanted: Option<Ownership>) -> std::io::Result<()> {
@@ -96,7 +96,7 @@ pub(crate) fn check_is_used(domain: &str, disk: &WritableDisk, gets_state: bool)
         return Ok(());
     };
     let (xml, whose) = match &guest.xml {
-        Some(file) => (Some(palisade_os::file::text_or_empty(file)?), file.display().to_string()),
+        Some(file) => (Some(palisade_os::file::read_text_or_empty(file)?), file.display().to_string()),
         None if gets_state => return Ok(()),
         None => (state::saved_definition(domain), "the definition in libvirt".to_owned()),
     };

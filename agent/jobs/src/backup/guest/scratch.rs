@@ -12,8 +12,8 @@ use palisade_client::span;
 use palisade_libvirt::backup_xml::{self, WritableDisk};
 use palisade_libvirt::{DomainRef, DomainState, SYSTEM_URI};
 use palisade_os::file;
-use palisade_os::program::Running;
-use palisade_os::time::ms;
+use palisade_os::program::RunningProgram;
+use palisade_os::time::duration_ms;
 use palisade_os::wait;
 
 use super::virsh;
@@ -21,7 +21,7 @@ use crate::backup::prove::Check;
 use crate::job::Stopped;
 use crate::run::Run;
 use crate::sandbox::Sandbox;
-use crate::{at, one_line, program};
+use crate::{one_line, program, with_path};
 
 /// The folders that libvirt writes to, and its settings. Images and ISO files in /var/lib/libvirt stay visible.
 const FOLDERS: [(&str, &str); 6] = [
@@ -74,9 +74,9 @@ pub(crate) fn try_out(
     let variables = variables.filter(|file| file.exists()).unwrap_or_else(|| scratch.join("nvram"));
     let xml = backup_xml::xml_for_restore_test(xml, &name, disks, &variables, &console)?;
     for disk in disks {
-        lchown(&disk.file, Some(0), Some(0)).map_err(at(&disk.file))?;
+        lchown(&disk.file, Some(0), Some(0)).map_err(with_path(&disk.file))?;
     }
-    fs::write(&file, xml).map_err(at(&file))?;
+    fs::write(&file, xml).map_err(with_path(&file))?;
 
     let _daemon = Daemon::start(&sandbox, &own, run)?;
     run.ask(&mut sandbox.command(virsh(&["create"]).arg(&file))?)
@@ -107,7 +107,7 @@ pub(crate) fn try_out(
         if begun.elapsed() > timeout {
             return Err(format!(
                 "the restored virtual machine has shown no sign of life within {}. It has not written to a disk, and no guest agent has started in it. If it boots, raise `boot_timeout` of `prove`, or add a `check`",
-                span(ms(timeout))
+                span(duration_ms(timeout))
             )
             .into());
         }
@@ -123,14 +123,15 @@ fn has_written(statistics: &str) -> bool {
 
 fn prepare(scratch: &Path, own: &Path) -> Result<Sandbox, String> {
     let mut sandbox = Sandbox::new(scratch);
-    let make =
-        |folder: &Path| fs::DirBuilder::new().recursive(true).mode(0o700).create(folder).map_err(at(folder));
+    let make = |folder: &Path| {
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(folder).map_err(with_path(folder))
+    };
     for (name, place) in FOLDERS {
         make(&own.join(name))?;
         sandbox = sandbox.showing(&own.join(name), Path::new(place));
     }
     for (name, text) in [("qemu.conf", QEMU), ("libvirtd.conf", DAEMON), ("virtqemud.conf", DAEMON)] {
-        fs::write(own.join("settings").join(name), text).map_err(at(own))?;
+        fs::write(own.join("settings").join(name), text).map_err(with_path(own))?;
     }
     // The drivers for networks, storage and devices of the host would fail in a sandbox.
     let driver = Path::new("libvirt/connection-driver/libvirt_driver_qemu.so");
@@ -140,12 +141,12 @@ fn prepare(scratch: &Path, own: &Path) -> Result<Sandbox, String> {
     let found = found
         .ok_or("libvirt's driver for QEMU is missing. Install the package libvirt-daemon-driver-qemu")?;
     make(&own.join("drivers"))?;
-    symlink(found, own.join("drivers/libvirt_driver_qemu.so")).map_err(at(own))?;
+    symlink(found, own.join("drivers/libvirt_driver_qemu.so")).map_err(with_path(own))?;
     Ok(sandbox)
 }
 
 /// The libvirt of a proof. Its guest ends with it.
-struct Daemon(Running);
+struct Daemon(RunningProgram);
 
 impl Daemon {
     fn start(sandbox: &Sandbox, own: &Path, run: &Run<'_>) -> Result<Self, Stopped> {
@@ -153,7 +154,7 @@ impl Daemon {
         start.args(["-c", START_COPY]).arg(daemon()?).env("LIBVIRT_DRIVER_DIR", own.join("drivers"));
         let sandbox = sandbox.clone().with_device(Path::new("/dev/kvm")).dropping_capabilities();
         let (mut command, log) = (sandbox.command(&start)?, own.join("log/daemon"));
-        command.stdout(Stdio::null()).stderr(File::create(&log).map_err(at(&log))?);
+        command.stdout(Stdio::null()).stderr(File::create(&log).map_err(with_path(&log))?);
         let (mut daemon, begun) = (Self(program::start(run.marked(&mut command))?), Instant::now());
         while !["run/libvirt-sock", "run/virtqemud-sock"].iter().any(|socket| own.join(socket).exists()) {
             if !daemon.runs() || begun.elapsed() > START {
@@ -166,7 +167,7 @@ impl Daemon {
     }
 
     fn runs(&mut self) -> bool {
-        self.0.runs()
+        self.0.is_running()
     }
 }
 
@@ -176,7 +177,7 @@ impl Drop for Daemon {
         if self.runs() {
             self.0.signal(Signal::SIGTERM);
         }
-        wait::within(END, POLL_INTERVAL, || !self.runs());
+        wait::until_true(END, POLL_INTERVAL, || !self.runs());
         self.0.kill();
     }
 }

@@ -86,7 +86,7 @@ struct History {
 
 impl History {
     fn add(&mut self, at: usize, event: Event, now: SystemTime, begins_chain: bool) {
-        let id = format!("{at}-{}", time::seconds(now));
+        let id = format!("{at}-{}", time::unix_seconds(now));
         let own = self.backup.maker.clone();
         let maker = match event {
             Event::OfOtherCluster => Some(Maker { cluster: "other".to_owned(), ..own }),

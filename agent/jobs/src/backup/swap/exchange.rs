@@ -17,7 +17,7 @@ use crate::backup::attributes::Attributes;
 use crate::backup::places::{COPY_BY_HAND, RestoredPath};
 use crate::backup::restore::STAGE;
 use crate::layout::{Layout, exists, is_directory};
-use crate::{any_path, at, leftovers};
+use crate::{any_path, leftovers, with_path};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::backup) struct Exchange {
@@ -139,7 +139,7 @@ impl Exchange {
     pub(super) fn carry_out(&self) -> Result<(), String> {
         // Another path of the restore may have made it.
         for folder in self.way.iter().filter(|folder| !exists(&folder.path)) {
-            fs::create_dir(&folder.path).map_err(at(&folder.path))?;
+            fs::create_dir(&folder.path).map_err(with_path(&folder.path))?;
             folder.saved.iter().try_for_each(|saved| saved.give_to(&folder.path))?;
         }
         self.previous.iter().try_for_each(Entry::set_aside)?;
@@ -273,7 +273,7 @@ impl Entry {
 
     pub(super) fn set_aside(&self) -> Result<(), String> {
         let folder = self.aside.parent().unwrap_or(&self.aside);
-        DirBuilder::new().recursive(true).mode(0o700).create(folder).map_err(at(folder))?;
+        DirBuilder::new().recursive(true).mode(0o700).create(folder).map_err(with_path(folder))?;
         rename(&self.live, &self.aside)
     }
 }
@@ -322,12 +322,12 @@ fn names(folder: &Path) -> Result<BTreeSet<OsString>, String> {
 
 /// Renames to a free name. It never replaces a file.
 pub(super) fn rename(from: &Path, to: &Path) -> Result<(), String> {
-    destroy::rename(from, to)
+    destroy::rename_no_replace(from, to)
         .map_err(|error| format!("{} cannot be renamed to {}: {error}", from.display(), to.display()))
 }
 
 /// Writes the file system of a path to its disk.
 pub(super) fn sync(path: &Path) -> Result<(), String> {
     let folder = path.ancestors().find(|folder| is_directory(folder)).unwrap_or(path);
-    File::open(folder).and_then(|open| Ok(nix::unistd::syncfs(open)?)).map_err(at(folder))
+    File::open(folder).and_then(|open| Ok(nix::unistd::syncfs(open)?)).map_err(with_path(folder))
 }

@@ -22,7 +22,7 @@ pub(super) struct OwnPrograms<'a> {
 
 impl OwnPrograms<'_> {
     fn command(&self, words: &[String]) -> Result<Command, String> {
-        let mut command = program::of_words(words);
+        let mut command = program::command_from_argv(words);
         command.envs(secrets::variables(self.repository)?);
         command
             .env("PALISADE_CLUSTER", &self.backup.maker.cluster)

@@ -25,7 +25,6 @@ use palisade_client::jobs::JobFailureCause;
 use palisade_core::config::{BackupTool, Repository};
 
 use super::{Fetch, Fetched, Identity, Saved, Snapshot, Tool, below, needs_full};
-use crate::at;
 use crate::backup::database::scratch::Scratch;
 use crate::backup::database::{Database, as_postgres, give};
 use crate::backup::keep::Outdated;
@@ -34,6 +33,7 @@ use crate::backup::marks::Marks;
 use crate::backup::{BackupHere, prove, save};
 use crate::job::Stopped;
 use crate::run::Run;
+use crate::with_path;
 use info::{CLUSTER, MACHINE};
 
 pub(in crate::backup) struct PgBackRest<'a> {
@@ -102,7 +102,7 @@ impl Tool for PgBackRest<'_> {
 
     fn create(&self, run: &Run<'_>) -> Result<(), Stopped> {
         if let Some(directory) = self.repository.local_directory().filter(|one| !one.exists()) {
-            fs::create_dir(directory).map_err(at(directory))?;
+            fs::create_dir(directory).map_err(with_path(directory))?;
             give(directory)?;
         }
         self.ask(&mut self.command(&["stanza-create"])?, run)?;

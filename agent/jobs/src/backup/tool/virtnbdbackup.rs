@@ -27,7 +27,7 @@ use nix::unistd::{AccessFlags, access};
 use palisade_client::jobs::JobFailureCause;
 use palisade_core::config::Repository;
 use palisade_libvirt::backup_xml;
-use palisade_os::destroy::{Owner as _, Private};
+use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
 
 use super::{Fetch, Fetched, Identity, Saved, Snapshot, Tool};
 use crate::backup::guest::restore::RUNS;
@@ -95,7 +95,7 @@ impl<'a> VirtNbdBackup<'a> {
     /// The next backup reads its whole chain before it builds on it.
     fn distrust(&self) {
         // A host that has made no backup has no such file.
-        drop(Private.remove(&self.intact_file()));
+        drop(PrivateFiles.remove(&self.intact_file()));
     }
 
     /// No later increment builds on a file that a restore or a verification has found damaged.

@@ -63,7 +63,7 @@ fn unreachable(host: &str) -> Option<String> {
     let place = uri_of(host);
     // libvirt sends the memory of a guest to the name that the other host has given itself.
     let mut hostname = program::command("timeout", &["5", "virsh", "-q", "-c", &place, "hostname"]);
-    let Ok(name) = program::stdout(&mut hostname, TimeLimit::QUESTION).map(|name| name.trim().to_owned())
+    let Ok(name) = program::stdout(&mut hostname, TimeLimit::QUICK_QUERY).map(|name| name.trim().to_owned())
     else {
         return Some(format!("{instead}: `virsh -c qemu+ssh://{host}/system hostname` fails on this host"));
     };

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use palisade_client::status::TakeoverReadiness;
 use palisade_core::config::OrderKind;
-use palisade_os::wait::Poll;
+use palisade_os::wait::PollResult;
 
 use super::super::servers::{Reading, STEP_TIMEOUT, Servers};
 use super::{Plan, Way, is_strict, obstacle};
@@ -128,8 +128,8 @@ fn restart_standby(servers: &Servers<'_>, host: &str, primary: &str) -> Result<(
         servers.order(OrderKind::ReleaseReplica, host)?;
         let released =
             servers.until(RELEASE_TIMEOUT, |now| match now.copy(host).is_some_and(|copy| copy.is_in_sync) {
-                true => Poll::Pending(format!("{primary} still waits for the replica on {host}")),
-                false => Poll::Done(()),
+                true => PollResult::Pending(format!("{primary} still waits for the replica on {host}")),
+                false => PollResult::Done(()),
             });
         // The restart is as safe without it.
         drop(released);
@@ -144,27 +144,30 @@ fn await_standby(servers: &Servers<'_>, before: &Before<'_>) -> Result<String, F
     let (host, mut down_since) = (before.host, None);
     servers.until(STEP_TIMEOUT, |now| {
         let Some((copy, server)) = now.copy(host).zip(now.server(host)) else {
-            return Poll::Pending(format!("{host} does not report its replica"));
+            return PollResult::Pending(format!("{host} does not report its replica"));
         };
         down_since = server.exit_error.as_ref().map(|_| down_since.unwrap_or_else(Instant::now));
         if let Some(error) =
             server.exit_error.as_ref().filter(|_| down_since.is_some_and(|at| at.elapsed() > FAILED_START))
         {
-            return Poll::Failed(format!("PostgreSQL does not start on {host}: {error}"));
+            return PollResult::Failed(format!("PostgreSQL does not start on {host}: {error}"));
         }
         if server.started_at_ms.is_none() || server.started_at_ms == before.started_ms {
             let why = server.no_answer_reason.as_deref().unwrap_or("it has not stopped yet");
-            return Poll::Pending(format!("PostgreSQL on {host} has not started again: {why}"));
+            return PollResult::Pending(format!("PostgreSQL on {host} has not started again: {why}"));
         }
         let runs = format!("{host} runs PostgreSQL {} as a standby", server.version);
         let behind = |state: &str| {
-            Poll::Behind(format!("the replica on {host} {state}"), copy.unapplied_bytes().unwrap_or(u64::MAX))
+            PollResult::PendingBytes(
+                format!("the replica on {host} {state}"),
+                copy.unapplied_bytes().unwrap_or(u64::MAX),
+            )
         };
         match copy.takeover_readiness() {
-            _ if copy.is_primary() => Poll::Failed(format!("{host} has become the primary")),
+            _ if copy.is_primary() => PollResult::Failed(format!("{host} has become the primary")),
             _ if copy.behind_bytes.is_none() => behind("does not follow the primary"),
-            TakeoverReadiness::Ready => Poll::Done(format!("{runs}, and can take over\n")),
-            TakeoverReadiness::OutOfSync if !before.counted => Poll::Done(format!("{runs}\n")),
+            TakeoverReadiness::Ready => PollResult::Done(format!("{runs}, and can take over\n")),
+            TakeoverReadiness::OutOfSync if !before.counted => PollResult::Done(format!("{runs}\n")),
             TakeoverReadiness::OutOfSync | TakeoverReadiness::Unknown => behind("is not in sync"),
             TakeoverReadiness::Slow(_) => behind("has not applied all that it has received"),
             TakeoverReadiness::WouldFail(why) => behind(&format!("cannot take over: {why}")),
@@ -177,16 +180,16 @@ fn await_primary(servers: &Servers<'_>, host: &str, before: &Before<'_>) -> Resu
     let name = servers.name;
     let version = servers.until(STEP_TIMEOUT, |now| {
         let Some((copy, server)) = now.primary().and_then(|copy| Some((copy, copy.server.as_ref()?))) else {
-            return Poll::Pending(format!("workload {name} does not run"));
+            return PollResult::Pending(format!("workload {name} does not run"));
         };
         // Only a standby reports a delay.
         let is_new = server.started_at_ms.is_some() && server.replay_delay_ms.is_none();
         match () {
             () if !is_new || (copy.host == before.host && server.started_at_ms == before.started_ms) => {
-                Poll::Pending(format!("workload {name} has not started again"))
+                PollResult::Pending(format!("workload {name} has not started again"))
             }
-            () if copy.host == host => Poll::Done(server.version.clone()),
-            () => Poll::Failed(format!(
+            () if copy.host == host => PollResult::Done(server.version.clone()),
+            () => PollResult::Failed(format!(
                 "{host} has not started {name}. To see the cause, run `palisade why {name}`"
             )),
         }

@@ -277,7 +277,7 @@ impl<'a> Direct<'a> {
         let Ok(Answered { order, answer, took }) = answered else { return };
         let (device, words) = (device_name(self.cluster, order.device), in_words(&answer));
         self.say(&format!("{device}: {words}"));
-        let took_ms = time::ms(took);
+        let took_ms = time::duration_ms(took);
         let (victim, command) = (self.who.clone(), order.command);
         let code = Some((&answer).into());
         self.record(record::OrderAnswered {
@@ -353,7 +353,7 @@ impl<'a> Direct<'a> {
 
     /// Milliseconds since this fence began.
     fn now(&self) -> Time {
-        Time(time::ms(self.begun.elapsed()))
+        Time(time::duration_ms(self.begun.elapsed()))
     }
 
     fn say(&self, text: &str) {

@@ -13,7 +13,7 @@ use crate::config_change::{Changed, EditError, apply_edit};
 use crate::containers::WrapperUnit;
 use crate::database_unit::is_database;
 use crate::facts::HostFacts;
-use crate::files::CONFIG;
+use crate::files::CONFIG_PATH;
 use crate::orders;
 
 /// `systemd.unit(5)`.
@@ -56,7 +56,7 @@ impl Plan {
         let name = &options.name;
         if before.cluster().workload_named(name).is_some() {
             return Err(Failure::usage(format!(
-                "{CONFIG} has a workload {name} already. Choose another name, or edit the workload there and run `palisade push`"
+                "{CONFIG_PATH} has a workload {name} already. Choose another name, or edit the workload there and run `palisade push`"
             )));
         }
         let hosts = hosts(options, before.cluster(), facts)?;
@@ -78,10 +78,10 @@ impl Plan {
             ))
         };
         let edited =
-            apply_edit(before, CONFIG, |edit| edit.add_workload(&table(options, &hosts, &containers)));
+            apply_edit(before, CONFIG_PATH, |edit| edit.add_workload(&table(options, &hosts, &containers)));
         let Changed { written: new, lines } = edited.map_err(|error| match error {
             EditError::InvalidToml => {
-                Failure::usage(format!("{CONFIG} is not valid TOML. Run `palisade check config`"))
+                Failure::usage(format!("{CONFIG_PATH} is not valid TOML. Run `palisade check config`"))
             }
             EditError::InvalidResult(error) => refusal(&error),
         })?;
@@ -116,7 +116,7 @@ impl Plan {
     }
 
     pub(super) fn in_words(&self, is_started: bool) -> String {
-        let mut text = format!("{CONFIG} gets these lines on every host:\n{}", self.lines);
+        let mut text = format!("{CONFIG_PATH} gets these lines on every host:\n{}", self.lines);
         if is_started && !self.services.is_empty() {
             text += &format!(
                 "{} will be stopped and disabled on {}. Then the cluster starts the workload on one host.\n",

@@ -56,7 +56,7 @@ impl PgBackRest<'_> {
 
     /// The backups that restore every second of the last `full_every`.
     pub(super) fn promised<'a>(&self, info: &'a Info, run: &Run<'_>) -> Result<Vec<&'a Backup>, Stopped> {
-        let since = time::seconds(SystemTime::now()).saturating_sub(self.full_every.as_secs());
+        let since = time::unix_seconds(SystemTime::now()).saturating_sub(self.full_every.as_secs());
         let sound = || info.backup.iter().filter(|one| one.error != Some(true));
         // After a major upgrade, the period may begin in an earlier database.
         let first = sound().rfind(|one| one.timestamp.stop <= since).map_or(0, |one| one.database.id);

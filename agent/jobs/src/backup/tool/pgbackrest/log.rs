@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use palisade_os::destroy::{NoData, Owner as _};
+use palisade_os::destroy::{DatalessFile, OwnershipCheck as _};
 use palisade_os::file;
 
 use super::PgBackRest;
@@ -83,7 +83,7 @@ impl PgBackRest<'_> {
         )?;
         let segment = self.database.ask("select pg_walfile_name(pg_switch_wal())", run)?;
         let waits = self.database.data()?.join(format!("pg_wal/archive_status/{segment}.ready"));
-        while waits.try_exists().map_err(crate::at(&waits))? {
+        while waits.try_exists().map_err(crate::with_path(&waits))? {
             if begun.elapsed() > SENT || self.database.ask(FAILURES, run)? != failures {
                 return Err("PostgreSQL does not archive its WAL. Its log in /var/log/postgresql says why"
                     .to_owned()
@@ -97,11 +97,12 @@ impl PgBackRest<'_> {
     /// Lets PostgreSQL send its log to this repository again, and sends the files that this host has and the archive lacks: those of the time
     /// in which the repository was away, and the last ones of a primary that has died, which its standby never sends. The stanza must be ours.
     pub(in crate::backup) fn fill_gaps(&self, run: &Run<'_>) -> Result<Filled, Stopped> {
-        NoData.remove(&self.away_file()).map_err(crate::at(&self.away_file()))?;
+        DatalessFile.remove(&self.away_file()).map_err(crate::with_path(&self.away_file()))?;
         let (info, live) = (self.info(run)?, self.live(run)?);
         let log = self.database.data()?.join("pg_wal");
-        let names =
-            |folder: &std::path::Path| file::names(folder).map(BTreeSet::from_iter).map_err(String::from);
+        let names = |folder: &std::path::Path| {
+            file::list_names(folder).map(BTreeSet::from_iter).map_err(String::from)
+        };
         // PostgreSQL marks a file as done when it has sent it, or has received all of it. Read before the archive is listed.
         let (files, marks) = (names(&log)?, names(&log.join("archive_status"))?);
         let is_marked = |name: &str, mark: &str| marks.contains(&format!("{name}.{mark}"));

@@ -13,12 +13,12 @@ use serde::{Deserialize, Serialize};
 use super::PgBackRest;
 use super::stored::Stored;
 use super::timelines::Point;
-use crate::at;
 use crate::backup::Snapshot;
 use crate::backup::database::quoted;
 use crate::job::Stopped;
 use crate::program::Limit;
 use crate::run::Run;
+use crate::with_path;
 
 /// A repository that needs longer for this small file is away. The other repository waits meanwhile.
 const ANSWER: Duration = Duration::from_secs(20);
@@ -141,7 +141,8 @@ impl PgBackRest<'_> {
 
     fn write_owner(&self, id: Option<String>, run: &Run<'_>) -> Result<(), Stopped> {
         let random = Path::new("/proc/sys/kernel/random/uuid");
-        let id = id.map_or_else(|| fs::read_to_string(random).map_err(at(random)), Ok)?.trim().to_owned();
+        let id =
+            id.map_or_else(|| fs::read_to_string(random).map_err(with_path(random)), Ok)?.trim().to_owned();
         let owner =
             Owner { id, cluster: self.backup.maker.cluster.clone(), machines: self.backup.machines.clone() };
         let text =

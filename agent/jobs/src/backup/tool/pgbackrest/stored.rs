@@ -126,7 +126,7 @@ impl PgBackRest<'_> {
         snapshots: &[Snapshot],
         run: &Run<'_>,
     ) -> Result<Option<Vec<String>>, Stopped> {
-        let (info, second) = (self.info(run)?, at.map(time::seconds));
+        let (info, second) = (self.info(run)?, at.map(time::unix_seconds));
         let in_time = |one: &&Backup| second.is_none_or(|second| one.timestamp.stop <= second);
         let mut backups: Vec<&Backup> =
             snapshots.iter().filter_map(|one| info.named(&one.id)).filter(in_time).collect();

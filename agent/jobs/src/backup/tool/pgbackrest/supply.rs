@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::SystemTime;
 
 use palisade_client::jobs::JobFailureCause;
-use palisade_os::destroy::{Owner as _, Private};
+use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
 
 use super::PgBackRest;
 use super::stored::Stored;
@@ -78,7 +78,7 @@ impl Supply<'_> {
     }
 
     fn get(&self, name: &str, to: &Path, run: &Run<'_>) -> Result<(), Stopped> {
-        drop(Private.remove(to));
+        drop(PrivateFiles.remove(to));
         let mut get =
             self.tool.command(&["archive-get", &format!("--pg1-path={}", self.data.display()), name])?;
         self.tool.does(get.arg(to), run)
@@ -92,7 +92,7 @@ impl Supply<'_> {
             .iter()
             .filter(|(one, _)| one.position >= size.begin(position) && self.history.has(**one, *size));
         let second = later.map(|(_, second)| *second).filter(|second| *second > 0).min()?;
-        (second.saturating_add(CLOCKS_DIFFER_S) < time::seconds(dated)).then(|| {
+        (second.saturating_add(CLOCKS_DIFFER_S) < time::unix_seconds(dated)).then(|| {
             format!(
                 "the restored data can lack writes from before the wanted time. It ends before a transaction that is dated {}, but was \
                  archived by {}, so the clock of the database's host was ahead of the repository's. If only the repository's \

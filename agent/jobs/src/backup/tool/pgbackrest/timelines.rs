@@ -230,7 +230,7 @@ impl Timelines {
     /// When a restore has put a timeline in the place of the live data, as its history says.
     fn restored(&self, timeline: u32) -> Option<u64> {
         let (_, written) = self.forks.get(&timeline)?.reason.split_once(RESTORED_AT)?;
-        time::parse(written).map(time::seconds)
+        time::parse(written).map(time::unix_seconds)
     }
 
     /// The second from which a timeline was the live one. Its history file is younger if it was copied, or sent late.

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::Instant;
 
-use palisade_os::destroy::{Owner as _, Private};
+use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
 use palisade_os::file;
 use palisade_os::sync::lock;
 use sha2::{Digest as _, Sha256};
@@ -25,7 +25,7 @@ pub(super) fn remove_damaged_files(begun: Instant) -> bool {
     // Files lie among the folders. If a damaged one is missed, the error of restic is reported.
     let inside = |folder: PathBuf| file::list(&folder).unwrap_or_default().into_iter();
     let files = inside(folder()).flat_map(inside).flat_map(inside).flat_map(inside);
-    if files.filter(|file| is_damaged(file) && Private.remove(file).is_ok()).count() > 0 {
+    if files.filter(|file| is_damaged(file) && PrivateFiles.remove(file).is_ok()).count() > 0 {
         *repaired = Some(Instant::now());
     }
     repaired.is_some_and(|at| at > begun)

@@ -28,7 +28,7 @@ impl Restic<'_> {
         let for_server =
             settings.retention.map(|keep| command_for_server(self.backup, &keep)).unwrap_or_default();
         // Unused data is removed once a day, since that reads the whole index.
-        let (today, place) = (time::seconds(SystemTime::now()) / DAY_S, &self.repository.location);
+        let (today, place) = (time::unix_seconds(SystemTime::now()) / DAY_S, &self.repository.location);
         let prunes = run.memory.borrow().pruned_day.get(place) != Some(&today);
         if self.repository.append_only {
             // The lock of a host that has died in a backup would keep the server's command from running for ever.

@@ -135,7 +135,9 @@ mod tests {
     }
 
     fn wait_for_locks(count: usize) {
-        assert!(wait::within(Duration::from_secs(60), Duration::from_millis(10), || locks().len() == count));
+        assert!(
+            wait::until_true(Duration::from_secs(60), Duration::from_millis(10), || locks().len() == count)
+        );
     }
 
     /// Kills the last restic that Palisade has started, as the end of its parent does.
@@ -149,7 +151,7 @@ mod tests {
             "cat /proc/$(($(tail -c 4 /var/lib/palisade/restic-processes | od -An -tu4)))/task/*/syscall";
         let write = format!("{} 0x1 ", nix::libc::SYS_write);
         let prints = || shell(calls).lines().any(|call| call.starts_with(&write));
-        assert!(wait::within(Duration::from_secs(60), Duration::from_millis(10), prints));
+        assert!(wait::until_true(Duration::from_secs(60), Duration::from_millis(10), prints));
     }
 
     fn leave_own_lock(restic: &Restic<'_>) {

@@ -12,14 +12,14 @@ use std::process::Command;
 use std::time::{Duration, Instant, SystemTime};
 
 use palisade_client::jobs::JobFailureCause;
-use palisade_os::destroy::Owner;
+use palisade_os::destroy::OwnershipCheck;
 use serde::Deserialize;
 
 use super::{Failure, Restic, failure_of};
-use crate::at;
 use crate::job::Stopped;
 use crate::program::Ended;
 use crate::run::Run;
+use crate::with_path;
 
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// The locks are read so often if other commands keep taking new ones meanwhile.
@@ -110,7 +110,7 @@ impl OwnLock {
     }
 }
 
-impl Owner for OwnLock {
+impl OwnershipCheck for OwnLock {
     fn owns(&self, path: &Path) -> bool {
         path == self.0
     }
@@ -173,7 +173,7 @@ impl Restic<'_> {
         for (id, lock) in self.locks(&ids, run) {
             let fate = lock.fate(host.trim_end(), &own, Process::of, SystemTime::now());
             match self.repository.local_directory().and_then(|directory| OwnLock::of(directory, &id, fate)) {
-                Some(file) => file.remove(&file.0).map_err(at(&file.0))?,
+                Some(file) => file.remove(&file.0).map_err(with_path(&file.0))?,
                 None => fates.push(fate),
             }
         }

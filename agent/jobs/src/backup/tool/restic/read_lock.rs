@@ -12,7 +12,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use nix::fcntl::{FcntlArg, fcntl};
-use palisade_os::program::{Error, TimeLimit};
+use palisade_os::program::{ProgramError, TimeLimit};
 
 use super::{Failure, LeftLock};
 use crate::program;
@@ -69,11 +69,12 @@ fn hold(command: &mut Command, left: &LeftLock, released: &Receiver<()>) -> Opti
     let note = left.note();
     // The intent is on the disk.
     let mut restic = program::start(command.stdout(writer).stderr(Stdio::piped())).ok()?;
-    while released.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) && restic.runs() {}
+    while released.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) && restic.is_running() {}
     reader.read_exact(&mut filling).ok()?;
-    let (limit, mut errors) = (TimeLimit::Of(restic.begun().elapsed() + END_TIMEOUT), Vec::new());
-    let status =
-        restic.wait::<Error>(limit, &mut || Ok(()), &mut |_, bytes| errors.extend_from_slice(bytes)).ok()?;
+    let (limit, mut errors) = (TimeLimit::After(restic.started_at().elapsed() + END_TIMEOUT), Vec::new());
+    let status = restic
+        .wait::<ProgramError>(limit, &mut || Ok(()), &mut |_, bytes| errors.extend_from_slice(bytes))
+        .ok()?;
     let errors: Vec<String> = String::from_utf8_lossy(&errors).lines().map(str::to_owned).collect();
     note.end(status.code(), &errors);
     (!status.success()).then(|| Failure::of(status.code(), &errors))

@@ -8,7 +8,7 @@ use std::path::Path;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 
-use crate::at;
+use crate::with_path;
 
 /// The usual cluster of qcow2.
 const BLOCK: usize = 64 << 10;
@@ -46,7 +46,7 @@ impl Blocks {
         let texts: BTreeMap<_, _> =
             self.0.iter().map(|(target, bits)| (target, BASE64_STANDARD.encode(bits))).collect();
         let path = folder.join(FILE);
-        fs::write(&path, serde_json::json!(texts).to_string()).map_err(at(&path))
+        fs::write(&path, serde_json::json!(texts).to_string()).map_err(with_path(&path))
     }
 
     pub(super) fn write(&mut self, target: &str, offset: u64, data: &[u8]) {

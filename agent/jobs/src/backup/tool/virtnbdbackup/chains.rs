@@ -10,8 +10,8 @@ use std::time::SystemTime;
 
 use palisade_client::format::GUEST_REPOSITORY;
 use palisade_libvirt::backup_xml;
-use palisade_os::destroy::{self, Owner as _, remove_empty_folder};
-use palisade_os::file::{self, Access, ReadError, Survives};
+use palisade_os::destroy::{self, OwnershipCheck as _, remove_empty_folder};
+use palisade_os::file::{self, Durability, FileAccess, ReadError};
 use serde::{Deserialize, Serialize};
 
 use super::point::{Point, is_plain};
@@ -19,7 +19,7 @@ use super::{blocks, names};
 use crate::backup::tool::Identity;
 use crate::backup::{Maker, Owner};
 use crate::trouble::Trouble;
-use crate::{at, time};
+use crate::{time, with_path};
 
 /// Has the id of the repository.
 const IDENTITY: &str = "palisade-repository";
@@ -59,13 +59,13 @@ impl Chains<'_> {
             Err(error) if [ErrorKind::NotFound, ErrorKind::InvalidData].contains(&error.kind()) => {
                 String::new()
             }
-            Err(error) => return Err(at(&path)(error)),
+            Err(error) => return Err(with_path(&path)(error)),
         };
         if !id.is_empty() && id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             return Ok(Identity::Id(id));
         }
         // An empty directory may be a mount point.
-        for chain in file::names(&self.root)? {
+        for chain in file::list_names(&self.root)? {
             if !self.numbers(&chain)?.is_empty() {
                 return Ok(Identity::Unnamed);
             }
@@ -78,7 +78,11 @@ impl Chains<'_> {
         if let Identity::Id(_) = self.identity()? {
             return Ok(());
         }
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.root).map_err(at(&self.root))?;
+        fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&self.root)
+            .map_err(with_path(&self.root))?;
         write(&self.root, IDENTITY, format!("{:032x}\n", random()?).as_bytes())
     }
 
@@ -135,16 +139,16 @@ impl Chains<'_> {
         if self.is_own(chain) {
             return Ok(());
         }
-        fs::DirBuilder::new().mode(0o700).create(&folder).map_err(at(&folder))?;
+        fs::DirBuilder::new().mode(0o700).create(&folder).map_err(with_path(&folder))?;
         self.stamp(chain).inspect_err(|_| drop(remove_empty_folder(&folder)))
     }
 
     /// The numbers of the notes in a chain, in their order.
     pub(super) fn numbers(&self, chain: &str) -> Result<Vec<u32>, String> {
         // Files and the folders of other users, such as `lost+found`, may lie beside the chains.
-        let names = file::names(&self.folder(chain))
-            .or_else(ReadError::empty_if_file)
-            .or_else(ReadError::empty_if_denied)?;
+        let names = file::list_names(&self.folder(chain))
+            .or_else(ReadError::default_if_not_folder)
+            .or_else(ReadError::default_if_denied)?;
         Ok(numbers_in(&names))
     }
 
@@ -172,10 +176,10 @@ impl Chains<'_> {
     pub(super) fn add(&self, chain: &str, number: u32, point: &Point) -> Result<(), String> {
         let folder = self.folder(chain);
         for path in point.files.iter().map(|name| folder.join(name)) {
-            File::open(&path).and_then(|file| file.sync_all()).map_err(at(&path))?;
+            File::open(&path).and_then(|file| file.sync_all()).map_err(with_path(&path))?;
         }
         write(&folder, &note(number), &GUEST_REPOSITORY.encode(point).map_err(|error| error.to_string())?)?;
-        File::open(&self.root).and_then(|root| root.sync_all()).map_err(at(&self.root))
+        File::open(&self.root).and_then(|root| root.sync_all()).map_err(with_path(&self.root))
     }
 
     /// SAFE-14: fails unless the chain names this cluster as its maker.
@@ -204,7 +208,7 @@ impl Chains<'_> {
         let data = names.iter().filter(|name| {
             names::is_of_backup(name, self.domain, &boot_files) && !names::is_description(name)
         });
-        let checkpoints = file::names(&folder.join(CHECKPOINTS))?.into_iter();
+        let checkpoints = file::list_names(&folder.join(CHECKPOINTS))?.into_iter();
         let checkpoints =
             checkpoints.filter(|name| name.strip_suffix(".xml").and_then(names::number).is_some());
         let temporary = names.iter().filter(|name| file::is_temporary(name)).cloned();
@@ -261,7 +265,7 @@ fn listed(folder: &Path) -> Result<Vec<String>, String> {
 /// Owns the files in the folder of a chain that this cluster has made.
 pub(super) struct OwnChain(PathBuf);
 
-impl destroy::Owner for OwnChain {
+impl destroy::OwnershipCheck for OwnChain {
     fn owns(&self, path: &Path) -> bool {
         path.starts_with(&self.0)
     }
@@ -270,7 +274,7 @@ impl destroy::Owner for OwnChain {
 impl OwnChain {
     fn remove_named(&self, name: &str) -> Result<(), String> {
         let path = self.0.join(name);
-        self.remove(&path).map_err(at(&path))
+        self.remove(&path).map_err(with_path(&path))
     }
 }
 
@@ -282,11 +286,11 @@ fn check_format(path: &Path) -> Result<(), String> {
 fn write(folder: &Path, name: &str, content: &[u8]) -> Result<(), String> {
     let path = folder.join(name);
     check_format(&path)?;
-    file::replace(&path, content, Access::Umask, Survives::PowerFailure).map_err(at(&path))
+    file::replace(&path, content, FileAccess::Umask, Durability::PowerFailure).map_err(with_path(&path))
 }
 
 fn random() -> Result<u128, String> {
     let (path, mut bytes) = (Path::new("/dev/urandom"), [0; 16]);
-    File::open(path).and_then(|mut file| file.read_exact(&mut bytes)).map_err(at(path))?;
+    File::open(path).and_then(|mut file| file.read_exact(&mut bytes)).map_err(with_path(path))?;
     Ok(u128::from_be_bytes(bytes))
 }

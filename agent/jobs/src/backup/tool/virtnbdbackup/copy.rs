@@ -3,15 +3,15 @@
 use std::process::Command;
 use std::time::Duration;
 
-use palisade_os::destroy::Owner as _;
+use palisade_os::destroy::OwnershipCheck as _;
 
 use super::{VirtNbdBackup, chains};
-use crate::at;
 use crate::backup::save::SAVING;
 use crate::backup::tool::{Saved, Snapshot, Tool};
 use crate::disks::bytes_in;
 use crate::job::Stopped;
 use crate::run::Run;
+use crate::with_path;
 
 impl VirtNbdBackup<'_> {
     /// The backup of the first repository that this one is to get. `None`: the first repository is away, or has failed.
@@ -58,7 +58,7 @@ impl VirtNbdBackup<'_> {
             to.own_chain(chain)?
                 .claim(&path)
                 .and_then(|damaged| damaged.replace_with(&partial))
-                .map_err(at(&path))?;
+                .map_err(with_path(&path))?;
             if let Err(damage) = intact.check(&point, &folder, name, run)? {
                 first.distrust();
                 let effect = format!("the copy of {} has failed", source.join(name).display());

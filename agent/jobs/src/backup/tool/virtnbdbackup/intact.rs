@@ -12,11 +12,11 @@ use palisade_client::format::GUEST_REPOSITORY;
 use super::chains::Chains;
 use super::point::Point;
 use super::stream::{Layer, Reader, Sum};
-use crate::at;
 use crate::backup::tool::PARTS;
 use crate::job::Stopped;
 use crate::run::Run;
 use crate::trouble::Trouble;
+use crate::with_path;
 
 /// The step in which the files of the repository are read.
 const READING: &str = "reading the saved files";
@@ -131,7 +131,7 @@ pub(super) fn verify(chains: &Chains<'_>, part: Option<u64>, run: &Run<'_>) -> R
                 point.compare(&folder, &name, &sum)?;
                 if noted.is_none() {
                     let beside = path.with_added_extension("sha256");
-                    fs::write(&beside, sum.sha256).map_err(at(&beside))?;
+                    fs::write(&beside, sum.sha256).map_err(with_path(&beside))?;
                 }
                 has_read = true;
             }

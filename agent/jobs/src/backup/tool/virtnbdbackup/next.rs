@@ -12,10 +12,10 @@ use super::intact::{self, Intact};
 use super::names;
 use super::point::{LiveImage, Point, sum_of};
 use super::stream::{Piece, Reader};
-use crate::at;
 use crate::backup::guest::bitmaps::Guest;
 use crate::job::Stopped;
 use crate::run::Run;
+use crate::with_path;
 
 /// The backup that is to be made.
 pub(super) struct Next {
@@ -41,7 +41,7 @@ impl Next {
         let point = &mut self.point;
         point.description = names::description(self.number);
         let path = folder.join(&point.description);
-        let xml = fs::read_to_string(&path).map_err(at(&path))?;
+        let xml = fs::read_to_string(&path).map_err(with_path(&path))?;
         if backup_xml::file_disks_to_save(&xml)?.0 != guest.disks {
             return Err(format!(
                 "the backup is incomplete: {} names other disks than the guest has",
@@ -71,7 +71,7 @@ impl Next {
                 progress()
             })?;
             sums.insert(layer.name, sum);
-            let live = fs::metadata(&disk.file).map_err(at(&disk.file))?;
+            let live = fs::metadata(&disk.file).map_err(with_path(&disk.file))?;
             let image = LiveImage { bytes, user: live.uid(), group: live.gid(), mode: live.mode() & 0o777 };
             point.images.insert(target.clone(), image);
             point.disks.insert(target.clone(), disk.file.clone());

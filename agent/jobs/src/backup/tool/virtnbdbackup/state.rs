@@ -3,17 +3,17 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use palisade_os::file::{self, Access, Survives};
+use palisade_os::file::{self, Durability, FileAccess};
 
 use super::next::Next;
 use super::point::{Point, sum_of};
 use super::stream::damaged;
 use super::{VirtNbdBackup, names};
-use crate::at;
 use crate::backup::guest::restore;
 use crate::backup::tool::Fetch;
 use crate::job::Stopped;
 use crate::run::Run;
+use crate::with_path;
 
 impl Next {
     /// Adds the state, and the folder in which the guest has it.
@@ -24,7 +24,7 @@ impl Next {
     ) -> Result<(), String> {
         let path = folder.join(names::state(self.number));
         self.point.state = Some(place);
-        file::replace(&path, &bytes, Access::Private, Survives::Crash).map_err(at(&path))
+        file::replace(&path, &bytes, FileAccess::Private, Durability::ProcessCrash).map_err(with_path(&path))
     }
 }
 

@@ -7,15 +7,15 @@ use std::time::SystemTime;
 
 use palisade_client::format::JOB;
 use palisade_client::jobs::RESULTS;
-use palisade_os::destroy::{Owner as _, Private};
-use palisade_os::file::{self, Access, Survives};
+use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
+use palisade_os::file::{self, Durability, FileAccess};
 use serde::{Deserialize, Serialize};
 
 use super::pieces::Pieces;
 use crate::backup::Snapshot;
 use crate::backup::swap::checksum;
 use crate::backup::tool::restic::Restic;
-use crate::{at, time};
+use crate::{time, with_path};
 
 /// So often all pieces are read, which checks the bitmap.
 const FULL_READ_INTERVAL_S: u64 = 7 * 24 * 3600;
@@ -46,7 +46,7 @@ impl Baseline {
         let path = file_of(restic);
         // A record that cannot be read costs only a full read.
         let baseline: Option<Self> = JOB.read(&path).unwrap_or_default();
-        Private.remove(&path).map_err(at(&path))?;
+        PrivateFiles.remove(&path).map_err(with_path(&path))?;
         let tags = last.filter(|last| last.complete).and_then(|last| last.tags.as_ref());
         Ok(baseline
             .filter(|baseline| tags.is_some_and(|tags| tags.contains(&baseline.tag())))
@@ -56,7 +56,7 @@ impl Baseline {
     /// That of a backup which begins now, without its disks.
     pub(super) fn next(&self) -> Self {
         // The clock may have been set back.
-        let time_s = time::seconds(SystemTime::now()).max(self.time_s.saturating_add(1));
+        let time_s = time::unix_seconds(SystemTime::now()).max(self.time_s.saturating_add(1));
         let is_due = time_s.abs_diff(self.full_read_s) >= FULL_READ_INTERVAL_S;
         Self {
             token: format!("{}-{}", time::now_ms(), std::process::id()),
@@ -77,7 +77,7 @@ impl Baseline {
     /// The bitmaps do not outlast a power failure either.
     pub(super) fn keep(&self, restic: &Restic<'_>) -> Result<(), String> {
         let path = file_of(restic);
-        let bytes = JOB.encode(self).map_err(at(&path))?;
-        file::replace(&path, &bytes, Access::Private, Survives::Crash).map_err(at(&path))
+        let bytes = JOB.encode(self).map_err(with_path(&path))?;
+        file::replace(&path, &bytes, FileAccess::Private, Durability::ProcessCrash).map_err(with_path(&path))
     }
 }

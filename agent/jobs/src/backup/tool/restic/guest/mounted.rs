@@ -9,7 +9,7 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use palisade_os::program::Running;
+use palisade_os::program::RunningProgram;
 
 use super::archive::{COPY_OF_HEAD, FILE, Head, SavedDisk};
 use super::pieces::{self, PIECE_BYTES};
@@ -31,7 +31,7 @@ pub(super) struct Mounted {
     _restic: Server,
 }
 
-struct Server(Running);
+struct Server(RunningProgram);
 
 impl Drop for Server {
     fn drop(&mut self) {
@@ -51,7 +51,7 @@ impl Mounted {
         let mut server = Server(program::start(run.marked(&mut command))?);
         let ids = format!("/proc/{}/root{}/ids", server.0.id(), point.display());
         while !Path::new(&ids).exists() {
-            if !server.0.runs() {
+            if !server.0.is_running() {
                 let why = "`restic mount` has failed. It needs a sound index, and the package fuse3";
                 return Err(why.to_owned().into());
             }

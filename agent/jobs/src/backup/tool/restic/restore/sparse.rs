@@ -15,11 +15,11 @@ use serde::Deserialize;
 use super::listing::{Listing, as_listed};
 use super::zeros::{punch, write};
 use super::{Fetch, Restic, nanoseconds, permissions};
-use crate::at;
 use crate::backup::attributes::Attributes;
 use crate::backup::tool::below;
 use crate::job::Stopped;
 use crate::run::Run;
+use crate::with_path;
 
 /// restic cuts zeros into pieces of this size (`chunker.MinSize`), and names a piece by its SHA-256.
 const PIECE: u64 = 512 << 10;
@@ -148,11 +148,11 @@ impl Sparse {
                 let of_folder = Attributes::of(folder)?;
                 if let Some(first) = first_names.get(&(node.device_id, node.inode)).filter(|_| node.links > 1)
                 {
-                    fs::hard_link(first, &file).map_err(at(&file))?;
+                    fs::hard_link(first, &file).map_err(with_path(&file))?;
                 } else {
                     let mut dump = restic.command(&["dump", "--no-lock", &fetch.snapshot.id])?;
                     dump.arg(saved);
-                    restic.output(dump, run, |content| write(content, &file).map_err(at(&file)))?;
+                    restic.output(dump, run, |content| write(content, &file).map_err(with_path(&file)))?;
                     attributes.give_to(&file)?;
                     first_names.insert((node.device_id, node.inode), file.clone());
                 }
@@ -172,7 +172,7 @@ impl Sparse {
         }
         // A new hole changes the time, and clears the capabilities.
         let before = Attributes::of(file)?;
-        punch(file).map_err(at(file))?;
+        punch(file).map_err(with_path(file))?;
         before.give_to(file)
     }
 }
