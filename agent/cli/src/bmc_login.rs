@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use palisade_agent::health::bmc::{self, Lan};
 use palisade_core::config::{Cluster, SecretRef};
-use palisade_devices::{Access, Secret, Surroundings};
+use palisade_devices::{DeviceAccess, DriverContext, Secret};
 use palisade_ladder::{DeviceError as DeviceFailure, DeviceIdentity, DeviceResponse};
 use palisade_os::secret;
 use zeroize::Zeroizing;
@@ -389,12 +389,17 @@ fn prove(host: DraftHost, password: &[u8]) -> Result<(), Refusal> {
         refused("internal error: the settings of the BMC contain no fence device".to_owned())
     })?;
     let load = |_: &SecretRef| Ok(Secret::new(password.to_vec()));
-    let around =
-        Surroundings { load: &load, read: &read, cluster: &cluster, fences: device.target_host, me: None };
-    let access = Access::to(device, &around).map_err(refused)?;
+    let around = DriverContext {
+        load_secret: &load,
+        read_file: &read,
+        cluster: &cluster,
+        fenced_host: device.target_host,
+        local_host: None,
+    };
+    let access = DeviceAccess::new(device, &around).map_err(refused)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| refused(error.to_string()))?;
-    match runtime.block_on(access.prove(Duration::from_millis(device.answer_timeout.0))) {
+    match runtime.block_on(access.check_path(Duration::from_millis(device.answer_timeout.0))) {
         Ok(DeviceResponse::PathVerified(proven)) if proven.may_fence => Ok(()),
         Ok(DeviceResponse::PathVerified(_)) => {
             Err(refused("the BMC account lacks permission to control power. Give the account operator privilege in the BMC".to_owned()))

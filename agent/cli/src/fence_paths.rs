@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use palisade_agent::{fences, identity};
 use palisade_core::config::{Cluster, Device, DeviceHints};
-use palisade_devices::Access;
+use palisade_devices::DeviceAccess;
 use palisade_ladder::{DeviceError as DeviceFailure, DeviceReading, DeviceResponse, VerifiedFencePath};
 
 use super::command::Failure;
@@ -62,8 +62,8 @@ async fn prove_all(cluster: &Cluster, devices: &[Device]) -> Vec<Verdict> {
     verdicts
 }
 
-async fn prove(device: Device, access: Result<Access, String>) -> Verdict {
-    verdict(&device, access?.prove(Duration::from_millis(device.answer_timeout.0)).await)
+async fn prove(device: Device, access: Result<DeviceAccess, String>) -> Verdict {
+    verdict(&device, access?.check_path(Duration::from_millis(device.answer_timeout.0)).await)
 }
 
 /// What the answer of a device to a proof means.

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use palisade_core::action::DeviceOrderId;
 use palisade_core::config::{Cluster, Device, SecretRef};
-use palisade_devices::scsi::Me;
-use palisade_devices::{Access, DeviceHandle, Reprove, Secret, Surroundings, Warrant};
+use palisade_devices::scsi::FenceSender;
+use palisade_devices::{DeviceAccess, DeviceHandle, DriverContext, PathCheckSchedule, Secret, Warrant};
 use palisade_ladder::attempt::may_have_acted;
 use palisade_ladder::{
     DeviceCommand, DeviceError, DeviceId, DeviceIdentity, DeviceResponse, FenceEffect, VerifiedFencePath,
@@ -78,7 +78,7 @@ pub(crate) enum Reply {
 #[derive(Debug)]
 pub(crate) struct Known {
     device: Device,
-    access: Access,
+    access: DeviceAccess,
     /// Of this host itself: proven now and then, never kept warm, since nobody fences itself.
     own: bool,
     /// Only the hosts of the other site can reach it, so its path is not tested.
@@ -97,7 +97,7 @@ impl Known {
 /// In the place of a device that would switch another host than it is said to.
 struct Refused(DeviceError);
 
-impl palisade_devices::Device for Refused {
+impl palisade_devices::FenceDriver for Refused {
     async fn run(
         &mut self,
         _command: DeviceCommand,
@@ -108,8 +108,8 @@ impl palisade_devices::Device for Refused {
 }
 
 /// How `me`, if it is a host of the cluster, reaches a device. Fails with what is wrong, and where.
-pub fn access(device: &Device, cluster: &Cluster, me: Option<HostId>) -> Result<Access, String> {
-    with_surroundings(device, cluster, me, Access::to)
+pub fn access(device: &Device, cluster: &Cluster, me: Option<HostId>) -> Result<DeviceAccess, String> {
+    with_surroundings(device, cluster, me, DeviceAccess::new)
 }
 
 /// Calls `open` with what a driver of this device needs from this host.
@@ -117,7 +117,7 @@ pub fn with_surroundings<T>(
     device: &Device,
     cluster: &Cluster,
     me: Option<HostId>,
-    open: fn(&Device, &Surroundings<'_>) -> T,
+    open: fn(&Device, &DriverContext<'_>) -> T,
 ) -> T {
     let load = |reference: &SecretRef| match secret::load(reference) {
         Ok(secret) => Ok(Secret::new(secret.into_bytes())),
@@ -125,7 +125,16 @@ pub fn with_surroundings<T>(
     };
     let me = me.and_then(|me| cluster.host(me));
     let read = |path: &Path| std::fs::read(path);
-    open(device, &Surroundings { load: &load, read: &read, cluster, fences: device.target_host, me })
+    open(
+        device,
+        &DriverContext {
+            load_secret: &load,
+            read_file: &read,
+            cluster,
+            fenced_host: device.target_host,
+            local_host: me,
+        },
+    )
 }
 
 /// The identity of this host's own BMC, if a device of another host could be it.
@@ -187,7 +196,7 @@ pub(crate) fn known(cluster: &Cluster, me: HostId) -> Result<Vec<Known>, String>
 
 /// Serves the devices, by the orders of `me`, until `work` closes.
 pub(crate) async fn run(
-    me: Me,
+    me: FenceSender,
     known: Vec<Known>,
     mut work: mpsc::Receiver<Work>,
     replies: mpsc::Sender<Reply>,
@@ -231,7 +240,7 @@ pub(crate) async fn run(
 }
 
 struct Fences {
-    me: Me,
+    me: FenceSender,
     devices: Vec<Held>,
     open: BTreeMap<DeviceOrderId, AbortHandle>,
     warm: bool,
@@ -240,7 +249,7 @@ struct Fences {
 
 struct Held {
     device: Device,
-    access: Access,
+    access: DeviceAccess,
     handle: DeviceHandle,
     own: bool,
     is_far: bool,
@@ -287,21 +296,25 @@ impl Fences {
     fn interest(&mut self, warm: bool) {
         if std::mem::replace(&mut self.warm, warm) != warm {
             for held in self.devices.iter().filter(|held| !held.is_far) {
-                held.handle.pace(Some(self.reprove(&held.device, held.own)));
+                held.handle.set_schedule(Some(self.reprove(&held.device, held.own)));
             }
         }
     }
 
-    fn reprove(&self, device: &Device, own: bool) -> Reprove {
+    fn reprove(&self, device: &Device, own: bool) -> PathCheckSchedule {
         let warm = self.warm && !own;
         // This test is how a host notices that a disk has lost its reservation.
         let is_own_disk = own && device.kind.is_unfenced_by_own_host();
         let every = if is_own_disk || (warm && device.kind.keeps_session()) { WARM } else { COLD };
-        Reprove { every, deadline: Duration::from_millis(device.answer_timeout.0), stays: warm }
+        PathCheckSchedule {
+            interval: every,
+            timeout: Duration::from_millis(device.answer_timeout.0),
+            keeps_session: warm,
+        }
     }
 
     /// The paths that work only once this host has opened its own.
-    fn proven_by_own_key(&self) -> Vec<(DeviceHandle, Reprove)> {
+    fn proven_by_own_key(&self) -> Vec<(DeviceHandle, PathCheckSchedule)> {
         let ours = self.devices.iter().filter(|held| held.device.kind.is_unfenced_by_own_host());
         ours.map(|held| (held.handle.clone(), self.reprove(&held.device, held.own))).collect()
     }
@@ -341,7 +354,7 @@ impl Fences {
                 result = Err(DeviceError::NotSent { reason: failure.to_string() });
             }
             if result.is_ok() {
-                proven_anew.into_iter().for_each(|(handle, reprove)| handle.pace(Some(reprove)));
+                proven_anew.into_iter().for_each(|(handle, reprove)| handle.set_schedule(Some(reprove)));
             }
             // The run loop is gone only when the agent ends.
             drop(replies.send(Reply::Answer(id, result)).await);
@@ -356,12 +369,12 @@ async fn pass_on(id: DeviceId, device: DeviceHandle, replies: mpsc::Sender<Reply
     // Without its handle the device would not be held by this task alone.
     drop(device);
     // A path that was proven before a reload also counts for the new configuration.
-    let known = health.borrow_and_update().last.clone();
+    let known = health.borrow_and_update().last_result.clone();
     if let Some(last) = known {
         drop(replies.send(Reply::Path(id, last)).await);
     }
     while health.changed().await.is_ok() {
-        let last = health.borrow_and_update().last.clone();
+        let last = health.borrow_and_update().last_result.clone();
         if let Some(last) = last
             && replies.send(Reply::Path(id, last)).await.is_err()
         {

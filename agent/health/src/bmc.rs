@@ -151,7 +151,7 @@ fn read_remote(config: &Path, name: &str, memory: &mut Memory) -> Result<Vec<Sen
             sensed
         }
         RemoteBmc::Redfish(mut bmc) => {
-            runtime.block_on(bmc.system(REDFISH_TIMEOUT)).map_err(unread).and_then(|system| {
+            runtime.block_on(bmc.find_system_path(REDFISH_TIMEOUT)).map_err(unread).and_then(|system| {
                 redfish::read(&system, &mut |path| {
                     runtime.block_on(bmc.get(path, REDFISH_TIMEOUT)).map_err(unread)
                 })
@@ -179,7 +179,7 @@ fn read_over_lan(
     let mut timeout = LOGIN_TIMEOUT;
     let mut ask = |question: &Message, lun| {
         let within = std::mem::replace(&mut timeout, ANSWER_TIMEOUT);
-        let (code, data) = runtime.block_on(bmc.ask(question, lun, within)).map_err(unread)?;
+        let (code, data) = runtime.block_on(bmc.query(question, lun, within)).map_err(unread)?;
         Ok(if code == 0 { Answer::Data(data) } else { Answer::Refused(code) })
     };
     spare_sessions(&mut ask)?;

@@ -21,7 +21,7 @@ use std::time::Instant;
 
 use enforcing::points::{self, ADM, B, checking, tgtd};
 use enforcing::{Lab, run};
-use palisade_devices::ssh::{Enforcing, Point};
+use palisade_devices::ssh::{BlockDriver, HostBlocker};
 use palisade_ladder::{DeviceCommand, DeviceReading, DeviceResponse};
 use side_by_side::tell;
 
@@ -44,11 +44,11 @@ fn by_hand(lab: Option<&Lab>, command: &str) {
     assert!(ssh.status().unwrap().success(), "{command}");
 }
 
-async fn compare<P: Point>(
+async fn compare<P: HostBlocker>(
     lab: Option<&Lab>,
     runs: usize,
     kind: &str,
-    mut device: Enforcing<P>,
+    mut device: BlockDriver<P>,
     hand: [&str; 3],
 ) {
     let [cut, read, undo] = hand;

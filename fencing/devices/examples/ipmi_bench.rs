@@ -19,19 +19,19 @@ use std::time::{Duration, Instant};
 
 use common::{Bmc, Kind, PASSWORD, USER};
 use palisade_config::CipherSuite;
-use palisade_devices::Device;
-use palisade_devices::ipmi::Ipmi;
+use palisade_devices::FenceDriver;
+use palisade_devices::ipmi::IpmiDriver;
 use palisade_ladder::{DeviceCommand, DeviceReading, DeviceResponse};
 
 const RUNS: usize = 10;
 const DEADLINE: Duration = Duration::from_secs(10);
 
-async fn run(device: &mut Ipmi, command: DeviceCommand) -> DeviceResponse {
+async fn run(device: &mut IpmiDriver, command: DeviceCommand) -> DeviceResponse {
     device.run(command, (tokio::time::Instant::now() + DEADLINE).into()).await.unwrap()
 }
 
 /// Off and read back.
-async fn off(device: &mut Ipmi) {
+async fn off(device: &mut IpmiDriver) {
     assert_eq!(run(device, DeviceCommand::Off).await, DeviceResponse::Acknowledged);
     assert_eq!(run(device, DeviceCommand::Read).await, DeviceResponse::Reading(DeviceReading::Off));
 }

@@ -25,7 +25,7 @@ use std::process::{Command as Process, Stdio};
 use std::time::{Duration, Instant};
 
 use haproxy_peers::HOST_B;
-use palisade_devices::Device;
+use palisade_devices::FenceDriver;
 use palisade_ladder::{DeviceCommand, DeviceReading, DeviceResponse};
 use side_by_side::tell;
 use switch_peers::AGENT;
@@ -34,7 +34,7 @@ use tempfile::TempDir;
 const RUNS: usize = 10;
 const DEADLINE: Duration = Duration::from_secs(20);
 
-async fn ours(device: &mut impl Device, command: DeviceCommand) -> DeviceResponse {
+async fn ours(device: &mut impl FenceDriver, command: DeviceCommand) -> DeviceResponse {
     device.run(command, (tokio::time::Instant::now() + DEADLINE).into()).await.unwrap()
 }
 
@@ -48,7 +48,7 @@ fn theirs(program: &str, arguments: &[&str], input: &str) {
 }
 
 /// By turns, so that whatever else the machine does strikes all alike.
-async fn compare(runs: usize, mut device: impl Device, names: [&str; 2], by_hand: impl AsyncFn()) {
+async fn compare(runs: usize, mut device: impl FenceDriver, names: [&str; 2], by_hand: impl AsyncFn()) {
     let (mut driver, mut tool) = (Vec::new(), Vec::new());
     ours(&mut device, DeviceCommand::VerifyPath).await;
     for _ in 0..runs {

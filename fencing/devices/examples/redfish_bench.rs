@@ -19,8 +19,8 @@ mod side_by_side;
 use std::process::{Command as Process, Stdio};
 use std::time::{Duration, Instant};
 
-use palisade_devices::Device as _;
-use palisade_devices::redfish::Redfish;
+use palisade_devices::FenceDriver as _;
+use palisade_devices::redfish::RedfishDriver;
 use palisade_ladder::{DeviceCommand, DeviceReading, DeviceResponse};
 use redfish_peers::{Sushy, UUID, device};
 use side_by_side::tell;
@@ -28,7 +28,7 @@ use side_by_side::tell;
 const RUNS: usize = 10;
 const DEADLINE: Duration = Duration::from_secs(10);
 
-async fn run(device: &mut Redfish, command: DeviceCommand) -> DeviceResponse {
+async fn run(device: &mut RedfishDriver, command: DeviceCommand) -> DeviceResponse {
     device.run(command, (tokio::time::Instant::now() + DEADLINE).into()).await.unwrap()
 }
 

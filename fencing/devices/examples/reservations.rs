@@ -12,8 +12,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use configured::reservations;
-use palisade_devices::scsi::{Kernel, Key, Me, Scsi, ScsiConfig};
-use palisade_devices::{Device as _, Warrant};
+use palisade_devices::scsi::{FenceSender, KernelFabric, ReservationKey, ScsiConfig, ScsiDriver};
+use palisade_devices::{FenceDriver as _, Warrant};
 use palisade_ladder::{DeviceCommand, DeviceReading, DeviceResponse};
 use palisade_proto::{HostId, Incarnation};
 
@@ -29,7 +29,7 @@ async fn main() {
     let words: Vec<String> = std::env::args().skip(1).collect();
     let [lun, host, own] = words.as_slice() else { panic!("usage: reservations LUN HOST LIFE") };
     let me = life(host, own);
-    let mut devices: BTreeMap<HostId, Scsi<Kernel>> = BTreeMap::new();
+    let mut devices: BTreeMap<HostId, ScsiDriver<KernelFabric>> = BTreeMap::new();
     for line in std::io::stdin().lines() {
         let line = line.unwrap();
         let order: Vec<&str> = line.split_whitespace().collect();
@@ -39,7 +39,7 @@ async fn main() {
             ["read", host] => (DeviceCommand::Read, life(host, "0")),
             ["prove", host] => (DeviceCommand::VerifyPath, life(host, "0")),
             ["key", host, its] => {
-                println!("{}", Key::of(CLUSTER, life(host, its)));
+                println!("{}", ReservationKey::for_incarnation(CLUSTER, life(host, its)));
                 continue;
             }
             _ => panic!("{line}"),
@@ -47,10 +47,14 @@ async fn main() {
         // Each stays, as an agent's do.
         let device = devices.entry(whom.host).or_insert_with(|| {
             let config = ScsiConfig::new(reservations(std::slice::from_ref(lun)), CLUSTER, whom.host);
-            Scsi::new(config, Some(Me { life: me, first_of_boot: true }), Kernel::default())
+            ScsiDriver::new(
+                config,
+                Some(FenceSender { incarnation: me, is_first_since_boot: true }),
+                KernelFabric::default(),
+            )
         });
         let deadline = tokio::time::Instant::now() + DEADLINE;
-        let warrant = Warrant { whom: Some(whom), ..deadline.into() };
+        let warrant = Warrant { target_incarnation: Some(whom), ..deadline.into() };
         match device.run(command, warrant).await {
             Ok(DeviceResponse::Acknowledged) => println!("acknowledged"),
             Ok(DeviceResponse::AlreadyInState) => println!("already so"),

@@ -12,8 +12,8 @@ mod configured;
 use std::time::{Duration, Instant};
 
 use configured::reservations;
-use palisade_devices::scsi::{Kernel, Key, Me, Scsi, ScsiConfig};
-use palisade_devices::{Device as _, Warrant};
+use palisade_devices::scsi::{FenceSender, KernelFabric, ReservationKey, ScsiConfig, ScsiDriver};
+use palisade_devices::{FenceDriver as _, Warrant};
 use palisade_ladder::{DeviceCommand, DeviceReading, DeviceResponse};
 use palisade_proto::{HostId, Incarnation};
 
@@ -24,9 +24,13 @@ fn life(host: u8) -> Incarnation {
     Incarnation::new(HostId::new(host).unwrap(), [host; 8])
 }
 
-async fn run(device: &mut Scsi<Kernel>, command: DeviceCommand, whom: Incarnation) -> DeviceResponse {
+async fn run(
+    device: &mut ScsiDriver<KernelFabric>,
+    command: DeviceCommand,
+    whom: Incarnation,
+) -> DeviceResponse {
     let deadline = tokio::time::Instant::now() + DEADLINE;
-    let warrant = Warrant { whom: Some(whom), ..deadline.into() };
+    let warrant = Warrant { target_incarnation: Some(whom), ..deadline.into() };
     device.run(command, warrant).await.unwrap()
 }
 
@@ -36,12 +40,16 @@ async fn main() {
     let word = std::env::args().nth(1).unwrap_or_default();
     let (victim, own) = (life(0), life(1));
     if word == "key" {
-        println!("{}", Key::of(CLUSTER, victim));
+        println!("{}", ReservationKey::for_incarnation(CLUSTER, victim));
         return;
     }
     let device = |host: HostId| {
         let config = ScsiConfig::new(reservations(std::slice::from_ref(&word)), CLUSTER, host);
-        Scsi::new(config, Some(Me { life: own, first_of_boot: true }), Kernel::default())
+        ScsiDriver::new(
+            config,
+            Some(FenceSender { incarnation: own, is_first_since_boot: true }),
+            KernelFabric::default(),
+        )
     };
     assert_eq!(run(&mut device(own.host), DeviceCommand::On, own).await, DeviceResponse::Acknowledged);
     let mut cut = device(victim.host);

@@ -10,7 +10,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{self, Instant};
 
 use crate::warrant::no_answer_since;
-use crate::{Device, Warrant};
+use crate::{FenceDriver, Warrant};
 
 /// Commands that may wait for one device. A fence has one on its way at a time; the rest is an operator's.
 const QUEUE_LEN: usize = 4;
@@ -28,31 +28,31 @@ const CLOSE_WAIT: Duration = Duration::from_millis(500);
 
 /// How often the fence path is proven, and how long one proof may take.
 #[derive(Clone, Copy, Debug)]
-pub struct Reprove {
+pub struct PathCheckSchedule {
     /// From one proof to the next, shortened at random by up to a quarter so that many hosts do not ask one BMC at once.
-    pub every: Duration,
+    pub interval: Duration,
     /// For one proof.
-    pub deadline: Duration,
+    pub timeout: Duration,
     /// Whether the device keeps its session from one proof to the next. BMCs have a handful of sessions, and only who may have to
     /// fence needs one at hand.
-    pub stays: bool,
+    pub keeps_session: bool,
 }
 
 /// What is known of a fence path.
 #[derive(Clone, Debug, Default)]
-pub struct PathHealth {
+pub struct FencePathHealth {
     /// When it was last found in working order.
-    pub proven_at: Option<Instant>,
+    pub verified_at: Option<Instant>,
     /// The newest proof, and how it ended.
-    pub last: Option<Result<VerifiedFencePath, DeviceError>>,
+    pub last_result: Option<Result<VerifiedFencePath, DeviceError>>,
 }
 
 /// A device as the agent holds it. The task ends when the last handle is dropped.
 #[derive(Clone, Debug)]
 pub struct DeviceHandle {
     orders: mpsc::Sender<Order>,
-    health: watch::Receiver<PathHealth>,
-    pace: watch::Sender<Option<Reprove>>,
+    health: watch::Receiver<FencePathHealth>,
+    pace: watch::Sender<Option<PathCheckSchedule>>,
 }
 
 #[derive(Debug)]
@@ -63,9 +63,9 @@ struct Order {
 }
 
 /// Gives `device` a task on the current runtime. With `reprove` absent it only does as it is told.
-pub fn spawn<D: Device + 'static>(device: D, reprove: Option<Reprove>) -> DeviceHandle {
+pub fn spawn<D: FenceDriver + 'static>(device: D, reprove: Option<PathCheckSchedule>) -> DeviceHandle {
     let (orders, inbox) = mpsc::channel(QUEUE_LEN);
-    let (publish, health) = watch::channel(PathHealth::default());
+    let (publish, health) = watch::channel(FencePathHealth::default());
     let (pace, reprove) = watch::channel(reprove);
     tokio::spawn(Actor { device, inbox, publish, reprove, slowdown: 1, refused: None }.live());
     DeviceHandle { orders, health, pace }
@@ -95,13 +95,13 @@ impl DeviceHandle {
 
     /// Proves the path at another pace from now on, and once at once: a host that becomes responsible for this device
     /// wants it warm.
-    pub fn pace(&self, reprove: Option<Reprove>) {
+    pub fn set_schedule(&self, reprove: Option<PathCheckSchedule>) {
         self.pace.send_replace(reprove);
     }
 
     /// The state of the fence path, and a way to wait for the next proof of it.
     #[must_use]
-    pub fn health(&self) -> watch::Receiver<PathHealth> {
+    pub fn health(&self) -> watch::Receiver<FencePathHealth> {
         self.health.clone()
     }
 }
@@ -109,8 +109,8 @@ impl DeviceHandle {
 struct Actor<D> {
     device: D,
     inbox: mpsc::Receiver<Order>,
-    publish: watch::Sender<PathHealth>,
-    reprove: watch::Receiver<Option<Reprove>>,
+    publish: watch::Sender<FencePathHealth>,
+    reprove: watch::Receiver<Option<PathCheckSchedule>>,
     slowdown: u32,
     refused: Option<Refused>,
 }
@@ -122,7 +122,7 @@ struct Refused {
     failure: DeviceError,
 }
 
-impl<D: Device> Actor<D> {
+impl<D: FenceDriver> Actor<D> {
     async fn live(mut self) {
         let mut next_proof = Instant::now();
         loop {
@@ -175,7 +175,7 @@ impl<D: Device> Actor<D> {
             let _ = order.reply.send(Err(DeviceError::NoAnswer { waited_ms: 0 }));
             return;
         }
-        if !order.warrant.stands() {
+        if !order.warrant.is_authorized() {
             // SAFE-2: what waited here until the quorum was lost is not begun.
             let _ = order.reply.send(Err(DeviceError::Cancelled));
             return;
@@ -205,11 +205,11 @@ impl<D: Device> Actor<D> {
         let outcome = tokio::select! {
             biased;
             order = self.inbox.recv() => return Proof::CutShortBy(order),
-            outcome = self.device.prove_within(reprove.deadline) => outcome,
+            outcome = self.device.check_path(reprove.timeout) => outcome,
         };
         self.count_refusals(&outcome);
         self.record(&outcome);
-        if reprove.stays {
+        if reprove.keeps_session {
             return Proof::Ended;
         }
         tokio::select! {
@@ -244,16 +244,16 @@ impl<D: Device> Actor<D> {
         };
         self.publish.send_modify(|health| {
             if proof.is_ok() {
-                health.proven_at = Some(Instant::now());
+                health.verified_at = Some(Instant::now());
             }
-            health.last = Some(proof);
+            health.last_result = Some(proof);
         });
     }
 
     fn next_proof(&self) -> Instant {
-        let every = self.reprove.borrow().map_or(Duration::MAX, |reprove| reprove.every);
+        let every = self.reprove.borrow().map_or(Duration::MAX, |reprove| reprove.interval);
         // What a refused login slows down is not made faster here.
-        let broken = self.slowdown == 1 && matches!(self.publish.borrow().last, Some(Err(_)));
+        let broken = self.slowdown == 1 && matches!(self.publish.borrow().last_result, Some(Err(_)));
         let every = if broken { every.min(BROKEN_EVERY) } else { every };
         let jitter = ring::rand::generate::<[u8; 1]>(&ring::rand::SystemRandom::new())
             .map_or(0, |random| u32::from(random.expose()[0]));

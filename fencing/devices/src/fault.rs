@@ -8,11 +8,11 @@ use palisade_ladder::{DeviceCommand, DeviceError, DeviceReading, DeviceResponse}
 use tokio::time::{self, Instant};
 
 use crate::warrant::no_answer_since;
-use crate::{Device, Warrant};
+use crate::{FenceDriver, Warrant};
 
 /// One thing that goes wrong with one command.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Fault {
+pub enum DeviceFault {
     /// The command goes through, late.
     Delay(Duration),
     /// The command is carried out, and its answer is lost.
@@ -24,34 +24,34 @@ pub enum Fault {
     /// The device refuses, and does nothing.
     Refuse,
     /// The device acknowledges and does nothing; asked for power, it says so.
-    Lie(DeviceReading),
+    FakeReading(DeviceReading),
 }
 
 /// `inner`, failing as told.
 #[derive(Debug)]
-pub struct Faulty<D> {
+pub struct FaultyDevice<D> {
     inner: D,
-    next: VecDeque<Option<Fault>>,
-    always: Option<Fault>,
+    next: VecDeque<Option<DeviceFault>>,
+    always: Option<DeviceFault>,
 }
 
-impl<D> Faulty<D> {
+impl<D> FaultyDevice<D> {
     /// Fails never, until told.
     #[must_use]
     pub fn new(inner: D) -> Self {
         Self { inner, next: VecDeque::new(), always: None }
     }
 
-    /// Fails so with every command that no [`Self::then`] speaks of.
+    /// Fails so with every command that no [`Self::with_next_fault`] speaks of.
     #[must_use]
-    pub fn always(mut self, fault: Fault) -> Self {
+    pub fn with_default_fault(mut self, fault: DeviceFault) -> Self {
         self.always = Some(fault);
         self
     }
 
     /// Fails so (or not) with the next command, then with the one after it, and so on.
     #[must_use]
-    pub fn then(mut self, fault: Option<Fault>) -> Self {
+    pub fn with_next_fault(mut self, fault: Option<DeviceFault>) -> Self {
         self.next.push_back(fault);
         self
     }
@@ -62,27 +62,29 @@ impl<D> Faulty<D> {
     }
 }
 
-impl<D: Device> Device for Faulty<D> {
+impl<D: FenceDriver> FenceDriver for FaultyDevice<D> {
     async fn run(&mut self, command: DeviceCommand, warrant: Warrant) -> Result<DeviceResponse, DeviceError> {
         let (started, deadline) = (Instant::now(), warrant.deadline);
         let fault = self.next.pop_front().unwrap_or_else(|| self.always.clone());
         match fault {
             None => self.inner.run(command, warrant).await,
-            Some(Fault::Delay(by)) => {
+            Some(DeviceFault::Delay(by)) => {
                 if Instant::now() + by >= deadline {
                     return silence(started, deadline).await;
                 }
                 time::sleep(by).await;
                 self.inner.run(command, warrant).await
             }
-            Some(Fault::LoseAnswer) => {
+            Some(DeviceFault::LoseAnswer) => {
                 let _ = self.inner.run(command, warrant).await;
                 silence(started, deadline).await
             }
-            Some(Fault::LoseCommand) => silence(started, deadline).await,
-            Some(Fault::Garbage) => Err(DeviceError::MalformedResponse { detail: "fault injected".into() }),
-            Some(Fault::Refuse) => Err(DeviceError::Refused { code: "0xd5 (fault injected)".into() }),
-            Some(Fault::Lie(power)) => match command {
+            Some(DeviceFault::LoseCommand) => silence(started, deadline).await,
+            Some(DeviceFault::Garbage) => {
+                Err(DeviceError::MalformedResponse { detail: "fault injected".into() })
+            }
+            Some(DeviceFault::Refuse) => Err(DeviceError::Refused { code: "0xd5 (fault injected)".into() }),
+            Some(DeviceFault::FakeReading(power)) => match command {
                 DeviceCommand::Off | DeviceCommand::On => Ok(DeviceResponse::Acknowledged),
                 DeviceCommand::Read => Ok(DeviceResponse::Reading(power)),
                 DeviceCommand::VerifyPath => match self.inner.run(command, warrant).await? {

@@ -11,5 +11,5 @@ pub use crate::nft::fuzz::nft_reply;
 pub use crate::redfish::fuzz::redfish_reply;
 pub use crate::route::fuzz::route_reply;
 pub use crate::scsi::fuzz::{nvme_reply, scsi_reply};
-pub use crate::ssh::fuzz::ssh_words;
+pub use crate::ssh::fuzz::ssh_reply;
 pub use crate::switch::fuzz::switch_reply;

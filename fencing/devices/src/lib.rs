@@ -21,7 +21,7 @@ pub mod lun;
 pub mod nft;
 pub mod plug;
 mod process;
-mod recent;
+mod recent_reading;
 pub mod redfish;
 pub mod route;
 pub mod scsi;
@@ -32,7 +32,7 @@ pub mod survey;
 pub mod switch;
 mod tcp;
 mod text;
-pub mod unverified;
+pub mod unverified_tls;
 mod warrant;
 
 use std::future::Future;
@@ -42,15 +42,15 @@ use std::time::Duration;
 use palisade_ladder::{DeviceCommand, DeviceError, DeviceResponse};
 use tokio::time::Instant;
 
-pub use access::{Access, Surroundings};
-pub use actor::{DeviceHandle, PathHealth, Reprove, spawn};
+pub use access::{DeviceAccess, DriverContext};
+pub use actor::{DeviceHandle, FencePathHealth, PathCheckSchedule, spawn};
 pub use secret::Secret;
 pub use warrant::{SendDeadline, Warrant};
 
 /// One device that can fence one host.
-pub trait Device: Send {
+pub trait FenceDriver: Send {
     /// Carries out `command` and ends by the warrant's deadline, whatever the device does. Each copy of a power order is sent
-    /// only if [`Warrant::holds`] right before it (SAFE-2); without it the end is [`DeviceError::Cancelled`]. Dropping the future
+    /// only if [`Warrant::permit_send`] right before it (SAFE-2); without it the end is [`DeviceError::Cancelled`]. Dropping the future
     /// cancels it: the device may or may not have taken the command then, and the driver remembers that it might have.
     fn run(
         &mut self,
@@ -59,22 +59,22 @@ pub trait Device: Send {
     ) -> impl Future<Output = Result<DeviceResponse, DeviceError>> + Send;
 
     /// Counts the steps of a login, or of a search, that a later command need not repeat.
-    fn steps_done(&self) -> u64 {
+    fn completed_steps(&self) -> u64 {
         0
     }
 
     /// Proves the path. That takes several answers, so a device that gets ahead has the time `within` again, up to three more times.
-    fn prove_within(
+    fn check_path(
         &mut self,
         within: Duration,
     ) -> impl Future<Output = Result<DeviceResponse, DeviceError>> + Send {
         async move {
             let mut extensions = 0..3;
             loop {
-                let before = self.steps_done();
+                let before = self.completed_steps();
                 let answer = self.run(DeviceCommand::VerifyPath, (Instant::now() + within).into()).await;
                 let is_slow =
-                    matches!(answer, Err(DeviceError::NoAnswer { .. })) && self.steps_done() > before;
+                    matches!(answer, Err(DeviceError::NoAnswer { .. })) && self.completed_steps() > before;
                 if !is_slow || extensions.next().is_none() {
                     return answer;
                 }

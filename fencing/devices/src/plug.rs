@@ -16,11 +16,11 @@ use ring::digest;
 use ring::rand::{SecureRandom as _, SystemRandom};
 use serde_json::Value;
 
-use crate::access::{Connect, Surroundings};
-use crate::redfish::http::{Authority, Connection, Reply};
-use crate::scsi::Me;
-use crate::text::clean;
-use crate::{Device, Secret, Warrant};
+use crate::access::{DeviceSettings, DriverContext};
+use crate::redfish::http::{AuthHeader, HttpConnection, HttpReply};
+use crate::scsi::FenceSender;
+use crate::text::sanitize;
+use crate::{FenceDriver, Secret, Warrant};
 
 /// The one user that both models have.
 const USER: &str = "admin";
@@ -32,29 +32,29 @@ pub struct PlugConfig {
     password: Option<Secret>,
 }
 
-impl Connect for palisade_config::Plug {
+impl DeviceSettings for palisade_config::Plug {
     type Config = PlugConfig;
     type Driver = Plug;
 
-    fn config(&self, around: &Surroundings<'_>) -> Result<PlugConfig, String> {
-        let password = self.password.as_ref().map(around.load).transpose()?;
+    fn driver_config(&self, around: &DriverContext<'_>) -> Result<PlugConfig, String> {
+        let password = self.password.as_ref().map(around.load_secret).transpose()?;
         Ok(PlugConfig { settings: self.clone(), password })
     }
 
-    fn open(config: PlugConfig, _: Option<Me>) -> Plug {
-        Plug { http: Connection::new(config.settings.address, None), config }
+    fn open_driver(config: PlugConfig, _: Option<FenceSender>) -> Plug {
+        Plug { http: HttpConnection::new(config.settings.address, None), config }
     }
 }
 
 /// The driver for one outlet of a plug.
 pub struct Plug {
     config: PlugConfig,
-    http: Connection,
+    http: HttpConnection,
 }
 
-impl Device for Plug {
+impl FenceDriver for Plug {
     async fn run(&mut self, command: DeviceCommand, warrant: Warrant) -> Result<DeviceResponse, DeviceError> {
-        warrant.in_time(self.carry_out(command, &warrant)).await
+        warrant.run_until_deadline(self.carry_out(command, &warrant)).await
     }
 }
 
@@ -96,7 +96,7 @@ impl Plug {
         self.config
             .settings
             .mac
-            .check_matches(DeviceIdentity(clean(found).replace(':', "").to_ascii_lowercase()))
+            .check_matches(DeviceIdentity(sanitize(found).replace(':', "").to_ascii_lowercase()))
     }
 
     async fn read(&mut self) -> Result<DeviceReading, DeviceError> {
@@ -138,11 +138,13 @@ impl Plug {
         &mut self,
         path: &str,
         order: Option<&Warrant>,
-        authority: Option<&Authority>,
-    ) -> Result<Reply, DeviceError> {
+        authority: Option<&AuthHeader>,
+    ) -> Result<HttpReply, DeviceError> {
         match order {
             None => self.http.get(path, authority).await,
-            Some(warrant) => self.http.send_if(|| warrant.holds(), Method::GET, path, authority, None).await,
+            Some(warrant) => {
+                self.http.send_if(|| warrant.permit_send(), Method::GET, path, authority, None).await
+            }
         }
     }
 }
@@ -170,7 +172,7 @@ impl PlugConfig {
     }
 
     /// To a challenge (RFC 7616, section 3.4).
-    fn answer_to(&self, reply: &Reply, path: &str) -> Option<Authority> {
+    fn answer_to(&self, reply: &HttpReply, path: &str) -> Option<AuthHeader> {
         let challenge = reply.headers.get(WWW_AUTHENTICATE)?.to_str().ok()?.strip_prefix("Digest ")?;
         let part = |name: &str| {
             let mut parts = challenge.split(',').filter_map(|part| part.trim().split_once('='));
@@ -197,5 +199,5 @@ fn sha256(bytes: &[u8]) -> String {
 }
 
 fn garbage(what: &str) -> DeviceError {
-    DeviceError::MalformedResponse { detail: format!("plug: {}", clean(what)) }
+    DeviceError::MalformedResponse { detail: format!("plug: {}", sanitize(what)) }
 }

@@ -13,14 +13,14 @@ use zeroize::Zeroizing;
 pub(crate) const OUTPUT_MAX: usize = 256 * 1024;
 
 /// How a run ended.
-pub(crate) struct Ended {
+pub(crate) struct ProcessOutput {
     pub(crate) status: ExitStatus,
-    pub(crate) output: String,
-    pub(crate) errors: String,
+    pub(crate) stdout: String,
+    pub(crate) stderr: String,
 }
 
 /// A program under way. Dropped, it is killed, with everything that it started.
-pub(crate) struct Running {
+pub(crate) struct ChildProcess {
     child: Child,
     group: ProcessGroupGuard,
     pub(crate) stdin: Option<ChildStdin>,
@@ -29,7 +29,7 @@ pub(crate) struct Running {
 }
 
 /// Starts the program with an environment that holds nothing of ours. SAFE-6: everybody can read `arguments`.
-pub(crate) fn start(program: &Path, arguments: &[&str]) -> io::Result<Running> {
+pub(crate) fn start(program: &Path, arguments: &[&str]) -> io::Result<ChildProcess> {
     let mut command = Command::new(program);
     reset_environment(command.as_std_mut());
     let mut child = command
@@ -43,12 +43,12 @@ pub(crate) fn start(program: &Path, arguments: &[&str]) -> io::Result<Running> {
     let group = ProcessGroupGuard::new(child.id());
     make_ordinary(&child);
     let (stdin, stdout, stderr) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
-    Ok(Running { child, group, stdin, stdout, stderr })
+    Ok(ChildProcess { child, group, stdin, stdout, stderr })
 }
 
-impl Running {
+impl ChildProcess {
     /// Once it has ended by itself, how.
-    pub(crate) async fn ended(&mut self) -> io::Result<ExitStatus> {
+    pub(crate) async fn wait(&mut self) -> io::Result<ExitStatus> {
         let status = self.child.wait().await;
         self.group.disarm();
         status
@@ -57,7 +57,11 @@ impl Running {
 
 /// Runs the program to its end. Dropping the future kills it, with everything that it started. SAFE-6: everybody can read
 /// `arguments`; a secret goes into `input`.
-pub(crate) async fn run(program: &Path, arguments: &[&str], input: &Zeroizing<Vec<u8>>) -> io::Result<Ended> {
+pub(crate) async fn run(
+    program: &Path,
+    arguments: &[&str],
+    input: &Zeroizing<Vec<u8>>,
+) -> io::Result<ProcessOutput> {
     let mut running = start(program, arguments)?;
     let (stdin, stdout, stderr) = (running.stdin.take(), running.stdout.take(), running.stderr.take());
     let feed = async {
@@ -66,8 +70,9 @@ pub(crate) async fn run(program: &Path, arguments: &[&str], input: &Zeroizing<Ve
             drop(stdin.write_all(input).await);
         }
     };
-    let ((), output, errors, status) = tokio::join!(feed, text(stdout), text(stderr), running.ended());
-    Ok(Ended { status: status?, output, errors })
+    let ((), output, errors, status) =
+        tokio::join!(feed, read_text(stdout), read_text(stderr), running.wait());
+    Ok(ProcessOutput { status: status?, stdout: output, stderr: errors })
 }
 
 /// This process is spared by the out-of-memory killer; what it starts is not.
@@ -79,7 +84,7 @@ fn make_ordinary(child: &Child) {
 }
 
 /// All that it says.
-pub(crate) async fn text(stream: Option<impl AsyncRead + Unpin>) -> String {
+pub(crate) async fn read_text(stream: Option<impl AsyncRead + Unpin>) -> String {
     let Some(mut stream) = stream else { return String::new() };
     let mut kept = Vec::new();
     let mut buffer = [0; 4096];
@@ -91,7 +96,7 @@ pub(crate) async fn text(stream: Option<impl AsyncRead + Unpin>) -> String {
 }
 
 /// How a program ended, in words.
-pub(crate) fn how(status: ExitStatus) -> String {
+pub(crate) fn describe_exit(status: ExitStatus) -> String {
     match status.code() {
         Some(code) => format!("exit status {code}"),
         None => "killed by a signal".to_owned(),

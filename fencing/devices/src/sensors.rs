@@ -7,9 +7,9 @@ use palisade_config::{Device as Configured, DeviceKind, RedfishAuth};
 use palisade_ladder::DeviceError;
 use tokio::time::{Instant, timeout};
 
-use crate::access::Connect as _;
+use crate::access::DeviceSettings as _;
 use crate::warrant::no_answer;
-use crate::{Device as _, Surroundings, ipmi, redfish};
+use crate::{DriverContext, FenceDriver as _, ipmi, redfish};
 
 /// A BMC that has not been asked anything yet.
 pub enum RemoteBmc {
@@ -20,18 +20,18 @@ pub enum RemoteBmc {
 }
 
 /// A session of its own with a BMC that has shown the configured GUID.
-pub struct IpmiSensors(ipmi::Ipmi);
+pub struct IpmiSensors(ipmi::IpmiDriver);
 
 /// A Redfish service, without a session: the login goes with each request.
-pub struct RedfishSensors(redfish::Redfish);
+pub struct RedfishSensors(redfish::RedfishDriver);
 
 /// Reads the secrets of a device. `None`: it is not a BMC.
-pub fn open(device: &Configured, around: &Surroundings<'_>) -> Option<Result<RemoteBmc, String>> {
+pub fn open(device: &Configured, around: &DriverContext<'_>) -> Option<Result<RemoteBmc, String>> {
     if let DeviceKind::Ipmi(settings) = &device.kind {
         return Some(
             settings
-                .config(around)
-                .map(|config| RemoteBmc::Ipmi(Box::new(IpmiSensors(ipmi::Ipmi::new(config))))),
+                .driver_config(around)
+                .map(|config| RemoteBmc::Ipmi(Box::new(IpmiSensors(ipmi::IpmiDriver::new(config))))),
         );
     }
     let DeviceKind::Redfish(settings) = &device.kind else { return None };
@@ -39,8 +39,8 @@ pub fn open(device: &Configured, around: &Surroundings<'_>) -> Option<Result<Rem
     settings.auth = RedfishAuth::Basic;
     Some(
         settings
-            .config(around)
-            .map(|config| RemoteBmc::Redfish(Box::new(RedfishSensors(redfish::Redfish::new(config))))),
+            .driver_config(around)
+            .map(|config| RemoteBmc::Redfish(Box::new(RedfishSensors(redfish::RedfishDriver::new(config))))),
     )
 }
 
@@ -49,13 +49,13 @@ impl IpmiSensors {
     ///
     /// # Errors
     /// The login fails, or no answer comes in time.
-    pub async fn ask(
+    pub async fn query(
         &mut self,
         question: &Message,
         lun: u8,
         within: Duration,
     ) -> Result<(u8, Vec<u8>), DeviceError> {
-        timeout(within, self.0.ask_unit(question, lun)).await.map_err(|_| no_answer(within))?
+        timeout(within, self.0.query_lun(question, lun)).await.map_err(|_| no_answer(within))?
     }
 
     /// Gives the session back.
@@ -69,8 +69,8 @@ impl RedfishSensors {
     ///
     /// # Errors
     /// The login fails, no system has that identity, or no answer comes in time.
-    pub async fn system(&mut self, within: Duration) -> Result<String, DeviceError> {
-        timeout(within, self.0.system_path()).await.map_err(|_| no_answer(within))?
+    pub async fn find_system_path(&mut self, within: Duration) -> Result<String, DeviceError> {
+        timeout(within, self.0.find_system_path()).await.map_err(|_| no_answer(within))?
     }
 
     /// A resource. `None`: the service does not have it.
@@ -82,6 +82,6 @@ impl RedfishSensors {
         path: &str,
         within: Duration,
     ) -> Result<Option<serde_json::Value>, DeviceError> {
-        timeout(within, self.0.resource(path)).await.map_err(|_| no_answer(within))?
+        timeout(within, self.0.read_resource(path)).await.map_err(|_| no_answer(within))?
     }
 }

@@ -1,6 +1,6 @@
 //! Reads a device once for `palisade check hardware`, and keeps what a BMC says about itself. No order is sent.
 //!
-//! A transcript has only answers that name no machine. [`Transcript::replay`] reads them with the driver's own functions, so a transcript in
+//! A transcript has only answers that name no machine. [`SurveyTranscript::replay`] reads them with the driver's own functions, so a transcript in
 //! `tests/transcripts` keeps the driver right for a BMC that we do not have.
 
 use std::pin::Pin;
@@ -11,45 +11,46 @@ use palisade_ladder::{DeviceError, DeviceReading, DeviceResponse};
 use serde::{Deserialize, Serialize};
 use tokio::time::{self, Instant};
 
-use crate::access::Connect as _;
-use crate::{Access, Device, Surroundings, ipmi, redfish};
+use crate::access::DeviceSettings as _;
+use crate::{DeviceAccess, DriverContext, FenceDriver, ipmi, redfish};
 
 /// For all questions after the proof, and again for the end of the session.
 const QUESTIONS: Duration = Duration::from_secs(15);
 
 /// The result of reading one device.
 #[derive(Debug)]
-pub struct Survey {
+pub struct DeviceSurvey {
     /// Its answer to a proof.
     pub answer: Result<DeviceResponse, DeviceError>,
     /// How long that took, with the login.
-    pub took: Duration,
+    pub duration: Duration,
     /// Only a BMC has one, and only after a login.
-    pub transcript: Option<Transcript>,
+    pub transcript: Option<SurveyTranscript>,
 }
 
 /// The answers of a BMC, and what they mean.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Transcript {
+pub struct SurveyTranscript {
     /// What the driver has made of the answers.
-    pub findings: Findings,
+    #[serde(rename = "findings")]
+    pub description: BmcDescription,
     /// The answers.
-    pub answers: Answers,
+    pub answers: SurveyAnswers,
 }
 
 /// The answers by protocol.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Answers {
+pub enum SurveyAnswers {
     /// Of a device of kind `ipmi`.
-    Ipmi(ipmi::Answers),
+    Ipmi(ipmi::IpmiAnswers),
     /// Of a device of kind `redfish`.
-    Redfish(Box<redfish::Answers>),
+    Redfish(Box<redfish::RedfishAnswers>),
 }
 
 /// What a BMC says about itself. A text that it does not tell is empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Findings {
+pub struct BmcDescription {
     /// A name, or with IPMI a private enterprise number of IANA.
     pub maker: String,
     /// The model of the server or of the BMC.
@@ -59,65 +60,69 @@ pub struct Findings {
     /// The protocol with its version.
     pub protocol: String,
     /// The power of its host. `None`: the driver cannot read the answer.
-    pub reads: Option<DeviceReading>,
+    #[serde(rename = "reads")]
+    pub power_reading: Option<DeviceReading>,
     /// What an administrator should know.
     pub notes: Vec<String>,
 }
 
-impl Transcript {
-    fn of(answers: Answers) -> Self {
-        let unread = Self { findings: Findings::default(), answers };
-        Self { findings: unread.replay(), ..unread }
+impl SurveyTranscript {
+    fn of(answers: SurveyAnswers) -> Self {
+        let unread = Self { description: BmcDescription::default(), answers };
+        Self { description: unread.replay(), ..unread }
     }
 
     /// What the present driver makes of the answers.
     #[must_use]
-    pub fn replay(&self) -> Findings {
+    pub fn replay(&self) -> BmcDescription {
         match &self.answers {
-            Answers::Ipmi(answers) => answers.findings(),
-            Answers::Redfish(answers) => answers.findings(),
+            SurveyAnswers::Ipmi(answers) => answers.describe_bmc(),
+            SurveyAnswers::Redfish(answers) => answers.describe_bmc(),
         }
     }
 }
 
 /// A driver that can ask its BMC about itself.
-pub(crate) trait Describes: Device {
+pub(crate) trait BmcSurveyor: FenceDriver {
     /// Leaves out the questions that have no answer by `deadline`.
-    async fn answers(&mut self, deadline: Instant) -> Answers;
+    async fn collect_answers(&mut self, deadline: Instant) -> SurveyAnswers;
 }
 
 /// Reads the secrets of a device. The result reads the device.
 ///
 /// # Errors
-/// Those of [`Access::to`].
-pub fn survey(
+/// Those of [`DeviceAccess::new`].
+pub fn survey_device(
     device: &Configured,
-    around: &Surroundings<'_>,
-) -> Result<Pin<Box<dyn Future<Output = Survey>>>, String> {
+    around: &DriverContext<'_>,
+) -> Result<Pin<Box<dyn Future<Output = DeviceSurvey>>>, String> {
     let within = Duration::from_millis(device.answer_timeout.0);
     if let DeviceKind::Ipmi(settings) = &device.kind {
-        return Ok(Box::pin(of_bmc(ipmi::Ipmi::new(settings.config(around)?), within)));
+        return Ok(Box::pin(of_bmc(ipmi::IpmiDriver::new(settings.driver_config(around)?), within)));
     }
     if let DeviceKind::Redfish(settings) = &device.kind {
-        return Ok(Box::pin(of_bmc(redfish::Redfish::new(settings.config(around)?), within)));
+        return Ok(Box::pin(of_bmc(redfish::RedfishDriver::new(settings.driver_config(around)?), within)));
     }
-    let access = Access::to(device, around)?;
+    let access = DeviceAccess::new(device, around)?;
     Ok(Box::pin(async move {
         let begun = Instant::now();
-        Survey { answer: access.prove(within).await, took: begun.elapsed(), transcript: None }
+        DeviceSurvey { answer: access.check_path(within).await, duration: begun.elapsed(), transcript: None }
     }))
 }
 
-async fn of_bmc(mut bmc: impl Describes, within: Duration) -> Survey {
+async fn of_bmc(mut bmc: impl BmcSurveyor, within: Duration) -> DeviceSurvey {
     let begun = Instant::now();
-    let answer = bmc.prove_within(within).await;
+    let answer = bmc.check_path(within).await;
     let took = begun.elapsed();
     // A BMC locks an account after some wrong logins. An answer that the driver cannot read is what a transcript is for.
     let has_login = matches!(answer, Ok(_) | Err(DeviceError::MalformedResponse { .. }));
-    let transcript =
-        if has_login { Some(Transcript::of(bmc.answers(Instant::now() + QUESTIONS).await)) } else { None };
+    let transcript = if has_login {
+        Some(SurveyTranscript::of(bmc.collect_answers(Instant::now() + QUESTIONS).await))
+    } else {
+        None
+    };
     drop(time::timeout(QUESTIONS, bmc.close(Instant::now() + QUESTIONS)).await);
-    Survey { answer, took, transcript }
+    DeviceSurvey { answer, duration: took, transcript }
 }
 
 #[cfg(test)]
@@ -133,10 +138,10 @@ mod tests {
             .collect();
         assert!(files.len() >= 2);
         for file in files {
-            let transcript: Transcript =
+            let transcript: SurveyTranscript =
                 serde_json::from_slice(&std::fs::read(file.path()).unwrap()).unwrap();
-            assert!(transcript.findings.reads.is_some(), "{file:?}");
-            assert_eq!(transcript.replay(), transcript.findings, "{file:?}");
+            assert!(transcript.description.power_reading.is_some(), "{file:?}");
+            assert_eq!(transcript.replay(), transcript.description, "{file:?}");
         }
     }
 }

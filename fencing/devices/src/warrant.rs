@@ -10,7 +10,7 @@ use palisade_proto::Incarnation;
 use tokio::time::{self, Instant};
 
 /// Longer than any datagram lives on a management network. After this time, no copy of an earlier order can still take effect.
-pub(crate) const DATAGRAM_LIFE: Duration = Duration::from_secs(2);
+pub(crate) const DATAGRAM_LIFETIME: Duration = Duration::from_secs(2);
 
 /// Until when whoever gave an order may still give it, on their own clock. Clones share one instant: the giver moves it
 /// while the order is under way, and the driver looks at it right before each copy that it sends.
@@ -34,13 +34,13 @@ impl SendDeadline {
     }
 
     /// Over, at once.
-    pub fn end(&self) {
+    pub fn expire(&self) {
         self.set(0);
     }
 
     /// Whether it holds now.
     #[must_use]
-    pub fn holds(&self) -> bool {
+    pub fn is_valid(&self) -> bool {
         (self.now_us)() < self.until_us.load(Ordering::Acquire)
     }
 
@@ -59,16 +59,22 @@ pub struct Warrant {
     /// A power order is put on the wire only while this holds. A reading needs none; nor does an order given by hand.
     pub send_deadline: Option<SendDeadline>,
     /// The life that an order is about, for devices that tell lives apart.
-    pub whom: Option<Incarnation>,
+    pub target_incarnation: Option<Incarnation>,
     /// Whether other hosts of the cluster are members already, and use what is shared.
-    pub others_run: bool,
+    pub has_other_members: bool,
     /// The lives that must keep their access to shared disks, this one among them. Empty until this host is a member.
-    pub writers: Vec<Incarnation>,
+    pub protected_writers: Vec<Incarnation>,
 }
 
 impl From<Instant> for Warrant {
     fn from(deadline: Instant) -> Self {
-        Self { deadline, send_deadline: None, whom: None, others_run: false, writers: Vec::new() }
+        Self {
+            deadline,
+            send_deadline: None,
+            target_incarnation: None,
+            has_other_members: false,
+            protected_writers: Vec::new(),
+        }
     }
 }
 
@@ -76,7 +82,7 @@ impl Warrant {
     /// Whether a power order may be put on the wire now. A timer around the order does not say so: a thawed process sees
     /// an old answer before it sees that its time is over.
     #[must_use]
-    pub fn holds(&self) -> bool {
+    pub fn permit_send(&self) -> bool {
         let is_valid = self.is_valid();
         if is_valid && let Some(send_deadline) = &self.send_deadline {
             send_deadline.was_used.store(true, Ordering::Release);
@@ -86,7 +92,7 @@ impl Warrant {
 
     fn is_valid(&self) -> bool {
         // SAFE-2: neither past the deadline nor without a quorum.
-        Instant::now() < self.deadline && self.stands()
+        Instant::now() < self.deadline && self.is_authorized()
     }
 
     /// Checks the warrant before a driver connects or logs in for an order. This does not allow it to send the order.
@@ -97,7 +103,7 @@ impl Warrant {
     /// Checks the warrant right before a power order is sent.
     pub(crate) fn check(&self) -> Result<(), DeviceError> {
         // SAFE-2
-        if self.holds() { Ok(()) } else { Err(DeviceError::Cancelled) }
+        if self.permit_send() { Ok(()) } else { Err(DeviceError::Cancelled) }
     }
 
     /// Checks the warrant at the beginning of a command. A command that orders nothing needs none.
@@ -109,7 +115,7 @@ impl Warrant {
     }
 
     /// What `work` comes to, or silence once the deadline has passed.
-    pub(crate) async fn in_time<T>(
+    pub(crate) async fn run_until_deadline<T>(
         &self,
         work: impl Future<Output = Result<T, DeviceError>>,
     ) -> Result<T, DeviceError> {
@@ -118,8 +124,8 @@ impl Warrant {
     }
 
     /// Whether the order may still be given, whatever its deadline.
-    pub(crate) fn stands(&self) -> bool {
-        self.send_deadline.as_ref().is_none_or(SendDeadline::holds)
+    pub(crate) fn is_authorized(&self) -> bool {
+        self.send_deadline.as_ref().is_none_or(SendDeadline::is_valid)
     }
 }
 
@@ -142,17 +148,17 @@ mod tests {
         let send_deadline = SendDeadline::new(1001, || 1000);
         let deadline = Instant::now() + Duration::from_secs(1);
         let warrant = Warrant { send_deadline: Some(send_deadline.clone()), ..deadline.into() };
-        assert!(warrant.holds());
+        assert!(warrant.permit_send());
         send_deadline.set(1000);
-        assert!(!warrant.holds(), "exactly at its end it is over");
+        assert!(!warrant.permit_send(), "exactly at its end it is over");
         send_deadline.set(2000);
-        assert!(warrant.holds());
-        send_deadline.end();
-        assert!(!warrant.holds());
+        assert!(warrant.permit_send());
+        send_deadline.expire();
+        assert!(!warrant.permit_send());
         send_deadline.set(u64::MAX);
         tokio::time::advance(Duration::from_secs(1)).await;
-        assert!(!warrant.holds(), "the deadline ends it, standing or not");
-        assert!(!Warrant::from(deadline).holds());
+        assert!(!warrant.permit_send(), "the deadline ends it, standing or not");
+        assert!(!Warrant::from(deadline).permit_send());
     }
 
     #[test]

@@ -44,7 +44,7 @@ pub const ALL: &[Target] = &[
     ("remote_order", palisade_agent::fuzz::remote_order),
     ("local_api", palisade_agent::fuzz::local_api),
     ("route_reply", devices::route_reply),
-    ("ssh_words", devices::ssh_words),
+    ("ssh_words", devices::ssh_reply),
     ("state_file", palisade_agent::fuzz::state_file),
     ("witness_answer", palisade_agent::fuzz::witness_answer),
     ("witness_ask", palisade_witness::fuzz::fuzz_witness_request),

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use palisade_core::config::MachineId;
-use palisade_devices::redfish::Certificate;
+use palisade_devices::redfish::ServerCertificate;
 use palisade_ladder::DeviceError as DeviceFailure;
 use serde::{Deserialize, Serialize};
 
@@ -27,7 +27,8 @@ pub(crate) struct Shown {
 pub(crate) fn certificate(address: SocketAddr) -> Result<Shown, String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| error.to_string())?;
-    let shown = runtime.block_on(async { tokio::time::timeout(LIMIT, Certificate::of(address)).await });
+    let shown =
+        runtime.block_on(async { tokio::time::timeout(LIMIT, ServerCertificate::fetch(address)).await });
     let shown = shown.map_err(|_| format!("no answer within {} s", LIMIT.as_secs()))?;
     let certificate = shown.map_err(|failure| failure.to_string())?;
     Ok(Shown { pem: certificate.pem(), fingerprint: certificate.to_string() })

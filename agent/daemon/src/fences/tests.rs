@@ -34,8 +34,8 @@ fn host(id: u8) -> HostId {
     HostId::new(id).unwrap()
 }
 
-fn me() -> Me {
-    Me { life: Incarnation::new(host(0), [1; 8]), first_of_boot: true }
+fn me() -> FenceSender {
+    FenceSender { incarnation: Incarnation::new(host(0), [1; 8]), is_first_since_boot: true }
 }
 
 fn order(id: u64, device: u16, host: HostId) -> Work {
@@ -135,8 +135,8 @@ fn a_fence_path_that_does_not_answer_is_told_and_only_others_are_kept_warm() {
             warm: true,
             replies: mpsc::channel(1).0,
         };
-        assert_eq!(fences.reprove(&own[0].device, own[0].own).every, COLD);
-        assert_eq!(fences.reprove(&own[0].device, false).every, WARM);
+        assert_eq!(fences.reprove(&own[0].device, own[0].own).interval, COLD);
+        assert_eq!(fences.reprove(&own[0].device, false).interval, WARM);
     });
 }
 

@@ -7,7 +7,7 @@ use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::sync::{Arc, Mutex};
 
 use palisade_core::config::probe::HttpServer;
-use palisade_devices::unverified;
+use palisade_devices::unverified_tls;
 use palisade_os::sync::lock;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
@@ -92,7 +92,9 @@ async fn ask(
         true => {
             request(
                 probe,
-                &mut unverified::connect(connected?, name).await.map_err(|error| format!("TLS: {error}"))?,
+                &mut unverified_tls::connect(connected?, name)
+                    .await
+                    .map_err(|error| format!("TLS: {error}"))?,
             )
             .await
         }

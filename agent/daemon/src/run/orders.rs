@@ -33,7 +33,7 @@ impl Orders {
             }
             None => {
                 // SAFE-2: answered, cancelled or without a quorum: no further copy, not even until the device's task hears of it.
-                send_deadline.end();
+                send_deadline.expire();
                 false
             }
         });
@@ -55,13 +55,13 @@ mod tests {
         let mut orders = Orders::default();
         let (kept, lost) =
             (orders.begin(DeviceOrderId(1), past, far), orders.begin(DeviceOrderId(2), soon, far));
-        assert!(!kept.holds() && lost.holds());
+        assert!(!kept.is_valid() && lost.is_valid());
         orders.renew(|id| (id == DeviceOrderId(1)).then_some(soon));
-        assert!(kept.holds() && !lost.holds());
+        assert!(kept.is_valid() && !lost.is_valid());
         orders.renew(|_| Some(far));
-        assert!(kept.holds() && !lost.holds(), "standing that comes back is not the order's");
+        assert!(kept.is_valid() && !lost.is_valid(), "standing that comes back is not the order's");
         let late = orders.begin(DeviceOrderId(3), soon, past);
         orders.renew(|_| Some(far));
-        assert!(!late.holds(), "standing is longer than the order's time");
+        assert!(!late.is_valid(), "standing is longer than the order's time");
     }
 }

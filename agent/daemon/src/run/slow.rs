@@ -12,7 +12,7 @@ use palisade_client::notes::NoteHead;
 use palisade_core::EngineInput;
 use palisade_core::config::Cluster;
 use palisade_devices::SendDeadline;
-use palisade_devices::scsi::Me;
+use palisade_devices::scsi::FenceSender;
 use palisade_proto::{Incarnation, Time};
 use tokio::net::UnixListener;
 use tokio::runtime::Runtime;
@@ -199,7 +199,7 @@ pub(crate) fn spawn(runtime: Runtime, start: Start) -> io::Result<(Commands, Eve
         } = start;
         let peers = Peers::default();
         tokio::spawn(fences::run(
-            Me { life: me, first_of_boot },
+            FenceSender { incarnation: me, is_first_since_boot: first_of_boot },
             devices,
             device_work,
             replies,

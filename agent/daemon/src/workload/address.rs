@@ -100,7 +100,7 @@ impl Drive for Address {
             return Err(StartError::NotBegun(why));
         }
         // SAFE-1: the host may have hung since it was told to start the workload, and another host may have the address by now.
-        if !self.host.options.quorum.holds() {
+        if !self.host.options.quorum.is_valid() {
             return Err(StartError::NotBegun(format!(
                 "this host lost its quorum before it added the address {ip}"
             )));

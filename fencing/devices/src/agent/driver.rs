@@ -8,12 +8,12 @@ use palisade_ladder::{
 use tokio::time::Instant;
 use zeroize::Zeroizing;
 
-use super::AgentConfig;
-use super::line::Line;
-use super::metadata::Metadata;
-use crate::process::{self, Ended, how};
-use crate::text::{WORDS_MAX, clean};
-use crate::{Device, Warrant};
+use super::FenceAgentConfig;
+use super::address_lock::AddressLock;
+use super::metadata::FenceAgentMetadata;
+use crate::process::{self, ProcessOutput, describe_exit};
+use crate::text::{MAX_TEXT_CHARS, sanitize};
+use crate::{FenceDriver, Warrant};
 
 /// FenceAgentAPI: how `status` ends when the host is off.
 const EXIT_OFF: i32 = 2;
@@ -21,38 +21,38 @@ const EXIT_OFF: i32 = 2;
 const WHICH: [&str; 6] = ["ip", "ipaddr", "ipport", "plug", "port", "uuid"];
 
 /// A fence agent.
-pub struct Driver {
-    config: AgentConfig,
+pub struct FenceAgentDriver {
+    config: FenceAgentConfig,
     /// What it says of itself, once it has been asked.
-    metadata: Option<Metadata>,
-    line: Arc<Line>,
+    metadata: Option<FenceAgentMetadata>,
+    line: Arc<AddressLock>,
 }
 
-impl Device for Driver {
+impl FenceDriver for FenceAgentDriver {
     async fn run(&mut self, command: DeviceCommand, warrant: Warrant) -> Result<DeviceResponse, DeviceError> {
         let line = Arc::clone(&self.line);
         if command != DeviceCommand::VerifyPath {
-            return warrant.in_time(line.order(self.carry_out(command, &warrant))).await;
+            return warrant.run_until_deadline(line.run_order(self.carry_out(command, &warrant))).await;
         }
         // Its time begins with its turn: others may be proven before.
         let time = warrant.deadline.saturating_duration_since(Instant::now());
         loop {
-            let _turn = line.proof().await;
+            let _turn = line.lock_for_check().await;
             let warrant = Warrant { deadline: Instant::now() + time, ..warrant.clone() };
             tokio::select! {
                 biased;
-                () = line.interrupted() => {}
-                outcome = warrant.in_time(self.carry_out(command, &warrant)) => return outcome,
+                () = line.wait_for_order() => {}
+                outcome = warrant.run_until_deadline(self.carry_out(command, &warrant)) => return outcome,
             }
         }
     }
 }
 
-impl Driver {
+impl FenceAgentDriver {
     /// An agent that has not been run yet.
     #[must_use]
-    pub fn new(config: AgentConfig) -> Self {
-        let line = Line::to(config.address());
+    pub fn new(config: FenceAgentConfig) -> Self {
+        let line = AddressLock::for_address(config.address());
         Self { config, metadata: None, line }
     }
 
@@ -84,21 +84,21 @@ impl Driver {
             if !ended.status.success() {
                 return Err(self.failed("metadata", &ended));
             }
-            let metadata = Metadata::parse(&ended.output);
-            let detail = |error: String| format!("{} metadata: {}", self.config.name(), clean(&error));
+            let metadata = FenceAgentMetadata::parse(&ended.stdout);
+            let detail = |error: String| format!("{} metadata: {}", self.config.name(), sanitize(&error));
             self.metadata =
                 Some(metadata.map_err(|error| DeviceError::MalformedResponse { detail: detail(error) })?);
         }
         let (Some(metadata), name) = (&self.metadata, self.config.name()) else { return Ok(()) };
         if let Some(unknown) =
-            metadata.unknown(self.config.settings.options.keys().chain(self.config.secrets.keys()))
+            metadata.unknown_parameter(self.config.settings.options.keys().chain(self.config.secrets.keys()))
         {
             let code = format!(
                 "{name} has no option `{unknown}`. Run `{name} -o metadata` to see the valid options"
             );
             return Err(DeviceError::Refused { code });
         }
-        match metadata.lacks() {
+        match metadata.missing_action() {
             None => Ok(()),
             Some(action) => Err(DeviceError::Refused {
                 code: format!("{name} does not support the action `{action}`, which fencing needs"),
@@ -115,14 +115,14 @@ impl Driver {
             return Err(self.failed(action, &ended));
         }
         // How the agents that are built on the common library say it.
-        let already = ended.output.lines().any(|line| line.starts_with("Success: Already "));
+        let already = ended.stdout.lines().any(|line| line.starts_with("Success: Already "));
         Ok(if already { DeviceResponse::AlreadyInState } else { DeviceResponse::Acknowledged })
     }
 
     async fn status(&mut self) -> Result<DeviceReading, DeviceError> {
         let ended = self.execute("status").await?;
         let exit = ended.status.code();
-        match (reading(exit, &ended.output), exit) {
+        match (parse_status(exit, &ended.stdout), exit) {
             (Some(reading), _) => Ok(reading),
             (None, Some(EXIT_OFF)) => {
                 let detail = format!(
@@ -135,7 +135,7 @@ impl Driver {
         }
     }
 
-    async fn execute(&self, action: &str) -> Result<Ended, DeviceError> {
+    async fn execute(&self, action: &str) -> Result<ProcessOutput, DeviceError> {
         let mut input = Zeroizing::new(Vec::with_capacity(4096));
         let options =
             self.config.settings.options.iter().map(|(name, value)| (name.as_str(), value.as_bytes()));
@@ -153,33 +153,33 @@ impl Driver {
     }
 
     /// An agent that fails may have done its work all the same.
-    fn failed(&self, action: &str, ended: &Ended) -> DeviceError {
-        let lines = || ended.errors.lines().map(str::trim).filter(|line| !line.is_empty());
+    fn failed(&self, action: &str, ended: &ProcessOutput) -> DeviceError {
+        let lines = || ended.stderr.lines().map(str::trim).filter(|line| !line.is_empty());
         let all = lines().collect::<Vec<_>>().join("; ");
         // The end of a long story says most.
         let words =
-            if all.len() <= WORDS_MAX { all.as_str() } else { lines().next_back().unwrap_or_default() };
+            if all.len() <= MAX_TEXT_CHARS { all.as_str() } else { lines().next_back().unwrap_or_default() };
         let words = if words.is_empty() { "the fence agent gave no reason for the failure" } else { words };
         // SAFE-6: an agent may repeat what it was given.
-        let told = self.config.secrets.values().any(|secret| holds(ended.errors.as_bytes(), secret.expose()));
+        let told = self.config.secrets.values().any(|secret| holds(ended.stderr.as_bytes(), secret.expose()));
         let words = if told {
             "the reason is not shown, because it contains a secret".to_owned()
         } else {
-            clean(words)
+            sanitize(words)
         };
-        let how = how(ended.status);
+        let how = describe_exit(ended.status);
         DeviceError::MalformedResponse { detail: format!("{} {action}: {how}: {words}", self.config.name()) }
     }
 
     fn identity(&self) -> DeviceIdentity {
         let which = WHICH.iter().filter_map(|name| Some((name, self.config.settings.options.get(*name)?)));
         let which: Vec<String> = which.map(|(name, value)| format!(" {name}={value}")).collect();
-        DeviceIdentity(clean(&format!("{}{}", self.config.name(), which.concat())))
+        DeviceIdentity(sanitize(&format!("{}{}", self.config.name(), which.concat())))
     }
 }
 
 /// What a `status` that ended so, with that output, reads; nothing if it read nothing.
-pub(super) fn reading(exit: Option<i32>, output: &str) -> Option<DeviceReading> {
+pub(super) fn parse_status(exit: Option<i32>, output: &str) -> Option<DeviceReading> {
     match exit {
         Some(0) => Some(DeviceReading::On),
         // SAFE-4: shells and interpreters end so, too, when they cannot read the program; off is only what says so.

@@ -2,37 +2,37 @@
 //!
 //! Decides nothing: it has the agent do `off`, `on` or `status`, and hands back what came. An agent's success is no proof; its
 //! status afterwards is the reading (SAFE-4). What cannot be had: a device's own name for itself. The settings alone say which
-//! plug, domain or blade is the host's, so [`Driver`] compares what it is given with what the agent says that it understands.
+//! plug, domain or blade is the host's, so [`FenceAgentDriver`] compares what it is given with what the agent says that it understands.
 //!
 //! From the bottom: `metadata` reads what an agent says of itself, `line` lets one in at a time, `driver` is the device.
 
+mod address_lock;
 mod driver;
 #[cfg(feature = "fuzz")]
 pub(crate) mod fuzz;
-mod line;
 mod metadata;
 
 use std::collections::BTreeMap;
 
 use palisade_config::{FenceAgent, SecretRef};
 
-pub use driver::Driver;
+pub use driver::FenceAgentDriver;
 
 use crate::Secret;
-use crate::access::{Connect, Surroundings};
-use crate::scsi::Me;
+use crate::access::{DeviceSettings, DriverContext};
+use crate::scsi::FenceSender;
 
 /// The most options of one agent, secret ones included.
 const OPTIONS_MAX: usize = 64;
 
 /// The settings of one fence agent, with its secrets.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AgentConfig {
+pub struct FenceAgentConfig {
     settings: FenceAgent,
     secrets: BTreeMap<String, Secret>,
 }
 
-impl AgentConfig {
+impl FenceAgentConfig {
     /// `load` reads a secret.
     ///
     /// # Errors
@@ -73,16 +73,16 @@ impl AgentConfig {
     }
 }
 
-impl Connect for FenceAgent {
-    type Config = AgentConfig;
-    type Driver = Driver;
+impl DeviceSettings for FenceAgent {
+    type Config = FenceAgentConfig;
+    type Driver = FenceAgentDriver;
 
-    fn config(&self, around: &Surroundings<'_>) -> Result<AgentConfig, String> {
-        AgentConfig::new(self.clone(), around.load)
+    fn driver_config(&self, around: &DriverContext<'_>) -> Result<FenceAgentConfig, String> {
+        FenceAgentConfig::new(self.clone(), around.load_secret)
     }
 
-    fn open(config: AgentConfig, _: Option<Me>) -> Driver {
-        Driver::new(config)
+    fn open_driver(config: FenceAgentConfig, _: Option<FenceSender>) -> FenceAgentDriver {
+        FenceAgentDriver::new(config)
     }
 }
 
@@ -93,10 +93,10 @@ mod tests {
     use super::*;
     use crate::configured::configured;
 
-    fn config(password: &[u8]) -> Result<AgentConfig, String> {
+    fn config(password: &[u8]) -> Result<FenceAgentConfig, String> {
         let settings = "agent = \"/x\"\nsecrets = { password = { file = \"/p\" } }";
         let DeviceKind::FenceAgent(settings) = configured("agent", settings) else { unreachable!() };
-        AgentConfig::new(settings, &|_| Ok(Secret::new(password.to_vec())))
+        FenceAgentConfig::new(settings, &|_| Ok(Secret::new(password.to_vec())))
     }
 
     #[test]

@@ -11,18 +11,18 @@ const CONFIGURED_MAINTENANCE: u32 = 0x04;
 
 /// One server as it is now.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Server {
+pub(super) struct BackendServer {
     /// The numbers of its backend and of itself.
     pub(super) ids: (u32, u32),
     /// Where connections to it go.
     pub(super) address: String,
     /// srv_admin_state.
-    pub(super) admin: u32,
+    pub(super) admin_state: u32,
 }
 
 /// SAFE-4: off is only a server in maintenance by order to which no session is left or waits. A drained one still takes whom it
 /// knows.
-pub(super) fn reading(admin: u32, sessions: u64) -> DeviceReading {
+pub(super) fn server_reading(admin: u32, sessions: u64) -> DeviceReading {
     match (admin & FORCED_MAINTENANCE != 0, sessions) {
         (true, 0) => DeviceReading::Off,
         // Its sessions are about to end.
@@ -33,7 +33,7 @@ pub(super) fn reading(admin: u32, sessions: u64) -> DeviceReading {
 }
 
 /// What `show servers state BACKEND` says of a server. Fails with what is missing.
-pub(super) fn server(text: &str, backend: &str, name: &str) -> Result<Server, String> {
+pub(super) fn parse_server(text: &str, backend: &str, name: &str) -> Result<BackendServer, String> {
     let mut lines = text.lines();
     if lines.next() != Some("1") {
         return Err(text.lines().next().unwrap_or("nothing").to_owned());
@@ -61,7 +61,7 @@ pub(super) fn server(text: &str, backend: &str, name: &str) -> Result<Server, St
         let ids = (number("be_id")?, number("srv_id")?);
         let address =
             field("srv_addr").ok_or("the load balancer's answer has no column srv_addr")?.to_owned();
-        if found.replace(Server { ids, address, admin: number("srv_admin_state")? }).is_some() {
+        if found.replace(BackendServer { ids, address, admin_state: number("srv_admin_state")? }).is_some() {
             return Err(format!(
                 "the load balancer has two servers with the name {backend}/{name}. Rename one of them"
             ));
@@ -76,7 +76,7 @@ pub(super) fn server(text: &str, backend: &str, name: &str) -> Result<Server, St
 ///
 /// Who waits for this very server (it has `maxconn`, and a cookie or a stick table names it) still gets it once it is in
 /// maintenance, and `shutdown sessions` does not find them; seen on HAProxy 2.6.
-pub(super) fn sessions(text: &str, backend: &str, name: &str) -> Result<u64, String> {
+pub(super) fn parse_session_count(text: &str, backend: &str, name: &str) -> Result<u64, String> {
     let mut lines = text.lines();
     let header = lines
         .next()
@@ -124,23 +124,30 @@ mod tests {
 
     #[test]
     fn a_server_is_found_by_its_names() {
-        let b = Server { ids: (3, 1), address: "127.0.0.2".to_owned(), admin: 0 };
-        assert_eq!(server(STATE, "web", "b"), Ok(b));
-        assert_eq!(server(STATE, "web", "c").map(|c| c.admin), Ok(1));
-        assert_eq!(sessions(STAT, "web", "b"), Ok(2));
-        assert_eq!(sessions(STAT, "web", "c"), Ok(0));
+        let b = BackendServer { ids: (3, 1), address: "127.0.0.2".to_owned(), admin_state: 0 };
+        assert_eq!(parse_server(STATE, "web", "b"), Ok(b));
+        assert_eq!(parse_server(STATE, "web", "c").map(|c| c.admin_state), Ok(1));
+        assert_eq!(parse_session_count(STAT, "web", "b"), Ok(2));
+        assert_eq!(parse_session_count(STAT, "web", "c"), Ok(0));
         for (backend, name) in [("web", "d"), ("", "b"), ("we", "b"), ("3", "1")] {
-            assert!(server(STATE, backend, name).is_err() && sessions(STAT, backend, name).is_err());
+            assert!(
+                parse_server(STATE, backend, name).is_err()
+                    && parse_session_count(STAT, backend, name).is_err()
+            );
         }
-        assert_eq!(server("Can't find backend.\n", "web", "b"), Err("Can't find backend.".to_owned()));
-        assert!(server(&STATE.replacen('1', "2", 1), "web", "b").is_err(), "another format");
-        assert!(server(&STATE.replace("srv_admin_state", "x"), "web", "b").is_err());
-        assert!(server(&STATE.replace("2 c", "2 b"), "web", "b").is_err(), "two of one name");
-        assert_eq!(sessions(&STAT.replace("b,0,0,2", "b,3,3,2"), "web", "b"), Ok(5), "who waits counts");
-        assert!(sessions(&STAT.replace("scur", "x"), "web", "b").is_err());
-        assert!(sessions(&STAT.replace("qcur", "x"), "web", "b").is_err());
-        assert!(sessions(&STAT.replace("b,0", "b,"), "web", "b").is_err());
-        assert!(sessions(&STAT.replace(",2,2", ",,2"), "web", "b").is_err());
+        assert_eq!(parse_server("Can't find backend.\n", "web", "b"), Err("Can't find backend.".to_owned()));
+        assert!(parse_server(&STATE.replacen('1', "2", 1), "web", "b").is_err(), "another format");
+        assert!(parse_server(&STATE.replace("srv_admin_state", "x"), "web", "b").is_err());
+        assert!(parse_server(&STATE.replace("2 c", "2 b"), "web", "b").is_err(), "two of one name");
+        assert_eq!(
+            parse_session_count(&STAT.replace("b,0,0,2", "b,3,3,2"), "web", "b"),
+            Ok(5),
+            "who waits counts"
+        );
+        assert!(parse_session_count(&STAT.replace("scur", "x"), "web", "b").is_err());
+        assert!(parse_session_count(&STAT.replace("qcur", "x"), "web", "b").is_err());
+        assert!(parse_session_count(&STAT.replace("b,0", "b,"), "web", "b").is_err());
+        assert!(parse_session_count(&STAT.replace(",2,2", ",,2"), "web", "b").is_err());
     }
 
     /// SAFE-4
@@ -148,9 +155,9 @@ mod tests {
     fn a_server_is_off_only_in_maintenance_by_order_and_without_a_session() {
         for admin in 0..0x80 {
             for sessions in [0, 1] {
-                let off = reading(admin, sessions) == DeviceReading::Off;
+                let off = server_reading(admin, sessions) == DeviceReading::Off;
                 assert_eq!(off, admin & 1 == 1 && sessions == 0, "{admin:#x}, {sessions} sessions");
-                let on = reading(admin, sessions) == DeviceReading::On;
+                let on = server_reading(admin, sessions) == DeviceReading::On;
                 assert_eq!(on, admin == 0 || admin == 4, "{admin:#x}, {sessions} sessions");
             }
         }

@@ -12,9 +12,9 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 use tokio::time;
 
-use super::codec::{self, Server};
-use crate::text::clean;
-use crate::{Device, Warrant, tcp};
+use super::codec::{self, BackendServer};
+use crate::text::sanitize;
+use crate::{FenceDriver, Warrant, tcp};
 
 /// Of one answer. A backend of some thousand servers is told in less.
 const ANSWER_MAX: u64 = 1024 * 1024;
@@ -24,17 +24,17 @@ const ANSWER_MAX: u64 = 1024 * 1024;
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
 
 /// The driver for the server of one host in a load balancer.
-pub struct HaProxy {
+pub struct HaProxyDriver {
     settings: palisade_config::HaProxy,
 }
 
-impl Device for HaProxy {
+impl FenceDriver for HaProxyDriver {
     async fn run(&mut self, command: DeviceCommand, warrant: Warrant) -> Result<DeviceResponse, DeviceError> {
-        warrant.in_time(self.carry_out(command, &warrant)).await
+        warrant.run_until_deadline(self.carry_out(command, &warrant)).await
     }
 }
 
-impl HaProxy {
+impl HaProxyDriver {
     /// A driver that has not connected yet.
     #[must_use]
     pub fn new(settings: palisade_config::HaProxy) -> Self {
@@ -86,13 +86,16 @@ impl HaProxy {
     async fn glance(&self) -> Result<DeviceReading, DeviceError> {
         let palisade_config::HaProxy { backend, server: name, .. } = &self.settings;
         let state = self.ask(&format!("show servers state {backend}")).await?;
-        let said = |words: String| DeviceError::Refused { code: clean(&format!("HAProxy: {words}")) };
-        let server = codec::server(&state, backend, name).map_err(said)?;
+        let said = |words: String| DeviceError::Refused { code: sanitize(&format!("HAProxy: {words}")) };
+        let server = codec::parse_server(&state, backend, name).map_err(said)?;
         self.is_ours(&server)?;
         let (proxy, id) = server.ids;
         // Type 4: servers.
         let stat = self.ask(&format!("show stat {proxy} 4 {id}")).await?;
-        Ok(codec::reading(server.admin, codec::sessions(&stat, backend, name).map_err(said)?))
+        Ok(codec::server_reading(
+            server.admin_state,
+            codec::parse_session_count(&stat, backend, name).map_err(said)?,
+        ))
     }
 
     fn identity(&self) -> DeviceIdentity {
@@ -100,9 +103,9 @@ impl HaProxy {
     }
 
     /// SAFE-4: no order to another host's server.
-    fn is_ours(&self, server: &Server) -> Result<(), DeviceError> {
+    fn is_ours(&self, server: &BackendServer) -> Result<(), DeviceError> {
         let found = server.address.parse().map(|address: std::net::IpAddr| address.to_string());
-        self.identity().check_matches(DeviceIdentity(found.unwrap_or_else(|_| clean(&server.address))))
+        self.identity().check_matches(DeviceIdentity(found.unwrap_or_else(|_| sanitize(&server.address))))
     }
 
     async fn order(&self, orders: &str, warrant: &Warrant) -> Result<DeviceResponse, DeviceError> {
@@ -110,7 +113,7 @@ impl HaProxy {
         warrant.check()?; // SAFE-2
         // From here on it may have been done, whatever goes wrong.
         let in_doubt = |words: &str| DeviceError::MalformedResponse {
-            detail: clean(&format!("HAProxy: {words}. The command may still have taken effect")),
+            detail: sanitize(&format!("HAProxy: {words}. The command may still have taken effect")),
         };
         let answer = exchange(stream, orders).await.map_err(|failure| in_doubt(&failure.to_string()))?;
         match answer.trim() {

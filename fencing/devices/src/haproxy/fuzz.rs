@@ -2,7 +2,7 @@
 
 use palisade_ladder::DeviceReading;
 
-use super::codec::{reading, server, sessions};
+use super::codec::{parse_server, parse_session_count, server_reading};
 
 /// Whatever a load balancer says is read without a panic, and reads off only with the words of it.
 ///
@@ -11,21 +11,21 @@ use super::codec::{reading, server, sessions};
 pub fn haproxy_reply(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
     let (state, stat) = text.split_once("\n\n").unwrap_or((&text, ""));
-    if let Ok(sessions) = sessions(stat, "web", "b") {
+    if let Ok(sessions) = parse_session_count(stat, "web", "b") {
         // A sum of two.
         assert!(
             sessions != 0 || stat.contains('0'),
             "the number of sessions is 0, but the answer of HAProxy contains no 0"
         );
     }
-    let Ok(server) = server(state, "web", "b") else { return };
+    let Ok(server) = parse_server(state, "web", "b") else { return };
     assert!(
         state.lines().next() == Some("1")
             && state.contains("srv_admin_state")
             && state.contains(&server.address)
     );
-    let Ok(sessions) = sessions(stat, "web", "b") else { return };
-    if reading(server.admin, sessions) == DeviceReading::Off {
-        assert!(server.admin & 1 == 1 && sessions == 0);
+    let Ok(sessions) = parse_session_count(stat, "web", "b") else { return };
+    if server_reading(server.admin_state, sessions) == DeviceReading::Off {
+        assert!(server.admin_state & 1 == 1 && sessions == 0);
     }
 }

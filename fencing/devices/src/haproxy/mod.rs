@@ -10,20 +10,20 @@ mod driver;
 #[cfg(feature = "fuzz")]
 pub(crate) mod fuzz;
 
-pub use driver::HaProxy;
+pub use driver::HaProxyDriver;
 
-use crate::access::{Connect, Surroundings};
-use crate::scsi::Me;
+use crate::access::{DeviceSettings, DriverContext};
+use crate::scsi::FenceSender;
 
-impl Connect for palisade_config::HaProxy {
+impl DeviceSettings for palisade_config::HaProxy {
     type Config = Self;
-    type Driver = HaProxy;
+    type Driver = HaProxyDriver;
 
-    fn config(&self, _: &Surroundings<'_>) -> Result<Self, String> {
+    fn driver_config(&self, _: &DriverContext<'_>) -> Result<Self, String> {
         Ok(self.clone())
     }
 
-    fn open(config: Self, _: Option<Me>) -> HaProxy {
-        HaProxy::new(config)
+    fn open_driver(config: Self, _: Option<FenceSender>) -> HaProxyDriver {
+        HaProxyDriver::new(config)
     }
 }

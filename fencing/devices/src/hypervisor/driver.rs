@@ -3,29 +3,29 @@
 use palisade_config::HypervisorTransport;
 use palisade_ladder::{DeviceCommand, DeviceError, DeviceResponse, VerifiedFencePath};
 
-use super::codec::State;
-use super::libvirt::Libvirt;
-use super::qmp::Monitor;
-use crate::{Device, Warrant};
+use super::codec::MachineState;
+use super::libvirt::LibvirtDomain;
+use super::qmp::QmpMonitor;
+use crate::{FenceDriver, Warrant};
 
 /// The driver for a host that is a virtual machine.
-pub struct Hypervisor {
+pub struct HypervisorDriver {
     settings: palisade_config::Hypervisor,
 }
 
 /// The machine within reach, for one command.
 enum Machine<'a> {
-    Monitored(Box<Monitor>),
-    Domain(Libvirt<'a>),
+    Monitored(Box<QmpMonitor>),
+    Domain(LibvirtDomain<'a>),
 }
 
-impl Device for Hypervisor {
+impl FenceDriver for HypervisorDriver {
     async fn run(&mut self, command: DeviceCommand, warrant: Warrant) -> Result<DeviceResponse, DeviceError> {
-        warrant.in_time(self.carry_out(command, &warrant)).await
+        warrant.run_until_deadline(self.carry_out(command, &warrant)).await
     }
 }
 
-impl Hypervisor {
+impl HypervisorDriver {
     /// A driver that has not connected yet.
     #[must_use]
     pub fn new(settings: palisade_config::Hypervisor) -> Self {
@@ -43,11 +43,12 @@ impl Hypervisor {
         match (command, state) {
             (DeviceCommand::Read, state) => Ok(DeviceResponse::Reading(state.reading())),
             // Its life may be elsewhere: ending what is here would prove nothing, and a path that takes no order is not proven.
-            (DeviceCommand::VerifyPath | DeviceCommand::Off | DeviceCommand::On, State::Unclear(words)) => {
-                Err(DeviceError::Refused {
-                    code: format!("the virtual machine may be running on another hypervisor: {words}"),
-                })
-            }
+            (
+                DeviceCommand::VerifyPath | DeviceCommand::Off | DeviceCommand::On,
+                MachineState::Unclear(words),
+            ) => Err(DeviceError::Refused {
+                code: format!("the virtual machine may be running on another hypervisor: {words}"),
+            }),
             (DeviceCommand::VerifyPath, state) => {
                 let identity = self.settings.uuid.clone();
                 Ok(DeviceResponse::PathVerified(VerifiedFencePath {
@@ -56,18 +57,18 @@ impl Hypervisor {
                     reading: state.reading(),
                 }))
             }
-            (DeviceCommand::Off, State::Off) | (DeviceCommand::On, State::Running) => {
+            (DeviceCommand::Off, MachineState::Off) | (DeviceCommand::On, MachineState::Running) => {
                 Ok(DeviceResponse::AlreadyInState)
             }
-            (DeviceCommand::Off, State::Running | State::Held(_)) => {
+            (DeviceCommand::Off, MachineState::Running | MachineState::Paused(_)) => {
                 machine.off(warrant).await?;
                 Ok(DeviceResponse::Acknowledged)
             }
-            (DeviceCommand::On, State::Off) => {
+            (DeviceCommand::On, MachineState::Off) => {
                 machine.on(warrant).await?;
                 Ok(DeviceResponse::Acknowledged)
             }
-            (DeviceCommand::On, State::Held(words)) => Err(DeviceError::Refused {
+            (DeviceCommand::On, MachineState::Paused(words)) => Err(DeviceError::Refused {
                 code: format!(
                     "the virtual machine is {words}. Resume the virtual machine on the hypervisor, or fence the host"
                 ),
@@ -76,20 +77,20 @@ impl Hypervisor {
     }
 
     /// The machine, and what it does. It is the one with the configured UUID.
-    async fn look(&self) -> Result<(Machine<'_>, State), DeviceError> {
+    async fn look(&self) -> Result<(Machine<'_>, MachineState), DeviceError> {
         let monitor = match &self.settings.transport {
-            HypervisorTransport::QmpSocket(path) => Monitor::at_socket(path).await?,
-            HypervisorTransport::QmpAddress(address) => Monitor::at_address(*address).await?,
+            HypervisorTransport::QmpSocket(path) => QmpMonitor::connect_unix(path).await?,
+            HypervisorTransport::QmpAddress(address) => QmpMonitor::connect_tcp(*address).await?,
             HypervisorTransport::Libvirt(uri) => {
-                let libvirt = Libvirt::new(uri, &self.settings.uuid);
-                let domain = libvirt.look().await?;
+                let libvirt = LibvirtDomain::new(uri, &self.settings.uuid);
+                let domain = libvirt.read_status().await?;
                 self.settings.uuid.check_matches(domain.uuid)?; // SAFE-4
                 return Ok((Machine::Domain(libvirt), domain.state));
             }
         };
         let mut monitor = Box::new(monitor);
-        self.settings.uuid.check_matches(monitor.uuid().await?)?; // SAFE-4
-        let state = monitor.state().await?;
+        self.settings.uuid.check_matches(monitor.query_uuid().await?)?; // SAFE-4
+        let state = monitor.query_state().await?;
         Ok((Machine::Monitored(monitor), state))
     }
 }
@@ -97,15 +98,15 @@ impl Hypervisor {
 impl Machine<'_> {
     async fn off(&mut self, warrant: &Warrant) -> Result<(), DeviceError> {
         match self {
-            Self::Monitored(monitor) => monitor.off(warrant).await,
-            Self::Domain(libvirt) => libvirt.off(warrant).await,
+            Self::Monitored(monitor) => monitor.power_off(warrant).await,
+            Self::Domain(libvirt) => libvirt.power_off(warrant).await,
         }
     }
 
     async fn on(&mut self, warrant: &Warrant) -> Result<(), DeviceError> {
         match self {
-            Self::Monitored(monitor) => monitor.on(warrant).await,
-            Self::Domain(libvirt) => libvirt.on(warrant).await,
+            Self::Monitored(monitor) => monitor.power_on(warrant).await,
+            Self::Domain(libvirt) => libvirt.power_on(warrant).await,
         }
     }
 }

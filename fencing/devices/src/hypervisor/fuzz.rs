@@ -3,27 +3,29 @@
 use palisade_ladder::DeviceReading;
 use serde_json::Value;
 
-use super::codec::{Message, domain, message, monitored, uuid};
+use super::codec::{QmpMessage, parse_domain, parse_qmp_message, parse_uuid, state_from_qmp};
 
 /// Whatever a monitor or `virsh` says is read without a panic, and reads off only with the words of it.
 ///
 /// # Panics
 /// If one of these does not hold.
 pub fn hypervisor_reply(bytes: &[u8]) {
-    if let Ok(Message::Return { value, .. }) = message(bytes) {
-        drop(uuid(&value));
+    if let Ok(QmpMessage::Return { value, .. }) = parse_qmp_message(bytes) {
+        drop(parse_uuid(&value));
         let status = value.get("status").and_then(Value::as_str);
-        if monitored(&value, &Value::Null).reading() == DeviceReading::Off {
+        if state_from_qmp(&value, &Value::Null).reading() == DeviceReading::Off {
             assert!(matches!(status, Some("prelaunch" | "shutdown")));
         }
         // As a migration's status nothing but these leaves a machine off.
-        if monitored(&serde_json::json!({ "status": "prelaunch" }), &value).reading() == DeviceReading::Off {
+        if state_from_qmp(&serde_json::json!({ "status": "prelaunch" }), &value).reading()
+            == DeviceReading::Off
+        {
             assert!(matches!(status, None | Some("" | "none" | "failed" | "cancelled")));
         }
     }
     let text = String::from_utf8_lossy(bytes);
     let Some((state, info)) = text.split_once('\n') else { return };
-    if let Ok(domain) = domain(state, info)
+    if let Ok(domain) = parse_domain(state, info)
         && domain.state.reading() == DeviceReading::Off
     {
         let reasons = ["destroyed", "shutdown", "crashed", "failed", "daemon", "unknown"];

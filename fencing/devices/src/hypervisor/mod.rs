@@ -13,20 +13,20 @@ pub(crate) mod fuzz;
 mod libvirt;
 mod qmp;
 
-pub use driver::Hypervisor;
+pub use driver::HypervisorDriver;
 
-use crate::access::{Connect, Surroundings};
-use crate::scsi::Me;
+use crate::access::{DeviceSettings, DriverContext};
+use crate::scsi::FenceSender;
 
-impl Connect for palisade_config::Hypervisor {
+impl DeviceSettings for palisade_config::Hypervisor {
     type Config = Self;
-    type Driver = Hypervisor;
+    type Driver = HypervisorDriver;
 
-    fn config(&self, _: &Surroundings<'_>) -> Result<Self, String> {
+    fn driver_config(&self, _: &DriverContext<'_>) -> Result<Self, String> {
         Ok(self.clone())
     }
 
-    fn open(config: Self, _: Option<Me>) -> Hypervisor {
-        Hypervisor::new(config)
+    fn open_driver(config: Self, _: Option<FenceSender>) -> HypervisorDriver {
+        HypervisorDriver::new(config)
     }
 }

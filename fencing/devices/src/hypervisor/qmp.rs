@@ -14,8 +14,8 @@ use tokio::io::{
 };
 use tokio::net::UnixStream;
 
-use super::codec::{self, Message, State};
-use crate::text::clean;
+use super::codec::{self, MachineState, QmpMessage};
+use crate::text::sanitize;
 use crate::{Warrant, tcp};
 
 /// Of one line. What is asked here is answered in some hundred bytes; an event can be longer.
@@ -25,19 +25,19 @@ trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 /// A monitor that takes commands.
-pub(super) struct Monitor {
+pub(super) struct QmpMonitor {
     stream: BufReader<Box<dyn Stream>>,
     /// Begins anywhere: QEMU gives a client what is left of the answers to the one before it.
     next: u64,
 }
 
-impl Monitor {
-    pub(super) async fn at_socket(path: &Path) -> Result<Self, DeviceError> {
+impl QmpMonitor {
+    pub(super) async fn connect_unix(path: &Path) -> Result<Self, DeviceError> {
         let failed = |error| DeviceError::Unreachable { error: format!("{}: {error}", path.display()) };
         Self::greet(Box::new(UnixStream::connect(path).await.map_err(failed)?)).await
     }
 
-    pub(super) async fn at_address(address: SocketAddr) -> Result<Self, DeviceError> {
+    pub(super) async fn connect_tcp(address: SocketAddr) -> Result<Self, DeviceError> {
         Self::greet(Box::new(tcp::connect(address).await.map_err(|error| unreachable(&error))?)).await
     }
 
@@ -45,8 +45,8 @@ impl Monitor {
     async fn greet(stream: Box<dyn Stream>) -> Result<Self, DeviceError> {
         let mut monitor = Self { stream: BufReader::new(stream), next: first_id()? };
         match monitor.line().await? {
-            Message::Greeting => {}
-            Message::Event | Message::Return { .. } | Message::Error { .. } => {
+            QmpMessage::Greeting => {}
+            QmpMessage::Event | QmpMessage::Return { .. } | QmpMessage::Error { .. } => {
                 return Err(DeviceError::MalformedResponse {
                     detail: "QMP: the monitor sent no greeting".to_owned(),
                 });
@@ -56,20 +56,20 @@ impl Monitor {
         Ok(monitor)
     }
 
-    pub(super) async fn uuid(&mut self) -> Result<DeviceIdentity, DeviceError> {
+    pub(super) async fn query_uuid(&mut self) -> Result<DeviceIdentity, DeviceError> {
         let answer = self.ask("query-uuid").await?;
-        codec::uuid(&answer).ok_or_else(|| DeviceError::MalformedResponse {
+        codec::parse_uuid(&answer).ok_or_else(|| DeviceError::MalformedResponse {
             detail: "QMP: the answer to query-uuid has no UUID".to_owned(),
         })
     }
 
-    pub(super) async fn state(&mut self) -> Result<State, DeviceError> {
+    pub(super) async fn query_state(&mut self) -> Result<MachineState, DeviceError> {
         let migration = self.ask("query-migrate").await?;
         let status = self.ask("query-status").await?;
-        Ok(codec::monitored(&status, &migration))
+        Ok(codec::state_from_qmp(&status, &migration))
     }
 
-    pub(super) async fn off(&mut self, warrant: &Warrant) -> Result<(), DeviceError> {
+    pub(super) async fn power_off(&mut self, warrant: &Warrant) -> Result<(), DeviceError> {
         warrant.check()?; // SAFE-2
         // A QEMU that was started with `-no-reboot` would end at the reset, and nobody could read the machine off. One older than 6.0
         // does not know this command.
@@ -81,7 +81,7 @@ impl Monitor {
     }
 
     /// A machine that its firmware has switched off wants the reset before it goes on.
-    pub(super) async fn on(&mut self, warrant: &Warrant) -> Result<(), DeviceError> {
+    pub(super) async fn power_on(&mut self, warrant: &Warrant) -> Result<(), DeviceError> {
         self.order(["system_reset", "cont"], warrant).await
     }
 
@@ -92,7 +92,7 @@ impl Monitor {
         let both: Vec<u8> = requests.iter().flat_map(|(_, bytes)| bytes).copied().collect();
         // From here on it may have been done, whatever goes wrong.
         let in_doubt = |words: &str| DeviceError::MalformedResponse {
-            detail: clean(&format!(
+            detail: sanitize(&format!(
                 "QMP {}: {words}. The command may still have taken effect",
                 commands.join(", ")
             )),
@@ -134,14 +134,17 @@ impl Monitor {
     async fn answer(&mut self, of: u64) -> Result<Value, DeviceError> {
         loop {
             match self.line().await? {
-                Message::Return { id, value } if id == Some(of) => return Ok(value),
-                Message::Error { id, words } if id == Some(of) => {
-                    return Err(DeviceError::Refused { code: clean(&words) });
+                QmpMessage::Return { id, value } if id == Some(of) => return Ok(value),
+                QmpMessage::Error { id, description: words } if id == Some(of) => {
+                    return Err(DeviceError::Refused { code: sanitize(&words) });
                 }
                 // SAFE-4: not what an earlier client had asked, which was so then.
-                Message::Event | Message::Return { id: Some(_), .. } | Message::Error { id: Some(_), .. } => {
-                }
-                Message::Greeting | Message::Return { id: None, .. } | Message::Error { id: None, .. } => {
+                QmpMessage::Event
+                | QmpMessage::Return { id: Some(_), .. }
+                | QmpMessage::Error { id: Some(_), .. } => {}
+                QmpMessage::Greeting
+                | QmpMessage::Return { id: None, .. }
+                | QmpMessage::Error { id: None, .. } => {
                     return Err(DeviceError::MalformedResponse {
                         detail: "QMP: the monitor sent an answer without a request".to_owned(),
                     });
@@ -150,13 +153,13 @@ impl Monitor {
         }
     }
 
-    async fn line(&mut self) -> Result<Message, DeviceError> {
+    async fn line(&mut self) -> Result<QmpMessage, DeviceError> {
         let mut line = Vec::new();
         let read = (&mut self.stream).take(LINE_MAX).read_until(b'\n', &mut line).await;
         match read {
             Err(error) => Err(unreachable(&error)),
-            Ok(_) if line.ends_with(b"\n") => codec::message(&line).map_err(|detail| {
-                DeviceError::MalformedResponse { detail: format!("QMP: {}", clean(&detail)) }
+            Ok(_) if line.ends_with(b"\n") => codec::parse_qmp_message(&line).map_err(|detail| {
+                DeviceError::MalformedResponse { detail: format!("QMP: {}", sanitize(&detail)) }
             }),
             Ok(_) if u64::try_from(line.len()).is_ok_and(|len| len < LINE_MAX) => {
                 Err(DeviceError::Unreachable {

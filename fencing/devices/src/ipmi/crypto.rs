@@ -9,7 +9,7 @@ use ring::hmac;
 use subtle::ConstantTimeEq;
 use zeroize::Zeroizing;
 
-use super::rmcp::Ignored;
+use super::rmcp::DiscardReason;
 
 /// AES block and key length, in bytes.
 pub(super) const BLOCK_LEN: usize = 16;
@@ -17,9 +17,9 @@ pub(super) const BLOCK_LEN: usize = 16;
 const DIGEST_LEN_MAX: usize = 32;
 
 /// The algorithms that a cipher suite consists of.
-pub(super) trait Algorithms {
+pub(super) trait CipherAlgorithms {
     /// The numbers of the authentication, integrity and confidentiality algorithm in tables 13-17, 13-18 and 13-19.
-    fn algorithms(self) -> [u8; 3];
+    fn algorithm_ids(self) -> [u8; 3];
 
     /// Length of a whole HMAC, as in RAKP messages 2 and 3, in bytes.
     fn digest_len(self) -> usize;
@@ -30,11 +30,11 @@ pub(super) trait Algorithms {
     fn hmac(self) -> hmac::Algorithm;
 
     /// HMAC of `parts` one after the other.
-    fn mac(self, key: &[u8], parts: &[&[u8]]) -> Mac;
+    fn mac(self, key: &[u8], parts: &[&[u8]]) -> HmacDigest;
 }
 
-impl Algorithms for CipherSuite {
-    fn algorithms(self) -> [u8; 3] {
+impl CipherAlgorithms for CipherSuite {
+    fn algorithm_ids(self) -> [u8; 3] {
         match self {
             Self::Suite3 => [0x01, 0x01, 0x01],
             Self::Suite17 => [0x03, 0x04, 0x01],
@@ -62,15 +62,15 @@ impl Algorithms for CipherSuite {
         }
     }
 
-    fn mac(self, key: &[u8], parts: &[&[u8]]) -> Mac {
+    fn mac(self, key: &[u8], parts: &[&[u8]]) -> HmacDigest {
         mac_with(&hmac::Key::new(self.hmac(), key), parts)
     }
 }
 
 /// An HMAC; compared in constant time only.
-pub(super) struct Mac(Zeroizing<Vec<u8>>);
+pub(super) struct HmacDigest(Zeroizing<Vec<u8>>);
 
-impl Mac {
+impl HmacDigest {
     pub(super) fn bytes(&self) -> &[u8] {
         &self.0
     }
@@ -87,12 +87,12 @@ impl Mac {
     }
 }
 
-fn mac_with(key: &hmac::Key, parts: &[&[u8]]) -> Mac {
+fn mac_with(key: &hmac::Key, parts: &[&[u8]]) -> HmacDigest {
     let mut context = hmac::Context::with_key(key);
     for part in parts {
         context.update(part);
     }
-    Mac(Zeroizing::new(context.sign().as_ref().to_vec()))
+    HmacDigest(Zeroizing::new(context.sign().as_ref().to_vec()))
 }
 
 /// The keys that a finished login leaves (section 13.32): K1 authenticates, K2 encrypts.
@@ -118,7 +118,7 @@ impl SessionKeys {
         self.suite.tag_len()
     }
 
-    pub(super) fn tag(&self, covered: &[u8]) -> Mac {
+    pub(super) fn tag(&self, covered: &[u8]) -> HmacDigest {
         mac_with(&self.k1, &[covered])
     }
 
@@ -138,12 +138,12 @@ impl SessionKeys {
     }
 
     /// The reverse of [`Self::encrypt`]; only ever called on what carries a right tag.
-    pub(super) fn decrypt(&self, sealed: &[u8]) -> Result<Vec<u8>, Ignored> {
+    pub(super) fn decrypt(&self, sealed: &[u8]) -> Result<Vec<u8>, DiscardReason> {
         let (iv, body) = sealed
             .split_first_chunk()
-            .ok_or(Ignored::Garbage("the BMC's packet is too short for an initialisation vector"))?;
+            .ok_or(DiscardReason::Garbage("the BMC's packet is too short for an initialisation vector"))?;
         if body.is_empty() || body.len() % BLOCK_LEN != 0 {
-            return Err(Ignored::Garbage(
+            return Err(DiscardReason::Garbage(
                 "the encrypted data in the BMC's packet does not consist of whole blocks",
             ));
         }
@@ -154,10 +154,10 @@ impl SessionKeys {
         let len = plain
             .len()
             .checked_sub(pad_len)
-            .ok_or(Ignored::Garbage("the padding in the BMC's packet is longer than the payload"))?;
+            .ok_or(DiscardReason::Garbage("the padding in the BMC's packet is longer than the payload"))?;
         // Section 13.29: the pad must be looked at; 16 or more can only come from another encoding.
         if pad_len >= BLOCK_LEN || !plain.iter().skip(len).copied().eq((1u8..).take(pad_len)) {
-            return Err(Ignored::Garbage(
+            return Err(DiscardReason::Garbage(
                 "the padding in the BMC's packet does not consist of the bytes 01 02 03 and so on",
             ));
         }

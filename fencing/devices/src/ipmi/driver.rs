@@ -6,7 +6,7 @@
 //!
 //! An order whose fate is not certain (no acknowledgement, or more copies than one) stays on the books. The opposite
 //! order waits until it is settled: the session that carried it is closed, and the BMC has said so, behind every copy in its queue; or,
-//! if that session is lost, a new one answers after [`DATAGRAM_LIFE`]. Without this, a late "off" would undo an "on", and a late
+//! if that session is lost, a new one answers after [`DATAGRAM_LIFETIME`]. Without this, a late "off" would undo an "on", and a late
 //! "on" would undo a proof.
 
 use std::time::Duration;
@@ -17,16 +17,16 @@ use palisade_ladder::{
 };
 use tokio::time::{self, Instant};
 
-use super::login::{self, Pace, Spare, privilege_too_low};
+use super::login::{self, LoginLatency, LoginPriority, privilege_too_low};
 use super::message::{
-    BmcAnswer, ChassisControl, CodeName, GetChassisStatus, GetSystemGuid, SetSessionPrivilege,
+    BmcAnswer, ChassisControl, CompletionCode, GetChassisStatus, GetSystemGuid, SetSessionPrivilege,
 };
-use super::session::{Copies, Lost, NotOrdered, ORDER_COPIES_MAX, Session};
-use super::trouble::Trouble;
+use super::session::{IpmiSession, MAX_TRANSMISSIONS, OrderTransmissions, PowerOrderError, SessionLostError};
+use super::timeout_diagnosis::IpmiTimeoutDiagnosis;
 use super::{IpmiConfig, Settings};
-use crate::recent::Recent;
-use crate::warrant::DATAGRAM_LIFE;
-use crate::{Device, Warrant};
+use crate::recent_reading::RecentReading;
+use crate::warrant::DATAGRAM_LIFETIME;
+use crate::{FenceDriver, Warrant};
 
 /// How often a BMC that says it is busy is ordered again, and after which pause.
 const BUSY_MAX: u32 = 3;
@@ -43,47 +43,51 @@ const NOT_IN_PRESENT_STATE: u8 = 0xd5;
 const UNSPECIFIED: u8 = 0xff;
 
 /// The driver for a BMC by IPMI.
-pub struct Ipmi {
+pub struct IpmiDriver {
     config: IpmiConfig,
     /// Present only once its BMC has shown the configured GUID and granted the privilege.
-    session: Option<Session>,
+    session: Option<IpmiSession>,
     /// One that is not that far yet. A slow BMC may need more than one command's time for all the steps.
-    logged_in: Option<Session>,
+    logged_in: Option<IpmiSession>,
     steps: u64,
     unsettled: Option<Unsettled>,
-    recent: Recent<DeviceReading>,
-    pace: Pace,
+    recent: RecentReading<DeviceReading>,
+    pace: LoginLatency,
     /// Depends on the present command.
-    spare: Spare,
+    spare: LoginPriority,
     /// A session was given up for its silence during this command.
     silent: bool,
-    trouble: Trouble,
+    trouble: IpmiTimeoutDiagnosis,
 }
 
 /// A power order of which a copy may still take effect.
 struct Unsettled {
     control: ChassisControl,
-    copies: Copies,
+    copies: OrderTransmissions,
     /// A session that carried a copy was lost without the BMC's word that it is closed.
     session_lost: bool,
 }
 
-impl Device for Ipmi {
+impl FenceDriver for IpmiDriver {
     async fn run(&mut self, command: DeviceCommand, warrant: Warrant) -> Result<DeviceResponse, DeviceError> {
         let started = Instant::now();
-        self.trouble = Trouble::default();
+        self.trouble = IpmiTimeoutDiagnosis::default();
         self.silent = false;
-        self.spare = if command == DeviceCommand::VerifyPath { Spare::Sessions } else { Spare::Time };
+        self.spare = if command == DeviceCommand::VerifyPath {
+            LoginPriority::SaveSessionSlots
+        } else {
+            LoginPriority::Speed
+        };
         if let Some(session) = &mut self.session {
-            session.patient = false;
+            session.uses_longer_timeout = false;
         }
         match time::timeout_at(warrant.deadline, self.carry_out(command, &warrant)).await {
             Ok(outcome) => outcome,
-            Err(_) => Err(self.trouble.at_deadline(started.elapsed())),
+            Err(_) => Err(self.trouble.to_device_error(started.elapsed())),
         }
     }
 
-    fn steps_done(&self) -> u64 {
+    fn completed_steps(&self) -> u64 {
         self.steps
     }
 
@@ -95,7 +99,7 @@ impl Device for Ipmi {
     }
 }
 
-impl Ipmi {
+impl IpmiDriver {
     /// A driver that has not logged in yet.
     #[must_use]
     pub fn new(config: IpmiConfig) -> Self {
@@ -105,11 +109,11 @@ impl Ipmi {
             logged_in: None,
             steps: 0,
             unsettled: None,
-            recent: Recent::none(),
-            pace: Pace::default(),
-            spare: Spare::Sessions,
+            recent: RecentReading::empty(),
+            pace: LoginLatency::default(),
+            spare: LoginPriority::SaveSessionSlots,
             silent: false,
-            trouble: Trouble::default(),
+            trouble: IpmiTimeoutDiagnosis::default(),
         }
     }
 
@@ -143,8 +147,8 @@ impl Ipmi {
     }
 
     async fn read_power(&mut self) -> Result<DeviceReading, DeviceError> {
-        let answer = self.ask(|_| GetChassisStatus.into()).await?;
-        power(answer.completion, &answer.data)
+        let answer = self.query(|_| GetChassisStatus.into()).await?;
+        parse_power_status(answer.completion, &answer.data)
             .unwrap_or_else(|| Err(self.refused("Get Chassis Status", answer.completion)))
     }
 
@@ -158,34 +162,38 @@ impl Ipmi {
         // SAFE-2: not even a login for an order that may not be given any more.
         warrant.check_before_login()?;
         // An order that ended before its first copy left nothing behind.
-        self.unsettled.take_if(|unsettled| unsettled.copies.out == 0);
+        self.unsettled.take_if(|unsettled| unsettled.copies.in_flight == 0);
         if self.unsettled.as_ref().is_some_and(|unsettled| unsettled.control != control) {
             self.settle().await?;
         }
         let mut busy = 0;
         if let Some(unsettled) = &mut self.unsettled {
-            unsettled.copies.left = ORDER_COPIES_MAX;
+            unsettled.copies.remaining = MAX_TRANSMISSIONS;
         }
         let answer = loop {
             self.admit().await?;
             let Some(session) = &mut self.session else { continue };
-            let copies = Copies { out: 0, last_sent: Instant::now(), left: ORDER_COPIES_MAX };
+            let copies = OrderTransmissions {
+                in_flight: 0,
+                last_sent_at: Instant::now(),
+                remaining: MAX_TRANSMISSIONS,
+            };
             let unsettled = self.unsettled.get_or_insert(Unsettled { control, copies, session_lost: false });
-            match session.order(control, warrant, &mut unsettled.copies, &mut self.trouble).await {
+            match session.send_order(control, warrant, &mut unsettled.copies, &mut self.trouble).await {
                 Ok(answer) if answer.completion == NODE_BUSY && busy < BUSY_MAX => {
                     busy += 1;
                     // This copy was refused: it cannot have an effect any more.
-                    unsettled.copies.out = unsettled.copies.out.saturating_sub(1);
-                    unsettled.copies.left = unsettled.copies.left.max(1);
+                    unsettled.copies.in_flight = unsettled.copies.in_flight.saturating_sub(1);
+                    unsettled.copies.remaining = unsettled.copies.remaining.max(1);
                     time::sleep(BUSY_PAUSE).await;
                 }
                 Ok(answer) => break answer,
-                Err(NotOrdered::Lost(lost)) => self.lose_session(&lost),
+                Err(PowerOrderError::Lost(lost)) => self.lose_session(&lost),
                 // What went out before stays on the books.
-                Err(NotOrdered::Withheld) => return Err(DeviceError::Cancelled),
+                Err(PowerOrderError::WarrantExpired) => return Err(DeviceError::Cancelled),
             }
         };
-        if self.unsettled.as_ref().is_some_and(|unsettled| unsettled.copies.out <= 1) {
+        if self.unsettled.as_ref().is_some_and(|unsettled| unsettled.copies.in_flight <= 1) {
             self.unsettled = None;
         }
         self.order_answered(control, before, answer.completion).await
@@ -235,7 +243,8 @@ impl Ipmi {
             self.unsettled = None;
             return Ok(());
         }
-        let quiet = self.unsettled.as_ref().map(|unsettled| unsettled.copies.last_sent + DATAGRAM_LIFE);
+        let quiet =
+            self.unsettled.as_ref().map(|unsettled| unsettled.copies.last_sent_at + DATAGRAM_LIFETIME);
         if let Some(quiet) = quiet {
             time::sleep_until(quiet).await;
         }
@@ -246,7 +255,7 @@ impl Ipmi {
     }
 
     /// The completion code and the data of the answer to a question that may be about a sensor of another logical unit.
-    pub(crate) async fn ask_unit(
+    pub(crate) async fn query_lun(
         &mut self,
         question: &Message,
         lun: u8,
@@ -256,22 +265,22 @@ impl Ipmi {
         session.sensor_lun = lun;
         // A session that is lost is not opened again: a fence may need its place.
         let answer = session
-            .ask(question.clone(), &mut self.trouble)
+            .query(question.clone(), &mut self.trouble)
             .await
             .map_err(|_| DeviceError::Unreachable { error: "the BMC has ended the session".to_owned() })?;
         Ok((answer.completion, answer.data))
     }
 
     /// Asks in an admitted session, in a new one if the old one is lost meanwhile.
-    pub(super) async fn ask(
+    pub(super) async fn query(
         &mut self,
-        question: impl Fn(&Session) -> Message,
+        question: impl Fn(&IpmiSession) -> Message,
     ) -> Result<BmcAnswer, DeviceError> {
         loop {
             self.admit().await?;
             let Some(session) = &mut self.session else { continue };
             let question = question(session);
-            match session.ask(question, &mut self.trouble).await {
+            match session.query(question, &mut self.trouble).await {
                 Ok(answer) => return Ok(answer),
                 Err(lost) => self.lose_session(&lost),
             }
@@ -291,7 +300,7 @@ impl Ipmi {
                     session
                 }
             };
-            session.patient = self.silent;
+            session.uses_longer_timeout = self.silent;
             let identity = identity(session, &self.config.settings, &mut self.trouble).await;
             let privilege = match identity {
                 Ok(()) => privilege(session, &self.config.settings, &mut self.trouble).await,
@@ -328,32 +337,32 @@ impl Ipmi {
                 Ok(())
             }
             Err(NotAdmitted::Failed(failure)) => {
-                self.lose_session(&Lost::Gone);
+                self.lose_session(&SessionLostError::Gone);
                 Err(failure)
             }
         }
     }
 
-    fn lose_session(&mut self, lost: &Lost) {
+    fn lose_session(&mut self, lost: &SessionLostError) {
         self.note(lost);
-        self.silent |= matches!(lost, Lost::Gone);
+        self.silent |= matches!(lost, SessionLostError::Gone);
         self.session = None;
         if let Some(unsettled) = &mut self.unsettled {
             unsettled.session_lost = true;
         }
     }
 
-    fn note(&mut self, lost: &Lost) {
+    fn note(&mut self, lost: &SessionLostError) {
         match lost {
-            Lost::Gone => {
+            SessionLostError::Gone => {
                 tracing::debug!(bmc = %self.config.settings.address, "the IPMI session was lost. Logging in again")
             }
-            Lost::Unreachable(error) => self.trouble.unreachable(error),
+            SessionLostError::Unreachable(error) => self.trouble.note_unreachable(error),
         }
     }
 
     fn refused(&self, command: &str, completion: u8) -> DeviceError {
-        let code = format!("{command}: {}", CodeName(completion));
+        let code = format!("{command}: {}", CompletionCode(completion));
         match completion {
             INSUFFICIENT_PRIVILEGE => privilege_too_low(&self.config.settings, &code),
             _ => DeviceError::Refused { code },
@@ -362,7 +371,7 @@ impl Ipmi {
 }
 
 /// The meaning of an answer to Get Chassis Status. `None`: the BMC has rejected the question.
-pub(super) fn power(completion: u8, data: &[u8]) -> Option<Result<DeviceReading, DeviceError>> {
+pub(super) fn parse_power_status(completion: u8, data: &[u8]) -> Option<Result<DeviceReading, DeviceError>> {
     match completion {
         OK => {
             Some(GetChassisStatus::parse_success_response(data).map_err(|_| DeviceError::MalformedResponse {
@@ -376,23 +385,23 @@ pub(super) fn power(completion: u8, data: &[u8]) -> Option<Result<DeviceReading,
 }
 
 enum NotAdmitted {
-    Lost(Lost),
+    Lost(SessionLostError),
     Failed(DeviceError),
 }
 
-impl From<Lost> for NotAdmitted {
-    fn from(lost: Lost) -> Self {
+impl From<SessionLostError> for NotAdmitted {
+    fn from(lost: SessionLostError) -> Self {
         Self::Lost(lost)
     }
 }
 
 /// SAFE-4: the BMC of this session is the one bound to the host.
 async fn identity(
-    session: &mut Session,
+    session: &mut IpmiSession,
     settings: &Settings,
-    trouble: &mut Trouble,
+    trouble: &mut IpmiTimeoutDiagnosis,
 ) -> Result<(), NotAdmitted> {
-    let answer = session.ask(GetSystemGuid.into(), trouble).await?;
+    let answer = session.query(GetSystemGuid.into(), trouble).await?;
     let guid = match answer.completion {
         OK => GetSystemGuid::parse_success_response(&answer.data).map_err(|_| {
             NotAdmitted::Failed(DeviceError::MalformedResponse {
@@ -403,7 +412,7 @@ async fn identity(
         // long as it knows no UUID.
         INVALID_COMMAND | INSUFFICIENT_PRIVILEGE | UNSPECIFIED => session.login_guid,
         other => {
-            let code = format!("Get System GUID: {}", CodeName(other));
+            let code = format!("Get System GUID: {}", CompletionCode(other));
             return Err(NotAdmitted::Failed(DeviceError::Refused { code }));
         }
     };
@@ -421,12 +430,12 @@ async fn identity(
 }
 
 async fn privilege(
-    session: &mut Session,
+    session: &mut IpmiSession,
     settings: &Settings,
-    trouble: &mut Trouble,
+    trouble: &mut IpmiTimeoutDiagnosis,
 ) -> Result<(), NotAdmitted> {
     let level = settings.privilege.number();
-    let answer = session.ask(SetSessionPrivilege(level).into(), trouble).await?;
+    let answer = session.query(SetSessionPrivilege(level).into(), trouble).await?;
     let said = match answer.completion {
         OK => match SetSessionPrivilege::parse_success_response(&answer.data) {
             Ok(granted) if granted >= level => return Ok(()),
@@ -434,10 +443,10 @@ async fn privilege(
             Err(_) => "the BMC did not report which privilege level it granted".to_owned(),
         },
         PRIVILEGE_NOT_FOR_USER | PRIVILEGE_OVER_LIMIT | INSUFFICIENT_PRIVILEGE => {
-            format!("Set Session Privilege Level: {}", CodeName(answer.completion))
+            format!("Set Session Privilege Level: {}", CompletionCode(answer.completion))
         }
         other => {
-            let code = format!("Set Session Privilege Level: {}", CodeName(other));
+            let code = format!("Set Session Privilege Level: {}", CompletionCode(other));
             return Err(NotAdmitted::Failed(DeviceError::Refused { code }));
         }
     };

@@ -15,10 +15,10 @@ use palisade_config::CipherSuite;
 use palisade_ladder::DeviceReading;
 use palisade_proto::fuzz::{FuzzInput, assert_printable};
 
-use super::crypto::{Algorithms as _, SessionKeys};
-use super::message::{self, CodeName, GetChassisStatus, GetSystemGuid, SetSessionPrivilege};
-use super::rakp::{Denied, Login, Step, status_name};
-use super::rmcp::{self, DATAGRAM_LEN_MAX, Payload};
+use super::crypto::{CipherAlgorithms as _, SessionKeys};
+use super::message::{self, CompletionCode, GetChassisStatus, GetSystemGuid, SetSessionPrivilege};
+use super::rakp::{LoginDenial, LoginStepError, RakpLogin, status_name};
+use super::rmcp::{self, DATAGRAM_LEN_MAX, PayloadType};
 
 const CONSOLE_SESSION: u32 = 0x0102_0304;
 const BMC_SESSION: u32 = 0x0a0b_0c0d;
@@ -44,7 +44,9 @@ pub fn ipmi_reply(bytes: &[u8]) {
 }
 
 fn datagram(keys: &SessionKeys, bytes: &[u8]) {
-    for payload in [Payload::OpenSessionResponse, Payload::Rakp2, Payload::Rakp4, Payload::Ipmi] {
+    for payload in
+        [PayloadType::OpenSessionResponse, PayloadType::Rakp2, PayloadType::Rakp4, PayloadType::Ipmi]
+    {
         if let Ok(body) = rmcp::parse_login(payload, bytes) {
             assert!(bytes.len() <= DATAGRAM_LEN_MAX && body.len() + 16 <= bytes.len());
             // Anything may follow a body; a frame of the body alone says the same.
@@ -56,13 +58,13 @@ fn datagram(keys: &SessionKeys, bytes: &[u8]) {
         drop(message::decode(inner));
     }
     assert!(
-        rmcp::open(keys, CONSOLE_SESSION, bytes).is_err(),
+        rmcp::unseal(keys, CONSOLE_SESSION, bytes).is_err(),
         "SAFE-4: a packet was accepted that is not signed with the session key"
     );
 }
 
 fn login(suite: CipherSuite, bytes: &[u8]) {
-    let login = Login {
+    let login = RakpLogin {
         suite,
         user: b"admin",
         password: b"secret",
@@ -77,7 +79,7 @@ fn login(suite: CipherSuite, bytes: &[u8]) {
     let mut ours = vec![0x7e, 0, 0, 0, 4, 3, 2, 1];
     ours.extend_from_slice(bytes);
     for body in [bytes, &ours] {
-        match login.opened(body) {
+        match login.parse_open_session(body) {
             Ok(session) => {
                 assert!(
                     session != 0 && body.len() >= 36,
@@ -87,19 +89,22 @@ fn login(suite: CipherSuite, bytes: &[u8]) {
                 let chosen = [body[16] & 0x3f, body[24] & 0x3f, body[32] & 0x3f];
                 assert_eq!(
                     chosen,
-                    suite.algorithms(),
+                    suite.algorithm_ids(),
                     "the login accepted another cipher suite than the configured one"
                 );
             }
-            Err(Step::Denied(Denied::Status(status))) => {
+            Err(LoginStepError::Denied(LoginDenial::ErrorStatus(status))) => {
                 assert!(status != 0 && body.get(1) == Some(&status));
                 assert!(!status_name(status).is_empty());
             }
-            Err(Step::Denied(Denied::Algorithms(_) | Denied::Proof) | Step::Ignore(_)) => {}
+            Err(
+                LoginStepError::Denied(LoginDenial::AlgorithmMismatch(_) | LoginDenial::AuthCodeMismatch)
+                | LoginStepError::Ignore(_),
+            ) => {}
         }
-        if let Ok(challenge) = login.challenged(BMC_SESSION, body) {
+        if let Ok(challenge) = login.verify_message_2(BMC_SESSION, body) {
             assert_eq!(body[8..], known[..], "the login accepted a BMC that does not know the password");
-            let finished = login.finished(BMC_SESSION, &challenge, body);
+            let finished = login.verify_message_4(BMC_SESSION, &challenge, body);
             assert!(finished.is_err(), "the login accepted the same message in two steps");
         }
     }
@@ -118,7 +123,7 @@ fn proven(suite: CipherSuite) -> Vec<u8> {
 fn answer(bytes: &[u8]) {
     let Ok(answer) = message::decode(bytes) else { return };
     assert_eq!(answer.data.len() + 8, bytes.len());
-    assert_printable(&CodeName(answer.completion));
+    assert_printable(&CompletionCode(answer.completion));
     // Two sums cover every byte: a change of one is always seen.
     for at in 0..bytes.len().min(64) {
         let mut damaged = bytes.to_vec();
@@ -143,24 +148,24 @@ fn sealed(keys: &SessionKeys, bytes: &mut FuzzInput<'_>) {
     let mut datagram = rmcp::seal(keys, CONSOLE_SESSION, sequence, [flip; 16], text);
     if datagram.len() > DATAGRAM_LEN_MAX {
         return assert!(
-            rmcp::open(keys, CONSOLE_SESSION, &datagram).is_err(),
+            rmcp::unseal(keys, CONSOLE_SESSION, &datagram).is_err(),
             "a packet was accepted that is longer than the longest possible answer"
         );
     }
-    let opened = rmcp::open(keys, CONSOLE_SESSION, &datagram);
+    let opened = rmcp::unseal(keys, CONSOLE_SESSION, &datagram);
     assert_eq!(opened, Ok((sequence, text.to_vec())));
     assert!(
-        rmcp::open(keys, CONSOLE_SESSION + 1, &datagram).is_err(),
+        rmcp::unseal(keys, CONSOLE_SESSION + 1, &datagram).is_err(),
         "a packet of another session was accepted"
     );
     assert!(
-        rmcp::open(keys, CONSOLE_SESSION, &datagram[..at % datagram.len()]).is_err(),
+        rmcp::unseal(keys, CONSOLE_SESSION, &datagram[..at % datagram.len()]).is_err(),
         "an incomplete packet was accepted"
     );
     let at = at % datagram.len();
     datagram[at] ^= flip.max(1);
     assert!(
-        rmcp::open(keys, CONSOLE_SESSION, &datagram).is_err(),
+        rmcp::unseal(keys, CONSOLE_SESSION, &datagram).is_err(),
         "SAFE-4: a packet was accepted although its byte {at} was changed"
     );
 }
@@ -171,7 +176,7 @@ fn tagged(keys: &SessionKeys, bytes: &[u8]) {
     datagram.extend_from_slice(bytes);
     let tag = keys.tag(&datagram[4..]);
     datagram.extend_from_slice(tag.truncated(keys.tag_len()));
-    if let Ok((_, text)) = rmcp::open(keys, CONSOLE_SESSION, &datagram) {
+    if let Ok((_, text)) = rmcp::unseal(keys, CONSOLE_SESSION, &datagram) {
         assert!(text.len() < bytes.len());
         answer(&text);
     }

@@ -18,11 +18,11 @@ use tokio::net::UdpSocket;
 use tokio::sync::mpsc;
 use tokio::time::{self, Instant};
 
-use super::knock::connected;
-use super::rakp::{self, Denied, Login, Step, status_name};
-use super::rmcp::{self, DATAGRAM_LEN_MAX, Ignored, Payload};
-use super::session::Session;
-use super::trouble::Trouble;
+use super::ping::connect_udp;
+use super::rakp::{self, LoginDenial, LoginStepError, RakpLogin, status_name};
+use super::rmcp::{self, DATAGRAM_LEN_MAX, DiscardReason, PayloadType};
+use super::session::IpmiSession;
+use super::timeout_diagnosis::IpmiTimeoutDiagnosis;
 use super::{IpmiConfig, Settings};
 
 /// How long one step may stay unanswered.
@@ -48,26 +48,26 @@ const REPEATS_MAX: u32 = 3;
 
 /// What matters most in a login.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Spare {
+pub(super) enum LoginPriority {
     /// A fence waits for it.
-    Time,
+    Speed,
     /// It is a check, and must leave the BMC's few slots to a fence.
-    Sessions,
+    SaveSessionSlots,
 }
 
 /// Where an exchange stands; in the words of section 13.15.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum At {
+pub(super) enum LoginStep {
     OpenSession,
-    Message2,
+    RakpMessage2,
     Message4,
 }
 
-impl At {
+impl LoginStep {
     const fn name(self) -> &'static str {
         match self {
             Self::OpenSession => "Open Session",
-            Self::Message2 => "RAKP message 2",
+            Self::RakpMessage2 => "RAKP message 2",
             Self::Message4 => "RAKP message 4",
         }
     }
@@ -77,7 +77,7 @@ impl At {
 enum Setback {
     Silent,
     Unreachable(io::Error),
-    Denied(At, Denied),
+    Denied(LoginStep, LoginDenial),
     /// The BMC took a doubled or repeated datagram for a new beginning, and no proof fits any more.
     StartedOver,
     NoRandomness,
@@ -91,9 +91,9 @@ impl From<io::Error> for Setback {
 
 /// How long this BMC takes for a step of its login, once it has answered one.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Pace(Option<Duration>);
+pub(super) struct LoginLatency(Option<Duration>);
 
-impl Pace {
+impl LoginLatency {
     /// How long an exchange may be silent before another one begins, after so many.
     fn pause(self, begun: u32) -> Duration {
         let pause = match self.0 {
@@ -106,19 +106,19 @@ impl Pace {
 
 /// What an exchange tells while it goes on.
 enum News {
-    Asked(At),
+    Asked(LoginStep),
     /// By which exchange, and how long it took.
-    Answered(At, u32, Duration),
-    PassedOver(Ignored),
+    Answered(LoginStep, u32, Duration),
+    PassedOver(DiscardReason),
 }
 
 /// Exchanges until one leaves a session, or until the BMC has refused.
 pub(super) async fn login(
     config: &IpmiConfig,
-    spare: Spare,
-    pace: &mut Pace,
-    trouble: &mut Trouble,
-) -> Result<Session, DeviceError> {
+    spare: LoginPriority,
+    pace: &mut LoginLatency,
+    trouble: &mut IpmiTimeoutDiagnosis,
+) -> Result<IpmiSession, DeviceError> {
     let (tell, mut news) = mpsc::unbounded_channel();
     let mut exchanges = Vec::new();
     let mut next = Instant::now();
@@ -126,27 +126,27 @@ pub(super) async fn login(
     let (mut begun, mut wrong_proofs, mut setbacks) = (0u32, 0, 0);
     let mut slowest = Duration::ZERO;
     let mut repeats = match spare {
-        Spare::Time => 0,
-        Spare::Sessions => REPEATS_MAX,
+        LoginPriority::Speed => 0,
+        LoginPriority::SaveSessionSlots => REPEATS_MAX,
     };
     loop {
         let outcome = tokio::select! {
             biased;
             Some(news) = news.recv() => {
                 match news {
-                    News::Asked(at) => trouble.asked(at),
+                    News::Asked(at) => trouble.note_step_sent(at),
                     News::Answered(at, by, took) => {
-                        trouble.answered(at);
+                        trouble.note_step_answered(at);
                         if took >= PAUSE_MIN {
                             // It has enough to do with one.
                             exchanges.retain(|(number, _)| *number == by);
                         }
                         slowest = slowest.max(took);
-                        *pace = Pace(Some(pace.0.unwrap_or_default().max(slowest)));
+                        *pace = LoginLatency(Some(pace.0.unwrap_or_default().max(slowest)));
                         let pauses = if repeats == 0 { 1 } else { repeats + 2 };
                         next = next.max(Instant::now() + pace.pause(begun) * pauses);
                     }
-                    News::PassedOver(ignored) => trouble.passed_over(ignored),
+                    News::PassedOver(ignored) => trouble.note_discarded(ignored),
                 }
                 continue;
             }
@@ -161,7 +161,7 @@ pub(super) async fn login(
         };
         let verdict = match outcome {
             Ok(session) => {
-                *pace = Pace(Some(slowest));
+                *pace = LoginLatency(Some(slowest));
                 return Ok(session);
             }
             Err(Setback::Silent) => continue,
@@ -170,7 +170,7 @@ pub(super) async fn login(
                 continue;
             }
             Err(Setback::Unreachable(error)) => {
-                trouble.unreachable(&error);
+                trouble.note_unreachable(&error);
                 Verdict::Perhaps(DeviceError::Unreachable { error: error.to_string() })
             }
             Err(Setback::Denied(at, denied)) => judge(&config.settings, at, denied),
@@ -222,22 +222,22 @@ enum Verdict {
     Perhaps(DeviceError),
 }
 
-fn judge(settings: &Settings, at: At, denied: Denied) -> Verdict {
+fn judge(settings: &Settings, at: LoginStep, denied: LoginDenial) -> Verdict {
     let step = at.name();
     match denied {
-        Denied::Algorithms(chosen) => Verdict::Final(DeviceError::NoCommonCipher {
+        LoginDenial::AlgorithmMismatch(chosen) => Verdict::Final(DeviceError::NoCommonCipher {
             detail: format!(
                 "cipher suite {} was requested, but the BMC chose the algorithms {chosen:02x?}",
                 settings.cipher_suite.number()
             ),
         }),
-        Denied::Proof => Verdict::WrongProof(DeviceError::LoginRefused {
+        LoginDenial::AuthCodeMismatch => Verdict::WrongProof(DeviceError::LoginRefused {
             step: match at {
-                At::OpenSession | At::Message2 => format!("{step}: the password is wrong"),
-                At::Message4 => format!("{step}: the Kg key is wrong"),
+                LoginStep::OpenSession | LoginStep::RakpMessage2 => format!("{step}: the password is wrong"),
+                LoginStep::Message4 => format!("{step}: the Kg key is wrong"),
             },
         }),
-        Denied::Status(status) => {
+        LoginDenial::ErrorStatus(status) => {
             let said = format!("{step}: {status:#04x} {}", status_name(status));
             match (status, at) {
                 (0x04 | 0x05 | 0x10 | 0x11, _) => Verdict::Final(DeviceError::NoCommonCipher {
@@ -254,12 +254,14 @@ fn judge(settings: &Settings, at: At, denied: Denied) -> Verdict {
                 }),
                 // The BMC forgot the half-open session: it restarts, or another console pushed us out.
                 (0x02 | 0x08 | 0x0b, _) => Verdict::Perhaps(DeviceError::Refused { code: said }),
-                (_, At::OpenSession) => Verdict::Final(DeviceError::Refused { code: said }),
+                (_, LoginStep::OpenSession) => Verdict::Final(DeviceError::Refused { code: said }),
                 // A damaged message 3 gets 0x0f as well, so it is counted like a wrong proof.
-                (0x0f, At::Message2 | At::Message4) => {
+                (0x0f, LoginStep::RakpMessage2 | LoginStep::Message4) => {
                     Verdict::WrongProof(DeviceError::LoginRefused { step: said })
                 }
-                (_, At::Message2 | At::Message4) => Verdict::Final(DeviceError::LoginRefused { step: said }),
+                (_, LoginStep::RakpMessage2 | LoginStep::Message4) => {
+                    Verdict::Final(DeviceError::LoginRefused { step: said })
+                }
             }
         }
     }
@@ -271,11 +273,11 @@ pub(super) fn privilege_too_low(settings: &Settings, said: &str) -> DeviceError 
 }
 
 /// One whole exchange, from nothing to keys.
-async fn exchange(config: &IpmiConfig, mut line: Line) -> Result<Session, Setback> {
-    let secrets = rakp::random::<21>().map_err(|_| Setback::NoRandomness)?;
+async fn exchange(config: &IpmiConfig, mut line: Line) -> Result<IpmiSession, Setback> {
+    let secrets = rakp::random_bytes::<21>().map_err(|_| Setback::NoRandomness)?;
     let [tag, i0, i1, i2, i3, console_random @ ..] = *secrets;
     let settings = &config.settings;
-    let login = Login {
+    let login = RakpLogin {
         suite: settings.cipher_suite,
         user: settings.user.as_bytes(),
         password: config.password.expose(),
@@ -285,33 +287,33 @@ async fn exchange(config: &IpmiConfig, mut line: Line) -> Result<Session, Setbac
         console_session: u32::from_le_bytes([i0, i1, i2, i3]).max(1),
         console_random,
     };
-    let socket = connected(settings.address).await?;
+    let socket = connect_udp(settings.address).await?;
 
-    let request = rmcp::frame_login(Payload::OpenSessionRequest, &login.open_session());
-    let parse = |body: &[u8]| login.opened(body);
+    let request = rmcp::frame_login(PayloadType::OpenSessionRequest, &login.open_session_request());
+    let parse = |body: &[u8]| login.parse_open_session(body);
     let bmc_session =
-        line.ask(&socket, At::OpenSession, &request, Payload::OpenSessionResponse, parse).await?;
-    let give_up = rmcp::frame_login(Payload::Rakp3, &login.give_up(bmc_session));
+        line.ask(&socket, LoginStep::OpenSession, &request, PayloadType::OpenSessionResponse, parse).await?;
+    let give_up = rmcp::frame_login(PayloadType::Rakp3, &login.abort_message(bmc_session));
 
-    let request = rmcp::frame_login(Payload::Rakp1, &login.message_1(bmc_session));
-    let parse = |body: &[u8]| login.challenged(bmc_session, body);
+    let request = rmcp::frame_login(PayloadType::Rakp1, &login.message_1(bmc_session));
+    let parse = |body: &[u8]| login.verify_message_2(bmc_session, body);
     let half_open = HalfOpen { socket: &socket, give_up: &give_up };
-    let challenge = line.ask(&socket, At::Message2, &request, Payload::Rakp2, parse).await?;
+    let challenge = line.ask(&socket, LoginStep::RakpMessage2, &request, PayloadType::Rakp2, parse).await?;
     half_open.goes_on();
 
     // If only the last answer is lost, the BMC has a whole session. This one closes it when it is dropped.
-    let session = Session::new(
+    let session = IpmiSession::new(
         socket,
         settings.address,
-        login.keys(&challenge),
+        login.session_keys(&challenge),
         login.console_session,
         bmc_session,
         challenge.guid,
     );
-    let request = rmcp::frame_login(Payload::Rakp3, &login.message_3(bmc_session, &challenge));
-    let parse = |body: &[u8]| login.finished(bmc_session, &challenge, body);
+    let request = rmcp::frame_login(PayloadType::Rakp3, &login.message_3(bmc_session, &challenge));
+    let parse = |body: &[u8]| login.verify_message_4(bmc_session, &challenge, body);
     let half_open = HalfOpen { socket: session.socket(), give_up: &give_up };
-    match line.ask(session.socket(), At::Message4, &request, Payload::Rakp4, parse).await {
+    match line.ask(session.socket(), LoginStep::Message4, &request, PayloadType::Rakp4, parse).await {
         // A BMC that has taken message 3 does not send message 4 again. Its first answer in the session proves the same keys.
         Err(Setback::Silent) if line.repeats > 0 => {}
         finished => drop(finished?),
@@ -343,8 +345,8 @@ struct Line {
     number: u32,
     tell: mpsc::UnboundedSender<News>,
     /// The answer to the step before.
-    previous: Option<(Payload, Vec<u8>)>,
-    pace: Pace,
+    previous: Option<(PayloadType, Vec<u8>)>,
+    pace: LoginLatency,
     /// How often each step of RAKP may be repeated.
     repeats: u32,
     has_repeated: bool,
@@ -356,13 +358,13 @@ impl Line {
     async fn ask<T>(
         &mut self,
         socket: &UdpSocket,
-        at: At,
+        at: LoginStep,
         request: &[u8],
-        answer: Payload,
-        parse: impl Fn(&[u8]) -> Result<T, Step>,
+        answer: PayloadType,
+        parse: impl Fn(&[u8]) -> Result<T, LoginStepError>,
     ) -> Result<T, Setback> {
         let mut sent = Instant::now();
-        let mut repeats = if at == At::OpenSession { 0 } else { self.repeats };
+        let mut repeats = if at == LoginStep::OpenSession { 0 } else { self.repeats };
         socket.send(request).await?;
         self.tell(News::Asked(at));
         let mut until = sent + STEP_LIMIT;
@@ -378,7 +380,7 @@ impl Line {
                 }
                 (sent, repeats, self.has_repeated) = (Instant::now(), repeats - 1, true);
                 socket.send(request).await?;
-                if repeats == 0 && at == At::Message4 {
+                if repeats == 0 && at == LoginStep::Message4 {
                     until = sent + self.pace.pause(0);
                 }
                 continue;
@@ -386,18 +388,18 @@ impl Line {
             let datagram = buffer.get(..received?).unwrap_or_default();
             started_over |= self.answers_the_previous_step_anew(datagram);
             let body = rmcp::parse_login(answer, datagram);
-            match body.map_err(Step::from).and_then(&parse) {
+            match body.map_err(LoginStepError::from).and_then(&parse) {
                 Ok(value) => {
-                    self.pace = Pace(Some(self.pace.0.unwrap_or_default().max(sent.elapsed())));
+                    self.pace = LoginLatency(Some(self.pace.0.unwrap_or_default().max(sent.elapsed())));
                     self.tell(News::Answered(at, self.number, sent.elapsed()));
                     self.previous = body.ok().map(|body| (answer, body.to_vec()));
                     return Ok(value);
                 }
-                Err(Step::Ignore(ignored)) => self.tell(News::PassedOver(ignored)),
-                Err(Step::Denied(_)) if started_over || self.has_repeated => {
+                Err(LoginStepError::Ignore(ignored)) => self.tell(News::PassedOver(ignored)),
+                Err(LoginStepError::Denied(_)) if started_over || self.has_repeated => {
                     return Err(Setback::StartedOver);
                 }
-                Err(Step::Denied(denied)) => {
+                Err(LoginStepError::Denied(denied)) => {
                     (setback, repeats) = (Setback::Denied(at, denied), 0);
                     until = until.min(Instant::now() + DENIAL_WAIT);
                 }

@@ -8,21 +8,21 @@ use std::fmt;
 use ipmi_rs_core::connection::{CompletionErrorCode, IpmiCommand, Message, NetFn, NotEnoughData};
 use palisade_ladder::DeviceReading;
 
-use super::rmcp::Ignored;
+use super::rmcp::DiscardReason;
 
 /// The BMC's address on its own bus, and the one that remote consoles use (section 5.5).
 const BMC_ADDRESS: u8 = 0x20;
 const CONSOLE_ADDRESS: u8 = 0x81;
 /// Request sequence numbers have 6 bits.
-pub(super) const REQUEST_SEQUENCES: u8 = 64;
+pub(super) const REQUEST_SEQUENCE_COUNT: u8 = 64;
 
 /// The bytes of a request: header, checksum, header, data, checksum.
 pub(super) fn encode(message: &Message, request_sequence: u8) -> Vec<u8> {
-    encode_for(0, message, request_sequence)
+    encode_for_lun(0, message, request_sequence)
 }
 
 /// As [`encode`], for one of the BMC's four logical units.
-pub(super) fn encode_for(lun: u8, message: &Message, request_sequence: u8) -> Vec<u8> {
+pub(super) fn encode_for_lun(lun: u8, message: &Message, request_sequence: u8) -> Vec<u8> {
     let head = [BMC_ADDRESS, message.netfn_raw() << 2 | lun & 3];
     let mut bytes = vec![head[0], head[1], checksum(&head)];
     bytes.extend_from_slice(&[CONSOLE_ADDRESS, request_sequence << 2, message.cmd()]);
@@ -44,7 +44,7 @@ pub(super) struct BmcAnswer {
 
 impl BmcAnswer {
     /// Whether this answers `message`, sent as `request_sequence`.
-    pub(super) fn answers(&self, message: &Message, request_sequence: u8) -> bool {
+    pub(super) fn is_answer_to(&self, message: &Message, request_sequence: u8) -> bool {
         self.netfn == message.netfn().response_value()
             && self.command == message.cmd()
             && self.request_sequence == request_sequence
@@ -53,17 +53,17 @@ impl BmcAnswer {
 
 /// Parses a response. Addresses are not compared: some BMCs answer under another one, and the session's tag has
 /// said already whose it is.
-pub(super) fn decode(bytes: &[u8]) -> Result<BmcAnswer, Ignored> {
+pub(super) fn decode(bytes: &[u8]) -> Result<BmcAnswer, DiscardReason> {
     let (checked, last) = bytes.split_last().map_or((bytes, 0), |(last, rest)| (rest, *last));
     match checked {
         [to, netfn, head_sum, from, sequence, command, completion, data @ ..] => {
             if checksum(&[*to, *netfn]) != *head_sum {
-                return Err(Ignored::Garbage("the header checksum of the BMC's message is wrong"));
+                return Err(DiscardReason::Garbage("the header checksum of the BMC's message is wrong"));
             }
             let mut tail = vec![*from, *sequence, *command, *completion];
             tail.extend_from_slice(data);
             if checksum(&tail) != last {
-                return Err(Ignored::Garbage("the data checksum of the BMC's message is wrong"));
+                return Err(DiscardReason::Garbage("the data checksum of the BMC's message is wrong"));
             }
             Ok(BmcAnswer {
                 netfn: netfn >> 2,
@@ -73,7 +73,7 @@ pub(super) fn decode(bytes: &[u8]) -> Result<BmcAnswer, Ignored> {
                 data: data.to_vec(),
             })
         }
-        _ => Err(Ignored::Garbage("the BMC's message is incomplete")),
+        _ => Err(DiscardReason::Garbage("the BMC's message is incomplete")),
     }
 }
 
@@ -83,9 +83,9 @@ fn checksum(bytes: &[u8]) -> u8 {
 }
 
 /// A completion code with its name, for an operator.
-pub(super) struct CodeName(pub(super) u8);
+pub(super) struct CompletionCode(pub(super) u8);
 
-impl fmt::Display for CodeName {
+impl fmt::Display for CompletionCode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match CompletionErrorCode::try_from(self.0) {
             Ok(name) => write!(f, "{:#04x} {name:?}", self.0),
@@ -169,7 +169,7 @@ pub(super) struct SetSessionPrivilege(pub(super) u8);
 
 impl SetSessionPrivilege {
     /// Changes nothing, and is answered with the present level.
-    pub(super) const AS_IT_IS: Self = Self(0);
+    pub(super) const KEEP_CURRENT: Self = Self(0);
 }
 
 impl From<SetSessionPrivilege> for Message {
@@ -248,10 +248,10 @@ mod tests {
     fn an_answer_is_matched_by_function_command_and_sequence() {
         let bytes = [0x81, 0x04, 0x7b, 0x20, 0x14, 0x01, 0x00, 0x41, 0x00, 0x00, 0x8a];
         let answer = decode(&bytes).unwrap();
-        assert!(answer.answers(&GetChassisStatus.into(), 5));
-        assert!(!answer.answers(&GetChassisStatus.into(), 6));
-        assert!(!answer.answers(&ChassisControl::PowerDown.into(), 5));
-        assert!(!answer.answers(&GetSystemGuid.into(), 5));
+        assert!(answer.is_answer_to(&GetChassisStatus.into(), 5));
+        assert!(!answer.is_answer_to(&GetChassisStatus.into(), 6));
+        assert!(!answer.is_answer_to(&ChassisControl::PowerDown.into(), 5));
+        assert!(!answer.is_answer_to(&GetSystemGuid.into(), 5));
         assert_eq!(answer.data, [0x41, 0, 0]);
         for i in 0..bytes.len() {
             let mut bad = bytes;
@@ -270,8 +270,8 @@ mod tests {
 
     #[test]
     fn codes_have_names() {
-        assert_eq!(CodeName(0xd4).to_string(), "0xd4 InsufficientPrivilege");
-        assert_eq!(CodeName(0xd5).to_string(), "0xd5 CannotExecuteCommandInCurrentState");
+        assert_eq!(CompletionCode(0xd4).to_string(), "0xd4 InsufficientPrivilege");
+        assert_eq!(CompletionCode(0xd5).to_string(), "0xd5 CannotExecuteCommandInCurrentState");
     }
 
     proptest! {

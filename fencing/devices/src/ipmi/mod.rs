@@ -11,22 +11,22 @@ mod crypto;
 mod driver;
 #[cfg(feature = "fuzz")]
 pub(crate) mod fuzz;
-mod knock;
 mod login;
 mod message;
+mod ping;
 mod rakp;
 mod rmcp;
 mod session;
 mod survey;
-mod trouble;
+mod timeout_diagnosis;
 
 use palisade_config::Ipmi as Settings;
 
-pub use driver::Ipmi;
-pub use survey::Answers;
+pub use driver::IpmiDriver;
+pub use survey::IpmiAnswers;
 
-use crate::access::{Connect, Surroundings};
-use crate::scsi::Me;
+use crate::access::{DeviceSettings, DriverContext};
+use crate::scsi::FenceSender;
 use crate::secret::Secret;
 
 /// The settings of one BMC, with its secrets.
@@ -58,18 +58,18 @@ impl IpmiConfig {
     }
 }
 
-impl Connect for Settings {
+impl DeviceSettings for Settings {
     type Config = IpmiConfig;
-    type Driver = Ipmi;
+    type Driver = IpmiDriver;
 
-    fn config(&self, around: &Surroundings<'_>) -> Result<IpmiConfig, String> {
-        let password = (around.load)(&self.password)?;
-        let kg = self.kg.as_ref().map(around.load).transpose()?;
+    fn driver_config(&self, around: &DriverContext<'_>) -> Result<IpmiConfig, String> {
+        let password = (around.load_secret)(&self.password)?;
+        let kg = self.kg.as_ref().map(around.load_secret).transpose()?;
         IpmiConfig::new(self.clone(), password, kg)
     }
 
-    fn open(config: IpmiConfig, _: Option<Me>) -> Ipmi {
-        Ipmi::new(config)
+    fn open_driver(config: IpmiConfig, _: Option<FenceSender>) -> IpmiDriver {
+        IpmiDriver::new(config)
     }
 }
 

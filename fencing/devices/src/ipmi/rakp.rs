@@ -6,14 +6,14 @@
 use palisade_config::CipherSuite;
 use zeroize::Zeroizing;
 
-use super::crypto::{Algorithms as _, Mac, SessionKeys};
-use super::rmcp::Ignored;
+use super::crypto::{CipherAlgorithms as _, HmacDigest, SessionKeys};
+use super::rmcp::DiscardReason;
 
 /// The requester role byte's "name-only lookup" (section 13.20): the BMC finds the user by name, whatever the level.
 const NAME_ONLY_LOOKUP: u8 = 0x10;
 
 /// What one login knows from its start. `console_session` and `console_random` are fresh for each.
-pub(super) struct Login<'a> {
+pub(super) struct RakpLogin<'a> {
     pub(super) suite: CipherSuite,
     pub(super) user: &'a [u8],
     pub(super) password: &'a [u8],
@@ -34,32 +34,32 @@ pub(super) struct Challenge {
 
 /// Why a login step went no further. None of these is a datagram to pass over: each answers the step just sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Denied {
+pub(super) enum LoginDenial {
     /// The BMC's RMCP+ status code (section 13.24, table 13-15).
-    Status(u8),
+    ErrorStatus(u8),
     /// It answered with other algorithms than the ones asked.
-    Algorithms([u8; 3]),
+    AlgorithmMismatch([u8; 3]),
     /// Its proof does not hold: another password (message 2) or another Kg (message 4), or a forger.
-    Proof,
+    AuthCodeMismatch,
 }
 
 /// A step's outcome that is no answer: wait on, or stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Step {
-    Ignore(Ignored),
-    Denied(Denied),
+pub(super) enum LoginStepError {
+    Ignore(DiscardReason),
+    Denied(LoginDenial),
 }
 
-impl From<Ignored> for Step {
-    fn from(ignored: Ignored) -> Self {
+impl From<DiscardReason> for LoginStepError {
+    fn from(ignored: DiscardReason) -> Self {
         Self::Ignore(ignored)
     }
 }
 
-impl Login<'_> {
+impl RakpLogin<'_> {
     /// Open Session Request (section 13.17).
-    pub(super) fn open_session(&self) -> Vec<u8> {
-        let [authentication, integrity, confidentiality] = self.suite.algorithms();
+    pub(super) fn open_session_request(&self) -> Vec<u8> {
+        let [authentication, integrity, confidentiality] = self.suite.algorithm_ids();
         let mut body = vec![self.tag, self.privilege, 0, 0];
         body.extend_from_slice(&self.console_session.to_le_bytes());
         for (kind, algorithm) in [(0, authentication), (1, integrity), (2, confidentiality)] {
@@ -69,22 +69,22 @@ impl Login<'_> {
     }
 
     /// Open Session Response (section 13.18): the BMC's session id.
-    pub(super) fn opened(&self, body: &[u8]) -> Result<u32, Step> {
+    pub(super) fn parse_open_session(&self, body: &[u8]) -> Result<u32, LoginStepError> {
         let rest = self.answer_to_us(body)?;
-        let garbage = Ignored::Garbage("the BMC's Open Session response is incomplete");
+        let garbage = DiscardReason::Garbage("the BMC's Open Session response is incomplete");
         let (bmc_session, payloads) = rest.split_first_chunk().ok_or(garbage)?;
         let bmc_session = u32::from_le_bytes(*bmc_session);
         if bmc_session == 0 {
-            return Err(Ignored::Garbage("the BMC chose the session ID 0, which is not valid").into());
+            return Err(DiscardReason::Garbage("the BMC chose the session ID 0, which is not valid").into());
         }
         match payloads {
             [0, _, _, 8, a, _, _, _, 1, _, _, 8, i, _, _, _, 2, _, _, 8, c, _, _, _, ..] => {
                 // A BMC that answers with another suite than asked is refused, never followed down.
                 let chosen = [a & 0x3f, i & 0x3f, c & 0x3f];
-                if chosen == self.suite.algorithms() {
+                if chosen == self.suite.algorithm_ids() {
                     Ok(bmc_session)
                 } else {
-                    Err(Step::Denied(Denied::Algorithms(chosen)))
+                    Err(LoginStepError::Denied(LoginDenial::AlgorithmMismatch(chosen)))
                 }
             }
             _ => Err(garbage.into()),
@@ -102,9 +102,13 @@ impl Login<'_> {
     }
 
     /// RAKP message 2 (section 13.21): checks that the BMC knows the password.
-    pub(super) fn challenged(&self, bmc_session: u32, body: &[u8]) -> Result<Challenge, Step> {
+    pub(super) fn verify_message_2(
+        &self,
+        bmc_session: u32,
+        body: &[u8],
+    ) -> Result<Challenge, LoginStepError> {
         let rest = self.answer_to_us(body)?;
-        let garbage = Ignored::Garbage("RAKP message 2 is incomplete");
+        let garbage = DiscardReason::Garbage("RAKP message 2 is incomplete");
         let (bmc_random, rest) = rest.split_first_chunk::<16>().ok_or(garbage)?;
         let (guid, proof) = rest.split_first_chunk::<16>().ok_or(garbage)?;
         let expected = self.suite.mac(
@@ -120,7 +124,7 @@ impl Login<'_> {
             ],
         );
         if !expected.matches(self.suite.digest_len(), proof) {
-            return Err(Step::Denied(Denied::Proof));
+            return Err(LoginStepError::Denied(LoginDenial::AuthCodeMismatch));
         }
         Ok(Challenge { bmc_random: *bmc_random, guid: *guid })
     }
@@ -143,7 +147,7 @@ impl Login<'_> {
     }
 
     /// RAKP message 3 with a status and no proof: the BMC may forget the half-open session at once.
-    pub(super) fn give_up(&self, bmc_session: u32) -> Vec<u8> {
+    pub(super) fn abort_message(&self, bmc_session: u32) -> Vec<u8> {
         const INVALID_INTEGRITY_CHECK: u8 = 0x0f;
         let mut body = vec![self.tag, INVALID_INTEGRITY_CHECK, 0, 0];
         body.extend_from_slice(&bmc_session.to_le_bytes());
@@ -151,12 +155,12 @@ impl Login<'_> {
     }
 
     /// RAKP message 4 (section 13.23): checks that the BMC holds the same keys, and leaves them.
-    pub(super) fn finished(
+    pub(super) fn verify_message_4(
         &self,
         bmc_session: u32,
         challenge: &Challenge,
         body: &[u8],
-    ) -> Result<SessionKeys, Step> {
+    ) -> Result<SessionKeys, LoginStepError> {
         let proof = self.answer_to_us(body)?;
         let session_integrity_key = self.session_integrity_key(challenge);
         let expected = self.suite.mac(
@@ -164,17 +168,17 @@ impl Login<'_> {
             &[&self.console_random, &bmc_session.to_le_bytes(), &challenge.guid],
         );
         if !expected.matches(self.suite.tag_len(), proof) {
-            return Err(Step::Denied(Denied::Proof));
+            return Err(LoginStepError::Denied(LoginDenial::AuthCodeMismatch));
         }
-        Ok(self.keys(challenge))
+        Ok(self.session_keys(challenge))
     }
 
     /// The keys that the BMC holds once it has taken message 3.
-    pub(super) fn keys(&self, challenge: &Challenge) -> SessionKeys {
+    pub(super) fn session_keys(&self, challenge: &Challenge) -> SessionKeys {
         SessionKeys::derive(self.suite, self.session_integrity_key(challenge).bytes())
     }
 
-    fn session_integrity_key(&self, challenge: &Challenge) -> Mac {
+    fn session_integrity_key(&self, challenge: &Challenge) -> HmacDigest {
         self.suite.mac(
             self.kg.unwrap_or(self.password),
             &[&self.console_random, &challenge.bmc_random, &[self.role(), self.user_len()], self.user],
@@ -182,24 +186,24 @@ impl Login<'_> {
     }
 
     /// Checks tag, status and our session id, which stand at the head of all three answers.
-    fn answer_to_us<'b>(&self, body: &'b [u8]) -> Result<&'b [u8], Step> {
+    fn answer_to_us<'b>(&self, body: &'b [u8]) -> Result<&'b [u8], LoginStepError> {
         match body {
-            [tag, ..] if *tag != self.tag => Err(Ignored::NotOurs.into()),
+            [tag, ..] if *tag != self.tag => Err(DiscardReason::NotOurs.into()),
             [_, 0, _, _, s0, s1, s2, s3, rest @ ..] => {
                 if u32::from_le_bytes([*s0, *s1, *s2, *s3]) == self.console_session {
                     Ok(rest)
                 } else {
-                    Err(Ignored::NotOurs.into())
+                    Err(DiscardReason::NotOurs.into())
                 }
             }
             // An error may come without the rest of the message, and some BMCs leave our session id zero in it.
             [_, _, _, _, s0, s1, s2, s3, ..]
                 if ![0, self.console_session].contains(&u32::from_le_bytes([*s0, *s1, *s2, *s3])) =>
             {
-                Err(Ignored::NotOurs.into())
+                Err(DiscardReason::NotOurs.into())
             }
-            [_, status, ..] if *status != 0 => Err(Step::Denied(Denied::Status(*status))),
-            _ => Err(Ignored::Garbage("the BMC's answer to the login is incomplete").into()),
+            [_, status, ..] if *status != 0 => Err(LoginStepError::Denied(LoginDenial::ErrorStatus(*status))),
+            _ => Err(DiscardReason::Garbage("the BMC's answer to the login is incomplete").into()),
         }
     }
 
@@ -242,7 +246,7 @@ pub(super) fn status_name(status: u8) -> &'static str {
 }
 
 /// A random number for a login. Fails only if the system has no randomness.
-pub(super) fn random<const LEN: usize>() -> Result<Zeroizing<[u8; LEN]>, ring::error::Unspecified> {
+pub(super) fn random_bytes<const LEN: usize>() -> Result<Zeroizing<[u8; LEN]>, ring::error::Unspecified> {
     let mut bytes = Zeroizing::new([0; LEN]);
     ring::rand::SecureRandom::fill(&ring::rand::SystemRandom::new(), &mut *bytes)?;
     Ok(bytes)
@@ -256,8 +260,8 @@ mod tests {
 
     const BMC_SESSION: u32 = 0x0a0b_0c0d;
 
-    fn login(suite: CipherSuite) -> Login<'static> {
-        Login {
+    fn login(suite: CipherSuite) -> RakpLogin<'static> {
+        RakpLogin {
             suite,
             user: b"admin",
             password: b"secret",
@@ -295,11 +299,11 @@ mod tests {
     #[test]
     fn requests_are_golden() {
         assert_eq!(
-            login(CipherSuite::Suite3).open_session(),
+            login(CipherSuite::Suite3).open_session_request(),
             bytes("7e03000004030201000000080100000001000008010000000200000801000000")
         );
         assert_eq!(
-            login(CipherSuite::Suite17).open_session(),
+            login(CipherSuite::Suite17).open_session_request(),
             bytes("7e03000004030201000000080300000001000008040000000200000801000000")
         );
         let message_1 = login(CipherSuite::Suite3).message_1(BMC_SESSION);
@@ -313,24 +317,28 @@ mod tests {
         for suite in [CipherSuite::Suite3, CipherSuite::Suite17] {
             let login = login(suite);
             let golden = golden(suite);
-            let challenge = login.challenged(BMC_SESSION, &message_2(suite)).ok().unwrap();
+            let challenge = login.verify_message_2(BMC_SESSION, &message_2(suite)).ok().unwrap();
             assert_eq!(challenge.guid, [0x33; 16]);
             assert_eq!(login.message_3(BMC_SESSION, &challenge)[8..], golden[1][..]);
             assert_eq!(login.session_integrity_key(&challenge).bytes(), &golden[2][..]);
             let mut message_4 = bytes("7e00000004030201");
             message_4.extend(&golden[3]);
-            assert!(login.finished(BMC_SESSION, &challenge, &message_4).is_ok());
-            let other_kg = Login { kg: Some(b"other"), ..login };
-            let denied = other_kg.finished(BMC_SESSION, &challenge, &message_4).err();
-            assert_eq!(denied, Some(Step::Denied(Denied::Proof)), "wrong Kg shows in message 4");
+            assert!(login.verify_message_4(BMC_SESSION, &challenge, &message_4).is_ok());
+            let other_kg = RakpLogin { kg: Some(b"other"), ..login };
+            let denied = other_kg.verify_message_4(BMC_SESSION, &challenge, &message_4).err();
+            assert_eq!(
+                denied,
+                Some(LoginStepError::Denied(LoginDenial::AuthCodeMismatch)),
+                "wrong Kg shows in message 4"
+            );
         }
     }
 
     #[test]
     fn a_wrong_password_shows_in_message_2() {
-        let wrong = Login { password: b"Secret", ..login(CipherSuite::Suite3) };
-        let denied = wrong.challenged(BMC_SESSION, &message_2(CipherSuite::Suite3)).err();
-        assert_eq!(denied, Some(Step::Denied(Denied::Proof)));
+        let wrong = RakpLogin { password: b"Secret", ..login(CipherSuite::Suite3) };
+        let denied = wrong.verify_message_2(BMC_SESSION, &message_2(CipherSuite::Suite3)).err();
+        assert_eq!(denied, Some(LoginStepError::Denied(LoginDenial::AuthCodeMismatch)));
     }
 
     #[test]
@@ -339,11 +347,14 @@ mod tests {
             let [a, i, c] = algorithms;
             let mut body = bytes("7e000300040302010d0c0b0a");
             body.extend([0, 0, 0, 8, a, 0, 0, 0, 1, 0, 0, 8, i, 0, 0, 0, 2, 0, 0, 8, c, 0, 0, 0]);
-            login(CipherSuite::Suite17).opened(&body)
+            login(CipherSuite::Suite17).parse_open_session(&body)
         };
         assert_eq!(opened([3, 4, 1]), Ok(BMC_SESSION));
         for downgrade in [[1, 1, 1], [3, 0, 0], [3, 4, 0], [0, 0, 0], [3, 4, 2]] {
-            assert_eq!(opened(downgrade), Err(Step::Denied(Denied::Algorithms(downgrade))));
+            assert_eq!(
+                opened(downgrade),
+                Err(LoginStepError::Denied(LoginDenial::AlgorithmMismatch(downgrade)))
+            );
         }
     }
 
@@ -351,26 +362,35 @@ mod tests {
     fn answers_to_others_are_passed_over_and_errors_are_not() {
         let login = login(CipherSuite::Suite3);
         assert_eq!(
-            login.opened(&bytes("7f00030004030201")),
-            Err(Step::Ignore(Ignored::NotOurs)),
+            login.parse_open_session(&bytes("7f00030004030201")),
+            Err(LoginStepError::Ignore(DiscardReason::NotOurs)),
             "other tag"
         );
         assert_eq!(
-            login.opened(&bytes("7e00030004030202")),
-            Err(Step::Ignore(Ignored::NotOurs)),
+            login.parse_open_session(&bytes("7e00030004030202")),
+            Err(LoginStepError::Ignore(DiscardReason::NotOurs)),
             "other session"
         );
-        assert_eq!(login.opened(&bytes("7e11")), Err(Step::Denied(Denied::Status(0x11))));
-        assert_eq!(login.opened(&bytes("7e0d000004030201")), Err(Step::Denied(Denied::Status(0x0d))));
         assert_eq!(
-            login.opened(&bytes("7e0d000009090909")),
-            Err(Step::Ignore(Ignored::NotOurs)),
+            login.parse_open_session(&bytes("7e11")),
+            Err(LoginStepError::Denied(LoginDenial::ErrorStatus(0x11)))
+        );
+        assert_eq!(
+            login.parse_open_session(&bytes("7e0d000004030201")),
+            Err(LoginStepError::Denied(LoginDenial::ErrorStatus(0x0d)))
+        );
+        assert_eq!(
+            login.parse_open_session(&bytes("7e0d000009090909")),
+            Err(LoginStepError::Ignore(DiscardReason::NotOurs)),
             "an error for another session"
         );
-        assert!(matches!(login.opened(&[]), Err(Step::Ignore(Ignored::Garbage(_)))));
         assert!(matches!(
-            login.opened(&bytes("7e0003000403020100000000")),
-            Err(Step::Ignore(Ignored::Garbage(_)))
+            login.parse_open_session(&[]),
+            Err(LoginStepError::Ignore(DiscardReason::Garbage(_)))
+        ));
+        assert!(matches!(
+            login.parse_open_session(&bytes("7e0003000403020100000000")),
+            Err(LoginStepError::Ignore(DiscardReason::Garbage(_)))
         ));
     }
 
@@ -380,17 +400,17 @@ mod tests {
             let mut body = if real { bytes("7e00000004030201") } else { Vec::new() };
             body.extend(tail);
             let login = login(CipherSuite::Suite17);
-            let _ = login.opened(&body);
-            prop_assert!(login.challenged(BMC_SESSION, &body).is_err());
+            let _ = login.parse_open_session(&body);
+            prop_assert!(login.verify_message_2(BMC_SESSION, &body).is_err());
             let challenge = Challenge { bmc_random: [0; 16], guid: [0; 16] };
-            prop_assert!(login.finished(BMC_SESSION, &challenge, &body).is_err());
+            prop_assert!(login.verify_message_4(BMC_SESSION, &challenge, &body).is_err());
         }
 
         #[test]
         fn a_cut_answer_never_passes(len in 0usize..72) {
             let whole = message_2(CipherSuite::Suite17);
             prop_assert_eq!(whole.len(), 72);
-            prop_assert!(login(CipherSuite::Suite17).challenged(BMC_SESSION, &whole[..len]).is_err());
+            prop_assert!(login(CipherSuite::Suite17).verify_message_2(BMC_SESSION, &whole[..len]).is_err());
         }
     }
 }

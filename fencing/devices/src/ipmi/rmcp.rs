@@ -19,7 +19,7 @@ pub(super) const DATAGRAM_LEN_MAX: usize = 512;
 
 /// What a payload is (section 13.27.3, table 13-16).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Payload {
+pub(super) enum PayloadType {
     Ipmi,
     OpenSessionRequest,
     OpenSessionResponse,
@@ -29,7 +29,7 @@ pub(super) enum Payload {
     Rakp4,
 }
 
-impl Payload {
+impl PayloadType {
     const fn code(self) -> u8 {
         match self {
             Self::Ipmi => 0x00,
@@ -45,7 +45,7 @@ impl Payload {
 
 /// Why a datagram is passed over. Whoever waits for an answer goes on waiting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Ignored {
+pub(super) enum DiscardReason {
     /// Well formed, but for another session, another step or an earlier request.
     NotOurs,
     /// A copy or a late one: its session sequence number is not above the last one taken.
@@ -55,18 +55,18 @@ pub(super) enum Ignored {
 }
 
 /// A datagram of a login: neither authenticated nor encrypted, session 0, sequence 0 (section 13.6).
-pub(super) fn frame_login(payload: Payload, body: &[u8]) -> Vec<u8> {
+pub(super) fn frame_login(payload: PayloadType, body: &[u8]) -> Vec<u8> {
     let mut datagram = header(payload.code(), 0, 0, body.len());
     datagram.extend_from_slice(body);
     datagram
 }
 
 /// The body of a login's datagram, if it carries `payload`.
-pub(super) fn parse_login(payload: Payload, datagram: &[u8]) -> Result<&[u8], Ignored> {
+pub(super) fn parse_login(payload: PayloadType, datagram: &[u8]) -> Result<&[u8], DiscardReason> {
     let (kind, session, _sequence, rest) = parse_header(datagram)?;
     // Nothing before the end of a login may claim a session: such a datagram belongs to an earlier one.
     if kind != payload.code() || session != 0 {
-        return Err(Ignored::NotOurs);
+        return Err(DiscardReason::NotOurs);
     }
     body_of(rest).map(|(body, _)| body)
 }
@@ -81,7 +81,7 @@ pub(super) fn seal(
 ) -> Vec<u8> {
     let body = keys.encrypt(iv, message);
     let mut datagram =
-        header(Payload::Ipmi.code() | ENCRYPTED | AUTHENTICATED, session, sequence, body.len());
+        header(PayloadType::Ipmi.code() | ENCRYPTED | AUTHENTICATED, session, sequence, body.len());
     datagram.extend_from_slice(&body);
     // What the tag covers (from the format byte through the next-header byte) must be a multiple of 4 long.
     let covered_len = datagram.len() - RMCP_HEADER.len() + 2;
@@ -96,14 +96,18 @@ pub(super) fn seal(
 
 /// Opens a datagram of session `session`: its sequence number and the message within. The tag is checked before
 /// anything that it covers is believed.
-pub(super) fn open(keys: &SessionKeys, session: u32, datagram: &[u8]) -> Result<(u32, Vec<u8>), Ignored> {
+pub(super) fn unseal(
+    keys: &SessionKeys,
+    session: u32,
+    datagram: &[u8],
+) -> Result<(u32, Vec<u8>), DiscardReason> {
     let (kind, id, sequence, rest) = parse_header(datagram)?;
     if id != session {
-        return Err(Ignored::NotOurs);
+        return Err(DiscardReason::NotOurs);
     }
     // A BMC's own unencrypted or unauthenticated answer is refused: the suite asked for both.
-    if kind != Payload::Ipmi.code() | ENCRYPTED | AUTHENTICATED {
-        return Err(Ignored::Garbage(
+    if kind != PayloadType::Ipmi.code() | ENCRYPTED | AUTHENTICATED {
+        return Err(DiscardReason::Garbage(
             "the payload of the BMC's packet is not encrypted, or not authenticated",
         ));
     }
@@ -112,20 +116,20 @@ pub(super) fn open(keys: &SessionKeys, session: u32, datagram: &[u8]) -> Result<
         .len()
         .checked_sub(keys.tag_len())
         .filter(|len| *len > RMCP_HEADER.len())
-        .ok_or(Ignored::Garbage("the BMC's packet is too short for an authentication code"))?;
+        .ok_or(DiscardReason::Garbage("the BMC's packet is too short for an authentication code"))?;
     let (covered, tag) = datagram.split_at(covered_len);
     let covered = covered.get(RMCP_HEADER.len()..).unwrap_or_default();
     if !keys.tag(covered).matches(keys.tag_len(), tag) {
-        return Err(Ignored::Garbage("the authentication code (HMAC) of the BMC's packet is wrong"));
+        return Err(DiscardReason::Garbage("the authentication code (HMAC) of the BMC's packet is wrong"));
     }
     let trailer_len = trailer
         .len()
         .checked_sub(keys.tag_len())
-        .ok_or(Ignored::Garbage("the session trailer of the BMC's packet is incomplete"))?;
+        .ok_or(DiscardReason::Garbage("the session trailer of the BMC's packet is incomplete"))?;
     match trailer.get(..trailer_len) {
         Some([pad @ .., pad_len, NEXT_HEADER]) if usize::from(*pad_len) == pad.len() && pad.len() < 4 => {}
         Some(_) | None => {
-            return Err(Ignored::Garbage("the integrity padding of the BMC's packet is not valid"));
+            return Err(DiscardReason::Garbage("the integrity padding of the BMC's packet is not valid"));
         }
     }
     Ok((sequence, keys.decrypt(body)?))
@@ -142,16 +146,16 @@ pub(super) fn frame_sessionless(message: &[u8]) -> Vec<u8> {
 }
 
 /// The message of a datagram outside any session, in either format. Nothing vouches for it.
-pub(super) fn parse_sessionless(datagram: &[u8]) -> Result<&[u8], Ignored> {
+pub(super) fn parse_sessionless(datagram: &[u8]) -> Result<&[u8], DiscardReason> {
     let rest = datagram
         .strip_prefix(&RMCP_HEADER)
-        .ok_or(Ignored::Garbage("the BMC's packet is not an RMCP packet of class IPMI"))?;
+        .ok_or(DiscardReason::Garbage("the BMC's packet is not an RMCP packet of class IPMI"))?;
     match rest {
         [FORMAT_NONE, 0, 0, 0, 0, 0, 0, 0, 0, len, message @ ..] => {
-            message.get(..usize::from(*len)).ok_or(Ignored::Garbage("the BMC's message is incomplete"))
+            message.get(..usize::from(*len)).ok_or(DiscardReason::Garbage("the BMC's message is incomplete"))
         }
-        [FORMAT_RMCP_PLUS, ..] => parse_login(Payload::Ipmi, datagram),
-        _ => Err(Ignored::NotOurs),
+        [FORMAT_RMCP_PLUS, ..] => parse_login(PayloadType::Ipmi, datagram),
+        _ => Err(DiscardReason::NotOurs),
     }
 }
 
@@ -166,13 +170,13 @@ fn header(kind: u8, session: u32, sequence: u32, body_len: usize) -> Vec<u8> {
 }
 
 /// Payload type, session id, sequence number, and the rest from the length field on.
-fn parse_header(datagram: &[u8]) -> Result<(u8, u32, u32, &[u8]), Ignored> {
+fn parse_header(datagram: &[u8]) -> Result<(u8, u32, u32, &[u8]), DiscardReason> {
     if datagram.len() > DATAGRAM_LEN_MAX {
-        return Err(Ignored::Garbage("the BMC's packet is too long"));
+        return Err(DiscardReason::Garbage("the BMC's packet is too long"));
     }
     let rest = datagram
         .strip_prefix(&RMCP_HEADER)
-        .ok_or(Ignored::Garbage("the BMC's packet is not an RMCP packet of class IPMI"))?;
+        .ok_or(DiscardReason::Garbage("the BMC's packet is not an RMCP packet of class IPMI"))?;
     match rest {
         [FORMAT_RMCP_PLUS, kind, i0, i1, i2, i3, s0, s1, s2, s3, rest @ ..] => {
             let session = u32::from_le_bytes([*i0, *i1, *i2, *i3]);
@@ -180,19 +184,19 @@ fn parse_header(datagram: &[u8]) -> Result<(u8, u32, u32, &[u8]), Ignored> {
             Ok((*kind, session, sequence, rest))
         }
         [FORMAT_RMCP_PLUS, ..] => {
-            Err(Ignored::Garbage("the session header of the BMC's packet is incomplete"))
+            Err(DiscardReason::Garbage("the session header of the BMC's packet is incomplete"))
         }
-        _ => Err(Ignored::NotOurs),
+        _ => Err(DiscardReason::NotOurs),
     }
 }
 
 /// Splits what follows the sequence number into the body, as long as its length field says, and the trailer.
-fn body_of(rest: &[u8]) -> Result<(&[u8], &[u8]), Ignored> {
+fn body_of(rest: &[u8]) -> Result<(&[u8], &[u8]), DiscardReason> {
     let (len, rest) = rest
         .split_first_chunk()
-        .ok_or(Ignored::Garbage("the session header of the BMC's packet is incomplete"))?;
+        .ok_or(DiscardReason::Garbage("the session header of the BMC's packet is incomplete"))?;
     rest.split_at_checked(usize::from(u16::from_le_bytes(*len)))
-        .ok_or(Ignored::Garbage("the payload of the BMC's packet is incomplete"))
+        .ok_or(DiscardReason::Garbage("the payload of the BMC's packet is incomplete"))
 }
 
 const _: () = assert!(HEADER_LEN == RMCP_HEADER.len() + 12);
@@ -210,14 +214,14 @@ mod tests {
 
     #[test]
     fn login_frame_golden() {
-        let datagram = frame_login(Payload::OpenSessionRequest, &[0xab, 0xcd]);
+        let datagram = frame_login(PayloadType::OpenSessionRequest, &[0xab, 0xcd]);
         assert_eq!(hex::encode(&datagram), "0600ff07061000000000000000000200abcd");
-        assert_eq!(parse_login(Payload::OpenSessionRequest, &datagram), Ok(&[0xab, 0xcd][..]));
-        assert_eq!(parse_login(Payload::Rakp2, &datagram), Err(Ignored::NotOurs));
-        assert!(matches!(parse_login(Payload::Rakp2, &datagram[..9]), Err(Ignored::Garbage(_))));
+        assert_eq!(parse_login(PayloadType::OpenSessionRequest, &datagram), Ok(&[0xab, 0xcd][..]));
+        assert_eq!(parse_login(PayloadType::Rakp2, &datagram), Err(DiscardReason::NotOurs));
+        assert!(matches!(parse_login(PayloadType::Rakp2, &datagram[..9]), Err(DiscardReason::Garbage(_))));
         assert!(matches!(
-            parse_login(Payload::OpenSessionRequest, &datagram[..17]),
-            Err(Ignored::Garbage(_))
+            parse_login(PayloadType::OpenSessionRequest, &datagram[..17]),
+            Err(DiscardReason::Garbage(_))
         ));
     }
 
@@ -231,8 +235,8 @@ mod tests {
         ] {
             let datagram = seal(&keys(suite), 0x0403_0201, 7, [0xaa; 16], &message);
             assert_eq!(hex::encode(&datagram), golden.trim(), "suite {suite:?}");
-            assert_eq!(open(&keys(suite), 0x0403_0201, &datagram), Ok((7, message.to_vec())));
-            assert_eq!(open(&keys(suite), 0x0403_0202, &datagram), Err(Ignored::NotOurs));
+            assert_eq!(unseal(&keys(suite), 0x0403_0201, &datagram), Ok((7, message.to_vec())));
+            assert_eq!(unseal(&keys(suite), 0x0403_0202, &datagram), Err(DiscardReason::NotOurs));
         }
     }
 
@@ -242,10 +246,10 @@ mod tests {
         for bit in 0..datagram.len() * 8 {
             let mut bad = datagram.clone();
             bad[bit / 8] ^= 1 << (bit % 8);
-            assert!(open(&keys(CipherSuite::Suite17), 1, &bad).is_err(), "bit {bit}");
+            assert!(unseal(&keys(CipherSuite::Suite17), 1, &bad).is_err(), "bit {bit}");
         }
         for len in 0..datagram.len() {
-            assert!(open(&keys(CipherSuite::Suite17), 1, &datagram[..len]).is_err(), "length {len}");
+            assert!(unseal(&keys(CipherSuite::Suite17), 1, &datagram[..len]).is_err(), "length {len}");
         }
     }
 
@@ -254,7 +258,7 @@ mod tests {
         let datagram = frame_sessionless(&[1, 2, 3]);
         assert_eq!(hex::encode(&datagram), "0600ff0700000000000000000003010203");
         assert_eq!(parse_sessionless(&datagram), Ok(&[1, 2, 3][..]));
-        assert_eq!(parse_sessionless(&frame_login(Payload::Ipmi, &[9])), Ok(&[9][..]));
+        assert_eq!(parse_sessionless(&frame_login(PayloadType::Ipmi, &[9])), Ok(&[9][..]));
         assert!(parse_sessionless(&datagram[..15]).is_err());
     }
 
@@ -263,16 +267,16 @@ mod tests {
         fn no_bytes_can_panic_a_parser(tail in proptest::collection::vec(any::<u8>(), 0..600), real: bool) {
             let mut datagram = if real { vec![6, 0, 0xff, 7, 6] } else { Vec::new() };
             datagram.extend(tail);
-            let _ = parse_login(Payload::Rakp2, &datagram);
+            let _ = parse_login(PayloadType::Rakp2, &datagram);
             let _ = parse_sessionless(&datagram);
-            prop_assert!(open(&keys(CipherSuite::Suite3), 1, &datagram).is_err());
+            prop_assert!(unseal(&keys(CipherSuite::Suite3), 1, &datagram).is_err());
         }
 
         #[test]
         fn what_is_sealed_opens(message in proptest::collection::vec(any::<u8>(), 0..100), session: u32, sequence: u32) {
             for suite in [CipherSuite::Suite3, CipherSuite::Suite17] {
                 let datagram = seal(&keys(suite), session, sequence, [3; 16], &message);
-                prop_assert_eq!(open(&keys(suite), session, &datagram), Ok((sequence, message.clone())));
+                prop_assert_eq!(unseal(&keys(suite), session, &datagram), Ok((sequence, message.clone())));
             }
         }
     }

@@ -23,13 +23,14 @@ use tokio::net::UdpSocket;
 use tokio::time::{self, Instant};
 
 use super::crypto::SessionKeys;
-use super::knock::Knock;
 use super::message::{
-    self, BmcAnswer, ChassisControl, CloseSession, GetChassisStatus, REQUEST_SEQUENCES, SetSessionPrivilege,
+    self, BmcAnswer, ChassisControl, CloseSession, GetChassisStatus, REQUEST_SEQUENCE_COUNT,
+    SetSessionPrivilege,
 };
+use super::ping::BmcPing;
 use super::rakp;
-use super::rmcp::{self, DATAGRAM_LEN_MAX, Ignored};
-use super::trouble::Trouble;
+use super::rmcp::{self, DATAGRAM_LEN_MAX, DiscardReason};
+use super::timeout_diagnosis::IpmiTimeoutDiagnosis;
 use crate::Warrant;
 
 /// How long a request may stay unanswered before it is repeated (or, an order, asked after); doubles.
@@ -43,22 +44,22 @@ const GRACE: Duration = Duration::from_millis(200);
 const QUESTION_COPIES_MAX: u32 = 6;
 /// Copies of one order, over all sessions of one command. Each but the first follows an answer that shows the one before
 /// as lost, so only a BMC that answers everything but orders gets so many.
-pub(super) const ORDER_COPIES_MAX: u32 = 8;
+pub(super) const MAX_TRANSMISSIONS: u32 = 8;
 /// A BMC ends a session that has been idle for 60 s (IPMI 2.0 section 6.12.15); past this it may be gone.
 const IDLE_MAX: Duration = Duration::from_secs(50);
 /// Request numbers that late answers may hold before the session is given up. Such a number is not used again in this
 /// session, so a late answer can never be taken for another request's.
-const OPEN_NUMBERS_MAX: u32 = 16;
+const UNANSWERED_REQUESTS_MAX: u32 = 16;
 
 /// The session is of no use any more; log in again.
 #[derive(Debug)]
-pub(super) enum Lost {
+pub(super) enum SessionLostError {
     /// The BMC is there and does not know the session, or its numbers are used up.
     Gone,
     Unreachable(io::Error),
 }
 
-impl From<io::Error> for Lost {
+impl From<io::Error> for SessionLostError {
     fn from(error: io::Error) -> Self {
         Self::Unreachable(error)
     }
@@ -66,19 +67,19 @@ impl From<io::Error> for Lost {
 
 /// An order has no answer.
 #[derive(Debug)]
-pub(super) enum NotOrdered {
-    Lost(Lost),
+pub(super) enum PowerOrderError {
+    Lost(SessionLostError),
     /// The order may not be given any more, and the copy that was due has not been sent.
-    Withheld,
+    WarrantExpired,
 }
 
-impl From<Lost> for NotOrdered {
-    fn from(lost: Lost) -> Self {
+impl From<SessionLostError> for PowerOrderError {
+    fn from(lost: SessionLostError) -> Self {
         Self::Lost(lost)
     }
 }
 
-impl From<io::Error> for NotOrdered {
+impl From<io::Error> for PowerOrderError {
     fn from(error: io::Error) -> Self {
         Self::Lost(error.into())
     }
@@ -87,7 +88,7 @@ impl From<io::Error> for NotOrdered {
 /// What is done beside a request that has no answer yet, to tell a session that is gone from a BMC that is slow.
 #[derive(Default)]
 struct Doubt {
-    knock: Option<Knock>,
+    knock: Option<BmcPing>,
     /// The number of the question by which the session itself is tried, and how many copies of it have no answer.
     trial: Option<u8>,
     trials_open: u32,
@@ -110,7 +111,7 @@ impl Doubt {
 
     async fn knocked(&self) {
         match &self.knock {
-            Some(knock) if self.passed_over.is_none() => knock.answered().await,
+            Some(knock) if self.passed_over.is_none() => knock.wait_for_answer().await,
             Some(_) | None => std::future::pending().await,
         }
     }
@@ -118,15 +119,15 @@ impl Doubt {
 
 /// A power order on its way: how many copies, and when the last.
 #[derive(Debug)]
-pub(super) struct Copies {
+pub(super) struct OrderTransmissions {
     /// Sent and not known to be dead.
-    pub(super) out: u32,
-    pub(super) last_sent: Instant,
+    pub(super) in_flight: u32,
+    pub(super) last_sent_at: Instant,
     /// How many this command may still send.
-    pub(super) left: u32,
+    pub(super) remaining: u32,
 }
 
-pub(super) struct Session {
+pub(super) struct IpmiSession {
     socket: UdpSocket,
     address: SocketAddr,
     keys: SessionKeys,
@@ -141,7 +142,7 @@ pub(super) struct Session {
     suspect: bool,
     last_heard: Instant,
     /// The one before it was given up during the same command, and may have been slow.
-    pub(super) patient: bool,
+    pub(super) uses_longer_timeout: bool,
     /// The logical unit to which questions about sensors go.
     pub(super) sensor_lun: u8,
     /// Whether nobody needs to tell the BMC that we are leaving.
@@ -150,7 +151,7 @@ pub(super) struct Session {
     pub(super) login_guid: [u8; 16],
 }
 
-impl Session {
+impl IpmiSession {
     pub(super) fn new(
         socket: UdpSocket,
         address: SocketAddr,
@@ -171,7 +172,7 @@ impl Session {
             open_numbers: 0,
             suspect: false,
             last_heard: Instant::now(),
-            patient: false,
+            uses_longer_timeout: false,
             sensor_lun: 0,
             closed: false,
             login_guid,
@@ -179,8 +180,12 @@ impl Session {
     }
 
     /// Asks something harmless, as often as it takes.
-    pub(super) async fn ask(&mut self, question: Message, trouble: &mut Trouble) -> Result<BmcAnswer, Lost> {
-        let request = self.take_request()?;
+    pub(super) async fn query(
+        &mut self,
+        question: Message,
+        trouble: &mut IpmiTimeoutDiagnosis,
+    ) -> Result<BmcAnswer, SessionLostError> {
+        let request = self.allocate_request_number()?;
         let mut doubt = Doubt::default();
         let mut wait = WAIT_FIRST;
         let mut copies = 0;
@@ -195,8 +200,8 @@ impl Session {
             }
             let until = Instant::now() + wait;
             while let Some(answer) = self.hear(&mut doubt, until, trouble).await? {
-                if answer.answers(&question, request) {
-                    self.settled(request, copies);
+                if answer.is_answer_to(&question, request) {
+                    self.note_answered(request, copies);
                     self.tried(&doubt);
                     return Ok(answer);
                 }
@@ -206,17 +211,17 @@ impl Session {
     }
 
     /// Sends a power order. See the module's header for when it sends a second copy.
-    pub(super) async fn order(
+    pub(super) async fn send_order(
         &mut self,
         control: ChassisControl,
         warrant: &Warrant,
-        copies: &mut Copies,
-        trouble: &mut Trouble,
-    ) -> Result<BmcAnswer, NotOrdered> {
+        copies: &mut OrderTransmissions,
+        trouble: &mut IpmiTimeoutDiagnosis,
+    ) -> Result<BmcAnswer, PowerOrderError> {
         let order = Message::from(control);
-        let request = self.take_request()?;
-        let out_before = copies.out;
-        self.send_copy(&order, request, warrant, copies).await?;
+        let request = self.allocate_request_number()?;
+        let out_before = copies.in_flight;
+        self.transmit_order(&order, request, warrant, copies).await?;
         let question = Message::from(GetChassisStatus);
         let mut lost_copies = 0u32;
         let mut asked = None;
@@ -229,12 +234,12 @@ impl Session {
             let until = Instant::now() + wait;
             let mut lost = false;
             while let Some(answer) = self.hear(&mut doubt, until, trouble).await? {
-                if answer.answers(&order, request) {
-                    self.settled(request, copies.out.saturating_sub(out_before));
+                if answer.is_answer_to(&order, request) {
+                    self.note_answered(request, copies.in_flight.saturating_sub(out_before));
                     self.tried(&doubt);
                     return Ok(answer);
                 }
-                if asked.is_some_and(|asked| answer.answers(&question, asked)) {
+                if asked.is_some_and(|asked| answer.is_answer_to(&question, asked)) {
                     lost = true;
                     break;
                 }
@@ -246,7 +251,7 @@ impl Session {
                 self.tried(&doubt);
                 doubt = Doubt::default();
                 self.suspect = false;
-                self.send_copy(&order, request, warrant, copies).await?;
+                self.transmit_order(&order, request, warrant, copies).await?;
                 // A BMC that answers out of turn has it, and is slow: a network loses one, and rarely the next.
                 lost_copies += 1;
                 wait = WAIT_FIRST.saturating_mul(1 << (lost_copies - 1).min(8)).min(WAIT_MAX);
@@ -255,7 +260,7 @@ impl Session {
             self.suspect = true;
             let number = match asked {
                 Some(number) => number,
-                None => self.take_request()?,
+                None => self.allocate_request_number()?,
             };
             asked = Some(number);
             self.send(&question, number).await?;
@@ -268,27 +273,30 @@ impl Session {
     }
 
     /// Closes the session and waits until the BMC has said so: nothing sent before can have an effect after that.
-    pub(super) async fn close(mut self, trouble: &mut Trouble) -> Result<BmcAnswer, Lost> {
-        let answer = self.ask(CloseSession(self.bmc_session).into(), trouble).await?;
+    pub(super) async fn close(
+        mut self,
+        trouble: &mut IpmiTimeoutDiagnosis,
+    ) -> Result<BmcAnswer, SessionLostError> {
+        let answer = self.query(CloseSession(self.bmc_session).into(), trouble).await?;
         self.closed = true;
         Ok(answer)
     }
 
-    async fn send_copy(
+    async fn transmit_order(
         &mut self,
         order: &Message,
         request: u8,
         warrant: &Warrant,
-        copies: &mut Copies,
-    ) -> Result<(), NotOrdered> {
-        if copies.left == 0 {
+        copies: &mut OrderTransmissions,
+    ) -> Result<(), PowerOrderError> {
+        if copies.remaining == 0 {
             return Ok(());
         }
-        let datagram = self.sealed(order, request).ok_or(Lost::Gone)?;
+        let datagram = self.seal_request(order, request).ok_or(SessionLostError::Gone)?;
         loop {
             // SAFE-2: looked at for each copy, with nothing that waits between this and the send.
-            if !warrant.holds() {
-                return Err(NotOrdered::Withheld);
+            if !warrant.permit_send() {
+                return Err(PowerOrderError::WarrantExpired);
             }
             let sent = self.socket.try_send(&datagram);
             if sent.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
@@ -296,42 +304,42 @@ impl Session {
                 continue;
             }
             // Counted even if the system reports an error: one copy too many is counted, never one too few.
-            copies.left -= 1;
-            copies.out = copies.out.saturating_add(1);
-            copies.last_sent = Instant::now();
+            copies.remaining -= 1;
+            copies.in_flight = copies.in_flight.saturating_add(1);
+            copies.last_sent_at = Instant::now();
             sent?;
             return Ok(());
         }
     }
 
-    async fn send(&mut self, message: &Message, request: u8) -> Result<(), Lost> {
-        let datagram = self.sealed(message, request).ok_or(Lost::Gone)?;
+    async fn send(&mut self, message: &Message, request: u8) -> Result<(), SessionLostError> {
+        let datagram = self.seal_request(message, request).ok_or(SessionLostError::Gone)?;
         self.socket.send(&datagram).await?;
         Ok(())
     }
 
     /// The datagram of the next session sequence number; none once they are used up.
-    fn sealed(&mut self, message: &Message, request: u8) -> Option<Vec<u8>> {
+    fn seal_request(&mut self, message: &Message, request: u8) -> Option<Vec<u8>> {
         let sequence = self.next_sequence;
         self.next_sequence = sequence.checked_add(1)?;
-        let iv = rakp::random().ok()?;
+        let iv = rakp::random_bytes().ok()?;
         let lun = if message.netfn() == NetFn::SensorEvent { self.sensor_lun } else { 0 };
-        let bytes = message::encode_for(lun, message, request);
+        let bytes = message::encode_for_lun(lun, message, request);
         Some(rmcp::seal(&self.keys, self.bmc_session, sequence, *iv, &bytes))
     }
 
     /// Tries the session and the BMC once more.
-    async fn doubt(&mut self, doubt: &mut Doubt) -> Result<(), Lost> {
+    async fn doubt(&mut self, doubt: &mut Doubt) -> Result<(), SessionLostError> {
         let number = match doubt.trial {
             Some(number) => number,
-            None => self.take_request()?,
+            None => self.allocate_request_number()?,
         };
         doubt.trial = Some(number);
         doubt.trials_open += 1;
-        self.send(&SetSessionPrivilege::AS_IT_IS.into(), number).await?;
+        self.send(&SetSessionPrivilege::KEEP_CURRENT.into(), number).await?;
         let knock = match &doubt.knock {
             Some(knock) => knock,
-            None => doubt.knock.insert(Knock::new(self.address).await?),
+            None => doubt.knock.insert(BmcPing::new(self.address).await?),
         };
         Ok(knock.send().await?)
     }
@@ -341,11 +349,11 @@ impl Session {
         &mut self,
         doubt: &mut Doubt,
         until: Instant,
-        trouble: &mut Trouble,
-    ) -> Result<Option<BmcAnswer>, Lost> {
+        trouble: &mut IpmiTimeoutDiagnosis,
+    ) -> Result<Option<BmcAnswer>, SessionLostError> {
         let mut buffer = [0; DATAGRAM_LEN_MAX + 1];
         loop {
-            let gone = doubt.ends(self.last_heard, self.patient);
+            let gone = doubt.ends(self.last_heard, self.uses_longer_timeout);
             let received = tokio::select! {
                 // In this order: a BMC that takes datagrams one by one has answered the session's first.
                 biased;
@@ -355,31 +363,30 @@ impl Session {
                     continue;
                 }
                 () = time::sleep_until(gone.map_or(until, |gone| gone.min(until))) => {
-                    return if gone.is_some_and(|gone| gone <= Instant::now()) { Err(Lost::Gone) } else { Ok(None) };
+                    return if gone.is_some_and(|gone| gone <= Instant::now()) { Err(SessionLostError::Gone) } else { Ok(None) };
                 }
             };
-            match self.take(buffer.get(..received).unwrap_or_default()) {
+            match self.unseal_answer(buffer.get(..received).unwrap_or_default()) {
                 Ok(answer) => {
                     doubt.passed_over = None;
-                    if doubt
-                        .trial
-                        .is_some_and(|trial| answer.answers(&SetSessionPrivilege::AS_IT_IS.into(), trial))
-                    {
+                    if doubt.trial.is_some_and(|trial| {
+                        answer.is_answer_to(&SetSessionPrivilege::KEEP_CURRENT.into(), trial)
+                    }) {
                         doubt.trials_open = doubt.trials_open.saturating_sub(1);
                         doubt.answered = true;
                     }
                     return Ok(Some(answer));
                 }
-                Err(ignored) => trouble.passed_over(ignored),
+                Err(ignored) => trouble.note_discarded(ignored),
             }
         }
     }
 
     /// SAFE-4: a reading counts only if this BMC made it for this session and after everything taken before.
-    fn take(&mut self, datagram: &[u8]) -> Result<BmcAnswer, Ignored> {
-        let (sequence, bytes) = rmcp::open(&self.keys, self.console_session, datagram)?;
+    fn unseal_answer(&mut self, datagram: &[u8]) -> Result<BmcAnswer, DiscardReason> {
+        let (sequence, bytes) = rmcp::unseal(&self.keys, self.console_session, datagram)?;
         if self.last_taken.is_some_and(|last| sequence <= last) {
-            return Err(Ignored::Replayed);
+            return Err(DiscardReason::Replayed);
         }
         self.last_taken = Some(sequence);
         self.last_heard = Instant::now();
@@ -388,20 +395,20 @@ impl Session {
     }
 
     /// A request number that no late answer can carry.
-    fn take_request(&mut self) -> Result<u8, Lost> {
-        if self.open_numbers.count_ones() >= OPEN_NUMBERS_MAX {
-            return Err(Lost::Gone);
+    fn allocate_request_number(&mut self) -> Result<u8, SessionLostError> {
+        if self.open_numbers.count_ones() >= UNANSWERED_REQUESTS_MAX {
+            return Err(SessionLostError::Gone);
         }
         self.suspect |= self.last_heard.elapsed() >= IDLE_MAX;
-        for _ in 0..REQUEST_SEQUENCES {
+        for _ in 0..REQUEST_SEQUENCE_COUNT {
             let request = self.next_request;
-            self.next_request = (request + 1) % REQUEST_SEQUENCES;
+            self.next_request = (request + 1) % REQUEST_SEQUENCE_COUNT;
             if self.open_numbers & bit(request) == 0 {
                 self.open_numbers |= bit(request);
                 return Ok(request);
             }
         }
-        Err(Lost::Gone)
+        Err(SessionLostError::Gone)
     }
 
     /// The doubt is over; its number may be used again if no answer of it is on the way.
@@ -412,7 +419,7 @@ impl Session {
     }
 
     /// `request` has its answer; of more copies than one, another answer may follow.
-    fn settled(&mut self, request: u8, copies: u32) {
+    fn note_answered(&mut self, request: u8, copies: u32) {
         self.suspect = false;
         if copies <= 1 {
             self.open_numbers &= !bit(request);
@@ -421,14 +428,15 @@ impl Session {
 }
 
 const fn bit(request: u8) -> u64 {
-    1 << (request % REQUEST_SEQUENCES)
+    1 << (request % REQUEST_SEQUENCE_COUNT)
 }
 
-impl Drop for Session {
+impl Drop for IpmiSession {
     /// Best effort, one datagram: BMCs have few session slots, and keep a forgotten one for a minute.
     fn drop(&mut self) {
         if !self.closed
-            && let Some(datagram) = self.sealed(&CloseSession(self.bmc_session).into(), self.next_request)
+            && let Some(datagram) =
+                self.seal_request(&CloseSession(self.bmc_session).into(), self.next_request)
         {
             let _ = self.socket.try_send(&datagram);
         }

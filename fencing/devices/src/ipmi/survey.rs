@@ -4,38 +4,41 @@ use ipmi_rs_core::connection::{Message, NetFn};
 use serde::{Deserialize, Serialize};
 use tokio::time::{self, Instant};
 
-use super::driver::{Ipmi, power};
+use super::driver::{IpmiDriver, parse_power_status};
 use super::message::GetChassisStatus;
-use crate::survey::{self, Describes, Findings};
+use crate::survey::{self, BmcDescription, BmcSurveyor};
 
 /// Each answer begins with its completion code. It is empty if there was none.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Answers {
+pub struct IpmiAnswers {
     /// Get Device ID (section 20.1).
     device_id: Vec<u8>,
     /// Get Chassis Status (section 28.2).
     chassis_status: Vec<u8>,
 }
 
-impl Describes for Ipmi {
-    async fn answers(&mut self, deadline: Instant) -> survey::Answers {
+impl BmcSurveyor for IpmiDriver {
+    async fn collect_answers(&mut self, deadline: Instant) -> survey::SurveyAnswers {
         let mut ask = async |question: fn() -> Message| {
-            let answer = time::timeout_at(deadline, self.ask(|_| question())).await.ok().and_then(Result::ok);
+            let answer =
+                time::timeout_at(deadline, self.query(|_| question())).await.ok().and_then(Result::ok);
             answer.map(|answer| [vec![answer.completion], answer.data].concat()).unwrap_or_default()
         };
         let chassis_status = ask(|| GetChassisStatus.into()).await;
-        survey::Answers::Ipmi(Answers {
+        survey::SurveyAnswers::Ipmi(IpmiAnswers {
             device_id: ask(|| Message::new_request(NetFn::App, 0x01, Vec::new())).await,
             chassis_status,
         })
     }
 }
 
-impl Answers {
-    pub(crate) fn findings(&self) -> Findings {
-        let reads =
-            self.chassis_status.split_first().and_then(|(completion, data)| power(*completion, data)?.ok());
-        let mut findings = Findings { reads, ..Findings::default() };
+impl IpmiAnswers {
+    pub(crate) fn describe_bmc(&self) -> BmcDescription {
+        let reads = self
+            .chassis_status
+            .split_first()
+            .and_then(|(completion, data)| parse_power_status(*completion, data)?.ok());
+        let mut findings = BmcDescription { power_reading: reads, ..BmcDescription::default() };
         if let [0, _, _, major, minor, version, _, maker_0, maker_1, maker_2, product_0, product_1, ..] =
             *self.device_id
         {

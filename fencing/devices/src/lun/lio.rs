@@ -14,7 +14,7 @@ const PAGE: usize = 4096;
 
 /// What one initiator may do at one target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Rights {
+pub struct LioInitiatorAccess {
     /// How many portal groups the target has.
     groups: u32,
     /// Whether one of them lets in initiators that it does not know, or those whom it has let in so before.
@@ -27,7 +27,7 @@ pub struct Rights {
     dynamic: bool,
 }
 
-impl Rights {
+impl LioInitiatorAccess {
     /// SAFE-4: off only if it was known here, has no ACL and so no session, and nobody is let in without one. On only if nothing is
     /// kept of it: an order that broke off has taken, or given back, a part.
     pub(super) fn reading(&self) -> DeviceReading {
@@ -38,7 +38,7 @@ impl Rights {
         }
     }
 
-    pub(super) fn hindrance(&self, settings: &Lun) -> Option<String> {
+    pub(super) fn blocking_obstacle(&self, settings: &Lun) -> Option<String> {
         let Lun { iqn: target, initiator, .. } = settings;
         if self.groups != 1 {
             return Some(format!("{target} must have exactly one portal group, not {}", self.groups));
@@ -60,7 +60,7 @@ impl Rights {
     }
 
     /// What is kept is never less than what is taken: an order that broke off has kept already what it took.
-    pub(super) fn cut(&self, settings: &Lun) -> String {
+    pub(super) fn block_script(&self, settings: &Lun) -> String {
         format!(
             "{}[ -d \"$acl\" ] || return 0
 umask 077
@@ -90,7 +90,7 @@ rmdir \"$acl\"",
         )
     }
 
-    pub(super) fn open(&self, settings: &Lun) -> String {
+    pub(super) fn unblock_script(&self, settings: &Lun) -> String {
         format!(
             "{}[ -d \"$kept\" ] || {{ echo 'this initiator is not blocked' >&2; return 1; }}
 [ -d \"$acl\" ] || mkdir \"$acl\" || return 1
@@ -129,7 +129,7 @@ fn place(Lun { iqn: target, initiator, .. }: &Lun) -> String {
 }
 
 /// One line for each thing that counts, and a last one.
-pub(super) fn question(Lun { iqn: target, initiator, .. }: &Lun) -> String {
+pub(super) fn query_script(Lun { iqn: target, initiator, .. }: &Lun) -> String {
     format!(
         "cd {TARGETS}/{target} || return 1
 for group in tpgt_*; do
@@ -151,8 +151,8 @@ echo end"
 }
 
 /// Reads these lines. Fails with what is none of them, or missing.
-pub(super) fn read(answer: &str, settings: &Lun) -> Result<Rights, String> {
-    let mut rights = Rights { groups: 0, demo: false, mapped: None, kept: false, dynamic: false };
+pub(super) fn parse_access(answer: &str, settings: &Lun) -> Result<LioInitiatorAccess, String> {
+    let mut rights = LioInitiatorAccess { groups: 0, demo: false, mapped: None, kept: false, dynamic: false };
     let (mut ended, mut told) = (false, 0_usize);
     for line in answer.lines().filter(|line| !line.trim().is_empty()) {
         match (line, line.split_once(' ')) {
@@ -195,7 +195,7 @@ pub(super) fn read(answer: &str, settings: &Lun) -> Result<Rights, String> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::sample;
+    use super::super::example_settings;
     use super::*;
 
     /// As many sessions of others, let in by a demo mode that has ended. 132 of them and one of b do not fit in a page.
@@ -222,9 +222,9 @@ mod tests {
             (&many(131), DeviceReading::Off, false),
             (&many(132), DeviceReading::Unknown, true),
         ] {
-            let rights = read(answer, &sample()).unwrap();
+            let rights = parse_access(answer, &example_settings()).unwrap();
             assert_eq!(
-                (rights.reading(), rights.hindrance(&sample()).is_some()),
+                (rights.reading(), rights.blocking_obstacle(&example_settings()).is_some()),
                 (reading, hindered),
                 "{answer}"
             );
@@ -232,7 +232,7 @@ mod tests {
         for answer in
             ["", "group 0 0\nkept\n", "group 0 0\nlun\nend\n", "group 0 0\nkept\nend\nacl\n", "what\nend\n"]
         {
-            assert!(read(answer, &sample()).is_err(), "{answer}");
+            assert!(parse_access(answer, &example_settings()).is_err(), "{answer}");
         }
     }
 }

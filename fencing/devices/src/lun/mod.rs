@@ -13,33 +13,33 @@
 #[cfg(feature = "fuzz")]
 pub(crate) mod fuzz;
 mod lio;
-mod point;
+mod scripts;
 mod tgt;
 
-use crate::access::{Connect, Surroundings};
-use crate::scsi::Me;
-use crate::ssh::{Enforcing, check_key};
+use crate::access::{DeviceSettings, DriverContext};
+use crate::scsi::FenceSender;
+use crate::ssh::{BlockDriver, check_key};
 
 /// One host's way to the LUNs of one target.
-pub type Lun = Enforcing<palisade_config::Lun>;
+pub type LunDriver = BlockDriver<palisade_config::Lun>;
 
-impl Connect for palisade_config::Lun {
+impl DeviceSettings for palisade_config::Lun {
     type Config = Self;
-    type Driver = Lun;
+    type Driver = LunDriver;
 
-    fn config(&self, around: &Surroundings<'_>) -> Result<Self, String> {
+    fn driver_config(&self, around: &DriverContext<'_>) -> Result<Self, String> {
         check_key(&self.ssh, around)?;
         Ok(self.clone())
     }
 
-    fn open(config: Self, _: Option<Me>) -> Lun {
-        Lun::new(config)
+    fn open_driver(config: Self, _: Option<FenceSender>) -> LunDriver {
+        LunDriver::new(config)
     }
 }
 
 /// The settings of a device that blocks the initiator of host b.
 #[cfg(any(test, feature = "fuzz"))]
-fn sample() -> palisade_config::Lun {
+fn example_settings() -> palisade_config::Lun {
     let settings = "ssh = \"root@10.0.0.1\"\nidentity = \"/id\"\nknown_hosts = \"/known\"\ntarget = \"tgt\"\n\
                     iqn = \"iqn.2026-01.example:store\"\ninitiator = \"iqn.2026-01.example:b\"\n\
                     storage = [\"disk\"]\n[[storage]]\nname = \"disk\"\npath = \"/srv\"";

@@ -14,7 +14,7 @@ const TRACE: &str = "palisade-cut:";
 
 /// What one initiator may do at one target.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Rights {
+pub struct TgtInitiatorAccess {
     /// The target's number.
     target: u32,
     bound: bool,
@@ -25,7 +25,7 @@ pub struct Rights {
     sessions: Vec<(u64, Vec<u32>)>,
 }
 
-impl Rights {
+impl TgtInitiatorAccess {
     /// SAFE-4: off only if it was known here, has no right and no session, and nobody is let in without a name.
     pub(super) fn reading(&self) -> DeviceReading {
         match (self.bound, self.traced) {
@@ -35,7 +35,7 @@ impl Rights {
         }
     }
 
-    pub(super) fn hindrance(&self, settings: &Lun) -> Option<String> {
+    pub(super) fn blocking_obstacle(&self, settings: &Lun) -> Option<String> {
         let Lun { iqn: target, initiator, .. } = settings;
         if let Some(address) = self.addresses.first() {
             return Some(format!(
@@ -50,7 +50,7 @@ impl Rights {
     }
 
     /// First no new session, then none at all.
-    pub(super) fn cut(&self, settings: &Lun) -> String {
+    pub(super) fn block_script(&self, settings: &Lun) -> String {
         let (target, initiator) = (self.target, &settings.initiator);
         let mut lines = Vec::new();
         if !self.traced {
@@ -69,7 +69,7 @@ impl Rights {
         lines.join(" &&\n")
     }
 
-    pub(super) fn open(&self, settings: &Lun) -> String {
+    pub(super) fn unblock_script(&self, settings: &Lun) -> String {
         let (target, initiator) = (self.target, &settings.initiator);
         if !self.traced {
             return "echo 'this initiator is not blocked' >&2; return 1".to_owned();
@@ -86,12 +86,12 @@ fn is_name(text: &str) -> bool {
     ["iqn.", "eui.", "naa."].iter().any(|kind| text.strip_prefix(kind).is_some_and(|rest| !rest.is_empty()))
 }
 
-pub(super) fn question() -> String {
+pub(super) fn query_script() -> String {
     SHOW.to_owned()
 }
 
 /// Reads who may log in to the target, and who has. Fails with what is missing.
-pub(super) fn read(answer: &str, settings: &Lun) -> Result<Rights, String> {
+pub(super) fn parse_access(answer: &str, settings: &Lun) -> Result<TgtInitiatorAccess, String> {
     let mut lines = answer.lines();
     let number = lines.by_ref().find_map(|line| {
         let (number, name) = line.strip_prefix("Target ")?.split_once(": ")?;
@@ -100,8 +100,13 @@ pub(super) fn read(answer: &str, settings: &Lun) -> Result<Rights, String> {
     let target = number.ok_or_else(|| format!("tgtadm: there is no target {}", settings.iqn))?;
     let target =
         target.ok_or_else(|| "tgtadm: the output does not show the target's number (tid)".to_owned())?;
-    let mut rights =
-        Rights { target, bound: false, traced: false, addresses: Vec::new(), sessions: Vec::new() };
+    let mut rights = TgtInitiatorAccess {
+        target,
+        bound: false,
+        traced: false,
+        addresses: Vec::new(),
+        sessions: Vec::new(),
+    };
     let (mut section, mut sections, mut session) = ("", Vec::new(), None);
     for line in lines.take_while(|line| !line.starts_with("Target ")) {
         let text = line.trim();
@@ -158,7 +163,7 @@ fn nexus(
 
 #[cfg(test)]
 mod tests {
-    use super::super::sample;
+    use super::super::example_settings;
     use super::*;
 
     /// What tgtadm 1.0.85 prints, without the LUNs.
@@ -180,8 +185,9 @@ mod tests {
     /// SAFE-4
     #[test]
     fn off_is_no_right_no_session_and_nobody_without_a_name() {
-        let reading =
-            |sessions: &str, acl: &[&str]| read(&shown(sessions, acl), &sample()).unwrap().reading();
+        let reading = |sessions: &str, acl: &[&str]| {
+            parse_access(&shown(sessions, acl), &example_settings()).unwrap().reading()
+        };
         assert_eq!(reading("", &[CUT]), DeviceReading::Off);
         assert_eq!(reading("", &["iqn.2026-01.example:c", CUT]), DeviceReading::Off);
         assert_eq!(reading("", &[B, CUT]), DeviceReading::On);
@@ -189,18 +195,24 @@ mod tests {
         assert_eq!(reading(SESSIONS, &[CUT]), DeviceReading::Unknown, "its session goes on");
         for (open, shown) in [(vec![CUT, "ALL"], "ALL"), (vec!["10.0.0.0/24", CUT], "10.0.0.0/24")] {
             assert_eq!(reading("", &open), DeviceReading::Unknown);
-            let hindrance = read(&self::shown("", &open), &sample()).unwrap().hindrance(&sample());
+            let hindrance = parse_access(&self::shown("", &open), &example_settings())
+                .unwrap()
+                .blocking_obstacle(&example_settings());
             assert!(hindrance.unwrap().contains(&format!("accepts any initiator at {shown}")));
         }
-        let unknown = read(&shown("", &["iqn.2026-01.example:c"]), &sample()).unwrap();
+        let unknown = parse_access(&shown("", &["iqn.2026-01.example:c"]), &example_settings()).unwrap();
         assert_eq!(unknown.reading(), DeviceReading::Unknown, "a mistyped one was never cut off");
-        assert!(unknown.hindrance(&sample()).unwrap().contains("does not list the initiator"));
-        assert!(unknown.open(&sample()).contains("return 1"));
+        assert!(
+            unknown.blocking_obstacle(&example_settings()).unwrap().contains("does not list the initiator")
+        );
+        assert!(unknown.unblock_script(&example_settings()).contains("return 1"));
     }
 
     #[test]
     fn its_own_connections_are_ended_after_its_right() {
-        let script = read(&shown(SESSIONS, &[B, "iqn.2026-01.example:c"]), &sample()).unwrap().cut(&sample());
+        let script = parse_access(&shown(SESSIONS, &[B, "iqn.2026-01.example:c"]), &example_settings())
+            .unwrap()
+            .block_script(&example_settings());
         let acts: Vec<&str> = script.lines().collect();
         assert_eq!(acts.len(), 4, "{script}");
         assert!(acts[0].contains(&format!("--op bind --mode target --tid 2 -Q {CUT}")));
@@ -211,15 +223,15 @@ mod tests {
     #[test]
     fn half_an_answer_is_none() {
         let whole = shown(SESSIONS, &[CUT]);
-        assert!(read("", &sample()).is_err());
+        assert!(parse_access("", &example_settings()).is_err());
         for (end, _) in whole.char_indices() {
-            let read = read(&whole[..end], &sample()).map(|rights| rights.reading());
+            let read = parse_access(&whole[..end], &example_settings()).map(|rights| rights.reading());
             assert_ne!(read, Ok(DeviceReading::Off), "{}", &whole[..end]);
         }
         for (from, to) in
             [("I_T nexus: 8", "I_T nexus: x"), ("Connection: 1", "Connection: x"), ("Target 2", "Target x")]
         {
-            assert!(read(&whole.replacen(from, to, 1), &sample()).is_err(), "{to}");
+            assert!(parse_access(&whole.replacen(from, to, 1), &example_settings()).is_err(), "{to}");
         }
     }
 }

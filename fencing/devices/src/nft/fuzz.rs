@@ -2,7 +2,7 @@
 
 use palisade_ladder::DeviceReading;
 
-use super::table::{names_every_hook, read};
+use super::table::{mentions_every_hook, parse_table};
 
 const NO_FLOWTABLES: &str = r#"{"nftables": [{"metainfo": {}}]}"#;
 
@@ -14,9 +14,9 @@ pub fn nft_reply(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
     let (four, six) = ("10.0.0.2".parse(), "fd00::2".parse());
     let (Ok(four), Ok(six)) = (four, six) else { return };
-    if let Ok(table) = read(&text, NO_FLOWTABLES, &[]) {
+    if let Ok(table) = parse_table(&text, NO_FLOWTABLES, &[]) {
         if table.reading(&[four]) == DeviceReading::Off {
-            assert!(text.contains("10.0.0.2") && names_every_hook(&text));
+            assert!(text.contains("10.0.0.2") && mentions_every_hook(&text));
         }
         if table.reading(&[four, six]) == DeviceReading::Off {
             assert!(
@@ -25,7 +25,7 @@ pub fn nft_reply(bytes: &[u8]) {
         }
     }
     // Whatever it says of flowtables, it is not taken for a table that cuts.
-    if let Ok(table) = read("", &text, &[]) {
+    if let Ok(table) = parse_table("", &text, &[]) {
         assert_eq!(table.reading(&[four]), DeviceReading::On);
     }
 }

@@ -12,35 +12,35 @@
 
 #[cfg(feature = "fuzz")]
 pub(crate) mod fuzz;
-mod point;
+mod scripts;
 mod table;
 
-pub use point::NftPoint;
-pub(crate) use point::{FLOWTABLE, FLOWTABLES, subject};
-pub(crate) use table::flows_past;
+pub use scripts::NftBlocker;
+pub(crate) use scripts::{FLOWTABLE_OBSTACLE, LIST_FLOWTABLES, describe_addresses};
+pub(crate) use table::lists_flowtable;
 
-use crate::access::{Connect, Surroundings};
-use crate::scsi::Me;
-use crate::ssh::{Enforcing, check_key};
+use crate::access::{DeviceSettings, DriverContext};
+use crate::scsi::FenceSender;
+use crate::ssh::{BlockDriver, check_key};
 
 /// The network of one host, blocked by nftables on another machine, or on each of the host's peers.
-pub type Nft = Enforcing<NftPoint>;
+pub type NftDriver = BlockDriver<NftBlocker>;
 
-impl Connect for palisade_config::Nft {
-    type Config = NftPoint;
-    type Driver = Nft;
+impl DeviceSettings for palisade_config::Nft {
+    type Config = NftBlocker;
+    type Driver = NftDriver;
 
-    fn config(&self, around: &Surroundings<'_>) -> Result<NftPoint, String> {
+    fn driver_config(&self, around: &DriverContext<'_>) -> Result<NftBlocker, String> {
         if let Some(ssh) = &self.ssh {
             check_key(ssh, around)?;
-            return Ok(NftPoint::new(self.clone(), &[]));
+            return Ok(NftBlocker::new(self.clone(), &[]));
         }
-        let links = around.me.map(|host| host.link_addresses.as_slice()).unwrap_or_default();
+        let links = around.local_host.map(|host| host.link_addresses.as_slice()).unwrap_or_default();
         let ports: Vec<u16> = links.iter().map(std::net::SocketAddr::port).collect();
-        Ok(NftPoint::new(self.clone(), &ports))
+        Ok(NftBlocker::new(self.clone(), &ports))
     }
 
-    fn open(config: NftPoint, _: Option<Me>) -> Nft {
-        Nft::new(config)
+    fn open_driver(config: NftBlocker, _: Option<FenceSender>) -> NftDriver {
+        NftDriver::new(config)
     }
 }

@@ -21,7 +21,7 @@ type Object = Map<String, Value>;
 
 /// What is known of the table.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Table {
+pub struct NftTable {
     /// Awake, and with every drop in every hook, before anything else.
     drops: bool,
     /// Who is in the sets; nothing if they hold what is not a single address.
@@ -29,7 +29,7 @@ pub struct Table {
     flowtable: bool,
 }
 
-impl Table {
+impl NftTable {
     /// SAFE-4: off only if every address is in its set and every rule is in force; on only if none is there.
     pub(super) fn reading(&self, addresses: &[IpAddr]) -> DeviceReading {
         let Some(cut) = &self.cut else { return DeviceReading::Unknown };
@@ -47,16 +47,16 @@ impl Table {
 }
 
 /// Whether the host has a flowtable, by what nft prints of them. Fails with what is wrong.
-pub(crate) fn flows_past(flowtables: &str) -> Result<bool, String> {
+pub(crate) fn lists_flowtable(flowtables: &str) -> Result<bool, String> {
     Ok(objects(flowtables)?.iter().any(|(kind, _)| kind == "flowtable"))
 }
 
 /// Reads the table, if there is one, and which flowtables the host has. `spared`: the UDP ports of this host that the table must let
 /// everybody reach. Fails with what is wrong.
-pub(super) fn read(table: &str, flowtables: &str, spared: &[u16]) -> Result<Table, String> {
-    let flowtable = flows_past(flowtables)?;
+pub(super) fn parse_table(table: &str, flowtables: &str, spared: &[u16]) -> Result<NftTable, String> {
+    let flowtable = lists_flowtable(flowtables)?;
     if table.trim().is_empty() {
-        return Ok(Table { drops: false, cut: Some(Vec::new()), flowtable });
+        return Ok(NftTable { drops: false, cut: Some(Vec::new()), flowtable });
     }
     let objects = objects(table)?;
     let of = |kind: &'static str| objects.iter().filter(move |(is, _)| is == kind).map(|(_, object)| object);
@@ -87,7 +87,7 @@ pub(super) fn read(table: &str, flowtables: &str, spared: &[u16]) -> Result<Tabl
         };
     }
     let sets = SETS.iter().all(|(name, _)| of("set").filter(|set| text(set, "name") == *name).count() == 1);
-    Ok(Table { drops: drops && sets, cut, flowtable })
+    Ok(NftTable { drops: drops && sets, cut, flowtable })
 }
 
 /// Whether the hook's chain is ours to the letter: an accept before a drop would let it through.
@@ -187,14 +187,14 @@ fn text<'a>(object: &'a Object, key: &str) -> &'a str {
 }
 
 /// Makes what is missing, and cuts these addresses off.
-pub(super) fn cut(addresses: &[IpAddr], spared: &[u16]) -> String {
+pub(super) fn block_transaction(addresses: &[IpAddr], spared: &[u16]) -> String {
     let mut text = skeleton(spared);
     elements(&mut text, "add", addresses);
     text
 }
 
 /// Makes what is missing, and lets these addresses through.
-pub(super) fn open(addresses: &[IpAddr], spared: &[u16]) -> String {
+pub(super) fn unblock_transaction(addresses: &[IpAddr], spared: &[u16]) -> String {
     let mut text = skeleton(spared);
     // What is not there cannot be removed, and would be an error.
     elements(&mut text, "add", addresses);
@@ -235,7 +235,7 @@ fn elements(text: &mut String, verb: &str, addresses: &[IpAddr]) {
 
 /// Whether every drop of every hook stands in `answer`, in whatever form.
 #[cfg(feature = "fuzz")]
-pub(super) fn names_every_hook(answer: &str) -> bool {
+pub(super) fn mentions_every_hook(answer: &str) -> bool {
     let Ok(answer) = serde_json::from_str(answer).map(|answer: Value| answer.to_string()) else {
         return false;
     };
@@ -268,7 +268,7 @@ mod tests {
 
     fn reading(table: &Value, addresses: &[&str]) -> DeviceReading {
         let addresses: Vec<IpAddr> = addresses.iter().map(|address| address.parse().unwrap()).collect();
-        read(&table.to_string(), NO_FLOWTABLES, &[]).unwrap().reading(&addresses)
+        parse_table(&table.to_string(), NO_FLOWTABLES, &[]).unwrap().reading(&addresses)
     }
 
     /// SAFE-4
@@ -284,8 +284,8 @@ mod tests {
             let mut less = list.clone();
             less.remove(gone);
             let less = json!({ "nftables": less }).to_string();
-            let read =
-                read(&less, NO_FLOWTABLES, &[]).map(|table| table.reading(&["10.0.0.2".parse().unwrap()]));
+            let read = parse_table(&less, NO_FLOWTABLES, &[])
+                .map(|table| table.reading(&["10.0.0.2".parse().unwrap()]));
             assert_ne!(read, Ok(DeviceReading::Off), "without {}", list[gone]);
         }
     }
@@ -308,7 +308,7 @@ mod tests {
         ] {
             let changed = whole.replacen(from, to, 1);
             assert_ne!(changed, whole, "{from}");
-            let table = read(&changed, NO_FLOWTABLES, &[]).unwrap();
+            let table = parse_table(&changed, NO_FLOWTABLES, &[]).unwrap();
             assert_eq!(table.reading(&["10.0.0.2".parse().unwrap()]), DeviceReading::Unknown, "{to}");
         }
         // Put before a drop, it lets through; after them, too, it is not ours.
@@ -316,7 +316,7 @@ mod tests {
         list.push(json!({ "rule": { "chain": "forward", "expr": [{ "accept": null }] } }));
         assert_eq!(reading(&json!({ "nftables": list }), &["10.0.0.2"]), DeviceReading::Unknown);
         let flowtable = r#"{"nftables": [{"metainfo": {}}, {"flowtable": {"family": "inet", "name": "ft", "dev": "eth0"}}]}"#;
-        let table = read(&whole, flowtable, &[]).unwrap();
+        let table = parse_table(&whole, flowtable, &[]).unwrap();
         assert_eq!(
             (table.reading(&["10.0.0.2".parse().unwrap()]), table.has_flowtable()),
             (DeviceReading::Unknown, true)
@@ -326,7 +326,7 @@ mod tests {
     #[test]
     fn a_table_that_is_not_there_cuts_nobody_and_half_an_answer_is_none() {
         let address = ["10.0.0.2".parse().unwrap()];
-        assert_eq!(read("\n", NO_FLOWTABLES, &[]).unwrap().reading(&address), DeviceReading::On);
+        assert_eq!(parse_table("\n", NO_FLOWTABLES, &[]).unwrap().reading(&address), DeviceReading::On);
         let whole = printed(&["10.0.0.2"]).to_string();
         for (table, flowtables) in [
             (&whole[..whole.len() / 2], NO_FLOWTABLES),
@@ -335,7 +335,7 @@ mod tests {
             (r#"{"nftables": []}"#, NO_FLOWTABLES),
             (r#"{"nftables": [7]}"#, NO_FLOWTABLES),
         ] {
-            assert!(read(table, flowtables, &[]).is_err(), "{table}");
+            assert!(parse_table(table, flowtables, &[]).is_err(), "{table}");
         }
     }
 }

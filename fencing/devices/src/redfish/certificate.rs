@@ -8,26 +8,26 @@ use base64::prelude::BASE64_STANDARD;
 use palisade_ladder::DeviceError;
 use rustls::pki_types::CertificateDer;
 
-use super::http::tls_refused;
-use crate::{tcp, unverified};
+use super::http::tls_failure;
+use crate::{tcp, unverified_tls};
 
 /// Characters in a line of PEM (RFC 7468 section 2).
 const LINE: usize = 64;
 
 /// A certificate that a service has shown, and whose key it has.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Certificate(CertificateDer<'static>);
+pub struct ServerCertificate(CertificateDer<'static>);
 
-impl Certificate {
+impl ServerCertificate {
     /// Asks the service at `address` for its certificate.
     ///
     /// # Errors
     /// Nothing answers there, or what answers speaks no TLS that the driver accepts.
-    pub async fn of(address: SocketAddr) -> Result<Self, DeviceError> {
+    pub async fn fetch(address: SocketAddr) -> Result<Self, DeviceError> {
         let stream = tcp::connect(address)
             .await
             .map_err(|error| DeviceError::Unreachable { error: error.to_string() })?;
-        let stream = unverified::connect(stream, &address.ip().to_string()).await.map_err(tls_refused)?;
+        let stream = unverified_tls::connect(stream, &address.ip().to_string()).await.map_err(tls_failure)?;
         let shown = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
         let shown = shown.ok_or_else(|| DeviceError::MalformedResponse {
             detail: "the Redfish service has no certificate".to_owned(),
@@ -51,7 +51,7 @@ impl Certificate {
 }
 
 /// The SHA-256 fingerprint, as browsers and openssl print it.
-impl fmt::Display for Certificate {
+impl fmt::Display for ServerCertificate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let digest = ring::digest::digest(&ring::digest::SHA256, &self.0);
         for (at, byte) in digest.as_ref().iter().enumerate() {

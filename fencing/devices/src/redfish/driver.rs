@@ -14,52 +14,59 @@ use palisade_ladder::{
 use tokio::time::{self, Instant};
 
 use super::RedfishConfig;
-use super::http::{Connection, Reply};
-use super::resource::{self, Collection, Root, System, path_of};
-use super::session::{Identification, Shown};
-use crate::recent::Recent;
-use crate::text::clean;
-use crate::{Device, Warrant};
+use super::http::{HttpConnection, HttpReply};
+use super::resource::{self, ComputerSystem, ResourceCollection, ServiceRoot, link_path};
+use super::session::{Authentication, RedfishAuthenticator};
+use crate::recent_reading::RecentReading;
+use crate::text::sanitize;
+use crate::{FenceDriver, Warrant};
 
-pub(super) const ROOT: &str = "/redfish/v1/";
+pub(super) const SERVICE_ROOT: &str = "/redfish/v1/";
 /// From an order that came too soon after the one before to the next.
 const AGAIN_PAUSE: Duration = Duration::from_secs(1);
 /// A chassis of blades has a few dozen systems at the most.
 const SYSTEMS_MAX: usize = 64;
 
 /// The driver for one system of a Redfish service.
-pub struct Redfish {
+pub struct RedfishDriver {
     config: Arc<RedfishConfig>,
-    connection: Connection,
-    login: Identification,
+    connection: HttpConnection,
+    login: RedfishAuthenticator,
     /// Where the system with the configured UUID was found.
-    pub(super) system: Option<String>,
-    recent: Recent<System>,
+    pub(super) known_system_path: Option<String>,
+    recent: RecentReading<ComputerSystem>,
     answers: u64,
 }
 
-impl Device for Redfish {
+impl FenceDriver for RedfishDriver {
     async fn run(&mut self, command: DeviceCommand, warrant: Warrant) -> Result<DeviceResponse, DeviceError> {
-        warrant.in_time(self.carry_out(command, &warrant)).await
+        warrant.run_until_deadline(self.carry_out(command, &warrant)).await
     }
 
-    fn steps_done(&self) -> u64 {
+    fn completed_steps(&self) -> u64 {
         self.answers
     }
 
     async fn close(&mut self, deadline: Instant) {
-        drop(time::timeout_at(deadline, self.login.take_leave(&mut self.connection)).await);
+        drop(time::timeout_at(deadline, self.login.log_out(&mut self.connection)).await);
     }
 }
 
-impl Redfish {
+impl RedfishDriver {
     /// A driver that has not connected yet.
     #[must_use]
     pub fn new(config: RedfishConfig) -> Self {
         let config = Arc::new(config);
-        let connection = Connection::new(config.settings.address, config.tls.clone());
-        let login = Identification::new(Arc::clone(&config));
-        Self { config, connection, login, system: None, recent: Recent::none(), answers: 0 }
+        let connection = HttpConnection::new(config.settings.address, config.tls.clone());
+        let login = RedfishAuthenticator::new(Arc::clone(&config));
+        Self {
+            config,
+            connection,
+            login,
+            known_system_path: None,
+            recent: RecentReading::empty(),
+            answers: 0,
+        }
     }
 
     async fn carry_out(
@@ -77,8 +84,8 @@ impl Redfish {
             DeviceCommand::On => self.order("On", DeviceReading::On, warrant).await,
             DeviceCommand::VerifyPath => {
                 self.recent.set(None);
-                self.login.set_bound(false);
-                let System { power, reset, .. } = self.read_system().await?;
+                self.login.set_identity_verified(false);
+                let ComputerSystem { power, reset_action: reset, .. } = self.read_system().await?;
                 // Some services allow only what would change something. Whether the login's role may reset, none has to tell.
                 let may_fence =
                     reset.is_some_and(|reset| power == DeviceReading::Off || reset.allows("ForceOff"));
@@ -105,12 +112,14 @@ impl Redfish {
     ) -> Result<DeviceResponse, DeviceError> {
         // SAFE-2: not even a login for an order that may not be given any more.
         warrant.check_before_login()?;
-        let allows = |system: &System| system.reset.as_ref().is_some_and(|reset| reset.allows(reset_type));
+        let allows = |system: &ComputerSystem| {
+            system.reset_action.as_ref().is_some_and(|reset| reset.allows(reset_type))
+        };
         let system = match self.just_read().await?.filter(allows) {
             Some(system) => system,
             None => self.read_system().await?,
         };
-        let Some(reset) = system.reset else {
+        let Some(reset) = system.reset_action else {
             return Err(DeviceError::Refused {
                 code: "the Redfish service cannot switch the system on or off, because the system has no action ComputerSystem.Reset".to_owned(),
             });
@@ -119,23 +128,26 @@ impl Redfish {
             if system.power == wanted {
                 return Ok(DeviceResponse::AlreadyInState);
             }
-            let allowed = clean(&reset.allowed.unwrap_or_default().join(", "));
+            let allowed = sanitize(&reset.allowed_types.unwrap_or_default().join(", "));
             return Err(DeviceError::Refused {
                 code: format!("this system does not support ResetType {reset_type}, only {allowed}"),
             });
         }
-        let shown = self.login.show(&mut self.connection).await?;
+        let shown = self.login.authenticate(&mut self.connection).await?;
         let body = Bytes::from(format!("{{\"ResetType\":\"{reset_type}\"}}"));
         // SAFE-2: asked once the connection stands, however long that took.
-        let may = || warrant.holds();
+        let may = || warrant.permit_send();
         let reply = loop {
-            let authority = Some(shown.authority());
+            let authority = Some(shown.header());
             let sent =
                 self.connection.send_if(may, Method::POST, &reset.target, authority, Some(body.clone()));
             let reply = sent.await?;
             // It has refused this copy. Some take no order for a while after the one before.
             let later = Instant::now() + AGAIN_PAUSE;
-            if later >= warrant.deadline || !resource::says_later(&reply.body) || reply.status.is_success() {
+            if later >= warrant.deadline
+                || !resource::is_transient_error(&reply.body)
+                || reply.status.is_success()
+            {
                 break reply;
             }
             time::sleep_until(later).await;
@@ -162,21 +174,23 @@ impl Redfish {
     }
 
     /// The system, by the reading of the previous command. The ladder does not wait for a slow one, so it may still be under way.
-    async fn just_read(&mut self) -> Result<Option<System>, DeviceError> {
-        let late = self.connection.finish_reading().await;
+    async fn just_read(&mut self) -> Result<Option<ComputerSystem>, DeviceError> {
+        let late = self.connection.finish_pending_get().await;
         let recent = self.recent.take();
-        let (Some((asked, reply)), Some(path)) = (late, self.system.clone()) else { return Ok(recent) };
+        let (Some((asked, reply)), Some(path)) = (late, self.known_system_path.clone()) else {
+            return Ok(recent);
+        };
         let is_system =
             reply.status.is_success() && asked.trim_end_matches('/') == path.trim_end_matches('/');
-        match System::parse(&reply.body) {
+        match ComputerSystem::parse(&reply.body) {
             Ok(system) if is_system => self.identified(system, path).await.map(Some),
             Ok(_) | Err(_) => Ok(None),
         }
     }
 
     /// The system, as it is now; it is the one with the configured UUID.
-    async fn read_system(&mut self) -> Result<System, DeviceError> {
-        let path = match &self.system {
+    async fn read_system(&mut self) -> Result<ComputerSystem, DeviceError> {
+        let path = match &self.known_system_path {
             Some(path) => path.clone(),
             None => self.find_system().await?,
         };
@@ -185,15 +199,19 @@ impl Redfish {
     }
 
     /// SAFE-4: the system that was read at `path`, if it has the configured identity.
-    async fn identified(&mut self, mut system: System, path: String) -> Result<System, DeviceError> {
+    async fn identified(
+        &mut self,
+        mut system: ComputerSystem,
+        path: String,
+    ) -> Result<ComputerSystem, DeviceError> {
         if let Some(stranger) = self.not_this_one(&system, true).await? {
-            self.system = None;
+            self.known_system_path = None;
             return Err(stranger);
         }
         // SAFE-4: an action below another resource could be another system's.
         let own = format!("{}/", path.trim_end_matches('/'));
-        system.reset = system.reset.filter(|reset| reset.target.starts_with(&own));
-        self.system = Some(path);
+        system.reset_action = system.reset_action.filter(|reset| reset.target.starts_with(&own));
+        self.known_system_path = Some(path);
         Ok(system)
     }
 
@@ -202,14 +220,14 @@ impl Redfish {
             return Ok(path.clone());
         }
         // Free to read for everybody (DSP0266 section 13.3.1); some services ask for a login all the same.
-        let reply = self.read(ROOT).await?;
-        let Root { systems, .. } = self.body("the service root", &reply)?;
-        let reply = self.read(&path_of("Systems", systems)?).await?;
-        let collection: Collection = self.body("Systems", &reply)?;
+        let reply = self.get_authenticated(SERVICE_ROOT).await?;
+        let ServiceRoot { systems, .. } = self.body("the service root", &reply)?;
+        let reply = self.get_authenticated(&link_path("Systems", systems)?).await?;
+        let collection: ResourceCollection = self.body("Systems", &reply)?;
         let is_only_one = collection.members.len() == 1;
         let (mut ours, mut trouble) = (Vec::new(), None);
         for member in collection.members.into_iter().take(SYSTEMS_MAX) {
-            let path = path_of("Systems", Some(member))?;
+            let path = link_path("Systems", Some(member))?;
             match self.system_at(&path).await {
                 Ok(system) => match self.not_this_one(&system, is_only_one).await? {
                     None => ours.push(path),
@@ -241,7 +259,7 @@ impl Redfish {
     /// `is_meant`: the service has no other system, or the configuration names this one.
     async fn not_this_one(
         &mut self,
-        system: &System,
+        system: &ComputerSystem,
         is_meant: bool,
     ) -> Result<Option<DeviceError>, DeviceError> {
         let config = Arc::clone(&self.config);
@@ -268,14 +286,14 @@ impl Redfish {
             None => {}
         }
         // OpenBMC tells only the UUID of its service, which it keeps until a factory reset.
-        if is_meant && self.login.is_bound() {
+        if is_meant && self.login.is_identity_verified() {
             return Ok(None);
         }
-        let reply = self.read(ROOT).await?;
-        let of_service = resource::uuid(self.body::<Root>("the service root", &reply)?.uuid);
+        let reply = self.get_authenticated(SERVICE_ROOT).await?;
+        let of_service = resource::normalize_uuid(self.body::<ServiceRoot>("the service root", &reply)?.uuid);
         match () {
             () if is_told(&of_service) && of_service.is_same_uuid(uuid) && is_meant => {
-                self.login.set_bound(true);
+                self.login.set_identity_verified(true);
                 Ok(None)
             }
             () if is_told(&of_service) && of_service.is_same_uuid(uuid) => {
@@ -293,29 +311,33 @@ impl Redfish {
         }
     }
 
-    async fn system_at(&mut self, path: &str) -> Result<System, DeviceError> {
-        let reply = self.read(path).await?;
+    async fn system_at(&mut self, path: &str) -> Result<ComputerSystem, DeviceError> {
+        let reply = self.get_authenticated(path).await?;
         if !reply.status.is_success() {
             // Looked for anew next time: firmware and blades move systems.
-            self.system = None;
+            self.known_system_path = None;
             return Err(self.refused(path, &reply));
         }
-        System::parse(&reply.body).map_err(|detail| DeviceError::MalformedResponse { detail: clean(&detail) })
+        ComputerSystem::parse(&reply.body)
+            .map_err(|detail| DeviceError::MalformedResponse { detail: sanitize(&detail) })
     }
 
-    pub(crate) async fn system_path(&mut self) -> Result<String, DeviceError> {
-        if self.system.is_none() {
+    pub(crate) async fn find_system_path(&mut self) -> Result<String, DeviceError> {
+        if self.known_system_path.is_none() {
             self.read_system().await?;
         }
-        Ok(self.system.clone().unwrap_or_default())
+        Ok(self.known_system_path.clone().unwrap_or_default())
     }
 
     /// `None`: the service does not have it.
-    pub(crate) async fn resource(&mut self, path: &str) -> Result<Option<serde_json::Value>, DeviceError> {
-        if !resource::is_path(path) {
+    pub(crate) async fn read_resource(
+        &mut self,
+        path: &str,
+    ) -> Result<Option<serde_json::Value>, DeviceError> {
+        if !resource::is_safe_local_path(path) {
             return Ok(None);
         }
-        let reply = self.read(path).await?;
+        let reply = self.get_authenticated(path).await?;
         if reply.status == StatusCode::NOT_FOUND {
             return Ok(None);
         }
@@ -323,18 +345,18 @@ impl Redfish {
     }
 
     /// One resource; logs in first, and anew if the session is no more.
-    pub(super) async fn read(&mut self, path: &str) -> Result<Reply, DeviceError> {
-        let mut shown = self.login.show(&mut self.connection).await?;
-        let mut reply = self.connection.get(path, Some(shown.authority())).await?;
-        if reply.status == StatusCode::UNAUTHORIZED && matches!(shown, Shown::Session(_)) {
+    pub(super) async fn get_authenticated(&mut self, path: &str) -> Result<HttpReply, DeviceError> {
+        let mut shown = self.login.authenticate(&mut self.connection).await?;
+        let mut reply = self.connection.get(path, Some(shown.header())).await?;
+        if reply.status == StatusCode::UNAUTHORIZED && matches!(shown, Authentication::Session(_)) {
             self.login.forget_session();
-            shown = self.login.show(&mut self.connection).await?;
-            reply = self.connection.get(path, Some(shown.authority())).await?;
+            shown = self.login.authenticate(&mut self.connection).await?;
+            reply = self.connection.get(path, Some(shown.header())).await?;
         }
-        if reply.status == StatusCode::UNAUTHORIZED && matches!(shown, Shown::Basic(_)) {
-            self.login.refuse_basic();
+        if reply.status == StatusCode::UNAUTHORIZED && matches!(shown, Authentication::Basic(_)) {
+            self.login.note_basic_refused();
         }
-        if reply.status == StatusCode::UNAUTHORIZED && !matches!(shown, Shown::Basic(_)) {
+        if reply.status == StatusCode::UNAUTHORIZED && !matches!(shown, Authentication::Basic(_)) {
             // The password was right.
             return Err(DeviceError::PrivilegeTooLow { detail: self.words(path, &reply) });
         }
@@ -342,16 +364,16 @@ impl Redfish {
         Ok(reply)
     }
 
-    fn body<T: serde::de::DeserializeOwned>(&self, what: &str, reply: &Reply) -> Result<T, DeviceError> {
+    fn body<T: serde::de::DeserializeOwned>(&self, what: &str, reply: &HttpReply) -> Result<T, DeviceError> {
         if !reply.status.is_success() {
             return Err(self.refused(what, reply));
         }
-        resource::read(what, &reply.body)
-            .map_err(|detail| DeviceError::MalformedResponse { detail: clean(&detail) })
+        resource::parse_json(what, &reply.body)
+            .map_err(|detail| DeviceError::MalformedResponse { detail: sanitize(&detail) })
     }
 
     /// What a status that is no success means.
-    fn refused(&self, what: &str, reply: &Reply) -> DeviceError {
+    fn refused(&self, what: &str, reply: &HttpReply) -> DeviceError {
         let words = self.words(what, reply);
         match reply.status {
             StatusCode::UNAUTHORIZED => DeviceError::LoginRefused { step: words },
@@ -360,8 +382,8 @@ impl Redfish {
         }
     }
 
-    fn words(&self, what: &str, reply: &Reply) -> String {
-        match resource::error_words(&reply.body) {
+    fn words(&self, what: &str, reply: &HttpReply) -> String {
+        match resource::error_message(&reply.body) {
             Some(words) => format!("{what}: {} ({words})", reply.status),
             None => format!("{what}: {}", reply.status),
         }

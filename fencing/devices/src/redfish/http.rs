@@ -20,10 +20,10 @@ use tokio::task::JoinSet;
 use tokio::time::{self, Instant};
 use tokio_rustls::TlsConnector;
 
-use super::resource::is_path;
-use super::tls::Tls;
+use super::resource::is_safe_local_path;
+use super::tls::TlsConfig;
 use crate::tcp;
-use crate::text::clean;
+use crate::text::sanitize;
 
 /// The most bytes of one answer. A ComputerSystem has a few thousand.
 const BODY_MAX: usize = 256 * 1024;
@@ -32,19 +32,19 @@ const BODY_MAX: usize = 256 * 1024;
 const IDLE_WAIT: Duration = Duration::from_secs(2);
 
 /// What came back.
-pub(crate) struct Reply {
+pub(crate) struct HttpReply {
     pub(crate) status: StatusCode,
     pub(crate) headers: HeaderMap,
     pub(crate) body: Bytes,
 }
 
 /// A header that shows who asks.
-pub(crate) type Authority = (HeaderName, HeaderValue);
+pub(crate) type AuthHeader = (HeaderName, HeaderValue);
 type Sender = SendRequest<Full<Bytes>>;
 /// A reply, and the connection if it can take another request.
-type Exchanged = (Result<Reply, DeviceError>, Option<Sender>);
+type Exchanged = (Result<HttpReply, DeviceError>, Option<Sender>);
 
-pub(crate) struct Connection {
+pub(crate) struct HttpConnection {
     service: Service,
     /// Taken for the time of a request, so that an order whose future is dropped takes its connection with it.
     idle: Option<Sender>,
@@ -56,16 +56,16 @@ pub(crate) struct Connection {
 #[derive(Clone)]
 struct Service {
     address: SocketAddr,
-    tls: Option<Tls>,
+    tls: Option<TlsConfig>,
 }
 
-impl Connection {
-    pub(crate) fn new(address: SocketAddr, tls: Option<Tls>) -> Self {
+impl HttpConnection {
+    pub(crate) fn new(address: SocketAddr, tls: Option<TlsConfig>) -> Self {
         Self { service: Service { address, tls }, idle: None, reading: None }
     }
 
     /// To the same service, with nothing said on it yet.
-    pub(crate) fn another(&self) -> Self {
+    pub(crate) fn new_to_same_service(&self) -> Self {
         Self { service: self.service.clone(), idle: None, reading: None }
     }
 
@@ -73,9 +73,9 @@ impl Connection {
     pub(crate) async fn get(
         &mut self,
         path: &str,
-        authority: Option<&Authority>,
-    ) -> Result<Reply, DeviceError> {
-        self.finish_reading().await;
+        authority: Option<&AuthHeader>,
+    ) -> Result<HttpReply, DeviceError> {
+        self.finish_pending_get().await;
         if self.idle.is_some() {
             let answer = time::timeout(IDLE_WAIT, self.read_followed(path, authority)).await;
             if let Ok(Ok(reply)) = answer {
@@ -89,8 +89,8 @@ impl Connection {
     async fn read_followed(
         &mut self,
         path: &str,
-        authority: Option<&Authority>,
-    ) -> Result<Reply, DeviceError> {
+        authority: Option<&AuthHeader>,
+    ) -> Result<HttpReply, DeviceError> {
         let reply = self.read_once(path, authority).await?;
         match self.moved(path, &reply)? {
             Some(path) => self.read_once(&path, authority).await,
@@ -98,7 +98,11 @@ impl Connection {
         }
     }
 
-    async fn read_once(&mut self, path: &str, authority: Option<&Authority>) -> Result<Reply, DeviceError> {
+    async fn read_once(
+        &mut self,
+        path: &str,
+        authority: Option<&AuthHeader>,
+    ) -> Result<HttpReply, DeviceError> {
         let request = self.service.request(Method::GET, path, authority, None)?;
         let (service, idle) = (self.service.clone(), self.idle.take());
         let mut task = JoinSet::new();
@@ -118,7 +122,7 @@ impl Connection {
 
     /// Waits for what an earlier command has left behind, for as long as it deserves.
     /// Returns its path and its reply, unless it was asked longer ago than that.
-    pub(crate) async fn finish_reading(&mut self) -> Option<(String, Reply)> {
+    pub(crate) async fn finish_pending_get(&mut self) -> Option<(String, HttpReply)> {
         let (task, since, _) = self.reading.as_mut()?;
         let ended = time::timeout_at(*since + IDLE_WAIT, task.join_next()).await;
         let (_, since, path) = self.reading.take()?;
@@ -134,10 +138,10 @@ impl Connection {
         may: impl Fn() -> bool,
         method: Method,
         path: &str,
-        authority: Option<&Authority>,
+        authority: Option<&AuthHeader>,
         body: Option<Bytes>,
-    ) -> Result<Reply, DeviceError> {
-        self.finish_reading().await;
+    ) -> Result<HttpReply, DeviceError> {
+        self.finish_pending_get().await;
         let reply = self.send_once(&may, method.clone(), path, authority, body.clone()).await?;
         match self.moved(path, &reply)? {
             // Whoever sends elsewhere has not carried it out.
@@ -151,9 +155,9 @@ impl Connection {
         may: impl Fn() -> bool,
         method: Method,
         path: &str,
-        authority: Option<&Authority>,
+        authority: Option<&AuthHeader>,
         body: Option<Bytes>,
-    ) -> Result<Reply, DeviceError> {
+    ) -> Result<HttpReply, DeviceError> {
         let request = self.service.request(method, path, authority, body)?;
         let sender = self.service.connect(self.idle.take()).await?;
         if !may() {
@@ -167,7 +171,7 @@ impl Connection {
 
     /// Where else the service wants this to be asked: at the same resource with, or without, a slash at its end, as several
     /// services do. Nothing else is followed.
-    fn moved(&self, path: &str, reply: &Reply) -> Result<Option<String>, DeviceError> {
+    fn moved(&self, path: &str, reply: &HttpReply) -> Result<Option<String>, DeviceError> {
         if ![
             StatusCode::MOVED_PERMANENTLY,
             StatusCode::FOUND,
@@ -183,14 +187,15 @@ impl Connection {
             let code = "the device requires TLS. For a device of kind `redfish`, set `ca` and remove `insecure_http`".to_owned();
             return Err(DeviceError::Refused { code });
         }
-        let to = path_within(location);
-        let same = to != path && to.trim_end_matches('/') == path.trim_end_matches('/') && is_path(to);
+        let to = location_path(location);
+        let same =
+            to != path && to.trim_end_matches('/') == path.trim_end_matches('/') && is_safe_local_path(to);
         Ok(same.then(|| to.to_owned()))
     }
 }
 
 /// The path of a location, which some services give as a whole address.
-pub(crate) fn path_within(location: &str) -> &str {
+pub(crate) fn location_path(location: &str) -> &str {
     match location.split_once("://") {
         Some((_, rest)) => rest.find('/').map_or("", |at| &rest[at..]),
         None => location,
@@ -202,7 +207,7 @@ impl Service {
         &self,
         method: Method,
         path: &str,
-        authority: Option<&Authority>,
+        authority: Option<&AuthHeader>,
         body: Option<Bytes>,
     ) -> Result<Request<Full<Bytes>>, DeviceError> {
         let mut request = Request::builder()
@@ -222,14 +227,14 @@ impl Service {
             request = request.header(CONTENT_TYPE, "application/json");
         }
         request.body(Full::new(body.unwrap_or_default())).map_err(|error| DeviceError::MalformedResponse {
-            detail: format!("cannot request {}: {error}", clean(path)),
+            detail: format!("cannot request {}: {error}", sanitize(path)),
         })
     }
 
     /// RFC 9110 section 7.2: the name that the certificate carries, without the port that the scheme implies.
     fn host(&self) -> String {
         let (name, implied) = match &self.tls {
-            Some(tls) => (tls.host(), 443),
+            Some(tls) => (tls.host_name(), 443),
             None => (None, 80),
         };
         let ip = self.address.ip();
@@ -251,8 +256,8 @@ impl Service {
         match &self.tls {
             None => handshake(TokioIo::new(stream)).await,
             Some(tls) => {
-                let connector = TlsConnector::from(tls.client());
-                let stream = connector.connect(tls.name(), stream).await.map_err(tls_refused)?;
+                let connector = TlsConnector::from(tls.client_config());
+                let stream = connector.connect(tls.server_name(), stream).await.map_err(tls_failure)?;
                 handshake(TokioIo::new(stream)).await
             }
         }
@@ -268,13 +273,13 @@ async fn exchange(mut sender: Sender, request: Request<Full<Bytes>>) -> Exchange
     let body = match Limited::new(body, BODY_MAX).collect().await {
         Ok(body) => body.to_bytes(),
         Err(error) => {
-            let detail = format!("the device's HTTP answer cannot be read: {}", clean(&error.to_string()));
+            let detail = format!("the device's HTTP answer cannot be read: {}", sanitize(&error.to_string()));
             return (Err(DeviceError::MalformedResponse { detail }), None);
         }
     };
     let closes = head.headers.get(CONNECTION).is_some_and(|value| value.as_bytes() == b"close");
     let lasts = head.version == Version::HTTP_11 && !closes;
-    (Ok(Reply { status: head.status, headers: head.headers, body }), lasts.then_some(sender))
+    (Ok(HttpReply { status: head.status, headers: head.headers, body }), lasts.then_some(sender))
 }
 
 async fn handshake<S>(stream: S) -> Result<Sender, DeviceError>
@@ -283,16 +288,16 @@ where
 {
     let (sender, connection) = http1::handshake(stream)
         .await
-        .map_err(|error| DeviceError::Unreachable { error: clean(&error.to_string()) })?;
+        .map_err(|error| DeviceError::Unreachable { error: sanitize(&error.to_string()) })?;
     // Ends with the sender, or with the other side.
     tokio::spawn(async move { drop(connection.await) });
     Ok(sender)
 }
 
 /// Nothing was said to whoever is there.
-pub(super) fn tls_refused(error: std::io::Error) -> DeviceError {
+pub(super) fn tls_failure(error: std::io::Error) -> DeviceError {
     if error.kind() == ErrorKind::InvalidData {
-        let words = clean(&error.to_string());
+        let words = sanitize(&error.to_string());
         match error.get_ref().and_then(|inner| inner.downcast_ref()) {
             Some(rustls::Error::InvalidMessage(_)) => DeviceError::MalformedResponse {
                 detail: format!("the Redfish service does not use TLS on this port: {words}"),
@@ -344,7 +349,7 @@ fn too_old(words: &str, cause: &str, remedy: &str) -> DeviceError {
 }
 
 fn broken(error: &hyper::Error) -> DeviceError {
-    let words = clean(&error.to_string());
+    let words = sanitize(&error.to_string());
     match error.is_parse() {
         true => {
             DeviceError::MalformedResponse { detail: format!("the device's answer is not HTTP: {words}") }
@@ -379,7 +384,7 @@ mod tests {
             ),
         ] {
             let error = rustls::Error::InvalidCertificate(why);
-            let failure = tls_refused(std::io::Error::new(ErrorKind::InvalidData, error));
+            let failure = tls_failure(std::io::Error::new(ErrorKind::InvalidData, error));
             assert!(
                 matches!(&failure, DeviceError::Refused { code } if code.starts_with(said)),
                 "{failure:?}"

@@ -22,20 +22,20 @@ use std::path::Path;
 
 use palisade_config::{Redfish as Settings, SecretRef};
 
-pub use certificate::Certificate;
-pub use driver::Redfish;
-pub use survey::Answers;
+pub use certificate::ServerCertificate;
+pub use driver::RedfishDriver;
+pub use survey::RedfishAnswers;
 
 use crate::Secret;
-use crate::access::{Connect, Surroundings};
-use crate::scsi::Me;
-use tls::Tls;
+use crate::access::{DeviceSettings, DriverContext};
+use crate::scsi::FenceSender;
+use tls::TlsConfig;
 
 /// The settings of one Redfish service, with the password and the certificates.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RedfishConfig {
     settings: Settings,
-    tls: Option<Tls>,
+    tls: Option<TlsConfig>,
     password: Secret,
 }
 
@@ -51,7 +51,7 @@ impl RedfishConfig {
     ) -> Result<Self, String> {
         let tls = settings.tls.as_ref().map(|tls| {
             let pem = read(&tls.ca).map_err(|error| error.to_string());
-            pem.and_then(|pem| Tls::new(&pem, &tls.server_name))
+            pem.and_then(|pem| TlsConfig::new(&pem, &tls.server_name))
                 .map_err(|error| format!("ca {}: {error}", tls.ca.display()))
         });
         let tls = tls.transpose()?;
@@ -63,16 +63,16 @@ impl RedfishConfig {
     }
 }
 
-impl Connect for Settings {
+impl DeviceSettings for Settings {
     type Config = RedfishConfig;
-    type Driver = Redfish;
+    type Driver = RedfishDriver;
 
-    fn config(&self, around: &Surroundings<'_>) -> Result<RedfishConfig, String> {
-        RedfishConfig::new(self.clone(), around.read, around.load)
+    fn driver_config(&self, around: &DriverContext<'_>) -> Result<RedfishConfig, String> {
+        RedfishConfig::new(self.clone(), around.read_file, around.load_secret)
     }
 
-    fn open(config: RedfishConfig, _: Option<Me>) -> Redfish {
-        Redfish::new(config)
+    fn open_driver(config: RedfishConfig, _: Option<FenceSender>) -> RedfishDriver {
+        RedfishDriver::new(config)
     }
 }
 

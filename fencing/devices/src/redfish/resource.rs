@@ -3,31 +3,31 @@
 use palisade_ladder::{DeviceError, DeviceIdentity, DeviceReading};
 use serde::Deserialize;
 
-use crate::text::clean;
+use crate::text::sanitize;
 
 /// The longest path that is followed.
 const PATH_LEN_MAX: usize = 512;
 
 /// A path on the same service: absolute, and nothing that HTTP could read otherwise.
-pub(super) fn is_path(text: &str) -> bool {
+pub(super) fn is_safe_local_path(text: &str) -> bool {
     let plain = |byte: u8| byte.is_ascii_graphic() && !b"\"#\\<>?".contains(&byte);
     text.starts_with('/') && !text.starts_with("//") && text.len() <= PATH_LEN_MAX && text.bytes().all(plain)
 }
 
 /// One step from a resource to another.
 #[derive(Debug, Deserialize)]
-pub(super) struct Link {
+pub(super) struct ResourceLink {
     #[serde(rename = "@odata.id")]
     pub(super) id: String,
 }
 
 /// The service root, as far as it is needed.
 #[derive(Debug, Deserialize)]
-pub(super) struct Root {
+pub(super) struct ServiceRoot {
     #[serde(rename = "UUID")]
     pub(super) uuid: Option<String>,
     #[serde(rename = "Systems")]
-    pub(super) systems: Option<Link>,
+    pub(super) systems: Option<ResourceLink>,
     #[serde(rename = "Links")]
     pub(super) links: Option<RootLinks>,
 }
@@ -35,14 +35,14 @@ pub(super) struct Root {
 #[derive(Debug, Default, Deserialize)]
 pub(super) struct RootLinks {
     #[serde(rename = "Sessions")]
-    pub(super) sessions: Option<Link>,
+    pub(super) sessions: Option<ResourceLink>,
 }
 
 /// A collection's members.
 #[derive(Debug, Deserialize)]
-pub(super) struct Collection {
+pub(super) struct ResourceCollection {
     #[serde(rename = "Members")]
-    pub(super) members: Vec<Link>,
+    pub(super) members: Vec<ResourceLink>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -72,13 +72,13 @@ struct RawReset {
 
 /// A ComputerSystem, as far as a fence needs it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct System {
+pub(super) struct ComputerSystem {
     /// 32 lower-case hexadecimal digits; empty if the service tells none.
     pub(super) uuid: DeviceIdentity,
     /// Without the spaces that BMCs pad it with.
     pub(super) serial: DeviceIdentity,
     pub(super) power: DeviceReading,
-    pub(super) reset: Option<Reset>,
+    pub(super) reset_action: Option<Reset>,
 }
 
 /// How the system is switched.
@@ -86,45 +86,45 @@ pub(super) struct System {
 pub(super) struct Reset {
     pub(super) target: String,
     /// `None`: the service does not say.
-    pub(super) allowed: Option<Vec<String>>,
+    pub(super) allowed_types: Option<Vec<String>>,
 }
 
 impl Reset {
     pub(super) fn allows(&self, reset_type: &str) -> bool {
-        self.allowed.as_ref().is_none_or(|allowed| allowed.iter().any(|one| one == reset_type))
+        self.allowed_types.as_ref().is_none_or(|allowed| allowed.iter().any(|one| one == reset_type))
     }
 }
 
-impl System {
+impl ComputerSystem {
     pub(super) fn parse(body: &[u8]) -> Result<Self, String> {
-        let raw: RawSystem = read("ComputerSystem", body)?;
+        let raw: RawSystem = parse_json("ComputerSystem", body)?;
         let reset = match raw.actions.and_then(|actions| actions.reset) {
-            Some(reset) if !is_path(&reset.target) => {
+            Some(reset) if !is_safe_local_path(&reset.target) => {
                 return Err(format!(
                     "ComputerSystem: the target {} of the reset action is not a path on the Redfish service",
-                    clean(&reset.target)
+                    sanitize(&reset.target)
                 ));
             }
-            Some(RawReset { target, allowed }) => Some(Reset { target, allowed }),
+            Some(RawReset { target, allowed }) => Some(Reset { target, allowed_types: allowed }),
             None => None,
         };
-        let serial = DeviceIdentity(clean(raw.serial.unwrap_or_default().trim()));
+        let serial = DeviceIdentity(sanitize(raw.serial.unwrap_or_default().trim()));
         // DSP8010, ComputerSystem.PowerState: On, Off, PoweringOn, PoweringOff, Paused, or null. Only two of them are certain.
         let power = match raw.power.as_deref() {
             Some("On") => DeviceReading::On,
             Some("Off") => DeviceReading::Off,
             Some(_) | None => DeviceReading::Unknown,
         };
-        Ok(Self { uuid: uuid(raw.uuid), serial, power, reset })
+        Ok(Self { uuid: normalize_uuid(raw.uuid), serial, power, reset_action: reset })
     }
 }
 
-pub(super) fn uuid(told: Option<String>) -> DeviceIdentity {
-    DeviceIdentity(clean(&told.unwrap_or_default().replace('-', "").to_ascii_lowercase()))
+pub(super) fn normalize_uuid(told: Option<String>) -> DeviceIdentity {
+    DeviceIdentity(sanitize(&told.unwrap_or_default().replace('-', "").to_ascii_lowercase()))
 }
 
 /// A JSON body of this kind. All of it is UTF-8 (RFC 8259 section 8.1), also what is passed over.
-pub(super) fn read<'b, T: Deserialize<'b>>(what: &str, body: &'b [u8]) -> Result<T, String> {
+pub(super) fn parse_json<'b, T: Deserialize<'b>>(what: &str, body: &'b [u8]) -> Result<T, String> {
     let text = core::str::from_utf8(body).map_err(|error| format!("{what}: {error}"))?;
     serde_json::from_str(text).map_err(|error| format!("{what}: {error}"))
 }
@@ -151,11 +151,11 @@ struct Extended {
 }
 
 /// The service's own words about an error (DSP0266 section 8.6), for people.
-pub(super) fn error_words(body: &[u8]) -> Option<String> {
+pub(super) fn error_message(body: &[u8]) -> Option<String> {
     let ErrorBody { error } = serde_json::from_slice(body).ok()?;
     let first = error.extended.into_iter().next();
     let words = first.and_then(|first| first.message.or(first.id)).or(error.message)?;
-    Some(clean(&words))
+    Some(sanitize(&words))
 }
 
 /// Which message of a registry an error is, such as `Base.1.16.SessionLimitExceeded`.
@@ -165,20 +165,20 @@ pub(super) fn error_id(body: &[u8]) -> Option<String> {
 }
 
 /// Whether an error is to pass by itself, by its message (DSP8011) or its words.
-pub(super) fn says_later(body: &[u8]) -> bool {
+pub(super) fn is_transient_error(body: &[u8]) -> bool {
     let by_id = error_id(body).is_some_and(|id| {
         [".ServiceTemporarilyUnavailable", ".ResourceInUse"].iter().any(|later| id.ends_with(later))
     });
-    let words = error_words(body).unwrap_or_default().to_ascii_lowercase();
+    let words = error_message(body).unwrap_or_default().to_ascii_lowercase();
     by_id || ["try again", "retry"].iter().any(|later| words.contains(later))
 }
 
 /// Where a link leads, if it leads to this service.
-pub(super) fn path_of(what: &str, link: Option<Link>) -> Result<String, DeviceError> {
+pub(super) fn link_path(what: &str, link: Option<ResourceLink>) -> Result<String, DeviceError> {
     match link {
-        Some(link) if is_path(&link.id) => Ok(link.id),
+        Some(link) if is_safe_local_path(&link.id) => Ok(link.id),
         Some(link) => Err(DeviceError::MalformedResponse {
-            detail: format!("{what}: the link {} is not a path on the Redfish service", clean(&link.id)),
+            detail: format!("{what}: the link {} is not a path on the Redfish service", sanitize(&link.id)),
         }),
         None => Err(DeviceError::MalformedResponse { detail: format!("the Redfish service has no {what}") }),
     }
@@ -187,10 +187,10 @@ pub(super) fn path_of(what: &str, link: Option<Link>) -> Result<String, DeviceEr
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::text::WORDS_MAX;
+    use crate::text::MAX_TEXT_CHARS;
 
-    fn system(power: &str, uuid: &str, actions: &str) -> Result<System, String> {
-        System::parse(
+    fn system(power: &str, uuid: &str, actions: &str) -> Result<ComputerSystem, String> {
+        ComputerSystem::parse(
             format!("{{\"UUID\": {uuid}, \"PowerState\": {power}, \"Actions\": {{{actions}}}}}").as_bytes(),
         )
     }
@@ -210,7 +210,7 @@ mod tests {
             assert_eq!(system(said, "null", "").unwrap().power, power, "{said}");
         }
         assert!(system("7", "null", "").is_err());
-        assert!(System::parse(b"{\"PowerState\": \"Off\", \"Name\": \"\xff\"}").is_err());
+        assert!(ComputerSystem::parse(b"{\"PowerState\": \"Off\", \"Name\": \"\xff\"}").is_err());
     }
 
     #[test]
@@ -228,9 +228,9 @@ mod tests {
         }
         let action = "\"#ComputerSystem.Reset\": {\"target\": \"/redfish/v1/Systems/1/Actions/ComputerSystem.Reset\", \
                       \"ResetType@Redfish.AllowableValues\": [\"On\", \"GracefulShutdown\"]}";
-        let reset = system("\"On\"", "null", action).unwrap().reset.unwrap();
+        let reset = system("\"On\"", "null", action).unwrap().reset_action.unwrap();
         assert!(reset.allows("On") && !reset.allows("ForceOff"));
-        let unsaid = Reset { allowed: None, ..reset };
+        let unsaid = Reset { allowed_types: None, ..reset };
         assert!(unsaid.allows("ForceOff"));
     }
 
@@ -240,9 +240,9 @@ mod tests {
             "{{\"error\": {{\"code\": \"x\", \"message\": \"general\", \"@Message.ExtendedInfo\": [{{\"Message\": \"no\\u001b[31m {}\"}}]}}}}",
             "x".repeat(900)
         );
-        let words = error_words(body.as_bytes()).unwrap();
-        assert!(words.starts_with("no [31m x") && words.chars().count() == WORDS_MAX, "{words}");
-        assert_eq!(error_words(b"{\"error\": {\"message\": \"general\"}}").unwrap(), "general");
-        assert_eq!(error_words(b"<html>"), None);
+        let words = error_message(body.as_bytes()).unwrap();
+        assert!(words.starts_with("no [31m x") && words.chars().count() == MAX_TEXT_CHARS, "{words}");
+        assert_eq!(error_message(b"{\"error\": {\"message\": \"general\"}}").unwrap(), "general");
+        assert_eq!(error_message(b"<html>"), None);
     }
 }

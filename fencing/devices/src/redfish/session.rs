@@ -18,9 +18,9 @@ use tokio::time::{self, Instant};
 use zeroize::Zeroizing;
 
 use super::RedfishConfig;
-use super::http::{Authority, Connection, Reply, path_within};
-use super::resource::{self, Link, Root, is_path, path_of};
-use crate::text::clean;
+use super::http::{AuthHeader, HttpConnection, HttpReply, location_path};
+use super::resource::{self, ResourceLink, ServiceRoot, is_safe_local_path, link_path};
+use crate::text::sanitize;
 use crate::warrant::no_answer;
 
 /// DSP0266 section 13.3.4.
@@ -31,7 +31,7 @@ const LOGIN_WAIT: Duration = Duration::from_secs(10);
 const WITHOUT_SESSION: Duration = Duration::from_secs(60);
 
 /// One login's state at the service.
-pub(super) struct Identification {
+pub(super) struct RedfishAuthenticator {
     config: Arc<RedfishConfig>,
     session: Option<Session>,
     login: Option<JoinHandle<LoggedIn>>,
@@ -42,7 +42,7 @@ pub(super) struct Identification {
 }
 
 struct Session {
-    authority: Authority,
+    authority: AuthHeader,
     /// Deleted when the agent takes its leave.
     location: Option<String>,
     /// The service has shown the configured UUID within this session.
@@ -50,40 +50,43 @@ struct Session {
 }
 
 /// The connection comes back; no session: the service has none to give.
-type LoggedIn = (Connection, Result<Option<Session>, DeviceError>);
+type LoggedIn = (HttpConnection, Result<Option<Session>, DeviceError>);
 
 /// How a request shows who asks.
-pub(super) enum Shown {
+pub(super) enum Authentication {
     /// With each request anew.
-    Basic(Authority),
+    Basic(AuthHeader),
     /// By a session that this very request began.
-    NewSession(Authority),
+    NewSession(AuthHeader),
     /// By a session that may have ended since.
-    Session(Authority),
+    Session(AuthHeader),
 }
 
-impl Shown {
-    pub(super) fn authority(&self) -> &Authority {
+impl Authentication {
+    pub(super) fn header(&self) -> &AuthHeader {
         match self {
             Self::Basic(authority) | Self::NewSession(authority) | Self::Session(authority) => authority,
         }
     }
 }
 
-impl Identification {
+impl RedfishAuthenticator {
     pub(super) fn new(config: Arc<RedfishConfig>) -> Self {
         Self { config, session: None, login: None, basic_until: None, basic_refused: false }
     }
 
     /// Logs in if need be, on this connection.
-    pub(super) async fn show(&mut self, connection: &mut Connection) -> Result<Shown, DeviceError> {
+    pub(super) async fn authenticate(
+        &mut self,
+        connection: &mut HttpConnection,
+    ) -> Result<Authentication, DeviceError> {
         if let Some(session) = &self.session {
-            return Ok(Shown::Session(session.authority.clone()));
+            return Ok(Authentication::Session(session.authority.clone()));
         }
         if self.config.settings.auth == RedfishAuth::Basic
             || self.basic_until.is_some_and(|until| Instant::now() < until)
         {
-            return Ok(Shown::Basic(basic(&self.config)?));
+            return Ok(Authentication::Basic(basic(&self.config)?));
         }
         // One that an earlier command began may have made a session that has ended since.
         let begun_now = self.login.is_none();
@@ -94,20 +97,20 @@ impl Identification {
             Ok(()) => {}
         }
         match &self.session {
-            Some(session) if begun_now => Ok(Shown::NewSession(session.authority.clone())),
-            Some(session) => Ok(Shown::Session(session.authority.clone())),
+            Some(session) if begun_now => Ok(Authentication::NewSession(session.authority.clone())),
+            Some(session) => Ok(Authentication::Session(session.authority.clone())),
             None => {
                 self.basic_until = Some(Instant::now() + WITHOUT_SESSION);
-                Ok(Shown::Basic(basic(&self.config)?))
+                Ok(Authentication::Basic(basic(&self.config)?))
             }
         }
     }
 
     /// Ends with a session, or without one that the service would have.
-    async fn finish_login(&mut self, connection: &mut Connection) -> Result<(), DeviceError> {
+    async fn finish_login(&mut self, connection: &mut HttpConnection) -> Result<(), DeviceError> {
         if self.login.is_none() {
             let Some(sessions) = sessions(connection).await? else { return Ok(()) };
-            let fresh = connection.another();
+            let fresh = connection.new_to_same_service();
             let mut connection = std::mem::replace(connection, fresh);
             let config = Arc::clone(&self.config);
             self.login = Some(tokio::spawn(async move {
@@ -126,16 +129,16 @@ impl Identification {
     }
 
     /// User and password with a request are not taken either.
-    pub(super) fn refuse_basic(&mut self) {
+    pub(super) fn note_basic_refused(&mut self) {
         (self.basic_refused, self.basic_until) = (true, None);
     }
 
     /// SAFE-4: whether the service has shown the configured UUID within the present session. No other service accepts its token.
-    pub(super) fn is_bound(&self) -> bool {
+    pub(super) fn is_identity_verified(&self) -> bool {
         self.session.as_ref().is_some_and(|session| session.is_bound)
     }
 
-    pub(super) fn set_bound(&mut self, is_bound: bool) {
+    pub(super) fn set_identity_verified(&mut self, is_bound: bool) {
         if let Some(session) = &mut self.session {
             session.is_bound = is_bound;
         }
@@ -147,7 +150,7 @@ impl Identification {
     }
 
     /// Gives the session back, also one that is only being made.
-    pub(super) async fn take_leave(&mut self, connection: &mut Connection) {
+    pub(super) async fn log_out(&mut self, connection: &mut HttpConnection) {
         if self.login.is_some() && self.finish_login(connection).await.is_err() {
             return;
         }
@@ -159,7 +162,7 @@ impl Identification {
 }
 
 /// User and password with a request (RFC 7617).
-fn basic(config: &RedfishConfig) -> Result<Authority, DeviceError> {
+fn basic(config: &RedfishConfig) -> Result<AuthHeader, DeviceError> {
     let mut pair = Zeroizing::new(config.settings.user.clone().into_bytes());
     pair.push(b':');
     pair.extend_from_slice(config.password.expose());
@@ -193,23 +196,23 @@ impl AsRef<[u8]> for Wiped {
 const USUAL_SESSIONS: &str = "/redfish/v1/SessionService/Sessions";
 
 /// DSP0266 section 13.3.4: a session is made at the Sessions that the root links to.
-async fn sessions(connection: &mut Connection) -> Result<Option<String>, DeviceError> {
-    let root = connection.get(super::driver::ROOT, None).await?;
+async fn sessions(connection: &mut HttpConnection) -> Result<Option<String>, DeviceError> {
+    let root = connection.get(super::driver::SERVICE_ROOT, None).await?;
     if [StatusCode::UNAUTHORIZED, StatusCode::FORBIDDEN].contains(&root.status) {
         return Ok(Some(USUAL_SESSIONS.to_owned()));
     }
     if !root.status.is_success() {
         return Err(DeviceError::LoginRefused { step: format!("the service root: {}", root.status) });
     }
-    let root: Root = resource::read("the service root", &root.body)
-        .map_err(|detail| DeviceError::MalformedResponse { detail: clean(&detail) })?;
+    let root: ServiceRoot = resource::parse_json("the service root", &root.body)
+        .map_err(|detail| DeviceError::MalformedResponse { detail: sanitize(&detail) })?;
     let sessions = root.links.unwrap_or_default().sessions;
-    sessions.map(|sessions| path_of("Sessions", Some(sessions))).transpose()
+    sessions.map(|sessions| link_path("Sessions", Some(sessions))).transpose()
 }
 
 async fn log_in(
     config: &RedfishConfig,
-    connection: &mut Connection,
+    connection: &mut HttpConnection,
     sessions: &str,
 ) -> Result<Option<Session>, DeviceError> {
     let password = core::str::from_utf8(config.password.expose()).unwrap_or_default();
@@ -247,18 +250,18 @@ async fn log_in(
 }
 
 /// Services allow a handful of sessions; DSP8011 has a message for when they are used up.
-fn has_none_left(reply: &Reply) -> bool {
+fn has_none_left(reply: &HttpReply) -> bool {
     let used_up = [StatusCode::SERVICE_UNAVAILABLE, StatusCode::INSUFFICIENT_STORAGE];
     !reply.status.is_success()
         && (used_up.contains(&reply.status)
             || resource::error_id(&reply.body).is_some_and(|id| id.ends_with(".SessionLimitExceeded")))
 }
 
-fn location(reply: &Reply) -> Option<String> {
+fn location(reply: &HttpReply) -> Option<String> {
     let in_header = reply.headers.get(LOCATION).and_then(|location| location.to_str().ok());
     let location = match in_header {
-        Some(location) => path_within(location).to_owned(),
-        None => resource::read::<Link>("Session", &reply.body).ok()?.id,
+        Some(location) => location_path(location).to_owned(),
+        None => resource::parse_json::<ResourceLink>("Session", &reply.body).ok()?.id,
     };
-    is_path(&location).then_some(location)
+    is_safe_local_path(&location).then_some(location)
 }

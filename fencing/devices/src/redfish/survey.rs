@@ -4,10 +4,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use tokio::time::{self, Instant};
 
-use super::driver::{ROOT, Redfish};
-use super::resource::{System, is_path};
-use crate::survey::{self, Describes, Findings};
-use crate::text::clean;
+use super::driver::{RedfishDriver, SERVICE_ROOT};
+use super::resource::{ComputerSystem, is_safe_local_path};
+use crate::survey::{self, BmcDescription, BmcSurveyor};
+use crate::text::sanitize;
 
 /// It stands for the path of the system, which may be a serial number.
 const SYSTEM: &str = "/redfish/v1/Systems/1";
@@ -16,28 +16,28 @@ const ALLOWED: &str = "ResetType@Redfish.AllowableValues";
 
 /// Parts of three resources (DSP8010).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Answers {
+pub struct RedfishAnswers {
     root: Value,
     system: Value,
     manager: Value,
 }
 
-impl Describes for Redfish {
-    async fn answers(&mut self, deadline: Instant) -> survey::Answers {
-        let path = self.system.clone().unwrap_or_default();
+impl BmcSurveyor for RedfishDriver {
+    async fn collect_answers(&mut self, deadline: Instant) -> survey::SurveyAnswers {
+        let path = self.known_system_path.clone().unwrap_or_default();
         let mut read = async |path: &str| {
-            let reply = if is_path(path) {
-                time::timeout_at(deadline, self.read(path)).await.ok().and_then(Result::ok)
+            let reply = if is_safe_local_path(path) {
+                time::timeout_at(deadline, self.get_authenticated(path)).await.ok().and_then(Result::ok)
             } else {
                 None
             };
             reply.and_then(|reply| serde_json::from_slice::<Value>(&reply.body).ok()).unwrap_or_default()
         };
-        let (root, system) = (read(ROOT).await, read(&path).await);
+        let (root, system) = (read(SERVICE_ROOT).await, read(&path).await);
         let manager =
             read(system.pointer("/Links/ManagedBy/0/@odata.id").and_then(Value::as_str).unwrap_or_default())
                 .await;
-        survey::Answers::Redfish(Box::new(Answers::of(&root, (&path, &system), &manager)))
+        survey::SurveyAnswers::Redfish(Box::new(RedfishAnswers::of(&root, (&path, &system), &manager)))
     }
 }
 
@@ -45,7 +45,7 @@ fn only(resource: &Value, names: &[&str]) -> Map<String, Value> {
     names.iter().filter_map(|name| Some(((*name).to_owned(), resource.get(name)?.clone()))).collect()
 }
 
-impl Answers {
+impl RedfishAnswers {
     fn of(root: &Value, (path, system): (&str, &Value), manager: &Value) -> Self {
         let mut kept = only(system, &["@odata.type", "Manufacturer", "Model", "PowerState"]);
         // Its form is kept, since the driver has to read that.
@@ -73,22 +73,22 @@ impl Answers {
         }
     }
 
-    pub(crate) fn findings(&self) -> Findings {
+    pub(crate) fn describe_bmc(&self) -> BmcDescription {
         let text = |resource: &Value, name: &str| {
             resource
                 .get(name)
                 .and_then(Value::as_str)
-                .map(|text| clean(text.trim()))
+                .map(|text| sanitize(text.trim()))
                 .filter(|text| !text.is_empty())
         };
-        let system = System::parse(self.system.to_string().as_bytes()).ok();
-        let note = system.as_ref().and_then(|system| match &system.reset {
+        let system = ComputerSystem::parse(self.system.to_string().as_bytes()).ok();
+        let note = system.as_ref().and_then(|system| match &system.reset_action {
             Some(reset) if !reset.target.starts_with(SYSTEM) => Some("its action to switch the power does not lie below the system, so Palisade does not use it"),
-            Some(reset) if reset.allowed.is_none() => Some("it does not list the ways in which it can switch, so only a fence shows whether it accepts ForceOff"),
+            Some(reset) if reset.allowed_types.is_none() => Some("it does not list the ways in which it can switch, so only a fence shows whether it accepts ForceOff"),
             Some(reset) if reset.allows("ForceOff") => None,
             Some(_) | None => Some("it does not offer ForceOff now"),
         });
-        Findings {
+        BmcDescription {
             maker: text(&self.system, "Manufacturer")
                 .or_else(|| text(&self.root, "Vendor"))
                 .unwrap_or_default(),
@@ -101,7 +101,7 @@ impl Answers {
             protocol: text(&self.root, "RedfishVersion")
                 .map(|version| format!("Redfish {version}"))
                 .unwrap_or_default(),
-            reads: system.map(|system| system.power),
+            power_reading: system.map(|system| system.power),
             notes: note.into_iter().map(str::to_owned).collect(),
         }
     }
@@ -119,9 +119,9 @@ mod tests {
             "PowerState": "On", "Actions": { "#ComputerSystem.Reset": { "target": format!("{path}/Actions/Reset"), "@Redfish.ActionInfo": path } },
         });
         let other = json!({ "UUID": "SN77", "Oem": { "ServiceTag": "SN77" }, "FirmwareVersion": "1.0" });
-        let answers = Answers::of(&other, (path, &system), &other);
+        let answers = RedfishAnswers::of(&other, (path, &system), &other);
         assert!(!serde_json::to_string(&answers).unwrap().contains("77"), "{answers:?}");
-        let Findings { product, firmware, reads, notes, .. } = answers.findings();
+        let BmcDescription { product, firmware, power_reading: reads, notes, .. } = answers.describe_bmc();
         assert_eq!(
             (product.as_str(), firmware.as_str(), reads),
             ("R1", "1.0", Some(palisade_ladder::DeviceReading::On))

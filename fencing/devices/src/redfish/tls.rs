@@ -11,13 +11,13 @@ use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme
 
 /// How to know that the service is the configured one, and to keep the password between the two.
 #[derive(Clone)]
-pub(crate) struct Tls {
+pub(crate) struct TlsConfig {
     pem: Vec<u8>,
     name: ServerName<'static>,
     config: Arc<ClientConfig>,
 }
 
-impl Tls {
+impl TlsConfig {
     /// Accepts a certificate for `name`, a host name or an address, that descends from one of the certificates in `pem`; and any
     /// certificate that stands in `pem` itself, whatever its name and dates: most BMCs come with one that they have signed
     /// themselves.
@@ -51,29 +51,29 @@ impl Tls {
         Ok(Self { pem: pem.to_vec(), name, config: Arc::new(config) })
     }
 
-    pub(super) fn client(&self) -> Arc<ClientConfig> {
+    pub(super) fn client_config(&self) -> Arc<ClientConfig> {
         Arc::clone(&self.config)
     }
 
-    pub(super) fn name(&self) -> ServerName<'static> {
+    pub(super) fn server_name(&self) -> ServerName<'static> {
         self.name.clone()
     }
 
     /// The host name, if the service is known by one.
-    pub(super) fn host(&self) -> Option<String> {
+    pub(super) fn host_name(&self) -> Option<String> {
         if let ServerName::DnsName(name) = &self.name { Some(name.as_ref().to_owned()) } else { None }
     }
 }
 
-impl PartialEq for Tls {
+impl PartialEq for TlsConfig {
     fn eq(&self, other: &Self) -> bool {
         (&self.pem, &self.name) == (&other.pem, &other.name)
     }
 }
 
-impl Eq for Tls {}
+impl Eq for TlsConfig {}
 
-impl fmt::Debug for Tls {
+impl fmt::Debug for TlsConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Tls").field("name", &self.name).finish_non_exhaustive()
     }
@@ -133,7 +133,7 @@ mod tests {
     fn a_ca_is_a_certificate() {
         let broken = "-----BEGIN CERTIFICATE-----\naGVsbG8=\n-----END CERTIFICATE-----\n";
         for pem in ["", "hello", broken] {
-            let refused = Tls::new(pem.as_bytes(), "bmc").unwrap_err();
+            let refused = TlsConfig::new(pem.as_bytes(), "bmc").unwrap_err();
             assert!(refused.starts_with("the CA certificates cannot be used: "), "{refused}");
         }
     }

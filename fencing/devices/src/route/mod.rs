@@ -15,26 +15,26 @@
 
 #[cfg(feature = "fuzz")]
 pub(crate) mod fuzz;
-mod point;
+mod scripts;
 mod table;
 
-use crate::access::{Connect, Surroundings};
-use crate::scsi::Me;
-use crate::ssh::{Enforcing, check_key};
+use crate::access::{DeviceSettings, DriverContext};
+use crate::scsi::FenceSender;
+use crate::ssh::{BlockDriver, check_key};
 
 /// The network of one host, blocked by the routes of another machine.
-pub type Route = Enforcing<palisade_config::Route>;
+pub type RouteDriver = BlockDriver<palisade_config::Route>;
 
-impl Connect for palisade_config::Route {
+impl DeviceSettings for palisade_config::Route {
     type Config = Self;
-    type Driver = Route;
+    type Driver = RouteDriver;
 
-    fn config(&self, around: &Surroundings<'_>) -> Result<Self, String> {
+    fn driver_config(&self, around: &DriverContext<'_>) -> Result<Self, String> {
         check_key(&self.ssh, around)?;
         Ok(self.clone())
     }
 
-    fn open(config: Self, _: Option<Me>) -> Route {
-        Route::new(config)
+    fn open_driver(config: Self, _: Option<FenceSender>) -> RouteDriver {
+        RouteDriver::new(config)
     }
 }

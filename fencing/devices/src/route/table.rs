@@ -5,11 +5,11 @@ use std::net::Ipv4Addr;
 use palisade_ladder::DeviceReading;
 use serde_json::{Map, Value};
 
-use crate::nft::{FLOWTABLE, flows_past};
+use crate::nft::{FLOWTABLE_OBSTACLE, lists_flowtable};
 
-pub(super) const TABLE: u32 = 7700;
+pub(super) const TABLE_ID: u32 = 7700;
 /// Before the tables of everybody (32766); only that of the host's own addresses (0) comes first.
-pub(super) const PRIORITY: u32 = 10;
+pub(super) const RULE_PRIORITY: u32 = 10;
 /// Of the table of local addresses.
 const LOCAL: [&str; 2] = ["255", "local"];
 
@@ -18,7 +18,7 @@ type Object = Map<String, Value>;
 
 /// What is known of routes, rules and checks.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Routes {
+pub struct RoutingState {
     /// Our rule is there, and nothing but the one of local addresses comes before it.
     ruled: bool,
     /// A rule that comes before ours, or would; in words.
@@ -33,10 +33,10 @@ pub struct Routes {
     flowtable: bool,
 }
 
-impl Routes {
+impl RoutingState {
     /// SAFE-4: off only if nothing goes to any address, and nothing comes from it; on only if none is in our table.
     pub(super) fn reading(&self, addresses: &[Ipv4Addr]) -> DeviceReading {
-        if !addresses.iter().any(|address| self.has(*address)) {
+        if !addresses.iter().any(|address| self.has_route(*address)) {
             return DeviceReading::On;
         }
         let closed = |address: &Ipv4Addr| {
@@ -44,25 +44,25 @@ impl Routes {
             let routes = self.routes.iter().filter(|(to, _)| *to == shut.0);
             routes.collect::<Vec<_>>() == [&shut] && self.ways.contains(&(*address, true))
         };
-        match self.ruled && self.hindrance().is_none() && addresses.iter().all(closed) {
+        match self.ruled && self.blocking_obstacle().is_none() && addresses.iter().all(closed) {
             true => DeviceReading::Off,
             false => DeviceReading::Unknown,
         }
     }
 
     /// Whether our table has anything for this address.
-    pub(super) fn has(&self, address: Ipv4Addr) -> bool {
+    pub(super) fn has_route(&self, address: Ipv4Addr) -> bool {
         self.routes.iter().any(|(to, _)| *to == address.to_string())
     }
 
     /// Whether our table has anything for this address that we did not write.
-    pub(super) fn has_another(&self, address: Ipv4Addr) -> bool {
+    pub(super) fn has_foreign_route(&self, address: Ipv4Addr) -> bool {
         self.routes.iter().any(|(to, shut)| *to == address.to_string() && !shut)
     }
 
-    pub(super) fn hindrance(&self) -> Option<String> {
+    pub(super) fn blocking_obstacle(&self) -> Option<String> {
         if self.flowtable {
-            return Some(FLOWTABLE.to_owned());
+            return Some(FLOWTABLE_OBSTACLE.to_owned());
         }
         if let Some(first) = self.unchecked.first() {
             return Some(format!(
@@ -71,7 +71,7 @@ impl Routes {
         }
         self.before.as_ref().map(|rule| {
             format!(
-                "the routing rule {rule} of the storage host or router overrides Palisade's rule. Give the other rule a priority number above {PRIORITY}"
+                "the routing rule {rule} of the storage host or router overrides Palisade's rule. Give the other rule a priority number above {RULE_PRIORITY}"
             )
         })
     }
@@ -79,18 +79,18 @@ impl Routes {
 
 /// Reads the rules, our table, a line for each way, a line for each interface, and what nft prints of flowtables, if the host has
 /// it. Fails with what is wrong.
-pub(super) fn read(
+pub(super) fn parse_routing(
     rules: &str,
     routes: &str,
     ways: &str,
     checks: &str,
     flowtables: &str,
-) -> Result<Routes, String> {
+) -> Result<RoutingState, String> {
     let (ruled, before) = ruled(&objects(rules)?);
     let routes = objects(routes)?.iter().map(route).collect::<Result<_, _>>()?;
     let ways = ways.lines().filter(|line| !line.trim().is_empty()).map(way).collect::<Result<_, _>>()?;
-    let flowtable = !flowtables.trim().is_empty() && flows_past(flowtables)?;
-    Ok(Routes { ruled, before, routes, ways, unchecked: unchecked(checks)?, flowtable })
+    let flowtable = !flowtables.trim().is_empty() && lists_flowtable(flowtables)?;
+    Ok(RoutingState { ruled, before, routes, ways, unchecked: unchecked(checks)?, flowtable })
 }
 
 /// Whether our rule is in force, and which one comes before it, or would.
@@ -101,11 +101,11 @@ fn ruled(rules: &[Object]) -> (bool, Option<String>) {
         let plain = rule.keys().all(|key| ["priority", "src", "table", "protocol"].contains(&key.as_str()));
         let table = text(rule, "table");
         let all = plain && text(rule, "src") == "all";
-        if all && table == TABLE.to_string() {
+        if all && table == TABLE_ID.to_string() {
             return (true, None);
         }
         let local = all && LOCAL.contains(&table);
-        let early = number(rule).is_none_or(|number| number <= u64::from(PRIORITY));
+        let early = number(rule).is_none_or(|number| number <= u64::from(RULE_PRIORITY));
         if !local && early {
             return (false, Some(Value::Object(rule.clone()).to_string()));
         }
@@ -174,7 +174,7 @@ mod tests {
     const CHECKS: &str = "0 all\n2 default\n2 eth0\n0 lo\n";
 
     fn reading(rules: &str, routes: &str, ways: &str, checks: &str, address: &str) -> DeviceReading {
-        read(rules, routes, ways, checks, "").unwrap().reading(&[address.parse().unwrap()])
+        parse_routing(rules, routes, ways, checks, "").unwrap().reading(&[address.parse().unwrap()])
     }
 
     /// SAFE-4
@@ -185,7 +185,7 @@ mod tests {
         assert_eq!(reading(RULES, "[]", "", CHECKS, "10.0.0.2"), DeviceReading::On);
         let both = ["10.0.0.2".parse().unwrap(), "10.0.0.4".parse().unwrap()];
         assert_eq!(
-            read(RULES, ROUTES, WAYS, CHECKS, "").unwrap().reading(&both),
+            parse_routing(RULES, ROUTES, WAYS, CHECKS, "").unwrap().reading(&both),
             DeviceReading::Unknown,
             "one of two"
         );
@@ -215,20 +215,20 @@ mod tests {
             assert_eq!(reading(RULES, ROUTES, ways, CHECKS, "10.0.0.2"), DeviceReading::Unknown, "{ways}");
         }
         for checks in ["0 all\n0 default\n2 eth0\n", "0 all\n1 default\n0 eth0\n"] {
-            let routes = read(RULES, ROUTES, WAYS, checks, "").unwrap();
+            let routes = parse_routing(RULES, ROUTES, WAYS, checks, "").unwrap();
             assert_eq!(routes.reading(&["10.0.0.2".parse().unwrap()]), DeviceReading::Unknown, "{checks}");
-            assert!(routes.hindrance().unwrap().contains("rp_filter"));
+            assert!(routes.blocking_obstacle().unwrap().contains("rp_filter"));
         }
         assert_eq!(
             reading(RULES, ROUTES, WAYS, "1 all\n0 default\n0 eth0\n", "10.0.0.2"),
             DeviceReading::Off
         );
         let flowtable = r#"{"nftables": [{"metainfo": {}}, {"flowtable": {"family": "inet", "name": "ft", "dev": "eth0"}}]}"#;
-        let routes = read(RULES, ROUTES, WAYS, CHECKS, flowtable).unwrap();
+        let routes = parse_routing(RULES, ROUTES, WAYS, CHECKS, flowtable).unwrap();
         assert_eq!(routes.reading(&["10.0.0.2".parse().unwrap()]), DeviceReading::Unknown);
-        assert!(routes.hindrance().unwrap().contains("flowtable"));
+        assert!(routes.blocking_obstacle().unwrap().contains("flowtable"));
         let none = r#"{"nftables": [{"metainfo": {}}]}"#;
-        let routes = read(RULES, ROUTES, WAYS, CHECKS, none).unwrap();
+        let routes = parse_routing(RULES, ROUTES, WAYS, CHECKS, none).unwrap();
         assert_eq!(routes.reading(&["10.0.0.2".parse().unwrap()]), DeviceReading::Off);
     }
 
@@ -243,8 +243,11 @@ mod tests {
             (RULES, ROUTES, WAYS, ""),
             (RULES, ROUTES, WAYS, "0 all\nx eth0"),
         ] {
-            assert!(read(rules, routes, ways, checks, "").is_err(), "{rules} {routes} {ways} {checks}");
+            assert!(
+                parse_routing(rules, routes, ways, checks, "").is_err(),
+                "{rules} {routes} {ways} {checks}"
+            );
         }
-        assert!(read(RULES, ROUTES, WAYS, CHECKS, "{").is_err());
+        assert!(parse_routing(RULES, ROUTES, WAYS, CHECKS, "{").is_err());
     }
 }

@@ -6,11 +6,13 @@ use palisade_ladder::{DeviceError, DeviceResponse};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::codec::{self, In, Reply, Request};
-use super::meaning::{Capabilities, HostIdentifier, Look, Out, Registrant, Verdict};
-use super::nvme::{self, NvmeReply, NvmeRequest, Question};
+use super::codec::{self, ScsiQuery, ScsiReply, ScsiRequest};
+use super::nvme::{self, NvmeQuery, NvmeReply, NvmeRequest};
+use super::reservation::{
+    CommandVerdict, HostIdentifier, Registrant, Registrations, ReservationCapabilities, ReservationCommand,
+};
 use crate::Warrant;
-use crate::text::clean;
+use crate::text::sanitize;
 
 /// A logical unit has a few things to tell first (a reset, registrations preempted): each costs one try.
 const TRIES: u32 = 8;
@@ -25,7 +27,7 @@ pub(super) fn timer_ms(within: Duration) -> u32 {
 }
 
 /// A way that speaks SCSI. Blocks.
-pub trait Path: Send {
+pub trait ScsiPath: Send {
     /// What operators call it.
     fn name(&self) -> &str;
 
@@ -33,7 +35,7 @@ pub trait Path: Send {
     ///
     /// # Errors
     /// [`DeviceError::Unreachable`] where no answer came from the logical unit; it may have carried out the command.
-    fn command(&mut self, request: &Request) -> Result<Reply, DeviceError>;
+    fn execute(&mut self, request: &ScsiRequest) -> Result<ScsiReply, DeviceError>;
 }
 
 /// A way that speaks NVMe. Blocks.
@@ -41,15 +43,15 @@ pub trait NvmePath: Send {
     /// What operators call it.
     fn name(&self) -> &str;
 
-    /// As [`Path::command`].
+    /// As [`ScsiPath::execute`].
     ///
     /// # Errors
     /// [`DeviceError::Unreachable`] where no answer came from the namespace; it may have carried out the command.
-    fn command(&mut self, request: &NvmeRequest) -> Result<NvmeReply, DeviceError>;
+    fn execute(&mut self, request: &NvmeRequest) -> Result<NvmeReply, DeviceError>;
 }
 
 /// Where the paths are.
-pub trait Fabric: Send + Sync + 'static {
+pub trait StorageFabric: Send + Sync + 'static {
     /// Every path that this host has now to the logical unit of that name. There may be none.
     ///
     /// # Errors
@@ -60,25 +62,25 @@ pub trait Fabric: Send + Sync + 'static {
 /// One way to a logical unit, or to what NVMe calls a namespace.
 pub enum IoPath {
     /// A `/dev/sdX`.
-    Scsi(Box<dyn Path>),
+    Scsi(Box<dyn ScsiPath>),
     /// A `/dev/nvmeXnY`: all paths of it, where the kernel has them together (native multipath).
     Nvme(Box<dyn NvmePath>),
 }
 
 /// For whom is spoken, and how long.
 #[derive(Clone, Copy)]
-pub(super) struct Talk<'a> {
+pub(super) struct CommandContext<'a> {
     pub(super) warrant: &'a Warrant,
     pub(super) reply: &'a oneshot::Sender<Result<DeviceResponse, DeviceError>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Ordered {
+pub(super) enum ReservationOutcome {
     Done,
     Conflict,
 }
 
-impl Talk<'_> {
+impl CommandContext<'_> {
     fn left(&self) -> Result<Duration, DeviceError> {
         let left = self.warrant.deadline.saturating_duration_since(Instant::now());
         if left.is_zero() { Err(DeviceError::NoAnswer { waited_ms: 0 }) } else { Ok(left) }
@@ -88,19 +90,19 @@ impl Talk<'_> {
     fn order(
         &self,
         (path, what): (&str, &str),
-        mut copy: impl FnMut(Duration) -> Result<Verdict, DeviceError>,
-    ) -> Result<Ordered, DeviceError> {
+        mut copy: impl FnMut(Duration) -> Result<CommandVerdict, DeviceError>,
+    ) -> Result<ReservationOutcome, DeviceError> {
         for _ in 0..TRIES {
             // SAFE-2: right before each copy; whoever asked and has gone wants none either.
-            if !self.warrant.holds() || self.reply.is_closed() {
+            if !self.warrant.permit_send() || self.reply.is_closed() {
                 return Err(DeviceError::Cancelled);
             }
             match copy(self.left()?)? {
-                Verdict::Done => return Ok(Ordered::Done),
-                Verdict::Conflict => return Ok(Ordered::Conflict),
-                Verdict::Again => {}
-                Verdict::Refused(why) => return Err(refused(path, what, &why)),
-                Verdict::Lost(why) => return Err(lost(path, what, &why)),
+                CommandVerdict::Done => return Ok(ReservationOutcome::Done),
+                CommandVerdict::Conflict => return Ok(ReservationOutcome::Conflict),
+                CommandVerdict::Retry => {}
+                CommandVerdict::Refused(why) => return Err(refused(path, what, &why)),
+                CommandVerdict::PathLost(why) => return Err(lost(path, what, &why)),
             }
         }
         Err(refused(path, what, TOO_OFTEN))
@@ -110,34 +112,34 @@ impl Talk<'_> {
     fn ask(
         &self,
         (path, what): (&str, &str),
-        mut copy: impl FnMut(Duration) -> Result<(Verdict, Vec<u8>), DeviceError>,
+        mut copy: impl FnMut(Duration) -> Result<(CommandVerdict, Vec<u8>), DeviceError>,
     ) -> Result<Vec<u8>, DeviceError> {
         for _ in 0..TRIES {
             let (verdict, data) = copy(self.left()?)?;
             match verdict {
-                Verdict::Done => return Ok(data),
-                Verdict::Again => {}
-                Verdict::Conflict => return Err(refused(path, what, "reservation conflict")),
-                Verdict::Refused(why) => return Err(refused(path, what, &why)),
-                Verdict::Lost(why) => return Err(lost(path, what, &why)),
+                CommandVerdict::Done => return Ok(data),
+                CommandVerdict::Retry => {}
+                CommandVerdict::Conflict => return Err(refused(path, what, "reservation conflict")),
+                CommandVerdict::Refused(why) => return Err(refused(path, what, &why)),
+                CommandVerdict::PathLost(why) => return Err(lost(path, what, &why)),
             }
         }
         Err(refused(path, what, TOO_OFTEN))
     }
 
-    fn ask_scsi(&self, path: &mut dyn Path, question: In) -> Result<Vec<u8>, DeviceError> {
+    fn ask_scsi(&self, path: &mut dyn ScsiPath, question: ScsiQuery) -> Result<Vec<u8>, DeviceError> {
         let name = path.name().to_owned();
         self.ask((&name, question.name()), |within| {
-            let reply = path.command(&question.request(within))?;
-            Ok((codec::verdict(&reply), reply.data))
+            let reply = path.execute(&question.to_request(within))?;
+            Ok((codec::classify_reply(&reply), reply.data))
         })
     }
 
-    fn ask_nvme(&self, path: &mut dyn NvmePath, question: Question) -> Result<Vec<u8>, DeviceError> {
+    fn ask_nvme(&self, path: &mut dyn NvmePath, question: NvmeQuery) -> Result<Vec<u8>, DeviceError> {
         let name = path.name().to_owned();
         self.ask((&name, question.name()), |within| {
-            let reply = path.command(&question.request(within))?;
-            Ok((nvme::verdict(reply.status), reply.data))
+            let reply = path.execute(&question.to_request(within))?;
+            Ok((nvme::classify_status(reply.status), reply.data))
         })
     }
 }
@@ -153,70 +155,96 @@ impl IoPath {
         }
     }
 
-    pub(super) fn order(&mut self, out: Out, talk: Talk<'_>) -> Result<Ordered, DeviceError> {
+    pub(super) fn send_order(
+        &mut self,
+        out: ReservationCommand,
+        talk: CommandContext<'_>,
+    ) -> Result<ReservationOutcome, DeviceError> {
         let name = self.name().to_owned();
         match self {
             Self::Scsi(path) => talk.order((&name, out.name()), |within| {
-                Ok(codec::verdict(&path.command(&out.request(within))?))
+                Ok(codec::classify_reply(&path.execute(&out.to_request(within))?))
             }),
-            Self::Nvme(path) => talk.order((&name, nvme::name_of(out)), |within| {
-                Ok(nvme::verdict(path.command(&nvme::order(out, within))?.status))
+            Self::Nvme(path) => talk.order((&name, nvme::command_name(out)), |within| {
+                Ok(nvme::classify_status(path.execute(&nvme::reservation_request(out, within))?.status))
             }),
         }
     }
 
     /// By what names the world knows what is at its end; of a namespace those of the sort that is wanted.
-    pub(super) fn names(&mut self, wanted: &str, talk: Talk<'_>) -> Result<Vec<String>, DeviceError> {
+    pub(super) fn read_names(
+        &mut self,
+        wanted: &str,
+        talk: CommandContext<'_>,
+    ) -> Result<Vec<String>, DeviceError> {
         match self {
-            Self::Scsi(path) => codec::names(&talk.ask_scsi(path.as_mut(), In::Identification)?),
-            Self::Nvme(path) if wanted.starts_with("uuid.") => {
-                nvme::described(&talk.ask_nvme(path.as_mut(), Question::Descriptors)?)
+            Self::Scsi(path) => {
+                codec::parse_lun_names(&talk.ask_scsi(path.as_mut(), ScsiQuery::Identification)?)
             }
-            Self::Nvme(path) => nvme::names(&talk.ask_nvme(path.as_mut(), Question::Namespace)?),
+            Self::Nvme(path) if wanted.starts_with("uuid.") => {
+                nvme::parse_descriptor_names(&talk.ask_nvme(path.as_mut(), NvmeQuery::Descriptors)?)
+            }
+            Self::Nvme(path) => {
+                nvme::parse_namespace_names(&talk.ask_nvme(path.as_mut(), NvmeQuery::Namespace)?)
+            }
         }
     }
 
-    pub(super) fn capabilities(&mut self, talk: Talk<'_>) -> Result<Capabilities, DeviceError> {
+    pub(super) fn read_capabilities(
+        &mut self,
+        talk: CommandContext<'_>,
+    ) -> Result<ReservationCapabilities, DeviceError> {
         match self {
-            Self::Scsi(path) => codec::capabilities(&talk.ask_scsi(path.as_mut(), In::Capabilities)?),
+            Self::Scsi(path) => {
+                codec::parse_capabilities(&talk.ask_scsi(path.as_mut(), ScsiQuery::Capabilities)?)
+            }
             Self::Nvme(path) => {
-                let controller = talk.ask_nvme(path.as_mut(), Question::Controller)?;
-                if !nvme::reserves(&controller)? {
+                let controller = talk.ask_nvme(path.as_mut(), NvmeQuery::Controller)?;
+                if !nvme::supports_reservations(&controller)? {
                     let why = "the controller does not support reservations (ONCS)";
-                    return Err(refused(path.name(), Question::Controller.name(), why));
+                    return Err(refused(path.name(), NvmeQuery::Controller.name(), why));
                 }
-                let namespace = talk.ask_nvme(path.as_mut(), Question::Namespace)?;
-                nvme::capabilities(&namespace)?.ok_or_else(|| {
+                let namespace = talk.ask_nvme(path.as_mut(), NvmeQuery::Namespace)?;
+                nvme::parse_capabilities(&namespace)?.ok_or_else(|| {
                     let why = "the namespace does not support reservations (RESCAP)";
-                    refused(path.name(), Question::Namespace.name(), why)
+                    refused(path.name(), NvmeQuery::Namespace.name(), why)
                 })
             }
         }
     }
 
-    pub(super) fn look(&mut self, talk: Talk<'_>) -> Result<Look, DeviceError> {
+    pub(super) fn read_registrations(
+        &mut self,
+        talk: CommandContext<'_>,
+    ) -> Result<Registrations, DeviceError> {
         match self {
             Self::Scsi(path) => {
-                let keys = codec::keys(&talk.ask_scsi(path.as_mut(), In::Keys)?)?;
-                let reservation = codec::reservation(&talk.ask_scsi(path.as_mut(), In::Reservation)?)?;
+                let keys = codec::parse_keys(&talk.ask_scsi(path.as_mut(), ScsiQuery::Keys)?)?;
+                let reservation =
+                    codec::parse_reservation(&talk.ask_scsi(path.as_mut(), ScsiQuery::Reservation)?)?;
                 let registrants = keys.into_iter().map(|key| Registrant { key, host: None }).collect();
-                Ok(Look { registrants, reservation })
+                Ok(Registrations { registrants, reservation })
             }
-            Self::Nvme(path) => nvme::report(&talk.ask_nvme(path.as_mut(), Question::Report)?),
+            Self::Nvme(path) => {
+                nvme::parse_report(&talk.ask_nvme(path.as_mut(), NvmeQuery::ReservationReport)?)
+            }
         }
     }
 
     /// Who this host is at its end, where registrations are the host's (NVMe). `None` where they are the path's own (SCSI).
-    pub(super) fn host_identifier(&mut self, talk: Talk<'_>) -> Result<Option<HostIdentifier>, DeviceError> {
+    pub(super) fn read_host_identifier(
+        &mut self,
+        talk: CommandContext<'_>,
+    ) -> Result<Option<HostIdentifier>, DeviceError> {
         match self {
             Self::Scsi(_) => Ok(None),
             Self::Nvme(path) => {
-                let data = talk.ask_nvme(path.as_mut(), Question::HostIdentifier)?;
-                let host = nvme::host_identifier(&data)?;
+                let data = talk.ask_nvme(path.as_mut(), NvmeQuery::HostIdentifier)?;
+                let host = nvme::parse_host_identifier(&data)?;
                 host.map(Some).ok_or_else(|| {
                     let why =
                         "this host has no Host Identifier. Set a unique Host Identifier in /etc/nvme/hostid";
-                    refused(path.name(), Question::HostIdentifier.name(), why)
+                    refused(path.name(), NvmeQuery::HostIdentifier.name(), why)
                 })
             }
         }
@@ -224,11 +252,11 @@ impl IoPath {
 }
 
 fn refused(path: &str, command: &str, why: &str) -> DeviceError {
-    DeviceError::Refused { code: clean(&format!("{path}: {command}: {why}")) }
+    DeviceError::Refused { code: sanitize(&format!("{path}: {command}: {why}")) }
 }
 
 fn lost(path: &str, command: &str, why: &str) -> DeviceError {
-    DeviceError::Unreachable { error: clean(&format!("{path}: {command}: {why}")) }
+    DeviceError::Unreachable { error: sanitize(&format!("{path}: {command}: {why}")) }
 }
 
 #[cfg(test)]

@@ -8,18 +8,18 @@ use std::path::{Path as FilePath, PathBuf};
 
 use palisade_ladder::DeviceError;
 
-use super::io_path::{Fabric, IoPath};
-use super::passthrough::Namespace;
-use super::sg::Disk;
+use super::io_path::{IoPath, StorageFabric};
+use super::passthrough::NvmeNamespace;
+use super::sg::ScsiDisk;
 
 /// The disks of this host.
 #[derive(Clone, Debug)]
-pub struct Kernel {
+pub struct KernelFabric {
     sysfs: PathBuf,
     dev: PathBuf,
 }
 
-impl Default for Kernel {
+impl Default for KernelFabric {
     fn default() -> Self {
         Self { sysfs: "/sys/block".into(), dev: "/dev".into() }
     }
@@ -32,7 +32,7 @@ enum Kind {
     Nvme,
 }
 
-impl Fabric for Kernel {
+impl StorageFabric for KernelFabric {
     #[expect(
         clippy::disallowed_methods,
         reason = "this crate does not use palisade_os, and returns each failure"
@@ -54,14 +54,14 @@ impl Fabric for Kernel {
     }
 }
 
-impl Kernel {
+impl KernelFabric {
     fn open(&self, name: &str, kind: Kind) -> Result<IoPath, DeviceError> {
         let node = self.dev.join(name);
         let file = open(&node)
             .map_err(|error| DeviceError::Unreachable { error: format!("{}: {error}", node.display()) })?;
         Ok(match kind {
-            Kind::Scsi => IoPath::Scsi(Box::new(Disk::new(node.display().to_string(), file))),
-            Kind::Nvme => IoPath::Nvme(Box::new(Namespace::new(&node, file)?)),
+            Kind::Scsi => IoPath::Scsi(Box::new(ScsiDisk::new(node.display().to_string(), file))),
+            Kind::Nvme => IoPath::Nvme(Box::new(NvmeNamespace::new(&node, file)?)),
         })
     }
 }
@@ -98,12 +98,12 @@ fn read(path: &FilePath) -> Option<String> {
 mod tests {
     use std::time::Duration;
 
-    use super::super::codec::Request;
+    use super::super::codec::ScsiRequest;
     use super::*;
 
     struct Place {
         _dir: tempfile::TempDir,
-        kernel: Kernel,
+        kernel: KernelFabric,
     }
 
     impl Place {
@@ -112,7 +112,7 @@ mod tests {
             let (sysfs, dev) = (dir.path().join("block"), dir.path().join("dev"));
             fs::create_dir_all(&dev).unwrap();
             fs::create_dir_all(&sysfs).unwrap();
-            Self { _dir: dir, kernel: Kernel { sysfs, dev } }
+            Self { _dir: dir, kernel: KernelFabric { sysfs, dev } }
         }
 
         fn disk(&self, name: &str, files: &[(&str, &str)]) {
@@ -146,9 +146,14 @@ mod tests {
         assert!(names("naa.6001405ccccccccccccccccccccccccc").is_empty());
         // No SCSI device answers behind a plain file.
         let mut paths = place.kernel.paths("naa.6001405bbbbbbbbbbbbbbbbbbbbbbbb2").unwrap();
-        let request = Request { cdb: vec![0; 6], out: vec![], expect: 8, within: Duration::from_secs(1) };
+        let request = ScsiRequest {
+            cdb: vec![0; 6],
+            data_out: vec![],
+            max_reply_len: 8,
+            timeout: Duration::from_secs(1),
+        };
         let Some(IoPath::Scsi(mut path)) = paths.pop() else { panic!("a SCSI disk") };
-        let refused = path.command(&request).unwrap_err();
+        let refused = path.execute(&request).unwrap_err();
         assert!(matches!(refused, DeviceError::Unreachable { error } if error.contains("sdd: SG_IO")));
     }
 

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | 0-2 | which cluster: of SHA-256 of its name |
 //! | 3 | the host's id + 1, so that no key is zero (zero means "none": SPC-4 5.13.7) |
-//! | 4-7 | which life: of SHA-256 of cluster and incarnation. Zero in the provisional key (`driver/renew.rs`) |
+//! | 4-7 | which life: of SHA-256 of cluster and incarnation. Zero in the provisional key (`driver/renewal.rs`) |
 //!
 //! A life that began after an order was given has another key, so the order, however late, finds nothing to take away.
 
@@ -15,13 +15,13 @@ use ring::digest::{Context, SHA256};
 
 /// A reservation key, as it stands in SCSI's parameter data: big-endian.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Key(pub(crate) [u8; 8]);
+pub struct ReservationKey(pub(crate) [u8; 8]);
 
-impl Key {
+impl ReservationKey {
     /// The key of one life.
     #[must_use]
-    pub fn of(cluster: &str, who: Incarnation) -> Self {
-        let [a, b, c, d] = Keys::new(cluster, who.host).prefix;
+    pub fn for_incarnation(cluster: &str, who: Incarnation) -> Self {
+        let [a, b, c, d] = HostReservationKeys::new(cluster, who.host).prefix;
         let mut context = Context::new(&SHA256);
         context.update(b"palisade life\0");
         context.update(cluster.as_bytes());
@@ -46,14 +46,14 @@ impl Key {
     }
 }
 
-impl fmt::Display for Key {
+impl fmt::Display for ReservationKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("0x")?;
         f.write_str(&hex::encode(self.0))
     }
 }
 
-impl fmt::Debug for Key {
+impl fmt::Debug for ReservationKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
     }
@@ -61,11 +61,11 @@ impl fmt::Debug for Key {
 
 /// The keys of every life of one host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Keys {
+pub(crate) struct HostReservationKeys {
     prefix: [u8; 4],
 }
 
-impl Keys {
+impl HostReservationKeys {
     pub(crate) fn new(cluster: &str, host: HostId) -> Self {
         let mut context = Context::new(&SHA256);
         context.update(b"palisade cluster\0");
@@ -78,17 +78,17 @@ impl Keys {
     }
 
     /// The key of a host that is registering again, and may not have reached all of its paths yet.
-    pub(crate) fn provisional(self) -> Key {
+    pub(crate) fn provisional(self) -> ReservationKey {
         let [a, b, c, d] = self.prefix;
-        Key([a, b, c, d, 0, 0, 0, 0])
+        ReservationKey([a, b, c, d, 0, 0, 0, 0])
     }
 
     /// Whether this is the key of one of the host's lives.
-    pub(crate) fn is_final(self, key: Key) -> bool {
+    pub(crate) fn is_incarnation_key(self, key: ReservationKey) -> bool {
         self.contains(key) && key != self.provisional()
     }
 
-    pub(crate) fn contains(self, key: Key) -> bool {
+    pub(crate) fn contains(self, key: ReservationKey) -> bool {
         key.0.starts_with(&self.prefix)
     }
 }
@@ -103,18 +103,18 @@ mod tests {
 
     #[test]
     fn a_key_tells_cluster_host_and_life() {
-        let key = Key::of("edge-7", life(2, 1));
-        let of = |cluster, host| Keys::new(cluster, HostId::new(host).unwrap());
+        let key = ReservationKey::for_incarnation("edge-7", life(2, 1));
+        let of = |cluster, host| HostReservationKeys::new(cluster, HostId::new(host).unwrap());
         assert!(of("edge-7", 2).contains(key));
         assert!(!of("edge-7", 3).contains(key) && !of("edge-8", 2).contains(key));
-        assert_ne!(key, Key::of("edge-7", life(2, 2)), "another life");
-        assert!(of("edge-7", 2).contains(Key::of("edge-7", life(2, 2))));
+        assert_ne!(key, ReservationKey::for_incarnation("edge-7", life(2, 2)), "another life");
+        assert!(of("edge-7", 2).contains(ReservationKey::for_incarnation("edge-7", life(2, 2))));
         assert_ne!(key.0, [0; 8]);
     }
 
     /// Keys stand on LUNs while hosts are upgraded: never to be edited.
     #[test]
     fn golden_a_key_is_the_same_in_every_version() {
-        assert_eq!(Key::of("edge-7", life(2, 1)).to_string(), "0x47a81a03b81e29d3");
+        assert_eq!(ReservationKey::for_incarnation("edge-7", life(2, 1)).to_string(), "0x47a81a03b81e29d3");
     }
 }

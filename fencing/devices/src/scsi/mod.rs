@@ -5,7 +5,7 @@
 //! host itself). The others take that very key away ([`Command::Off`]: PREEMPT AND ABORT), on every logical unit; what the host had
 //! under way is aborted, and what it sends later, also after it was frozen for an hour, meets a reservation conflict. Off reads a
 //! logical unit only where no key of **any** life of that host is left on any path, and a reservation of our kind stands: without it
-//! everybody may write. The members make a lost reservation again (`driver/renew.rs`).
+//! everybody may write. The members make a lost reservation again (`driver/renewal.rs`).
 //!
 //! Never: a key taken from a life other than the one that the order names; registering again for another host.
 //!
@@ -27,26 +27,26 @@ pub(crate) mod fuzz;
 mod io_path;
 mod kernel;
 mod key;
-mod meaning;
 mod nvme;
 #[expect(unsafe_code, reason = "NVMe passthrough is an ioctl that takes pointers")]
 mod passthrough;
+mod reservation;
 #[expect(unsafe_code, reason = "SG_IO is an ioctl that takes pointers")]
 mod sg;
 
 use palisade_config::{DeviceKind, FencingMode};
 use palisade_proto::{HostId, Incarnation};
 
-pub use codec::{Reply, Request};
-pub use driver::{Me, Scsi};
-pub use io_path::{Fabric, IoPath, NvmePath, Path};
-pub use kernel::Kernel;
-pub use key::Key;
-pub use nvme::{NvmeReply, NvmeRequest, Queue};
+pub use codec::{ScsiReply, ScsiRequest};
+pub use driver::{FenceSender, ScsiDriver};
+pub use io_path::{IoPath, NvmePath, ScsiPath, StorageFabric};
+pub use kernel::KernelFabric;
+pub use key::ReservationKey;
+pub use nvme::{NvmeQueue, NvmeReply, NvmeRequest};
 
-use crate::access::{Connect, Surroundings};
-use key::Keys;
-use meaning::Look;
+use crate::access::{DeviceSettings, DriverContext};
+use key::HostReservationKeys;
+use reservation::Registrations;
 
 /// The settings of a device of kind `scsi`, with what the driver has to know of the rest of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -54,61 +54,69 @@ pub struct ScsiConfig {
     settings: palisade_config::Scsi,
     cluster: String,
     /// The host that the device blocks.
-    host: HostId,
+    fenced_host: HostId,
     /// All hosts that register on such disks, with their names, and the disks of each.
-    users: Vec<(String, HostId, palisade_config::Scsi)>,
+    disk_users: Vec<(String, HostId, palisade_config::Scsi)>,
     /// No host registers in shadow mode.
-    in_shadow: bool,
+    is_shadow_mode: bool,
 }
 
 impl ScsiConfig {
     /// The device that blocks `host` of `cluster`, as if no other host used the disks.
     #[must_use]
     pub fn new(settings: palisade_config::Scsi, cluster: &str, host: HostId) -> Self {
-        Self { settings, cluster: cluster.to_owned(), host, users: Vec::new(), in_shadow: false }
+        Self {
+            settings,
+            cluster: cluster.to_owned(),
+            fenced_host: host,
+            disk_users: Vec::new(),
+            is_shadow_mode: false,
+        }
     }
 
     /// The names of the hosts that use a disk and have no key among `look`: a reservation would cut them off from it.
-    fn unregistered(&self, lun: &str, look: &Look) -> Vec<&str> {
-        let users = self.users.iter().filter(|(.., disks)| disks.luns.iter().any(|its| its == lun));
+    fn unregistered_hosts(&self, lun: &str, look: &Registrations) -> Vec<&str> {
+        let users = self.disk_users.iter().filter(|(.., disks)| disks.luns.iter().any(|its| its == lun));
         let absent = users.filter(|(_, host, _)| {
-            let keys = Keys::new(&self.cluster, *host);
-            !look.keys().any(|key| keys.is_final(key))
+            let keys = HostReservationKeys::new(&self.cluster, *host);
+            !look.keys().any(|key| keys.is_incarnation_key(key))
         });
         absent.map(|(name, ..)| name.as_str()).collect()
     }
 
-    fn is_user(&self, host: HostId, lun: &str) -> bool {
-        self.users.iter().any(|(_, user, disks)| *user == host && disks.luns.iter().any(|its| its == lun))
+    fn uses_disk(&self, host: HostId, lun: &str) -> bool {
+        self.disk_users
+            .iter()
+            .any(|(_, user, disks)| *user == host && disks.luns.iter().any(|its| its == lun))
     }
 
-    fn keys(&self) -> Keys {
-        Keys::new(&self.cluster, self.host)
+    fn fenced_host_keys(&self) -> HostReservationKeys {
+        HostReservationKeys::new(&self.cluster, self.fenced_host)
     }
 
-    fn key_of(&self, who: Incarnation) -> Key {
-        Key::of(&self.cluster, who)
+    fn key_for(&self, who: Incarnation) -> ReservationKey {
+        ReservationKey::for_incarnation(&self.cluster, who)
     }
 }
 
-impl Connect for palisade_config::Scsi {
+impl DeviceSettings for palisade_config::Scsi {
     type Config = ScsiConfig;
-    type Driver = Scsi<Kernel>;
+    type Driver = ScsiDriver<KernelFabric>;
 
-    fn config(&self, around: &Surroundings<'_>) -> Result<ScsiConfig, String> {
+    fn driver_config(&self, around: &DriverContext<'_>) -> Result<ScsiConfig, String> {
         let cluster = around.cluster;
-        let mut config = ScsiConfig::new(self.clone(), &cluster.name, around.fences);
-        config.in_shadow = cluster.fencing.mode == FencingMode::Shadow;
+        let mut config = ScsiConfig::new(self.clone(), &cluster.name, around.fenced_host);
+        config.is_shadow_mode = cluster.fencing.mode == FencingMode::Shadow;
         for device in &cluster.devices {
             if let DeviceKind::Scsi(scsi) = &device.kind {
                 let name = cluster.host(device.target_host).map_or("", |host| &host.name);
-                config.users.push((name.to_owned(), device.target_host, scsi.clone()));
+                config.disk_users.push((name.to_owned(), device.target_host, scsi.clone()));
             }
         }
         Ok(config)
     }
 
-    fn open(config: ScsiConfig, me: Option<Me>) -> Scsi<Kernel> {
-        Scsi::new(config, me, Kernel::default())
+    fn open_driver(config: ScsiConfig, me: Option<FenceSender>) -> ScsiDriver<KernelFabric> {
+        ScsiDriver::new(config, me, KernelFabric::default())
     }
 }

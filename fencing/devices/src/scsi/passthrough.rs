@@ -11,10 +11,10 @@ use nix::errno::Errno;
 use palisade_ladder::DeviceError;
 
 use super::io_path::{NvmePath, timer_ms};
-use super::nvme::{NvmeReply, NvmeRequest, Queue};
+use super::nvme::{NvmeQueue, NvmeReply, NvmeRequest};
 
 /// One `/dev/nvmeXnY`.
-pub(super) struct Namespace {
+pub(super) struct NvmeNamespace {
     name: String,
     file: File,
     id: u32,
@@ -49,7 +49,7 @@ mod ioctls {
     nix::ioctl_readwrite!(io_command, b'N', 0x43, super::Passthrough);
 }
 
-impl Namespace {
+impl NvmeNamespace {
     /// Asks the kernel for the namespace's number at its controllers.
     pub(super) fn new(node: &FilePath, file: File) -> Result<Self, DeviceError> {
         let name = node.display().to_string();
@@ -60,20 +60,20 @@ impl Namespace {
     }
 }
 
-impl NvmePath for Namespace {
+impl NvmePath for NvmeNamespace {
     fn name(&self) -> &str {
         &self.name
     }
 
-    fn command(&mut self, request: &NvmeRequest) -> Result<NvmeReply, DeviceError> {
-        let outward = !request.out.is_empty();
-        let mut data = if outward { request.out.clone() } else { vec![0; request.expect] };
+    fn execute(&mut self, request: &NvmeRequest) -> Result<NvmeReply, DeviceError> {
+        let outward = !request.data_out.is_empty();
+        let mut data = if outward { request.data_out.clone() } else { vec![0; request.reply_len] };
         let [cdw10, cdw11] = request.dwords;
         let mut command = Passthrough {
             opcode: request.opcode,
             flags: 0,
             rsvd1: 0,
-            nsid: if request.of_namespace { self.id } else { 0 },
+            nsid: if request.targets_namespace { self.id } else { 0 },
             cdw2: 0,
             cdw3: 0,
             metadata: 0,
@@ -86,12 +86,12 @@ impl NvmePath for Namespace {
             cdw13: 0,
             cdw14: 0,
             cdw15: 0,
-            timeout_ms: timer_ms(request.within),
+            timeout_ms: timer_ms(request.timeout),
             result: 0,
         };
         let ioctl = match request.queue {
-            Queue::Admin => ioctls::admin_command,
-            Queue::Io => ioctls::io_command,
+            NvmeQueue::Admin => ioctls::admin_command,
+            NvmeQueue::Io => ioctls::io_command,
         };
         // SAFETY: `Passthrough` is laid out as the kernel's, its address is that of a buffer of the length beside it, and both
         // outlive the call, which returns only when the command has ended.

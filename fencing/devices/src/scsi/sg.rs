@@ -5,19 +5,19 @@ use std::os::fd::AsRawFd as _;
 
 use palisade_ladder::DeviceError;
 
-use super::codec::{RESERVATION_CONFLICT, Reply, Request};
-use super::io_path::{Path, timer_ms};
+use super::codec::{RESERVATION_CONFLICT, ScsiReply, ScsiRequest};
+use super::io_path::{ScsiPath, timer_ms};
 
 /// Sense data are at most so long (SPC-4 4.5.1).
 const SENSE_MAX: usize = 252;
 
 /// One `/dev/sdX`.
-pub(super) struct Disk {
+pub(super) struct ScsiDisk {
     name: String,
     file: File,
 }
 
-impl Disk {
+impl ScsiDisk {
     pub(super) fn new(name: String, file: File) -> Self {
         Self { name, file }
     }
@@ -63,16 +63,16 @@ const DRIVER_SENSE: u16 = 0x08;
 /// With this kernels before 6.0 pass on a reservation conflict (linux/drivers/scsi/scsi_error.c).
 const DID_NEXUS_FAILURE: u16 = 0x11;
 
-impl Path for Disk {
+impl ScsiPath for ScsiDisk {
     fn name(&self) -> &str {
         &self.name
     }
 
-    fn command(&mut self, request: &Request) -> Result<Reply, DeviceError> {
+    fn execute(&mut self, request: &ScsiRequest) -> Result<ScsiReply, DeviceError> {
         let trouble = |what: String| DeviceError::Unreachable { error: format!("{}: {what}", self.name) };
         let mut cdb = request.cdb.clone();
-        let outward = !request.out.is_empty();
-        let mut data = if outward { request.out.clone() } else { vec![0; request.expect] };
+        let outward = !request.data_out.is_empty();
+        let mut data = if outward { request.data_out.clone() } else { vec![0; request.max_reply_len] };
         let mut sense = vec![0; SENSE_MAX];
         let mut header = Header {
             interface_id: i32::from(b'S'),
@@ -84,7 +84,7 @@ impl Path for Disk {
             dxferp: data.as_mut_ptr(),
             cmdp: cdb.as_mut_ptr(),
             sbp: sense.as_mut_ptr(),
-            timeout: timer_ms(request.within),
+            timeout: timer_ms(request.timeout),
             flags: 0,
             pack_id: 0,
             usr_ptr: core::ptr::null_mut(),
@@ -117,6 +117,6 @@ impl Path for Disk {
         if outward {
             data.clear();
         }
-        Ok(Reply { status: header.status, sense, data })
+        Ok(ScsiReply { status: header.status, sense, data })
     }
 }

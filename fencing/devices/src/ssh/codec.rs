@@ -2,18 +2,18 @@
 
 use palisade_ladder::{DeviceError, DeviceIdentity};
 
-use crate::text::clean;
+use crate::text::sanitize;
 
 /// Why no shell was had: the client's words, with which it ended by itself.
-pub(crate) fn no_login(words: &str, known_as: &str, known_hosts: &str) -> DeviceError {
+pub(crate) fn login_failure(words: &str, known_as: &str, known_hosts: &str) -> DeviceError {
     let lines = || {
         words.lines().map(|line| line.trim().trim_start_matches('@').trim()).filter(|line| !line.is_empty())
     };
     // The last line says why; those before it may tell more, at length.
     let all = match lines().collect::<Vec<_>>().split_last() {
         None => String::new(),
-        Some((last, [])) => clean(last),
-        Some((last, before)) => clean(&format!("{last} ({})", before.join("; "))),
+        Some((last, [])) => sanitize(last),
+        Some((last, before)) => sanitize(&format!("{last} ({})", before.join("; "))),
     };
     let says = |part: &str| words.contains(part);
     // SAFE-4: a key that is not the pinned one, or of a kind of which none is pinned, is another host's.
@@ -22,17 +22,17 @@ pub(crate) fn no_login(words: &str, known_as: &str, known_hosts: &str) -> Device
         let fingerprint = fingerprint.map(|word| word.trim_end_matches('.'));
         let kind = lines().find_map(|line| line.strip_prefix("No ")?.split_once(" host key is known"));
         let found = match (fingerprint, kind) {
-            (Some(fingerprint), _) => format!("another host key, {}", clean(fingerprint)),
+            (Some(fingerprint), _) => format!("another host key, {}", sanitize(fingerprint)),
             (None, Some((kind, _))) => {
                 format!(
                     "a {} host key, which is not in the known_hosts file. Compare this key with the host key on the remote machine, then add it to the file",
-                    clean(kind)
+                    sanitize(kind)
                 )
             }
             (None, None) => format!("an unknown host key: {all}"),
         };
         let expected = DeviceIdentity(format!("the host key of {known_as} in {known_hosts}"));
-        return DeviceError::WrongIdentity { expected, found: DeviceIdentity(clean(&found)) };
+        return DeviceError::WrongIdentity { expected, found: DeviceIdentity(sanitize(&found)) };
     }
     if says("Permission denied") || says("Too many authentication failures") {
         let way_out = "Add the public key of `identity` to the remote user's authorized_keys";
@@ -56,18 +56,18 @@ const ENVIRONMENT: &str =
 
 /// What one script came to.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct ScriptAnswer {
+pub(crate) struct ScriptOutput {
     /// Its exit status.
     pub(crate) status: u8,
     /// What it printed.
-    pub(crate) output: String,
+    pub(crate) stdout: String,
     /// What it complained.
-    pub(crate) errors: String,
+    pub(crate) stderr: String,
 }
 
 /// A script with what tells its end, and carries its exit status and its complaints. The shell reads it whole before it does any of
 /// it, so that half a script does nothing.
-pub(crate) fn framed(script: &str, mark: &str) -> String {
+pub(crate) fn frame_script(script: &str, mark: &str) -> String {
     format!(
         "{ENVIRONMENT}\npalisade() {{\n{script}\n}}\n\
          {{ e=$(palisade </dev/null 2>&1 >&3 3>&-); s=$?; }} 3>&1; printf '\\n{mark} %s\\n%s\\n{mark}.\\n' \"$s\" \"$e\"\n"
@@ -75,19 +75,19 @@ pub(crate) fn framed(script: &str, mark: &str) -> String {
 }
 
 /// The line that ends an answer.
-pub(crate) fn last_line(mark: &str) -> String {
+pub(crate) fn end_marker_line(mark: &str) -> String {
     format!("\n{mark}.\n")
 }
 
 /// Reads a whole answer, up to its last line. `None`: it is none.
-pub(crate) fn answer(text: &str, mark: &str) -> Option<ScriptAnswer> {
-    let text = text.strip_suffix(&last_line(mark))?;
+pub(crate) fn parse_output(text: &str, mark: &str) -> Option<ScriptOutput> {
+    let text = text.strip_suffix(&end_marker_line(mark))?;
     let (output, rest) = text.split_once(&format!("\n{mark} "))?;
     let (status, errors) = rest.split_once('\n')?;
-    Some(ScriptAnswer {
+    Some(ScriptOutput {
         status: status.parse().ok()?,
-        output: output.to_owned(),
-        errors: errors.trim_end().to_owned(),
+        stdout: output.to_owned(),
+        stderr: errors.trim_end().to_owned(),
     })
 }
 
@@ -97,7 +97,7 @@ mod tests {
 
     #[test]
     fn what_the_client_says_is_told_apart() {
-        let failure = |words: &str| no_login(words, "[10.0.0.1]:2222", "/k");
+        let failure = |words: &str| login_failure(words, "[10.0.0.1]:2222", "/k");
         let changed = "@@@@@\n@  WARNING: REMOTE HOST IDENTIFICATION HAS CHANGED!  @\n@@@@@\nThe fingerprint for the ED25519 key sent \
                        by the remote host is\nSHA256:abc.\nHost key verification failed.\n";
         let DeviceError::WrongIdentity { expected, found } = failure(changed) else { panic!("SAFE-4") };
@@ -121,13 +121,13 @@ mod tests {
     #[test]
     fn only_a_whole_answer_is_one() {
         let whole = "out\n\nM 3\nwhy\n\nM.\n";
-        let read = ScriptAnswer { status: 3, output: "out\n".to_owned(), errors: "why".to_owned() };
-        assert_eq!(answer(whole, "M"), Some(read));
+        let read = ScriptOutput { status: 3, stdout: "out\n".to_owned(), stderr: "why".to_owned() };
+        assert_eq!(parse_output(whole, "M"), Some(read));
         for len in 0..whole.len() {
-            assert_eq!(answer(&whole[..len], "M"), None, "{len}");
+            assert_eq!(parse_output(&whole[..len], "M"), None, "{len}");
         }
         for other in ["\nM 0\nwhyM.\n", "\nM x\n\nM.\n", "\nN 0\n\nM.\n", "\nM 0\n\nM.\nmore"] {
-            assert_eq!(answer(other, "M"), None);
+            assert_eq!(parse_output(other, "M"), None);
         }
     }
 }

@@ -7,11 +7,11 @@ use palisade_ladder::DeviceError;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::Instant;
 
-use super::codec::{ScriptAnswer, answer, framed, last_line, no_login};
-use super::name_of;
+use super::codec::{ScriptOutput, end_marker_line, frame_script, login_failure, parse_output};
+use super::describe_machine;
 use crate::Warrant;
-use crate::process::{self, OUTPUT_MAX, Running, how, text};
-use crate::text::clean;
+use crate::process::{self, ChildProcess, OUTPUT_MAX, describe_exit, read_text};
+use crate::text::sanitize;
 
 const SSH: &str = "/usr/bin/ssh";
 const SH: &str = "/bin/sh";
@@ -27,15 +27,15 @@ const EXIT_LATE: u8 = 75;
 const HELLO: &str = "read -r up rest </proc/uptime; echo; echo \"$(id -u) $up\"";
 
 /// A shell of the superuser on the host. Dropped, its client is killed, and the host sees the connection end.
-pub(super) struct Shell {
-    running: Running,
+pub(super) struct RootShell {
+    running: ChildProcess,
     mark: String,
     asked: u32,
     /// The host's uptime in hundredths of a second, and when it had been told.
     clock: (u64, Instant),
 }
 
-impl Shell {
+impl RootShell {
     /// Logs in. Nothing has been ordered if that fails.
     pub(super) async fn open(ssh: Option<&SshSettings>) -> Result<Self, DeviceError> {
         let (program, arguments, package) = match ssh {
@@ -53,21 +53,21 @@ impl Shell {
             Err(_) => return Err(shell.why_none(ssh).await),
         };
         let Ok(answer) = shell.hear(&mark).await else { return Err(shell.why_none(ssh).await) };
-        let hello = answer.output.lines().last().and_then(|line| line.split_once(' '));
+        let hello = answer.stdout.lines().last().and_then(|line| line.split_once(' '));
         let Some((user, uptime)) = hello.and_then(|(user, up)| Some((user, hundredths(up)?))) else {
             let detail = format!(
                 "ssh: the remote shell did not answer as expected: {} {}",
-                answer.output.trim(),
-                answer.errors
+                answer.stdout.trim(),
+                answer.stderr
             );
-            return Err(DeviceError::MalformedResponse { detail: clean(&detail) });
+            return Err(DeviceError::MalformedResponse { detail: sanitize(&detail) });
         };
         if user != "0" {
             let detail = format!(
                 "the shell at {} does not run as root (uid {}). \
                  Log in as root, or write command=\"sudo -n sh\" before the key in authorized_keys",
-                name_of(ssh),
-                clean(user)
+                describe_machine(ssh),
+                sanitize(user)
             );
             return Err(DeviceError::PrivilegeTooLow { detail });
         }
@@ -76,20 +76,20 @@ impl Shell {
     }
 
     /// What `script` prints, which changes nothing.
-    pub(super) async fn ask(&mut self, script: &str) -> Result<String, DeviceError> {
+    pub(super) async fn run_query(&mut self, script: &str) -> Result<String, DeviceError> {
         let lost = |_| DeviceError::Unreachable { error: "ssh: the connection was closed".to_owned() };
         let mark = self.send(script).await.map_err(lost)?;
         let answer = self.hear(&mark).await?;
         if answer.status == 0 {
-            return Ok(answer.output);
+            return Ok(answer.stdout);
         }
         Err(DeviceError::Refused {
-            code: clean(&format!("exit status {}: {}", answer.status, answer.errors)),
+            code: sanitize(&format!("exit status {}: {}", answer.status, answer.stderr)),
         })
     }
 
     /// Has `script` done, which switches something. It is not begun past the warrant's deadline, however late it arrives.
-    pub(super) async fn order(&mut self, script: &str, warrant: &Warrant) -> Result<(), DeviceError> {
+    pub(super) async fn run_order(&mut self, script: &str, warrant: &Warrant) -> Result<(), DeviceError> {
         let (uptime, heard) = self.clock;
         let allowed = warrant.deadline.saturating_duration_since(heard).as_millis() / 10;
         let latest = uptime.saturating_add(u64::try_from(allowed).unwrap_or(u64::MAX / 2));
@@ -123,14 +123,14 @@ impl Shell {
         self.asked += 1;
         let mark = format!("{}-{}", self.mark, self.asked);
         if let Some(stdin) = &mut self.running.stdin {
-            stdin.write_all(framed(script, &mark).as_bytes()).await?;
+            stdin.write_all(frame_script(script, &mark).as_bytes()).await?;
             stdin.flush().await?;
         }
         Ok(mark)
     }
 
-    async fn hear(&mut self, mark: &str) -> Result<ScriptAnswer, DeviceError> {
-        let (mut heard, mut buffer, end) = (Vec::new(), [0; 4096], last_line(mark));
+    async fn hear(&mut self, mark: &str) -> Result<ScriptOutput, DeviceError> {
+        let (mut heard, mut buffer, end) = (Vec::new(), [0; 4096], end_marker_line(mark));
         let Some(stdout) = &mut self.running.stdout else { return Err(closed()) };
         while !heard.ends_with(end.as_bytes()) {
             match stdout.read(&mut buffer).await {
@@ -144,8 +144,8 @@ impl Shell {
             }
         }
         let text = String::from_utf8_lossy(&heard);
-        answer(&text, mark).ok_or_else(|| DeviceError::MalformedResponse {
-            detail: clean(&format!("ssh: unexpected output of the remote shell: {text}")),
+        parse_output(&text, mark).ok_or_else(|| DeviceError::MalformedResponse {
+            detail: sanitize(&format!("ssh: unexpected output of the remote shell: {text}")),
         })
     }
 
@@ -154,16 +154,16 @@ impl Shell {
         // A client that waits for more would never say.
         self.running.stdin = None;
         let (stdout, stderr) = (self.running.stdout.take(), self.running.stderr.take());
-        let (_, words, status) = tokio::join!(text(stdout), text(stderr), self.running.ended());
+        let (_, words, status) = tokio::join!(read_text(stdout), read_text(stderr), self.running.wait());
         match (status, ssh) {
             (Ok(status), Some(ssh)) if status.code() == Some(EXIT_NO_LOGIN) => {
-                no_login(&words, &ssh.known_hosts_name(), &ssh.known_hosts.display().to_string())
+                login_failure(&words, &ssh.known_hosts_name(), &ssh.known_hosts.display().to_string())
             }
             (Ok(status), _) => {
-                let (name, how) = (name_of(ssh), how(status));
+                let (name, how) = (describe_machine(ssh), describe_exit(status));
                 let words = words.lines().map(str::trim).collect::<Vec<_>>().join("; ");
                 DeviceError::Refused {
-                    code: clean(&format!("ssh: cannot start a shell for {name}: {how}: {words}")),
+                    code: sanitize(&format!("ssh: cannot start a shell for {name}: {how}: {words}")),
                 }
             }
             (Err(error), _) => DeviceError::Unreachable { error: format!("ssh: {error}") },
@@ -181,20 +181,20 @@ fn until(latest: u64, script: &str) -> String {
 }
 
 /// What an answer to an order says of it: that it was done, surely was not, or may have been.
-fn done(answer: &ScriptAnswer) -> Result<(), DeviceError> {
+fn done(answer: &ScriptOutput) -> Result<(), DeviceError> {
     match answer.status {
         0 => Ok(()),
-        EXIT_LATE if answer.errors == LATE => Err(DeviceError::Refused {
+        EXIT_LATE if answer.stderr == LATE => Err(DeviceError::Refused {
             code: format!("{LATE}, so nothing was done. Set a longer `deadline` for the device"),
         }),
         status => Err(DeviceError::MalformedResponse {
-            detail: in_doubt(&format!("exit status {status}: {}", answer.errors)),
+            detail: in_doubt(&format!("exit status {status}: {}", answer.stderr)),
         }),
     }
 }
 
 fn in_doubt(words: &str) -> String {
-    clean(&format!("an error was reported, but the command to the device may have taken effect: {words}"))
+    sanitize(&format!("an error was reported, but the command to the device may have taken effect: {words}"))
 }
 
 fn closed() -> DeviceError {
@@ -259,11 +259,11 @@ mod tests {
     fn an_order_that_a_shell_takes_for_late_is_refused_and_nothing_else_is() {
         let run = |script: &str| {
             let mut shell = std::process::Command::new("sh");
-            let output = shell.args(["-c", &framed(script, "M")]).output().unwrap();
-            answer(&String::from_utf8(output.stdout).unwrap(), "M").unwrap()
+            let output = shell.args(["-c", &frame_script(script, "M")]).output().unwrap();
+            parse_output(&String::from_utf8(output.stdout).unwrap(), "M").unwrap()
         };
         let late = run(&until(0, "echo done"));
-        assert!(!late.output.contains("done"));
+        assert!(!late.stdout.contains("done"));
         assert!(
             matches!(done(&late), Err(DeviceError::Refused { code }) if code.contains("nothing was done")),
             "{late:?}"
@@ -278,7 +278,7 @@ mod tests {
         }
         let now = uptime();
         let in_time = run(&until(now + 60_000, "echo done"));
-        assert_eq!((done(&in_time), in_time.output.trim()), (Ok(()), "done"));
+        assert_eq!((done(&in_time), in_time.stdout.trim()), (Ok(()), "done"));
         // One that ends with the same status by itself has begun.
         let failed = run(&until(now + 60_000, "echo half; return 75"));
         assert!(

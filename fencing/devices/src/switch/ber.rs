@@ -5,7 +5,7 @@ use std::ops::Range;
 pub(super) const INTEGER: u8 = 0x02;
 pub(super) const OCTETS: u8 = 0x04;
 pub(super) const NULL: u8 = 0x05;
-pub(super) const OBJECT: u8 = 0x06;
+pub(super) const OBJECT_IDENTIFIER: u8 = 0x06;
 pub(super) const SEQUENCE: u8 = 0x30;
 
 /// An object identifier has no more parts (RFC 2578 section 3.5).
@@ -15,10 +15,10 @@ const PARTS_MAX: usize = 128;
 pub(super) type Oid = Vec<u32>;
 
 /// Why something could not be read.
-pub(super) type Wrong = &'static str;
+pub(super) type BerError = &'static str;
 
 /// `content` under its tag and length.
-pub(super) fn tagged(tag: u8, content: &[u8]) -> Vec<u8> {
+pub(super) fn encode_tagged(tag: u8, content: &[u8]) -> Vec<u8> {
     let mut bytes = vec![tag];
     match u8::try_from(content.len()) {
         Ok(len @ 0..0x80) => bytes.push(len),
@@ -33,11 +33,11 @@ pub(super) fn tagged(tag: u8, content: &[u8]) -> Vec<u8> {
     bytes
 }
 
-pub(super) fn sequence(tag: u8, parts: &[Vec<u8>]) -> Vec<u8> {
-    tagged(tag, &parts.concat())
+pub(super) fn encode_sequence(tag: u8, parts: &[Vec<u8>]) -> Vec<u8> {
+    encode_tagged(tag, &parts.concat())
 }
 
-pub(super) fn integer(number: i64) -> Vec<u8> {
+pub(super) fn encode_integer(number: i64) -> Vec<u8> {
     let bytes = number.to_be_bytes();
     // As short as the sign allows.
     let mut content = bytes.as_slice();
@@ -47,14 +47,14 @@ pub(super) fn integer(number: i64) -> Vec<u8> {
     {
         content = rest;
     }
-    tagged(INTEGER, content)
+    encode_tagged(INTEGER, content)
 }
 
-pub(super) fn octets(bytes: &[u8]) -> Vec<u8> {
-    tagged(OCTETS, bytes)
+pub(super) fn encode_octets(bytes: &[u8]) -> Vec<u8> {
+    encode_tagged(OCTETS, bytes)
 }
 
-pub(super) fn object(parts: &[u32]) -> Vec<u8> {
+pub(super) fn encode_oid(parts: &[u32]) -> Vec<u8> {
     let mut content = Vec::new();
     let (first, rest) = match parts {
         [first, second, rest @ ..] => (first.saturating_mul(40).saturating_add(*second), rest),
@@ -67,17 +67,17 @@ pub(super) fn object(parts: &[u32]) -> Vec<u8> {
             content.push(if at + 1 == groups.len() { *group } else { group | 0x80 });
         }
     }
-    tagged(OBJECT, &content)
+    encode_tagged(OBJECT_IDENTIFIER, &content)
 }
 
 /// Reads one thing after the other, and knows where in the whole it stands.
 #[derive(Clone)]
-pub(super) struct Reader<'a> {
+pub(super) struct BerReader<'a> {
     whole: &'a [u8],
     left: Range<usize>,
 }
 
-impl<'a> Reader<'a> {
+impl<'a> BerReader<'a> {
     pub(super) fn new(whole: &'a [u8]) -> Self {
         Self { whole, left: 0..whole.len() }
     }
@@ -97,7 +97,7 @@ impl<'a> Reader<'a> {
     }
 
     /// The content of what comes next, whatever it is.
-    pub(super) fn any(&mut self) -> Result<(u8, Self), Wrong> {
+    pub(super) fn read_any(&mut self) -> Result<(u8, Self), BerError> {
         let tag = self.byte()?;
         let mut len = usize::from(self.byte()?);
         if len >= 0x80 {
@@ -118,22 +118,22 @@ impl<'a> Reader<'a> {
     }
 
     /// The content of what comes next, which must be this.
-    pub(super) fn expect(&mut self, tag: u8) -> Result<Self, Wrong> {
-        match self.any()? {
+    pub(super) fn read_tagged(&mut self, tag: u8) -> Result<Self, BerError> {
+        match self.read_any()? {
             (found, content) if found == tag => Ok(content),
             (_, _) => Err("the switch sent a packet that is not valid SNMP"),
         }
     }
 
-    pub(super) fn octets(&mut self) -> Result<&'a [u8], Wrong> {
-        Ok(self.expect(OCTETS)?.rest().0)
+    pub(super) fn read_octets(&mut self) -> Result<&'a [u8], BerError> {
+        Ok(self.read_tagged(OCTETS)?.rest().0)
     }
 
-    pub(super) fn integer(&mut self) -> Result<i64, Wrong> {
-        number(self.expect(INTEGER)?.rest().0)
+    pub(super) fn read_integer(&mut self) -> Result<i64, BerError> {
+        decode_integer(self.read_tagged(INTEGER)?.rest().0)
     }
 
-    fn byte(&mut self) -> Result<u8, Wrong> {
+    fn byte(&mut self) -> Result<u8, BerError> {
         let byte = self.peek().ok_or("the switch's SNMP packet is incomplete")?;
         self.left.start += 1;
         Ok(byte)
@@ -141,7 +141,7 @@ impl<'a> Reader<'a> {
 }
 
 /// An integer's content.
-pub(super) fn number(content: &[u8]) -> Result<i64, Wrong> {
+pub(super) fn decode_integer(content: &[u8]) -> Result<i64, BerError> {
     let Some(first) = content.first().filter(|_| content.len() <= 8) else {
         return Err("the switch's SNMP packet contains a number that is not valid");
     };
@@ -150,8 +150,8 @@ pub(super) fn number(content: &[u8]) -> Result<i64, Wrong> {
 }
 
 /// An object identifier's content.
-pub(super) fn parts(content: &[u8]) -> Result<Oid, Wrong> {
-    const NONE: Wrong = "the switch's SNMP packet contains an object identifier that is not valid";
+pub(super) fn decode_oid(content: &[u8]) -> Result<Oid, BerError> {
+    const NONE: BerError = "the switch's SNMP packet contains an object identifier that is not valid";
     let mut parts: Oid = Vec::new();
     let mut part: u64 = 0;
     for byte in content {
@@ -185,24 +185,24 @@ mod tests {
 
     #[test]
     fn what_x_690_shows_is_written_and_read_so() {
-        assert_eq!(integer(0), [2, 1, 0]);
-        assert_eq!(integer(127), [2, 1, 127]);
-        assert_eq!(integer(128), [2, 2, 0, 128]);
-        assert_eq!(integer(-128), [2, 1, 0x80]);
-        assert_eq!(integer(-129), [2, 2, 0xff, 0x7f]);
-        assert_eq!(object(&[1, 3, 6, 1, 4, 1, 8072]), [6, 7, 0x2b, 6, 1, 4, 1, 0xbf, 0x08]);
-        assert_eq!(parts(&[0x88, 0x37, 3]), Ok(vec![2, 999, 3]));
-        assert_eq!(octets(&[7; 200])[..3], [4, 0x81, 200]);
-        assert_eq!(octets(&[7; 300])[..4], [4, 0x82, 1, 44]);
+        assert_eq!(encode_integer(0), [2, 1, 0]);
+        assert_eq!(encode_integer(127), [2, 1, 127]);
+        assert_eq!(encode_integer(128), [2, 2, 0, 128]);
+        assert_eq!(encode_integer(-128), [2, 1, 0x80]);
+        assert_eq!(encode_integer(-129), [2, 2, 0xff, 0x7f]);
+        assert_eq!(encode_oid(&[1, 3, 6, 1, 4, 1, 8072]), [6, 7, 0x2b, 6, 1, 4, 1, 0xbf, 0x08]);
+        assert_eq!(decode_oid(&[0x88, 0x37, 3]), Ok(vec![2, 999, 3]));
+        assert_eq!(encode_octets(&[7; 200])[..3], [4, 0x81, 200]);
+        assert_eq!(encode_octets(&[7; 300])[..4], [4, 0x82, 1, 44]);
         let long = [2, 0x84, 0, 0, 0, 1, 5];
-        assert_eq!(Reader::new(&long).integer(), Ok(5), "a length may be longer than it must");
+        assert_eq!(BerReader::new(&long).read_integer(), Ok(5), "a length may be longer than it must");
         for none in
             [&[][..], &[2], &[2, 2, 1], &[2, 0x80, 1], &[2, 0x85, 0, 0, 0, 0, 1, 1], &[2, 0], &[4, 1, 1]]
         {
-            assert!(Reader::new(none).integer().is_err(), "{none:?}");
+            assert!(BerReader::new(none).read_integer().is_err(), "{none:?}");
         }
         for none in [&[][..], &[0x80], &[0x2b, 0xff], &[0xff, 0xff, 0xff, 0xff, 0xff, 0x7f]] {
-            assert!(parts(none).is_err(), "{none:?}");
+            assert!(decode_oid(none).is_err(), "{none:?}");
         }
     }
 
@@ -211,9 +211,9 @@ mod tests {
         fn what_is_written_reads_back(number: i64, mut oid in proptest::collection::vec(any::<u32>(), 2..20)) {
             oid[0] %= 3;
             oid[1] %= 40;
-            prop_assert_eq!(Reader::new(&integer(number)).integer(), Ok(number));
-            let bytes = object(&oid);
-            prop_assert_eq!(parts(Reader::new(&bytes).expect(OBJECT).unwrap().rest().0), Ok(oid));
+            prop_assert_eq!(BerReader::new(&encode_integer(number)).read_integer(), Ok(number));
+            let bytes = encode_oid(&oid);
+            prop_assert_eq!(decode_oid(BerReader::new(&bytes).read_tagged(OBJECT_IDENTIFIER).unwrap().rest().0), Ok(oid));
         }
     }
 }

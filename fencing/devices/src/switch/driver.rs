@@ -13,12 +13,12 @@ use palisade_ladder::{
 };
 use tokio::time::{self, Instant};
 
-use super::codec::{self, DOWN, Port, UP};
-use super::session::{KnownKeys, Sent, Session, Trouble};
+use super::codec::{self, ADMIN_DOWN, ADMIN_UP, PortState};
+use super::session::{CachedKeys, SentOrder, SnmpSession, SnmpTimeoutDiagnosis};
 use super::{Settings, SwitchConfig};
-use crate::text::clean;
-use crate::warrant::DATAGRAM_LIFE;
-use crate::{Device, Warrant};
+use crate::text::sanitize;
+use crate::warrant::DATAGRAM_LIFETIME;
+use crate::{FenceDriver, Warrant};
 
 /// For the answer to an order; some switches write their configuration before they give it.
 const ORDER_WAIT: Duration = Duration::from_secs(1);
@@ -28,27 +28,27 @@ const ORDER_COPIES_MAX: u32 = 4;
 const PORTS_MAX: usize = 8192;
 
 /// The driver for the port of one host on a managed switch.
-pub struct Switch {
+pub struct SwitchDriver {
     config: SwitchConfig,
-    keys: KnownKeys,
+    keys: CachedKeys,
     /// Where the port was last.
     index: Option<u32>,
     /// An order of which a copy may still take effect.
-    unsettled: Option<Sent>,
+    unsettled: Option<SentOrder>,
 }
 
-impl Device for Switch {
+impl FenceDriver for SwitchDriver {
     async fn run(&mut self, command: DeviceCommand, warrant: Warrant) -> Result<DeviceResponse, DeviceError> {
         let started = Instant::now();
-        let mut trouble = Trouble::default();
+        let mut trouble = SnmpTimeoutDiagnosis::default();
         match time::timeout_at(warrant.deadline, self.carry_out(command, &warrant, &mut trouble)).await {
             Ok(outcome) => outcome,
-            Err(_) => Err(trouble.at_deadline(started.elapsed())),
+            Err(_) => Err(trouble.to_device_error(started.elapsed())),
         }
     }
 }
 
-impl Switch {
+impl SwitchDriver {
     /// A driver that has not connected yet.
     #[must_use]
     pub fn new(config: SwitchConfig) -> Self {
@@ -59,17 +59,17 @@ impl Switch {
         &mut self,
         command: DeviceCommand,
         warrant: &Warrant,
-        trouble: &mut Trouble,
+        trouble: &mut SnmpTimeoutDiagnosis,
     ) -> Result<DeviceResponse, DeviceError> {
         // SAFE-2: not even a look for an order that may not be given any more.
         warrant.check_for(command)?;
         match command {
-            DeviceCommand::Off => self.settle(DOWN).await,
-            DeviceCommand::On => self.settle(UP).await,
+            DeviceCommand::Off => self.settle(ADMIN_DOWN).await,
+            DeviceCommand::On => self.settle(ADMIN_UP).await,
             DeviceCommand::Read | DeviceCommand::VerifyPath => {}
         }
         let Self { config, keys, index: hint, unsettled } = self;
-        let mut session = Session::open(config, keys, trouble).await?;
+        let mut session = SnmpSession::open(config, keys, trouble).await?;
         let settings = &config.settings;
         let (index, port) = find(&mut session, settings, *hint).await?;
         *hint = Some(index);
@@ -77,8 +77,8 @@ impl Switch {
         match command {
             DeviceCommand::Read => Ok(DeviceResponse::Reading(reads)),
             DeviceCommand::VerifyPath => {
-                let status = session.refusal(codec::impossible_order(index)).await?;
-                if let Some(failure) = codec::never_closes(status) {
+                let status = session.test_write(codec::write_test_bindings(index)).await?;
+                if let Some(failure) = codec::not_writable_failure(status) {
                     return Err(failure);
                 }
                 let may_fence = codec::may_write(status).ok_or_else(|| {
@@ -91,27 +91,28 @@ impl Switch {
             }
             DeviceCommand::Off if reads == DeviceReading::Off => Ok(DeviceResponse::AlreadyInState),
             DeviceCommand::On if reads == DeviceReading::On => Ok(DeviceResponse::AlreadyInState),
-            DeviceCommand::Off => obey(&mut session, settings, (index, DOWN), warrant, unsettled).await,
-            DeviceCommand::On => obey(&mut session, settings, (index, UP), warrant, unsettled).await,
+            DeviceCommand::Off => obey(&mut session, settings, (index, ADMIN_DOWN), warrant, unsettled).await,
+            DeviceCommand::On => obey(&mut session, settings, (index, ADMIN_UP), warrant, unsettled).await,
         }
     }
 
     /// Waits until no copy of the opposite order can take effect any more.
     async fn settle(&mut self, admin: i64) {
-        if let Some(sent) = self.unsettled.filter(|sent| sent.admin != admin) {
-            time::sleep_until(sent.last + DATAGRAM_LIFE).await;
+        if let Some(sent) = self.unsettled.filter(|sent| sent.admin_status != admin) {
+            time::sleep_until(sent.last_sent_at + DATAGRAM_LIFETIME).await;
         }
         // What is left is of this very order, and adds nothing to it; or it is settled.
-        self.unsettled.take_if(|sent| sent.admin != admin || sent.last.elapsed() >= DATAGRAM_LIFE);
+        self.unsettled
+            .take_if(|sent| sent.admin_status != admin || sent.last_sent_at.elapsed() >= DATAGRAM_LIFETIME);
     }
 }
 
 /// The port with the configured name, and its index. It is the configured host's (SAFE-4).
 async fn find(
-    session: &mut Session<'_>,
+    session: &mut SnmpSession<'_>,
     settings: &Settings,
     hint: Option<u32>,
-) -> Result<(u32, Port), DeviceError> {
+) -> Result<(u32, PortState), DeviceError> {
     let name = match &settings.port {
         SwitchPort::Index(index) => {
             let port = look(session, *index).await?.ok_or_else(|| DeviceError::Refused {
@@ -136,20 +137,20 @@ async fn find(
     }
 }
 
-async fn look(session: &mut Session<'_>, index: u32) -> Result<Option<Port>, DeviceError> {
-    Port::read(index, &session.get(Port::questions(index)).await?)
+async fn look(session: &mut SnmpSession<'_>, index: u32) -> Result<Option<PortState>, DeviceError> {
+    PortState::parse(index, &session.get(PortState::query_bindings(index)).await?)
 }
 
 /// The index of the one port with this name.
-async fn search(session: &mut Session<'_>, name: &[u8]) -> Result<u32, DeviceError> {
-    let shown = clean(&String::from_utf8_lossy(name));
+async fn search(session: &mut SnmpSession<'_>, name: &[u8]) -> Result<u32, DeviceError> {
+    let shown = sanitize(&String::from_utf8_lossy(name));
     let refused =
         |words: &str| DeviceError::Refused { code: format!("the switch has {words} called {shown}") };
     let mut found = None;
     let mut seen = 0;
-    let mut from = Some(codec::names());
+    let mut from = Some(codec::port_names_oid());
     while let Some(at) = from {
-        let (ports, next) = codec::step(&at, &session.next(at.clone()).await?)?;
+        let (ports, next) = codec::parse_walk_step(&at, &session.get_next(at.clone()).await?)?;
         seen += ports.len();
         if seen > PORTS_MAX {
             return Err(DeviceError::MalformedResponse {
@@ -169,24 +170,24 @@ async fn search(session: &mut Session<'_>, name: &[u8]) -> Result<u32, DeviceErr
 }
 
 /// SAFE-4: no order to another host's port.
-fn ours(settings: &Settings, port: Port) -> Result<Port, DeviceError> {
+fn ours(settings: &Settings, port: PortState) -> Result<PortState, DeviceError> {
     if port.alias == settings.alias.0.as_bytes() {
         return Ok(port);
     }
-    let found = DeviceIdentity(clean(&String::from_utf8_lossy(&port.alias)));
+    let found = DeviceIdentity(sanitize(&String::from_utf8_lossy(&port.alias)));
     Err(DeviceError::WrongIdentity { expected: settings.alias.clone(), found })
 }
 
 /// Opens or closes the port.
 async fn obey(
-    session: &mut Session<'_>,
+    session: &mut SnmpSession<'_>,
     settings: &Settings,
     (index, admin): (u32, i64),
     warrant: &Warrant,
-    unsettled: &mut Option<Sent>,
+    unsettled: &mut Option<SentOrder>,
 ) -> Result<DeviceResponse, DeviceError> {
-    let order = session.order(admin, codec::order(index, admin))?;
-    let earlier = unsettled.map_or(0, |sent| sent.copies);
+    let order = session.seal_order(admin, codec::admin_status_bindings(index, admin))?;
+    let earlier = unsettled.map_or(0, |sent| sent.transmissions);
     for copies in 1..=ORDER_COPIES_MAX {
         match session.send_order(&order, warrant, unsettled, ORDER_WAIT).await? {
             Some(status) => {
@@ -195,7 +196,7 @@ async fn obey(
                 }
                 return match status {
                     0 => Ok(DeviceResponse::Acknowledged),
-                    status => Err(codec::refusal(status, copies.saturating_add(earlier))),
+                    status => Err(codec::order_failure(status, copies.saturating_add(earlier))),
                 };
             }
             // Was it lost on its way there, or its answer on the way back?
@@ -208,7 +209,7 @@ async fn obey(
                 let port = port.filter(|port| ours(settings, port.clone()).is_ok());
                 let port = port
                     .ok_or_else(|| in_doubt("SNMP: the port was renamed or renumbered during the command"))?;
-                if port.admin == admin {
+                if port.admin_status == admin {
                     return Ok(DeviceResponse::Acknowledged);
                 }
             }

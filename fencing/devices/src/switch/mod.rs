@@ -22,10 +22,10 @@ mod usm;
 use palisade_config::{SecretRef, SnmpLogin, Switch as Settings};
 
 use crate::Secret;
-use crate::access::{Connect, Surroundings};
-use crate::scsi::Me;
+use crate::access::{DeviceSettings, DriverContext};
+use crate::scsi::FenceSender;
 
-pub use driver::Switch;
+pub use driver::SwitchDriver;
 
 /// The settings of one switch port, with the secrets of the login.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -69,16 +69,16 @@ impl SwitchConfig {
     }
 }
 
-impl Connect for Settings {
+impl DeviceSettings for Settings {
     type Config = SwitchConfig;
-    type Driver = Switch;
+    type Driver = SwitchDriver;
 
-    fn config(&self, around: &Surroundings<'_>) -> Result<SwitchConfig, String> {
-        SwitchConfig::new(self.clone(), around.load)
+    fn driver_config(&self, around: &DriverContext<'_>) -> Result<SwitchConfig, String> {
+        SwitchConfig::new(self.clone(), around.load_secret)
     }
 
-    fn open(config: SwitchConfig, _: Option<Me>) -> Switch {
-        Switch::new(config)
+    fn open_driver(config: SwitchConfig, _: Option<FenceSender>) -> SwitchDriver {
+        SwitchDriver::new(config)
     }
 }
 

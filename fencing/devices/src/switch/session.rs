@@ -16,10 +16,10 @@ use tokio::net::UdpSocket;
 use tokio::time::{self, Instant};
 
 use super::SwitchConfig;
-use super::ber::{Oid, Wrong};
-use super::message::{self, Binding, Kind, Pdu, Value};
-use super::usm::{self, ANSWER_LEN_MAX, Engine, Keys, Opened, Report};
-use crate::text::clean;
+use super::ber::{BerError, Oid};
+use super::message::{self, Pdu, PduKind, SnmpValue, VarBind};
+use super::usm::{self, ANSWER_LEN_MAX, SnmpEngine, UsmKeys, UsmMessage, UsmReportKind};
+use crate::text::sanitize;
 use crate::warrant::no_answer;
 use crate::{Secret, Warrant};
 
@@ -32,10 +32,10 @@ const STEP_LEN: i64 = 24;
 
 /// What went wrong by the way, for when the time is over: the difference between a silent switch and a babbling one.
 #[derive(Default)]
-pub(super) struct Trouble(Option<Wrong>);
+pub(super) struct SnmpTimeoutDiagnosis(Option<BerError>);
 
-impl Trouble {
-    pub(super) fn at_deadline(&self, waited: Duration) -> DeviceError {
+impl SnmpTimeoutDiagnosis {
+    pub(super) fn to_device_error(&self, waited: Duration) -> DeviceError {
         match self.0 {
             Some(last) => DeviceError::MalformedResponse { detail: format!("SNMP: {last}") },
             None => no_answer(waited),
@@ -44,41 +44,41 @@ impl Trouble {
 }
 
 /// A login at a switch, for one command.
-pub(super) struct Session<'a> {
+pub(super) struct SnmpSession<'a> {
     socket: UdpSocket,
     address: SocketAddr,
     login: &'a SnmpLogin<Secret>,
     user: Option<User<'a>>,
-    trouble: &'a mut Trouble,
+    trouble: &'a mut SnmpTimeoutDiagnosis,
     buffer: Vec<u8>,
 }
 
 /// What a user's messages are sealed with.
 struct User<'a> {
     name: &'a str,
-    keys: &'a Keys,
-    engine: Engine,
+    keys: &'a UsmKeys,
+    engine: SnmpEngine,
     /// When its time was told.
     heard: Instant,
 }
 
 /// Keys of an engine that was spoken to before: making them takes a million bytes of hashing.
-pub(super) type KnownKeys = Option<(Vec<u8>, Keys)>;
+pub(super) type CachedKeys = Option<(Vec<u8>, UsmKeys)>;
 
 /// An order on its way: how many copies of it, the last one when.
 #[derive(Clone, Copy)]
-pub(super) struct Sent {
-    pub(super) admin: i64,
-    pub(super) copies: u32,
-    pub(super) last: Instant,
+pub(super) struct SentOrder {
+    pub(super) admin_status: i64,
+    pub(super) transmissions: u32,
+    pub(super) last_sent_at: Instant,
 }
 
-impl<'a> Session<'a> {
+impl<'a> SnmpSession<'a> {
     /// Binds a socket and, for a user, asks for the engine and makes the keys that are right there. Sends no order.
     pub(super) async fn open(
         config: &'a SwitchConfig,
-        known: &'a mut KnownKeys,
-        trouble: &'a mut Trouble,
+        known: &'a mut CachedKeys,
+        trouble: &'a mut SnmpTimeoutDiagnosis,
     ) -> Result<Self, DeviceError> {
         let socket = open_socket(config.settings.address).await.map_err(|error| unreachable(&error))?;
         let buffer = vec![0; ANSWER_LEN_MAX];
@@ -93,7 +93,7 @@ impl<'a> Session<'a> {
         if let SnmpLogin::User { user, auth, auth_password, priv_password } = &config.login {
             let engine = session.discover().await?;
             if known.as_ref().is_none_or(|(id, _)| *id != engine.id) {
-                let keys = Keys::new(*auth, auth_password.expose(), priv_password.expose(), &engine.id);
+                let keys = UsmKeys::new(*auth, auth_password.expose(), priv_password.expose(), &engine.id);
                 *known = Some((engine.id.clone(), keys));
             }
             let keys = known.as_ref().map(|(_, keys)| keys);
@@ -103,48 +103,48 @@ impl<'a> Session<'a> {
     }
 
     /// The engine's name and time, as whoever answers says; the keys that come of it are right at the engine of that name only.
-    async fn discover(&mut self) -> Result<Engine, DeviceError> {
+    async fn discover(&mut self) -> Result<SnmpEngine, DeviceError> {
         let id = number()?;
-        let asked = usm::discovery(id);
-        let heard = self.repeatedly(&asked, |_, bytes| match usm::open(bytes, None)? {
-            Opened::Report { message_id, what: Report::UnknownEngine, engine, .. }
+        let asked = usm::discovery_request(id);
+        let heard = self.repeatedly(&asked, |_, bytes| match usm::unseal(bytes, None)? {
+            UsmMessage::Report { message_id, kind: UsmReportKind::UnknownEngine, engine, .. }
                 if message_id == id && !engine.id.is_empty() =>
             {
                 Ok(Some(engine))
             }
-            Opened::Report { .. } | Opened::Answer { .. } => Ok(None),
+            UsmMessage::Report { .. } | UsmMessage::Answer { .. } => Ok(None),
         });
         heard.await
     }
 
     /// The value of each object.
-    pub(super) async fn get(&mut self, bindings: Vec<Binding>) -> Result<Vec<Binding>, DeviceError> {
-        let answer = self.ask(Kind::Get, (0, 0), bindings).await?;
+    pub(super) async fn get(&mut self, bindings: Vec<VarBind>) -> Result<Vec<VarBind>, DeviceError> {
+        let answer = self.ask(PduKind::Get, (0, 0), bindings).await?;
         well(answer)
     }
 
     /// What follows `from`.
-    pub(super) async fn next(&mut self, from: Oid) -> Result<Vec<Binding>, DeviceError> {
-        let answer = self.ask(Kind::GetBulk, (0, STEP_LEN), vec![(from, Value::Null)]).await?;
+    pub(super) async fn get_next(&mut self, from: Oid) -> Result<Vec<VarBind>, DeviceError> {
+        let answer = self.ask(PduKind::GetBulk, (0, STEP_LEN), vec![(from, SnmpValue::Null)]).await?;
         well(answer)
     }
 
     /// What a write that cannot be carried out is refused with.
-    pub(super) async fn refusal(&mut self, impossible: Vec<Binding>) -> Result<i64, DeviceError> {
-        Ok(self.ask(Kind::Set, (0, 0), impossible).await?.status)
+    pub(super) async fn test_write(&mut self, impossible: Vec<VarBind>) -> Result<i64, DeviceError> {
+        Ok(self.ask(PduKind::Set, (0, 0), impossible).await?.error_status)
     }
 
     async fn ask(
         &mut self,
-        kind: Kind,
+        kind: PduKind,
         (status, index): (i64, i64),
-        bindings: Vec<Binding>,
+        bindings: Vec<VarBind>,
     ) -> Result<Pdu, DeviceError> {
-        let pdu = Pdu { kind, request: number()?, status, index, bindings };
+        let pdu = Pdu { kind, request_id: number()?, error_status: status, error_index: index, bindings };
         // Once more with the engine's own time, if it says that ours is wrong.
         for _ in 0..2 {
             let (id, sealed) = self.seal(&pdu)?;
-            let request = pdu.request;
+            let request = pdu.request_id;
             match self.repeatedly(&sealed, |session, bytes| session.heard(bytes, id, request)).await? {
                 Heard::Answer(answer) => return Ok(answer),
                 Heard::Resync(engine) => self.resync(engine),
@@ -161,20 +161,24 @@ impl<'a> Session<'a> {
         &mut self,
         order: &Order,
         warrant: &Warrant,
-        sent: &mut Option<Sent>,
+        sent: &mut Option<SentOrder>,
         wait: Duration,
     ) -> Result<Option<i64>, DeviceError> {
         warrant.check()?; // SAFE-2
-        let copies = sent.map_or(0, |sent| sent.copies).saturating_add(1);
+        let copies = sent.map_or(0, |sent| sent.transmissions).saturating_add(1);
         // Before it leaves: whoever drops this future leaves the order in doubt.
-        *sent = Some(Sent { admin: order.admin, copies, last: Instant::now() });
+        *sent = Some(SentOrder {
+            admin_status: order.admin,
+            transmissions: copies,
+            last_sent_at: Instant::now(),
+        });
         self.socket.send_to(&order.sealed, self.address).await.map_err(|error| unreachable(&error))?;
         let answer = self.receive(Instant::now() + wait, |session, bytes| {
             session.heard(bytes, order.message_id, order.request)
         });
         match answer.await? {
             None => Ok(None),
-            Some(Heard::Answer(answer)) => Ok(Some(answer.status)),
+            Some(Heard::Answer(answer)) => Ok(Some(answer.error_status)),
             // Its clock was reset under way: it took no order (RFC 3414 section 3.2.7). So says whoever has the keys.
             Some(Heard::Resync(_)) if copies == 1 => Err(DeviceError::Refused {
                 code: "the switch has just restarted, so nothing was done".to_owned(),
@@ -189,10 +193,11 @@ impl<'a> Session<'a> {
     }
 
     /// An order, sealed once for all of its copies.
-    pub(super) fn order(&self, admin: i64, bindings: Vec<Binding>) -> Result<Order, DeviceError> {
-        let pdu = Pdu { kind: Kind::Set, request: number()?, status: 0, index: 0, bindings };
+    pub(super) fn seal_order(&self, admin: i64, bindings: Vec<VarBind>) -> Result<Order, DeviceError> {
+        let pdu =
+            Pdu { kind: PduKind::Set, request_id: number()?, error_status: 0, error_index: 0, bindings };
         let (message_id, sealed) = self.seal(&pdu)?;
-        Ok(Order { admin, request: pdu.request, message_id, sealed })
+        Ok(Order { admin, request: pdu.request_id, message_id, sealed })
     }
 
     fn seal(&self, pdu: &Pdu) -> Result<(i64, Vec<u8>), DeviceError> {
@@ -200,17 +205,20 @@ impl<'a> Session<'a> {
         let sealed = match (&self.user, self.login) {
             (Some(user), _) => {
                 let passed = u32::try_from(user.heard.elapsed().as_secs()).unwrap_or(u32::MAX);
-                let engine = Engine { time: user.engine.time.saturating_add(passed), ..user.engine.clone() };
+                let engine = SnmpEngine {
+                    uptime_seconds: user.engine.uptime_seconds.saturating_add(passed),
+                    ..user.engine.clone()
+                };
                 usm::seal(user.name, user.keys, &engine, random()?, id, pdu)
             }
-            (None, SnmpLogin::Community(community)) => message::in_community(community.expose(), pdu),
+            (None, SnmpLogin::Community(community)) => message::encode_v2c(community.expose(), pdu),
             // Discovery goes before; without it there is no session.
             (None, SnmpLogin::User { .. }) => Vec::new(),
         };
         Ok((id, sealed))
     }
 
-    fn resync(&mut self, engine: Engine) {
+    fn resync(&mut self, engine: SnmpEngine) {
         if let Some(user) = &mut self.user {
             user.engine = engine;
             user.heard = Instant::now();
@@ -218,32 +226,32 @@ impl<'a> Session<'a> {
     }
 
     /// What a datagram says to the question with these numbers; `None`: it is not about it.
-    fn heard(&self, bytes: &[u8], id: i64, request: i64) -> Result<Option<Heard>, Wrong> {
+    fn heard(&self, bytes: &[u8], id: i64, request: i64) -> Result<Option<Heard>, BerError> {
         let answer = match (&self.user, self.login) {
-            (None, SnmpLogin::Community(community)) => message::of_community(community.expose(), bytes)?,
+            (None, SnmpLogin::Community(community)) => message::decode_v2c(community.expose(), bytes)?,
             (Some(User { name, keys, engine, .. }), _) => {
-                match usm::open(bytes, Some((name, keys, &engine.id)))? {
-                    Opened::Answer { message_id, .. } | Opened::Report { message_id, .. }
+                match usm::unseal(bytes, Some((name, keys, &engine.id)))? {
+                    UsmMessage::Answer { message_id, .. } | UsmMessage::Report { message_id, .. }
                         if message_id != id =>
                     {
                         return Ok(None);
                     }
-                    Opened::Answer { pdu, .. } => pdu,
-                    Opened::Report { what, engine, signed, .. } => {
+                    UsmMessage::Answer { pdu, .. } => pdu,
+                    UsmMessage::Report { kind: what, engine, is_signed: signed, .. } => {
                         return Ok(Some(reported(what, engine, signed)));
                     }
                 }
             }
             (None, SnmpLogin::User { .. }) => return Ok(None),
         };
-        Ok((answer.request == request).then_some(Heard::Answer(answer)))
+        Ok((answer.request_id == request).then_some(Heard::Answer(answer)))
     }
 
     /// Asks until `hear` makes something of an answer. The caller's deadline ends it.
     async fn repeatedly<T>(
         &mut self,
         question: &[u8],
-        hear: impl Fn(&Self, &[u8]) -> Result<Option<T>, Wrong>,
+        hear: impl Fn(&Self, &[u8]) -> Result<Option<T>, BerError>,
     ) -> Result<T, DeviceError> {
         let mut wait = FIRST_WAIT;
         for _ in 0..COPIES_MAX {
@@ -265,7 +273,7 @@ impl<'a> Session<'a> {
     async fn receive<T>(
         &mut self,
         until: Instant,
-        hear: impl Fn(&Self, &[u8]) -> Result<Option<T>, Wrong>,
+        hear: impl Fn(&Self, &[u8]) -> Result<Option<T>, BerError>,
     ) -> Result<Option<T>, DeviceError> {
         loop {
             let received = time::timeout_at(until, self.socket.recv_from(&mut self.buffer)).await;
@@ -305,38 +313,38 @@ pub(super) struct Order {
 enum Heard {
     Answer(Pdu),
     /// The engine says, signed, what its time is.
-    Resync(Engine),
+    Resync(SnmpEngine),
     Refused(DeviceError),
 }
 
 /// What a report means.
-fn reported(what: Report, engine: Engine, signed: bool) -> Heard {
+fn reported(what: UsmReportKind, engine: SnmpEngine, signed: bool) -> Heard {
     let refused = |at: &str| Heard::Refused(DeviceError::LoginRefused { step: at.to_owned() });
     let odd = |words: &str| Heard::Refused(garbage(words));
     match what {
-        Report::NotInTimeWindow if signed => Heard::Resync(engine),
+        UsmReportKind::NotInTimeWindow if signed => Heard::Resync(engine),
         // No word of the password: a switch that boots may say either of these two, and the next command finds its clock anew.
-        Report::NotInTimeWindow => {
+        UsmReportKind::NotInTimeWindow => {
             odd("the switch rejected the time in the SNMPv3 request. The switch may have just restarted")
         }
-        Report::UnknownEngine => odd(
+        UsmReportKind::UnknownEngine => odd(
             "the switch rejected the SNMPv3 engine ID that the switch itself has just reported. The switch may have just restarted",
         ),
-        Report::UnknownUser => refused("the check of the user name"),
-        Report::WrongDigest => refused("the authentication with `auth_protocol` and `auth_password`"),
-        Report::DecryptionError => refused("the decryption with `priv_protocol` and `priv_password`"),
-        Report::UnsupportedSecurityLevel => refused(
+        UsmReportKind::UnknownUser => refused("the check of the user name"),
+        UsmReportKind::WrongDigest => refused("the authentication with `auth_protocol` and `auth_password`"),
+        UsmReportKind::DecryptionError => refused("the decryption with `priv_protocol` and `priv_password`"),
+        UsmReportKind::UnsupportedSecurityLevel => refused(
             "the check of the SNMPv3 security level (on the switch, set the user's level to authPriv)",
         ),
-        Report::Other => odd("the switch rejected the SNMPv3 request for an unknown reason"),
+        UsmReportKind::Other => odd("the switch rejected the SNMPv3 request for an unknown reason"),
     }
 }
 
 /// An answer without an error.
-fn well(answer: Pdu) -> Result<Vec<Binding>, DeviceError> {
-    match answer.status {
+fn well(answer: Pdu) -> Result<Vec<VarBind>, DeviceError> {
+    match answer.error_status {
         0 => Ok(answer.bindings),
-        status if message::says_no_right(status) => {
+        status if message::is_access_denied(status) => {
             let detail =
                 format!("this login lacks permission to read the port: {}", message::error_name(status));
             Err(DeviceError::PrivilegeTooLow { detail })
@@ -367,5 +375,5 @@ fn garbage(words: &str) -> DeviceError {
 }
 
 fn unreachable(error: &std::io::Error) -> DeviceError {
-    DeviceError::Unreachable { error: clean(&format!("SNMP: {error}")) }
+    DeviceError::Unreachable { error: sanitize(&format!("SNMP: {error}")) }
 }

@@ -12,8 +12,8 @@ use ring::{digest, hmac};
 use subtle::ConstantTimeEq as _;
 use zeroize::Zeroizing;
 
-use super::ber::{self, Reader, Wrong};
-use super::message::{Kind, Pdu, VERSION_3};
+use super::ber::{self, BerError, BerReader};
+use super::message::{Pdu, PduKind, VERSION_3};
 
 /// RFC 3414 section 11.2.
 pub(super) const PASSWORD_LEN_MIN: usize = 8;
@@ -57,20 +57,20 @@ const fn tag_len(protocol: SnmpAuth) -> usize {
 
 /// The switch's engine: its name, how often it has booted, and its seconds since.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Engine {
+pub(super) struct SnmpEngine {
     pub(super) id: Vec<u8>,
     pub(super) boots: u32,
-    pub(super) time: u32,
+    pub(super) uptime_seconds: u32,
 }
 
 /// A user's keys at one engine (RFC 3414 section 2.6).
-pub(super) struct Keys {
+pub(super) struct UsmKeys {
     protocol: SnmpAuth,
     auth: hmac::Key,
     privacy: Zeroizing<[u8; AES_KEY_LEN]>,
 }
 
-impl Keys {
+impl UsmKeys {
     pub(super) fn new(protocol: SnmpAuth, auth: &[u8], privacy: &[u8], engine_id: &[u8]) -> Self {
         let mut aes = Zeroizing::new([0; AES_KEY_LEN]);
         aes.iter_mut().zip(localized(protocol, privacy, engine_id).iter()).for_each(|(to, from)| *to = *from);
@@ -79,9 +79,9 @@ impl Keys {
     }
 
     /// RFC 3826 section 3.1.2.1.
-    fn iv(engine: &Engine, salt: &[u8; SALT_LEN]) -> [u8; AES_KEY_LEN] {
+    fn iv(engine: &SnmpEngine, salt: &[u8; SALT_LEN]) -> [u8; AES_KEY_LEN] {
         let mut iv = [0; AES_KEY_LEN];
-        let parts = [&engine.boots.to_be_bytes()[..], &engine.time.to_be_bytes(), salt].concat();
+        let parts = [&engine.boots.to_be_bytes()[..], &engine.uptime_seconds.to_be_bytes(), salt].concat();
         iv.iter_mut().zip(parts).for_each(|(to, from)| *to = from);
         iv
     }
@@ -113,28 +113,40 @@ fn localized(protocol: SnmpAuth, password: &[u8], engine_id: &[u8]) -> Zeroizing
 }
 
 /// Asks for the engine's name; signed by nobody (RFC 3414 section 4).
-pub(super) fn discovery(message_id: i64) -> Vec<u8> {
-    let nobody = Engine { id: Vec::new(), boots: 0, time: 0 };
-    let pdu = Pdu { kind: Kind::Get, request: message_id, status: 0, index: 0, bindings: Vec::new() };
-    let scoped = ber::sequence(ber::SEQUENCE, &[ber::octets(&[]), ber::octets(&[]), pdu.write()]);
+pub(super) fn discovery_request(message_id: i64) -> Vec<u8> {
+    let nobody = SnmpEngine { id: Vec::new(), boots: 0, uptime_seconds: 0 };
+    let pdu = Pdu {
+        kind: PduKind::Get,
+        request_id: message_id,
+        error_status: 0,
+        error_index: 0,
+        bindings: Vec::new(),
+    };
+    let scoped = ber::encode_sequence(
+        ber::SEQUENCE,
+        &[ber::encode_octets(&[]), ber::encode_octets(&[]), pdu.encode()],
+    );
     message(message_id, REPORTABLE, &nobody, b"", &[], &[], scoped)
 }
 
 /// `pdu`, encrypted and signed by `user`.
 pub(super) fn seal(
     user: &str,
-    keys: &Keys,
-    engine: &Engine,
+    keys: &UsmKeys,
+    engine: &SnmpEngine,
     salt: [u8; SALT_LEN],
     message_id: i64,
     pdu: &Pdu,
 ) -> Vec<u8> {
-    let mut scoped = ber::sequence(ber::SEQUENCE, &[ber::octets(&engine.id), ber::octets(&[]), pdu.write()]);
-    let iv = Keys::iv(engine, &salt);
+    let mut scoped = ber::encode_sequence(
+        ber::SEQUENCE,
+        &[ber::encode_octets(&engine.id), ber::encode_octets(&[]), pdu.encode()],
+    );
+    let iv = UsmKeys::iv(engine, &salt);
     cfb_mode::Encryptor::<aes::Aes128>::new(&(*keys.privacy).into(), &iv.into()).encrypt(&mut scoped);
     let flags = AUTH | PRIV | REPORTABLE;
     let unsigned = vec![0; tag_len(keys.protocol)];
-    let sealed = ber::octets(&scoped);
+    let sealed = ber::encode_octets(&scoped);
     let mut whole = message(message_id, flags, engine, user.as_bytes(), &unsigned, &salt, sealed);
     // Signed with zeros where the signature comes (RFC 3414 section 6.3.1); where that is, the reader knows.
     if let Ok(place) = Header::read(&whole).map(|header| header.tag) {
@@ -147,87 +159,95 @@ pub(super) fn seal(
 fn message(
     id: i64,
     flags: u8,
-    engine: &Engine,
+    engine: &SnmpEngine,
     user: &[u8],
     tag: &[u8],
     salt: &[u8],
     data: Vec<u8>,
 ) -> Vec<u8> {
     let largest = i64::try_from(ANSWER_LEN_MAX).unwrap_or(i64::MAX);
-    let global =
-        [ber::integer(id), ber::integer(largest), ber::octets(&[flags]), ber::integer(SECURITY_MODEL)];
-    let security = ber::sequence(
+    let global = [
+        ber::encode_integer(id),
+        ber::encode_integer(largest),
+        ber::encode_octets(&[flags]),
+        ber::encode_integer(SECURITY_MODEL),
+    ];
+    let security = ber::encode_sequence(
         ber::SEQUENCE,
         &[
-            ber::octets(&engine.id),
-            ber::integer(i64::from(engine.boots)),
-            ber::integer(i64::from(engine.time)),
-            ber::octets(user),
-            ber::octets(tag),
-            ber::octets(salt),
+            ber::encode_octets(&engine.id),
+            ber::encode_integer(i64::from(engine.boots)),
+            ber::encode_integer(i64::from(engine.uptime_seconds)),
+            ber::encode_octets(user),
+            ber::encode_octets(tag),
+            ber::encode_octets(salt),
         ],
     );
-    let parts =
-        [ber::integer(VERSION_3), ber::sequence(ber::SEQUENCE, &global), ber::octets(&security), data];
-    ber::sequence(ber::SEQUENCE, &parts)
+    let parts = [
+        ber::encode_integer(VERSION_3),
+        ber::encode_sequence(ber::SEQUENCE, &global),
+        ber::encode_octets(&security),
+        data,
+    ];
+    ber::encode_sequence(ber::SEQUENCE, &parts)
 }
 
 /// What a message of version 3 says around its PDU (RFC 3412 section 6, RFC 3414 section 2.4).
 struct Header<'a> {
     id: i64,
     flags: u8,
-    engine: Engine,
+    engine: SnmpEngine,
     user: &'a [u8],
     /// Where the signature stands.
     tag: Range<usize>,
     salt: &'a [u8],
-    data: Reader<'a>,
+    data: BerReader<'a>,
 }
 
 impl<'a> Header<'a> {
-    fn read(bytes: &'a [u8]) -> Result<Self, Wrong> {
-        let mut data = Reader::new(bytes).expect(ber::SEQUENCE)?;
-        if data.integer()? != VERSION_3 {
+    fn read(bytes: &'a [u8]) -> Result<Self, BerError> {
+        let mut data = BerReader::new(bytes).read_tagged(ber::SEQUENCE)?;
+        if data.read_integer()? != VERSION_3 {
             return Err("the switch's answer is not SNMPv3");
         }
-        let mut global = data.expect(ber::SEQUENCE)?;
-        let id = global.integer()?;
-        global.integer()?;
-        let &[flags] = global.octets()? else {
+        let mut global = data.read_tagged(ber::SEQUENCE)?;
+        let id = global.read_integer()?;
+        global.read_integer()?;
+        let &[flags] = global.read_octets()? else {
             return Err("the security flags of the switch's SNMPv3 answer are not valid");
         };
-        if global.integer()? != SECURITY_MODEL {
+        if global.read_integer()? != SECURITY_MODEL {
             return Err("the switch's SNMPv3 answer does not use the user-based security model (USM)");
         }
-        let mut security = data.expect(ber::OCTETS)?.expect(ber::SEQUENCE)?;
-        let engine_id = security.octets()?;
+        let mut security = data.read_tagged(ber::OCTETS)?.read_tagged(ber::SEQUENCE)?;
+        let engine_id = security.read_octets()?;
         if engine_id.len() > ENGINE_ID_LEN_MAX {
             return Err("the SNMPv3 engine ID of the switch is not valid");
         }
         let mut number = || {
-            u32::try_from(security.integer()?)
+            u32::try_from(security.read_integer()?)
                 .map_err(|_| "the SNMPv3 engine time of the switch is not valid")
         };
         let (boots, time) = (number()?, number()?);
-        let engine = Engine { id: engine_id.to_vec(), boots, time };
-        let user = security.octets()?;
-        let tag = security.expect(ber::OCTETS)?.rest().1;
-        Ok(Self { id, flags, engine, user, tag, salt: security.octets()?, data })
+        let engine = SnmpEngine { id: engine_id.to_vec(), boots, uptime_seconds: time };
+        let user = security.read_octets()?;
+        let tag = security.read_tagged(ber::OCTETS)?.rest().1;
+        Ok(Self { id, flags, engine, user, tag, salt: security.read_octets()?, data })
     }
 }
 
 /// An answer of version 3.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Opened {
+pub(super) enum UsmMessage {
     /// Of a switch that has the user's keys, and encrypted.
     Answer { message_id: i64, pdu: Pdu },
     /// The engine takes the question for none of its own.
-    Report { message_id: i64, what: Report, engine: Engine, signed: bool },
+    Report { message_id: i64, kind: UsmReportKind, engine: SnmpEngine, is_signed: bool },
 }
 
 /// What a report counts (RFC 3414 section 3.2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Report {
+pub(super) enum UsmReportKind {
     UnsupportedSecurityLevel,
     NotInTimeWindow,
     UnknownUser,
@@ -238,7 +258,7 @@ pub(super) enum Report {
 }
 
 /// Reads an answer. With `login` absent there is none but a report that nobody has signed.
-pub(super) fn open(bytes: &[u8], login: Option<(&str, &Keys, &[u8])>) -> Result<Opened, Wrong> {
+pub(super) fn unseal(bytes: &[u8], login: Option<(&str, &UsmKeys, &[u8])>) -> Result<UsmMessage, BerError> {
     let mut header = Header::read(bytes)?;
     let (message_id, engine) = (header.id, header.engine.clone());
     let signed = header.flags & AUTH != 0;
@@ -260,42 +280,44 @@ pub(super) fn open(bytes: &[u8], login: Option<(&str, &Keys, &[u8])>) -> Result<
                 .salt
                 .try_into()
                 .map_err(|_| "the encryption salt in the switch's SNMPv3 answer is not valid")?;
-            plain = header.data.octets()?.to_vec();
-            let iv = Keys::iv(&engine, salt);
+            plain = header.data.read_octets()?.to_vec();
+            let iv = UsmKeys::iv(&engine, salt);
             cfb_mode::Decryptor::<aes::Aes128>::new(&(*keys.privacy).into(), &iv.into()).decrypt(&mut plain);
         }
     }
     let encrypted = signed && header.flags & PRIV != 0;
-    let mut data = if encrypted { Reader::new(&plain) } else { header.data };
-    let mut scoped = data.expect(ber::SEQUENCE)?;
-    scoped.octets()?;
-    scoped.octets()?;
-    let pdu = Pdu::read(&mut scoped)?;
+    let mut data = if encrypted { BerReader::new(&plain) } else { header.data };
+    let mut scoped = data.read_tagged(ber::SEQUENCE)?;
+    scoped.read_octets()?;
+    scoped.read_octets()?;
+    let pdu = Pdu::decode(&mut scoped)?;
     match pdu.kind {
-        Kind::Response if encrypted => Ok(Opened::Answer { message_id, pdu }),
-        Kind::Report => Ok(Opened::Report { message_id, what: report(&pdu), engine, signed }),
-        Kind::Response | Kind::Get | Kind::GetBulk | Kind::Set => {
+        PduKind::Response if encrypted => Ok(UsmMessage::Answer { message_id, pdu }),
+        PduKind::Report => {
+            Ok(UsmMessage::Report { message_id, kind: report(&pdu), engine, is_signed: signed })
+        }
+        PduKind::Response | PduKind::Get | PduKind::GetBulk | PduKind::Set => {
             Err("the switch's SNMPv3 answer is not signed, or not encrypted")
         }
     }
 }
 
-fn report(pdu: &Pdu) -> Report {
+fn report(pdu: &Pdu) -> UsmReportKind {
     let object = pdu.bindings.first().map(|(object, _)| object.as_slice());
     match object.and_then(|object| object.strip_prefix(&USM_STATS)) {
-        Some([1, ..]) => Report::UnsupportedSecurityLevel,
-        Some([2, ..]) => Report::NotInTimeWindow,
-        Some([3, ..]) => Report::UnknownUser,
-        Some([4, ..]) => Report::UnknownEngine,
-        Some([5, ..]) => Report::WrongDigest,
-        Some([6, ..]) => Report::DecryptionError,
-        Some(_) | None => Report::Other,
+        Some([1, ..]) => UsmReportKind::UnsupportedSecurityLevel,
+        Some([2, ..]) => UsmReportKind::NotInTimeWindow,
+        Some([3, ..]) => UsmReportKind::UnknownUser,
+        Some([4, ..]) => UsmReportKind::UnknownEngine,
+        Some([5, ..]) => UsmReportKind::WrongDigest,
+        Some([6, ..]) => UsmReportKind::DecryptionError,
+        Some(_) | None => UsmReportKind::Other,
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::message::Value;
+    use super::super::message::SnmpValue;
     use super::*;
 
     const ENGINE_ID: [u8; 12] = [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 2];
@@ -309,36 +331,36 @@ mod tests {
         assert_eq!(hex::encode(&key), "8982e0e549e866db361a6b625d84cccc11162d453ee8ce3a6445c2d6776f0f8b");
     }
 
-    fn engine() -> Engine {
-        Engine { id: ENGINE_ID.to_vec(), boots: 3, time: 77 }
+    fn engine() -> SnmpEngine {
+        SnmpEngine { id: ENGINE_ID.to_vec(), boots: 3, uptime_seconds: 77 }
     }
 
-    fn answer(kind: Kind) -> Pdu {
-        let bindings = vec![(vec![1, 3, 6, 1, 6, 3, 15, 1, 1, 2, 0], Value::Integer(1))];
-        Pdu { kind, request: 9, status: 0, index: 0, bindings }
+    fn answer(kind: PduKind) -> Pdu {
+        let bindings = vec![(vec![1, 3, 6, 1, 6, 3, 15, 1, 1, 2, 0], SnmpValue::Integer(1))];
+        Pdu { kind, request_id: 9, error_status: 0, error_index: 0, bindings }
     }
 
     #[test]
     fn what_is_sealed_opens_with_the_same_keys_alone() {
         for protocol in [SnmpAuth::Sha1, SnmpAuth::Sha256] {
-            let keys = Keys::new(protocol, b"maplesyrup", b"syrupmaple", &ENGINE_ID);
-            let pdu = answer(Kind::Response);
+            let keys = UsmKeys::new(protocol, b"maplesyrup", b"syrupmaple", &ENGINE_ID);
+            let pdu = answer(PduKind::Response);
             let bytes = seal("b", &keys, &engine(), [7; 8], 5, &pdu);
-            let opened = open(&bytes, Some(("b", &keys, &ENGINE_ID)));
-            assert_eq!(opened, Ok(Opened::Answer { message_id: 5, pdu }));
-            assert!(open(&bytes, Some(("c", &keys, &ENGINE_ID))).is_err());
-            assert!(open(&bytes, Some(("b", &keys, &[1; 12]))).is_err());
-            assert!(open(&bytes, None).is_err());
-            let others = Keys::new(protocol, b"maplesyrup2", b"syrupmaple", &ENGINE_ID);
+            let opened = unseal(&bytes, Some(("b", &keys, &ENGINE_ID)));
+            assert_eq!(opened, Ok(UsmMessage::Answer { message_id: 5, pdu }));
+            assert!(unseal(&bytes, Some(("c", &keys, &ENGINE_ID))).is_err());
+            assert!(unseal(&bytes, Some(("b", &keys, &[1; 12]))).is_err());
+            assert!(unseal(&bytes, None).is_err());
+            let others = UsmKeys::new(protocol, b"maplesyrup2", b"syrupmaple", &ENGINE_ID);
             assert_eq!(
-                open(&bytes, Some(("b", &others, &ENGINE_ID))),
+                unseal(&bytes, Some(("b", &others, &ENGINE_ID))),
                 Err("the signature of the switch's SNMPv3 answer is wrong")
             );
             for at in 0..bytes.len() {
                 let mut changed = bytes.clone();
                 changed[at] ^= 1;
-                assert!(open(&changed, Some(("b", &keys, &ENGINE_ID))).is_err(), "byte {at}");
-                assert!(open(&bytes[..at], Some(("b", &keys, &ENGINE_ID))).is_err(), "cut to {at}");
+                assert!(unseal(&changed, Some(("b", &keys, &ENGINE_ID))).is_err(), "byte {at}");
+                assert!(unseal(&bytes[..at], Some(("b", &keys, &ENGINE_ID))).is_err(), "cut to {at}");
             }
         }
     }
@@ -346,28 +368,30 @@ mod tests {
     /// SAFE-4: an answer is the switch's own only with the user's keys.
     #[test]
     fn without_signature_and_encryption_nothing_is_an_answer() {
-        let keys = Keys::new(SnmpAuth::Sha1, b"maplesyrup", b"syrupmaple", &ENGINE_ID);
+        let keys = UsmKeys::new(SnmpAuth::Sha1, b"maplesyrup", b"syrupmaple", &ENGINE_ID);
         let plain = |kind, flags| {
-            let scoped =
-                ber::sequence(ber::SEQUENCE, &[ber::octets(&[]), ber::octets(&[]), answer(kind).write()]);
+            let scoped = ber::encode_sequence(
+                ber::SEQUENCE,
+                &[ber::encode_octets(&[]), ber::encode_octets(&[]), answer(kind).encode()],
+            );
             message(5, flags, &engine(), b"b", &[], &[], scoped)
         };
         let login = Some(("b", &keys, &ENGINE_ID[..]));
         assert_eq!(
-            open(&plain(Kind::Response, 0), login),
+            unseal(&plain(PduKind::Response, 0), login),
             Err("the switch's SNMPv3 answer is not signed, or not encrypted")
         );
         assert_eq!(
-            open(&plain(Kind::Response, PRIV), login),
+            unseal(&plain(PduKind::Response, PRIV), login),
             Err("the switch's SNMPv3 answer is not signed, or not encrypted")
         );
         assert_eq!(
-            open(&plain(Kind::Response, AUTH), login),
+            unseal(&plain(PduKind::Response, AUTH), login),
             Err("the signature of the switch's SNMPv3 answer is wrong")
         );
-        let what = Report::NotInTimeWindow;
-        let report = Opened::Report { message_id: 5, what, engine: engine(), signed: false };
-        assert_eq!(open(&plain(Kind::Report, 0), login), Ok(report.clone()));
-        assert_eq!(open(&plain(Kind::Report, 0), None), Ok(report));
+        let what = UsmReportKind::NotInTimeWindow;
+        let report = UsmMessage::Report { message_id: 5, kind: what, engine: engine(), is_signed: false };
+        assert_eq!(unseal(&plain(PduKind::Report, 0), login), Ok(report.clone()));
+        assert_eq!(unseal(&plain(PduKind::Report, 0), None), Ok(report));
     }
 }

@@ -9,8 +9,8 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use palisade_devices::fault::{Fault, Faulty};
-use palisade_devices::{Device, Reprove, SendDeadline, Warrant, spawn};
+use palisade_devices::fault::{DeviceFault, FaultyDevice};
+use palisade_devices::{FenceDriver, PathCheckSchedule, SendDeadline, Warrant, spawn};
 use palisade_ladder::{
     DeviceCommand, DeviceError, DeviceIdentity, DeviceReading, DeviceResponse, VerifiedFencePath,
 };
@@ -44,7 +44,7 @@ impl Drop for Unfinished {
     }
 }
 
-impl Device for Scripted {
+impl FenceDriver for Scripted {
     async fn run(&mut self, command: DeviceCommand, warrant: Warrant) -> Result<DeviceResponse, DeviceError> {
         let mut unfinished = Unfinished(Arc::clone(&self.log), false);
         let (name, takes, response) = match command {
@@ -70,9 +70,9 @@ fn proven() -> VerifiedFencePath {
     VerifiedFencePath { identity: DeviceIdentity("a1".into()), may_fence: true, reading: DeviceReading::On }
 }
 
-fn every(seconds: u64) -> Option<Reprove> {
+fn every(seconds: u64) -> Option<PathCheckSchedule> {
     let deadline = Duration::from_secs(60);
-    Some(Reprove { every: Duration::from_secs(seconds), deadline, stays: true })
+    Some(PathCheckSchedule { interval: Duration::from_secs(seconds), timeout: deadline, keeps_session: true })
 }
 
 fn soon() -> Instant {
@@ -132,12 +132,12 @@ async fn the_path_is_proven_at_once_and_then_at_its_pace() {
     let log = Log::default();
     let handle = spawn(Scripted::new(&log), every(10));
     let mut health = handle.health();
-    assert!(health.borrow().last.is_none(), "nothing is known before the first proof");
+    assert!(health.borrow().last_result.is_none(), "nothing is known before the first proof");
     let mut at = Vec::new();
     for _ in 0..20 {
         health.changed().await.unwrap();
-        assert_eq!(health.borrow().last, Some(Ok(proven())));
-        at.push(health.borrow().proven_at.unwrap());
+        assert_eq!(health.borrow().last_result, Some(Ok(proven())));
+        at.push(health.borrow().verified_at.unwrap());
     }
     for pair in at.windows(2) {
         let apart = pair[1] - pair[0];
@@ -151,13 +151,13 @@ async fn the_pace_can_change() {
     let log = Log::default();
     let handle = spawn(Scripted::new(&log), None);
     let mut health = handle.health();
-    handle.pace(every(10));
+    handle.set_schedule(every(10));
     let started = Instant::now();
     health.changed().await.unwrap();
     assert!(started.elapsed() < Duration::from_secs(1), "at once");
     health.changed().await.unwrap();
     assert!(started.elapsed() < Duration::from_secs(11));
-    handle.pace(None);
+    handle.set_schedule(None);
     tokio::time::sleep(Duration::from_secs(100)).await;
     assert_eq!(*log.lock().unwrap(), ["prove", "prove"]);
 }
@@ -185,8 +185,8 @@ async fn a_refused_login_is_tried_ever_more_slowly() {
     let started = Instant::now();
     for _ in 0..5 {
         health.changed().await.unwrap();
-        assert_eq!(health.borrow().last, Some(Err(refused.clone())));
-        assert!(health.borrow().proven_at.is_none());
+        assert_eq!(health.borrow().last_result, Some(Err(refused.clone())));
+        assert!(health.borrow().verified_at.is_none());
     }
     let took = started.elapsed();
     assert!(took > Duration::from_secs(150), "an account must not be locked by us: {took:?}");
@@ -231,7 +231,8 @@ async fn orders_do_not_lock_an_account_either() {
 #[tokio::test(start_paused = true)]
 async fn who_only_looks_now_and_then_keeps_no_session() {
     let log = Log::default();
-    let handle = spawn(Scripted::new(&log), every(10).map(|pace| Reprove { stays: false, ..pace }));
+    let handle =
+        spawn(Scripted::new(&log), every(10).map(|pace| PathCheckSchedule { keeps_session: false, ..pace }));
     let mut health = handle.health();
     health.changed().await.unwrap();
     health.changed().await.unwrap();
@@ -253,15 +254,15 @@ async fn the_task_takes_leave_when_the_last_handle_goes() {
 #[tokio::test(start_paused = true)]
 async fn faults_are_injected_and_end_by_the_deadline() {
     let log = Log::default();
-    let faulty = Faulty::new(Scripted::new(&log))
-        .then(Some(Fault::Delay(Duration::from_secs(2))))
-        .then(Some(Fault::Delay(Duration::from_secs(60))))
-        .then(Some(Fault::LoseAnswer))
-        .then(Some(Fault::LoseCommand))
-        .then(Some(Fault::Garbage))
-        .then(Some(Fault::Refuse))
-        .then(None)
-        .always(Fault::Lie(DeviceReading::On));
+    let faulty = FaultyDevice::new(Scripted::new(&log))
+        .with_next_fault(Some(DeviceFault::Delay(Duration::from_secs(2))))
+        .with_next_fault(Some(DeviceFault::Delay(Duration::from_secs(60))))
+        .with_next_fault(Some(DeviceFault::LoseAnswer))
+        .with_next_fault(Some(DeviceFault::LoseCommand))
+        .with_next_fault(Some(DeviceFault::Garbage))
+        .with_next_fault(Some(DeviceFault::Refuse))
+        .with_next_fault(None)
+        .with_default_fault(DeviceFault::FakeReading(DeviceReading::On));
     let handle = spawn(faulty, None);
     let started = Instant::now();
     assert_eq!(handle.run(DeviceCommand::Off, soon()).await, Ok(DeviceResponse::Acknowledged));
@@ -296,7 +297,7 @@ async fn safe_2_an_order_that_waited_until_the_quorum_was_lost_is_not_begun() {
     let waiting = handle.run(DeviceCommand::Off, warrant());
     let lost = async {
         tokio::time::sleep(Duration::from_secs(1)).await;
-        send_deadline.end();
+        send_deadline.expire();
     };
     let (first, waiting, ()) = tokio::join!(first, waiting, lost);
     assert_eq!(first, Ok(DeviceResponse::Acknowledged), "sent while it stood: its answer counts");

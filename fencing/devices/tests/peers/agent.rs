@@ -15,8 +15,8 @@ use std::time::Duration;
 use common::{Bmc, PASSWORD, USER};
 use outcome::within;
 use palisade_config::{DeviceKind, SecretRef};
-use palisade_devices::agent::{AgentConfig, Driver};
-use palisade_devices::{Device as _, Secret, SendDeadline, Warrant};
+use palisade_devices::agent::{FenceAgentConfig, FenceAgentDriver};
+use palisade_devices::{FenceDriver as _, Secret, SendDeadline, Warrant};
 use palisade_ladder::{DeviceCommand, DeviceError, DeviceReading, DeviceResponse};
 use tokio::io::AsyncReadExt as _;
 use tokio::net::unix::pipe;
@@ -28,7 +28,7 @@ use crate::{common, outcome};
 const DEADLINE: Duration = Duration::from_secs(20);
 const SECRET: &str = "hunter2";
 
-pub(crate) fn agent(program: &Path, options: &[(&str, &str)], password: &str) -> Driver {
+pub(crate) fn agent(program: &Path, options: &[(&str, &str)], password: &str) -> FenceAgentDriver {
     let options: Vec<String> = options.iter().map(|(name, value)| format!("{name} = {value:?}")).collect();
     let secrets = if password.is_empty() { "" } else { "password = { file = \"/p\" }" };
     let settings = format!(
@@ -38,7 +38,7 @@ pub(crate) fn agent(program: &Path, options: &[(&str, &str)], password: &str) ->
     );
     let DeviceKind::FenceAgent(settings) = configured("agent", &settings) else { unreachable!() };
     let load = |_: &SecretRef| Ok(Secret::new(password.as_bytes().to_vec()));
-    Driver::new(AgentConfig::new(settings, &load).unwrap())
+    FenceAgentDriver::new(FenceAgentConfig::new(settings, &load).unwrap())
 }
 
 /// One of Debian's; they are wherever the package puts them.
@@ -72,7 +72,7 @@ fn script_at(folder: &Path, name: &str, script: &str) -> PathBuf {
     path
 }
 
-async fn run(device: &mut Driver, command: DeviceCommand) -> Result<DeviceResponse, DeviceError> {
+async fn run(device: &mut FenceAgentDriver, command: DeviceCommand) -> Result<DeviceResponse, DeviceError> {
     device.run(command, (Instant::now() + DEADLINE).into()).await
 }
 
@@ -266,7 +266,7 @@ async fn safe_2_an_order_without_a_quorum_is_not_given() {
     let folder = tempfile::tempdir().unwrap();
     let mut device = agent(&fake(folder.path(), "echo \"$action\" >>done"), &[], "");
     let send_deadline = SendDeadline::new(u64::MAX, || 1);
-    send_deadline.end();
+    send_deadline.expire();
     let warrant = Warrant { send_deadline: Some(send_deadline), ..(Instant::now() + DEADLINE).into() };
     assert_eq!(device.run(DeviceCommand::Off, warrant).await, Err(DeviceError::Cancelled));
     assert!(!folder.path().join("done").exists());

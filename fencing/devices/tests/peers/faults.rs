@@ -26,8 +26,8 @@ use enforcing::points::{self, checking, tgtd};
 use iscsi::{Tgt, life};
 use outcome::{in_time, name};
 use palisade_config::CipherSuite;
-use palisade_devices::fault::{Fault, Faulty};
-use palisade_devices::{Device, Warrant};
+use palisade_devices::fault::{DeviceFault, FaultyDevice};
+use palisade_devices::{FenceDriver, Warrant};
 use palisade_ladder::{DeviceCommand, DeviceError, DeviceReading, DeviceResponse};
 use palisade_proto::Incarnation;
 use redfish_peers::{Fake, UUID};
@@ -71,12 +71,12 @@ impl Kind {
 
     async fn run(
         &self,
-        device: &mut impl Device,
+        device: &mut impl FenceDriver,
         command: DeviceCommand,
         within: Duration,
     ) -> Result<DeviceResponse, DeviceError> {
         let deadline = Instant::now() + within;
-        let warrant = Warrant { whom: self.whom, ..deadline.into() };
+        let warrant = Warrant { target_incarnation: self.whom, ..deadline.into() };
         in_time(self.name, device, command, warrant).await
     }
 
@@ -97,23 +97,23 @@ impl Kind {
         }
     }
 
-    async fn goes_through_the_table(&self, inner: impl Device) {
+    async fn goes_through_the_table(&self, inner: impl FenceDriver) {
         // What each command comes to (nothing: to what the peer says), and whether it reaches the peer.
         let table = [
-            (Fault::Delay(Duration::from_millis(50)), WAIT, None, true),
-            (Fault::Delay(WAIT), SHORT, Some("no answer"), false),
-            (Fault::LoseAnswer, self.enough, Some("no answer"), true),
-            (Fault::LoseCommand, SHORT, Some("no answer"), false),
-            (Fault::Garbage, WAIT, Some("garbage"), false),
-            (Fault::Refuse, WAIT, Some("refused"), false),
-            (Fault::Lie(DeviceReading::Off), WAIT, Some("an answer"), false),
+            (DeviceFault::Delay(Duration::from_millis(50)), WAIT, None, true),
+            (DeviceFault::Delay(WAIT), SHORT, Some("no answer"), false),
+            (DeviceFault::LoseAnswer, self.enough, Some("no answer"), true),
+            (DeviceFault::LoseCommand, SHORT, Some("no answer"), false),
+            (DeviceFault::Garbage, WAIT, Some("garbage"), false),
+            (DeviceFault::Refuse, WAIT, Some("refused"), false),
+            (DeviceFault::FakeReading(DeviceReading::Off), WAIT, Some("an answer"), false),
         ];
-        let mut device = Faulty::new(inner);
+        let mut device = FaultyDevice::new(inner);
         for (fault, wait, expected, reaches) in table {
             for command in
                 [DeviceCommand::VerifyPath, DeviceCommand::Read, DeviceCommand::Off, DeviceCommand::On]
             {
-                device = device.then(Some(fault.clone()));
+                device = device.with_next_fault(Some(fault.clone()));
                 let answer = self.run(&mut device, command, wait).await;
                 let as_expected = match expected {
                     Some(expected) => answer.as_ref().map_or_else(name, |_| "an answer") == expected,
@@ -131,7 +131,7 @@ impl Kind {
         }
     }
 
-    async fn comes_to_read_off(&self, device: &mut impl Device, fault: &Fault) {
+    async fn comes_to_read_off(&self, device: &mut impl FenceDriver, fault: &DeviceFault) {
         let until = Instant::now() + self.reads_off_within;
         loop {
             let read = self.run(device, DeviceCommand::Read, WAIT).await;

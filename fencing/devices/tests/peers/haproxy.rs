@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use haproxy_peers::{Balancer, DEADLINE, HOST_B, HOST_C, balancer, device, device_of, free_port};
 use outcome::within;
-use palisade_devices::haproxy::HaProxy;
-use palisade_devices::{Device as _, SendDeadline, Warrant};
+use palisade_devices::haproxy::HaProxyDriver;
+use palisade_devices::{FenceDriver as _, SendDeadline, Warrant};
 use palisade_ladder::{DeviceCommand, DeviceError, DeviceReading, DeviceResponse};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -22,7 +22,7 @@ use tokio::time::Instant;
 
 use crate::{haproxy_peers, outcome};
 
-async fn run(device: &mut HaProxy, command: DeviceCommand) -> Result<DeviceResponse, DeviceError> {
+async fn run(device: &mut HaProxyDriver, command: DeviceCommand) -> Result<DeviceResponse, DeviceError> {
     device.run(command, (Instant::now() + DEADLINE).into()).await
 }
 
@@ -37,7 +37,7 @@ fn holds_for(looks: u64) -> Warrant {
     Warrant { send_deadline: Some(send_deadline), ..(Instant::now() + DEADLINE).into() }
 }
 
-async fn reads(device: &mut HaProxy) -> DeviceReading {
+async fn reads(device: &mut HaProxyDriver) -> DeviceReading {
     match run(device, DeviceCommand::Read).await {
         Ok(DeviceResponse::Reading(reading)) => reading,
         other => panic!("{other:?}"),
@@ -45,14 +45,14 @@ async fn reads(device: &mut HaProxy) -> DeviceReading {
 }
 
 /// Reads until it is so, as the ladder does.
-async fn comes_to_read(device: &mut HaProxy, wanted: DeviceReading) {
+async fn comes_to_read(device: &mut HaProxyDriver, wanted: DeviceReading) {
     let until = Instant::now() + DEADLINE;
     while reads(device).await != wanted {
         assert!(Instant::now() < until, "it never reads {wanted:?}");
     }
 }
 
-async fn proven(device: &mut HaProxy) -> (String, bool) {
+async fn proven(device: &mut HaProxyDriver) -> (String, bool) {
     match run(device, DeviceCommand::VerifyPath).await {
         Ok(DeviceResponse::PathVerified(proven)) => (proven.identity.0, proven.may_fence),
         other => panic!("{other:?}"),

@@ -16,8 +16,8 @@ use std::time::Duration;
 use hypervisor_peers::{
     DEADLINE, HYPHENATED, UUID, at_libvirt, domain, libvirt, monitored, qemu, qemu_with, switched_off, virsh,
 };
-use palisade_devices::hypervisor::Hypervisor;
-use palisade_devices::{Device as _, SendDeadline, Warrant};
+use palisade_devices::hypervisor::HypervisorDriver;
+use palisade_devices::{FenceDriver as _, SendDeadline, Warrant};
 use palisade_ladder::{DeviceCommand, DeviceError, DeviceReading, DeviceResponse};
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
@@ -25,7 +25,7 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::time::Instant;
 
 const OTHER: &str = "4c4c4544005135108052b4c04f4d3131";
-async fn run(device: &mut Hypervisor, command: DeviceCommand) -> Result<DeviceResponse, DeviceError> {
+async fn run(device: &mut HypervisorDriver, command: DeviceCommand) -> Result<DeviceResponse, DeviceError> {
     device.run(command, (Instant::now() + DEADLINE).into()).await
 }
 
@@ -40,7 +40,7 @@ fn holds_for(looks: u64) -> Warrant {
     Warrant { send_deadline: Some(send_deadline), ..(Instant::now() + DEADLINE).into() }
 }
 
-async fn reads(device: &mut Hypervisor) -> DeviceReading {
+async fn reads(device: &mut HypervisorDriver) -> DeviceReading {
     match run(device, DeviceCommand::Read).await {
         Ok(DeviceResponse::Reading(reading)) => reading,
         other => panic!("{other:?}"),

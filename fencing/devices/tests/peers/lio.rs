@@ -21,8 +21,8 @@ use std::time::{Duration, Instant};
 use enforcing::points::{B, C, lun_at};
 use enforcing::{DEADLINE, holds_for, login, reads, run};
 use iscsi::{Place, Session, writing};
-use palisade_devices::Device as _;
-use palisade_devices::lun::Lun;
+use palisade_devices::FenceDriver as _;
+use palisade_devices::lun::LunDriver;
 use palisade_ladder::{DeviceCommand, DeviceError, DeviceReading, DeviceResponse};
 
 /// Passes where a reading waits, and need not be longer than one that does not.
@@ -117,7 +117,7 @@ impl Array {
         ));
     }
 
-    fn device(&self, initiator: &str) -> Lun {
+    fn device(&self, initiator: &str) -> LunDriver {
         lun_at(&self.ssh, "lio", &self.place.target, initiator)
     }
 
@@ -226,13 +226,13 @@ async fn order_off_and_leave(mut array: Array, initiator: &str) -> Array {
 }
 
 /// Whether a reading says off; one that waits says nothing.
-async fn is_off(device: &mut Lun) -> bool {
+async fn is_off(device: &mut LunDriver) -> bool {
     let reading = device.run(DeviceCommand::Read, (tokio::time::Instant::now() + SHORT).into()).await;
     reading == Ok(DeviceResponse::Reading(DeviceReading::Off))
 }
 
 /// What it waited for is over.
-async fn reads_off_at_last(device: &mut Lun) {
+async fn reads_off_at_last(device: &mut LunDriver) {
     let until = Instant::now() + DEADLINE;
     while run(device, DeviceCommand::Read).await != Ok(DeviceResponse::Reading(DeviceReading::Off)) {
         assert!(Instant::now() < until, "still not off");
@@ -395,7 +395,7 @@ fn end(array: &mut Array, session: Session) {
 }
 
 /// Reads unknown, and no off is ordered.
-async fn is_refused(device: &mut Lun, words: &str) {
+async fn is_refused(device: &mut LunDriver, words: &str) {
     assert_eq!(reads(device).await, DeviceReading::Unknown, "{words}");
     let failure = run(device, DeviceCommand::Off).await.unwrap_err();
     assert!(matches!(&failure, DeviceError::Refused { code } if code.contains(words)), "{failure}");

@@ -13,8 +13,8 @@ use common::{Bmc, GUID, Kind, PASSWORD, Setup, USER, config};
 use nix::sys::signal::Signal;
 use outcome::within;
 use palisade_config::{CipherSuite, Privilege};
-use palisade_devices::Device;
-use palisade_devices::ipmi::{Ipmi, IpmiConfig};
+use palisade_devices::FenceDriver;
+use palisade_devices::ipmi::{IpmiConfig, IpmiDriver};
 use palisade_ladder::{
     DeviceCommand, DeviceError, DeviceIdentity, DeviceReading, DeviceResponse, VerifiedFencePath,
 };
@@ -24,13 +24,13 @@ use crate::{common, outcome};
 
 const DEADLINE: Duration = Duration::from_secs(4);
 
-async fn run(device: &mut Ipmi, command: DeviceCommand) -> Result<DeviceResponse, DeviceError> {
+async fn run(device: &mut IpmiDriver, command: DeviceCommand) -> Result<DeviceResponse, DeviceError> {
     within(device, command, DEADLINE).await
 }
 
 /// Tries to fence with `config` and expects a refusal before anything reached the host.
 async fn refusal(bmc: &Bmc, config: IpmiConfig) -> DeviceError {
-    let mut device = Ipmi::new(config);
+    let mut device = IpmiDriver::new(config);
     let failure = run(&mut device, DeviceCommand::Off).await.unwrap_err();
     assert!(bmc.power_is_on(), "the host lost power");
     assert_eq!(bmc.calls("set power 0"), 0, "an order was sent");
@@ -62,7 +62,7 @@ async fn a_path_is_proven_with_both_suites_and_both_privileges() {
         for (user, privilege) in
             [((USER, PASSWORD), Privilege::Administrator), (("fencer", "fence"), Privilege::Operator)]
         {
-            let mut device = Ipmi::new(with_user(&bmc, suite, user, privilege));
+            let mut device = IpmiDriver::new(with_user(&bmc, suite, user, privilege));
             for _ in 0..3 {
                 let outcome = run(&mut device, DeviceCommand::VerifyPath).await;
                 assert_eq!(
@@ -144,7 +144,7 @@ async fn kg_is_used_and_a_wrong_one_is_a_refused_login() {
                 "{kind:?}: {failure:?}"
             );
         }
-        let mut device = Ipmi::new(with_kg(setup.kg));
+        let mut device = IpmiDriver::new(with_kg(setup.kg));
         assert!(run(&mut device, DeviceCommand::VerifyPath).await.is_ok(), "{kind:?} {suite:?}");
     }
 }
@@ -156,7 +156,7 @@ async fn a_user_who_may_only_look_is_a_privilege_too_low() {
     for suite in [CipherSuite::Suite3, CipherSuite::Suite17] {
         let bmc = Bmc::pyghmi();
         // Found out by asking for the level, long before an order would be refused.
-        let mut viewer = Ipmi::new(with_user(&bmc, suite, ("viewer", "look"), Privilege::Operator));
+        let mut viewer = IpmiDriver::new(with_user(&bmc, suite, ("viewer", "look"), Privilege::Operator));
         let failure = run(&mut viewer, DeviceCommand::VerifyPath).await.unwrap_err();
         assert!(matches!(failure, DeviceError::PrivilegeTooLow { .. }), "{failure:?}");
         let failure = refusal(&bmc, with_user(&bmc, suite, ("viewer", "look"), Privilege::Operator)).await;
@@ -170,7 +170,7 @@ async fn safe_4_another_hosts_bmc_is_ordered_nothing_and_read_nothing() {
     for (bmc, suite) in all() {
         let other = "b123456789abcdefa123456789abcde1";
         let config = config(bmc.address, suite, (USER, PASSWORD), None, Privilege::Operator, other);
-        let mut device = Ipmi::new(config);
+        let mut device = IpmiDriver::new(config);
         for command in [DeviceCommand::Off, DeviceCommand::VerifyPath, DeviceCommand::Read, DeviceCommand::On]
         {
             let failure = run(&mut device, command).await.unwrap_err();
@@ -293,7 +293,7 @@ async fn a_login_whose_answer_is_lost_leaves_no_session_behind() {
             Direction::FromBmc | Direction::ToBmc => vec![datagram.to_vec()],
         };
         let proxy = Proxy::start(bmc.address, Box::new(rule)).await;
-        let mut device = Ipmi::new(config(
+        let mut device = IpmiDriver::new(config(
             proxy.address,
             CipherSuite::Suite3,
             (USER, PASSWORD),
@@ -301,7 +301,7 @@ async fn a_login_whose_answer_is_lost_leaves_no_session_behind() {
             Privilege::Operator,
             GUID,
         ));
-        device.prove_within(DEADLINE).await.unwrap();
+        device.check_path(DEADLINE).await.unwrap();
         device.close(Instant::now() + DEADLINE).await;
         let mut ipmitool = std::process::Command::new("ipmitool");
         ipmitool.args([
@@ -348,7 +348,7 @@ async fn a_check_opens_no_second_session_because_a_later_answer_is_lost() {
         let proxy = Proxy::start(bmc.address, Box::new(rule)).await;
         let user = (USER, PASSWORD);
         let config = config(proxy.address, CipherSuite::Suite3, user, None, Privilege::Operator, GUID);
-        Ipmi::new(config).prove_within(DEADLINE).await.unwrap();
+        IpmiDriver::new(config).check_path(DEADLINE).await.unwrap();
         let reopened = opened.try_iter().filter(|was_open| *was_open).count();
         assert!(reopened <= reopened_max, "{lost:#x}: {reopened}");
     }
@@ -361,6 +361,6 @@ async fn a_bmc_that_needs_a_second_for_each_request_is_proven() {
     let bmc = Bmc::pyghmi();
     bmc.knob("slow_login", "0.8");
     bmc.knob("slow", "1");
-    let proven = bmc.device(CipherSuite::Suite3).prove_within(DEADLINE).await;
+    let proven = bmc.device(CipherSuite::Suite3).check_path(DEADLINE).await;
     assert!(matches!(proven, Ok(DeviceResponse::PathVerified(_))), "{proven:?}");
 }

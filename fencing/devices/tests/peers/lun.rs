@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 use enforcing::points::{ADM, B, C, STORE, lun, tgtd, tgtd_on};
 use enforcing::{DEADLINE, Lab, connect, holds_for, reads, run};
-use palisade_devices::Device as _;
+use palisade_devices::FenceDriver as _;
 use palisade_ladder::{DeviceCommand, DeviceError, DeviceReading, DeviceResponse};
 
 const BLOCK: usize = 512;

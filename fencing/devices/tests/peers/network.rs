@@ -17,22 +17,22 @@ use common::proxy::{Dice, Direction, Proxy, Rule};
 use common::{Bmc, GUID, PASSWORD, USER, config};
 use outcome::within;
 use palisade_config::{CipherSuite, Privilege};
-use palisade_devices::Device;
-use palisade_devices::ipmi::Ipmi;
+use palisade_devices::FenceDriver;
+use palisade_devices::ipmi::IpmiDriver;
 use palisade_ladder::{DeviceCommand, DeviceError, DeviceReading, DeviceResponse};
 use tokio::time::Instant;
 
 const DEADLINE: Duration = Duration::from_secs(4);
 const ROUNDS: usize = 40;
 
-async fn run(device: &mut Ipmi, command: DeviceCommand) -> Result<DeviceResponse, DeviceError> {
+async fn run(device: &mut IpmiDriver, command: DeviceCommand) -> Result<DeviceResponse, DeviceError> {
     within(device, command, DEADLINE).await
 }
 
-async fn through(bmc: &Bmc, suite: CipherSuite, rule: Box<Rule>) -> (Proxy, Ipmi) {
+async fn through(bmc: &Bmc, suite: CipherSuite, rule: Box<Rule>) -> (Proxy, IpmiDriver) {
     let proxy = Proxy::start(bmc.address, rule).await;
     let config = config(proxy.address, suite, (USER, PASSWORD), None, Privilege::Operator, GUID);
-    (proxy, Ipmi::new(config))
+    (proxy, IpmiDriver::new(config))
 }
 
 fn all() -> Vec<(Bmc, CipherSuite)> {
@@ -40,7 +40,7 @@ fn all() -> Vec<(Bmc, CipherSuite)> {
 }
 
 /// Off, read, on, read; the host must have what was read.
-async fn rounds(bmc: &Bmc, device: &mut Ipmi, count: usize) {
+async fn rounds(bmc: &Bmc, device: &mut IpmiDriver, count: usize) {
     for round in 0..count {
         for (order, power) in
             [(DeviceCommand::Off, DeviceReading::Off), (DeviceCommand::On, DeviceReading::On)]
@@ -165,7 +165,7 @@ async fn damaged_answers_are_garbage_at_the_deadline() {
         assert!(run(&mut warm, DeviceCommand::VerifyPath).await.is_ok());
         damage.store(true, Ordering::Relaxed);
         let mut cold =
-            Ipmi::new(config(_proxy.address, suite, (USER, PASSWORD), None, Privilege::Operator, GUID));
+            IpmiDriver::new(config(_proxy.address, suite, (USER, PASSWORD), None, Privilege::Operator, GUID));
         for device in [&mut warm, &mut cold] {
             let failure = run(device, DeviceCommand::Read).await.unwrap_err();
             assert!(matches!(failure, DeviceError::MalformedResponse { .. }), "{:?}: {failure:?}", bmc.kind);

@@ -5,11 +5,11 @@ use crate::enforcing;
 
 use enforcing::points::{nft, wall};
 use enforcing::{FLOWS, Flow, Lab, STOPPED, datagram, datagram_by, holds_for, no_datagram, reads, run};
-use palisade_devices::Device as _;
-use palisade_devices::nft::Nft;
+use palisade_devices::FenceDriver as _;
+use palisade_devices::nft::NftDriver;
 use palisade_ladder::{DeviceCommand, DeviceError, DeviceReading, DeviceResponse};
 
-fn victims(lab: &Lab) -> Nft {
+fn victims(lab: &Lab) -> NftDriver {
     nft(&lab.ssh(), &["10.0.0.2", "fd00::2"])
 }
 

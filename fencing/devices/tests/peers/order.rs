@@ -17,14 +17,14 @@ use common::{Bmc, GUID, PASSWORD, USER, config};
 use nix::sys::signal::Signal;
 use outcome::within;
 use palisade_config::{CipherSuite, Privilege};
-use palisade_devices::ipmi::Ipmi;
-use palisade_devices::{Device, SendDeadline, Warrant};
+use palisade_devices::ipmi::IpmiDriver;
+use palisade_devices::{FenceDriver, SendDeadline, Warrant};
 use palisade_ladder::{DeviceCommand, DeviceError, DeviceReading, DeviceResponse};
 use tokio::time::Instant;
 
 const DEADLINE: Duration = Duration::from_secs(4);
 
-async fn run(device: &mut Ipmi, command: DeviceCommand) -> Result<DeviceResponse, DeviceError> {
+async fn run(device: &mut IpmiDriver, command: DeviceCommand) -> Result<DeviceResponse, DeviceError> {
     within(device, command, DEADLINE).await
 }
 
@@ -280,7 +280,7 @@ async fn a_late_copy_of_an_off_cannot_undo_a_later_on() {
         out
     };
     let proxy = Proxy::start(bmc.address, Box::new(rule)).await;
-    let mut device = Ipmi::new(config(
+    let mut device = IpmiDriver::new(config(
         proxy.address,
         CipherSuite::Suite3,
         (USER, PASSWORD),
@@ -311,7 +311,7 @@ async fn a_late_copy_of_an_off_cannot_undo_a_later_on() {
 /// What happens to the quorum while the first copy of an off is on its way. That copy is lost.
 async fn first_copy_lost(
     and_then: fn(&SendDeadline),
-) -> (Bmc, Result<DeviceResponse, DeviceError>, Ipmi, Proxy) {
+) -> (Bmc, Result<DeviceResponse, DeviceError>, IpmiDriver, Proxy) {
     let bmc = Bmc::sim();
     let lose = Arc::new(Mutex::new(false));
     let lose_here = Arc::clone(&lose);
@@ -325,7 +325,7 @@ async fn first_copy_lost(
         vec![datagram.to_vec()]
     };
     let proxy = Proxy::start(bmc.address, Box::new(rule)).await;
-    let mut device = Ipmi::new(config(
+    let mut device = IpmiDriver::new(config(
         proxy.address,
         CipherSuite::Suite3,
         (USER, PASSWORD),
@@ -344,7 +344,7 @@ async fn first_copy_lost(
 #[tokio::test]
 #[ignore = "needs openipmi"]
 async fn safe_2_no_second_copy_of_an_off_once_the_quorum_is_lost() {
-    let (bmc, outcome, mut device, _proxy) = first_copy_lost(SendDeadline::end).await;
+    let (bmc, outcome, mut device, _proxy) = first_copy_lost(SendDeadline::expire).await;
     assert_eq!(outcome, Err(DeviceError::Cancelled));
     assert_eq!(
         run(&mut device, DeviceCommand::Read).await,
@@ -374,12 +374,12 @@ async fn safe_2_no_off_leaves_after_a_login_that_outlasted_the_quorum() {
     let moved = send_deadline.clone();
     let rule = move |way: Direction, datagram: &[u8]| {
         if way == Direction::FromBmc {
-            moved.end();
+            moved.expire();
         }
         vec![datagram.to_vec()]
     };
     let proxy = Proxy::start(bmc.address, Box::new(rule)).await;
-    let mut device = Ipmi::new(config(
+    let mut device = IpmiDriver::new(config(
         proxy.address,
         CipherSuite::Suite3,
         (USER, PASSWORD),

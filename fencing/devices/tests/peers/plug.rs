@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use palisade_config::{Cluster, SecretRef};
-use palisade_devices::scsi::Me;
-use palisade_devices::{Access, Secret, SendDeadline, Surroundings, Warrant};
+use palisade_devices::scsi::FenceSender;
+use palisade_devices::{DeviceAccess, DriverContext, Secret, SendDeadline, Warrant};
 use palisade_ladder::{DeviceCommand, DeviceError, DeviceReading, DeviceResponse};
 use palisade_proto::{HostId, Incarnation};
 use tokio::time::Instant;
@@ -38,7 +38,7 @@ fn plug(mut says: impl FnMut(&str, Option<&str>) -> Says + Send + 'static) -> So
     address
 }
 
-fn access(address: SocketAddr, settings: &str) -> Access {
+fn access(address: SocketAddr, settings: &str) -> DeviceAccess {
     let text = format!(
         "[cluster]\nname = \"t\"\nkeys = [ {{ id = 1, file = \"/k\" }} ]\n\
          [[host]]\nid = 0\nname = \"a\"\nmachine = \"00000001-0000-0000-0000-000000000001\"\nlinks = [\"127.0.0.1:7411\"]\n\
@@ -47,18 +47,18 @@ fn access(address: SocketAddr, settings: &str) -> Access {
     let cluster = Cluster::parse(&text, "t").unwrap_or_else(|error| panic!("{error}"));
     let device = &cluster.devices[0];
     let load = |_: &SecretRef| Ok(Secret::new(b"s3 cret".to_vec()));
-    let around = Surroundings {
-        load: &load,
-        read: &|path| std::fs::read(path),
+    let around = DriverContext {
+        load_secret: &load,
+        read_file: &|path| std::fs::read(path),
         cluster: &cluster,
-        fences: device.target_host,
-        me: None,
+        fenced_host: device.target_host,
+        local_host: None,
     };
-    Access::to(device, &around).unwrap()
+    DeviceAccess::new(device, &around).unwrap()
 }
 
-async fn prove(access: &Access) -> Result<DeviceReading, DeviceError> {
-    let DeviceResponse::PathVerified(proven) = access.prove(Duration::from_secs(4)).await? else {
+async fn prove(access: &DeviceAccess) -> Result<DeviceReading, DeviceError> {
+    let DeviceResponse::PathVerified(proven) = access.check_path(Duration::from_secs(4)).await? else {
         panic!("not proven")
     };
     Ok(proven.reading)
@@ -83,7 +83,10 @@ async fn a_tasmota_is_known_by_its_mac_address_and_switched() {
     });
     let access = access(address, "model = \"tasmota\"\npassword = { file = \"/p\" }");
     assert_eq!(prove(&access).await, Ok(DeviceReading::On));
-    let me = Me { life: Incarnation::new(HostId::new(1).unwrap(), [1; 8]), first_of_boot: true };
+    let me = FenceSender {
+        incarnation: Incarnation::new(HostId::new(1).unwrap(), [1; 8]),
+        is_first_since_boot: true,
+    };
     let device = access.spawn(me, None);
     let until = Instant::now() + Duration::from_secs(4);
     let over = Warrant { send_deadline: Some(SendDeadline::new(0, || 1)), ..until.into() };

@@ -15,9 +15,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use outcome::within;
-use palisade_devices::redfish::{Certificate, Redfish};
+use palisade_devices::redfish::{RedfishDriver, ServerCertificate};
 use palisade_devices::sensors::{self, RemoteBmc};
-use palisade_devices::{Device as _, Secret, SendDeadline, Surroundings, Warrant};
+use palisade_devices::{DriverContext, FenceDriver as _, Secret, SendDeadline, Warrant};
 use palisade_ladder::{DeviceCommand, DeviceError, DeviceReading, DeviceResponse};
 use redfish_peers::{Fake, OTHER, OldTls, SERVICE, Sushy, UUID, Wrong, device};
 use tokio::sync::Notify;
@@ -25,11 +25,11 @@ use tokio::time::Instant;
 
 const DEADLINE: Duration = Duration::from_secs(4);
 
-async fn run(device: &mut Redfish, command: DeviceCommand) -> Result<DeviceResponse, DeviceError> {
+async fn run(device: &mut RedfishDriver, command: DeviceCommand) -> Result<DeviceResponse, DeviceError> {
     within(device, command, DEADLINE).await
 }
 
-fn with_session(fake: &Fake) -> Redfish {
+fn with_session(fake: &Fake) -> RedfishDriver {
     device(fake.address, None, "session", "secret", UUID)
 }
 
@@ -38,7 +38,7 @@ fn with_session(fake: &Fake) -> Redfish {
 async fn the_emulator_switches_the_system_of_this_uuid_over_tls_in_its_own_time() {
     let sushy = Sushy::start();
     // Before the service is known, it shows its certificate.
-    let shown = Certificate::of(sushy.address).await.unwrap();
+    let shown = ServerCertificate::fetch(sushy.address).await.unwrap();
     assert_eq!((shown.pem(), shown.to_string()), (sushy.certificate(), sushy.fingerprint()));
     let tls = || Some(sushy.tls("127.0.0.1"));
     let mut a = device(sushy.address, tls(), "basic", "secret", UUID);
@@ -129,12 +129,12 @@ async fn a_reader_of_sensors_takes_no_session_and_reads_only_its_own_system() {
         let cluster = crate::configured::cluster_with("redfish", &settings);
         let device = &cluster.devices[0];
         let load = |_: &_| Ok(Secret::new(b"secret".to_vec()));
-        let around = Surroundings {
-            load: &load,
-            read: &|path| std::fs::read(path),
+        let around = DriverContext {
+            load_secret: &load,
+            read_file: &|path| std::fs::read(path),
             cluster: &cluster,
-            fences: device.target_host,
-            me: None,
+            fenced_host: device.target_host,
+            local_host: None,
         };
         let Some(Ok(RemoteBmc::Redfish(reader))) = sensors::open(device, &around) else {
             panic!("no reader")
@@ -142,10 +142,10 @@ async fn a_reader_of_sensors_takes_no_session_and_reads_only_its_own_system() {
         reader
     };
     let mut own = reader(UUID);
-    let system = own.system(DEADLINE).await.unwrap();
+    let system = own.find_system_path(DEADLINE).await.unwrap();
     assert_eq!(own.get(&system, DEADLINE).await.unwrap().unwrap()["PowerState"], "On");
     assert_eq!(own.get("/redfish/v1/Chassis/none", DEADLINE).await, Ok(None));
-    assert!(matches!(reader(OTHER).system(DEADLINE).await, Err(DeviceError::WrongIdentity { .. })));
+    assert!(matches!(reader(OTHER).find_system_path(DEADLINE).await, Err(DeviceError::WrongIdentity { .. })));
     assert_eq!(fake.state().logins, 0);
 }
 
@@ -319,7 +319,7 @@ async fn what_is_old_about_the_tls_of_a_bmc_is_named_with_the_way_out() {
         let mut device = device(old.address, Some(old.pinned()), "session", "secret", UUID);
         for failure in [
             run(&mut device, DeviceCommand::VerifyPath).await.unwrap_err(),
-            Certificate::of(old.address).await.unwrap_err(),
+            ServerCertificate::fetch(old.address).await.unwrap_err(),
         ] {
             let words = failure.to_string();
             assert!(words.contains(cause) && words.contains("kind = \"ipmi\""), "{cause}: {words}");
@@ -552,7 +552,7 @@ async fn safe_2_an_order_without_a_quorum_is_not_sent() {
     let mut device = with_session(&fake);
     assert!(run(&mut device, DeviceCommand::VerifyPath).await.is_ok());
     let send_deadline = SendDeadline::new(u64::MAX, || 1);
-    send_deadline.end();
+    send_deadline.expire();
     let warrant = Warrant { send_deadline: Some(send_deadline), ..(Instant::now() + DEADLINE).into() };
     assert_eq!(device.run(DeviceCommand::Off, warrant).await, Err(DeviceError::Cancelled));
     assert!(fake.state().orders.is_empty());

@@ -5,7 +5,7 @@ use crate::enforcing;
 
 use enforcing::points::{checking, route};
 use enforcing::{FLOWS, Flow, STOPPED, datagram, datagram_of_service, holds_for, no_datagram, reads, run};
-use palisade_devices::Device as _;
+use palisade_devices::FenceDriver as _;
 use palisade_ladder::{DeviceCommand, DeviceError, DeviceReading, DeviceResponse};
 
 #[tokio::test]

@@ -17,8 +17,8 @@ use std::time::Duration;
 
 use iscsi::{CLUSTER, DEADLINE, Host, Place, Tgt, device, life, name_of, open, reads, run};
 use outcome::in_time;
-use palisade_devices::scsi::{Key, Me, Request, Scsi, ScsiConfig};
-use palisade_devices::{Device as _, SendDeadline, Warrant};
+use palisade_devices::scsi::{FenceSender, ReservationKey, ScsiConfig, ScsiDriver, ScsiRequest};
+use palisade_devices::{FenceDriver as _, SendDeadline, Warrant};
 use palisade_ladder::{DeviceCommand, DeviceError, DeviceReading, DeviceResponse};
 use palisade_proto::HostId;
 use tokio::time::Instant;
@@ -31,7 +31,7 @@ const TARGETS: &str = "PALISADE_ISCSI=PORTAL,IQN,LUN names a target that does PR
 fn by_hand(host: &Host, path: usize, (action, kind): (u8, u8), key: [u8; 8], new: [u8; 8]) {
     let cdb = vec![0x5f, action, kind, 0, 0, 0, 0, 0, 24, 0];
     let out = [key, new, [0; 8]].concat();
-    let request = Request { cdb, out, expect: 0, within: Duration::from_secs(5) };
+    let request = ScsiRequest { cdb, data_out: out, max_reply_len: 0, timeout: Duration::from_secs(5) };
     let session = host.session(path);
     let mut session = session.lock().unwrap();
     let done = (0..8).any(|_| session.command(&request).unwrap().status == 0);
@@ -74,7 +74,7 @@ async fn a_member_makes_a_lost_reservation_again() {
         Err(DeviceError::NotReserved { .. })
     ));
     assert!(x.writes(0));
-    let warrant = Warrant { writers: vec![life(0, 1)], ..(Instant::now() + DEADLINE).into() };
+    let warrant = Warrant { protected_writers: vec![life(0, 1)], ..(Instant::now() + DEADLINE).into() };
     assert_eq!(own.run(DeviceCommand::On, warrant).await, Ok(DeviceResponse::Acknowledged));
     let tested = run(&mut own, DeviceCommand::VerifyPath, None).await;
     assert!(
@@ -93,7 +93,11 @@ async fn a_host_that_was_cut_in_this_boot_is_not_let_in_before_it_reboots() {
     open(&b, &places, life(1, 1)).await;
     let luns = [places[0].name.clone()];
     let config = ScsiConfig::new(reservations(&luns), CLUSTER, HostId::new(0).unwrap());
-    let mut second = Scsi::new(config, Some(Me { life: life(0, 2), first_of_boot: false }), a.clone());
+    let mut second = ScsiDriver::new(
+        config,
+        Some(FenceSender { incarnation: life(0, 2), is_first_since_boot: false }),
+        a.clone(),
+    );
     let refused = run(&mut second, DeviceCommand::On, Some(life(0, 2))).await.unwrap_err();
     assert!(refused.to_string().contains("Reboot this host"), "{refused}");
     assert!(!a.writes(0));
@@ -218,7 +222,7 @@ async fn silence_ends_by_the_deadline() {
     tgt.freeze(true);
     for command in [DeviceCommand::Read, DeviceCommand::VerifyPath, DeviceCommand::Off, DeviceCommand::Read] {
         let deadline = Instant::now() + Duration::from_millis(100);
-        let warrant = Warrant { whom: Some(life(0, 1)), ..deadline.into() };
+        let warrant = Warrant { target_incarnation: Some(life(0, 1)), ..deadline.into() };
         let outcome = in_time("a frozen target", &mut of_a, command, warrant).await;
         assert!(
             matches!(outcome, Err(DeviceError::NoAnswer { .. } | DeviceError::Unreachable { .. })),
@@ -255,14 +259,14 @@ async fn safe_2_each_order_is_checked_right_before_it_is_sent() {
         before_order: Arc::new(move || {
             // The first registration is on its way: from here on nothing more may be.
             count.fetch_add(1, Ordering::SeqCst);
-            lost.end();
+            lost.expire();
         }),
         ..a
     };
     let mut own = device(&a, &places, 0, life(0, 1));
     let warrant = Warrant {
         send_deadline: Some(send_deadline),
-        whom: Some(life(0, 1)),
+        target_incarnation: Some(life(0, 1)),
         ..(Instant::now() + DEADLINE).into()
     };
     assert_eq!(own.run(DeviceCommand::On, warrant).await, Err(DeviceError::Cancelled));
@@ -337,7 +341,7 @@ async fn lio_one_path_that_keeps_a_key_is_no_proof() {
     open(&b, &places, life(1, 1)).await;
     let mut of_a = device(&b, &places, 0, life(1, 1));
     // By hand, behind our back: it has a key of another life of a.
-    let key = Key::of(CLUSTER, life(0, 9)).to_string();
+    let key = ReservationKey::for_incarnation(CLUSTER, life(0, 9)).to_string();
     let key = u64::from_str_radix(key.trim_start_matches("0x"), 16).unwrap().to_be_bytes();
     by_hand(&other, 0, REGISTER_AND_IGNORE, [0; 8], key);
     assert_eq!(run(&mut of_a, DeviceCommand::Off, Some(life(0, 1))).await, Ok(DeviceResponse::Acknowledged));

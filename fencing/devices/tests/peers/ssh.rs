@@ -18,8 +18,8 @@ use std::time::Duration;
 
 use enforcing::points::nft;
 use enforcing::{Lab, SSHD, known_at, reads, run};
-use palisade_devices::nft::Nft;
-use palisade_devices::{Device as _, SendDeadline, Warrant};
+use palisade_devices::nft::NftDriver;
+use palisade_devices::{FenceDriver as _, SendDeadline, Warrant};
 use palisade_ladder::{DeviceCommand, DeviceError, DeviceReading, DeviceResponse};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
@@ -27,7 +27,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use wire::{Fault, Link, Place};
 
-fn device(ssh: &str) -> Nft {
+fn device(ssh: &str) -> NftDriver {
     nft(ssh, &["10.0.0.2"])
 }
 

@@ -16,8 +16,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use outcome::within;
-use palisade_devices::switch::Switch;
-use palisade_devices::{Device as _, SendDeadline, Warrant};
+use palisade_devices::switch::SwitchDriver;
+use palisade_devices::{FenceDriver as _, SendDeadline, Warrant};
 use palisade_ladder::{DeviceCommand, DeviceError, DeviceReading, DeviceResponse};
 use switch_peers::{
     AGENT, AUTH, DEADLINE, PRIV, agent, at_port, boot, boot_with, community, index, run, set_alias, tool,
@@ -63,7 +63,7 @@ fn holds_for(looks: u64) -> Warrant {
 }
 
 /// Reads until it is so, as the ladder does: snmpd tells an interface's operational status some seconds late.
-async fn comes_to_read(device: &mut Switch, wanted: DeviceReading) {
+async fn comes_to_read(device: &mut SwitchDriver, wanted: DeviceReading) {
     let until = Instant::now() + DEADLINE;
     loop {
         match run(device, DeviceCommand::Read).await {
@@ -74,7 +74,7 @@ async fn comes_to_read(device: &mut Switch, wanted: DeviceReading) {
     }
 }
 
-async fn proven(device: &mut Switch) -> (String, bool) {
+async fn proven(device: &mut SwitchDriver) -> (String, bool) {
     match run(device, DeviceCommand::VerifyPath).await {
         Ok(DeviceResponse::PathVerified(proven)) => (proven.identity.0, proven.may_fence),
         other => panic!("{other:?}"),

@@ -30,9 +30,9 @@ use haproxy_peers::HOST_B;
 use hypervisor_peers::UUID as MACHINE;
 use outcome::{in_time, name};
 use palisade_config::{CipherSuite, Privilege};
-use palisade_devices::ipmi::Ipmi;
-use palisade_devices::ssh::{Enforcing, Point};
-use palisade_devices::{Device, SendDeadline, Warrant};
+use palisade_devices::ipmi::IpmiDriver;
+use palisade_devices::ssh::{BlockDriver, HostBlocker};
+use palisade_devices::{FenceDriver, SendDeadline, Warrant};
 use palisade_ladder::{DeviceCommand, DeviceError, DeviceReading, DeviceResponse};
 use redfish_peers::{Fake, Sushy, UUID};
 use switch_peers::{AUTH, PRIV, at_port, community, user};
@@ -52,7 +52,12 @@ const FIRST_COPY: Duration = Duration::from_millis(200);
 type Row = (Fault, Duration, &'static [&'static str]);
 
 /// Each command ends in time with one of the names. `begin` begins the fault anew.
-async fn each_is_named<D: Device>(kind: &str, row: Row, device: &mut D, mut begin: impl AsyncFnMut(&mut D)) {
+async fn each_is_named<D: FenceDriver>(
+    kind: &str,
+    row: Row,
+    device: &mut D,
+    mut begin: impl AsyncFnMut(&mut D),
+) {
     let (fault, wait, expected) = row;
     for command in [DeviceCommand::VerifyPath, DeviceCommand::Read, DeviceCommand::Off] {
         begin(device).await;
@@ -63,12 +68,12 @@ async fn each_is_named<D: Device>(kind: &str, row: Row, device: &mut D, mut begi
     }
 }
 
-async fn run(device: &mut impl Device, command: DeviceCommand) -> Result<DeviceResponse, DeviceError> {
+async fn run(device: &mut impl FenceDriver, command: DeviceCommand) -> Result<DeviceResponse, DeviceError> {
     device.run(command, (Instant::now() + WAIT).into()).await
 }
 
 /// How much of its peer's answers a reading takes: of a device that is new, or has proven its path.
-async fn whole(device: &mut impl Device, is_warm: bool, condition: &Condition) -> usize {
+async fn whole(device: &mut impl FenceDriver, is_warm: bool, condition: &Condition) -> usize {
     if is_warm {
         assert!(run(device, DeviceCommand::VerifyPath).await.is_ok());
     }
@@ -84,7 +89,7 @@ struct Names {
 }
 
 /// A device over connections. No order leaves before its peer was looked at, so whatever goes wrong it stays on.
-async fn over_connections<D: Device>(
+async fn over_connections<D: FenceDriver>(
     kind: &str,
     names: Names,
     (near, peer): (&Place, &Place),
@@ -127,7 +132,7 @@ thread_local! {
 }
 
 /// Nor is it called by a name that says that nothing was done.
-async fn an_order_whose_answer_breaks_off_is_in_doubt<D: Device>(
+async fn an_order_whose_answer_breaks_off_is_in_doubt<D: FenceDriver>(
     kind: &str,
     (near, peer): (&Place, &Place),
     device: impl Fn(&Place) -> D,
@@ -158,7 +163,7 @@ async fn an_order_whose_answer_breaks_off_is_in_doubt<D: Device>(
 }
 
 /// A device over datagrams: what comes is no answer, so only the deadline ends it.
-async fn over_datagrams<D: Device>(kind: &str, peer: SocketAddr, device: impl Fn(SocketAddr) -> D) {
+async fn over_datagrams<D: FenceDriver>(kind: &str, peer: SocketAddr, device: impl Fn(SocketAddr) -> D) {
     for is_warm in [false, true] {
         let (_proxy, condition, address) = proxy(peer).await;
         let half = loop {
@@ -233,7 +238,7 @@ async fn ipmi() {
     let bmc = Bmc::pyghmi();
     let device = |address| {
         let user = (USER, PASSWORD);
-        Ipmi::new(common::config(address, CipherSuite::Suite17, user, None, Privilege::Operator, GUID))
+        IpmiDriver::new(common::config(address, CipherSuite::Suite17, user, None, Privilege::Operator, GUID))
     };
     over_datagrams("ipmi", bmc.address, device).await;
 }
@@ -328,7 +333,7 @@ fn without_penalties() -> Lab {
 }
 
 /// A point of a host that is reached over ssh.
-async fn over_ssh<P: Point>(kind: &str, lab: &Lab, device: impl Fn(&str) -> Enforcing<P>) {
+async fn over_ssh<P: HostBlocker>(kind: &str, lab: &Lab, device: impl Fn(&str) -> BlockDriver<P>) {
     let names = Names { garbage: &["garbage", "unreachable"], half: &["unreachable", "garbage"] };
     let sshd = Place::Address(SSHD.parse().unwrap());
     over_connections(kind, names, (&Place::any(), &sshd), |at| {

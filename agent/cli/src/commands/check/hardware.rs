@@ -9,7 +9,7 @@ use std::time::Duration;
 use clap::Args;
 use palisade_agent::{fences, identity, watchdog};
 use palisade_core::config::{Cluster, Device};
-use palisade_devices::survey::{Survey, Transcript, survey};
+use palisade_devices::survey::{DeviceSurvey, SurveyTranscript, survey_device};
 use palisade_ladder::{DeviceError as DeviceFailure, DeviceResponse};
 
 use crate::command::{Ended, Failure, failed, print, write_new};
@@ -74,16 +74,16 @@ pub(crate) fn run(options: &Options) -> Ended {
 }
 
 /// One device after the other: the hosts of a chassis share one BMC.
-fn read(cluster: &Cluster, device: &Device) -> Result<Survey, String> {
+fn read(cluster: &Cluster, device: &Device) -> Result<DeviceSurvey, String> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .map_err(|error| error.to_string())?;
     let me = identity::host_in(cluster).map(|host| host.id);
-    Ok(runtime.block_on(fences::with_surroundings(device, cluster, me, survey)?))
+    Ok(runtime.block_on(fences::with_surroundings(device, cluster, me, survey_device)?))
 }
 
-fn record(folder: Option<&Path>, number: u32, transcript: Option<&Transcript>) -> Result<(), String> {
+fn record(folder: Option<&Path>, number: u32, transcript: Option<&SurveyTranscript>) -> Result<(), String> {
     let Some((folder, transcript)) = folder.zip(transcript) else { return Ok(()) };
     let path = folder.join(format!("bmc-{number}.json"));
     let text = serde_json::to_string_pretty(transcript).map_err(|error| error.to_string())?;
@@ -92,9 +92,13 @@ fn record(folder: Option<&Path>, number: u32, transcript: Option<&Transcript>) -
 }
 
 /// The lines for the administrator, which may name the machine.
-fn tell(device: &Device, host: &str, Survey { answer, took, transcript }: Survey) -> Result<(), String> {
+fn tell(
+    device: &Device,
+    host: &str,
+    DeviceSurvey { answer, duration: took, transcript }: DeviceSurvey,
+) -> Result<(), String> {
     let proven = verdict(device, answer)?;
-    let findings = transcript.map(|transcript| transcript.findings);
+    let findings = transcript.map(|transcript| transcript.description);
     let model =
         findings.as_ref().map_or_else(|| format!("a device of kind `{}`", device.kind.name()), makers::model);
     print(&format!("{}: OK, reads `{}` ({model})\n", device.name, power(proven.reading)));
@@ -110,7 +114,7 @@ fn tell(device: &Device, host: &str, Survey { answer, took, transcript }: Survey
 }
 
 /// The line of the report. The words of a failure may have an address or a UUID, so only its kind is told.
-fn row(device: &Device, Survey { answer, took, transcript }: &Survey) -> String {
+fn row(device: &Device, DeviceSurvey { answer, duration: took, transcript }: &DeviceSurvey) -> String {
     let result = match answer {
         Ok(DeviceResponse::PathVerified(proven)) if proven.may_fence => {
             format!("login, identity and the reading `{}` in {} ms", power(proven.reading), took.as_millis())
@@ -133,7 +137,7 @@ fn row(device: &Device, Survey { answer, took, transcript }: &Survey) -> String 
     };
     let model = transcript
         .as_ref()
-        .map(|transcript| format!("{}: ", makers::model(&transcript.findings)))
+        .map(|transcript| format!("{}: ", makers::model(&transcript.description)))
         .unwrap_or_default();
     format!("| `{}` | {}{result} | switching |\n", device.kind.name(), model.replace('|', " "))
 }

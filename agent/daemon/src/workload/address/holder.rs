@@ -104,7 +104,7 @@ impl Keeping {
             let pause = if times < SOON_TIMES { SOON } else { REFRESH };
             let work = async {
                 // Its interface may have another MAC address than before.
-                if let Some(at) = at.filter(|_| self.options.quorum.holds())
+                if let Some(at) = at.filter(|_| self.options.quorum.is_valid())
                     && let Err(error) = announce(&at, ip, &self.options).await
                 {
                     tracing::warn!(%ip, interface = at.name, %error, "cannot announce an address, so clients may not find it yet");
@@ -130,7 +130,7 @@ impl Keeping {
                     return false;
                 }
                 // SAFE-1: checked right before, as nothing waits in between.
-                if self.options.quorum.holds() {
+                if self.options.quorum.is_valid() {
                     match netlink::add(ip, place.at.prefix, at.index) {
                         Ok(()) => {
                             tracing::warn!(
@@ -174,7 +174,7 @@ impl Keeping {
             return;
         }
         let wanted = lock(&self.is_wanted);
-        if *wanted && self.options.quorum.holds() {
+        if *wanted && self.options.quorum.is_valid() {
             let moved =
                 netlink::remove(ip, at.prefix, at.index).and_then(|()| netlink::add(ip, at.prefix, at.index));
             if let Err(error) = moved {

@@ -4,8 +4,8 @@ use palisade_config::CipherSuite;
 use palisade_ladder::DeviceReading;
 use palisade_proto::fuzz::FuzzInput;
 
-use super::super::crypto::{Algorithms as _, SessionKeys};
-use super::super::rmcp::{self, Payload};
+use super::super::crypto::{CipherAlgorithms as _, SessionKeys};
+use super::super::rmcp::{self, PayloadType};
 
 /// As configured for the driver.
 pub(super) const GUID: [u8; 16] = [0xa1; 16];
@@ -15,15 +15,15 @@ const BMC_RANDOM: [u8; 16] = [0x22; 16];
 const CHASSIS: u8 = 0x00;
 const APP: u8 = 0x06;
 
-/// What it has said in answers that the driver must believe, since the last [`BmcStatements::default`].
+/// What it has said in answers that the driver must believe, since the last [`BmcTranscript::default`].
 #[derive(Default)]
-pub(super) struct BmcStatements {
+pub(super) struct BmcTranscript {
     /// Readings of the power.
     pub(super) readings: Vec<DeviceReading>,
     /// Acknowledged orders: true is on.
-    pub(super) acknowledged: Vec<bool>,
+    pub(super) acknowledged_orders: Vec<bool>,
     /// Orders that came, each copy.
-    pub(super) ordered: Vec<bool>,
+    pub(super) received_orders: Vec<bool>,
 }
 
 /// One login that got as far as Open Session.
@@ -35,13 +35,13 @@ struct Login {
     user: Vec<u8>,
 }
 
-pub(super) struct Bmc<'script> {
+pub(super) struct ScriptedBmc<'script> {
     script: FuzzInput<'script>,
     suite: CipherSuite,
     guid: [u8; 16],
     /// The GUID of the configuration was said under a seal, or in a proven login.
-    pub(super) named_itself: bool,
-    pub(super) told: BmcStatements,
+    pub(super) has_sent_guid: bool,
+    pub(super) transcript: BmcTranscript,
     power: bool,
     sessions: u8,
     sequence: u32,
@@ -60,14 +60,14 @@ enum Turn {
     Noise,
 }
 
-impl<'script> Bmc<'script> {
+impl<'script> ScriptedBmc<'script> {
     pub(super) fn new(suite: CipherSuite, guid: [u8; 16], script: FuzzInput<'script>) -> Self {
         Self {
             script,
             suite,
             guid,
-            named_itself: false,
-            told: BmcStatements::default(),
+            has_sent_guid: false,
+            transcript: BmcTranscript::default(),
             power: true,
             sessions: 0,
             sequence: 0,
@@ -77,7 +77,7 @@ impl<'script> Bmc<'script> {
     }
 
     /// What it sends back for one datagram.
-    pub(super) fn hear(&mut self, datagram: &[u8]) -> Vec<Vec<u8>> {
+    pub(super) fn handle_datagram(&mut self, datagram: &[u8]) -> Vec<Vec<u8>> {
         let turn = match self.script.read_u8() {
             0x00..=0x8f => Turn::Honest,
             0x90..=0x9f => Turn::Silent,
@@ -102,7 +102,7 @@ impl<'script> Bmc<'script> {
     }
 
     fn answer(&mut self, datagram: &[u8], turn: &Turn) -> Option<Vec<u8>> {
-        if let Ok(body) = rmcp::parse_login(Payload::OpenSessionRequest, datagram) {
+        if let Ok(body) = rmcp::parse_login(PayloadType::OpenSessionRequest, datagram) {
             self.login = Some(Login {
                 tag: body[0],
                 console: body[4..8].try_into().ok()?,
@@ -111,28 +111,28 @@ impl<'script> Bmc<'script> {
                 user: Vec::new(),
             });
             self.sessions = self.sessions.wrapping_add(1).max(1);
-            let [a, i, c] = self.suite.algorithms();
+            let [a, i, c] = self.suite.algorithm_ids();
             let mut rest = vec![self.sessions, 7, 7, 7];
             rest.extend([0, 0, 0, 8, a, 0, 0, 0, 1, 0, 0, 8, i, 0, 0, 0, 2, 0, 0, 8, c, 0, 0, 0]);
-            return self.login_answer(Payload::OpenSessionResponse, rest, turn);
+            return self.login_answer(PayloadType::OpenSessionResponse, rest, turn);
         }
-        if let Ok(body) = rmcp::parse_login(Payload::Rakp1, datagram) {
+        if let Ok(body) = rmcp::parse_login(PayloadType::Rakp1, datagram) {
             let login = self.login.as_mut()?;
             login.console_random = body[8..24].try_into().ok()?;
             (login.role, login.user) = (body[24], body[28..].to_vec());
             let proof = self.proof_2()?;
             let rest = [&BMC_RANDOM[..], &self.guid, &proof].concat();
-            return self.login_answer(Payload::Rakp2, rest, turn);
+            return self.login_answer(PayloadType::Rakp2, rest, turn);
         }
-        if let Ok(body) = rmcp::parse_login(Payload::Rakp3, datagram) {
+        if let Ok(body) = rmcp::parse_login(PayloadType::Rakp3, datagram) {
             if body[1] != 0 {
                 return None;
             }
             let rest = self.finish()?;
-            return self.login_answer(Payload::Rakp4, rest, turn);
+            return self.login_answer(PayloadType::Rakp4, rest, turn);
         }
         let (_, request) =
-            rmcp::open(self.keys.as_ref()?, u32::from_le_bytes(self.bmc_session()), datagram).ok()?;
+            rmcp::unseal(self.keys.as_ref()?, u32::from_le_bytes(self.bmc_session()), datagram).ok()?;
         self.execute(&request, turn)
     }
 
@@ -140,7 +140,7 @@ impl<'script> Bmc<'script> {
         [self.sessions, 7, 7, 7]
     }
 
-    fn login_answer(&mut self, payload: Payload, mut rest: Vec<u8>, turn: &Turn) -> Option<Vec<u8>> {
+    fn login_answer(&mut self, payload: PayloadType, mut rest: Vec<u8>, turn: &Turn) -> Option<Vec<u8>> {
         let login = self.login.as_ref()?;
         let status = if matches!(turn, Turn::Code) { self.script.read_u8() } else { 0 };
         if matches!(turn, Turn::Lying) {
@@ -169,7 +169,7 @@ impl<'script> Bmc<'script> {
         let key = self.suite.mac(PASSWORD, &parts);
         let proof = self.suite.mac(key.bytes(), &[&login.console_random, &self.bmc_session(), &self.guid]);
         self.keys = Some(SessionKeys::derive(self.suite, key.bytes()));
-        self.named_itself |= self.guid == GUID;
+        self.has_sent_guid |= self.guid == GUID;
         Some(proof.truncated(self.suite.tag_len()).to_vec())
     }
 
@@ -180,7 +180,7 @@ impl<'script> Bmc<'script> {
             (CHASSIS, 0x01) => vec![u8::from(self.power), 0, 0],
             (CHASSIS, 0x02) => {
                 let on = data.first() == Some(&1);
-                self.told.ordered.push(on);
+                self.transcript.received_orders.push(on);
                 self.power = on;
                 Vec::new()
             }
@@ -208,14 +208,14 @@ impl<'script> Bmc<'script> {
     fn note(&mut self, netfn: u8, command: u8, data: &[u8], completion: u8, answer: &[u8]) {
         match (netfn, command, completion) {
             (CHASSIS, 0x01, 0) if answer.len() >= 3 => {
-                self.told.readings.push(if answer[0] & 1 == 1 {
+                self.transcript.readings.push(if answer[0] & 1 == 1 {
                     DeviceReading::On
                 } else {
                     DeviceReading::Off
                 });
             }
-            (CHASSIS, 0x02, 0 | 0xcf) => self.told.acknowledged.push(data.first() == Some(&1)),
-            (APP, 0x37, 0) if answer == GUID => self.named_itself = true,
+            (CHASSIS, 0x02, 0 | 0xcf) => self.transcript.acknowledged_orders.push(data.first() == Some(&1)),
+            (APP, 0x37, 0) if answer == GUID => self.has_sent_guid = true,
             _ => {}
         }
     }

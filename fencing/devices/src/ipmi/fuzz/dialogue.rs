@@ -9,11 +9,11 @@ use palisade_proto::fuzz::{FuzzInput, assert_printable};
 use tokio::net::UdpSocket;
 use tokio::time::Instant;
 
-use super::super::session::ORDER_COPIES_MAX;
-use super::super::{Ipmi, IpmiConfig};
-use super::bmc::{Bmc, BmcStatements, GUID, PASSWORD, USER};
+use super::super::session::MAX_TRANSMISSIONS;
+use super::super::{IpmiConfig, IpmiDriver};
+use super::bmc::{BmcTranscript, GUID, PASSWORD, ScriptedBmc, USER};
 use crate::configured::configured;
-use crate::{Device, Secret, Warrant};
+use crate::{FenceDriver, Secret, Warrant};
 
 /// Commands of one dialogue.
 const COMMANDS_MAX: usize = 6;
@@ -36,7 +36,7 @@ pub fn ipmi_dialogue(bytes: &[u8]) {
         let socket = UdpSocket::bind("127.0.0.1:0").await.expect("no socket");
         let suite = if setup & 1 == 0 { CipherSuite::Suite3 } else { CipherSuite::Suite17 };
         let guid = if setup & 0xf0 == 0xf0 { [0xb2; 16] } else { GUID };
-        let bmc = RefCell::new(Bmc::new(suite, guid, bytes));
+        let bmc = RefCell::new(ScriptedBmc::new(suite, guid, bytes));
         let address = socket.local_addr().expect("no address");
         let hex = hex::encode(GUID);
         let settings = format!(
@@ -45,7 +45,7 @@ pub fn ipmi_dialogue(bytes: &[u8]) {
         );
         let DeviceKind::Ipmi(settings) = configured("ipmi", &settings) else { unreachable!() };
         let config = IpmiConfig::new(settings, Secret::new(PASSWORD.to_vec()), None);
-        let mut device = Ipmi::new(config.expect("a sound configuration"));
+        let mut device = IpmiDriver::new(config.expect("a sound configuration"));
         tokio::select! {
             // In this order, always: a run repeats exactly.
             biased;
@@ -55,10 +55,10 @@ pub fn ipmi_dialogue(bytes: &[u8]) {
     });
 }
 
-async fn serve(socket: &UdpSocket, bmc: &RefCell<Bmc<'_>>) {
+async fn serve(socket: &UdpSocket, bmc: &RefCell<ScriptedBmc<'_>>) {
     let mut buffer = [0; 1024];
     while let Ok((len, from)) = socket.recv_from(&mut buffer).await {
-        let answers = bmc.borrow_mut().hear(&buffer[..len]);
+        let answers = bmc.borrow_mut().handle_datagram(&buffer[..len]);
         for answer in answers {
             // A console that is gone is none of the BMC's business.
             let _ = socket.send_to(&answer, from).await;
@@ -66,7 +66,7 @@ async fn serve(socket: &UdpSocket, bmc: &RefCell<Bmc<'_>>) {
     }
 }
 
-async fn converse(device: &mut Ipmi, commands: &[u8], bmc: &RefCell<Bmc<'_>>) {
+async fn converse(device: &mut IpmiDriver, commands: &[u8], bmc: &RefCell<ScriptedBmc<'_>>) {
     let mut just_read = None;
     for command in commands {
         let command = match command % 4 {
@@ -75,7 +75,7 @@ async fn converse(device: &mut Ipmi, commands: &[u8], bmc: &RefCell<Bmc<'_>>) {
             2 => DeviceCommand::VerifyPath,
             _ => DeviceCommand::On,
         };
-        bmc.borrow_mut().told = BmcStatements::default();
+        bmc.borrow_mut().transcript = BmcTranscript::default();
         let began = Instant::now();
         let result = device.run(command, Warrant::from(began + DEADLINE)).await;
         let took = began.elapsed();
@@ -93,29 +93,31 @@ fn judge(
     command: DeviceCommand,
     result: &Result<DeviceResponse, DeviceError>,
     just_read: Option<DeviceReading>,
-    bmc: &Bmc<'_>,
+    bmc: &ScriptedBmc<'_>,
 ) {
-    let (told, on) = (&bmc.told, command == DeviceCommand::On);
+    let (told, on) = (&bmc.transcript, command == DeviceCommand::On);
     let wanted = if on { DeviceReading::On } else { DeviceReading::Off };
     assert!(
-        bmc.named_itself || told.ordered.is_empty(),
+        bmc.has_sent_guid || told.received_orders.is_empty(),
         "SAFE-4: a power command was sent to a BMC that had not proven its GUID"
     );
     assert!(
-        told.ordered.len() <= ORDER_COPIES_MAX as usize + BUSY_MAX,
+        told.received_orders.len() <= MAX_TRANSMISSIONS as usize + BUSY_MAX,
         "the power command was sent {} times",
-        told.ordered.len()
+        told.received_orders.len()
     );
     match command {
-        DeviceCommand::Off | DeviceCommand::On => assert!(told.ordered.iter().all(|ordered| *ordered == on)),
+        DeviceCommand::Off | DeviceCommand::On => {
+            assert!(told.received_orders.iter().all(|ordered| *ordered == on))
+        }
         DeviceCommand::Read | DeviceCommand::VerifyPath => assert!(
-            told.ordered.is_empty(),
+            told.received_orders.is_empty(),
             "a power command was sent, although only the power state was requested"
         ),
     }
     match result {
         Ok(DeviceResponse::Acknowledged) => assert!(
-            told.acknowledged.contains(&on),
+            told.acknowledged_orders.contains(&on),
             "the driver reported an acknowledgement that the BMC has not sent"
         ),
         Ok(DeviceResponse::AlreadyInState) => assert!(
@@ -128,7 +130,7 @@ fn judge(
             "SAFE-4: the driver reported the power state {power:?}, which the BMC has not sent"
         ),
         Ok(DeviceResponse::PathVerified(proven)) => {
-            assert!(bmc.named_itself && proven.may_fence);
+            assert!(bmc.has_sent_guid && proven.may_fence);
             assert_eq!(proven.identity.0, "a1".repeat(16));
         }
         Err(failure) => assert_printable(failure),

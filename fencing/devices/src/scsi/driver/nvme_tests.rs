@@ -9,7 +9,7 @@ use palisade_proto::HostId;
 use tokio::time::Instant;
 
 use super::super::io_path::NvmePath;
-use super::super::nvme::{NvmeReply, NvmeRequest, Queue};
+use super::super::nvme::{NvmeQueue, NvmeReply, NvmeRequest};
 use super::*;
 use crate::configured::reservations;
 
@@ -20,7 +20,7 @@ const UUID: [u8; 16] =
 /// What stands on the namespace.
 #[derive(Default)]
 struct State {
-    registered: BTreeMap<[u8; 16], Key>,
+    registered: BTreeMap<[u8; 16], ReservationKey>,
     holder: Option<[u8; 16]>,
     /// Orders that changed nothing count as well.
     orders: u32,
@@ -44,7 +44,7 @@ struct Route(World, [u8; 16]);
 /// As many paths as there are identifiers.
 struct Of(World, Vec<[u8; 16]>);
 
-impl Fabric for Of {
+impl StorageFabric for Of {
     fn paths(&self, lun: &str) -> Result<Vec<IoPath>, DeviceError> {
         assert_eq!(lun, DISK);
         Ok(self.1.iter().map(|host| IoPath::Nvme(Box::new(Route(self.0.clone(), *host)))).collect())
@@ -58,25 +58,25 @@ impl NvmePath for Route {
         "/dev/nvme0n1"
     }
 
-    fn command(&mut self, request: &NvmeRequest) -> Result<NvmeReply, DeviceError> {
+    fn execute(&mut self, request: &NvmeRequest) -> Result<NvmeReply, DeviceError> {
         let mut state = self.0.state();
         let status = |status| Ok(NvmeReply { status, data: Vec::new() });
         let filled = |parts: &[(usize, &[u8])]| {
-            let mut data = vec![0; request.expect];
+            let mut data = vec![0; request.reply_len];
             for (at, bytes) in parts {
                 data[*at..*at + bytes.len()].copy_from_slice(bytes);
             }
             Ok(NvmeReply { status: 0, data })
         };
-        let key = |at: usize| Key::from_le_bytes(request.out[at..at + 8].try_into().unwrap());
+        let key = |at: usize| ReservationKey::from_le_bytes(request.data_out[at..at + 8].try_into().unwrap());
         let (plain_controller, plain) = state.plain;
         match (request.queue, request.opcode, request.dwords[0]) {
-            (Queue::Admin, 0x06, 1) => filled(&[(520, &[if plain_controller { 0x0c } else { 0x2c }])]),
-            (Queue::Admin, 0x06, 0) => filled(&[(31, &[if plain { 0 } else { 0xfe }])]),
-            (Queue::Admin, 0x06, 3) => filled(&[(0, &[3, 16]), (4, &UUID)]),
-            (Queue::Admin, 0x0a, 0x81) => filled(&[(0, &self.1)]),
-            (Queue::Io, _, _) if plain || plain_controller => status(0x4001),
-            (Queue::Io, 0x0e, _) => {
+            (NvmeQueue::Admin, 0x06, 1) => filled(&[(520, &[if plain_controller { 0x0c } else { 0x2c }])]),
+            (NvmeQueue::Admin, 0x06, 0) => filled(&[(31, &[if plain { 0 } else { 0xfe }])]),
+            (NvmeQueue::Admin, 0x06, 3) => filled(&[(0, &[3, 16]), (4, &UUID)]),
+            (NvmeQueue::Admin, 0x0a, 0x81) => filled(&[(0, &self.1)]),
+            (NvmeQueue::Io, _, _) if plain || plain_controller => status(0x4001),
+            (NvmeQueue::Io, 0x0e, _) => {
                 let count = u8::try_from(state.registered.len()).unwrap();
                 let kind = if state.holder.is_some() { 3 } else { 0 };
                 let entries = state.registered.iter().enumerate().map(|(at, (host, key))| {
@@ -92,7 +92,7 @@ impl NvmePath for Route {
                 parts.extend(entries.iter().map(|(at, entry)| (*at, entry.as_slice())));
                 filled(&parts)
             }
-            (Queue::Io, opcode, dword) => {
+            (NvmeQueue::Io, opcode, dword) => {
                 state.orders += 1;
                 if let Some(fails) = state.fails {
                     return status(fails);
@@ -135,19 +135,23 @@ fn life(host: u8, life: u8) -> Incarnation {
     Incarnation::new(HostId::new(host).unwrap(), [life; 8])
 }
 
-fn device(world: &World, paths: &[u8], host: u8, me: Incarnation) -> Scsi<Of> {
+fn device(world: &World, paths: &[u8], host: u8, me: Incarnation) -> ScsiDriver<Of> {
     let config = ScsiConfig::new(reservations(&[DISK.to_owned()]), "edge", HostId::new(host).unwrap());
     let paths = paths.iter().map(|&digit| [digit; 16]).collect();
-    Scsi::new(config, Some(Me { life: me, first_of_boot: true }), Of(world.clone(), paths))
+    ScsiDriver::new(
+        config,
+        Some(FenceSender { incarnation: me, is_first_since_boot: true }),
+        Of(world.clone(), paths),
+    )
 }
 
 async fn run(
-    device: &mut Scsi<Of>,
+    device: &mut ScsiDriver<Of>,
     command: DeviceCommand,
     whom: Incarnation,
 ) -> Result<DeviceResponse, DeviceError> {
     let deadline = Instant::now() + Duration::from_secs(5);
-    device.run(command, Warrant { whom: Some(whom), ..deadline.into() }).await
+    device.run(command, Warrant { target_incarnation: Some(whom), ..deadline.into() }).await
 }
 
 async fn open(world: &World, paths: &[u8], me: Incarnation) {
@@ -178,7 +182,7 @@ async fn a_host_is_cut_by_its_key_and_its_next_life_replaces_what_is_left() {
     open(&world, &[0xa], life(0, 2)).await;
     // A reboot leaves the key of the life before.
     open(&world, &[0xa], life(0, 3)).await;
-    assert_eq!(world.state().registered[&[0xa; 16]], Key::of("edge", life(0, 3)));
+    assert_eq!(world.state().registered[&[0xa; 16]], ReservationKey::for_incarnation("edge", life(0, 3)));
     assert_eq!(
         run(&mut of_a, DeviceCommand::Off, life(0, 2)).await,
         Ok(DeviceResponse::AlreadyInState),
@@ -215,7 +219,7 @@ async fn a_host_that_has_anothers_identifier_is_refused_and_takes_nothing() {
         "{refused}"
     );
     assert_eq!(world.state().orders, orders, "nothing was sent");
-    assert_eq!(world.state().registered[&[0xa; 16]], Key::of("edge", life(0, 1)));
+    assert_eq!(world.state().registered[&[0xa; 16]], ReservationKey::for_incarnation("edge", life(0, 1)));
     // The other registers in between: the key is compared by the controller, too.
     *world.state() = State { fails: Some(CONFLICT), ..State::default() };
     let refused = run(&mut clone, DeviceCommand::On, life(1, 1)).await.unwrap_err().to_string();
@@ -291,14 +295,21 @@ async fn members_register_and_reserve_again_on_a_namespace_that_has_lost_everyth
     for (paths, me) in [([0xa, 0xa], life(0, 1)), ([0xb, 0xb], life(1, 1))] {
         assert_eq!(world.state().holder, None);
         let mut own = device(&world, &paths, me.host.number(), me);
-        Arc::make_mut(&mut own.config).users = users.clone().collect();
+        Arc::make_mut(&mut own.config).disk_users = users.clone().collect();
         let deadline = Instant::now() + Duration::from_secs(5);
         assert_eq!(
-            own.run(DeviceCommand::On, Warrant { writers: writers.clone(), ..deadline.into() }).await,
+            own.run(DeviceCommand::On, Warrant { protected_writers: writers.clone(), ..deadline.into() })
+                .await,
             ACKNOWLEDGED
         );
     }
     let state = world.state();
     assert_eq!(state.holder, Some([0xb; 16]));
-    assert!(state.registered.values().copied().eq(writers.iter().map(|who| Key::of("edge", *who))));
+    assert!(
+        state
+            .registered
+            .values()
+            .copied()
+            .eq(writers.iter().map(|who| ReservationKey::for_incarnation("edge", *who)))
+    );
 }

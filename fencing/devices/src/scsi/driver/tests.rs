@@ -8,8 +8,8 @@ use std::time::Duration;
 use palisade_proto::HostId;
 use tokio::time::Instant;
 
-use super::super::codec::{Reply, Request};
-use super::super::io_path::Path;
+use super::super::codec::{ScsiReply, ScsiRequest};
+use super::super::io_path::ScsiPath;
 use super::*;
 use crate::configured::reservations;
 
@@ -19,7 +19,7 @@ const LUN: [&str; 2] = ["naa.6001405aaaaaaaaa", "naa.6001405bbbbbbbbb"];
 /// What stands on one logical unit.
 #[derive(Default)]
 struct Unit {
-    registered: BTreeMap<&'static str, Key>,
+    registered: BTreeMap<&'static str, ReservationKey>,
     holder: Option<&'static str>,
     /// Refuses PREEMPT AND ABORT.
     cannot_abort: bool,
@@ -49,7 +49,7 @@ struct State {
     asked: u32,
     /// The next order after so many is held up on its way, and ends up in `late`.
     holds_up_after: Option<usize>,
-    late: Option<(&'static str, Request)>,
+    late: Option<(&'static str, ScsiRequest)>,
 }
 
 #[derive(Clone, Default)]
@@ -70,7 +70,7 @@ impl World {
         state.ways.push((name, lun, way));
     }
 
-    fn keys(&self, lun: &str) -> Vec<Key> {
+    fn keys(&self, lun: &str) -> Vec<ReservationKey> {
         self.state().units[lun].registered.values().copied().collect()
     }
 }
@@ -84,7 +84,7 @@ struct Route {
 /// The paths whose names begin with the host's.
 struct Of(World, &'static str);
 
-impl Fabric for Of {
+impl StorageFabric for Of {
     fn paths(&self, lun: &str) -> Result<Vec<super::IoPath>, DeviceError> {
         let state = self.0.state();
         let ours = state.ways.iter().filter(|(name, of, _)| *of == lun && name.starts_with(self.1));
@@ -93,19 +93,19 @@ impl Fabric for Of {
     }
 }
 
-impl Path for Route {
+impl ScsiPath for Route {
     fn name(&self) -> &str {
         self.name
     }
 
-    fn command(&mut self, request: &Request) -> Result<Reply, DeviceError> {
+    fn execute(&mut self, request: &ScsiRequest) -> Result<ScsiReply, DeviceError> {
         let mut state = self.world.state();
         state.asked += 1;
         while *self.world.hangs.lock().unwrap() {
             state = self.world.state.1.wait(state).unwrap();
         }
         let lost = || Err(DeviceError::Unreachable { error: "no answer".into() });
-        let order = !request.out.is_empty();
+        let order = !request.data_out.is_empty();
         let sent = state.orders.len();
         let way =
             state.ways.iter_mut().find(|(name, lun, _)| (*name, *lun) == (self.name, self.lun)).unwrap();
@@ -117,7 +117,7 @@ impl Path for Route {
             }
             PathFault::LosesOrders if order => return lost(),
             PathFault::Failover if request.cdb.first() != Some(&0x12) => {
-                return Ok(Reply { status: 0x02, sense: vec![0x72, 0x02, 0x04, 0x0a], data: Vec::new() });
+                return Ok(ScsiReply { status: 0x02, sense: vec![0x72, 0x02, 0x04, 0x0a], data: Vec::new() });
             }
             PathFault::Well
             | PathFault::Late(_)
@@ -140,13 +140,13 @@ impl Path for Route {
 }
 
 impl Unit {
-    fn carry_out(&mut self, path: &'static str, lun: &str, request: &Request) -> Reply {
-        let good = |data: Vec<u8>| Reply { data, ..Reply::default() };
+    fn carry_out(&mut self, path: &'static str, lun: &str, request: &ScsiRequest) -> ScsiReply {
+        let good = |data: Vec<u8>| ScsiReply { data, ..ScsiReply::default() };
         let listed = |body: Vec<u8>| {
             good([&[0, 0, 0, 1][..], &u32::try_from(body.len()).unwrap().to_be_bytes(), &body].concat())
         };
-        let conflict = Reply { status: 0x18, ..Reply::default() };
-        let key = |at: usize| Key(request.out[at..at + 8].try_into().unwrap());
+        let conflict = ScsiReply { status: 0x18, ..ScsiReply::default() };
+        let key = |at: usize| ReservationKey(request.data_out[at..at + 8].try_into().unwrap());
         match (request.cdb[0], request.cdb[1]) {
             (0x12, _) => {
                 let digits = lun.strip_prefix("naa.").unwrap();
@@ -172,7 +172,7 @@ impl Unit {
                 self.holder = self.holder.or(Some(path));
                 good(Vec::new())
             }
-            (_, _) if self.cannot_abort => Reply {
+            (_, _) if self.cannot_abort => ScsiReply {
                 status: 2,
                 sense: vec![0x70, 0, 5, 0, 0, 0, 0, 10, 0, 0, 0, 0, 0x24, 0],
                 data: vec![],
@@ -194,23 +194,27 @@ fn life(host: u8, life: u8) -> Incarnation {
     Incarnation::new(HostId::new(host).unwrap(), [life; 8])
 }
 
-fn device(world: &World, paths: &'static str, luns: &[&str], host: u8, me: Incarnation) -> Scsi<Of> {
+fn device(world: &World, paths: &'static str, luns: &[&str], host: u8, me: Incarnation) -> ScsiDriver<Of> {
     let luns: Vec<String> = luns.iter().map(|&lun| lun.to_owned()).collect();
     let config = ScsiConfig::new(reservations(&luns), "edge", HostId::new(host).unwrap());
-    Scsi::new(config, Some(Me { life: me, first_of_boot: true }), Of(world.clone(), paths))
+    ScsiDriver::new(
+        config,
+        Some(FenceSender { incarnation: me, is_first_since_boot: true }),
+        Of(world.clone(), paths),
+    )
 }
 
 async fn run(
-    device: &mut Scsi<Of>,
+    device: &mut ScsiDriver<Of>,
     command: DeviceCommand,
     whom: Incarnation,
 ) -> Result<DeviceResponse, DeviceError> {
-    let warrant = Warrant { whom: Some(whom), ..(Instant::now() + DEADLINE).into() };
+    let warrant = Warrant { target_incarnation: Some(whom), ..(Instant::now() + DEADLINE).into() };
     device.run(command, warrant).await
 }
 
 /// Hosts 0 (`a`, to be cut) and 1 (`b`), registered on each logical unit by one path; b has another one that goes `second`.
-async fn two_hosts(luns: &[&'static str], second: PathFault) -> (World, Scsi<Of>) {
+async fn two_hosts(luns: &[&'static str], second: PathFault) -> (World, ScsiDriver<Of>) {
     let world = World::default();
     for lun in luns {
         world.path("a1", lun, PathFault::Well);
@@ -224,7 +228,7 @@ async fn two_hosts(luns: &[&'static str], second: PathFault) -> (World, Scsi<Of>
     for lun in luns {
         // First in the order in which paths are tried.
         world.state().ways.insert(0, ("b1", lun, second));
-        let mine = Key::of("edge", life(1, 1));
+        let mine = ReservationKey::for_incarnation("edge", life(1, 1));
         world.state().units.get_mut(lun).unwrap().registered.insert("b1", mine);
     }
     let of_a = device(&world, "b", luns, 0, life(1, 1));
@@ -278,7 +282,14 @@ async fn a_host_that_lost_one_of_two_units_is_never_told_to_have_lost_none() {
         matches!(&outcome, DeviceError::MalformedResponse { detail } if detail.contains("not from all")),
         "{outcome}"
     );
-    assert_eq!(world.keys(LUN[0]).iter().filter(|key| **key == Key::of("edge", life(0, 1))).count(), 0);
+    assert_eq!(
+        world
+            .keys(LUN[0])
+            .iter()
+            .filter(|key| **key == ReservationKey::for_incarnation("edge", life(0, 1)))
+            .count(),
+        0
+    );
     assert_eq!(
         run(&mut of_a, DeviceCommand::Read, life(0, 1)).await,
         Ok(DeviceResponse::Reading(DeviceReading::On))
@@ -306,7 +317,7 @@ async fn a_host_does_not_begin_with_a_path_that_it_could_not_register() {
 #[tokio::test]
 async fn what_earlier_lives_left_is_cleared_and_a_key_of_any_of_them_is_no_off() {
     let (world, mut of_a) = two_hosts(&LUN[..1], PathFault::Dead).await;
-    let old = Key::of("edge", life(0, 9));
+    let old = ReservationKey::for_incarnation("edge", life(0, 9));
     world.state().units.get_mut(LUN[0]).unwrap().registered.insert("a0", old);
     assert_eq!(run(&mut of_a, DeviceCommand::Off, life(0, 1)).await, Ok(DeviceResponse::Acknowledged));
     assert_eq!(
@@ -362,11 +373,11 @@ async fn a_disk_in_use_is_reserved_by_the_last_host_that_registers() {
     let users = hosts.map(|(name, host)| (name.to_owned(), HostId::new(host).unwrap(), reservations(&luns)));
     for (name, host) in hosts {
         let mut config = ScsiConfig::new(reservations(&luns), "edge", HostId::new(host).unwrap());
-        config.users = users.to_vec();
+        config.disk_users = users.to_vec();
         let me = life(host, 2);
         // `palisade start` ends shadow mode only once every path works.
-        let trial = ScsiConfig { in_shadow: true, ..config.clone() };
-        let mut trial = Scsi::new(trial, None, Of(world.clone(), name));
+        let trial = ScsiConfig { is_shadow_mode: true, ..config.clone() };
+        let mut trial = ScsiDriver::new(trial, None, Of(world.clone(), name));
         let seen = run(&mut trial, DeviceCommand::VerifyPath, me).await;
         assert!(
             matches!(
@@ -375,10 +386,10 @@ async fn a_disk_in_use_is_reserved_by_the_last_host_that_registers() {
             ),
             "{seen:?}"
         );
-        let me_again = Some(Me { life: me, first_of_boot: false });
-        let mut own = Scsi::new(config, me_again, Of(world.clone(), name));
+        let me_again = Some(FenceSender { incarnation: me, is_first_since_boot: false });
+        let mut own = ScsiDriver::new(config, me_again, Of(world.clone(), name));
         let deadline = Instant::now() + DEADLINE;
-        let warrant = Warrant { whom: Some(me), others_run: true, ..deadline.into() };
+        let warrant = Warrant { target_incarnation: Some(me), has_other_members: true, ..deadline.into() };
         assert_eq!(own.run(DeviceCommand::On, warrant).await, Ok(DeviceResponse::Acknowledged));
         assert_eq!(
             run(&mut own, DeviceCommand::Read, me).await,
@@ -403,20 +414,20 @@ fn restarted_target() -> World {
     world
 }
 
-fn own_device(world: &World, host: u8) -> Scsi<Of> {
+fn own_device(world: &World, host: u8) -> ScsiDriver<Of> {
     let luns = [LUN[0].to_owned()];
     let id = |host| HostId::new(host).unwrap();
     let mut config = ScsiConfig::new(reservations(&luns), "edge", id(host));
-    config.users = (0..3).map(|host| (host.to_string(), id(host), reservations(&luns))).collect();
-    let me = Me { life: life(host, 1), first_of_boot: true };
-    Scsi::new(config, Some(me), Of(world.clone(), ["a", "b", "c"][usize::from(host)]))
+    config.disk_users = (0..3).map(|host| (host.to_string(), id(host), reservations(&luns))).collect();
+    let me = FenceSender { incarnation: life(host, 1), is_first_since_boot: true };
+    ScsiDriver::new(config, Some(me), Of(world.clone(), ["a", "b", "c"][usize::from(host)]))
 }
 
 /// `host` does its part, and counts these hosts as members.
 async fn renew(world: &World, host: u8, members: &[u8]) -> Result<DeviceResponse, DeviceError> {
     let writers = members.iter().map(|host| life(*host, 1)).collect();
     own_device(world, host)
-        .run(DeviceCommand::On, Warrant { writers, ..(Instant::now() + DEADLINE).into() })
+        .run(DeviceCommand::On, Warrant { protected_writers: writers, ..(Instant::now() + DEADLINE).into() })
         .await
 }
 
@@ -434,7 +445,10 @@ async fn the_last_member_that_registers_again_reserves_the_disk() {
         assert_eq!(renew(&world, host, &[0, 1, 7]).await, Ok(DeviceResponse::Acknowledged));
         assert_eq!(has_holder(&world), host == 1);
     }
-    assert_eq!(world.keys(LUN[0]), [0, 0, 1, 1].map(|host| Key::of("edge", life(host, 1))));
+    assert_eq!(
+        world.keys(LUN[0]),
+        [0, 0, 1, 1].map(|host| ReservationKey::for_incarnation("edge", life(host, 1)))
+    );
     // Only the reservation is lost.
     world.state().units.get_mut(LUN[0]).unwrap().holder = None;
     world.state().orders.clear();

@@ -21,7 +21,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use palisade_config::{CipherSuite, DeviceKind, Privilege};
 use palisade_devices::Secret;
-use palisade_devices::ipmi::{Ipmi, IpmiConfig};
+use palisade_devices::ipmi::{IpmiConfig, IpmiDriver};
 
 use crate::configured::configured;
 
@@ -169,8 +169,8 @@ impl Bmc {
         config(self.address, suite, (USER, PASSWORD), None, Privilege::Operator, GUID)
     }
 
-    pub fn device(&self, suite: CipherSuite) -> Ipmi {
-        Ipmi::new(self.config(suite))
+    pub fn device(&self, suite: CipherSuite) -> IpmiDriver {
+        IpmiDriver::new(self.config(suite))
     }
 }
 

@@ -19,8 +19,8 @@ use std::process::{Child, Command as Process, Stdio};
 use std::time::{Duration, Instant};
 
 use nix::sched::{CloneFlags, setns, unshare};
-use palisade_devices::ssh::{Enforcing, Point};
-use palisade_devices::{Device as _, SendDeadline, Warrant};
+use palisade_devices::ssh::{BlockDriver, HostBlocker};
+use palisade_devices::{FenceDriver as _, SendDeadline, Warrant};
 use palisade_ladder::{DeviceCommand, DeviceError, DeviceReading, DeviceResponse};
 use tempfile::TempDir;
 
@@ -195,14 +195,14 @@ fn appears(address: SocketAddr, by: &mut Running) {
     }
 }
 
-pub async fn run<P: Point>(
-    device: &mut Enforcing<P>,
+pub async fn run<P: HostBlocker>(
+    device: &mut BlockDriver<P>,
     command: DeviceCommand,
 ) -> Result<DeviceResponse, DeviceError> {
     device.run(command, (tokio::time::Instant::now() + DEADLINE).into()).await
 }
 
-pub async fn reads<P: Point>(device: &mut Enforcing<P>) -> DeviceReading {
+pub async fn reads<P: HostBlocker>(device: &mut BlockDriver<P>) -> DeviceReading {
     match run(device, DeviceCommand::Read).await {
         Ok(DeviceResponse::Reading(reading)) => reading,
         other @ (Ok(_) | Err(_)) => panic!("{other:?}"),

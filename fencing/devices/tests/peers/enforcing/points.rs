@@ -5,9 +5,9 @@ use std::path::Path;
 use std::time::Instant;
 
 use palisade_config::DeviceKind;
-use palisade_devices::lun::Lun;
-use palisade_devices::nft::{Nft, NftPoint};
-use palisade_devices::route::Route;
+use palisade_devices::lun::LunDriver;
+use palisade_devices::nft::{NftBlocker, NftDriver};
+use palisade_devices::route::RouteDriver;
 
 use super::{DEADLINE, Lab, Running};
 use crate::configured::configured;
@@ -18,23 +18,23 @@ pub const C: &str = "iqn.2026-01.example:c";
 pub const ADM: &str = "tgtadm --lld iscsi";
 
 /// A machine that blocks `addresses`. `ssh` has the lines of `cluster.toml` for the login there.
-pub fn nft(ssh: &str, addresses: &[&str]) -> Nft {
+pub fn nft(ssh: &str, addresses: &[&str]) -> NftDriver {
     let settings = configured("nft", &format!("{ssh}\naddresses = {addresses:?}"));
     let DeviceKind::Nft(settings) = settings else { unreachable!() };
-    Nft::new(NftPoint::new(settings, &[]))
+    NftDriver::new(NftBlocker::new(settings, &[]))
 }
 
 /// A host that blocks `addresses` itself, but for heartbeats on port 7411.
-pub fn wall(addresses: &[&str]) -> Nft {
+pub fn wall(addresses: &[&str]) -> NftDriver {
     let settings = configured("nft", &format!("on = \"survivors\"\naddresses = {addresses:?}"));
     let DeviceKind::Nft(settings) = settings else { unreachable!() };
-    Nft::new(NftPoint::new(settings, &[7411]))
+    NftDriver::new(NftBlocker::new(settings, &[7411]))
 }
 
-pub fn route(ssh: &str, addresses: &[&str]) -> Route {
+pub fn route(ssh: &str, addresses: &[&str]) -> RouteDriver {
     let settings = configured("route", &format!("{ssh}\naddresses = {addresses:?}"));
     let DeviceKind::Route(settings) = settings else { unreachable!() };
-    Route::new(settings)
+    RouteDriver::new(settings)
 }
 
 /// One whose kernel checks sources, in the stricter or the looser way.
@@ -73,15 +73,15 @@ pub fn tgtd_on(lab: &Lab, disk: &Path) -> Running {
 }
 
 /// The way of `initiator` to `iqn`, which the software `target` serves.
-pub fn lun_at(ssh: &str, target: &str, iqn: &str, initiator: &str) -> Lun {
+pub fn lun_at(ssh: &str, target: &str, iqn: &str, initiator: &str) -> LunDriver {
     let settings = format!(
         "{ssh}\ntarget = \"{target}\"\niqn = \"{iqn}\"\ninitiator = \"{initiator}\"\nstorage = [\"disk\"]\n\
          [[storage]]\nname = \"disk\"\npath = \"/srv\""
     );
     let DeviceKind::Lun(settings) = configured("lun", &settings) else { unreachable!() };
-    Lun::new(settings)
+    LunDriver::new(settings)
 }
 
-pub fn lun(ssh: &str, target: &str, initiator: &str) -> Lun {
+pub fn lun(ssh: &str, target: &str, initiator: &str) -> LunDriver {
     lun_at(ssh, target, STORE, initiator)
 }

@@ -15,7 +15,7 @@ use std::process::{Child, Command as Process, Stdio};
 use std::time::Duration;
 
 use palisade_config::DeviceKind;
-use palisade_devices::haproxy::HaProxy;
+use palisade_devices::haproxy::HaProxyDriver;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream, UnixStream};
@@ -50,7 +50,7 @@ impl Balancer {
         self.dir.path().join("api")
     }
 
-    pub fn device(&self, server: &str, address: &str) -> HaProxy {
+    pub fn device(&self, server: &str, address: &str) -> HaProxyDriver {
         device(self.socket().display(), server, address)
     }
 
@@ -134,14 +134,14 @@ pub async fn balancer() -> Balancer {
     balancer
 }
 
-pub fn device(socket: impl Display, server: &str, address: &str) -> HaProxy {
+pub fn device(socket: impl Display, server: &str, address: &str) -> HaProxyDriver {
     device_of("web", socket, server, address)
 }
 
-pub fn device_of(backend: &str, socket: impl Display, server: &str, address: &str) -> HaProxy {
+pub fn device_of(backend: &str, socket: impl Display, server: &str, address: &str) -> HaProxyDriver {
     let settings = format!(
         "socket = \"{socket}\"\nbackend = \"{backend}\"\nserver = \"{server}\"\nserver_address = \"{address}\""
     );
     let DeviceKind::HaProxy(settings) = configured("haproxy", &settings) else { unreachable!() };
-    HaProxy::new(settings)
+    HaProxyDriver::new(settings)
 }

@@ -14,7 +14,7 @@ use std::process::{Child, Command as Process, Stdio};
 use std::time::Duration;
 
 use palisade_config::DeviceKind;
-use palisade_devices::hypervisor::Hypervisor;
+use palisade_devices::hypervisor::HypervisorDriver;
 use tempfile::TempDir;
 use tokio::net::UnixStream;
 use tokio::time::Instant;
@@ -77,13 +77,13 @@ pub async fn qemu_with(dir: &TempDir, options: &[&str]) -> (Running, PathBuf) {
 }
 
 /// `transport` is the line of `cluster.toml` that says how to reach the hypervisor.
-pub fn with(transport: &str, uuid: &str) -> Hypervisor {
+pub fn with(transport: &str, uuid: &str) -> HypervisorDriver {
     let settings = configured("hypervisor", &format!("{transport}\nuuid = \"{uuid}\""));
     let DeviceKind::Hypervisor(settings) = settings else { unreachable!() };
-    Hypervisor::new(settings)
+    HypervisorDriver::new(settings)
 }
 
-pub fn monitored(socket: &Path, uuid: &str) -> Hypervisor {
+pub fn monitored(socket: &Path, uuid: &str) -> HypervisorDriver {
     with(&format!("qmp = \"{}\"", socket.display()), uuid)
 }
 
@@ -131,6 +131,6 @@ pub fn switched_off(dir: &TempDir, uri: &str) {
     virsh(uri, &["destroy", "b"]);
 }
 
-pub fn at_libvirt(uri: &str) -> Hypervisor {
+pub fn at_libvirt(uri: &str) -> HypervisorDriver {
     with(&format!("libvirt = \"{uri}\""), UUID)
 }

@@ -15,8 +15,10 @@ use std::process::{Child, Command as Process, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use palisade_devices::scsi::{Fabric, IoPath, Me, Path, Reply, Request, Scsi, ScsiConfig};
-use palisade_devices::{Device as _, Warrant};
+use palisade_devices::scsi::{
+    FenceSender, IoPath, ScsiConfig, ScsiDriver, ScsiPath, ScsiReply, ScsiRequest, StorageFabric,
+};
+use palisade_devices::{FenceDriver as _, Warrant};
 use palisade_ladder::{DeviceCommand, DeviceError, DeviceReading, DeviceResponse};
 use palisade_proto::{HostId, Incarnation};
 
@@ -127,27 +129,27 @@ impl Session {
     }
 
     /// Says a command, and does not wait for what becomes of it.
-    pub fn say(&mut self, request: &Request) -> std::io::Result<()> {
+    pub fn say(&mut self, request: &ScsiRequest) -> std::io::Result<()> {
         self.tag += 1;
         let mut pdu = [0; HEADER];
-        (pdu[0], pdu[1]) = (0x01, 0x81 | if request.out.is_empty() { 0x40 } else { 0x20 });
-        if request.out.is_empty() && request.expect == 0 {
+        (pdu[0], pdu[1]) = (0x01, 0x81 | if request.data_out.is_empty() { 0x40 } else { 0x20 });
+        if request.data_out.is_empty() && request.max_reply_len == 0 {
             pdu[1] = 0x81;
         }
         pdu[9] = self.lun;
         pdu[16..20].copy_from_slice(&self.tag.to_be_bytes());
-        let length = request.out.len().max(request.expect) as u32;
+        let length = request.data_out.len().max(request.max_reply_len) as u32;
         pdu[20..24].copy_from_slice(&length.to_be_bytes());
         pdu[24..28].copy_from_slice(&self.command.to_be_bytes());
         pdu[28..32].copy_from_slice(&self.status.to_be_bytes());
         pdu[32..32 + request.cdb.len()].copy_from_slice(&request.cdb);
         self.command = self.command.wrapping_add(1);
-        self.send(pdu, &request.out)
+        self.send(pdu, &request.data_out)
     }
 
     /// What became of what was said last.
-    pub fn hear(&mut self) -> std::io::Result<Reply> {
-        let mut reply = Reply::default();
+    pub fn hear(&mut self) -> std::io::Result<ScsiReply> {
+        let mut reply = ScsiReply::default();
         loop {
             let (pdu, data) = self.receive()?;
             match pdu[0] & 0x3f {
@@ -173,7 +175,7 @@ impl Session {
         }
     }
 
-    pub fn command(&mut self, request: &Request) -> std::io::Result<Reply> {
+    pub fn command(&mut self, request: &ScsiRequest) -> std::io::Result<ScsiReply> {
         self.say(request)?;
         self.hear()
     }
@@ -196,9 +198,9 @@ impl Session {
 }
 
 /// WRITE(10) of one block.
-pub fn writing(fill: u8, block: u8) -> Request {
+pub fn writing(fill: u8, block: u8) -> ScsiRequest {
     let cdb = vec![0x2a, 0, 0, 0, 0, block, 0, 0, 1, 0];
-    Request { cdb, out: vec![fill; 512], expect: 0, within: Duration::from_secs(5) }
+    ScsiRequest { cdb, data_out: vec![fill; 512], max_reply_len: 0, timeout: Duration::from_secs(5) }
 }
 
 /// Where it leads, its session, and what operators would call it.
@@ -242,7 +244,7 @@ impl Host {
     }
 }
 
-impl Fabric for Host {
+impl StorageFabric for Host {
     fn paths(&self, lun: &str) -> Result<Vec<IoPath>, DeviceError> {
         let ours = self.paths.iter().filter(|(place, ..)| place.name == lun);
         let route = |session, name: &String| {
@@ -259,17 +261,17 @@ struct Route {
     before_order: Arc<dyn Fn() + Send + Sync>,
 }
 
-impl Path for Route {
+impl ScsiPath for Route {
     fn name(&self) -> &str {
         &self.name
     }
 
-    fn command(&mut self, request: &Request) -> Result<Reply, DeviceError> {
-        if !request.out.is_empty() {
+    fn execute(&mut self, request: &ScsiRequest) -> Result<ScsiReply, DeviceError> {
+        if !request.data_out.is_empty() {
             (self.before_order)();
         }
         let mut session = self.session.lock().unwrap();
-        session.stream.set_read_timeout(Some(request.within)).unwrap();
+        session.stream.set_read_timeout(Some(request.timeout)).unwrap();
         session.command(request).map_err(|error| DeviceError::Unreachable { error: error.to_string() })
     }
 }
@@ -351,7 +353,7 @@ impl Drop for Tgt {
 pub fn name_of(place: &Place) -> String {
     let mut session = Session::open(place, "iqn.2026-11.lab:name", 9).unwrap();
     let cdb = vec![0x12, 1, 0x83, 4, 0, 0];
-    let request = Request { cdb, out: vec![], expect: 1024, within: Duration::from_secs(5) };
+    let request = ScsiRequest { cdb, data_out: vec![], max_reply_len: 1024, timeout: Duration::from_secs(5) };
     let data = loop {
         let reply = session.command(&request).unwrap();
         if reply.status == 0 {
@@ -374,22 +376,22 @@ pub fn life(host: u8, life: u8) -> Incarnation {
 }
 
 /// The device that cuts `host`, as `me` uses it over its own paths.
-pub fn device(paths: &Host, places: &[Place], host: u8, me: Incarnation) -> Scsi<Host> {
+pub fn device(paths: &Host, places: &[Place], host: u8, me: Incarnation) -> ScsiDriver<Host> {
     let luns: Vec<String> = places.iter().map(|place| place.name.clone()).collect();
     let config = ScsiConfig::new(reservations(&luns), CLUSTER, HostId::new(host).unwrap());
-    Scsi::new(config, Some(Me { life: me, first_of_boot: true }), paths.clone())
+    ScsiDriver::new(config, Some(FenceSender { incarnation: me, is_first_since_boot: true }), paths.clone())
 }
 
 pub async fn run(
-    device: &mut Scsi<Host>,
+    device: &mut ScsiDriver<Host>,
     command: DeviceCommand,
     whom: Option<Incarnation>,
 ) -> Result<DeviceResponse, DeviceError> {
     let deadline = tokio::time::Instant::now() + DEADLINE;
-    device.run(command, Warrant { whom, ..deadline.into() }).await
+    device.run(command, Warrant { target_incarnation: whom, ..deadline.into() }).await
 }
 
-pub async fn reads(device: &mut Scsi<Host>) -> DeviceReading {
+pub async fn reads(device: &mut ScsiDriver<Host>) -> DeviceReading {
     match run(device, DeviceCommand::Read, None).await {
         Ok(DeviceResponse::Reading(reading)) => reading,
         other => panic!("{other:?}"),

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use palisade_devices::{Device, Warrant};
+use palisade_devices::{FenceDriver, Warrant};
 use palisade_ladder::{DeviceCommand, DeviceError, DeviceResponse};
 use tokio::time::{Instant, timeout_at};
 
@@ -18,7 +18,7 @@ const BLOCKS: Duration = Duration::from_secs(10);
 /// Holds the device to its deadline; one that would never end is not waited for.
 pub async fn in_time(
     what: &str,
-    device: &mut impl Device,
+    device: &mut impl FenceDriver,
     command: DeviceCommand,
     warrant: Warrant,
 ) -> Result<DeviceResponse, DeviceError> {
@@ -31,7 +31,7 @@ pub async fn in_time(
 
 /// Holds the device to a deadline after so much time.
 pub async fn within(
-    device: &mut impl Device,
+    device: &mut impl FenceDriver,
     command: DeviceCommand,
     time: Duration,
 ) -> Result<DeviceResponse, DeviceError> {
@@ -56,7 +56,7 @@ pub fn name(failure: &DeviceError) -> &'static str {
 
 /// Fences a host with `device` until the proof. `has_read_off`: the host was read before the fence, and was off. The ladder's clock jumps
 /// over each pause.
-pub async fn fence(device: &mut impl Device, has_read_off: bool) {
+pub async fn fence(device: &mut impl FenceDriver, has_read_off: bool) {
     use palisade_ladder::{
         AfterFence, DeviceId, Fence, FenceEffect, FenceLevel, FenceOutcome, FencePlan, FenceStartMode,
         PlannedDevice,

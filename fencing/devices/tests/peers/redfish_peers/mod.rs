@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 use palisade_config::{DeviceKind, SecretRef};
 use palisade_devices::Secret;
-use palisade_devices::redfish::{Redfish, RedfishConfig};
+use palisade_devices::redfish::{RedfishConfig, RedfishDriver};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Notify;
@@ -43,7 +43,7 @@ pub(crate) fn device(
     auth: &str,
     password: &str,
     uuid: &str,
-) -> Redfish {
+) -> RedfishDriver {
     let tls = tls.unwrap_or_else(|| "insecure_http = true".to_owned());
     let identity = uuid
         .strip_prefix("serial ")
@@ -53,7 +53,7 @@ pub(crate) fn device(
     );
     let DeviceKind::Redfish(settings) = configured("redfish", &settings) else { unreachable!() };
     let load = |_: &SecretRef| Ok(Secret::new(password.as_bytes().to_vec()));
-    Redfish::new(RedfishConfig::new(settings, &|path| fs::read(path), &load).unwrap())
+    RedfishDriver::new(RedfishConfig::new(settings, &|path| fs::read(path), &load).unwrap())
 }
 
 /// sushy-tools' emulator: two systems, TLS with a CA of its own, user `admin`, password `secret`. Killed when dropped.

@@ -14,8 +14,8 @@ use std::time::Duration;
 
 use nix::sched::{CloneFlags, unshare};
 use palisade_config::{DeviceKind, SecretRef};
-use palisade_devices::switch::{Switch, SwitchConfig};
-use palisade_devices::{Device as _, Secret};
+use palisade_devices::switch::{SwitchConfig, SwitchDriver};
+use palisade_devices::{FenceDriver as _, Secret};
 use palisade_ladder::{DeviceCommand, DeviceError, DeviceResponse};
 use tempfile::TempDir;
 use tokio::time::Instant;
@@ -118,20 +118,20 @@ pub fn user(user: &str, auth_protocol: &str, auth: &str, privacy: &str) -> Strin
 }
 
 /// `port` is a name or an index.
-pub fn at_port(address: &str, port: impl Debug, alias: &str, login: &str) -> Switch {
+pub fn at_port(address: &str, port: impl Debug, alias: &str, login: &str) -> SwitchDriver {
     let settings = format!("address = \"{address}\"\nport = {port:?}\nalias = \"{alias}\"\n{login}");
     let DeviceKind::Switch(settings) = configured("switch", &settings) else { unreachable!() };
     let load = |reference: &SecretRef| {
         let SecretRef::File(path) = reference else { unreachable!() };
         Ok(Secret::new(path.to_str().unwrap().as_bytes()[1..].to_vec()))
     };
-    Switch::new(SwitchConfig::new(settings, &load).unwrap())
+    SwitchDriver::new(SwitchConfig::new(settings, &load).unwrap())
 }
 
-pub fn writer(address: &str) -> Switch {
+pub fn writer(address: &str) -> SwitchDriver {
     at_port(address, "sw1", "host-b", &community("writer"))
 }
 
-pub async fn run(device: &mut Switch, command: DeviceCommand) -> Result<DeviceResponse, DeviceError> {
+pub async fn run(device: &mut SwitchDriver, command: DeviceCommand) -> Result<DeviceResponse, DeviceError> {
     device.run(command, (Instant::now() + DEADLINE).into()).await
 }

@@ -1,6 +1,6 @@
 //! What is known of the BMCs of each maker. It comes from the makers' manuals: Palisade has been tested with none of them.
 
-use palisade_devices::survey::Findings;
+use palisade_devices::survey::BmcDescription;
 
 struct Maker {
     /// Its private enterprise numbers at IANA, by which IPMI names it.
@@ -35,7 +35,7 @@ const MAKERS: [Maker; 6] = [
     Maker { numbers: &[49871], name: "OpenBMC", known: "OpenBMC accepts only cipher suite 17" },
 ];
 
-fn maker(findings: &Findings) -> Option<&'static Maker> {
+fn maker(findings: &BmcDescription) -> Option<&'static Maker> {
     let written = findings.maker.to_lowercase();
     MAKERS.iter().find(|maker| {
         written.starts_with(&maker.name.to_lowercase())
@@ -44,7 +44,7 @@ fn maker(findings: &Findings) -> Option<&'static Maker> {
 }
 
 /// The maker, the product and the firmware.
-pub(super) fn model(findings: &Findings) -> String {
+pub(super) fn model(findings: &BmcDescription) -> String {
     let maker = match (findings.maker.parse::<u32>(), maker(findings)) {
         (Ok(_), Some(maker)) => maker.name.to_owned(),
         (Ok(number), None) => format!("the maker with the IANA number {number}"),
@@ -58,7 +58,7 @@ pub(super) fn model(findings: &Findings) -> String {
 }
 
 /// `host` is the one that the BMC fences. A drill needs a spare vote, which a small cluster does not have.
-pub(super) fn known(findings: &Findings, host: &str) -> impl Iterator<Item = String> {
+pub(super) fn known(findings: &BmcDescription, host: &str) -> impl Iterator<Item = String> {
     let untested = format!(
         "Palisade has not been tested with a real BMC of this model. To prove that it switches, empty {host} with `palisade host drain {host}`, and run `palisade fence {host}` on another host"
     );
@@ -78,7 +78,7 @@ mod tests {
             ("4753", "the maker with", 1),
             ("", "", 1),
         ] {
-            let findings = Findings { maker: maker.to_owned(), ..Findings::default() };
+            let findings = BmcDescription { maker: maker.to_owned(), ..BmcDescription::default() };
             assert!(
                 model(&findings).starts_with(begins) && known(&findings, "b").count() == notes,
                 "{maker}"

@@ -14,7 +14,7 @@ use palisade_core::record::{
     self, AlarmCode, AlarmSubject, Event, FenceFailure, FenceReason, NamedIncarnation, OrderKind, ProofBasis,
     WithheldReason, WithheldStep,
 };
-use palisade_devices::scsi::Me;
+use palisade_devices::scsi::FenceSender;
 use palisade_devices::{DeviceHandle, Warrant};
 use palisade_ladder::{
     AfterFence, DeviceCommand, DeviceError as DeviceFailure, DeviceId, DeviceReading, DeviceResponse, Fence,
@@ -71,7 +71,10 @@ impl<'a> Direct<'a> {
                     "the host was not fenced, because the audit log cannot be opened: {error}. Choose another directory with --journal"
                 ))
             })?;
-        let by = Me { life: Incarnation::new(me.unwrap_or(host.id), life), first_of_boot: false };
+        let by = FenceSender {
+            incarnation: Incarnation::new(me.unwrap_or(host.id), life),
+            is_first_since_boot: false,
+        };
         let handle = |device: &Device| access(device, cluster, me).map(|access| access.spawn(by, None));
         let devices = (0u16..).map(DeviceId).zip(&cluster.devices);
         let handles = devices

@@ -8,10 +8,10 @@ use palisade_os::sync::lock;
 use tokio::sync::{Semaphore, SemaphorePermit, watch};
 
 /// The lines of this process, by address.
-static LINES: Mutex<BTreeMap<String, Weak<Line>>> = Mutex::new(BTreeMap::new());
+static LINES: Mutex<BTreeMap<String, Weak<AddressLock>>> = Mutex::new(BTreeMap::new());
 
 /// Those who want to speak with one address.
-pub(super) struct Line {
+pub(super) struct AddressLock {
     free: Semaphore,
     orders: watch::Sender<usize>,
 }
@@ -20,7 +20,7 @@ pub(super) struct Line {
 pub(super) struct Turn<'l>(#[allow(dead_code, reason = "held")] SemaphorePermit<'l>);
 
 /// An order is told of until it has ended.
-struct Waiting<'l>(&'l Line);
+struct Waiting<'l>(&'l AddressLock);
 
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
@@ -28,13 +28,13 @@ impl Drop for Waiting<'_> {
     }
 }
 
-impl Line {
+impl AddressLock {
     fn new() -> Arc<Self> {
         Arc::new(Self { free: Semaphore::new(1), orders: watch::Sender::new(0) })
     }
 
     /// That of an address; a line of its own for an agent that has none.
-    pub(super) fn to(address: Option<String>) -> Arc<Self> {
+    pub(super) fn for_address(address: Option<String>) -> Arc<Self> {
         let Some(address) = address else { return Self::new() };
         let mut lines = lock(&LINES);
         lines.retain(|_, line| line.strong_count() > 0);
@@ -47,7 +47,7 @@ impl Line {
     }
 
     /// Does `work` as soon as the one before has ended; a proof ends at once.
-    pub(super) async fn order<T>(&self, work: impl Future<Output = T>) -> T {
+    pub(super) async fn run_order<T>(&self, work: impl Future<Output = T>) -> T {
         self.orders.send_modify(|orders| *orders += 1);
         let _waiting = Waiting(self);
         let _turn = self.turn().await;
@@ -55,7 +55,7 @@ impl Line {
     }
 
     /// For a proof, once no order wants to go first.
-    pub(super) async fn proof(&self) -> Turn<'_> {
+    pub(super) async fn lock_for_check(&self) -> Turn<'_> {
         loop {
             self.orders_are(|orders| orders == 0).await;
             let turn = self.turn().await;
@@ -66,7 +66,7 @@ impl Line {
     }
 
     /// An order waits for the proof that is under way.
-    pub(super) async fn interrupted(&self) {
+    pub(super) async fn wait_for_order(&self) {
         self.orders_are(|orders| orders > 0).await;
     }
 

@@ -9,10 +9,10 @@ use tokio::time::Instant;
 /// Long enough for the journal to record the order that follows a reading.
 const AGE_MAX: Duration = Duration::from_secs(1);
 
-pub(crate) struct Recent<T>(Option<(Instant, T)>);
+pub(crate) struct RecentReading<T>(Option<(Instant, T)>);
 
-impl<T> Recent<T> {
-    pub(crate) const fn none() -> Self {
+impl<T> RecentReading<T> {
+    pub(crate) const fn empty() -> Self {
         Self(None)
     }
 
@@ -33,7 +33,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn safe_4_a_reading_serves_one_order_and_only_at_once() {
-        let mut recent = Recent::none();
+        let mut recent = RecentReading::empty();
         recent.set(Some(1));
         assert_eq!((recent.take(), recent.take()), (Some(1), None));
         recent.set(Some(2));

@@ -10,13 +10,13 @@ use super::message::{self, GetChannelAuthCapabilities};
 use super::rmcp::{self, DATAGRAM_LEN_MAX};
 
 /// A socket of its own: some BMCs know a session by the console's port and end it when something else comes from there.
-pub(super) struct Knock {
+pub(super) struct BmcPing {
     socket: UdpSocket,
 }
 
-impl Knock {
+impl BmcPing {
     pub(super) async fn new(address: SocketAddr) -> io::Result<Self> {
-        Ok(Self { socket: connected(address).await? })
+        Ok(Self { socket: connect_udp(address).await? })
     }
 
     pub(super) async fn send(&self) -> io::Result<()> {
@@ -25,7 +25,7 @@ impl Knock {
     }
 
     /// Ends once the BMC has answered; never, if the socket says that it cannot.
-    pub(super) async fn answered(&self) {
+    pub(super) async fn wait_for_answer(&self) {
         let mut buffer = [0; DATAGRAM_LEN_MAX];
         loop {
             let Ok(len) = self.socket.recv(&mut buffer).await else {
@@ -34,7 +34,7 @@ impl Knock {
             };
             let datagram = buffer.get(..len).unwrap_or_default();
             let answer = rmcp::parse_sessionless(datagram).and_then(message::decode);
-            if answer.is_ok_and(|answer| answer.answers(&GetChannelAuthCapabilities.into(), 0)) {
+            if answer.is_ok_and(|answer| answer.is_answer_to(&GetChannelAuthCapabilities.into(), 0)) {
                 return;
             }
         }
@@ -42,7 +42,7 @@ impl Knock {
 }
 
 /// A UDP socket that hears from `address` alone, and hears of ICMP errors.
-pub(super) async fn connected(address: SocketAddr) -> io::Result<UdpSocket> {
+pub(super) async fn connect_udp(address: SocketAddr) -> io::Result<UdpSocket> {
     let local: SocketAddr = match address {
         SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
         SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),

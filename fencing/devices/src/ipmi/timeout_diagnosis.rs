@@ -5,14 +5,14 @@ use std::time::Duration;
 use palisade_ladder::DeviceError;
 use palisade_os::time::duration_ms;
 
-use super::login::At;
-use super::rmcp::Ignored;
+use super::login::LoginStep;
+use super::rmcp::DiscardReason;
 
 /// After so many logins that stop right after the user's name, the network's losses do not explain it.
 const NAMES_IGNORED_MIN: u32 = 3;
 
 #[derive(Debug, Default)]
-pub(super) struct Trouble {
+pub(super) struct IpmiTimeoutDiagnosis {
     garbage: u32,
     last_garbage: &'static str,
     /// Logins that got as far as the user's name, if none got further.
@@ -21,37 +21,37 @@ pub(super) struct Trouble {
     unreachable: Option<String>,
 }
 
-impl Trouble {
+impl IpmiTimeoutDiagnosis {
     /// A datagram was passed over.
-    pub(super) fn passed_over(&mut self, ignored: Ignored) {
+    pub(super) fn note_discarded(&mut self, ignored: DiscardReason) {
         match ignored {
-            Ignored::Garbage(why) => {
+            DiscardReason::Garbage(why) => {
                 self.garbage = self.garbage.saturating_add(1);
                 self.last_garbage = why;
             }
             // Late and doubled datagrams are how UDP is, and say nothing about the BMC.
-            Ignored::NotOurs | Ignored::Replayed => {}
+            DiscardReason::NotOurs | DiscardReason::Replayed => {}
         }
     }
 
     /// A step of a login went out.
-    pub(super) fn asked(&mut self, at: At) {
-        if at == At::Message2 {
+    pub(super) fn note_step_sent(&mut self, at: LoginStep) {
+        if at == LoginStep::RakpMessage2 {
             self.names_ignored = self.names_ignored.saturating_add(1);
         }
     }
 
     /// A step of a login was answered.
-    pub(super) fn answered(&mut self, at: At) {
-        self.name_answered |= at == At::Message2;
+    pub(super) fn note_step_answered(&mut self, at: LoginStep) {
+        self.name_answered |= at == LoginStep::RakpMessage2;
     }
 
-    pub(super) fn unreachable(&mut self, error: &std::io::Error) {
+    pub(super) fn note_unreachable(&mut self, error: &std::io::Error) {
         self.unreachable = Some(error.to_string());
     }
 
     /// The name of a command's end at its deadline.
-    pub(super) fn at_deadline(&self, waited: Duration) -> DeviceError {
+    pub(super) fn to_device_error(&self, waited: Duration) -> DeviceError {
         let waited_ms = duration_ms(waited);
         if self.garbage > 0 {
             let (count, last) = (self.garbage, self.last_garbage);
@@ -83,16 +83,19 @@ mod tests {
     #[test]
     fn a_deadline_is_named_after_what_was_heard() {
         let waited = Duration::from_millis(250);
-        let mut trouble = Trouble::default();
-        assert_eq!(trouble.at_deadline(waited), DeviceError::NoAnswer { waited_ms: 250 });
-        trouble.passed_over(Ignored::Replayed);
-        trouble.passed_over(Ignored::NotOurs);
-        assert_eq!(trouble.at_deadline(waited), DeviceError::NoAnswer { waited_ms: 250 });
-        (0..NAMES_IGNORED_MIN).for_each(|_| trouble.asked(At::Message2));
+        let mut trouble = IpmiTimeoutDiagnosis::default();
+        assert_eq!(trouble.to_device_error(waited), DeviceError::NoAnswer { waited_ms: 250 });
+        trouble.note_discarded(DiscardReason::Replayed);
+        trouble.note_discarded(DiscardReason::NotOurs);
+        assert_eq!(trouble.to_device_error(waited), DeviceError::NoAnswer { waited_ms: 250 });
+        (0..NAMES_IGNORED_MIN).for_each(|_| trouble.note_step_sent(LoginStep::RakpMessage2));
         assert!(
-            trouble.at_deadline(waited).to_string().contains("The user name is wrong, or the BMC is slow")
+            trouble
+                .to_device_error(waited)
+                .to_string()
+                .contains("The user name is wrong, or the BMC is slow")
         );
-        trouble.passed_over(Ignored::Garbage("checksum"));
-        assert!(matches!(trouble.at_deadline(waited), DeviceError::MalformedResponse { .. }));
+        trouble.note_discarded(DiscardReason::Garbage("checksum"));
+        assert!(matches!(trouble.to_device_error(waited), DeviceError::MalformedResponse { .. }));
     }
 }

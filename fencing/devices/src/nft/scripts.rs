@@ -3,22 +3,22 @@
 use palisade_config::{Nft, SshSettings};
 use palisade_ladder::DeviceReading;
 
-use super::table::{self, Table};
-use crate::ssh::Point;
+use super::table::{self, NftTable};
+use crate::ssh::HostBlocker;
 
 /// The command that lists the flowtables of a machine.
-pub(crate) const FLOWTABLES: &str = "nft -j list flowtables";
+pub(crate) const LIST_FLOWTABLES: &str = "nft -j list flowtables";
 /// The reason why a machine with a flowtable cannot block a host.
-pub(crate) const FLOWTABLE: &str = "the machine that should block the host's packets has a flowtable, which lets packets bypass all rules and routes. Remove the flowtable";
+pub(crate) const FLOWTABLE_OBSTACLE: &str = "the machine that should block the host's packets has a flowtable, which lets packets bypass all rules and routes. Remove the flowtable";
 
 /// The settings of a device of kind `nft`, and the packets that its rules let through.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NftPoint {
+pub struct NftBlocker {
     settings: Nft,
     spared: Vec<u16>,
 }
 
-impl NftPoint {
+impl NftBlocker {
     /// `spared`: this host's own UDP ports for heartbeats, if this host is a peer of the fenced host and blocks it in its own firewall.
     /// The two hosts still exchange heartbeats then. Each port belongs to one program alone.
     #[must_use]
@@ -30,53 +30,53 @@ impl NftPoint {
     }
 }
 
-impl Point for NftPoint {
-    type View = Table;
+impl HostBlocker for NftBlocker {
+    type State = NftTable;
 
     fn ssh(&self) -> Option<&SshSettings> {
         self.settings.ssh.as_ref()
     }
 
-    fn questions(&self) -> Vec<String> {
+    fn query_scripts(&self) -> Vec<String> {
         vec![
             // A table that is not there is no error: nobody has been cut here yet.
             "tables=$(nft list tables inet) || return $?\n\
              if echo \"$tables\" | grep -qx 'table inet palisade'; then nft -j list table inet palisade; fi"
                 .to_owned(),
-            FLOWTABLES.to_owned(),
+            LIST_FLOWTABLES.to_owned(),
         ]
     }
 
-    fn view(&self, answers: &[String]) -> Result<Table, String> {
+    fn parse_state(&self, answers: &[String]) -> Result<NftTable, String> {
         let [table, flowtables] = answers else {
             return Err("the answer of the shell about nftables is incomplete".to_owned());
         };
-        table::read(table, flowtables, &self.spared)
+        table::parse_table(table, flowtables, &self.spared)
     }
 
-    fn reading(&self, view: &Table) -> DeviceReading {
+    fn reading(&self, view: &NftTable) -> DeviceReading {
         view.reading(&self.settings.addresses)
     }
 
-    fn hindrance(&self, view: &Table) -> Option<String> {
-        view.has_flowtable().then(|| FLOWTABLE.to_owned())
+    fn obstacle(&self, view: &NftTable) -> Option<String> {
+        view.has_flowtable().then(|| FLOWTABLE_OBSTACLE.to_owned())
     }
 
-    fn cut(&self, _view: &Table) -> String {
-        script(&table::cut(&self.settings.addresses, &self.spared))
+    fn block_script(&self, _view: &NftTable) -> String {
+        script(&table::block_transaction(&self.settings.addresses, &self.spared))
     }
 
-    fn open(&self, _view: &Table) -> String {
-        script(&table::open(&self.settings.addresses, &self.spared))
+    fn unblock_script(&self, _view: &NftTable) -> String {
+        script(&table::unblock_transaction(&self.settings.addresses, &self.spared))
     }
 
-    fn subject(&self) -> String {
-        subject(&self.settings.addresses)
+    fn describe_target(&self) -> String {
+        describe_addresses(&self.settings.addresses)
     }
 }
 
 /// Whose addresses they are, for people.
-pub(crate) fn subject(addresses: &[impl ToString]) -> String {
+pub(crate) fn describe_addresses(addresses: &[impl ToString]) -> String {
     let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
     format!("for {}", addresses.join(", "))
 }

@@ -3,18 +3,18 @@
 use palisade_ladder::DeviceError;
 
 use crate::scsi::io_path::IoPath;
-use crate::scsi::key::Key;
-use crate::scsi::meaning::HostIdentifier;
+use crate::scsi::key::ReservationKey;
+use crate::scsi::reservation::HostIdentifier;
 
 /// Two hosts with one Host Identifier: one registrant.
-pub(super) fn shared(lun: &str, host: HostIdentifier, key: Key) -> DeviceError {
+pub(super) fn shared_host_identifier(lun: &str, host: HostIdentifier, key: ReservationKey) -> DeviceError {
     let code = format!(
         "{lun}: the Host Identifier {host} is also used by another host (key {key}). Give each host its own Host Identifier in /etc/nvme/hostid, reconnect the disk, and restart the agents. If no host uses the key any more, remove the key with `nvme resv-register --rrega=1 --iekey` on the host that registered it"
     );
     DeviceError::Refused { code }
 }
 
-pub(super) fn may_not_register(lun: &str, path: &IoPath) -> DeviceError {
+pub(super) fn registration_denied(lun: &str, path: &IoPath) -> DeviceError {
     let why = match path {
         IoPath::Scsi(_) => {
             "another system has reserved this disk, so this host cannot register. The other system must release the disk first"
@@ -26,7 +26,7 @@ pub(super) fn may_not_register(lun: &str, path: &IoPath) -> DeviceError {
     DeviceError::Refused { code: format!("{lun}: {why}") }
 }
 
-pub(super) fn other_kind(lun: &str, kind: u8) -> DeviceError {
+pub(super) fn wrong_reservation_kind(lun: &str, kind: u8) -> DeviceError {
     let code = format!("{lun} is reserved by another system (type {kind:x}h), which must release it first");
     DeviceError::Refused { code }
 }
@@ -50,11 +50,11 @@ pub(super) fn half_registered(lun: &str) -> DeviceError {
     }
 }
 
-pub(super) fn not_own() -> DeviceError {
+pub(super) fn not_own_host() -> DeviceError {
     let code = "only the agent of the fenced host can register the paths from that host to the disks. On that host, run `systemctl stop palisade`, then `systemctl start palisade`";
     DeviceError::Refused { code: code.to_owned() }
 }
 
-pub(super) fn unnamed() -> DeviceError {
+pub(super) fn needs_agent() -> DeviceError {
     DeviceError::Refused { code: "only a running agent can carry out this command".into() }
 }

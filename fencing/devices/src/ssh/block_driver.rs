@@ -5,56 +5,56 @@ use palisade_ladder::{
     DeviceCommand, DeviceError, DeviceIdentity, DeviceReading, DeviceResponse, VerifiedFencePath,
 };
 
-use super::name_of;
-use super::shell::Shell;
-use crate::text::clean;
-use crate::{Device, Warrant};
+use super::describe_machine;
+use super::shell::RootShell;
+use crate::text::sanitize;
+use crate::{FenceDriver, Warrant};
 
 /// One way to block a host on a machine with a shell. Pure: it writes scripts for a POSIX shell, and reads what they print.
-pub trait Point: Send + Sync {
-    /// The state of the machine, as the answers to [`Self::questions`] show it.
-    type View: Send;
+pub trait HostBlocker: Send + Sync {
+    /// The state of the machine, as the answers to [`Self::query_scripts`] show it.
+    type State: Send;
 
     /// The login on the machine that enforces the cut. `None`: this host enforces it.
     fn ssh(&self) -> Option<&SshSettings>;
 
     /// Scripts that only read. They run one after the other.
-    fn questions(&self) -> Vec<String>;
+    fn query_scripts(&self) -> Vec<String>;
 
     /// Reads the output of these scripts, one answer for each script.
     ///
     /// # Errors
     /// An answer cannot be understood. The text says which.
-    fn view(&self, answers: &[String]) -> Result<Self::View, String>;
+    fn parse_state(&self, answers: &[String]) -> Result<Self::State, String>;
 
     /// Off is only what lets nothing of the host through (SAFE-4).
-    fn reading(&self, view: &Self::View) -> DeviceReading;
+    fn reading(&self, view: &Self::State) -> DeviceReading;
 
     /// The reason why blocking the host on this machine would prove nothing, if there is one. The driver then does not block the host.
-    fn hindrance(&self, view: &Self::View) -> Option<String>;
+    fn obstacle(&self, view: &Self::State) -> Option<String>;
 
     /// The script that blocks the host.
-    fn cut(&self, view: &Self::View) -> String;
+    fn block_script(&self, view: &Self::State) -> String;
 
     /// The script that lets the host through again.
-    fn open(&self, view: &Self::View) -> String;
+    fn unblock_script(&self, view: &Self::State) -> String;
 
     /// The blocked addresses or names, for users.
-    fn subject(&self) -> String;
+    fn describe_target(&self) -> String;
 }
 
 /// The driver for a machine that blocks a host.
-pub struct Enforcing<P> {
+pub struct BlockDriver<P> {
     point: P,
 }
 
-impl<P: Point> Device for Enforcing<P> {
+impl<P: HostBlocker> FenceDriver for BlockDriver<P> {
     async fn run(&mut self, command: DeviceCommand, warrant: Warrant) -> Result<DeviceResponse, DeviceError> {
-        warrant.in_time(self.carry_out(command, &warrant)).await
+        warrant.run_until_deadline(self.carry_out(command, &warrant)).await
     }
 }
 
-impl<P: Point> Enforcing<P> {
+impl<P: HostBlocker> BlockDriver<P> {
     /// A driver that has not logged in yet.
     #[must_use]
     pub fn new(point: P) -> Self {
@@ -68,24 +68,27 @@ impl<P: Point> Enforcing<P> {
     ) -> Result<DeviceResponse, DeviceError> {
         // SAFE-2: not even a login for an order that may not be given any more.
         warrant.check_for(command)?;
-        let mut shell = Shell::open(self.point.ssh()).await?;
+        let mut shell = RootShell::open(self.point.ssh()).await?;
         let mut answers = Vec::new();
-        for question in self.point.questions() {
-            answers.push(shell.ask(&question).await?);
+        for question in self.point.query_scripts() {
+            answers.push(shell.run_query(&question).await?);
         }
         let view = self
             .point
-            .view(&answers)
-            .map_err(|detail| DeviceError::MalformedResponse { detail: clean(&detail) })?;
-        let (reads, hindrance) = (self.point.reading(&view), self.point.hindrance(&view));
+            .parse_state(&answers)
+            .map_err(|detail| DeviceError::MalformedResponse { detail: sanitize(&detail) })?;
+        let (reads, hindrance) = (self.point.reading(&view), self.point.obstacle(&view));
         match (command, reads, hindrance) {
             (DeviceCommand::Read, reads, _) => Ok(DeviceResponse::Reading(reads)),
             (DeviceCommand::VerifyPath | DeviceCommand::Off, _, Some(words)) => {
-                Err(DeviceError::Refused { code: clean(&words) })
+                Err(DeviceError::Refused { code: sanitize(&words) })
             }
             (DeviceCommand::VerifyPath, reads, None) => {
-                let identity =
-                    DeviceIdentity(clean(&format!("{} {}", name_of(self.point.ssh()), self.point.subject())));
+                let identity = DeviceIdentity(sanitize(&format!(
+                    "{} {}",
+                    describe_machine(self.point.ssh()),
+                    self.point.describe_target()
+                )));
                 Ok(DeviceResponse::PathVerified(VerifiedFencePath {
                     identity,
                     may_fence: true,
@@ -96,11 +99,11 @@ impl<P: Point> Enforcing<P> {
                 Ok(DeviceResponse::AlreadyInState)
             }
             (DeviceCommand::Off, DeviceReading::On | DeviceReading::Unknown, None) => {
-                shell.order(&self.point.cut(&view), warrant).await?;
+                shell.run_order(&self.point.block_script(&view), warrant).await?;
                 Ok(DeviceResponse::Acknowledged)
             }
             (DeviceCommand::On, DeviceReading::Off | DeviceReading::Unknown, _) => {
-                shell.order(&self.point.open(&view), warrant).await?;
+                shell.run_order(&self.point.unblock_script(&view), warrant).await?;
                 Ok(DeviceResponse::Acknowledged)
             }
         }
